@@ -25,6 +25,7 @@ from ensemble_runtime.config import Rule, RuntimeConfig
 from ensemble_runtime.folds import summed
 from ensemble_runtime.members.storage import FetchedModel, to_parse
 from ensemble_runtime.shm.arena import Arena
+from ensemble_runtime.shm.codes import INDIVIDUAL
 from ensemble_runtime.shm.entries import packed
 from ensemble_runtime.span import summed_by_shards
 
@@ -121,7 +122,10 @@ class OutputAccumulators:
         if any(len(fold) == len(self._combined) for fold in whole):
             return
         # Of a fold that lacks a member, the others' own rows are there.
-        summed_up = self._by_shards.union(*whole)
+        summed_up = {member for fold in whole for member in fold}
+        # So are those of a shard's members, where its sums for some batches may hold one that failed on another.
+        if not arena.requests.flags[slot] & INDIVIDUAL:
+            summed_up |= self._by_shards
         places = [self._combined.index(m) for m in arrived]
         present = np.isin(np.arange(len(self._combined)), places)
         for o, accumulator in enumerate(self._with_sums(summed_up)):

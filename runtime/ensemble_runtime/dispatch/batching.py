@@ -46,6 +46,7 @@ from ensemble_runtime.shm.codes import (
 from ensemble_runtime.shm.doorbells import Doorbells, ring
 from ensemble_runtime.shm.entries import ENTRY, segments
 from ensemble_runtime.shm.row_allocator import RowAllocator
+from ensemble_runtime.span import summed_by_shards
 
 log = logging.getLogger(__name__)
 
@@ -99,8 +100,8 @@ class Batcher:
         self._fixed_inputs = all(spec.fixed for spec in config.inputs)
         self._all_outputs_fixed = all(spec.fixed for spec in config.outputs)
         self._requests = arena.requests.words()
-        self._sums = bool(summed(config))
-        """Whether cells add up the members of folds, whose own outputs they write only where they are wanted."""
+        self._sums = bool(summed(config) or summed_by_shards(config))
+        """Whether folds or shards add up members, whose own outputs are then there only where they are wanted."""
         self._segment = min(geometry.segments)
         self._wake = WorkerBells(arena, doorbells).ring
         self._pending: list[RowLease] = []
@@ -192,7 +193,7 @@ class Batcher:
             (self._urgent if options.priority > 0 else self._pending).append(lease)
 
     def _comes_apart(self, lease: RowLease, needed: int) -> bool:
-        """Whether what a fold adds up is not enough: its members are compared, or some may answer without another.
+        """Whether sums of members are not enough: they are compared, or some may answer without another.
 
         Of one batch their own answers are there if one of them fails. Of several batches some would only have sums.
         """

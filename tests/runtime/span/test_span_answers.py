@@ -143,6 +143,23 @@ def test_a_bad_row_fails_its_own_request_only(start: Any, configs: Any, models: 
                 assert "m2" not in error
 
 
+@pytest.mark.parametrize(("rule", "rooted"), [("Mean", "m3"), ("Maximum", "m2")])
+def test_a_member_that_fails_on_one_batch_of_a_request_is_left_out_of_all(
+    rule: str, rooted: str, start: Any, configs: Any, models: Any
+) -> None:
+    """What its shard has added up for the other batches has it in it."""
+    shard = start(configs.shard(files={rooted: "rooted"})).ready()
+    serving = {"quorum": {"minMembers": 3, "deadlineMs": 60_000}, "timeoutMs": 90_000}
+    head = start(configs.head(shard.port, combination={"rule": rule, "predictions": "Values"}, serving=serving)).ready()
+    values = np.abs(rows(20))
+    values[-1, 0] = -1.0
+    status, document, tensors = head.infer(values)
+    assert status == 200, document
+    others = np.stack([models.outputs(name, values) for name in MEMBERS if name != rooted])
+    expected = others.mean(axis=0) if rule == "Mean" else others.max(axis=0)
+    np.testing.assert_allclose(tensors["y"], expected, rtol=1e-5, atol=1e-6)
+
+
 def test_a_shadow_far_away_is_scored_and_not_combined(start: Any, configs: Any, models: Any, shard: Any) -> None:
     config = configs.head(shard.port)
     config["members"][3]["shadow"] = True
