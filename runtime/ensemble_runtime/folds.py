@@ -5,11 +5,13 @@ alone, and it writes and reports the rows of all. The others' cells have no queu
 the arena how they are, so that health, metrics and quorum need to know nothing of folds.
 
 Where the answer is a plain sum, that cell adds its members up, and writes their own rows only where they are wanted.
+
+A fold may have cells on other nodes: the head asks a shard for all its members at once, and they are a fold there, too.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from ensemble_runtime.document_base import Datatype, Predictions, Rule
@@ -35,13 +37,20 @@ def leaders(config: RuntimeConfig) -> tuple[int, ...]:
     return tuple(first.get(place, place) for place in range(len(config.members)))
 
 
+def with_their_folds(config: RuntimeConfig, names: Iterable[str]) -> tuple[str, ...]:
+    """These members and those that are computed as one with any of them, each once."""
+    folds = {name: fold for fold in config.folds for name in fold}
+    return tuple(dict.fromkeys(member for name in names for member in folds.get(name, (name,))))
+
+
 def computed(config: RuntimeConfig) -> tuple[tuple[int, ...], ...]:
     """For each cell the cells whose members it computes: itself, all of its fold on its device, or none."""
     folds = {name: fold for fold in config.folds for name in fold}
     places = {(cell.device, cell.member): place for place, cell in enumerate(config.cells)}
+    remotes = {remote.name for remote in config.remotes}
     found = []
     for place, cell in enumerate(config.cells):
-        fold = folds.get(cell.member, (cell.member,))
+        fold = (cell.member,) if cell.device in remotes else folds.get(cell.member, (cell.member,))
         others = tuple(places[cell.device, name] for name in fold) if len(fold) > 1 else (place,)
         found.append(others if cell.member == fold[0] else ())
     return tuple(found)
@@ -51,9 +60,9 @@ def summed(config: RuntimeConfig) -> tuple[tuple[int, ...], ...]:
     """The members of each fold whose cells add them up, its first one first.
 
     Not where members vote, or their logits have to become probabilities before: those are combined as ever. In a
-    cascade it is the gateway that adds up.
+    cascade it is the gateway that adds up, and where an ensemble spans nodes each shard's.
     """
-    if not config.folds or config.combination.cascade is not None:
+    if not config.folds or config.combination.cascade is not None or config.remotes or config.shard:
         return ()
     rules = [config.combination.of(spec, config.outputs) for spec in config.outputs]
     plain = all(rule.rule in _PLAIN_SUMS and rule.predictions is not Predictions.LOGITS for rule in rules)
@@ -92,7 +101,7 @@ def fold_faults(config: RuntimeConfig) -> Iterator[str]:
             yield f"folds[{i}]: expected cells on the same devices, at the same batch sizes, each on one device"
         if len({_served(members[name]) for name in fold}) > 1:
             yield f"folds[{i}]: expected members of one format, precision and `prepare`"
-        if any(members[name].shadow for name in fold) or config.remotes or config.shard:
-            yield f"folds[{i}]: neither with shadows, nor where an ensemble spans nodes"
+        if any(members[name].shadow for name in fold):
+            yield f"folds[{i}]: expected members that are no shadows"
         if any(set(stage) & set(fold) and not set(fold) <= set(stage) for stage in stages):
             yield f"folds[{i}]: a cascade asks some of its members before others"

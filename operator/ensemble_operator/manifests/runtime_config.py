@@ -116,7 +116,7 @@ def head_config(
         remotes=tuple(Remote(name=other.name, url=other.url, token_file=TOKEN_FILE) for other in others),
         serving=of_head(_serving(spec.serving, plan)),
         listen=_ANYBODY,
-        folds=() if others else folds_in_stages(plan.problem.folded, combination),
+        folds=folds_in_stages(plan.problem.folded, combination),
         predicted_rows_per_second=plan.rate,
     )
 
@@ -126,6 +126,7 @@ def shard_config(ensemble: InferenceEnsemble, digests: Mapping[str, str], plan: 
     spec = ensemble.spec
     present = {name for _, name, _ in part.cells}
     members = [plain_member(member, digests[member.name]) for member in spec.members if member.name in present]
+    folds = folds_in_stages(plan.problem.folded, _staged(ensemble, plan))
     return RuntimeConfig(
         name=ensemble.metadata.name,
         members=tuple(_of_shard(_in_pod(member), spec.combination.predictions) for member in members),
@@ -139,6 +140,7 @@ def shard_config(ensemble: InferenceEnsemble, digests: Mapping[str, str], plan: 
         ),
         serving=unexposed(_serving(spec.serving, plan)).model_copy(update={"quorum": None, "gateways": None}),
         listen=_ANYBODY,
+        folds=tuple(fold for fold in folds if fold[0] in present),
     )
 
 

@@ -14,8 +14,9 @@ from pydantic import ValidationError
 
 from ensemble_runtime.combine.accumulators import EVERYTHING
 from ensemble_runtime.combine.rules import partial_accumulator
-from ensemble_runtime.config import Combination, Shard
+from ensemble_runtime.config import Combination, RuntimeConfig, Shard
 from ensemble_runtime.dispatch.port import Lease, Options, Outcome, Pipeline
+from ensemble_runtime.folds import with_their_folds
 from ensemble_runtime.gateway.answers import Answer
 from ensemble_runtime.gateway.encoder import Encoder, Template
 from ensemble_runtime.gateway.inference import Inference
@@ -58,6 +59,10 @@ class ShardParser(RequestParser):
 
     coded = frozenset()
 
+    def __init__(self, config: RuntimeConfig, max_rows: int) -> None:
+        super().__init__(config, max_rows)
+        self._config = config
+
     def parse(self, raw: bytes | bytearray | memoryview) -> InferRequest:
         """See `RequestParser.parse`."""
         request = super().parse(raw)
@@ -65,9 +70,10 @@ class ShardParser(RequestParser):
         if partial is None and any(choice.member is None for choice in request.outputs):
             raise invalid(f"outputs: expected <output>@<member>, or `{PARTIAL}`, which says how to combine")
         summed = partial.shares if partial else ()
-        asked = dict.fromkeys([*(choice.member for choice in request.outputs if choice.member), *summed])
+        named = (*(choice.member for choice in request.outputs if choice.member), *summed)
+        asked = with_their_folds(self._config, named)
         fields = {field.name: getattr(request, field.name) for field in dataclasses.fields(request)}
-        return ShardRequest(**fields | {"options": Options(min_members=1, only=tuple(asked)), "partial": partial})
+        return ShardRequest(**fields | {"options": Options(min_members=1, only=asked), "partial": partial})
 
     def parse_raw(self, size: int) -> InferRequest:
         """See `RequestParser.parse_raw`; refused, since a head always names the members."""

@@ -2,7 +2,7 @@
 
 To the rest of the pipeline it is a prediction process. Each connection has a cell for every member, so that several
 batches are on their way at once, each in the in-flight logs of its own cells. Members that have cells nowhere else are
-sent together: their rows travel once.
+sent together: their rows travel once. So are those of a fold, from the queue of its first.
 
 A batch that a connection was lost with is sent once more, over a new one. When there is none to be had, the shard's
 members have failed, at once and by name, until it is back: nothing waits for a node that may never return.
@@ -61,7 +61,6 @@ _FULL_PAUSE = 0.02
 """Seconds after which a shard that had no room is asked again."""
 _OK, _FULL = 200, 503
 _WARM_UP_SECONDS = 5.0
-_WARM_UP_LENGTH = 1
 
 
 def run_remote(arena: Arena, doorbells: Doorbells, process: int) -> int:
@@ -119,7 +118,11 @@ class RemoteProcess:
         width = len(cells) // remote.connections
         self._connections = [self._connection(cells[i : i + width]) for i in range(0, len(cells), width)]
         self._members = tuple(self._connections[0].cells)
-        self._together = [m for m in self._members if self._elsewhere(m) == []]
+        self._sent_with: dict[int, list[int]] = {}
+        """By each member that has a queue, those whose requests wait there: itself, or all of its fold."""
+        for member in self._members:
+            self._sent_with.setdefault(arena.geometry.leaders[member], []).append(member)
+        self._together = [m for m in self._sent_with if self._elsewhere(m) == []]
         self._pause = _FIRST_PAUSE
         self._connect_at = 0.0
         self._trouble = ""
@@ -158,7 +161,7 @@ class RemoteProcess:
 
     def _send_waiting(self, connection: _Connection) -> None:
         """Take a batch of the member that is furthest behind, and the same of those that go with it."""
-        waiting = [m for m in self._members if connection.consumers[m].waiting()]
+        waiting = [m for m in self._sent_with if connection.consumers[m].waiting()]
         if not waiting:
             return
         leader = max(waiting, key=lambda m: connection.consumers[m].waiting_rows())
@@ -167,7 +170,8 @@ class RemoteProcess:
             return
         entries = connection.consumers[leader].entries(count)
         followers = [m for m in self._together if m != leader] if leader in self._together else []
-        members = (leader, *(m for m in followers if connection.consumers[m].take_these(entries)))
+        queues = (leader, *(m for m in followers if connection.consumers[m].take_these(entries)))
+        members = tuple(member for m in queues for member in self._sent_with[m])
         connection.since = time.monotonic()
         cancelled = (self._arena.requests.flags[entries[:, SLOT]] & CANCELLED) != 0
         connection.jobs.extend(self._requests.job(members, batch) for batch in self._rows.alike(entries[~cancelled]))
@@ -344,9 +348,12 @@ class RemoteProcess:
         """Fail queued entries while there is no connection: the shard may never return."""
         connection = self._connections[0]
         arena = self._arena
-        lost = [m for m in self._members if not any(arena.state[cell] == READY for cell in self._elsewhere(m))]
+        lost = [m for m in self._sent_with if not any(arena.state[cell] == READY for cell in self._elsewhere(m))]
         while taken := {
-            m: connection.consumers[m].entries(count) for m in lost if (count := connection.consumers[m].take())
+            member: connection.consumers[m].entries(count)
+            for m in lost
+            if (count := connection.consumers[m].take())
+            for member in self._sent_with[m]
         }:
             for member, entries in taken.items():
                 entries[:, CODE] = UNREACHED
