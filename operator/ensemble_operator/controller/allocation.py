@@ -21,6 +21,7 @@ from ensemble_operator.controller.copy_placement import (
     may_gain,
     on_gpus,
     solved,
+    starting_from,
     within_limit,
 )
 from ensemble_operator.controller.ledger import Ledger, kind_of
@@ -175,7 +176,7 @@ class _Round:
             if kept is None and state.waiting is not None and index not in request.held:
                 continue  # what one new copy cannot have, the next cannot either
             try:
-                placed = kept or self._find(state, on_gpus(request, index), held, behind)
+                placed = kept or self._find(state, on_gpus(request, index), index, held, behind)
             except EnsembleError as error:
                 state.waiting = shortfall(on_gpus(request, index), self._free, self._everything, error)
                 if index in request.accelerated:
@@ -244,12 +245,13 @@ class _Round:
         closed = any(refusal(self._free.nodes[node], request.terms) is not None for node in placed.nodes)
         return not closed or (index not in request.starting and placed.running.items() <= held.running.items())
 
-    def _find(self, state: _State, request: Request, held: Copy, behind: list[_State]) -> Placed:
+    def _find(self, state: _State, request: Request, index: int, held: Copy, behind: list[_State]) -> Placed:
+        solve = starting_from(request.replaced.get(index), self._solve)
         try:
-            return place(request, self._free, state.siblings, held.running, self._solve)
+            return place(request, self._free, state.siblings, held.running, solve)
         except EnsembleError:
             if request.avoid:
-                return self._find(state, dataclasses.replace(request, avoid=frozenset()), held, behind)
+                return self._find(state, dataclasses.replace(request, avoid=frozenset()), index, held, behind)
             placed = self._preempt(state, request, held, behind) if request.preempts else None
             if placed is None:
                 raise

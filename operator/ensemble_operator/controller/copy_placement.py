@@ -16,6 +16,7 @@ from ensemble_operator.inventory.cpu import MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
 from ensemble_operator.inventory.terms import Terms, refusal
+from ensemble_operator.planner.fold_parts import as_one
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import PlanMember, Problem
 from ensemble_runtime.config import DeviceKind
@@ -70,6 +71,13 @@ def solved(
     return Placed(plan, tuple(sorted(plan.devices, key=lambda d: (d.node, d.name))))
 
 
+def starting_from(replaced: Copy | None, solve: Solve) -> Solve:
+    """The planner for a copy that takes the place of one on other devices: it changes only the cells that pay."""
+    if replaced is None:
+        return solve
+    return lambda problem: solve(dataclasses.replace(problem, running=replaced.moved_to(problem.devices)))
+
+
 def as_it_runs(request: Request, held: Copy, solve: Solve) -> Placed | None:
     """A copy that has all that it was given, as it was planned; None where its plan is unknown."""
     if not any(member.pairs for member in request.members):  # cells do not say which members are partitioned
@@ -86,7 +94,8 @@ def on_gpus(request: Request, index: int) -> Request:
     if not names:
         return request
     members = tuple(_off_cores(member) if member.name in names else member for member in request.members)
-    folds = tuple(fold for fold in request.problem.folds if not names & set(fold.members))
+    alike = ([member for member in members if member.name in fold.members] for fold in request.problem.folds)
+    folds = tuple(filter(None, map(as_one, alike)))
     return dataclasses.replace(request, problem=dataclasses.replace(request.problem, members=members, folds=folds))
 
 

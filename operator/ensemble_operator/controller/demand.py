@@ -119,4 +119,5 @@ def _off_cores(demand: Demand) -> dict[int, frozenset[str]]:
 def beside(demand: Demand, request: Request) -> Request:
     """The request with copies of an older revision planned on other devices than they hold, without preemption."""
     kept = {copy: held for copy, held in request.held.items() if copy not in demand.changing}
-    return replace(request, held=kept, preempts=False, steady=request.steady - demand.changing)
+    replaced = {copy: held for copy, held in request.held.items() if copy in demand.changing}
+    return replace(request, held=kept, replaced=replaced, preempts=False, steady=request.steady - demand.changing)

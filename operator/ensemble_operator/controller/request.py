@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from ensemble_operator.api.objective import Goal, Objective
@@ -25,6 +25,19 @@ class Copy:
     running: Running
     plan: Plan | None = field(default=None, compare=False)
     """As it was decided, where that is remembered."""
+
+    def moved_to(self, devices: Iterable[Device]) -> Running:
+        """Its cells on other devices of the same types, as far as there are some."""
+        free: dict[str, list[Device]] = {}
+        for device in devices:
+            free.setdefault(device.type, []).append(device)
+        own = sorted(self.devices, key=lambda device: (device.node, device.name))
+        places = {(old.node, old.name): free[old.type].pop(0) for old in own if free.get(old.type)}
+        return {
+            (new.node, new.name, member): size
+            for (node, name, member), size in self.running.items()
+            if (new := places.get((node, name))) is not None
+        }
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +71,8 @@ class Request:
     """Memory that each of its pods requests besides its CPU devices."""
     held: Mapping[int, Copy] = field(default_factory=dict)
     """By the number of the copy, what runs or is about to."""
+    replaced: Mapping[int, Copy] = field(default_factory=dict)
+    """The same of an older revision, which goes on while the new one starts on other devices."""
     starting: frozenset[int] = frozenset()
     """Those of them whose pods have still to start, so that their nodes have to be open."""
     steady: frozenset[int] = frozenset()

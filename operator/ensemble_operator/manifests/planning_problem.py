@@ -9,7 +9,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.cascade_stages import member_loads, open_stages
 from ensemble_operator.manifests.fold_groups import possible_folds, with_common_seconds
-from ensemble_operator.planner.folds import as_one
+from ensemble_operator.planner.fold_parts import as_one
 from ensemble_operator.planner.pairs import pair_types, possible_pair_types
 from ensemble_operator.planner.problem import Fold, PlanMember, Problem
 from ensemble_operator.profiles.profile import Profile

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from itertools import pairwise
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from ensemble_operator.api.objective import Goal
+from ensemble_operator.planner.fold_parts import as_one, columns_of, members_named, to_try
 from ensemble_operator.planner.plan import Plan, worth
 from ensemble_operator.planner.problem import Fold, PlanMember, Problem
 from ensemble_operator.profiles.profile import Point, Profile
@@ -21,11 +21,6 @@ Solve = Callable[[Problem], list[Plan]]
 
 _AS_GOOD = 0.98
 """A fold is preferred where it has so much of the rate: it also spares queues and wake-ups, which no profile has."""
-_HANDOVER = 300e-6
-"""Seconds that a member takes for a lone row beside its model: to be woken, to take it and to report.
-
-`benchmarks/folds.py` shows it: what members apart take of the processor's time, though their nets are tiny.
-"""
 
 
 def compete(problem: Problem, solve: Solve) -> list[Plan]:
@@ -38,7 +33,7 @@ def compete(problem: Problem, solve: Solve) -> list[Plan]:
     Raises:
         EnsembleError: Nothing fits, or no plan meets the objective.
     """
-    return _better_of(problem, _to_try(problem), solve)
+    return _better_of(problem, to_try(problem, columns_of(problem.running)), solve)
 
 
 def _better_of(problem: Problem, groups: Sequence[Sequence[Fold]], solve: Solve) -> list[Plan]:
@@ -77,7 +72,7 @@ def with_folds(problem: Problem, names: Collection[Sequence[str]] | None = None)
     """
     whole = {fold.members: fold for fold in problem.folds}
     parts = whole if names is None else map(tuple, names)
-    chosen = [fold for part in parts if (fold := whole.get(part) or as_one(_members(problem, part)))]
+    chosen = [fold for part in parts if (fold := whole.get(part) or as_one(members_named(problem, part)))]
     of_member = {name: fold for fold in chosen for name in fold.members}
     return dataclasses.replace(
         problem,
@@ -98,40 +93,6 @@ def with_folds(problem: Problem, names: Collection[Sequence[str]] | None = None)
     )
 
 
-def as_one(members: Sequence[PlanMember]) -> Fold | None:
-    """What members of one architecture cost as one; None where that is known of no batch size on any device."""
-    names, first = tuple(member.name for member in members), members[0]
-    costs = {type_: _together([member.profiles.get(type_) for member in members]) for type_ in first.profiles}
-    known = {
-        type_: dataclasses.replace(first.profiles[type_], points=points) for type_, points in costs.items() if points
-    }
-    return Fold(names, known) if known and len(names) > 1 else None
-
-
-def _together(profiles: Sequence[Profile | None]) -> tuple[Point, ...]:
-    """The points of all as one: a batch takes what the first needs, and the further part of each of the others.
-
-    Its rows cross to a device once, and the context there is one.
-    """
-    points = []
-    for point in profiles[0].points if profiles[0] else ():
-        of_all = [known for own in profiles if own and (known := own.at(point.batch_size)) and known.further_seconds]
-        if len(of_all) == len(profiles):
-            seconds = point.seconds + sum(other.further_seconds for other in of_all[1:])
-            context = min(known.context_bytes for known in of_all)
-            points.append(
-                Point(
-                    point.batch_size,
-                    seconds,
-                    context + sum(known.memory_bytes - context for known in of_all),
-                    upload_seconds=max(known.upload_seconds for known in of_all),
-                    download_seconds=sum(known.download_seconds for known in of_all),
-                    context_bytes=context,
-                )
-            )
-    return tuple(points)
-
-
 def judged(problem: Problem, cells: Mapping[tuple[str, str, str], int], judge: Callable[[Problem], Plan]) -> Plan:
     """The plan that given cells are, computed as one or not: that follows from them, so that nobody has to remember it.
 
@@ -140,12 +101,10 @@ def judged(problem: Problem, cells: Mapping[tuple[str, str, str], int], judge: C
         cells: (node, device, member) -> batch size.
         judge: Gives the cells as a plan of a problem without.
     """
-    columns: dict[str, set[tuple[str, str, int]]] = {}
-    for (node, device, member), size in cells.items():
-        columns.setdefault(member, set()).add((node, device, size))
+    columns = columns_of(cells)
     like = [
         [fold for fold in group if all(columns.get(name) == columns.get(fold.members[0]) for name in fold.members)]
-        for group in _to_try(problem)
+        for group in to_try(problem, columns)
     ]
     return _better_of(problem, list(filter(None, like)), lambda one: [judge(one)])[0]
 
@@ -184,7 +143,15 @@ def _with_one_member_each(problem: Problem) -> Problem:
         for member in problem.members
         if member.name not in behind
     )
-    return dataclasses.replace(problem, members=tuple(members), folded=())
+    return dataclasses.replace(problem, members=tuple(members), running=_running(problem), folded=())
+
+
+def _running(problem: Problem) -> dict[tuple[str, str, str], int]:
+    """The cells that run, those of a fold under the name of its first, which may be new."""
+    first = {name: fold[0] for fold in problem.folded for name in fold}
+    return {
+        (node, device, first.get(name, name)): size for (node, device, name), size in sorted(problem.running.items())
+    }
 
 
 def _tried(problem: Problem, solve: Solve) -> tuple[list[Plan], EnsembleError | None]:
@@ -192,55 +159,6 @@ def _tried(problem: Problem, solve: Solve) -> tuple[list[Plan], EnsembleError | 
         return solve(problem), None
     except EnsembleError as error:
         return [], error
-
-
-def _members(problem: Problem, names: Collection[str]) -> list[PlanMember]:
-    return [member for member in problem.members if member.name in names]
-
-
-def _to_try(problem: Problem) -> list[list[Fold]]:
-    """The folds of each architecture, whole or in as few parts as will do; what a cascade asks apart is apart."""
-    return [parts for fold in problem.folds if (parts := list(_parts(problem, fold)))]
-
-
-def _parts(problem: Problem, fold: Fold) -> Iterator[Fold]:
-    members = _members(problem, fold.members)
-    for load in sorted({member.load for member in members}, reverse=True):
-        together = [member for member in members if member.load == load]
-        if len(together) == len(members) and _does(problem, members, [fold]):
-            yield fold
-            continue
-        for count in range(1, len(together) // 2 + 1):
-            ends = [len(together) * i // count for i in range(count + 1)]
-            parts = [as_one(together[begin:end]) for begin, end in pairwise(ends)]
-            if _does(problem, together, parts):
-                yield from filter(None, parts)
-                break
-
-
-def _does(problem: Problem, members: Sequence[PlanMember], parts: Sequence[Fold | None]) -> bool:
-    """Whether each part fits into a device, and all answer a lone row as soon as the members do side by side."""
-    known = [part for part in parts if part is not None]
-    if len(known) < len(parts):
-        return False
-    for type_ in known[0].profiles:
-        devices = [device for device in problem.devices if device.type == type_]
-        if not devices:
-            continue
-        least = [part.profiles[type_].points[0] for part in known if type_ in part.profiles]
-        if len(least) < len(known) or max(p.memory_bytes for p in least) > max(d.memory_bytes for d in devices):
-            return False
-        own = [member.profiles[type_].points[0] for member in members if type_ in member.profiles]
-        if _lone(least, len(devices)) > _lone(own, len(devices)):
-            return False
-    return True
-
-
-def _lone(points: Sequence[Point], devices: int) -> float:
-    """Seconds in which so many devices compute a row of each."""
-    turns = math.ceil(len(points) / devices)
-    seconds = sorted((point.whole_seconds for point in points), reverse=True)
-    return sum(seconds[:turns]) + _HANDOVER * (turns - 1)
 
 
 def _better(folded: Plan, apart: Plan) -> bool:

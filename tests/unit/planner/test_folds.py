@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.planner.explain import explain
-from ensemble_operator.planner.folds import as_one, with_folds
+from ensemble_operator.planner.fold_parts import as_one
+from ensemble_operator.planner.folds import with_folds
 from ensemble_operator.planner.given import given_plan
 from ensemble_operator.planner.open_stages import OpenStages
 from ensemble_operator.planner.plan import Plan
@@ -171,3 +172,19 @@ def test_a_plan_with_folds_is_what_its_cells_are_worth(
     assert [sum(column) for column in zip(*plan.work, strict=True)] == pytest.approx([1.0] * (members + 1))
     cells = {(device.node, device.name, member): batch for device, member, batch in plan.cells}
     assert given_plan(folded, cells).rate == pytest.approx(plan.rate, rel=1e-6)
+
+
+@settings(max_examples=40, derandomize=True, deadline=None)
+@given(parts=st.integers(1, 3), spare=st.integers(0, 1), lacking=st.integers(1, 2), place=st.integers(0, 100))
+def test_a_fold_that_is_added_joins_one_part_and_moves_nobody(parts: int, spare: int, lacking: int, place: int) -> None:
+    """A device has room for five; no other plan is worth what a move costs here."""
+    asked = replace(folds_of(5 * parts - lacking + 1, parts + spare, (1e-4, 1e-6), 0.02, mib=790), move_cost=0.5)
+    new = asked.members[place % len(asked.members)]
+    old = tuple(member for member in asked.members if member is not new)
+    before = make_plan(replace(asked, members=old, folds=tuple(filter(None, [as_one(old)]))), evaluations=100)
+    running = {(device.node, device.name, member): batch for device, member, batch in before.cells}
+    after = make_plan(replace(asked, running=running), evaluations=100)
+    assert {cell for cell in after.cells if cell[1] != new.name} <= set(before.cells)  # one may be idle now
+    assert len(set(after.problem.folded) - set(before.problem.folded)) == 1
+    cells = {(device.node, device.name, member): batch for device, member, batch in after.cells}
+    assert set(given_plan(asked, cells).problem.folded) == set(after.problem.folded)

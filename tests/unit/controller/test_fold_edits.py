@@ -1,0 +1,100 @@
+"""Folds that serve, of which one is edited or added: what the operator makes of it."""
+
+import hashlib
+import json
+import time
+from collections import Counter
+
+import pytest
+from sample_objects import A100, IMAGES, KINDS, ensemble, node, profile, stamped
+
+from ensemble_operator.api.ensemble import InferenceEnsemble
+from ensemble_operator.controller.cluster_state import GIVEN_UP, REFUSED
+from ensemble_operator.controller.decide import Decider
+from ensemble_operator.controller.records import record_of
+from ensemble_operator.controller.resource_kinds import ENSEMBLES
+from ensemble_operator.manifests.deployment import copy_objects
+from ensemble_runtime.config import RuntimeConfig
+
+EDITS = {"edited": "abCdef", "added first": "gabcdef", "added between": "abgcdef", "added last": "abcdefg"}
+"""A letter a member; a capital one has other weights."""
+
+
+def digest(letter):
+    return hashlib.sha256(letter.encode()).hexdigest()
+
+
+def folds(letters, **spec):
+    body = ensemble(**spec)
+    (one,) = body["spec"]["members"]
+    body["spec"]["members"] = [
+        one | {"name": letter.lower(), "model": one["model"] | {"sha256": digest(letter)}} for letter in letters
+    ]
+    return body
+
+
+def profiles(mib):
+    for letter in "abcCdefg":
+        for type_, seconds in ((A100, 1e-4), ("cpu-1", 1.0)):
+            body = profile(type_, mib)
+            body["metadata"] |= dict.fromkeys(("name", "uid"), digest(letter + type_)[:8])
+            body["spec"] |= {"model": {"sha256": digest(letter)}, "architecture": "1" * 16}
+            for point in body["spec"]["points"]:
+                point |= {"seconds": seconds} | ({"furtherSeconds": seconds / 5} if type_ == A100 else {})
+            yield body
+
+
+def decided(*bodies):
+    """By an operator that has just started, and knows what the cluster shows."""
+    state = {GIVEN_UP: {}, REFUSED: {}}
+    for body in bodies:
+        kind = KINDS[body["kind"]]
+        state[kind.plural, "n" if kind.namespaced else "", body["metadata"]["name"]] = record_of(kind, body)
+    return Decider(600 * 2**20, {})(state, time.monotonic() + 20)["n", "digits"]
+
+
+def made(decision, body, kind):
+    manifest = InferenceEnsemble.model_validate(record_of(ENSEMBLES, body).manifest())
+    objects = copy_objects(manifest, body["metadata"]["uid"], 0, decision.plans[0], decision.digests, IMAGES)
+    return [one for one in objects if one["kind"] == kind]
+
+
+def serving(decision, body):
+    (pod,) = made(decision, body, "Pod")
+    pod["metadata"] |= stamped("Pod", pod["metadata"]["name"])["metadata"]
+    pod["spec"] |= {"nodeName": decision.plans[0].devices[0].node}
+    return pod | {"status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}}
+
+
+def cells(plan):
+    """What executes, whichever GPU it is on: members that are computed together, and their batch size."""
+    together = {name: fold for fold in plan.problem.folded for name in fold}
+    found = {(device.name, frozenset(together.get(name, (name,))), size) for device, name, size in plan.cells}
+    return Counter((members, size) for _, members, size in found)
+
+
+@pytest.mark.parametrize("edit", EDITS)
+@pytest.mark.parametrize("spare", [0, 2], ids=["in its place", "beside it"])
+@pytest.mark.parametrize(("gpus", "mib"), [(1, 1024), (2, 9000)], ids=["whole", "in two parts"])
+def test_one_cell_changes(gpus, mib, spare, edit):
+    there = [node("n0", gpus=gpus + spare), *profiles(mib)]
+    old, new = (folds(letters, devices={"max": gpus}) for letters in ("abcdef", EDITS[edit]))
+    before = decided(old, *there)
+    after = decided(new, serving(before, old), *there)
+    was, now = cells(before.plans[0]), cells(after.plans[0])
+    assert was.total() == gpus
+    assert Counter((members - {"g"}, size) for members, size in now.elements()) == was
+    assert (now - was).total() == (edit != "edited")
+    assert set(before.plans[0].devices).isdisjoint(after.plans[0].devices) == bool(spare)
+    assert cells(decided(new, serving(after, new), *there).plans[0]) == now
+
+
+def test_folds_that_no_node_has_room_for_are_one_in_each_pod():
+    body = folds("abcdef")
+    decision = decided(body, node("n0"), node("n1"), *profiles(9000))
+    texts = [one["data"]["config.json"] for one in made(decision, body, "ConfigMap")]
+    head, shard = sorted(
+        (RuntimeConfig.model_validate(json.loads(text)) for text in texts), key=lambda c: bool(c.shard)
+    )
+    assert head.folds == decision.plans[0].problem.folded == (("a", "b", "c"), ("d", "e", "f"))
+    assert shard.folds == (tuple(member.name for member in shard.members),)
