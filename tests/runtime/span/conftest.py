@@ -86,6 +86,11 @@ class Runtime:
         self.until(lambda: self.get("/v2/health/ready")[0] == 200 or self._dead())
         return self
 
+    def complete(self) -> Runtime:
+        """Itself, as soon as all its cells are ready: a quorum, or one cell of each member, is so before."""
+        self.until(lambda: '"message": "ready"' in self.log or self._dead())
+        return self.ready()
+
     def _dead(self) -> bool:
         assert self.process.poll() is None, self.log[-6000:]
         return False
