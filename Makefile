@@ -105,7 +105,7 @@ bench-plumbing: $(DEV_READY) ## Requests/s of tiny members against a bare server
 bench-gateways: $(DEV_READY) ## What further gateways bring, or cost where there is no core for them (needs wrk)
 	$(BIN)/python benchmarks/gateways.py
 
-bench-before: $(DEV_READY) ## Whether the way in is slower than at another commit: BASE=HEAD~1 (needs wrk)
+bench-before: $(DEV_READY) ## Whether serving is slower than at another commit: BASE=HEAD~1 [ONLY=planned] (needs wrk)
 	$(BIN)/python benchmarks/before.py
 
 bench-waits: $(DEV_READY) ## How long small requests wait beside large ones

@@ -16,6 +16,10 @@ from numpy.typing import NDArray
 SCRIPT = Path(__file__).parent / "load.lua"
 
 
+class FailedRequestsError(RuntimeError):
+    """An answer was missing or no success: a benchmark of errors is none."""
+
+
 @dataclass(frozen=True)
 class Target:
     """A URL and the one request that it gets."""
@@ -65,7 +69,8 @@ def wrk(target: Target, connections: int, seconds: float, warm: float = 0) -> Lo
             weigh; with a warm-up only answers within the counted seconds are counted, which is the steady state.
 
     Raises:
-        RuntimeError: an answer was missing or no success (a benchmark of errors is none), or there is no wrk.
+        FailedRequestsError: not all were answered.
+        RuntimeError: there is no wrk.
     """
     if shutil.which("wrk") is None:
         raise RuntimeError("wrk is not installed; on Debian: apt-get install wrk")
@@ -81,7 +86,7 @@ def wrk(target: Target, connections: int, seconds: float, warm: float = 0) -> Lo
         )  # fmt: skip
     found = json.loads(done.stdout.splitlines()[-1])
     if found["errors"] or not found["answers"]:
-        raise RuntimeError(f"{target.url}: {found['answers']} answers, {found['errors']} failures")
+        raise FailedRequestsError(f"{target.url}: {found['answers']} answers, {found['errors']} failures")
     return Load(found["per_second"], found["p50_ms"], found["p99_ms"])
 
 
