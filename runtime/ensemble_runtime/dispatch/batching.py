@@ -9,6 +9,7 @@ import asyncio
 import logging
 import math
 import os
+from array import array
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
@@ -109,11 +110,11 @@ class Batcher:
         self._partial = PartialRequests(arena)
         self._timeout = config.serving.timeout_ms / 1000
         quorum = config.serving.quorum
-        self._needed = quorum.min_members if quorum else len(self._combined)
+        self._needed = min(quorum.min_members, len(self._combined)) if quorum else len(self._combined)
         self._health = HealthReader(arena, self._needed)
         self._patience = quorum.deadline_ms / 1000 if quorum else math.inf
-        self._timeouts = np.full(geometry.slots, math.inf)
-        self._deadlines = np.full(geometry.slots, math.inf)
+        # Not numpy's: they are written a word at a time; see `Arena`.
+        self._timeouts, self._deadlines = (array("d", [math.inf] * geometry.slots) for _ in range(2))
         self._sweep: asyncio.TimerHandle | None = None
         self._shortest = min(self._timeout, self._patience)
         loop.add_reader(self._doorbell, self._read_completions)
@@ -166,7 +167,8 @@ class Batcher:
         now = self._loop.time()
         if now >= self._next_sample and options.only is None and (self._members_here or options.individually):
             lease.sampled, self._next_sample = True, now + _SAMPLE_SECONDS
-        needed = min(self._needed if options.min_members is None else options.min_members, len(self._combined))
+        combined = len(self._combined)
+        needed = self._needed if options.min_members is None else min(options.min_members, combined)
         requests.flags[slot] = (
             (DISAGREE if options.disagreement else 0)
             | (INDIVIDUAL if options.individually or (self._sums and self._comes_apart(lease, needed)) else 0)
@@ -175,8 +177,8 @@ class Batcher:
         )
         requests.min_members[slot] = needed
         requests.phase[slot] = OPEN
-        requests.remaining[slot] = rows * len(self._combined)
-        requests.shadowed[slot] = rows * (len(self._names) - len(self._combined))
+        requests.remaining[slot] = rows * combined
+        requests.shadowed[slot] = rows * len(self._shadows)
         if not self._fixed_inputs:
             for i, shape in enumerate(lease.shapes):
                 self._arena.requests.input_shapes[slot, i, : len(shape)] = shape
@@ -333,13 +335,12 @@ class Batcher:
     def _watch(self, slot: int, options: Options, now: float) -> None:
         """Set a request's deadlines; one timer checks all of them."""
         arrival = now - options.age
-        timeout = options.timeout or self._timeout
+        shortest = timeout = options.timeout or self._timeout
         self._timeouts[slot] = arrival + timeout
         patience = options.deadline or self._patience
         if patience < math.inf:
-            patience = min(patience, timeout)  # at its timeout a quorum still makes an answer
-            self._deadlines[slot] = arrival + patience
-        shortest = min(timeout, patience)
+            shortest = min(patience, timeout)  # at its timeout a quorum still makes an answer
+            self._deadlines[slot] = arrival + shortest
         if shortest < self._shortest:
             self._shortest = shortest
             if self._sweep is not None:
@@ -355,11 +356,11 @@ class Batcher:
         self._sweep = None
         self._flush()  # a request must be sent before a control about it
         now = self._loop.time()
-        for slot in np.flatnonzero(self._deadlines <= now).tolist():
+        for slot in np.flatnonzero(np.less_equal(self._deadlines, now)).tolist():
             self._deadlines[slot] = now + _DEAD_COMBINER_GRACE
             self._control(self._leases[slot], EXPIRE)
             self._timeouts[slot] = max(self._timeouts[slot], now + _QUORUM_GRACE)
-        for slot in np.flatnonzero(self._timeouts <= now).tolist():
+        for slot in np.flatnonzero(np.less_equal(self._timeouts, now)).tolist():
             if (lease := self._leases[slot]) is not None:
                 # The gateway decides this itself: the combiner may be dead or busy.
                 self._control(lease, CANCEL)

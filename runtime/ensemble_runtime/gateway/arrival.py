@@ -221,7 +221,9 @@ class Arrival:
         if StagedInputs.needed(request, inference.booleans):
             self._staged = StagedInputs(inference.config.inputs, request, lease, inference.regions)
             room = self._staged.room
-        if request.binary:
+        if len(request.binary) == 1:
+            self._view = room(request.binary[0])
+        elif request.binary:
             self._view, *self._views = map(room, request.binary)
 
     def _fill(self, data: memoryview | bytes) -> None:

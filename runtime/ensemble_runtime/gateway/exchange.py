@@ -40,7 +40,7 @@ class Exchange(Arrival):
 
     def conclude(self, done: Callable[[Answer], None]) -> None:
         """The body is complete: send it on, once a thread has decoded what would hold up the event loop."""
-        if not self._is_long():
+        if self._request is not None or not self._is_long():
             self._submit(done)
             return
         decoding = asyncio.get_running_loop().run_in_executor(None, self._decode)
@@ -63,7 +63,8 @@ class Exchange(Arrival):
                 self._staged = None
             self._done = done
             if self._refusal is None and self._lease is not None and self._request is not None:
-                self._forget_body()
+                if self._body:
+                    self._forget_body()
                 self._submitted = perf_counter_ns()
                 options, age = self._request.options, self._submitted - self._started
                 if age > _NOTICEABLE_NS:

@@ -182,7 +182,7 @@ class FastLane(asyncio.BufferedProtocol):
         at, end = 0, len(view)
         while at < end:
             if self._state == _BODY:
-                count = min(self._missing, end - at)
+                count = end - at if end - at < self._missing else self._missing  # `min` costs several times as much
                 self._exchange.feed(view[at : at + count])
                 at += count
                 self._missing -= count
@@ -197,7 +197,7 @@ class FastLane(asyncio.BufferedProtocol):
                         self._hand_over(bytes(view[at:end]))
                         return
                     break
-                raw = bytes(view[at:cut])
+                raw = view[at:cut].tobytes()
                 heads = self._entrance.heads
                 head = heads.known(raw) or heads.read(raw)
                 if head is None:
@@ -304,7 +304,7 @@ class FastLane(asyncio.BufferedProtocol):
         if self._paused:
             self._paused = False
             self._transport.resume_reading()
-        if not self._advancing:
+        if (self._held or self._ended) and not self._advancing:
             self._resume()
 
     def _resume(self) -> None:

@@ -79,27 +79,27 @@ class JointWrites:
             file: What `file` has said of it; None: write now.
             data: An answer.
         """
-        waiting = self._waiting
-        if transport in waiting or len(waiting) == _MOST:
+        if transport in self._waiting or len(self._waiting) == _MOST:
             self.flush()
-        if file is None or len(data) > _ROOM:
+        waiting, size = self._waiting, len(data)
+        if file is None or size > _ROOM:
             transport.write(data)
             return
         place = len(waiting)
         if not place:
             self._loop.call_soon(self.flush)
-        self._room[place * _ROOM : place * _ROOM + len(data)] = data
-        self._files[place], self._lengths[place] = file, len(data)
+        start = place * _ROOM
+        self._room[start : start + size] = data
+        self._files[place], self._lengths[place] = file, size
         waiting[transport] = data
 
     def flush(self) -> None:
         """Write what waits. To be called before a connection is closed, or passed on."""
-        waiting = list(self._waiting.items())
-        self._waiting.clear()
+        waiting, self._waiting = self._waiting, {}
         # Behind what a transport holds back; and a closed connection's file may be another one by now.
-        free = [not (transport.is_closing() or transport.get_write_buffer_size()) for transport, _ in waiting]
+        free = [not (transport.is_closing() or transport.get_write_buffer_size()) for transport in waiting]
         sent = self._submit(len(waiting)) if all(free) and len(waiting) > 1 else {}
-        for place, (transport, data) in enumerate(waiting):
+        for place, (transport, data) in enumerate(waiting.items()):
             if (count := sent.get(place, 0)) < len(data) and not transport.is_closing():
                 transport.write(data[max(count, 0) :])  # it tells of errors, too
 
