@@ -22,17 +22,12 @@ from ensemble_runtime.shm.codes import (
     ARRIVED,
     CODE,
     CODE_MASK,
-    DISAGREE,
-    DONE,
     FIRST_ROW,
-    GENERATION,
     MEMBER_SHIFT,
     ROW_COUNT,
-    SETTLED,
     SLOT,
-    VERDICT,
 )
-from ensemble_runtime.shm.entries import ENTRY, WORDS, Entries, rows_of, rows_of_words
+from ensemble_runtime.shm.entries import WORDS, Entries, rows_of, rows_of_words
 
 _FEW = 16
 """Up to so many reports are processed faster one by one than together by numpy."""
@@ -66,7 +61,6 @@ class Combiner:
         self._status = arena.status.reshape(-1).data
         self._remaining = arena.requests.remaining.data
         self._row_count = arena.requests.row_count.data
-        self._flags, self._generation = arena.requests.flags.data, arena.requests.generation.data
         self._every_slot = np.arange(arena.geometry.slots, dtype=np.uint32)
         self._completions = CompletionTracker(arena, self._accumulators, self._combined)
 
@@ -189,10 +183,7 @@ class Combiner:
         for slot in slots:
             self._remaining[slot] = 0
         self._accumulators.combine_all(rows)
-        for slot in slots:
-            if self._flags[slot] & DISAGREE:
-                self._accumulators.write_disagreement(slot, self._combined)
-            self._completions.completions.append(ENTRY.pack(slot, self._generation[slot], DONE, True))
+        self._completions.done(slots)
 
     def _process_one(self, member: int, entries: Entries) -> None:
         if self._late is not None:
@@ -294,10 +285,11 @@ class Combiner:
             self._arena.status[member, rows] = ARRIVED
             self._add(rows, self._first(rows), member, place)
             self._completions.accumulated[rows] += 1
+            if remaining == count:
+                rows = self._arena.requests.rows(slot)
+                self._completions.accumulated[rows] = 0
         if remaining == count:
-            whole = self._arena.requests.rows(slot)
-            self._completions.accumulated[whole] = 0
-            self._complete(self._every_slot[slot : slot + 1], whole)
+            self._complete(self._every_slot[slot : slot + 1], rows)
 
     def _first(self, rows: Rows) -> bool | NDArray[np.bool_]:
         """Which rows have accumulated nothing yet; a bool where that is so for all or none of them."""
@@ -362,20 +354,10 @@ class Combiner:
             for slot in slots.tolist():
                 self._completions.decide(slot)
             return
-        arena = self._arena
-        if np.bitwise_or.reduce(flags := arena.requests.flags.take(slots)) & DISAGREE:
-            for slot in slots[(flags & DISAGREE) != 0].tolist():
-                self._accumulators.write_disagreement(slot, self._combined)
-        records = np.empty((len(slots), WORDS), np.uint32)
-        records[:, SLOT] = slots
-        records[:, GENERATION] = arena.requests.generation.take(slots)
-        records[:, VERDICT] = DONE
-        records[:, SETTLED] = 1
-        if len(self._combined) < len(self._config.members):
-            records[:, SETTLED] = settled = arena.requests.shadowed.take(slots) == 0
-            self._completions.closed[slots] = ~settled
-            self._completions.closed_count += int(np.count_nonzero(~settled))
-        self._completions.completions.append(records.tobytes())
+        if len(slots) <= _FEW and len(self._combined) == len(self._config.members):
+            self._completions.done(slots.tolist())
+        else:
+            self._completions.done_in_bulk(slots)
 
     def _process_irregular(self, member: int, entry: NDArray[np.uint32]) -> None:
         """The slow path: one report with any code, of a request in any state."""

@@ -1,6 +1,6 @@
-"""Decides on single requests: answered, and by which members, failed, or still waiting.
+"""Decides on requests: answered, and by which members, failed, or still waiting.
 
-The combiner completes whole batches at once where it can. What it cannot comes here: requests with a failure or an
+The combiner completes whole batches at once where it can. Others are decided one by one: requests with a failure or an
 expired deadline, outputs of variable shape, and the requests that a new combiner finds after a crash.
 """
 
@@ -10,6 +10,7 @@ import logging
 from collections.abc import Sequence
 
 import numpy as np
+from numpy.typing import NDArray
 
 from ensemble_runtime.combine.output_accumulators import OutputAccumulators
 from ensemble_runtime.members.checks import first_line
@@ -23,23 +24,28 @@ from ensemble_runtime.shm.codes import (
     DONE_FAILED,
     DONE_PARTIAL,
     EXPIRE,
+    GENERATION,
     MISSHAPEN,
     NOTHING,
+    SETTLED,
+    SLOT,
+    VERDICT,
 )
-from ensemble_runtime.shm.entries import ENTRY
+from ensemble_runtime.shm.entries import ENTRY, WORDS
 
 log = logging.getLogger(__name__)
 
 
 class CompletionTracker:
-    """Completes requests one by one, and keeps track of those that cannot be completed in a batch."""
+    """Completes requests, and keeps track of those that cannot be completed in a batch."""
 
-    def __init__(self, arena: Arena, accumulators: OutputAccumulators, combined: Sequence[int]) -> None:
+    def __init__(self, arena: Arena, accumulators: OutputAccumulators, combined: list[int]) -> None:
         """`combined`: the members that enter the answer."""
         self._arena = arena
         self._config = arena.config
         self._accumulators = accumulators
         self._combined = combined
+        self._flags, self._generation = arena.requests.flags.data, arena.requests.generation.data
         self.accumulated = np.zeros(arena.geometry.rows, np.uint16)
         """How many members each row has accumulated; not kept for requests of one row."""
         self.closed = np.zeros(arena.geometry.slots, np.bool_)
@@ -50,6 +56,30 @@ class CompletionTracker:
         self._expired: set[int] = set()
         self.completions: list[bytes] = []
         """Records for the gateways."""
+
+    def done(self, slots: Sequence[int]) -> None:
+        """These requests have their answer from all members, none of which is a shadow."""
+        for slot in slots:
+            if self._flags[slot] & DISAGREE:
+                self._accumulators.write_disagreement(slot, self._combined)
+            self.completions.append(ENTRY.pack(slot, self._generation[slot], DONE, True))
+
+    def done_in_bulk(self, slots: NDArray[np.uint32]) -> None:
+        """The same by numpy, which is quicker for many; shadows may still be at work on them."""
+        arena = self._arena
+        if np.bitwise_or.reduce(flags := arena.requests.flags.take(slots)) & DISAGREE:
+            for slot in slots[(flags & DISAGREE) != 0].tolist():
+                self._accumulators.write_disagreement(slot, self._combined)
+        records = np.empty((len(slots), WORDS), np.uint32)
+        records[:, SLOT] = slots
+        records[:, GENERATION] = arena.requests.generation.take(slots)
+        records[:, VERDICT] = DONE
+        records[:, SETTLED] = 1
+        if len(self._combined) < len(self._config.members):
+            records[:, SETTLED] = settled = arena.requests.shadowed.take(slots) == 0
+            self.closed[slots] = ~settled
+            self.closed_count += int(np.count_nonzero(~settled))
+        self.completions.append(records.tobytes())
 
     def resume(self, slot: int) -> None:
         """Continue a request of the last combiner, while the gateway goes on writing the request table."""
