@@ -106,3 +106,20 @@ def test_a_resnet_and_a_vision_transformer_are_one_ensemble(tmp_path: Path) -> N
     np.testing.assert_allclose(own[0], logits, atol=1e-2)
     each = [np.exp(scores - scores.max()) / np.exp(scores - scores.max()).sum() for scores in own]
     np.testing.assert_allclose(found[0], np.mean(each, axis=0), atol=1e-4)
+
+
+def test_a_classifier_of_timm_answers_as_timm_does(tmp_path: Path) -> None:
+    import timm
+    from PIL import Image
+
+    name = "timm/resnet18.a1_in1k"
+    coarse = np.random.default_rng(0).integers(0, 256, (12, 16, 3), np.uint8)
+    image = Image.fromarray(coarse).resize((320, 240))
+    with served(manifest_of(tmp_path, [name], "--image", "any")) as url:
+        found = answered(url, "image", "UINT8", (1, 240, 320, 3), np.ravel(image).tolist())
+    model = timm.create_model(f"hf-hub:{name}", pretrained=True).eval()
+    pixels = timm.data.create_transform(**timm.data.resolve_model_data_config(model))(image)
+    with torch.no_grad():
+        expected = torch.softmax(model(pixels[None]), -1).numpy()
+    assert found.argmax() == expected.argmax()
+    np.testing.assert_allclose(found, expected, atol=1e-2)  # Pillow rounds what it has scaled

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import sys
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import redirect_stdout
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,6 +24,7 @@ from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.members.checks import difference, first_line
 from ensemble_runtime.members.published import images_of
 from ensemble_runtime.members.tokenizer import TOKENS
+from ensemble_runtime.model_description import ImagePreparation
 
 _HEADS = ("ForSequenceClassification", "ForTokenClassification")
 """Of a model whose class ends so, the scores count; of any other, what it makes of a text before its head."""
@@ -104,8 +105,7 @@ def export(request: ExportRequest) -> dict[str, str]:
         warnings.simplefilter("ignore")
         try:
             config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False, **said)
-            of_images = (config.architectures or [""])[0].endswith("ForImageClassification")
-            puts_out = (_export_images if of_images else _export_texts)(name, said, config, folder)
+            puts_out = _exporter(config)(name, said, config, folder)
         except (ModelInvalidError, ModelUnavailableError):
             raise
         except OSError as error:
@@ -115,6 +115,12 @@ def export(request: ExportRequest) -> dict[str, str]:
         except Exception as error:  # transformers and torch raise whatever they like
             raise ModelInvalidError(f"{request.repository}: cannot be exported: {first_line(error)}") from error
     return {"file": str(folder / "model.onnx"), "output": puts_out}
+
+
+def _exporter(config: Any) -> Callable[[str, Mapping[str, str], Any, Path], str]:
+    if config.model_type == "timm_wrapper":
+        return _export_timm
+    return _export_images if (config.architectures or [""])[0].endswith("ForImageClassification") else _export_texts
 
 
 def _export_texts(name: str, said: Mapping[str, str], config: Any, folder: Path) -> str:
@@ -143,13 +149,32 @@ def _export_images(name: str, said: Mapping[str, str], config: Any, folder: Path
     images = None if processor is None else images_of(json.loads(Path(processor).read_bytes()))
     if processor is None or images is None:
         raise ModelInvalidError(f"{name}: no {_PROCESSOR} says which pixels it takes of an image")
-    model = _Scores(_loaded(getattr(transformers, config.architectures[0]), name, said).eval())
-    folder.mkdir(parents=True, exist_ok=True)
+    puts_out = _write_classifier(_loaded(getattr(transformers, config.architectures[0]), name, said), images, folder)
     copyfile(processor, folder / _PROCESSOR)
-    model.model.config.save_pretrained(folder)
+    return puts_out
+
+
+def _export_timm(name: str, said: Mapping[str, str], config: Any, folder: Path) -> str:
+    """Its ``config.json`` also says what it gets of an image."""
+    if ":" in config.architecture or "checkpoint_path" in (config.model_args or ()):  # timm would unpickle that file
+        raise ModelInvalidError(f"{name}: its config.json points to another model or a checkpoint; save it whole")
+    if not config.num_labels:
+        raise ModelInvalidError(f"{name}: has no classes, only features; train a classifier on it, and export that")
+    images = images_of(config.to_dict())
+    if images is None:
+        raise ModelInvalidError(f"{name}: no `pretrained_cfg` in config.json says which pixels it takes of an image")
+    if config.model_args:  # timm notes it of a head that was trained anew, and transformers would pass it twice
+        config.model_args.pop("num_classes", None)
+    model = _loaded(transformers.TimmWrapperForImageClassification, name, {**said, "config": config})
+    return _write_classifier(model, images, folder)
+
+
+def _write_classifier(model: Any, images: ImagePreparation, folder: Path) -> str:
+    folder.mkdir(parents=True, exist_ok=True)
+    model.config.save_pretrained(folder)
     pixels = torch.rand(5, 3, images.height, images.width, generator=torch.Generator().manual_seed(0))
     traced, tried = ({"pixel_values": part} for part in (pixels[:2], pixels[2:]))
-    _write(model, traced, tried, {0: "rows"}, "logits", folder / "model.onnx")
+    _write(_Scores(model.eval()), traced, tried, {0: "rows"}, "logits", folder / "model.onnx")
     return "logits"
 
 
@@ -164,7 +189,7 @@ def _opened(name: str, said: Mapping[str, str], config: Any) -> tuple[_Answers, 
     return _Answers(encoder.eval(), pooling), "sentence_embedding" if pooling else "last_hidden_state"
 
 
-def _loaded(kind: Any, name: str, said: Mapping[str, str], but: str | None = None) -> Any:
+def _loaded(kind: Any, name: str, said: Mapping[str, Any], but: str | None = None) -> Any:
     """A model with all its weights, but for those of a part that is not needed."""
     model, loaded = kind.from_pretrained(
         name, dtype=torch.float32, use_safetensors=True, output_loading_info=True, **said

@@ -101,6 +101,31 @@ def test_a_classifier_of_images_keeps_its_classes_and_what_it_gets_of_an_image(t
     assert found.images is not None and (found.images.height, found.images.width) == (16, 16)
 
 
+def test_so_does_one_of_timm(tmp_path: Path) -> None:
+    import onnxruntime
+    import timm
+
+    model = timm.create_model("test_resnet", num_classes=3).eval()
+    timm.models.save_for_hf(model, tmp_path, {"label_names": ["cat", "dog", "cow"]}, safe_serialization=True)
+    config = json.loads((tmp_path / "config.json").read_text())
+    refused = {
+        "points to another model or a checkpoint": {"model_args": {"checkpoint_path": str(tmp_path / "weights.pth")}},
+        "has no classes": {"num_classes": 0, "label_names": None, "pretrained_cfg": {}},
+    }
+    for why, changes in refused.items():
+        (tmp_path / "config.json").write_text(json.dumps(config | changes))
+        with pytest.raises(ModelInvalidError, match=why):
+            exported(tmp_path)
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    written = exported(tmp_path)
+    (found,) = describe(DescriptionRequest(files=(written["file"],)), tmp_path / "cache")
+    assert [(output.name, output.classes) for output in found.sample.outputs] == [("logits", ("cat", "dog", "cow"))]
+    assert found.images is not None and (3, found.images.height, found.images.width) == model.default_cfg["input_size"]
+    pixels = torch.rand(1, *model.default_cfg["input_size"])
+    (scores,) = onnxruntime.InferenceSession(written["file"]).run(None, {"pixel_values": pixels.numpy()})
+    np.testing.assert_allclose(scores, model(pixels).detach(), atol=1e-4)
+
+
 def test_a_tokenizer_that_cannot_pad_is_told(repository: Callable[..., Path]) -> None:
     folder = repository("BertForSequenceClassification")
     (folder / "tokenizer_config.json").write_text(json.dumps({"tokenizer_class": "PreTrainedTokenizerFast"}))
