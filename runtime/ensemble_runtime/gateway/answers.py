@@ -94,10 +94,7 @@ class Answer:
     @property
     def long(self) -> bool:
         """Whether to join its parts would hold up others."""
-        for part in self.parts:  # noqa: SIM110 (each answer is asked, and a generator costs twice as much)
-            if type(part) is memoryview:
-                return True
-        return False
+        return memoryview in map(type, self.parts)
 
     def response(self, keep_alive: bool) -> bytes:
         """The bytes of the whole HTTP/1.1 response."""
