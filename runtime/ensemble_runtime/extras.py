@@ -23,7 +23,7 @@ EXTRAS = {
         "pynvml",
         "uvloop",
     ),
-    "export": ("onnxscript", "transformers"),
+    "export": ("onnxscript", "timm", "transformers"),
     "torch": ("torch",),
 }
 """Modules by the extra that brings them."""
