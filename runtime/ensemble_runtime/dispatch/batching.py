@@ -17,7 +17,7 @@ import numpy as np
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.dispatch.agreements import Agreements
-from ensemble_runtime.dispatch.health import HealthReader, queued_rows
+from ensemble_runtime.dispatch.health import HealthReader, members_needed, queued_rows
 from ensemble_runtime.dispatch.leases import ENDED, WAITING, RowLease, Tensors
 from ensemble_runtime.dispatch.outcomes import Outcomes
 from ensemble_runtime.dispatch.partial_requests import PartialRequests
@@ -110,7 +110,7 @@ class Batcher:
         self._partial = PartialRequests(arena)
         self._timeout = config.serving.timeout_ms / 1000
         quorum = config.serving.quorum
-        self._needed = min(quorum.min_members, len(self._combined)) if quorum else len(self._combined)
+        self._needed = members_needed(config)
         self._health = HealthReader(arena, self._needed)
         self._patience = quorum.deadline_ms / 1000 if quorum else math.inf
         # Not numpy's: they are written a word at a time; see `Arena`.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.dispatch.port import CellStatus, Health, RemoteStatus
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import FAILED, READY, ROW_COUNT, STATE_NAMES
@@ -34,6 +35,9 @@ class HealthReader:
         reasons = []
         if len(self._combined) - len(unserved) < self._needed:
             reasons.append(f"no worker is ready for {', '.join(unserved)}{self._errors_of(unserved)}")
+        elif arena.starting[0]:
+            late = [*dict.fromkeys(cell.member for cell in cells if cell.state != STATE_NAMES[READY])]
+            reasons.append(f"still starting {', '.join(late)}{self._errors_of(late)}".rstrip())
         if "combiner" not in processes:
             trouble = f"; its last error: {text}" if (text := arena.combiner_error.get()) else ""
             reasons.append(f"the combination process is being restarted{trouble}")
@@ -78,6 +82,12 @@ class HealthReader:
             errors=errors,
             observed_device=arena.observed[process].get(),
         )
+
+
+def members_needed(config: RuntimeConfig) -> int:
+    """The fewest members of an answer."""
+    combined, quorum = sum(not member.shadow for member in config.members), config.serving.quorum
+    return min(quorum.min_members, combined) if quorum else combined
 
 
 def queued_rows(arena: Arena, member: int) -> int:

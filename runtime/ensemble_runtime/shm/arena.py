@@ -201,6 +201,8 @@ class Arena:
         """BATCHES, ROWS, BUSY_NANOSECONDS and ERRORS."""
         self.served = self._cut.words(cells)
         """Whether a cell of a device here has ever been ready."""
+        self.starting = self._cut.words(1)
+        """Whether a cell that fails would still end the runtime: it is not ready. Written by the supervisor."""
         self.failed_batches = self._cut.words(cells)
         """Those since a cell has last answered a request."""
         self.resting = self._cut.words(cells)

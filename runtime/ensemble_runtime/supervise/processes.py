@@ -1,4 +1,4 @@
-"""What the supervisor knows of its processes, and which of them hang."""
+"""What the supervisor knows of its processes: whether all have started, and which of them hang."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
+from ensemble_runtime.dispatch.health import members_needed
 from ensemble_runtime.errors import StartupError
-from ensemble_runtime.shm.arena import Arena, gateway_roles
-from ensemble_runtime.shm.codes import READY
+from ensemble_runtime.shm.arena import SERVICES, Arena, gateway_roles
+from ensemble_runtime.shm.codes import FAILED, READY
 
 log = logging.getLogger(__name__)
 
@@ -87,6 +88,20 @@ def _asked(records: Mapping[str, ProcessRecord]) -> bool:
     return any(record.asked for record in records.values())
 
 
+def has_started(arena: Arena) -> bool:
+    """Whether the combiner and all cells have been ready, but for those of absent shards that no answer needs."""
+    config = arena.config
+    remotes = {remote.name for remote in config.remotes}
+    served = set()
+    for index, cell in enumerate(config.cells):
+        if arena.state[index] == READY or arena.served[index]:  # it may have lost its GPU since
+            served.add(cell.member)
+        elif cell.device not in remotes or arena.state[index] != FAILED:
+            return False
+    enough = sum(member.name in served and not member.shadow for member in config.members) >= members_needed(config)
+    return enough and bool(arena.service_pids[SERVICES.index(COMBINER)])
+
+
 def hanging(arena: Arena, records: Mapping[str, ProcessRecord], *, started: bool) -> Iterator[int]:
     """Pids of processes that hang: stopped, deaf, computing, combining or starting for longer than is allowed.
 
@@ -119,12 +134,11 @@ def hanging(arena: Arena, records: Mapping[str, ProcessRecord], *, started: bool
         late = now - record.started_at > serving.startup_timeout_ms / 1000
         for cell in cells if record.pid else ():
             name = arena.config.cells[cell].member
-            starting = late and arena.state[cell] < READY
-            if starting and not started:
+            if late and not started and arena.state[cell] != READY:
                 limit = f"{serving.startup_timeout_ms / 1000:g} s (serving.startupTimeoutMs)"
                 trouble = f": {text}" if (text := arena.errors[cell].get()) else ""
                 raise StartupError(f"member '{name}' was not ready within {limit}{trouble}")
-            if starting or _longer(arena.batch_started[cell], patience):
+            if (late and arena.state[cell] < READY) or _longer(arena.batch_started[cell], patience):
                 log.error("cell hangs", extra={"member": name, "pid": record.pid})
                 yield record.pid
                 break

@@ -25,7 +25,7 @@ from ensemble_runtime.errors import StartupError
 from ensemble_runtime.members.storage import FetchedModel
 from ensemble_runtime.parent import adopt_orphans
 from ensemble_runtime.shm.arena import SERVICES, Arena
-from ensemble_runtime.shm.codes import FAILED, READY, STARTING
+from ensemble_runtime.shm.codes import FAILED, STARTING
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.span import laid_out
 from ensemble_runtime.supervise import fork_server, recovery
@@ -48,6 +48,7 @@ from ensemble_runtime.supervise.processes import (
     ProcessRecord,
     UnannouncedExits,
     hanging,
+    has_started,
 )
 from ensemble_runtime.workers.prediction_process import run_prediction
 from ensemble_runtime.workers.remote.remote_process import run_remote
@@ -110,7 +111,6 @@ class Supervisor:
     _port: int = field(init=False)
     _kinds: tuple[DeviceKind | None, ...] = field(init=False)
     """Of each prediction process's device; None: a remote."""
-    _started: bool = False
     _gateways: Gateways = field(init=False)
     _unserved: bool = False
     """Whether some member has no worker now."""
@@ -130,6 +130,11 @@ class Supervisor:
         if any(map(self._from_fork_server, processes)):
             roles = [FORK_SERVER, *roles, SPARE]
         self._records = {role: ProcessRecord() for role in roles}
+        self.arena.starting[0] = 1
+
+    @property
+    def _started(self) -> bool:
+        return not self.arena.starting[0]
 
     # -- the loop -----------------------------------------------------------------------------------------------------
 
@@ -159,7 +164,7 @@ class Supervisor:
         sources = select.poll()  # `select` knows only the first 1,024 descriptors
         for source in filter(None, (wakeup, self._channel)):
             sources.register(source, select.POLLIN)
-        tick = _SHORT_TICK if self._unserved else _TICK
+        tick = _SHORT_TICK if self._unserved or not self._started else _TICK
         readable = {descriptor for descriptor, _ in sources.poll(tick * 1e3)}
         if wakeup.fileno() in readable:
             numbers = wakeup.recv(4096)
@@ -394,9 +399,6 @@ class Supervisor:
             kill(pid)
         members = range(self.arena.geometry.members)
         self._unserved = sum(recovery.skip_abandoned(self.arena, self.doorbells, member) for member in members) > 0
-        combiner_ready = self.arena.service_pids[SERVICES.index(COMBINER)]
-        # A cell that was ready may have lost its GPU since.
-        cells = zip(self.arena.state, self.arena.served, strict=True)
-        if not self._started and combiner_ready and all(state == READY or served for state, served in cells):
-            self._started = True
+        if not self._started and has_started(self.arena):
+            self.arena.starting[0] = 0
             log.info("ready", extra={"port": self._port})

@@ -20,6 +20,7 @@ from typing import Any
 
 import numpy as np
 import onnx
+import onnx.parser
 import psutil
 import pytest
 from numpy.typing import NDArray
@@ -85,11 +86,6 @@ class Runtime:
         """Itself, as soon as it is ready."""
         self.until(lambda: self.get("/v2/health/ready")[0] == 200 or self._dead())
         return self
-
-    def complete(self) -> Runtime:
-        """Itself, as soon as all its cells are ready: a quorum, or one cell of each member, is so before."""
-        self.until(lambda: '"message": "ready"' in self.log or self._dead())
-        return self.ready()
 
     def _dead(self) -> bool:
         assert self.process.poll() is None, self.log[-6000:]
@@ -225,7 +221,7 @@ class Models:
 
 @pytest.fixture(scope="session")
 def models(tmp_path_factory: pytest.TempPathFactory) -> Models:
-    """m0 to m3; `rooted` is m3, but NaN where the first column is negative."""
+    """m0 to m3; `rooted` is m3, but NaN where the first column is negative; `endless` never answers."""
     folder, random = tmp_path_factory.mktemp("onnx"), np.random.default_rng(0)
     names = (*HEAD_MEMBERS, *SHARD_MEMBERS)
     matrices = {name: random.normal(size=(COLUMNS, CLASSES)).astype("f4") for name in names}
@@ -234,6 +230,7 @@ def models(tmp_path_factory: pytest.TempPathFactory) -> Models:
     rooted = [("MatMul", ["x", "w"], "z"), ("Softmax", ["z"], "p"), ("MatMul", ["x", "first"], "f"),
               ("Sqrt", ["f"], "s"), ("Sub", ["s", "s"], "zero"), ("Add", ["p", "zero"], "y")]  # fmt: skip
     _save(folder / "rooted.onnx", matrices["m3"], rooted)
+    _save_endless(folder / "endless.onnx", folder / "m3.onnx")
     stacking = random.random((len(names) * CLASSES, CLASSES), "f4")
     _save(folder / "stacked.onnx", stacking, [("MatMul", ["x", "w"], "y")])
     return Models(folder, matrices, stacking)
@@ -250,6 +247,23 @@ def _save(path: Path, matrix: NDArray[np.float32], nodes: list[tuple[str, list[s
         [numpy_helper.from_array(matrix, "w"), numpy_helper.from_array(first, "first")],
     )  # fmt: skip
     onnx.save(helper.make_model(graph, opset_imports=[helper.make_opsetid("", 17)], ir_version=9), str(path))
+
+
+def _save_endless(path: Path, like: Path) -> None:
+    text = """
+        endless (float[rows, 4] x) => (float[rows, 3] y) {
+            times = Constant<value = int64 {4000000000000000000}>()
+            on = Constant<value = bool {1}>()
+            z = MatMul(x, w)
+            y = Loop(times, on, z) <body = again (int64 i, bool go, float[rows, 3] a) => (bool g, float[rows, 3] b) {
+                g = Identity(go)
+                b = Softmax(a)
+            }>
+        }"""
+    model, graph = onnx.load(like), onnx.parser.parse_graph(text)
+    model.graph.ClearField("node")
+    model.graph.node.extend(graph.node)
+    onnx.save(model, str(path))
 
 
 @pytest.fixture(scope="session")

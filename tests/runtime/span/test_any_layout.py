@@ -33,7 +33,7 @@ Document = dict[str, Any]
 def test_the_answer_is_the_rule_over_those_that_answered(seed: int, start: Any, configs: Any, tmp_path: Path) -> None:
     draw = random.Random(seed)
     ensemble = drawn(draw, tmp_path)
-    runtimes = [runtime.complete() for runtime in [start(config) for config in laid_out(draw, ensemble, configs)]]
+    runtimes = [runtime.ready() for runtime in [start(config) for config in laid_out(draw, ensemble, configs)]]
     head, one = runtimes[-1], draw.choice(runtimes)
     killed = {40: head.pid("combiner"), 80: one.pid("{member}@{device}".format(**draw.choice(one.config["cells"])))}
     with ThreadPoolExecutor(8) as pool:

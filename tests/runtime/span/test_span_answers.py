@@ -150,9 +150,7 @@ def test_a_member_that_fails_on_one_batch_of_a_request_is_left_out_of_all(
     """What its shard has added up for the other batches has it in it."""
     shard = start(configs.shard(files={rooted: "rooted"})).ready()
     serving = {"quorum": {"minMembers": 3, "deadlineMs": 60_000}, "timeoutMs": 90_000}
-    head = start(
-        configs.head(shard.port, combination={"rule": rule, "predictions": "Values"}, serving=serving)
-    ).complete()
+    head = start(configs.head(shard.port, combination={"rule": rule, "predictions": "Values"}, serving=serving)).ready()
     values = np.abs(rows(20))
     values[-1, 0] = -1.0
     status, document, tensors = head.infer(values)

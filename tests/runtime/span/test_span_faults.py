@@ -150,6 +150,43 @@ def test_a_head_whose_shard_never_comes_ends_with_its_name(start: Any, configs: 
     assert "shard 'far' at http://127.0.0.1:1: Connection refused" in head.log
 
 
+def still_loading(start: Any, config: dict[str, Any]) -> Any:
+    """A runtime whose m2 is ready, and whose m3 never ends its warm-up."""
+    runtime = start(config)
+    runtime.until(lambda: re.findall(r"m[23]|combination", runtime.get("/v2/health/ready")[1]) == ["m3"])
+    return runtime
+
+
+def test_a_quorum_is_not_ready_while_a_member_may_still_end_the_start(start: Any, configs: Any) -> None:
+    """Or the pods that served before would be gone by then."""
+    serving = {"hosting": "PerCell", "quorum": {"minMembers": 1, "deadlineMs": 100}}
+    runtime = still_loading(start, configs.shard({"m3": "endless"}, shard=None, serving=serving))
+    status, body = runtime.get("/v2/health/ready")
+    assert status == 503 and "still starting m3" in body
+    assert runtime.infer(ROWS)[0] == 503
+    os.kill(runtime.pid("m3@cpu"), signal.SIGKILL)
+    assert runtime.process.wait(60) == 73
+
+
+def test_a_head_with_a_quorum_waits_for_a_shard_that_starts_but_not_for_one_that_is_away(
+    start: Any, configs: Any
+) -> None:
+    shard = still_loading(start, configs.shard({"m3": "endless"}, serving={"hosting": "PerCell"}))
+    os.kill(shard.pid("m3@cpu"), signal.SIGSTOP)  # spares a core
+    serving = {"quorum": {"minMembers": 2, "deadlineMs": 60_000}, "timeoutMs": 90_000}
+    head = start(configs.head(shard.port, serving=serving))
+    head.until(lambda: "still starting m2, m3 (shard 'far'" in head.get("/v2/health/ready")[1])
+    time.sleep(11)  # longer than an absent one is waited for
+    assert head.get("/v2/health/ready")[0] == 503
+
+    shard.kill()
+    assert head.ready().infer(ROWS)[1]["parameters"]["members_used"] == "m0,m1"
+    os.kill(head.pid("m0@cpu"), signal.SIGKILL)  # its start is over: what dies is replaced
+    assert head.infer(ROWS)[0] == 200
+    start(configs.shard(listen={"port": shard.port}))
+    head.until(lambda: "parameters" not in head.infer(ROWS)[1])
+
+
 def test_strangers_are_refused(shard: Any) -> None:
     target, outputs = "/v2/ensemble/shard/infer", [{"name": "y@m2", "parameters": {"binary_data": True}}]
     for headers in ({}, {"Authorization": "Bearer wrong"}, {"Authorization": "correct-horse"}):

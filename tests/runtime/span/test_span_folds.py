@@ -39,7 +39,7 @@ def laid_out(configs: Any, layout: str) -> tuple[dict[str, Any], dict[str, Any]]
 def test_they_answer_as_their_members_do_while_processes_die(
     layout: str, start: Any, configs: Any, models: Any
 ) -> None:
-    shard, head = (start(config).complete() for config in laid_out(configs, layout))
+    shard, head = (start(config).ready() for config in laid_out(configs, layout))
 
     def ask(seed: int) -> None:
         values, apart = rows(seed), seed % 3 == 0
@@ -63,7 +63,7 @@ def test_they_answer_as_their_members_do_while_processes_die(
 def test_each_has_its_own_errors_and_its_place_in_the_quorum(start: Any, configs: Any, models: Any) -> None:
     shard = start(configs.shard(files={"m3": "rooted"}, folds=[FAR])).ready()
     serving = {"quorum": {"minMembers": 2, "deadlineMs": 60_000}, "timeoutMs": 90_000}
-    head = start(configs.head(shard.port, folds=[NEAR, FAR], serving=serving)).complete()
+    head = start(configs.head(shard.port, folds=[NEAR, FAR], serving=serving)).ready()
 
     def answered_by(members: list[str], values: Any) -> str:
         status, document, tensors = head.infer(values)

@@ -61,6 +61,8 @@ _FULL_PAUSE = 0.02
 """Seconds after which a shard that had no room is asked again."""
 _OK, _FULL = 200, 503
 _WARM_UP_SECONDS = 5.0
+_ABSENT_SECONDS = 10.0
+"""A shard that has for so long neither served nor said that it is starting has failed: a start may go on without it."""
 
 
 def run_remote(arena: Arena, doorbells: Doorbells, process: int) -> int:
@@ -126,6 +128,8 @@ class RemoteProcess:
         self._pause = _FIRST_PAUSE
         self._connect_at = 0.0
         self._trouble = ""
+        self._grace = min(_ABSENT_SECONDS, config.serving.startup_timeout_ms / 2000)
+        self._awaited_until = time.monotonic() + self._grace
         arena.observed[process].set(remote.url)
         for connection in self._connections:
             for cell in connection.cells.values():
@@ -292,7 +296,8 @@ class RemoteProcess:
         except (ConnectionLostError, UnreadableError, ManifestError) as error:
             if link is not None:
                 link.close()
-            self._set_state(connection, self._at(str(error)))
+            for closed in (other for other in self._connections if other.link is None):
+                self._set_state(closed, self._at(str(error)))
             return False
         connection.link = link
         self._set_state(connection, "")
@@ -302,7 +307,10 @@ class RemoteProcess:
         """Ask all members for a made-up row."""
         question, rows = self._requests.sample(self._members)
         link.send(question, rows)
-        answers = self._requests.read(self._members, None, 1, link.receive())
+        reply = link.receive()
+        if reply.status == _FULL:  # or still loading its models
+            self._awaited_until = time.monotonic() + self._grace
+        answers = self._requests.read(self._members, None, 1, reply)
         if answers.missing:
             raise ConnectionLostError("; ".join(f"{member} {reason}" for member, reason in answers.missing.items()))
 
@@ -314,8 +322,10 @@ class RemoteProcess:
             with MemberLock(arena, member, cell):  # the supervisor looks after queues of members without a worker
                 if not error:
                     arena.state[cell] = READY
-                elif arena.state[cell] == READY:
+                elif arena.state[cell] == READY or time.monotonic() > self._awaited_until:
                     arena.state[cell] = FAILED
+                elif arena.starting[0]:
+                    arena.state[cell] = LOADING
         if error != self._trouble:
             self._trouble = error
             fields = {"remote": self._remote.name, "url": self._remote.url}
