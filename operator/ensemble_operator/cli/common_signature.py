@@ -4,103 +4,20 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from dataclasses import replace
 from typing import TypeVar
 
+from ensemble_operator.cli.agreement import Agreement, Model, Own, Tensor
 from ensemble_operator.cli.class_names import in_common, one_order
+from ensemble_operator.cli.model_outputs import class_labels, is_label, kind_of, predicted
 from ensemble_runtime.config import Datatype, ModelFormat, Precision, Predictions, Rule
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.model_description import (
-    DescribedModel,
-    FoundTokenizer,
-    ImagePreparation,
     Sample,
     SampleOutput,
-    Signature,
     TensorSignature,
 )
-
-_PLAIN = re.compile(r"variable|value|regress|predict(ed|ion)|embed|feature|box|mask|depth", re.IGNORECASE)
-"""Outputs called so are no scores of classes, though they may have as many numbers."""
-_SCORES = re.compile(r"logit|prob|score", re.IGNORECASE)
-
-
-@dataclass(frozen=True)
-class Model:
-    """A file that can be run, and what came of it."""
-
-    file: str
-    """As it was typed."""
-    signature: Signature
-    sample: Sample
-    architecture: str | None = None
-    """What it has in common with files that differ in weights alone."""
-    images: ImagePreparation | None = None
-    """What it was trained with, where its publisher tells."""
-    tokenizer: FoundTokenizer | None = None
-    """What lies beside a model of tokens."""
-
-    @property
-    def inputs(self) -> list[TensorSignature]:
-        """With the shapes that were taken."""
-        pairs = zip(self.signature.inputs, self.sample.inputs, strict=True)
-        return [tensor.model_copy(update={"shape": shape}) for tensor, shape in pairs]
-
-
-@dataclass(frozen=True)
-class Tensor:
-    """An input or output of the ensemble."""
-
-    name: str
-    datatype: Datatype
-    shape: tuple[int, ...]
-    max_length: int | None = None
-    remark: str = ""
-    rule: Rule | None = None
-    classes: tuple[str, ...] = ()
-    examples: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True)
-class Own:
-    """What one member has otherwise than the ensemble."""
-
-    inputs: Mapping[str, str] = field(default_factory=dict)
-    outputs: Mapping[str, str] = field(default_factory=dict)
-    predictions: Predictions | None = None
-    precision: Precision = Precision.FP32
-    classes: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True)
-class Agreement:
-    """What the manifest is to say of all members, and of each."""
-
-    inputs: tuple[Tensor, ...]
-    outputs: tuple[Tensor, ...]
-    predictions: Predictions
-    remark: str
-    """Why these predictions, where that was a choice."""
-    own: tuple[Own, ...]
-
-
-def runnable(described: DescribedModel) -> Model:
-    """A described file as one that can be a member.
-
-    Raises:
-        ModelInvalidError: It cannot.
-    """
-    if described.refused is not None or described.signature is None or described.sample is None:
-        raise ModelInvalidError(f"{described.file}: {described.refused}")
-    return Model(
-        described.file,
-        described.signature,
-        described.sample,
-        described.architecture,
-        images=described.images,
-        tokenizer=described.tokenizer,
-    )
 
 
 def agree(models: Sequence[Model]) -> Agreement:
@@ -110,10 +27,10 @@ def agree(models: Sequence[Model]) -> Agreement:
         ModelInvalidError: They cannot be one ensemble; the message names a file that differs, and in what.
     """
     inputs, input_names = _inputs(models)
-    chosen = [_predicted(model) for model in models]
-    kinds = [_kind(model.sample.outputs[places[0]]) for model, places in zip(models, chosen, strict=True)]
+    chosen = [predicted(model) for model in models]
+    kinds = [kind_of(model.sample.outputs[places[0]]) for model, places in zip(models, chosen, strict=True)]
     models, classes, own_classes, assumed = _with_all_classes(models, [places[0] for places in chosen])
-    labels = [] if Predictions.VALUES in kinds else _labels(models, chosen)
+    labels = [] if Predictions.VALUES in kinds else class_labels(models, chosen)
     outputs, output_names = _outputs(
         models, [[*places, *more] for places, more in zip(chosen, labels or [()] * len(models), strict=True)]
     )
@@ -121,7 +38,7 @@ def agree(models: Sequence[Model]) -> Agreement:
         replace(outputs[0], classes=classes, remark="; ".join(filter(None, (outputs[0].remark, assumed)))),
         *outputs[1:],
     )
-    if labels or all(_is_label(model.sample.outputs[places[0]]) for model, places in zip(models, chosen, strict=True)):
+    if labels or all(is_label(model.sample.outputs[places[0]]) for model, places in zip(models, chosen, strict=True)):
         outputs = (*outputs[:-1], replace(outputs[-1], rule=Rule.HARD_VOTE))
     predictions, remark = _predictions(models, outputs[0], kinds)
     own = tuple(
@@ -192,53 +109,6 @@ def _in_order(model: Model, names: Sequence[str]) -> list[int]:
     return [theirs.index(name) if name in theirs else left[0] for name in names]
 
 
-def _predicted(model: Model) -> list[int]:
-    """The places of the outputs that are predictions: class probabilities or scores before labels and features."""
-    outputs = model.sample.outputs
-    usable = [i for i, x in enumerate(outputs) if x.datatype is not None and x.shape is not None]
-    if not usable:
-        found = ", ".join(f"'{x.name or i}' is {x.kind}" for i, x in enumerate(outputs)) or "nothing"
-        raise ModelInvalidError(f"{model.file}: puts out nothing that can be combined: {found}")
-    numbers = [i for i in usable if (datatype := outputs[i].datatype) and datatype.fractions]
-    if not numbers:
-        if len(usable) == 1 and _is_label(outputs[usable[0]]):
-            return usable
-        raise ModelInvalidError(
-            f"{model.file}: puts out no fractions, and a mean of others says little; export it with its probabilities"
-        )
-    for wanted in (
-        [i for i in numbers if outputs[i].distributions],
-        [i for i in numbers if _SCORES.search(outputs[i].name or "")],
-        [] if any(outputs[i].name for i in numbers) else numbers[:1],
-    ):
-        if len(wanted) == 1:
-            return [*wanted, *_boxes(outputs, wanted[0])]
-    return numbers
-
-
-def _boxes(outputs: Sequence[SampleOutput], scores: int) -> list[int]:
-    """The places of what a detector says beside the scores of each thing that it finds: where that is."""
-    things = (outputs[scores].shape or ())[1:-1]
-    if not things or outputs[scores].distributions:
-        return []
-    return [i for i, x in enumerate(outputs) if "box" in (x.name or "") and (x.shape or ())[1:-1] == things]
-
-
-def _labels(models: Sequence[Model], chosen: Sequence[Sequence[int]]) -> list[tuple[int, ...]]:
-    """The place of the class label that each model puts out beside its scores; nothing where one has none, or more."""
-    found = [
-        tuple(i for i, output in enumerate(model.sample.outputs) if i not in places and _is_label(output))
-        for model, places in zip(models, chosen, strict=True)
-    ]
-    alone = all(len(places) == 1 for places in (*found, *chosen))
-    return found if alone else []
-
-
-def _is_label(output: SampleOutput) -> bool:
-    named = output.datatype in (Datatype.INT32, Datatype.INT64, Datatype.BYTES)
-    return named and output.shape is not None and output.shape[1:] in ((), (1,))
-
-
 def _with_all_classes(
     models: Sequence[Model], places: Sequence[int]
 ) -> tuple[Sequence[Model], tuple[str, ...], list[tuple[str, ...]], str]:
@@ -301,7 +171,7 @@ def _left_out(models: Sequence[Model], chosen: Sequence[Sequence[int]]) -> str:
 def _made_up_name(column: Sequence[SampleOutput], place: int) -> str:
     if place:
         return f"output_{place}"
-    kinds = {_kind(output) for output in column}
+    kinds = {kind_of(output) for output in column}
     return {Predictions.PROBABILITIES: "probabilities", Predictions.LOGITS: "logits"}.get(
         next(iter(kinds)) if len(kinds) == 1 else Predictions.PROBABILITIES, "output"
     )
@@ -369,15 +239,6 @@ def _common_shape(rows: Sequence[tuple[int, ...]], as_given: Sequence[tuple[int,
 def _wire(name: str) -> str:
     """A model's name for a tensor as one that a manifest takes."""
     return re.sub(r"[^A-Za-z0-9_.:/-]+", "_", name)[:128] or "tensor"
-
-
-def _kind(output: SampleOutput) -> Predictions:
-    """What an output is, by its numbers and its name."""
-    if output.distributions:
-        return Predictions.PROBABILITIES
-    shares = output.lowest is not None and output.highest is not None and 0 <= output.lowest <= output.highest <= 1
-    classes = bool(output.classes) or (output.shape is not None and len(output.shape) == 2 and output.shape[1] > 1)
-    return Predictions.LOGITS if classes and not shares and not _PLAIN.search(output.name or "") else Predictions.VALUES
 
 
 def _predictions(models: Sequence[Model], output: Tensor, kinds: Sequence[Predictions]) -> tuple[Predictions, str]:

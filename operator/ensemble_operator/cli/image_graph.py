@@ -8,7 +8,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from ensemble_operator.cli.common_signature import Agreement, Model, agree, precision_of
+from ensemble_operator.cli.agreement import Agreement, Model
+from ensemble_operator.cli.common_signature import agree, precision_of
 from ensemble_operator.cli.image_scaling import as_published, scaled_to, whole
 from ensemble_operator.cli.normalization import MEAN_AND_DEVIATION, Normalize
 from ensemble_runtime.config import Datatype

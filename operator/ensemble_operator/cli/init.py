@@ -14,7 +14,8 @@ from pydantic import TypeAdapter, ValidationError
 
 from ensemble_operator.api.ensemble import ServiceName
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.common_signature import Model, agree, runnable
+from ensemble_operator.cli.agreement import Model, runnable
+from ensemble_operator.cli.common_signature import agree
 from ensemble_operator.cli.fetching import digests_of
 from ensemble_operator.cli.image_graph import ImageGraph, agree_on_images, digest_of, is_image_graph, write_graphs
 from ensemble_operator.cli.manifest_text import MemberText, manifest_text

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from ensemble_operator.api.ensemble import API_VERSION
-from ensemble_operator.cli.common_signature import Agreement, Own, Tensor
+from ensemble_operator.cli.agreement import Agreement, Own, Tensor
 from ensemble_runtime.config import ModelFormat, Precision, Predictions, Rule, TensorSpec
 
 _PLAIN = re.compile(r"[A-Za-z_][A-Za-z0-9_./-]*")

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from ensemble_operator.cli.common_signature import Agreement, Model, agree, precision_of
+from ensemble_operator.cli.agreement import Agreement, Model
+from ensemble_operator.cli.common_signature import agree, precision_of
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.model_description import SampleOutput, TensorSignature

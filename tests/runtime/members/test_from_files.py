@@ -22,7 +22,8 @@ from sklearn.svm import SVC, LinearSVC
 from torch import nn
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.common_signature import agree, runnable
+from ensemble_operator.cli.agreement import runnable
+from ensemble_operator.cli.common_signature import agree
 from ensemble_operator.cli.manifest_text import MemberText, manifest_text
 from ensemble_operator.manifests.runtime_config import plain_member
 from ensemble_runtime.config import Device, Rule

@@ -22,8 +22,9 @@ from hypothesis import strategies as st
 from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_operator.api.manifest import load_manifest
+from ensemble_operator.cli.agreement import Agreement, Model, Own, Tensor
 from ensemble_operator.cli.class_names import one_order
-from ensemble_operator.cli.common_signature import Agreement, Model, Own, Tensor, agree
+from ensemble_operator.cli.common_signature import agree
 from ensemble_operator.cli.manifest_text import MemberText, manifest_text
 from ensemble_operator.cli.model_files import addresses, ensemble_name, member_names, model_files, uri
 from ensemble_runtime.config import Datatype, ModelFormat, Predictions, Rule, TensorSpec
