@@ -94,6 +94,7 @@ class DescribedModel(Schema):
     sample: Sample | None = None
     images: ImagePreparation | None = Field(None, description="Where what lies beside the file tells.")
     tokenizer: FoundTokenizer | None = Field(None, description="What lies beside a model of tokens.")
+    pairs: bool = Field(False, description="Whether it was trained with two texts a row, where that is told.")
     refused: str | None = None
 
 

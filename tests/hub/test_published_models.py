@@ -87,6 +87,17 @@ def test_an_embedding_is_the_mean_of_its_tokens(tmp_path: Path) -> None:
     np.testing.assert_allclose(found, torch.nn.functional.normalize(mean), atol=1e-4)
 
 
+def test_a_reranker_scores_pairs_of_texts(tmp_path: Path) -> None:
+    name, questions = "cross-encoder/ms-marco-MiniLM-L6-v2", ["Is the film any good?"] * len(TEXTS)
+    pairs = [text for pair in zip(questions, TEXTS, strict=True) for text in pair]
+    with served(manifest_of(tmp_path, [name], "--text")) as url:
+        found = answered(url, "text", "BYTES", [len(TEXTS), 2], pairs)
+    tokens = transformers.AutoTokenizer.from_pretrained(name)(questions, TEXTS, padding=True, return_tensors="pt")
+    model = transformers.AutoModelForSequenceClassification.from_pretrained(name).eval()
+    with torch.no_grad():
+        np.testing.assert_allclose(found, model(**tokens).logits, atol=1e-3)
+
+
 def test_a_resnet_and_a_vision_transformer_are_one_ensemble(tmp_path: Path) -> None:
     """Each gets pixels as it was trained with; the image needs no scaling for the one, and a cut for the other."""
     names = "google/vit-base-patch16-224", "microsoft/resnet-50"

@@ -31,6 +31,8 @@ class Model:
     """What it was trained with, where its publisher tells."""
     tokenizer: FoundTokenizer | None = None
     """What lies beside a model of tokens."""
+    pairs: bool = False
+    """Whether it was trained with two texts a row, where its publisher tells."""
 
     @property
     def inputs(self) -> list[TensorSignature]:
@@ -91,4 +93,5 @@ def runnable(described: DescribedModel) -> Model:
         described.architecture,
         images=described.images,
         tokenizer=described.tokenizer,
+        pairs=described.pairs,
     )

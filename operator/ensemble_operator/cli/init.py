@@ -79,7 +79,7 @@ def write_manifest(
     if images:
         agreement, graphs = agree_on_images(alike, images.size, images.normalize)
     else:
-        agreement = agree_on_text(alike) if text else agree(alike)
+        agreement = agree_on_text(alike, shapes) if text else agree(alike)
     prepared = [(uri(folder / graph.file, folder), digest_of(graph), ModelFormat.ONNX) for graph in graphs]
     prepared += [_tokenizer(model.tokenizer, folder) for model in alike if text and model.tokenizer]
     names = member_names([path for path, _, _ in models])

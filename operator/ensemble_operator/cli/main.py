@@ -127,6 +127,8 @@ def init(
         ensemblectl init resnet/ vit/ --image any > ensemble.yaml
 
         ensemblectl init distilbert/ roberta/ --text > ensemble.yaml
+
+        ensemblectl init rerankers/ --text --shape text=2 > ensemble.yaml
     """
     from ensemble_operator.cli.init import ImagesWanted, rule_named, write_manifest
     from ensemble_operator.cli.partition import shapes

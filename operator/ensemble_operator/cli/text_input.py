@@ -2,31 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from ensemble_operator.cli.agreement import Agreement, Model
 from ensemble_operator.cli.common_signature import agree, precision_of
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.errors import ManifestError, ModelInvalidError
 from ensemble_runtime.model_description import SampleOutput, TensorSignature
 
 _TEXT = TensorSignature(name="text", datatype=Datatype.BYTES, shape=(-1, 1))
+_REMARKS: dict[tuple[int, ...], str] = {
+    (1,): "at most maxLength tokens of it count; with shape [2] pairs of texts",
+    (2,): "a pair of texts, of which at most maxLength tokens count together",
+}
 
 
-def agree_on_text(models: Sequence[Model]) -> Agreement:
+def agree_on_text(models: Sequence[Model], shapes: Mapping[str, Sequence[int]]) -> Agreement:
     """What models have in common that all take text, each behind its tokenizer.
 
+    Args:
+        models: The members.
+        shapes: As their user states them; that of `text` says whether a row is one text or two.
+
     Raises:
+        ManifestError: It says neither.
         ModelInvalidError: One takes no tokens, has no tokenizer beside it, or they cannot be one ensemble.
     """
     agreement = agree([_behind_tokenizer(model) for model in models])
     longest = min((model.sample.max_length for model in models if model.sample.max_length), default=None)
-    text = replace(
-        agreement.inputs[0],
-        max_length=longest,
-        remark="at most maxLength tokens of it count; with shape [2] pairs of texts",
-    )
+    shape = tuple(shapes.get("text", (2 if any(model.pairs for model in models) else 1,)))
+    if shape not in _REMARKS:
+        got = ",".join(map(str, shape))
+        raise ManifestError(f"--shape: got text={got}, expected text=1, or text=2 for pairs of texts")
+    text = replace(agreement.inputs[0], shape=shape, max_length=longest, remark=_REMARKS[shape])
     own = tuple(replace(o, precision=precision_of(m)) for o, m in zip(agreement.own, models, strict=True))
     return replace(agreement, inputs=(text,), own=own)
 

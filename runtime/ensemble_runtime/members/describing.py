@@ -47,6 +47,7 @@ def describe(request: DescriptionRequest, cache: Path) -> Iterator[DescribedMode
                 sample=with_classes(seen, beside.classes),
                 images=beside.images,
                 tokenizer=tokenizer_beside(address, cache) if wanted else None,
+                pairs=beside.pairs,
             )
         except EnsembleError as error:
             yield DescribedModel(file=file, refused=str(error))

@@ -34,6 +34,8 @@ class Published:
     images: ImagePreparation | None = None
     sampling_rate: int | None = None
     """Of sound, in hertz."""
+    pairs: bool = False
+    """Whether it was trained with two texts a row."""
 
 
 def published(model: str, cache: Path) -> Published:
@@ -41,7 +43,9 @@ def published(model: str, cache: Path) -> Published:
     config, processor = (document_beside(model, name, cache) for name in ("config.json", "preprocessor_config.json"))
     images = images_of(config if "pretrained_cfg" in config else processor)
     rate = processor.get("sampling_rate")
-    return Published(_classes(config), images, rate if isinstance(rate, int) and 0 < rate <= _HIGHEST_RATE else None)
+    rate = rate if isinstance(rate, int) and 0 < rate <= _HIGHEST_RATE else None
+    classes = _classes(config)
+    return Published(classes, images, rate, _takes_pairs(config, classes))
 
 
 def images_of(told: Mapping[str, Any]) -> ImagePreparation | None:
@@ -65,6 +69,13 @@ def _classes(config: Mapping[str, Any]) -> tuple[str, ...]:
     told = [name if often[name] == 1 else f"{name} ({place})" for place, name in enumerate(names)]
     fit = len(set(told)) == len(told) and max(map(len, told)) <= _LONGEST_NAME
     return tuple(told) if fit else ()
+
+
+def _takes_pairs(config: Mapping[str, Any], classes: tuple[str, ...]) -> bool:
+    """Cross-encoders of sentence-transformers do, rerankers among them, and models that tell whether a text follows."""
+    newer = config.get("sentence_transformers")
+    encoder = "sbert_ce_default_activation_function" in config or (isinstance(newer, dict) and "activation_fn" in newer)
+    return encoder or "entailment" in map(str.lower, classes)
 
 
 def _of_timm(config: Mapping[str, Any]) -> ImagePreparation | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -32,6 +33,32 @@ def test_models_with_tokenizers_and_classes_of_their_own_become_one_ensemble_of_
     assert [(x.format, Path(x.uri).parts[-2:]) for x in prepared] == [
         (ModelFormat.TOKENIZER, (name, "tokenizer.json")) for name in "ab"
     ]
+
+
+@pytest.mark.parametrize(
+    ("config", "typed", "texts"),
+    [
+        ({"sbert_ce_default_activation_function": "torch.nn.modules.linear.Identity"}, (), 2),
+        ({"sentence_transformers": {"activation_fn": "torch.nn.modules.activation.Sigmoid"}}, (), 2),
+        ({"id2label": {"0": "ENTAILMENT", "1": "NOT_ENTAILMENT"}}, (), 2),
+        ({"id2label": {"0": "entailment", "1": "neutral"}}, ("--shape", "text=1"), 1),
+        ({}, ("--shape", "text=2"), 2),
+    ],
+)
+def test_a_row_is_a_pair_of_texts_where_publisher_or_user_says_so(
+    ensemblectl: Run, tmp_path: Path, config: dict[str, object], typed: tuple[str, ...], texts: int
+) -> None:
+    folder = write_repository(tmp_path / "a", {"good": (0, 4), "bad": (4, 0)})
+    (folder / "config.json").write_text(json.dumps(config))
+    done = ensemblectl("init", folder, "--text", *typed)
+    assert done.returncode == 0, done.stderr
+    assert load_manifest(done.stdout, folder=str(tmp_path)).ensemble.spec.inputs[0].shape == (texts,)
+
+
+def test_a_row_is_never_three_texts(ensemblectl: Run, tmp_path: Path) -> None:
+    folder = write_repository(tmp_path / "a", {"good": (0, 4), "bad": (4, 0)})
+    refused = ensemblectl("init", folder, "--text", "--shape", "text=3")
+    assert (refused.returncode, refused.stdout) == (65, "") and "text=2 for pairs" in refused.stderr
 
 
 def test_models_that_cannot_share_tokens_are_told_to_take_text(ensemblectl: Run, tmp_path: Path) -> None:
