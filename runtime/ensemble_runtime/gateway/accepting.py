@@ -1,5 +1,8 @@
 """Takes connections from a socket on which all gateways of a runtime listen.
 
+Connections last, and the kernel gives a burst of them to whoever wakes first. So a gateway leaves a new one to those
+that have fewer, as a load balancer would: by least connections.
+
 Gateways that share a core read and send fewer requests at a time, and so fewer in all than one alone. Those that have
 no core of their own stand by: they take only the connections that wait because the others are busy, stuck or dead.
 """
@@ -7,19 +10,34 @@ no core of their own stand by: they take only the connections that wait because 
 from __future__ import annotations
 
 import asyncio
+import select
 import socket
 import ssl
-from collections.abc import Callable
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Protocol
 
 from ensemble_runtime.devices.local import usable_cores
+from ensemble_runtime.shm.gateway_tables import CONNECTIONS, LOOKS
 
 BACKLOG = 1024
 _PATIENCE_SECONDS = 0.1
 """A gateway that stands by leaves a connection to the others for so long."""
+_STUCK_SECONDS = 0.02
+"""Nobody leaves connections to a gateway that has not looked at a waiting one for so long, until it does."""
+_LOOK_SECONDS = 0.001
+"""After which a gateway that has left a connection to others looks again."""
+_LEAD = 16
+"""A gateway may be ahead of others by this part of its connections: thousands at once are then taken in few turns."""
+_AT_ONCE = 8
+"""Taken in one turn of the event loop: those beyond the limit are refused in the next, while files are left."""
 _PAUSE_SECONDS = 1.0
 """After which a gateway tries again that may not open as many files."""
+
+ProtocolFactory = Callable[[], asyncio.BaseProtocol]
 
 
 class Accepting(Protocol):
@@ -29,35 +47,42 @@ class Accepting(Protocol):
         """Take no more."""
 
 
+@dataclass(frozen=True, slots=True)
+class Share:
+    """One gateway among those of a port."""
+
+    gateway: int
+    loads: Sequence[memoryview]
+    """Of each gateway; see `GatewayTables.connections`."""
+
+
 def has_core(gateway: int) -> bool:
     """Whether there is a core for this one beside those before it, and one for members."""
     return gateway == 0 or gateway + 1 < len(usable_cores())
 
 
 async def accept(
-    protocol: Callable[[], asyncio.BaseProtocol],
-    sock: socket.socket,
-    gateway: int,
-    context: ssl.SSLContext | None = None,
+    protocol: ProtocolFactory, sock: socket.socket, share: Share, context: ssl.SSLContext | None = None
 ) -> Accepting:
     """Take connections from a bound socket, which is closed at the end."""
-    if has_core(gateway):
-        loop = asyncio.get_running_loop()
-        return await loop.create_server(protocol, sock=sock, backlog=BACKLOG, ssl=context)
-    sock.listen(BACKLOG)
-    return _StandingBy(protocol, sock, context)
+    if not has_core(share.gateway):
+        return _StandingBy(protocol, sock, context)
+    if len(share.loads) > 1 and has_core(1):
+        return _LeastConnections(protocol, sock, context, share)
+    return await asyncio.get_running_loop().create_server(protocol, sock=sock, backlog=BACKLOG, ssl=context)
 
 
-class _StandingBy:
-    def __init__(
-        self, protocol: Callable[[], asyncio.BaseProtocol], sock: socket.socket, context: ssl.SSLContext | None
-    ) -> None:
+class _Acceptor(ABC):
+    """Decides itself when it takes a connection, which a server of asyncio does not let one do."""
+
+    def __init__(self, protocol: ProtocolFactory, sock: socket.socket, context: ssl.SSLContext | None) -> None:
         self._protocol = protocol
         self._sock = sock
         self._context = context
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._opening: set[asyncio.Task[None]] = set()
+        sock.listen(BACKLOG)
         self._watch()
 
     def close(self) -> None:
@@ -66,28 +91,119 @@ class _StandingBy:
         self._loop.remove_reader(self._sock)
         self._sock.close()
 
+    @abstractmethod
+    def _arrived(self) -> None:
+        """A connection waits, unless another gateway has been quicker."""
+
+    def _adopted(self, connection: socket.socket) -> socket.socket:
+        return connection
+
     def _watch(self) -> None:
-        self._loop.add_reader(self._sock, self._wait)
+        self._loop.add_reader(self._sock, self._arrived)
 
-    def _wait(self) -> None:
+    def _look_later(self, seconds: float, look: Callable[[], None]) -> None:
         self._loop.remove_reader(self._sock)
-        self._timer = self._loop.call_later(_PATIENCE_SECONDS, self._take)
+        self._timer = self._loop.call_later(seconds, look)
 
-    def _take(self) -> None:
-        while True:
-            try:
-                connection, _ = self._sock.accept()
-            except (BlockingIOError, ConnectionAbortedError):
-                self._watch()
-                return
-            except OSError:
-                self._timer = self._loop.call_later(_PAUSE_SECONDS, self._take)
-                return
-            connection.setblocking(False)
-            opening = self._loop.create_task(self._open(connection))
-            self._opening.add(opening)
-            opening.add_done_callback(self._opening.discard)
+    def _take_one(self) -> bool:
+        """Whether there was one; if not, this gateway waits for the next."""
+        try:
+            accepted, _ = self._sock.accept()
+        except (BlockingIOError, ConnectionAbortedError):
+            self._watch()
+            return False
+        except OSError:
+            self._look_later(_PAUSE_SECONDS, self._watch)
+            return False
+        opening = self._loop.create_task(self._open(self._adopted(accepted)))
+        self._opening.add(opening)
+        opening.add_done_callback(self._opening.discard)
+        return True
 
     async def _open(self, connection: socket.socket) -> None:
+        connection.setblocking(False)
         with suppress(OSError):  # the client has left, or does not speak TLS
             await self._loop.connect_accepted_socket(self._protocol, connection, ssl=self._context)
+
+
+class _StandingBy(_Acceptor):
+    def _arrived(self) -> None:
+        self._look_later(_PATIENCE_SECONDS, self._take_all)
+
+    def _take_all(self) -> None:
+        while self._take_one():
+            pass
+
+
+class _LeastConnections(_Acceptor):
+    def __init__(
+        self, protocol: ProtocolFactory, sock: socket.socket, context: ssl.SSLContext | None, share: Share
+    ) -> None:
+        super().__init__(protocol, sock, context)
+        self._loads = share.loads
+        self._own = share.loads[share.gateway]
+        self._own[LOOKS] = 1
+        self._waiting = select.poll()
+        self._waiting.register(sock, select.POLLIN)
+        self._awaited: dict[int, tuple[int, float]] = {}
+        """Of gateways that a connection is left to: how often each had looked by then, and when that was."""
+        self._stuck: dict[int, int] = {}
+        """How often each had looked that did not in time."""
+
+    def close(self) -> None:
+        self._own[LOOKS] = 0
+        super().close()
+
+    def _arrived(self) -> None:
+        self._awaited.clear()
+        self._look()
+
+    def _look(self) -> None:
+        self._own[LOOKS] += 1
+        for _ in range(_AT_ONCE):
+            if not self._waiting.poll(0):
+                break
+            if self._leaves_it():
+                self._look_later(_LOOK_SECONDS, self._look)
+                return
+            if not self._take_one():
+                return
+        self._watch()
+
+    def _leaves_it(self) -> bool:
+        """Whether a gateway that has fewer connections may still take the one that waits."""
+        fewer, now = self._own[CONNECTIONS] - self._own[CONNECTIONS] // _LEAD, time.monotonic()
+        awaited = {}
+        for gateway, load in enumerate(self._loads):
+            looks = load[LOOKS]
+            if looks and load[CONNECTIONS] < fewer and looks != self._stuck.get(gateway):
+                before, since = self._awaited.get(gateway, (0, now))
+                if looks != before:
+                    awaited[gateway] = looks, now
+                elif now - since < _STUCK_SECONDS:
+                    awaited[gateway] = looks, since
+                else:
+                    self._stuck[gateway] = looks
+        self._awaited = awaited
+        return bool(awaited)
+
+    def _adopted(self, connection: socket.socket) -> socket.socket:
+        return _CountedSocket(connection, self._own)
+
+
+class _CountedSocket(socket.socket):
+    """A connection that counts as long as it is open, whichever protocol has it by then."""
+
+    def __init__(self, connection: socket.socket, load: memoryview) -> None:
+        super().__init__(connection.family, connection.type, connection.proto, connection.detach())
+        self._load = load
+        load[CONNECTIONS] += 1
+
+    def close(self) -> None:
+        self._load[CONNECTIONS] -= self.fileno() >= 0
+        super().close()
+
+    def detach(self) -> int:
+        """How uvloop ends it, whose library closes the descriptor."""
+        self._load[CONNECTIONS] -= self.fileno() >= 0
+        return super().detach()

@@ -22,6 +22,8 @@ REQUEST_WORDS = 48
 """For what a gateway counts of its requests, beside a word for each member."""
 MOST_TROUBLES = 10
 _TROUBLE_BYTES = 512
+CONNECTIONS, LOOKS = range(2)
+"""Words of a gateway's load at a port: its open connections, and how often it has looked for new ones (0: it won't)."""
 
 
 class Tally:
@@ -77,6 +79,8 @@ class GatewayTables:
         """Requests that hold rows."""
         self.beats = [cut.bytes(8).cast("q") for _ in gateways]
         """When each event loop last ran, CLOCK_MONOTONIC nanoseconds; 0: it does not serve yet."""
+        self.connections = {port: [cut.bytes(16).cast("q") for _ in gateways] for port in ("http", "grpc")}
+        """Each gateway's load at the ports that take requests; see `gateway.accepting`."""
         self.troubles = [[TroubleLine(cut) for _ in range(MOST_TROUBLES)] for _ in gateways]
         several = lock is not None and len(gateways) > 1
         self.clients = ClientLines(cut, len(gateways), lock) if several and lock and config.serving.api_keys else None
@@ -90,6 +94,8 @@ class GatewayTables:
     def forget(self, gateway: int) -> None:
         """A gateway has died: none of its clients waits any more."""
         self.held[gateway][0] = self.beats[gateway][0] = 0
+        for loads in self.connections.values():
+            loads[gateway][LOOKS] = loads[gateway][CONNECTIONS] = 0
         if self.clients is not None:
             np.frombuffer(self.clients.in_flight[gateway], np.int64)[:] = 0
 

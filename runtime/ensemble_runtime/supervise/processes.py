@@ -89,8 +89,10 @@ def _asked(records: Mapping[str, ProcessRecord]) -> bool:
 
 
 def has_started(arena: Arena) -> bool:
-    """Whether the combiner and all cells have been ready, but for those of absent shards that no answer needs."""
-    config = arena.config
+    """Whether all processes have been ready, but for the cells of absent shards that no answer needs."""
+    config, beats = arena.config, arena.gateway_tables.beats
+    if len(beats) > 1 and not all(beat[0] for beat in beats):  # the first clients would all stay with the quickest
+        return False
     remotes = {remote.name for remote in config.remotes}
     served = set()
     for index, cell in enumerate(config.cells):
