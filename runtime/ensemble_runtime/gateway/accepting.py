@@ -1,7 +1,8 @@
 """Takes connections from a socket on which all gateways of a runtime listen.
 
 Connections last, and the kernel gives a burst of them to whoever wakes first. So a gateway leaves a new one to those
-that have fewer, as a load balancer would: by least connections.
+that have fewer, as a load balancer would: by least connections. Brief ones come and go faster than gateways can
+take turns, and even out by themselves: for each that ends, a gateway takes another at once.
 
 Gateways that share a core read and send fewer requests at a time, and so fewer in all than one alone. Those that have
 no core of their own stand by: they take only the connections that wait because the others are busy, stuck or dead.
@@ -10,14 +11,17 @@ no core of their own stand by: they take only the connections that wait because 
 from __future__ import annotations
 
 import asyncio
+import os
 import select
 import socket
 import ssl
 import time
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Protocol
 
 from ensemble_runtime.devices.local import usable_cores
@@ -30,6 +34,8 @@ _STUCK_SECONDS = 0.02
 """Nobody leaves connections to a gateway that has not looked at a waiting one for so long, until it does."""
 _LOOK_SECONDS = 0.001
 """After which a gateway that has left a connection to others looks again."""
+_BRIEF_SECONDS = 0.1
+"""A connection that ends sooner was a brief one; for as long its gateway may take another in its place."""
 _LEAD = 16
 """A gateway may be ahead of others by this part of its connections: thousands at once are then taken in few turns."""
 _AT_ONCE = 8
@@ -86,9 +92,7 @@ class _Acceptor(ABC):
         self._watch()
 
     def close(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._loop.remove_reader(self._sock)
+        self._look_away()
         self._sock.close()
 
     @abstractmethod
@@ -102,8 +106,13 @@ class _Acceptor(ABC):
         self._loop.add_reader(self._sock, self._arrived)
 
     def _look_later(self, seconds: float, look: Callable[[], None]) -> None:
-        self._loop.remove_reader(self._sock)
+        self._look_away()
         self._timer = self._loop.call_later(seconds, look)
+
+    def _look_away(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._loop.remove_reader(self._sock)
 
     def _take_one(self) -> bool:
         """Whether there was one; if not, this gateway waits for the next."""
@@ -149,9 +158,12 @@ class _LeastConnections(_Acceptor):
         """Of gateways that a connection is left to: how often each had looked by then, and when that was."""
         self._stuck: dict[int, int] = {}
         """How often each had looked that did not in time."""
+        self._vacated: deque[float] = deque()
+        """When brief connections ended whose place none has taken; the oldest first."""
 
     def close(self) -> None:
         self._own[LOOKS] = 0
+        self._awaited.clear()
         super().close()
 
     def _arrived(self) -> None:
@@ -163,12 +175,20 @@ class _LeastConnections(_Acceptor):
         for _ in range(_AT_ONCE):
             if not self._waiting.poll(0):
                 break
-            if self._leaves_it():
+            if not self._takes_a_place() and self._leaves_it():
                 self._look_later(_LOOK_SECONDS, self._look)
                 return
             if not self._take_one():
                 return
         self._watch()
+
+    def _takes_a_place(self) -> bool:
+        """Whether a brief connection has just ended, whose place the one that waits then has."""
+        lately = time.monotonic() - _BRIEF_SECONDS
+        while self._vacated:
+            if self._vacated.popleft() > lately:
+                return True
+        return False
 
     def _leaves_it(self) -> bool:
         """Whether a gateway that has fewer connections may still take the one that waits."""
@@ -188,22 +208,30 @@ class _LeastConnections(_Acceptor):
         return bool(awaited)
 
     def _adopted(self, connection: socket.socket) -> socket.socket:
-        return _CountedSocket(connection, self._own)
+        self._own[CONNECTIONS] += 1
+        return _WatchedSocket(connection, partial(self._ended, time.monotonic()))
+
+    def _ended(self, opened: float) -> None:
+        self._own[CONNECTIONS] -= 1
+        if (now := time.monotonic()) - opened < _BRIEF_SECONDS:
+            self._vacated.append(now)
+            if self._awaited:
+                self._look_later(0, self._look)
 
 
-class _CountedSocket(socket.socket):
-    """A connection that counts as long as it is open, whichever protocol has it by then."""
+class _WatchedSocket(socket.socket):
+    """A connection that tells when it ends, whichever protocol has it by then."""
 
-    def __init__(self, connection: socket.socket, load: memoryview) -> None:
+    def __init__(self, connection: socket.socket, ended: Callable[[], None]) -> None:
         super().__init__(connection.family, connection.type, connection.proto, connection.detach())
-        self._load = load
-        load[CONNECTIONS] += 1
+        self._ended = ended
 
     def close(self) -> None:
-        self._load[CONNECTIONS] -= self.fileno() >= 0
-        super().close()
+        if (descriptor := self.detach()) >= 0:
+            os.close(descriptor)
 
     def detach(self) -> int:
         """How uvloop ends it, whose library closes the descriptor."""
-        self._load[CONNECTIONS] -= self.fileno() >= 0
+        if self.fileno() >= 0:
+            self._ended()
         return super().detach()

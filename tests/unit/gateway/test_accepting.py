@@ -80,6 +80,7 @@ async def gateways(
 def test_new_connections_go_to_those_that_have_fewest(seed: int, run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """However many come at once, and whichever have left."""
     monkeypatch.setattr(accepting, "_STUCK_SECONDS", 600)  # a busy machine may hold one up for longer
+    monkeypatch.setattr(accepting, "_BRIEF_SECONDS", 0)
     draw, loads = random.Random(seed), new_loads()
 
     async def main() -> None:
@@ -117,6 +118,27 @@ def test_the_others_share_what_one_does_not_take(looks: int, monkeypatch: pytest
             assert Counter(name for name, _ in clients) == {b"0": 10, b"1": 10}
             for _, writer in clients:
                 writer.close()
+
+    uvloop.run(main())
+
+
+def test_a_brief_connection_is_replaced_without_waiting_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Clients that connect for each request would otherwise be let in a millisecond apart."""
+    for patience in ("_STUCK_SECONDS", "_BRIEF_SECONDS"):
+        monkeypatch.setattr(accepting, patience, 600)
+    loads = new_loads()
+
+    async def main() -> None:
+        async with gateways(4, monkeypatch, loads, running=1) as (port, _):
+            (_, lasting), (_, brief) = await connected(port), await connected(port)
+            loads[1][LOOKS] = 1  # another one that has fewer, and would be waited for
+            for _ in range(CLIENTS):
+                brief.close()
+                _, brief = await connected(port)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(connected(port), 0.1)
+            lasting.close()
+            brief.close()
 
     uvloop.run(main())
 
