@@ -24,6 +24,7 @@ from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.cascade_stages import with_shares
 from ensemble_operator.manifests.fitting_profiles import Rows, fitting
 from ensemble_operator.manifests.planning_problem import build_problem
+from ensemble_operator.manifests.way_in import way_in_limit
 from ensemble_operator.planner.given import given_plan
 from ensemble_operator.planner.pairs import with_pairs
 from ensemble_operator.planner.plan import Plan
@@ -65,7 +66,7 @@ def show_explanation(cluster: Cluster, name: str, output: Output) -> None:
     remedies = [*dict.fromkeys(REMEDIES[c["reason"]] for c in _wrong(body) if c["reason"] in REMEDIES)]
     copies = [{"copy": c, **explained(p)} for c, p in plans.items()]
     document = {"name": name, "reasons": reasons, "copies": copies, "toDo": remedies}
-    emit(output, document, lambda: _table(name, reasons, plans, remedies))
+    emit(output, document, lambda: _table(body, reasons, plans, remedies))
 
 
 def _unwished(body: Body) -> Iterator[str]:
@@ -158,14 +159,15 @@ def _profiles(cluster: Cluster) -> Iterator[tuple[ModelProfile, str | None]]:
         yield profile, (body["metadata"].get("annotations") or {}).get(_URI)
 
 
-def _table(name: str, reasons: list[str], plans: Mapping[int, Plan], remedies: list[str]) -> RenderableType:
+def _table(body: Body, reasons: list[str], plans: Mapping[int, Plan], remedies: list[str]) -> RenderableType:
     from rich.console import Group
     from rich.text import Text
 
+    name = body["metadata"]["name"]
     parts: list[RenderableType] = [Text(reason) for reason in reasons]
     for copy, plan in plans.items():
         title = f"Copy {copy} of {name}, plan {plan.digest}" if len(plans) > 1 else f"Plan {plan.digest} of {name}"
-        parts += ["", Text(title, style="bold"), "", explained_table(plan)]
+        parts += ["", Text(title, style="bold"), "", explained_table(plan, way_in=way_in_limit(_spec(body), plan.rate))]
     to_do = [Text(f"- {remedy}") for remedy in remedies] or [Text("Nothing: it is as asked for, or on its way there.")]
     parts += ["", Text("What to do", style="bold"), *to_do]
     return Group(*parts)

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from ensemble_operator.cli.output import figure
 from ensemble_operator.cli.planning_input import Prepared
 from ensemble_operator.inventory.local_devices import local_devices
 from ensemble_operator.manifests.runtime_config import runtime_config
+from ensemble_operator.manifests.way_in import gateways_for, way_in_limit
 from ensemble_operator.planner.plan import Plan
-from ensemble_operator.planner.way_in import carried, gateways_needed
 from ensemble_runtime.config import DeviceKind, Listen, RuntimeConfig, core_count
-from ensemble_runtime.sizes import row_stride, shared_memory_bound
+from ensemble_runtime.sizes import shared_memory_bound
 
 _MOST_BYTES = 2**30
 """Of shared memory, that several gateways may take unasked."""
@@ -18,7 +17,7 @@ _MOST_BYTES = 2**30
 def config_here(prepared: Prepared, plan: Plan, listen: Listen) -> RuntimeConfig:
     """What `ensemblectl` serves; where the manifest does not say how many gateways, the plan does."""
     config = runtime_config(prepared.ensemble, prepared.digests, plan, listen)
-    needed = gateways_needed(plan.rate, *_rows(prepared))
+    needed = gateways_for(prepared.ensemble.spec, plan.rate)
     if needed == 1 or config.serving.gateways is not None:
         return config
     gateways = min(needed, _cores_left(plan), _MOST_BYTES // shared_memory_bound(config))
@@ -30,20 +29,7 @@ def config_here(prepared: Prepared, plan: Plan, listen: Listen) -> RuntimeConfig
 def narrow_way_in(prepared: Prepared, plan: Plan) -> str | None:
     """What to tell of a plan that computes more than those gateways read; None: they do not limit it."""
     gateways = config_here(prepared, plan, Listen()).serving.gateway_count
-    needed, rows = gateways_needed(plan.rate, *_rows(prepared)), prepared.ensemble.spec.objective.request_rows
-    if gateways >= needed:
-        return None
-    return (
-        f"the bottleneck for requests of {rows} row{'s' if rows > 1 else ''}: {gateways} "
-        f"gateway{'s' if gateways > 1 else ''} can read about {figure(gateways * carried(*_rows(prepared)))} rows/s; "
-        f"{needed} would do, with cores of their own"
-    )
-
-
-def _rows(prepared: Prepared) -> tuple[int, int]:
-    """Bytes of a row, and rows of a request."""
-    spec = prepared.ensemble.spec
-    return sum(map(row_stride, spec.inputs)), spec.objective.request_rows
+    return way_in_limit(prepared.ensemble.spec, plan.rate, gateways)
 
 
 def _cores_left(plan: Plan) -> int:

@@ -17,6 +17,7 @@ from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.names import digest
 from ensemble_operator.manifests.objects import Owner
 from ensemble_operator.manifests.service import endpoint
+from ensemble_operator.manifests.way_in import way_in_limit
 from ensemble_operator.planner.plan import Plan
 
 _WISHED: Mapping[ConditionType, Said] = {
@@ -98,7 +99,7 @@ def status(view: View, before: Mapping[str, Any], now: str) -> dict[str, Any]:
         "plan": _plan_hash(plans),
         "rate": _rounded(sum(plan.rate for plan in plans.values())) if plans else None,
         "observedRate": _rounded(view.observed.rate),
-        "bottleneck": _bottleneck(plans),
+        "bottleneck": _bottleneck(plans, ensemble),
         "devices": len(_devices(plans)) if plans else 0,
         "nodes": len({node for node, _ in _devices(plans)}) if plans else 0,
         "members": _members(view) if ensemble is not None else None,
@@ -317,11 +318,12 @@ def _plan_hash(plans: Mapping[int, Plan]) -> str | None:
     return None if not hashes else hashes[0] if len(hashes) == 1 else digest(hashes, 16)
 
 
-def _bottleneck(plans: Mapping[int, Plan]) -> str | None:
+def _bottleneck(plans: Mapping[int, Plan], ensemble: InferenceEnsemble | None) -> str | None:
     if not plans:
         return None
     slowest = min((plan for _, plan in sorted(plans.items())), key=lambda plan: plan.rate)
-    return f"{slowest.bottleneck}: {slowest.bottleneck_member}"
+    way_in = way_in_limit(ensemble.spec, max(plan.rate for plan in plans.values())) if ensemble else None
+    return f"{slowest.bottleneck}: {slowest.bottleneck_member}" + (f"; the way in is {way_in}" if way_in else "")
 
 
 def _members(view: View) -> str:

@@ -77,3 +77,10 @@ def test_a_cascade_is_explained_by_the_shares_that_its_pods_were_planned_by(caps
     (copy,) = json.loads(capsys.readouterr().out)["copies"]
     assert copy["rate"] == pytest.approx(8 / 0.01 / 2.1) == pytest.approx(plan.rate)
     assert copy["cascade"]["membersPerRow"] == 2.1
+
+    show_explanation(Lists(body, pods, profiles), "trio", Output.TABLE)
+    assert "way in:" not in capsys.readouterr().out
+    for profile in profiles:
+        profile["spec"]["points"][0]["seconds"] = 5e-5
+    show_explanation(Lists(body, pods, profiles), "trio", Output.TABLE)
+    assert "1 gateway can read about 30,000 rows/s; 3 would do" in capsys.readouterr().out

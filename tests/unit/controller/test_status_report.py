@@ -66,6 +66,26 @@ def conditions(written):
     return {c["type"]: (c["status"], c["reason"]) for c in written["conditions"]}
 
 
+@pytest.mark.parametrize(
+    ("rate", "says", "told"),
+    [
+        (29_000, {}, None),
+        (100_000, {}, "1 gateway can read about 30,000 rows/s; 4 would do, with cores of their own (serving.gateways)"),
+        (100_000, {"serving": {"gateways": 4}}, None),
+        (100_000, {"objective": {"requestRows": 8}}, None),
+        (10**7, {"serving": {"gateways": 2}}, "2 gateways can read about 60,000 rows/s; it takes larger requests"),
+    ],
+)
+def test_gateways_that_read_less_than_the_devices_compute_are_named(rate, says, told):
+    asked = type(ensemble()).model_validate(RECORD.manifest() | {"spec": SPEC | says})
+    quick = replace(DECISION, plans={0: replace(plan(), rate=rate)})
+    written = status(replace(view(quick), ensemble=asked), {}, NOW)
+
+    device, _, way_in = written["bottleneck"].partition("; the way in is the bottleneck for requests of 1 row: ")
+    assert device == "gpu0: a"
+    assert way_in.startswith(told) if told else not way_in
+
+
 def test_all_is_well():
     written = status(view(), {}, NOW)
 
