@@ -22,7 +22,7 @@ def test_who_answers_every_request_is_never_away_for_long(role: str, gateways: i
         socket.create_server(("127.0.0.1", 0)) as listener,
     ):
         supervisor = Supervisor(arena, {}, Listeners(listener), lambda *_: 0)
-        supervisor._started = True
+        arena.starting[0] = 0
         record = supervisor._records[role]
         record.started_at, record.early_exits = time.monotonic(), 20
         supervisor._handle_exit(role, signal.SIGKILL)
