@@ -50,6 +50,9 @@ EPSILON = 1e-7
 SILENT_SHARE = 1e-25
 """Share of a member of weight 0: below the rounding of any other's, yet enough to divide by when it is alone."""
 
+_TIE = 1e-12
+"""Sums of shares that differ by no more than this part are equal but for their rounding."""
+
 LOG_OF_ZERO = -1e6
 """Finite, so that a member of weight 0 cannot veto; so low that any real share of it still comes out as zero."""
 
@@ -192,7 +195,7 @@ def _plurality(labels: Array, shares: NDArray[np.float64]) -> Array:
     most = np.tensordot(shares, labels == best, axes=1)
     for label in labels[1:]:
         votes = np.tensordot(shares, labels == label, axes=1)
-        better = (votes > most) | ((votes == most) & (label < best))
+        better = np.where(label < best, votes >= most * (1 - _TIE), votes > most * (1 + _TIE))
         best, most = np.where(better, label, best), np.where(better, votes, most)
     return best
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import permutations
+
 import numpy as np
 import pytest
 import scipy.special
@@ -216,6 +218,16 @@ def test_votes_tied_go_to_the_lowest_label_in_any_order():
     for labels in ([5, 9, 2], [2, 5, 9], [9, 2, 5]):
         answer = combine(combination, np.array(labels)[:, None], np.ones(3), np.ones((3, 1), dtype=bool), [], "<i4")
         assert answer.tolist() == [2]
+
+
+@pytest.mark.parametrize("weights", [(1, 1, 1, 3), (0.1, 0.2, 0.4, 0.7), (1, 2, 4, 7)])
+def test_weights_that_add_up_alike_are_a_tie_however_their_shares_are_rounded(weights):
+    """Three members against the fourth."""
+    combination = Combination(rule=Rule.HARD_VOTE, predictions=Predictions.VALUES)
+    labels = np.array([[1, 2], [1, 2], [1, 2], [2, 1]])
+    for order in map(list, permutations(range(4))):
+        answer = combine(combination, labels[order], np.array(weights)[order], np.ones((4, 2), dtype=bool), [], "<i4")
+        assert answer.tolist() == [1, 1]
 
 
 def test_trimming_drops_the_outliers():
