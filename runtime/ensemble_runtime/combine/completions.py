@@ -135,7 +135,7 @@ class CompletionTracker:
         arena = self._arena
         # A request that ended meanwhile has nothing outstanding, is closed, or has another generation. That is
         # read last: the gateway forgets it before it says that the next request in the slot has rows outstanding.
-        if self._settled(slot) or self.closed[slot] or arena.requests.generation[slot] != generation:
+        if not self._awaits_reports(slot) or self.closed[slot] or arena.requests.generation[slot] != generation:
             return
         if operation == EXPIRE:
             self.irregular.add(slot)
@@ -143,6 +143,12 @@ class CompletionTracker:
             self.decide(slot)
         else:
             self._close(slot, NOTHING)
+
+    def _awaits_reports(self, slot: int) -> bool:
+        """By its rows: `resume` leaves the counters of a request that is over as the last combiner had them."""
+        arena = self._arena
+        # The flag last: rows that are given back may be another request's at once.
+        return not arena.status[:, arena.requests.rows(slot)].all() and bool(self._flags[slot] & ACTIVE)
 
     def _of_common_shape(self, slot: int, arrived: list[int]) -> list[int]:
         """Of members whose rows may have any shape, those with the most common one."""

@@ -683,6 +683,23 @@ def test_rows_come_back_although_the_combiner_died_before_it_said_so(play: Calla
     assert pipeline.batcher.in_flight == 0
 
 
+def test_a_cancellation_that_a_new_combiner_hears_last_holds_up_no_later_request(play: Callable[..., Pipeline]) -> None:
+    """All reports came while there was no combiner, and none is left that would open the slot again."""
+    pipeline = play()
+    first = ask(pipeline)
+    for cell in range(len(pipeline.cells)):
+        while pipeline.work_off(cell):
+            pass
+    pipeline.batcher.cancel(first.lease)
+    pipeline.requests.remove(first)
+    pipeline.combiner_dies()
+    pipeline.read_completions()
+    second = ask(pipeline)
+    assert second.lease.slot == first.lease.slot
+    answer(pipeline, "a", "b", "c")
+    assert second.outcomes == [COMPLETE]
+
+
 def test_what_was_folded_of_a_cancelled_request_is_forgotten(play: Callable[..., Pipeline]) -> None:
     pipeline = play()
     request = ask(pipeline)
