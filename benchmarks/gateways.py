@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 
 import numpy as np
-from common import Effort, Report, alternate, main, ratio
+from common import Effort, Report, alternate, cores, main, ratio, verdict
 from load import infer, latency, throughput, wrk
 from models import PIXELS, TINY_INPUT, tiny_torch
 from planned import fresh_profiles, planned
@@ -18,7 +17,11 @@ from serving import runtime
 MEMBERS = 4
 BATCHES = (1, 8, 64)
 CONNECTIONS = 64
-GATEWAYS = (1, 2, 4) if len(os.sched_getaffinity(0)) >= 8 else (1, 2)
+ASKED = {2: 1.8, 4: 3.2} if len(cores()) >= 8 else {2: 0.98}
+"""By the number of gateways, so many times the requests a second of one."""
+GATEWAYS = (1, *ASKED)
+THREADS = 2 if len(cores()) >= 8 else 1
+"""Of the client, which must not be what limits four gateways."""
 
 
 def gateways(effort: Effort) -> Report:
@@ -34,25 +37,30 @@ def gateways(effort: Effort) -> Report:
             targets[count] = infer(base, "tiny", row)
             wrk(targets[count], CONNECTIONS, 1)
         many = alternate(
-            {str(count): throughput(t, CONNECTIONS, effort.seconds) for count, t in targets.items()}, effort.rounds
+            {str(count): throughput(t, CONNECTIONS, effort.seconds, threads=THREADS) for count, t in targets.items()},
+            effort.rounds,
         )
         one = alternate({str(count): latency(t, effort.seconds) for count, t in targets.items()}, effort.rounds)
     return Report(
         f"{MEMBERS} TorchScript MLPs ({PIXELS} -> 256 -> 10) as `ensemblectl up` plans them, one row a request, binary "
-        f"bodies, wrk with one thread on the same cores; medians of {effort.rounds} alternating runs of "
+        f"bodies, wrk -t{THREADS} on the same cores; medians of {effort.rounds} alternating runs of "
         f"{effort.seconds:g} s.",
         ["gateways", f"requests/s, {CONNECTIONS} connections", "to one", "p50 in ms, 1 connection", "to one"],
         [
             [
                 side,
                 f"{median(many[side]):,.0f}",
-                f"{ratio(many[side], many['1']):.2f}",
+                _gain(int(side), ratio(many[side], many["1"])),
                 f"{median(one[side]):.2f}",
                 f"{ratio(one[side], one['1']):.2f}",
             ]
             for side in many
         ],
     )
+
+
+def _gain(count: int, times: float) -> str:
+    return f"{times:.2f}" + (f" ({verdict(times, ASKED[count])})" if count in ASKED else "")
 
 
 if __name__ == "__main__":

@@ -38,8 +38,10 @@ end
 function done(summary, latency)
   local errors = summary.errors
   local rate = summary.requests / (summary.duration / 1e6)
-  local thread = threads[1]
-  if thread:get("warm") > 0 then rate = thread:get("counted") / thread:get("seconds") end
+  if threads[1]:get("warm") > 0 then
+    rate = 0
+    for _, thread in ipairs(threads) do rate = rate + thread:get("counted") / thread:get("seconds") end
+  end
   io.write(string.format('\n{"answers": %d, "errors": %d, "per_second": %.17g, "p50_ms": %.17g, "p99_ms": %.17g}\n',
     summary.requests, errors.connect + errors.read + errors.write + errors.status + errors.timeout, rate,
     latency:percentile(50) / 1e3, latency:percentile(99) / 1e3))

@@ -58,8 +58,8 @@ def infer(base: str, model: str, rows: NDArray[np.generic], datatype: str = "FP3
     return Target(f"{base}/v2/models/{model}/infer", headers, head + rows.tobytes())
 
 
-def wrk(target: Target, connections: int, seconds: float, warm: float = 0) -> Load:
-    """Load a server from one thread.
+def wrk(target: Target, connections: int, seconds: float, warm: float = 0, threads: int = 1) -> Load:
+    """Load a server.
 
     Args:
         target: Where, and what to send.
@@ -67,6 +67,7 @@ def wrk(target: Target, connections: int, seconds: float, warm: float = 0) -> Lo
         seconds: Of the run that counts.
         warm: Seconds before them. Where answers are slow, those that are still on their way at a run's end would
             weigh; with a warm-up only answers within the counted seconds are counted, which is the steady state.
+        threads: Of the client.
 
     Raises:
         FailedRequestsError: not all were answered.
@@ -80,8 +81,8 @@ def wrk(target: Target, connections: int, seconds: float, warm: float = 0) -> Lo
         headers = [part for name, value in target.headers.items() for part in ("-H", f"{name}: {value}")]
         total = max(1, round(warm + seconds + (0.5 if warm else 0)))
         done = subprocess.run(
-            ["wrk", "-t1", f"-c{connections}", f"-d{total}s", "--timeout", "60s", "-s", str(SCRIPT), *headers,
-             target.url, "--", str(body), str(warm), str(seconds)],
+            ["wrk", f"-t{threads}", f"-c{connections}", f"-d{total}s", "--timeout", "60s", "-s", str(SCRIPT),
+             *headers, target.url, "--", str(body), str(warm), str(seconds)],
             capture_output=True, text=True, check=True,
         )  # fmt: skip
     found = json.loads(done.stdout.splitlines()[-1])
@@ -90,9 +91,11 @@ def wrk(target: Target, connections: int, seconds: float, warm: float = 0) -> Lo
     return Load(found["per_second"], found["p50_ms"], found["p99_ms"])
 
 
-def throughput(target: Target, connections: int, seconds: float, warm: float = 0) -> Callable[[], float]:
+def throughput(
+    target: Target, connections: int, seconds: float, warm: float = 0, threads: int = 1
+) -> Callable[[], float]:
     """A measurement of answers a second."""
-    return lambda: wrk(target, connections, seconds, warm).per_second
+    return lambda: wrk(target, connections, seconds, warm, threads).per_second
 
 
 def latency(target: Target, seconds: float) -> Callable[[], float]:
