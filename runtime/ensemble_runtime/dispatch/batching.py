@@ -18,7 +18,7 @@ import numpy as np
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.dispatch.agreements import Agreements
 from ensemble_runtime.dispatch.health import HealthReader, members_needed, queued_rows
-from ensemble_runtime.dispatch.leases import ENDED, WAITING, RowLease, Tensors
+from ensemble_runtime.dispatch.leases import ENDED, UNSENT, WAITING, RowLease, Tensors
 from ensemble_runtime.dispatch.outcomes import Outcomes
 from ensemble_runtime.dispatch.partial_requests import PartialRequests
 from ensemble_runtime.dispatch.port import COMPLETE, Health, Options, Outcome, OverloadedError, RequestTooLargeError
@@ -159,7 +159,11 @@ class Batcher:
         lease.settled = False
         lease.done = done
         requests = self._requests
-        # First: a control about the last request in the slot may still be on its way, and must not meet this one.
+        if lease.generation != UNSENT:
+            # A cascade's next stage. That the last one has settled may still be unread, and is not true of this one;
+            # nor must a new combiner resume it while its columns change.
+            lease.generation, requests.flags[slot] = UNSENT, 0
+        # Before the others: a control about the slot's last request may be on its way, and must not meet this one.
         requests.generation[slot] = 0
         requests.base[slot] = lease.base
         requests.row_count[slot] = rows

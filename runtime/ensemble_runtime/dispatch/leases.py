@@ -18,6 +18,8 @@ Array = NDArray[np.generic]
 
 FILLING, WAITING, ENDED = range(3)
 """States of a lease."""
+UNSENT = -1
+"""The generation of a lease that no completion is about."""
 
 
 class RowLease:
@@ -46,8 +48,8 @@ class RowLease:
         self.base = base
         self.rows = rows
         self.shapes = shapes
-        self.generation = 0
-        """Its number among the requests that were sent; 0: not sent yet."""
+        self.generation = UNSENT
+        """Its number among the requests that were sent; a new one each time that it is."""
         self.state = FILLING
         self.answered = False
         """Whether it has an answer to compare members with."""

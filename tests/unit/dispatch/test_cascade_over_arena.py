@@ -1,0 +1,161 @@
+"""A cascade sends one lease again and again: what is said of one stage is never taken for the next.
+
+Gateway, cells, connections to a shard and combiner take their steps in an order that a seed draws. Members fail,
+clients leave and the combiner dies on the way.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from random import Random
+from typing import Any
+
+import numpy as np
+import pytest
+from stepped_pipeline import SteppedLoop, arena_of, make_config
+
+from ensemble_runtime.combine.combiner import Combiner
+from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.dispatch.batching import Batcher
+from ensemble_runtime.dispatch.cascade import Cascade
+from ensemble_runtime.dispatch.port import Options, Outcome, OverloadedError
+from ensemble_runtime.shm.arena import Arena
+from ensemble_runtime.shm.codes import ARRIVED, CODE, RAISED, READY
+from ensemble_runtime.shm.doorbells import Doorbells, ring
+from ensemble_runtime.shm.member_queue import QueueConsumer
+from ensemble_runtime.span import laid_out
+from ensemble_runtime.workers.remote.connection_consumer import ConnectionConsumer, report_together
+
+MEMBERS = ["a", "b", "c"]
+ROWS, STEPS = 24, 1500
+
+
+def drawn(draw: Random) -> RuntimeConfig:
+    stages = draw.choice([[["a"], ["b"], ["c"]], [["a", "b"], ["c"]], [["a"], ["b", "c"]]])
+    far = [("far", name, 8) for name in MEMBERS if draw.random() < 0.6]
+    quorum = {"quorum": {"minMembers": draw.randint(1, 3), "deadlineMs": 1000}} if draw.random() < 0.5 else {}
+    config = make_config(
+        inputs=[{"name": "x", "datatype": "FP32", "shape": [len(MEMBERS), 3]}],
+        cells=[*((f"s{i}", name, draw.choice([1, 2, 8])) for i, name in enumerate(MEMBERS)), *far],
+        remotes=[{"name": "far", "url": "http://shard:8000", "tokenFile": "/token"}] if far else [],
+        combination={"cascade": {"sameAnswer": "Always", "stages": stages, "audit": draw.choice([0, 0.5])}},
+        serving={"queueRows": ROWS, "queueRequests": 8, **quorum},
+    )
+    return laid_out(config)
+
+
+@dataclass(eq=False)
+class Request:
+    lease: Any
+    said: Any
+    """What each member is to answer, (rows, members, classes); one fails on a row with a negative number."""
+    outcomes: list[Outcome] = field(default_factory=list)
+
+
+class Scene:
+    def __init__(self, arena: Arena, doorbells: Doorbells, draw: Random) -> None:
+        self.arena, self.doorbells, self.draw, self.loop = arena, doorbells, draw, SteppedLoop()
+        self.batcher = Batcher(arena, doorbells, self.loop)
+        self.cascade = Cascade(self.batcher, self.loop, Random(0))
+        self.combiner = Combiner(arena, {})
+        kinds = [ConnectionConsumer if cell.device == "far" else QueueConsumer for cell in arena.config.cells]
+        self.cells = [kind(arena, cell) for cell, kind in enumerate(kinds)]
+        for cell in range(len(self.cells)):
+            arena.state[cell] = READY
+        self.requests: list[Request] = []
+        self.answered = 0
+
+    def ask(self) -> None:
+        rows = self.draw.randint(1, 6)
+        try:
+            lease = self.cascade.lease(rows, [(len(MEMBERS), 3)])
+        except OverloadedError:
+            return
+        queued = (queue.peek(len(queue)) for queues in self.arena.queues for queue in queues)
+        assert not any((entries[:, 0] == lease.slot).any() for entries in queued), "members still have its slot"
+        said = np.random.default_rng(self.draw.getrandbits(32)).dirichlet([0.3] * 3, (rows, len(MEMBERS))).astype("f4")
+        if self.draw.random() < 0.3:
+            said[self.draw.randrange(rows), self.draw.randrange(len(MEMBERS)), 0] = -1
+        lease.input(0)[:] = said.tobytes()
+        self.requests.append(request := Request(lease, said))
+        self.cascade.submit(lease, Options(), request.outcomes.append)
+
+    def work(self, cell: QueueConsumer | None = None) -> None:
+        cell = cell or self.draw.choice(self.cells)
+        if not (count := cell.take()):
+            return
+        entries = cell.entries(count)
+        for entry in entries:
+            rows = slice(entry[1], entry[1] + entry[2])
+            said = self.arena.member_rows(cell.member, 0)[rows] = self.arena.input_rows(0)[rows, cell.member]
+            entry[CODE] = RAISED if (said < 0).any() else ARRIVED
+        if isinstance(cell, ConnectionConsumer):
+            report_together({cell: entries})
+        else:
+            cell.report(entries)
+
+    def combine(self) -> None:
+        for gateway in self.combiner.turn():
+            ring(self.doorbells.gateways[gateway])
+
+    def replace_combiner(self) -> None:
+        self.loop.read()
+        self.combiner = Combiner(self.arena, {})
+        self.combiner.recover()
+        self.combine()
+
+    def finish(self) -> None:
+        """A client reads its answer, or leaves without one."""
+        if not self.requests:
+            return
+        request = self.draw.choice(self.requests)
+        if request.outcomes:
+            self.check(request)
+            self.cascade.release(request.lease)
+        elif self.draw.random() < 0.1:
+            self.cascade.cancel(request.lease)
+        else:
+            return
+        self.requests.remove(request)
+
+    def check(self, request: Request) -> None:
+        (outcome,), sound = request.outcomes, (request.said >= 0).all()
+        assert not sound or (outcome.answered and not outcome.missing)
+        if sound:
+            np.testing.assert_array_equal(request.lease.output(0).argmax(-1), request.said.mean(axis=1).argmax(-1))
+            self.answered += 1
+
+    def settle(self) -> None:
+        for _ in range(4 * ROWS):
+            self.loop.run_soon()
+            for cell in self.cells:
+                self.work(cell)
+            self.combine()
+            self.loop.read()
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_every_request_ends_and_its_rows_are_its_own_until_then(seed: int) -> None:
+    draw = Random(seed)
+    with arena_of(drawn(draw)) as (arena, doorbells):
+        scene = Scene(arena, doorbells, draw)
+        steps = {
+            scene.ask: 3,
+            scene.loop.run_soon: 4,
+            scene.work: 12,
+            scene.combine: 4,
+            scene.loop.read: 4,
+            scene.finish: 6,
+            scene.replace_combiner: 1,
+        }
+        for step in draw.choices([*steps], [*steps.values()], k=STEPS):
+            step()
+            scene.cascade.absence._until = 0.0  # or all that follow a failure would skip the stages
+        scene.settle()
+        for request in scene.requests:
+            assert request.outcomes, "all are idle, and a request has no answer"
+            scene.check(request)
+            scene.cascade.release(request.lease)
+        scene.settle()
+        assert scene.answered and scene.batcher.in_flight == 0
+        scene.loop.close()
