@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
+from random import Random
 from typing import Any
 
 import numpy as np
@@ -33,6 +34,8 @@ from ensemble_runtime.supervise import recovery
 from ensemble_runtime.workers.wakeups import CombinerWakeups
 
 ROWS, SLOTS, TIMEOUT = 12, 5, 8.0
+EXAMPLES = settings().max_examples
+CODES = [ARRIVED] * 6 + [RAISED, NOT_FINITE, MISSHAPEN]
 B, C = 2, 3
 """The cells of the members that have only one."""
 NOBODY: Any = None
@@ -204,16 +207,22 @@ class Pipeline(RuleBasedStateMachine):
 
     @rule(data=st.data())
     def cancel(self, data: st.DataObject) -> None:
+        self.cancel_one(lambda requests: data.draw(st.sampled_from(requests)))
+
+    def cancel_one(self, choose: Callable[[list[Request]], Request]) -> None:
         if waiting := [r for r in self.requests if not r.outcomes]:
-            request = data.draw(st.sampled_from(waiting))
+            request = choose(waiting)
             request.cancelled = True
             self.batchers[request.gateway].cancel(request.lease)
             self.requests.remove(request)
 
     @rule(data=st.data())
     def release(self, data: st.DataObject) -> None:
+        self.release_one(lambda requests: data.draw(st.sampled_from(requests)))
+
+    def release_one(self, choose: Callable[[list[Request]], Request]) -> None:
         if ended := [r for r in self.requests if r.outcomes]:
-            self.finish(data.draw(st.sampled_from(ended)))
+            self.finish(choose(ended))
 
     def finish(self, request: Request) -> None:
         self.check_numbers(request)  # as long as the lease is held, the answer may not be overwritten
@@ -277,11 +286,13 @@ class Pipeline(RuleBasedStateMachine):
         data=st.data(),
     )
     def report(self, cell: int, die_before_write: int | None, data: st.DataObject, dies: str = "no") -> None:
+        self.report_with(cell, die_before_write, lambda: data.draw(st.sampled_from(CODES)), dies)
+
+    def report_with(self, cell: int, die_before_write: int | None, code: Callable[[], int], dies: str) -> None:
         entries = self.in_flight[cell]
         if entries is None or not self.alive[cell]:
             return
-        codes = st.sampled_from([ARRIVED] * 6 + [RAISED, NOT_FINITE, MISSHAPEN])
-        self.compute(cell, entries, data.draw(st.lists(codes, min_size=len(entries), max_size=len(entries))))
+        self.compute(cell, entries, [code() for _ in entries])
         ring_ = self.arena.reports[cell]
         before = ring_.tail
         try:
@@ -558,6 +569,75 @@ def play() -> Iterator[Callable[..., Pipeline]]:
     yield start
     for machine in machines:
         machine.teardown()
+
+
+def steps_of(pipeline: Pipeline, draw: Random) -> dict[Callable[[], object], float]:
+    """The machine's rules with arguments by chance, and how often each is usually taken."""
+
+    def rarely(*values: Any, mostly: Any = None) -> Any:
+        return draw.choice(values) if draw.random() < 0.08 else mostly
+
+    def cell() -> int:
+        return draw.randrange(len(pipeline.cells))
+
+    def submit() -> None:
+        times, rows = (rarely(1.0, 20.0), rarely(0.5, 4.0)), draw.choice([1, 1, 2, 5])
+        asks, age = rarely(True, mostly=False), rarely(0.1, 5.0, mostly=0.0)
+        pipeline.submit(rows, draw.randint(1, 3), draw.randint(0, 1), asks, times, rarely(1, 2, 3), age, gateway())
+
+    def gateway() -> int:
+        return draw.randint(0, 1)
+
+    def report() -> None:
+        dies = rarely("at once", "before it publishes", "before it releases", mostly="no")
+        pipeline.report_with(cell(), rarely(0, 1, 2), lambda: rarely(*CODES, mostly=ARRIVED), dies)
+
+    def combine() -> None:
+        if rung(pipeline.doorbells.combiner):
+            ends = "after reading its doorbell", "before it publishes", "before it releases"
+            pipeline.wake_combiner(rarely(*ends, mostly="no"))
+
+    return {
+        submit: 5,
+        lambda: pipeline.flush(gateway()): 5,
+        lambda: pipeline.read_completions(gateway()): 5,
+        lambda: pipeline.take(cell(), rarely(*range(6))): 20,
+        report: 20,
+        combine: 5,
+        lambda: pipeline.release_one(draw.choice): 5,
+        lambda: pipeline.cancel_one(draw.choice): 1,
+        lambda: pipeline.let_time_pass(draw.uniform(0.01, 3)): 0.5,
+        pipeline.combiner_dies: 1,
+        lambda: pipeline.gateway_dies(5, rarely(*range(30)), gateway()): 0.2,
+        lambda: pipeline.bury_gateway(gateway(), draw.random() < 0.5): 2,
+        lambda: pipeline.bury(cell()): 5,
+        lambda: pipeline.replace(cell()): 5,
+        pipeline.look_after_queues: 1,
+    }
+
+
+@pytest.mark.parametrize("seed", range(EXAMPLES // 4))
+def test_so_it_does_in_long_runs(seed: int, play: Callable[..., Pipeline]) -> None:
+    """What a fault leaves behind shows only when its slot and rows are used again."""
+    draw = Random(seed)
+    pipeline = play(
+        variable=draw.random() < 0.3,
+        combination=draw.choice(["Mean", "Median", "WeightedMean"]),
+        shadow=draw.choice([None, None, "a", "b", "c"]),
+        quorum=draw.random() < 0.5,
+        gateways=draw.randint(1, 2),
+    )
+    steps = steps_of(pipeline, draw)
+    for _ in range(10):
+        weights = [weight * draw.choice([0.1, 1, 1, 3]) for weight in steps.values()]
+        for step in draw.choices([*steps], weights, k=300):
+            step()
+        for cell in range(len(pipeline.cells)):
+            pipeline.reap(cell)
+        for gateway in range(len(pipeline.batchers)):
+            pipeline.bury_gateway(gateway)
+        pipeline.drain()
+        assert all(request.outcomes for request in pipeline.requests), "all are idle, and a request has no answer"
 
 
 def ask(pipeline: Pipeline, rows: int = 2, gateway: int = 0) -> Request:
