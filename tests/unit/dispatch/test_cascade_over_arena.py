@@ -1,26 +1,30 @@
 """A cascade sends one lease again and again: what is said of one stage is never taken for the next.
 
 Gateway, cells, connections to a shard and combiner take their steps in an order that a seed draws. Members fail,
-clients leave and the combiner dies on the way.
+clients leave, deadlines pass and the combiner dies on the way.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from itertools import combinations
 from random import Random
 from typing import Any
 
 import numpy as np
 import pytest
+from hypothesis import settings
 from stepped_pipeline import SteppedLoop, arena_of, make_config
 
 from ensemble_runtime.combine.combiner import Combiner
+from ensemble_runtime.combine.lock import CombinerLock
+from ensemble_runtime.combine.single_rows import LoneRows
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.cascade import Cascade
 from ensemble_runtime.dispatch.port import Options, Outcome, OverloadedError
 from ensemble_runtime.shm.arena import Arena
-from ensemble_runtime.shm.codes import ARRIVED, CODE, RAISED, READY
+from ensemble_runtime.shm.codes import ARRIVED, CANCELLED, CODE, RAISED, READY, ROW_COUNT, SKIPPED, SLOT
 from ensemble_runtime.shm.doorbells import Doorbells, ring
 from ensemble_runtime.shm.member_queue import QueueConsumer
 from ensemble_runtime.span import laid_out
@@ -39,7 +43,7 @@ def drawn(draw: Random) -> RuntimeConfig:
         cells=[*((f"s{i}", name, draw.choice([1, 2, 8])) for i, name in enumerate(MEMBERS)), *far],
         remotes=[{"name": "far", "url": "http://shard:8000", "tokenFile": "/token"}] if far else [],
         combination={"cascade": {"sameAnswer": "Always", "stages": stages, "audit": draw.choice([0, 0.5])}},
-        serving={"queueRows": ROWS, "queueRequests": 8, **quorum},
+        serving={"queueRows": ROWS, "queueRequests": 8, "timeoutMs": 3000, **quorum},
     )
     return laid_out(config)
 
@@ -49,6 +53,7 @@ class Request:
     lease: Any
     said: Any
     """What each member is to answer, (rows, members, classes); one fails on a row with a negative number."""
+    began: float
     outcomes: list[Outcome] = field(default_factory=list)
 
 
@@ -57,28 +62,29 @@ class Scene:
         self.arena, self.doorbells, self.draw, self.loop = arena, doorbells, draw, SteppedLoop()
         self.batcher = Batcher(arena, doorbells, self.loop)
         self.cascade = Cascade(self.batcher, self.loop, Random(0))
-        self.combiner = Combiner(arena, {})
+        self.combiner, self.lock = Combiner(arena, {}), CombinerLock(arena)
         kinds = [ConnectionConsumer if cell.device == "far" else QueueConsumer for cell in arena.config.cells]
         self.cells = [kind(arena, cell) for cell, kind in enumerate(kinds)]
+        self.lone = {consumer: LoneRows.of(arena, doorbells, cell) for cell, consumer in enumerate(self.cells)}
         for cell in range(len(self.cells)):
             arena.state[cell] = READY
         self.requests: list[Request] = []
         self.answered = 0
 
     def ask(self) -> None:
-        rows = self.draw.randint(1, 6)
+        rows = self.draw.choice([1, 1, 2, 3, 6])
         try:
             lease = self.cascade.lease(rows, [(len(MEMBERS), 3)])
         except OverloadedError:
             return
-        queued = (queue.peek(len(queue)) for queues in self.arena.queues for queue in queues)
-        assert not any((entries[:, 0] == lease.slot).any() for entries in queued), "members still have its slot"
+        queued = np.concatenate([queue.peek(len(queue)) for queues in self.arena.queues for queue in queues])
+        assert lease.slot not in queued[queued[:, ROW_COUNT] > 0, SLOT], "members still have its slot"
         said = np.random.default_rng(self.draw.getrandbits(32)).dirichlet([0.3] * 3, (rows, len(MEMBERS))).astype("f4")
         if self.draw.random() < 0.3:
             said[self.draw.randrange(rows), self.draw.randrange(len(MEMBERS)), 0] = -1
         lease.input(0)[:] = said.tobytes()
-        self.requests.append(request := Request(lease, said))
-        self.cascade.submit(lease, Options(), request.outcomes.append)
+        self.requests.append(request := Request(lease, said, self.loop.time()))
+        self.cascade.submit(lease, Options(priority=self.draw.choice([0, 0, 1, 2])), request.outcomes.append)
 
     def work(self, cell: QueueConsumer | None = None) -> None:
         cell = cell or self.draw.choice(self.cells)
@@ -86,6 +92,9 @@ class Scene:
             return
         entries = cell.entries(count)
         for entry in entries:
+            if self.arena.requests.flags[entry[SLOT]] & CANCELLED:
+                entry[CODE] = SKIPPED
+                continue
             rows = slice(entry[1], entry[1] + entry[2])
             said = self.arena.member_rows(cell.member, 0)[rows] = self.arena.input_rows(0)[rows, cell.member]
             entry[CODE] = RAISED if (said < 0).any() else ARRIVED
@@ -93,10 +102,17 @@ class Scene:
             report_together({cell: entries})
         else:
             cell.report(entries)
+            if (lone := self.lone[cell]) is not None and (entries[:, CODE] == ARRIVED).all():
+                lone.combine(count)
+
+    def let_time_pass(self) -> None:
+        self.loop.advance(self.draw.choice([0.1, 1.1]))
 
     def combine(self) -> None:
+        self.lock.acquire()
         for gateway in self.combiner.turn():
             ring(self.doorbells.gateways[gateway])
+        self.lock.release(open_to_cells=self.combiner.regular)
 
     def replace_combiner(self) -> None:
         self.loop.read()
@@ -119,11 +135,18 @@ class Scene:
         self.requests.remove(request)
 
     def check(self, request: Request) -> None:
-        (outcome,), sound = request.outcomes, (request.said >= 0).all()
-        assert not sound or (outcome.answered and not outcome.missing)
-        if sound:
-            np.testing.assert_array_equal(request.lease.output(0).argmax(-1), request.said.mean(axis=1).argmax(-1))
-            self.answered += 1
+        (outcome,), said = request.outcomes, request.said
+        if (said >= 0).all() and self.loop.time() - request.began < 1:
+            assert outcome.answered and not outcome.missing
+        if not outcome.answered:
+            return
+        answer = request.lease.output(0)
+        for row, found in zip(said, answer, strict=True):
+            sound = [values for values in row if (values >= 0).all()]
+            means = [np.mean(some, axis=0) for count in range(1, 4) for some in combinations(sound, count)]
+            assert np.isclose(means, found, atol=1e-5).all(axis=-1).any(), "no members of this row say so"
+            assert outcome.missing or len(sound) < len(row) or found.argmax() == row.mean(axis=0).argmax()
+        self.answered += 1
 
     def settle(self) -> None:
         for _ in range(4 * ROWS):
@@ -134,7 +157,7 @@ class Scene:
             self.loop.read()
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(settings().max_examples // 4))
 def test_every_request_ends_and_its_rows_are_its_own_until_then(seed: int) -> None:
     draw = Random(seed)
     with arena_of(drawn(draw)) as (arena, doorbells):
@@ -147,6 +170,7 @@ def test_every_request_ends_and_its_rows_are_its_own_until_then(seed: int) -> No
             scene.loop.read: 4,
             scene.finish: 6,
             scene.replace_combiner: 1,
+            scene.let_time_pass: draw.choice([0, 0.3]),
         }
         for step in draw.choices([*steps], [*steps.values()], k=STEPS):
             step()
