@@ -183,3 +183,33 @@ def test_every_request_ends_and_its_rows_are_its_own_until_then(seed: int) -> No
         scene.settle()
         assert scene.answered and scene.batcher.in_flight == 0
         scene.loop.close()
+
+
+def test_rows_of_a_stage_that_fails_stay_taken_although_the_stage_before_settled_late() -> None:
+    """A shard reports two segments at once to a new combiner, which answers after the first and settles after both."""
+    config = make_config(
+        inputs=[{"name": "x", "datatype": "FP32", "shape": [len(MEMBERS), 3]}],
+        cells=[("s0", "a", 1), ("s1", "b", 1), ("s2", "c", 1), ("far", "a", 8)],
+        remotes=[{"name": "far", "url": "http://shard:8000", "tokenFile": "/token"}],
+        combination={"cascade": {"sameAnswer": "Always", "stages": [["a"], ["b"], ["c"]], "audit": 0}},
+    )
+    with arena_of(laid_out(config)) as (arena, doorbells):
+        scene = Scene(arena, doorbells, Random(0))
+        lease, outcomes = scene.cascade.lease(2, [(len(MEMBERS), 3)]), list[Outcome]()
+        said = np.full((2, len(MEMBERS), 3), 1 / 3, "f4")
+        said[0, 1] = -1
+        lease.input(0)[:] = said.tobytes()
+        scene.cascade.submit(lease, Options(), outcomes.append)
+        scene.loop.run_soon()
+        scene.replace_combiner()
+        for cell in (scene.cells[3], scene.cells[1]):  # a on the shard; then b, which fails on the first of two rows
+            scene.work(cell)
+            scene.combine()
+            scene.loop.read()
+            scene.loop.run_soon()
+        assert [[*outcome.missing] for outcome in outcomes] == [["b"]]
+        scene.cascade.release(lease)
+        assert scene.batcher.in_flight == 1
+        scene.settle()
+        assert scene.batcher.in_flight == 0
+        scene.loop.close()
