@@ -57,7 +57,8 @@ def test_texts_are_written_as_they_are_or_refused(texts: list[bytes], off: int, 
     try:
         expected = checked_texts(texts_in(packed(texts), len(into)), width)
     except ValueError as error:
-        with pytest.raises(ValueError, match=re.escape(str(error)) if len(texts) <= 3 else None):
+        one_fault = off == 0 or all(text.isalpha() and len(text) <= width for text in texts)  # of two, either is told
+        with pytest.raises(ValueError, match=re.escape(str(error)) if len(texts) <= 3 and one_fault else None):
             put_texts(packed(texts), into)
     else:
         put_texts(packed(texts), into)
