@@ -196,8 +196,8 @@ def _report(scene: Scene, before: Holding, after: Holding, effort: Effort) -> Re
         f"{effort.seconds:g} s, and every {PAUSE:g} s a process killed: "
         f"{', '.join(f'{role} {count}' for role, count in sorted(kills.items())) or 'none'}. "
         f"Memory went from {before.mib:.0f} to {after.mib:.0f} MiB "
-        f"({verdict(after.mib - before.mib, GROWTH_MIB, at_most=True)} more), descriptors from {before.files} to "
-        f"{after.files} ({verdict(after.files - before.files, GROWTH_FILES, at_most=True)} more). "
+        f"(growth {verdict(after.mib - before.mib, GROWTH_MIB, at_most=True)}), descriptors from {before.files} to "
+        f"{after.files} (growth {verdict(after.files - before.files, GROWTH_FILES, at_most=True)}). "
         "Sent away: 503 while a process was being replaced; cut off: with a gateway that was killed.",
         ["clients", "right", "sent away", "cut off", "wrong", "slowest, s"],
         rows,
