@@ -105,17 +105,31 @@ def test_new_connections_go_to_those_that_have_fewest(seed: int, run: Any, monke
     run(main())
 
 
-@pytest.mark.parametrize("looks", [0, 7], ids=["dead", "stuck"])
-def test_the_others_share_what_one_does_not_take(looks: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    loads = new_loads()
-    loads[2][LOOKS] = looks
+def test_the_others_share_what_a_dead_one_would_take(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(accepting, "_STUCK_SECONDS", 600)
 
     async def main() -> None:
-        async with gateways(4, monkeypatch, loads, running=2) as (port, _):
-            clients = [await connected(port) for _ in range(4)]
-            monkeypatch.setattr(accepting, "_STUCK_SECONDS", 600)  # it is not waited for a second time
-            clients += await asyncio.gather(*(connected(port) for _ in range(16)))
+        async with gateways(4, monkeypatch, running=2) as (port, _):
+            clients = await asyncio.gather(*(connected(port) for _ in range(20)))
             assert Counter(name for name, _ in clients) == {b"0": 10, b"1": 10}
+            for _, writer in clients:
+                writer.close()
+
+    uvloop.run(main())
+
+
+def test_one_that_is_stuck_is_waited_for_once_and_again_when_it_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    loads = new_loads()
+    loads[1][LOOKS] = 7
+
+    async def main() -> None:
+        async with gateways(4, monkeypatch, loads, running=1) as (port, _):
+            clients = [await connected(port) for _ in range(2)]
+            monkeypatch.setattr(accepting, "_STUCK_SECONDS", 600)
+            clients += await asyncio.gather(*(connected(port) for _ in range(CLIENTS)))
+            loads[1][LOOKS] += 1
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(connected(port), 0.1)
             for _, writer in clients:
                 writer.close()
 
