@@ -54,8 +54,8 @@ class Accepting(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Share:
-    """One gateway among those of a port."""
+class Peers:
+    """The gateways that listen on one port, and which of them this is."""
 
     gateway: int
     loads: Sequence[memoryview]
@@ -68,13 +68,13 @@ def has_core(gateway: int) -> bool:
 
 
 async def accept(
-    protocol: ProtocolFactory, sock: socket.socket, share: Share, context: ssl.SSLContext | None = None
+    protocol: ProtocolFactory, sock: socket.socket, peers: Peers, context: ssl.SSLContext | None = None
 ) -> Accepting:
     """Take connections from a bound socket, which is closed at the end."""
-    if not has_core(share.gateway):
+    if not has_core(peers.gateway):
         return _StandingBy(protocol, sock, context)
-    if len(share.loads) > 1 and has_core(1):
-        return _LeastConnections(protocol, sock, context, share)
+    if len(peers.loads) > 1 and has_core(1):
+        return _LeastConnections(protocol, sock, context, peers)
     return await asyncio.get_running_loop().create_server(protocol, sock=sock, backlog=BACKLOG, ssl=context)
 
 
@@ -92,7 +92,7 @@ class _Acceptor(ABC):
         self._watch()
 
     def close(self) -> None:
-        self._look_away()
+        self._unwatch()
         self._sock.close()
 
     @abstractmethod
@@ -106,10 +106,10 @@ class _Acceptor(ABC):
         self._loop.add_reader(self._sock, self._arrived)
 
     def _look_later(self, seconds: float, look: Callable[[], None]) -> None:
-        self._look_away()
+        self._unwatch()
         self._timer = self._loop.call_later(seconds, look)
 
-    def _look_away(self) -> None:
+    def _unwatch(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._loop.remove_reader(self._sock)
@@ -146,11 +146,11 @@ class _StandingBy(_Acceptor):
 
 class _LeastConnections(_Acceptor):
     def __init__(
-        self, protocol: ProtocolFactory, sock: socket.socket, context: ssl.SSLContext | None, share: Share
+        self, protocol: ProtocolFactory, sock: socket.socket, context: ssl.SSLContext | None, peers: Peers
     ) -> None:
         super().__init__(protocol, sock, context)
-        self._loads = share.loads
-        self._own = share.loads[share.gateway]
+        self._loads = peers.loads
+        self._own = peers.loads[peers.gateway]
         self._own[LOOKS] = 1
         self._waiting = select.poll()
         self._waiting.register(sock, select.POLLIN)
@@ -158,7 +158,7 @@ class _LeastConnections(_Acceptor):
         """Of gateways that a connection is left to: how often each had looked by then, and when that was."""
         self._stuck: dict[int, int] = {}
         """How often each had looked that did not in time."""
-        self._vacated: deque[float] = deque()
+        self._brief_ends: deque[float] = deque()
         """When brief connections ended whose place none has taken; the oldest first."""
 
     def close(self) -> None:
@@ -175,22 +175,22 @@ class _LeastConnections(_Acceptor):
         for _ in range(_AT_ONCE):
             if not self._waiting.poll(0):
                 break
-            if not self._takes_a_place() and self._leaves_it():
+            if not self._replaces_brief() and self._defers():
                 self._look_later(_LOOK_SECONDS, self._look)
                 return
             if not self._take_one():
                 return
         self._watch()
 
-    def _takes_a_place(self) -> bool:
+    def _replaces_brief(self) -> bool:
         """Whether a brief connection has just ended, whose place the one that waits then has."""
         lately = time.monotonic() - _BRIEF_SECONDS
-        while self._vacated:
-            if self._vacated.popleft() > lately:
+        while self._brief_ends:
+            if self._brief_ends.popleft() > lately:
                 return True
         return False
 
-    def _leaves_it(self) -> bool:
+    def _defers(self) -> bool:
         """Whether a gateway that has fewer connections may still take the one that waits."""
         fewer, now = self._own[CONNECTIONS] - self._own[CONNECTIONS] // _LEAD, time.monotonic()
         awaited = {}
@@ -214,7 +214,7 @@ class _LeastConnections(_Acceptor):
     def _ended(self, opened: float) -> None:
         self._own[CONNECTIONS] -= 1
         if (now := time.monotonic()) - opened < _BRIEF_SECONDS:
-            self._vacated.append(now)
+            self._brief_ends.append(now)
             if self._awaited:
                 self._look_later(0, self._look)
 

@@ -66,8 +66,8 @@ async def gateways(
     loads = loads or new_loads()
     with socket.create_server(("127.0.0.1", 0)) as shared:
         shared.setblocking(False)
-        shares = [accepting.Share(number, loads) for number in range(running)]
-        started = [await accepting.accept(named(str(one.gateway)), shared.dup(), one, context) for one in shares]
+        peers = [accepting.Peers(number, loads) for number in range(running)]
+        started = [await accepting.accept(named(str(one.gateway)), shared.dup(), one, context) for one in peers]
         try:
             yield shared.getsockname()[1], started
         finally:

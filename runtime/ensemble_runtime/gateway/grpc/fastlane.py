@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, cast
 
 import grpc
 
-from ensemble_runtime.gateway.accepting import Accepting, Share, accept
+from ensemble_runtime.gateway.accepting import Accepting, Peers, accept
 from ensemble_runtime.gateway.grpc.calls import AbortedError, Call, Headers, Requests, trailers
 from ensemble_runtime.gateway.grpc.codes import CODES
 from ensemble_runtime.gateway.grpc.direct_inference import PATH, DirectInference
@@ -65,9 +65,9 @@ class FastServer:
         self.ended = asyncio.Event()
         """Set when a call has ended, once the server is to stop."""
 
-    async def start(self, sock: socket.socket, share: Share, context: ssl.SSLContext | None) -> None:
+    async def start(self, sock: socket.socket, peers: Peers, context: ssl.SSLContext | None) -> None:
         """Serve on a bound socket, as one of the gateways that share it; `context`: for TLS."""
-        self._server = await accept(lambda: _Connection(self), sock, share, context)
+        self._server = await accept(lambda: _Connection(self), sock, peers, context)
 
     async def stop(self, seconds: float) -> None:
         """Take no new calls, and let the others end within so many seconds."""

@@ -11,7 +11,7 @@ import grpc
 from grpc_reflection.v1alpha import reflection
 from grpc_reflection.v1alpha.reflection_pb2_grpc import add_ServerReflectionServicer_to_server
 
-from ensemble_runtime.gateway.accepting import Share
+from ensemble_runtime.gateway.accepting import Peers
 from ensemble_runtime.gateway.certificate import Certificate
 from ensemble_runtime.gateway.grpc.direct_inference import DirectInference
 from ensemble_runtime.gateway.grpc.fastlane import FastServer
@@ -29,12 +29,12 @@ _MESSAGE_BYTES = 1 << 20
 _logger = logging.getLogger(__name__)
 
 
-async def start(inference: Inference, listeners: Listeners, share: Share, certificate: Certificate | None) -> Stop:
+async def start(inference: Inference, listeners: Listeners, peers: Peers, certificate: Certificate | None) -> Stop:
     """Serve gRPC on `serving.grpcPort` of the address that HTTP has; returns what ends it within so many seconds."""
     listen, port = inference.config.listen, inference.config.serving.grpc_port or 0
     host, fast = listen.host, _has_library()
     if fast:
-        stop = await _start_fast(inference, listeners.at("grpcPort", listen, port), share, certificate)
+        stop = await _start_fast(inference, listeners.at("grpcPort", listen, port), peers, certificate)
     else:
         address = f"{f'[{host}]' if ':' in host else host}:{port}"
         stop = await _start_grpcio(inference, certificate, address, shared="grpcPort" in listeners.beside)
@@ -50,12 +50,12 @@ def _has_library() -> bool:
     return True
 
 
-async def _start_fast(inference: Inference, sock: socket.socket, share: Share, certificate: Certificate | None) -> Stop:
+async def _start_fast(inference: Inference, sock: socket.socket, peers: Peers, certificate: Certificate | None) -> Stop:
     reflected = reflection.aio.ReflectionServicer((INFERENCE, HEALTH, reflection.SERVICE_NAME), POOL)
     found = [*handlers(inference)]
     add_ServerReflectionServicer_to_server(reflected, _Registrar(found))
     server = FastServer(found, DirectInference(inference), inference.max_body + _MESSAGE_BYTES)
-    await server.start(sock, share, None if certificate is None else certificate.grpc)
+    await server.start(sock, peers, None if certificate is None else certificate.grpc)
     return server.stop
 
 

@@ -15,7 +15,7 @@ from aiohttp import web
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.dispatch.port import Pipeline
-from ensemble_runtime.gateway.accepting import Share, accept
+from ensemble_runtime.gateway.accepting import Peers, accept
 from ensemble_runtime.gateway.answers import tick
 from ensemble_runtime.gateway.certificate import Certificate
 from ensemble_runtime.gateway.http.app import build_app, build_metrics_app
@@ -107,13 +107,13 @@ async def serve(
     # First: whoever is told that the server is ready may ask in any way.
     context = certificate.https if certificate is not None else None
     beside = [
-        *await _start_grpc(inference, listeners, Share(gateway, tables.connections["grpc"]), certificate),
+        *await _start_grpc(inference, listeners, Peers(gateway, tables.connections["grpc"]), certificate),
         *await _start_ports(inference, listeners, context),
     ]
     if loaded is not None:
         loaded()
     server = await accept(
-        lambda: FastLane(entrance), listeners.main, Share(gateway, tables.connections["http"]), context
+        lambda: FastLane(entrance), listeners.main, Peers(gateway, tables.connections["http"]), context
     )
     tick()
     sweeper = asyncio.create_task(_sweep(entrance, manager, most, inference.beat))
@@ -142,14 +142,14 @@ def _tracer(config: RuntimeConfig) -> Tracer | None:
 
 
 async def _start_grpc(
-    inference: Inference, listeners: Listeners, share: Share, certificate: Certificate | None
+    inference: Inference, listeners: Listeners, peers: Peers, certificate: Certificate | None
 ) -> list[Stop]:
     """The server for gRPC, if there is to be one; what it needs is imported only then."""
     if not inference.config.serving.grpc_port or inference.config.shard is not None:
         return []
     from ensemble_runtime.gateway.grpc.grpc_server import start
 
-    return [await start(inference, listeners, share, certificate)]
+    return [await start(inference, listeners, peers, certificate)]
 
 
 async def _start_ports(inference: Inference, listeners: Listeners, context: ssl.SSLContext | None) -> list[Stop]:

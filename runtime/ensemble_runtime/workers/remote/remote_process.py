@@ -128,7 +128,7 @@ class RemoteProcess:
         self._pause = _FIRST_PAUSE
         self._connect_at = 0.0
         self._trouble = ""
-        self._grace = min(_ABSENT_SECONDS, config.serving.startup_timeout_ms / 2000)
+        self._grace = min(_ABSENT_SECONDS, config.serving.startup_timeout_ms / 1000 / 2)  # before the start fails
         self._awaited_until = time.monotonic() + self._grace
         arena.observed[process].set(remote.url)
         for connection in self._connections:
