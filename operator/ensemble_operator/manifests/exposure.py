@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
+from ensemble_operator.manifests.objects import Object
 from ensemble_runtime.config import ApiKeys, Serving, Tls
 from ensemble_runtime.errors import ManifestError
-
-Object = dict[str, Any]
 
 _CERTIFICATE, _KEYS = "/etc/ensemble-tls", "/etc/ensemble-keys"
 GRPC_PORT = 8001

@@ -11,6 +11,7 @@ from ensemble_operator.inventory.pod_record import CONTAINER
 from ensemble_operator.manifests import model_volumes as models
 from ensemble_operator.manifests.model_volumes import CACHE, Fetch
 from ensemble_operator.manifests.names import shards_name, token_name
+from ensemble_operator.manifests.objects import Object
 from ensemble_operator.manifests.resources import Resources, binary
 from ensemble_operator.manifests.runtime_config import PORT
 from ensemble_operator.manifests.settings import PodSettings
@@ -27,8 +28,6 @@ _LEAVE = f"kill -s USR1 1; sleep {LEAVE_SECONDS}"
 _SLACK_SECONDS = 5
 _STARTUP_PERIOD = 1
 GPU_TAINT = {"key": "nvidia.com/gpu", "operator": "Exists"}
-
-Object = dict[str, Any]
 
 
 def pod_spec(
