@@ -23,11 +23,11 @@ from paced import latencies
 from serving import runtime
 from torch import nn
 
-from ensemble_runtime.combination import cheapest_first
+from ensemble_runtime.combination import default_stages
 from ensemble_runtime.config import Cascade, Combination, Datatype, Hosting, Rule, RuntimeConfig, SameAnswer, TensorSpec
 from ensemble_runtime.evaluation.evaluator import EvaluatedMember
-from ensemble_runtime.evaluation.subsets import Members
-from ensemble_runtime.evaluation.thresholds import Thresholds, chance_of_loss, find_thresholds
+from ensemble_runtime.evaluation.subsets import MemberOutputs
+from ensemble_runtime.evaluation.thresholds import CalibratedCascade, find_thresholds, loss_p_value
 
 INPUT = TensorSpec(name="x", datatype=Datatype.FP32, shape=(SIDE * SIDE,))
 MODELS = Path(__file__).parent / "build" / "cascade"
@@ -71,7 +71,7 @@ class Ensemble:
 
     paths: Sequence[Path]
     costs: Mapping[str, EvaluatedMember]
-    members: Members
+    members: MemberOutputs
     labels: Labels
 
     @staticmethod
@@ -99,15 +99,17 @@ class Ensemble:
             )
             for name, net in nets.items()
         }  # fmt: skip
-        return Ensemble(paths, costs, Members(said, (1.0,) * len(paths), Combination(rule=Rule.SOFT_VOTE)), labels)
+        return Ensemble(
+            paths, costs, MemberOutputs(said, (1.0,) * len(paths), Combination(rule=Rule.SOFT_VOTE)), labels
+        )
 
     def always(self) -> Cascade:
         """Stages of a cascade that changes no class."""
         seconds = {name: cost.seconds for name, cost in self.costs.items()}
-        stages = cheapest_first(Rule.SOFT_VOTE, dict.fromkeys(seconds, 1.0), seconds)
+        stages = default_stages(Rule.SOFT_VOTE, dict.fromkeys(seconds, 1.0), seconds)
         return Cascade(same_answer=SameAnswer.ALWAYS, stages=stages)
 
-    def found(self, agreement: float) -> Thresholds:
+    def found(self, agreement: float) -> CalibratedCascade:
         """What `ensemblectl evaluate --labels` would find."""
         costs = [cost.cost for cost in self.costs.values()]
         found = find_thresholds(self.members, costs, agreement, truth=self.labels)
@@ -200,7 +202,7 @@ def at_best_size(stack: ExitStack, ensemble: Ensemble, cascade: Cascade | None, 
 def paired(classes: Mapping[str, Labels], side: str, labels: Labels) -> str:
     """Whether a side is as right as all members, within chance."""
     own, whole = classes[side] == labels, classes["all"] == labels
-    chance = chance_of_loss(int((whole & ~own).sum()), int((own & ~whole).sum()))
+    chance = loss_p_value(int((whole & ~own).sum()), int((own & ~whole).sum()))
     return f"within chance: {'met' if chance > CHANCE else 'missed'}"
 
 

@@ -25,7 +25,7 @@ from serving import runtime
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.sizes import queue_rows
-from ensemble_runtime.wire_elements import packed
+from ensemble_runtime.wire_elements import encode_texts
 
 MOST_ROWS = 4096
 TARGET = 50.0
@@ -129,7 +129,7 @@ def _of_texts(base: str, grpc: str, rows: int) -> Kinds:
     url = infer(base, "tiny", np.zeros((1, 1), np.float32)).url
 
     def binary(count: int) -> Target:
-        body = packed([b"short"] * count * TEXTS)
+        body = encode_texts([b"short"] * count * TEXTS)
         tensor = _tensor("x", "BYTES", [count, TEXTS]) | {"parameters": {"binary_data_size": len(body)}}
         head = json.dumps({"inputs": [tensor]}).encode()
         return Target(url, {"Inference-Header-Content-Length": str(len(head))}, head + body)

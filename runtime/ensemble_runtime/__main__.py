@@ -17,7 +17,7 @@ from pydantic import ValidationError
 
 from ensemble_runtime import termination_message as report
 from ensemble_runtime.config import RuntimeConfig, Schema
-from ensemble_runtime.document_base import spelled
+from ensemble_runtime.document_base import format_path
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelEvictedError, ModelNotCachedError
 from ensemble_runtime.extras import remedy
 from ensemble_runtime.logs import log_to_stderr
@@ -36,7 +36,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return int(options.command(options))
     except EnsembleError as error:
         print(f"ensemble-runtime: {error}", file=sys.stderr)
-        report.leave(report.reason(error), getattr(options, "termination_message", None))
+        report.write_message(report.format_reason(error), getattr(options, "termination_message", None))
         return error.exit_code
     except ModuleNotFoundError as error:
         if (told := remedy(error)) is None:
@@ -150,18 +150,18 @@ def _serve(options: argparse.Namespace) -> int:
 
 def _fetch(options: argparse.Namespace) -> int:
     from ensemble_runtime.measure.profiler import FetchRequest
-    from ensemble_runtime.members.eviction import trim
-    from ensemble_runtime.members.storage import at_hand, fetch
+    from ensemble_runtime.members.eviction import trim_cache
+    from ensemble_runtime.members.storage import fetch, is_available_locally
 
     fetched = []  # all of them at once: none makes room for another
     for member in _read(options.document, FetchRequest).members:
-        if options.missing and all(at_hand(source, options.cache) for source in member.sources):
+        if options.missing and all(is_available_locally(source, options.cache) for source in member.sources):
             continue
         model, *others = [fetch(source, options.cache, _progress_of(member.name)) for source in member.sources]
         fetched += [model, *others]
         _emit({"member": member.name, "path": str(model.path), "sha256": model.sha256, "size": model.size})
     if options.cache_mib is not None:
-        trim(options.cache, options.cache_mib * 2**20)
+        trim_cache(options.cache, options.cache_mib * 2**20)
     return 0
 
 
@@ -211,7 +211,7 @@ def _profile(options: argparse.Namespace) -> int:
         if "seconds" in record:
             # Written each time: a container that runs out of memory is killed as a whole, and leaves what it has.
             measured[tuple(record[key] for key in ("digest", "deviceType", "precision", "batchSize"))] = record
-            report.leave(report.pack([*measured.values()]), options.termination_message)
+            report.write_message(report.pack([*measured.values()]), options.termination_message)
     return 0
 
 
@@ -266,7 +266,7 @@ def _partition(options: argparse.Namespace) -> int:
     for record in partition(request, options.cache, tell):
         _emit(record)
         measured.append({name: record[name] for name in POINT})
-        report.leave(report.pack(measured), options.termination_message)
+        report.write_message(report.pack(measured), options.termination_message)
     return 0
 
 
@@ -292,7 +292,7 @@ def _read(path: Path, document: type[Document]) -> Document:
     except OSError as error:
         raise ManifestError(f"{path}: {error.strerror}") from error
     except ValidationError as error:
-        faults = "\n".join(f"  {spelled(fault['loc']) or 'document'}: {fault['msg']}" for fault in error.errors())
+        faults = "\n".join(f"  {format_path(fault['loc']) or 'document'}: {fault['msg']}" for fault in error.errors())
         raise ManifestError(f"{path}: {error.error_count()} fault(s)\n{faults}") from error
 
 

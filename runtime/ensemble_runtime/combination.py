@@ -11,7 +11,7 @@ from pydantic import Field, model_validator
 from ensemble_runtime.document_base import MAX_MEMBERS, Certainty, Name, Predictions, Rule, SameAnswer, Schema
 from ensemble_runtime.member_config import Member, ModelSource, TensorSpec
 
-Fault = tuple[tuple[str | int, ...], str]
+FieldError = tuple[tuple[str | int, ...], str]
 """The path of a field, and what was expected there."""
 
 
@@ -66,7 +66,7 @@ class Cascade(Schema):
     @property
     def audited(self) -> float:
         """The share of rows that all members see in the end."""
-        return (0.0 if self.agreement is None else _AUDITED) if self.audit is None else self.audit
+        return (0.0 if self.agreement is None else _DEFAULT_AUDIT_RATIO) if self.audit is None else self.audit
 
 
 class Combination(Schema):
@@ -161,23 +161,23 @@ class Combination(Schema):
         )
 
 
-_AUDITED = 0.01
+_DEFAULT_AUDIT_RATIO = 0.01
 """Share of rows, where nothing is said and rows may stop by thresholds."""
 
-_DEAR = 1.3
+_EXPENSIVE_FACTOR = 1.3
 """Times the mean cost of the members that are left, from which on the last one is asked alone."""
 
 _BOUNDED = (Rule.MEAN, Rule.WEIGHTED_MEAN, Rule.SOFT_VOTE, Rule.HARD_VOTE, Rule.GEOMETRIC_MEAN)
 """Rules for which it can be told what members that were not asked can change at the most."""
 
 
-def cascade_faults(
+def check_cascade(
     combination: Combination,
     outputs: Sequence[TensorSpec],
     members: Sequence[Member],
     *,
     evaluated: bool = True,
-) -> Iterator[Fault]:
+) -> Iterator[FieldError]:
     """Why members cannot be asked in stages; thresholds may be missing while rows have not been `evaluated`."""
     cascade, place = combination.cascade, ("combination", "cascade")
     if cascade is None:
@@ -193,7 +193,7 @@ def cascade_faults(
             place,
             (
                 "expected one output of scores of classes, of fixed shape: a row is decided when its class is"
-                + _others(combination, outputs)
+                + _removal_hint(combination, outputs)
             ),
         )
     if shadow := next((member.name for member in members if member.shadow), None):
@@ -205,11 +205,11 @@ def cascade_faults(
     if len(set(staged)) != len(staged) or not all(cascade.stages):
         yield (*place, "stages"), "expected each member once, and no empty stage"
     elif evaluated:
-        yield from _threshold_faults(cascade, len(members) > len(staged))
-    yield from (((*place, "reached"), message) for message in _unfit_shares(cascade, len(members)))
+        yield from _check_thresholds(cascade, len(members) > len(staged))
+    yield from (((*place, "reached"), message) for message in _check_reached(cascade, len(members)))
 
 
-def _others(combination: Combination, outputs: Sequence[TensorSpec]) -> str:
+def _removal_hint(combination: Combination, outputs: Sequence[TensorSpec]) -> str:
     """What to remove where one of several outputs could be decided."""
     fitting = [output for output in outputs if output.scores and output.fixed]
     if combination.predictions is Predictions.VALUES or len(fitting) != 1 or len(outputs) == 1:
@@ -229,7 +229,7 @@ def members_per_row(cascade: Cascade, members: int) -> float:
     return sum(size * share for size, share in zip((*sizes, members - sum(sizes)), cascade.reached, strict=False))
 
 
-def _unfit_shares(cascade: Cascade, members: int) -> Iterator[str]:
+def _check_reached(cascade: Cascade, members: int) -> Iterator[str]:
     """Why `reached` does not fit the stages."""
     shares, stages = cascade.reached, stage_count(cascade, members)
     if shares and len(shares) != stages:
@@ -239,7 +239,7 @@ def _unfit_shares(cascade: Cascade, members: int) -> Iterator[str]:
         yield f"got {list(shares)}, expected shares that fall from 1: no stage has more rows than the one before it"
 
 
-def _threshold_faults(cascade: Cascade, rest: bool) -> Iterator[Fault]:
+def _check_thresholds(cascade: Cascade, rest: bool) -> Iterator[FieldError]:
     """Why rows could not stop as the cascade says; members that no stage names (`rest`) make one more."""
     place = ("combination", "cascade")
     if (cascade.same_answer is None) is (cascade.agreement is None):
@@ -255,7 +255,7 @@ def _threshold_faults(cascade: Cascade, rest: bool) -> Iterator[Fault]:
             yield (*place, "underLoad", "agreement"), f"expected less than `agreement`, {cascade.agreement:g}"
     for path, thresholds in limits:
         if cascade.thresholds_of is Certainty.VOTES:
-            yield from (((*path, "thresholds"), message) for message in _unfit_votes(cascade, thresholds))
+            yield from (((*path, "thresholds"), message) for message in _check_vote_thresholds(cascade, thresholds))
         if not thresholds:
             yield (
                 path,
@@ -268,7 +268,7 @@ def _threshold_faults(cascade: Cascade, rest: bool) -> Iterator[Fault]:
             yield (*path, "thresholds"), f"got {len(thresholds)}, expected {expected}: one for each stage but the last"
 
 
-def _unfit_votes(cascade: Cascade, thresholds: Sequence[float]) -> Iterator[str]:
+def _check_vote_thresholds(cascade: Cascade, thresholds: Sequence[float]) -> Iterator[str]:
     """Why thresholds cannot be shares of the members that were asked."""
     if thresholds and max(thresholds) > 1:
         yield f"got {max(thresholds):g}, expected shares of the votes, of 1 at the most"
@@ -276,7 +276,7 @@ def _unfit_votes(cascade: Cascade, thresholds: Sequence[float]) -> Iterator[str]
         yield "one member always agrees with itself; ask more in the first stage, or set its threshold to 1"
 
 
-def cheapest_first(rule: Rule, weights: Mapping[str, float], costs: Mapping[str, float]) -> tuple[tuple[str, ...], ...]:
+def default_stages(rule: Rule, weights: Mapping[str, float], costs: Mapping[str, float]) -> tuple[tuple[str, ...], ...]:
     """Stages of a cascade: as many members as it takes for more than half of the weight, then the others.
 
     With less no row can be decided; with more stages few rows are left for each, and small batches cost almost as much.
@@ -288,7 +288,7 @@ def cheapest_first(rule: Rule, weights: Mapping[str, float], costs: Mapping[str,
     shares = [1.0 if alike else weights[name] for name in names]
     first = next(i for i, asked in enumerate(accumulate(shares), start=1) if 2 * asked > sum(shares))
     asked, left = names[:first], names[first:]
-    alone = len(left) > 1 and costs[left[-1]] * len(left) > _DEAR * sum(costs[name] for name in left)
+    alone = len(left) > 1 and costs[left[-1]] * len(left) > _EXPENSIVE_FACTOR * sum(costs[name] for name in left)
     stages = (asked, left[:-1], left[-1:]) if alone else (asked, left)
     return tuple(tuple(stage) for stage in stages if stage)
 
@@ -296,10 +296,10 @@ def cheapest_first(rule: Rule, weights: Mapping[str, float], costs: Mapping[str,
 def can_cascade(combination: Combination, output: TensorSpec) -> bool:
     """Whether a cascade could be told when a row of this output is decided."""
     asked = combination.model_copy(update={"cascade": Cascade(same_answer=SameAnswer.ALWAYS)})
-    return not any(cascade_faults(asked, [output], []))
+    return not any(check_cascade(asked, [output], []))
 
 
-def without_rules(inputs: Sequence[TensorSpec]) -> Iterator[tuple[tuple[str | int, ...], str]]:
+def check_inputs(inputs: Sequence[TensorSpec]) -> Iterator[tuple[tuple[str | int, ...], str]]:
     """The path of each rule, and of classes, that stand at an input, and why they do not belong there."""
     for i, spec in enumerate(inputs):
         if spec.classes:
@@ -308,21 +308,23 @@ def without_rules(inputs: Sequence[TensorSpec]) -> Iterator[tuple[tuple[str | in
             yield ("inputs", i, "rule"), "only outputs are combined; remove it"
 
 
-def class_faults(outputs: Sequence[TensorSpec], members: Sequence[Member], combination: Combination) -> Iterator[Fault]:
+def check_classes(
+    outputs: Sequence[TensorSpec], members: Sequence[Member], combination: Combination
+) -> Iterator[FieldError]:
     """Why the classes named here cannot be combined."""
     for i, spec in enumerate(outputs):
         place = ("outputs", i, "classes")
         if spec.classes and spec.shape[-1:] != (len(spec.classes),):
             yield place, f"got {len(spec.classes)} names, expected one for each place of `shape`'s last dimension"
-        yield from _repeated(place, spec.classes)
+        yield from _check_distinct(place, spec.classes)
     for i, member in enumerate(members):
         if member.classes:
             place = ("members", i, "classes")
-            yield from _repeated(place, member.classes)
-            yield from ((place, message) for message in _unfit(member, outputs, combination))
+            yield from _check_distinct(place, member.classes)
+            yield from ((place, message) for message in _check_member_classes(member, outputs, combination))
 
 
-def _unfit(member: Member, outputs: Sequence[TensorSpec], combination: Combination) -> Iterator[str]:
+def _check_member_classes(member: Member, outputs: Sequence[TensorSpec], combination: Combination) -> Iterator[str]:
     if member.partition is not None:
         yield "not mapped for a member with `partition`; remove one of them"
     named = [spec for spec in outputs if spec.classes]
@@ -339,7 +341,7 @@ def _unfit(member: Member, outputs: Sequence[TensorSpec], combination: Combinati
             )
 
 
-def _repeated(place: tuple[str | int, ...], names: Sequence[str]) -> Iterator[Fault]:
+def _check_distinct(place: tuple[str | int, ...], names: Sequence[str]) -> Iterator[FieldError]:
     seen: set[str] = set()
     for name in names:
         if name in seen:

@@ -11,7 +11,7 @@ from typing import Annotated, Self
 
 from pydantic import AfterValidator, Field, StringConstraints, model_validator
 
-from ensemble_runtime.combination import Cascade, Combination, cascade_faults, class_faults, without_rules
+from ensemble_runtime.combination import Cascade, Combination, check_cascade, check_classes, check_inputs
 from ensemble_runtime.document_base import (
     MAX_DIMENSIONS,
     MAX_MEMBERS,
@@ -31,9 +31,9 @@ from ensemble_runtime.document_base import (
     Schema,
     Sha256,
     TensorName,
-    spelled,
+    format_path,
 )
-from ensemble_runtime.folds import fold_faults
+from ensemble_runtime.folds import check_fused_groups
 from ensemble_runtime.member_config import Member, ModelSource, Partition, TensorSpec, with_short_labels
 from ensemble_runtime.serving import ApiKeys, Quorum, Serving, Tls, Tracing
 
@@ -219,17 +219,17 @@ class RuntimeConfig(Schema):
             raise ValueError("members: every one is a shadow; expected at least one that is combined")
         rule = self.combination.rule
         for path, message in (
-            *without_rules(self.inputs),
+            *check_inputs(self.inputs),
             *self.combination.contradictions(self.outputs),
             *self.combination.of_others(self.members),
-            *class_faults(self.outputs, self.members, self.combination),
-            *cascade_faults(self.combination, self.outputs, self.members),
+            *check_classes(self.outputs, self.members, self.combination),
+            *check_cascade(self.combination, self.outputs, self.members),
             *self.serving.contradictions(rule, combined),
         ):
-            raise ValueError(f"{spelled(path)}: {message}")
+            raise ValueError(f"{format_path(path)}: {message}")
         if unserved := members - {c.member for c in self.cells}:
             raise ValueError(f"cells: no cell serves {', '.join(sorted(unserved))}")
-        for fault in fold_faults(self):
+        for fault in check_fused_groups(self):
             raise ValueError(fault)
         return self
 

@@ -20,7 +20,7 @@ Sha256 = Annotated[str, StringConstraints(pattern=r"^[0-9a-f]{64}$")]
 BatchSize = Annotated[int, Field(ge=1, le=65536)]
 
 
-_LEFT_OUT = re.compile(r"(?<=\dgb)(?=[a-z])|(?<=\b\d{4})(?=\d{4}\b)")
+_DROPPED_SEPARATOR = re.compile(r"(?<=\dgb)(?=[a-z])|(?<=\b\d{4})(?=\d{4}\b)")
 """Where something is: in MIG-1g.10gbme, and in RTX-60008000."""
 _NOT_IN_LABELS = re.compile(r"[^A-Za-z0-9_.: -]")
 
@@ -36,13 +36,13 @@ def device_type(product: str) -> str:
 
 
 @lru_cache(maxsize=4096)
-def earlier_names(type_: str) -> tuple[str, ...]:
+def legacy_device_types(type_: str) -> tuple[str, ...]:
     """What profiles of the first release may call a device type: it kept or replaced what is left out now."""
-    names = (_LEFT_OUT.sub(sign, type_) for sign in "+/-.")
+    names = (_DROPPED_SEPARATOR.sub(sign, type_) for sign in "+/-.")
     return tuple(name for name in names if name != type_)
 
 
-def spelled(path: tuple[str | int, ...]) -> str:
+def format_path(path: tuple[str | int, ...]) -> str:
     """A path into a document as a person writes it, e.g. members[2].model.format."""
     return "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in path).removeprefix(".")
 
@@ -115,14 +115,14 @@ class Datatype(Choice):
     @property
     def itemsize(self) -> int:
         """Bytes of one element in memory; 0 of text, whose length a tensor's `max_bytes` bounds."""
-        if self in _HELD_OTHERWISE:
+        if self in _CONVERTED_TYPES:
             return {Datatype.BF16: 4, Datatype.BYTES: 0}[self]
         return 1 if self is Datatype.BOOL else int("".join(filter(str.isdigit, self.value))) // 8
 
     @property
     def numpy(self) -> str:
         """The little-endian numpy type string of one element, e.g. ``<f4``; FP32 holds BF16, which numpy has not."""
-        if self in _HELD_OTHERWISE:
+        if self in _CONVERTED_TYPES:
             return {Datatype.BF16: "<f4", Datatype.BYTES: "S"}[self]
         kind = {"B": "b", "U": "u", "I": "i", "F": "f"}[self.value[0]]
         return "|b1" if self is Datatype.BOOL else f"<{kind}{self.itemsize}"
@@ -133,7 +133,7 @@ class Datatype(Choice):
         return self is Datatype.BF16 or self.value.startswith("FP")
 
 
-_HELD_OTHERWISE = (Datatype.BF16, Datatype.BYTES)
+_CONVERTED_TYPES = (Datatype.BF16, Datatype.BYTES)
 
 
 class Rule(Choice):

@@ -25,25 +25,25 @@ _SMALL_SECONDS = {"CPU": 2e-3, "GPU": 1e-2}
 _PLAIN_SUMS = (Rule.MEAN, Rule.WEIGHTED_MEAN, Rule.SOFT_VOTE)
 
 
-def may_gain(kind: DeviceKind, seconds: float) -> bool:
+def can_gain_from_fusion(kind: DeviceKind, seconds: float) -> bool:
     """Whether a member whose smallest batch takes so long may gain by others beside it; a larger one does not."""
     return seconds <= _SMALL_SECONDS.get(kind.value, 0.0)
 
 
-def leaders(config: RuntimeConfig) -> tuple[int, ...]:
+def group_leaders(config: RuntimeConfig) -> tuple[int, ...]:
     """For each member the one whose queue its requests go to: itself, or the first of its fold."""
     places = {member.name: place for place, member in enumerate(config.members)}
     first = {places[name]: places[fold[0]] for fold in config.folds for name in fold}
     return tuple(first.get(place, place) for place in range(len(config.members)))
 
 
-def with_their_folds(config: RuntimeConfig, names: Iterable[str]) -> tuple[str, ...]:
+def expand_fused_groups(config: RuntimeConfig, names: Iterable[str]) -> tuple[str, ...]:
     """These members and those that are computed as one with any of them, each once."""
     folds = {name: fold for fold in config.folds for name in fold}
     return tuple(dict.fromkeys(member for name in names for member in folds.get(name, (name,))))
 
 
-def computed(config: RuntimeConfig) -> tuple[tuple[int, ...], ...]:
+def computed_cells(config: RuntimeConfig) -> tuple[tuple[int, ...], ...]:
     """For each cell the cells whose members it computes: itself, all of its fold on its device, or none."""
     folds = {name: fold for fold in config.folds for name in fold}
     places = {(cell.device, cell.member): place for place, cell in enumerate(config.cells)}
@@ -56,7 +56,7 @@ def computed(config: RuntimeConfig) -> tuple[tuple[int, ...], ...]:
     return tuple(found)
 
 
-def summed(config: RuntimeConfig) -> tuple[tuple[int, ...], ...]:
+def summed_groups(config: RuntimeConfig) -> tuple[tuple[int, ...], ...]:
     """The members of each fold whose cells add them up, its first one first.
 
     Not where members vote, or their logits have to become probabilities before: those are combined as ever. In a
@@ -74,17 +74,17 @@ def summed(config: RuntimeConfig) -> tuple[tuple[int, ...], ...]:
     return tuple(tuple(places[name] for name in fold) for fold in config.folds)
 
 
-def partly_summed(config: RuntimeConfig) -> tuple[int, ...]:
+def partial_sum_leaders(config: RuntimeConfig) -> tuple[int, ...]:
     """The first members of folds that add up to a part of the answer: it has an area of its own in the arena."""
     combined = sum(not member.shadow for member in config.members)
-    return tuple(fold[0] for fold in summed(config) if len(fold) < combined)
+    return tuple(fold[0] for fold in summed_groups(config) if len(fold) < combined)
 
 
-def _served(member: Member) -> tuple[object, ...]:
+def _fusion_key(member: Member) -> tuple[object, ...]:
     return member.model.format, member.precision, member.prepare and member.prepare.sha256
 
 
-def fold_faults(config: RuntimeConfig) -> Iterator[str]:
+def check_fused_groups(config: RuntimeConfig) -> Iterator[str]:
     """Why members cannot be computed as one."""
     members = {member.name: member for member in config.members}
     stages = config.combination.cascade.stages if config.combination.cascade else ()
@@ -99,7 +99,7 @@ def fold_faults(config: RuntimeConfig) -> Iterator[str]:
         cells = [{(c.device, c.batch_size, c.second_device) for c in config.cells if c.member == name} for name in fold]
         if any(own != cells[0] for own in cells) or any(second for _, _, second in cells[0]):
             yield f"folds[{i}]: expected cells on the same devices, at the same batch sizes, each on one device"
-        if len({_served(members[name]) for name in fold}) > 1:
+        if len({_fusion_key(members[name]) for name in fold}) > 1:
             yield f"folds[{i}]: expected members of one format, precision and `prepare`"
         if any(members[name].shadow for name in fold):
             yield f"folds[{i}]: expected members that are no shadows"

@@ -29,7 +29,7 @@ def die_with_parent(parent: int, number: int = signal.SIGKILL) -> None:
     """Get a signal as soon as the parent ends; returns once `parent` is indeed the parent."""
     while os.getppid() != parent:
         # After a double fork it is adopted within microseconds; if the parent is gone, by another process.
-        if not _alive(parent):
+        if not _is_alive(parent):
             os._exit(1)
         os.sched_yield()
     # Not before: the signal would come when the process between the two forks ends.
@@ -49,7 +49,7 @@ def die_with_pipe(descriptor: int) -> None:
         os._exit(1)
 
 
-def die_with_starter() -> None:
+def die_with_spawner() -> None:
     """Be killed when the process ends that started this one by `multiprocessing`, which keeps such a pipe."""
     starter = multiprocessing.parent_process()
     assert starter is not None, "started by multiprocessing"
@@ -61,7 +61,7 @@ def _prctl(option: int, value: int) -> None:
         raise OSError(ctypes.get_errno(), "prctl")
 
 
-def _alive(pid: int) -> bool:
+def _is_alive(pid: int) -> bool:
     """Whether a process runs; one that has ended is still there until its own parent has heard of it."""
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]

@@ -9,9 +9,9 @@ from pydantic import Field, StringConstraints
 
 from ensemble_runtime.document_base import Hosting, ObjectName, Rule, Schema
 
-MOST_GATEWAYS = 16
+MAX_GATEWAYS = 16
 
-LONGEST_MS = 3_600_000
+MAX_DURATION_MS = 3_600_000
 """The longest time that can be stated."""
 
 
@@ -20,7 +20,7 @@ class Quorum(Schema):
 
     min_members: int = Field(ge=1, description="Fewest members that an answer may be made of.")
     deadline_ms: float = Field(
-        gt=0, le=LONGEST_MS, description="From the end of the request's head; then the answer leaves."
+        gt=0, le=MAX_DURATION_MS, description="From the end of the request's head; then the answer leaves."
     )
 
 
@@ -63,21 +63,21 @@ class Tracing(Schema):
     def url(self) -> str:
         """Where spans go: below the address, as OpenTelemetry has it, unless that says so itself."""
         address = self.endpoint.rstrip("/")
-        return address if address.endswith(_TRACES) else address + _TRACES
+        return address if address.endswith(_TRACES_PATH) else address + _TRACES_PATH
 
 
-_TRACES = "/v1/traces"
+_TRACES_PATH = "/v1/traces"
 
 Origin = Annotated[str, StringConstraints(pattern=r"^(\*|https?://[^/?#@\s,]+)$", max_length=255)]
 
-_LEAST_PATIENCE_MS = 5_000
+_MIN_MEMBER_TIMEOUT_MS = 5_000
 
 
 class Serving(Schema):
     """Limits and habits of serving."""
 
     timeout_ms: float = Field(
-        30_000, gt=0, le=LONGEST_MS, description="A request's time, its body and queueing included."
+        30_000, gt=0, le=MAX_DURATION_MS, description="A request's time, its body and queueing included."
     )
     batch_delay_ms: float = Field(
         0,
@@ -96,19 +96,19 @@ class Serving(Schema):
     member_timeout_ms: float | None = Field(
         None,
         gt=0,
-        le=LONGEST_MS,
+        le=MAX_DURATION_MS,
         description=(
             "A member that computes longer on one batch is taken for hung and restarted; "
             "default: a third of timeoutMs, at least 5000 and three times the plan's slowest batch."
         ),
     )
     startup_timeout_ms: float = Field(600_000, gt=0, description="Loading and warm-up of a member may take this long.")
-    drain_ms: float = Field(10_000, ge=0, le=LONGEST_MS, description="On stop, requests in flight get this long.")
+    drain_ms: float = Field(10_000, ge=0, le=MAX_DURATION_MS, description="On stop, requests in flight get this long.")
     quorum: Quorum | None = Field(None, description="Without it an answer needs every member.")
     gateways: int | None = Field(
         None,
         ge=1,
-        le=MOST_GATEWAYS,
+        le=MAX_GATEWAYS,
         description=(
             "Processes that take requests, on one port; each has room for queueRequests and queueRows. "
             "Default: in a cluster 1, elsewhere what the plan needs and cores are left for."
@@ -188,4 +188,4 @@ class Serving(Schema):
         By default a third of a request's time: what hangs is tried once more alone, and those behind it have the last
         third. Whatever is waited for, a process that the kernel only holds up for a while is not to be killed.
         """
-        return (self.member_timeout_ms or max(self.timeout_ms / 3, _LEAST_PATIENCE_MS)) / 1000
+        return (self.member_timeout_ms or max(self.timeout_ms / 3, _MIN_MEMBER_TIMEOUT_MS)) / 1000

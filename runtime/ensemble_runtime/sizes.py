@@ -20,8 +20,8 @@ from ensemble_runtime.config import (
     RuntimeConfig,
     TensorSpec,
 )
-from ensemble_runtime.folds import computed, partly_summed
-from ensemble_runtime.span import laid_out, summed_by_shards
+from ensemble_runtime.folds import computed_cells, partial_sum_leaders
+from ensemble_runtime.span import expand_config, shard_summed_members
 
 DEFAULT_ARENA_BYTES = 256 * 2**20
 """What the tensors of all rows in the pipeline may take where `serving.queueRows` does not say how many there are."""
@@ -65,7 +65,7 @@ def row_stride(spec: TensorSpec) -> int:
 def tensor_bytes(config: RuntimeConfig) -> int:
     """Bytes of one row wherever it stands: inputs, each member's outputs, partial sums, combined outputs."""
     inputs, outputs = sum(map(row_stride, config.inputs)), sum(map(row_stride, config.outputs))
-    partial = len(summed_by_shards(config)) + len(partly_summed(config))
+    partial = len(shard_summed_members(config)) + len(partial_sum_leaders(config))
     return inputs + (len(config.members) + partial + 1) * outputs
 
 
@@ -99,7 +99,7 @@ def prepared_together(config: RuntimeConfig) -> tuple[tuple[int, ...], ...]:
     members = {member.name: member for member in config.members if member.prepare is not None}
     kinds = {device.name: device.kind for device in config.devices if device.kind is not DeviceKind.SIMULATED}
     found: dict[object, list[int]] = {}
-    working = [bool(cells) for cells in computed(config)]
+    working = [bool(cells) for cells in computed_cells(config)]
     for i, cell in enumerate(config.cells):
         member = members.get(cell.member)
         if member is not None and member.prepare is not None and cell.device in kinds and working[i]:
@@ -147,7 +147,7 @@ def side_by_side(members: Sequence[Member]) -> bool:
 
 def shared_memory_bound(config: RuntimeConfig) -> int:
     """Bytes that the arena takes at the most. It is laid out elsewhere; a test holds the two together."""
-    config = laid_out(config)
+    config = expand_config(config)
     own_rows, gateways, members, cells = (
         queue_rows(config),
         config.serving.gateway_count,

@@ -12,14 +12,14 @@ SUMS = frozenset((Rule.MEAN, Rule.WEIGHTED_MEAN, Rule.SOFT_VOTE, Rule.HARD_VOTE,
 """Rules whose answer can be worked out from what each shard has worked out of its own members."""
 
 
-def laid_out(config: RuntimeConfig) -> RuntimeConfig:
+def expand_config(config: RuntimeConfig) -> RuntimeConfig:
     """The configuration that the pipeline runs; the same one where nothing spans nodes."""
     if config.shard is not None:
-        return _shard(config)
-    return _head(config) if config.remotes else config
+        return _expand_shard(config)
+    return _expand_head(config) if config.remotes else config
 
 
-def summed_by_shards(config: RuntimeConfig) -> frozenset[int]:
+def shard_summed_members(config: RuntimeConfig) -> frozenset[int]:
     """Indices of the members whose shard may sum them, so that one partial sum travels back and not each member's rows.
 
     Those that are combined and have cells on one remote alone, together with another, where the rule allows it: order
@@ -43,7 +43,7 @@ def summed_by_shards(config: RuntimeConfig) -> frozenset[int]:
     return frozenset(found)
 
 
-def _head(config: RuntimeConfig) -> RuntimeConfig:
+def _expand_head(config: RuntimeConfig) -> RuntimeConfig:
     local = {device.name for device in config.devices}
     cells = [cell for cell in config.cells if cell.device in local]
     for remote in config.remotes:
@@ -55,7 +55,7 @@ def _head(config: RuntimeConfig) -> RuntimeConfig:
     return config.model_copy(update={"cells": tuple(cells)})
 
 
-def _shard(config: RuntimeConfig) -> RuntimeConfig:
+def _expand_shard(config: RuntimeConfig) -> RuntimeConfig:
     """Its head waits for every member, shadow or not; the head combines, and keeps the quorum."""
     return config.model_copy(
         update={

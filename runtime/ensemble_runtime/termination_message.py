@@ -49,13 +49,13 @@ def unpack(text: str) -> list[dict[str, Any]]:
     return records
 
 
-def reason(error: Exception) -> str:
+def format_reason(error: Exception) -> str:
     """What is wrong, as one line."""
     line = " ".join(str(error).split()) or type(error).__name__
     return line.encode()[:_REASON_BYTES].decode(errors="ignore")
 
 
-def leave(message: str, path: Path | None) -> None:
+def write_message(message: str, path: Path | None) -> None:
     """Write a termination message; best effort, since the exit code and the logs tell as well."""
     if path is not None:
         try:

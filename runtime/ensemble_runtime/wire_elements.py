@@ -18,46 +18,46 @@ from ensemble_runtime.config import Datatype, TensorSpec
 
 Array = NDArray[Any]
 
-CODED = frozenset({Datatype.BYTES, Datatype.BF16})
+ENCODED_TYPES = frozenset({Datatype.BYTES, Datatype.BF16})
 """Types whose bytes in a binary tensor are not those in memory."""
 
 _LENGTH = struct.Struct("<I")
-_SHOWN = 40
-_PIECE = 8_192
+_EXCERPT_BYTES = 40
+_CHUNK_TEXTS = 8_192
 """Texts that are read or written at once: for a millisecond no other thread runs."""
-_PIECE_BYTES = 1 << 20
+_CHUNK_BYTES = 1 << 20
 """Of memory that they take at the most, which is padded."""
 
 
-def bytes_of(spec: TensorSpec, count: int) -> tuple[int, int]:
+def encoded_size_bounds(spec: TensorSpec, count: int) -> tuple[int, int]:
     """The fewest and the most bytes of a binary tensor of so many texts, or numbers of BF16."""
     least = _LENGTH.size * count if spec.text else 2 * count
     return least, least + (spec.itemsize * count if spec.text else 0)
 
 
-def texts_in(raw: bytes | bytearray | memoryview, count: int) -> list[bytes]:
+def decode_texts(raw: bytes | bytearray | memoryview, count: int) -> list[bytes]:
     """The elements of a binary tensor of text.
 
     Raises:
         ValueError: They are not so many, or are cut off.
     """
-    return list(_elements(raw, count))
+    return list(_iter_texts(raw, count))
 
 
-def put_texts(raw: bytes | bytearray | memoryview, into: Array) -> None:
+def decode_texts_into(raw: bytes | bytearray | memoryview, into: Array) -> None:
     """Check the texts of a binary tensor, and write them into an array that has room for as many.
 
     Raises:
-        ValueError: They are not so many, or not what `checked_texts` takes.
+        ValueError: They are not so many, or not what `validate_texts` takes.
     """
-    texts, at = _elements(raw, len(into)), 0
-    together = max(1, min(_PIECE, _PIECE_BYTES // into.itemsize))
+    texts, at = _iter_texts(raw, len(into)), 0
+    together = max(1, min(_CHUNK_TEXTS, _CHUNK_BYTES // into.itemsize))
     while piece := list(islice(texts, together)):
-        into[at : at + len(piece)] = checked_texts(piece, into.itemsize)
+        into[at : at + len(piece)] = validate_texts(piece, into.itemsize)
         at += len(piece)
 
 
-def _elements(raw: bytes | bytearray | memoryview, count: int) -> Iterator[bytes]:
+def _iter_texts(raw: bytes | bytearray | memoryview, count: int) -> Iterator[bytes]:
     view, at = memoryview(raw), 0
     for place in range(count):
         try:
@@ -70,12 +70,12 @@ def _elements(raw: bytes | bytearray | memoryview, count: int) -> Iterator[bytes
         raise ValueError(f"expected {count} elements in {len(view)} bytes, by their lengths they have {at}")
 
 
-def packed(texts: Iterable[bytes]) -> bytes:
+def encode_texts(texts: Iterable[bytes]) -> bytes:
     """Texts as a binary tensor has them."""
     return b"".join(part for text in texts for part in (_LENGTH.pack(len(text)), text))
 
 
-def checked_texts(texts: Sequence[bytes], most: int) -> Sequence[bytes]:
+def validate_texts(texts: Sequence[bytes], most: int) -> Sequence[bytes]:
     """The same texts.
 
     Raises:
@@ -89,7 +89,9 @@ def checked_texts(texts: Sequence[bytes], most: int) -> Sequence[bytes]:
     try:
         joined.decode()
     except UnicodeDecodeError as error:
-        raise ValueError(f"expected text in UTF-8, got {joined[error.start : error.start + _SHOWN]!r}") from None
+        raise ValueError(
+            f"expected text in UTF-8, got {joined[error.start : error.start + _EXCERPT_BYTES]!r}"
+        ) from None
     if b"\0" in joined:
         raise ValueError("expected text, got a NUL character in it")
     return texts
@@ -107,23 +109,21 @@ def to_bf16(numbers: Array) -> Array:
     return np.where(np.isnan(numbers), bits >> 16 | 0x40, rounded).astype("<u2")
 
 
-def rounded_to_bf16(numbers: Array) -> Array:
+def round_to_bf16(numbers: Array) -> Array:
     """Numbers that BF16 has, in FP32."""
     return from_bf16(to_bf16(numbers).data.cast("B")).reshape(numbers.shape)
 
 
-def encoded(array: Array) -> bytes:
+def encode_elements(array: Array) -> bytes:
     """Texts, or numbers of BF16 in FP32, as a binary tensor has them."""
     if array.dtype.kind != "S":
         return to_bf16(array).tobytes()
     texts = array.ravel()
-    return b"".join(packed(texts[at : at + _PIECE].tolist()) for at in range(0, texts.size, _PIECE))
+    return b"".join(encode_texts(texts[at : at + _CHUNK_TEXTS].tolist()) for at in range(0, texts.size, _CHUNK_TEXTS))
 
 
-def readable(array: Array) -> Array | list[str]:
+def to_json_elements(array: Array) -> Array | list[str]:
     """The same as JSON has them."""
     return (
-        [text.decode() for text in array.ravel().tolist()]
-        if array.dtype.kind == "S"
-        else rounded_to_bf16(array.ravel())
+        [text.decode() for text in array.ravel().tolist()] if array.dtype.kind == "S" else round_to_bf16(array.ravel())
     )

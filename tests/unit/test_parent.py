@@ -10,7 +10,7 @@ import pytest
 
 STARTED_IN_A_THREAD = """
 import multiprocessing, os, signal, threading
-from ensemble_runtime.parent import die_with_starter
+from ensemble_runtime.parent import die_with_spawner as die_with_starter
 
 def child():
     die_with_starter()

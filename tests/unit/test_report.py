@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ensemble_runtime.termination_message import MAX_BYTES, leave, pack, reason, unpack
+from ensemble_runtime.termination_message import MAX_BYTES, format_reason, pack, unpack, write_message
 
 RECORD = {"digest": "a" * 64, "deviceType": "NVIDIA-A100-SXM4-40GB", "precision": "FP32", "baselineBytes": 10**9}
 
@@ -51,13 +51,13 @@ def test_anything_else_is_no_profile(text: str) -> None:
 
 
 def test_a_reason_is_one_line() -> None:
-    assert reason(ValueError("a\n  b")) == "a b"
-    assert reason(ValueError()) == "ValueError"
-    assert len(reason(ValueError("é" * 4000)).encode()) <= MAX_BYTES
+    assert format_reason(ValueError("a\n  b")) == "a b"
+    assert format_reason(ValueError()) == "ValueError"
+    assert len(format_reason(ValueError("é" * 4000)).encode()) <= MAX_BYTES
 
 
 def test_a_message_that_cannot_be_left_is_no_failure(tmp_path: Path) -> None:
-    leave("x", tmp_path / "absent" / "log")
-    leave("x", None)
-    leave("x", tmp_path / "log")
+    write_message("x", tmp_path / "absent" / "log")
+    write_message("x", None)
+    write_message("x", tmp_path / "log")
     assert (tmp_path / "log").read_text() == "x"

@@ -14,14 +14,14 @@ from hypothesis import strategies as st
 
 from ensemble_runtime import wire_elements
 from ensemble_runtime.wire_elements import (
-    checked_texts,
-    encoded,
+    decode_texts,
+    decode_texts_into,
+    encode_elements,
+    encode_texts,
     from_bf16,
-    packed,
-    put_texts,
-    rounded_to_bf16,
-    texts_in,
+    round_to_bf16,
     to_bf16,
+    validate_texts,
 )
 
 
@@ -29,7 +29,7 @@ from ensemble_runtime.wire_elements import (
 def short_pieces() -> Any:
     """So that a few texts take several."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(wire_elements, "_PIECE", 3)
+        patch.setattr(wire_elements, "_CHUNK_TEXTS", 3)
         yield
 
 
@@ -38,30 +38,30 @@ TEXTS = st.lists(st.text(st.characters(codec="utf-8", exclude_characters="\0"), 
 
 @given(TEXTS)
 def test_texts_come_through_as_they_are(texts: list[bytes]) -> None:
-    assert texts_in(packed(texts), len(texts)) == texts
-    assert checked_texts(texts, 48) == texts
-    assert encoded(np.array(texts, "S48")) == packed(texts)
+    assert decode_texts(encode_texts(texts), len(texts)) == texts
+    assert validate_texts(texts, 48) == texts
+    assert encode_elements(np.array(texts, "S48")) == encode_texts(texts)
 
 
 @given(st.binary(max_size=40), st.integers(0, 5))
 def test_any_other_bytes_are_read_as_so_many_texts_or_refused(raw: bytes, count: int) -> None:
     with contextlib.suppress(ValueError):
-        found = texts_in(raw, count)
-        assert len(found) == count and packed(found) == raw
-        assert np.array(checked_texts(found, 40), "S40").tolist() == found
+        found = decode_texts(raw, count)
+        assert len(found) == count and encode_texts(found) == raw
+        assert np.array(validate_texts(found, 40), "S40").tolist() == found
 
 
 @given(TEXTS | st.lists(st.binary(max_size=12)), st.integers(-1, 1), st.integers(1, 12))
 def test_texts_are_written_as_they_are_or_refused(texts: list[bytes], off: int, width: int) -> None:
     into = np.full(max(0, len(texts) + off), b"before", f"S{width}")
     try:
-        expected = checked_texts(texts_in(packed(texts), len(into)), width)
+        expected = validate_texts(decode_texts(encode_texts(texts), len(into)), width)
     except ValueError as error:
         one_fault = off == 0 or all(text.isalpha() and len(text) <= width for text in texts)  # of two, either is told
         with pytest.raises(ValueError, match=re.escape(str(error)) if len(texts) <= 3 and one_fault else None):
-            put_texts(packed(texts), into)
+            decode_texts_into(encode_texts(texts), into)
     else:
-        put_texts(packed(texts), into)
+        decode_texts_into(encode_texts(texts), into)
         assert into.tolist() == expected
 
 
@@ -70,5 +70,5 @@ def test_bf16_is_rounded_as_others_round_it(bits: list[int]) -> None:
     numbers = np.array(bits, "<u4").view("<f4")
     with np.errstate(all="ignore"):
         expected = numbers.astype(ml_dtypes.bfloat16).astype(np.float32)
-    np.testing.assert_array_equal(rounded_to_bf16(numbers), expected)
+    np.testing.assert_array_equal(round_to_bf16(numbers), expected)
     np.testing.assert_array_equal(from_bf16(to_bf16(expected).tobytes()), expected)

@@ -12,7 +12,7 @@ from ensemble_operator.api.placement import Placement
 from ensemble_operator.api.rollout import Mode, Preemption, Rollout
 from ensemble_operator.api.schema import SET, keyed_list
 from ensemble_operator.api.status import EnsembleStatus
-from ensemble_runtime.combination import cascade_faults, class_faults, without_rules
+from ensemble_runtime.combination import check_cascade, check_classes, check_inputs
 from ensemble_runtime.config import (
     MAX_MEMBERS,
     BatchSize,
@@ -205,10 +205,10 @@ class EnsembleSpec(Schema):
         if self.combination.rule in _WEIGHTED and not any(m.weight for m in combined):
             rule = self.combination.rule.value
             return [(("members",), f"all weights are 0; rule {rule} needs a positive one on a member that is combined")]
-        faults = [*without_rules(self.inputs), *self.combination.contradictions(self.outputs)]
+        faults = [*check_inputs(self.inputs), *self.combination.contradictions(self.outputs)]
         faults += self.combination.of_others(self.members)
-        faults += class_faults(self.outputs, self.members, self.combination)
-        staged = cascade_faults(self.combination, self.outputs, self.members, evaluated=evaluated)
+        faults += check_classes(self.outputs, self.members, self.combination)
+        staged = check_cascade(self.combination, self.outputs, self.members, evaluated=evaluated)
         return [*faults, *staged]
 
     def _quorum_faults(self) -> list[tuple[Path, str]]:

@@ -92,12 +92,12 @@ def _bytes(datatype: Datatype, array: NDArray[Any]) -> bytes:
     """An array as a binary tensor has it."""
     if datatype not in (Datatype.BYTES, Datatype.BF16):
         return array.tobytes()
-    from ensemble_runtime.wire_elements import packed, to_bf16
+    from ensemble_runtime.wire_elements import encode_texts, to_bf16
 
     if datatype is Datatype.BF16:
         return to_bf16(array).tobytes()
     try:
-        return packed(text if isinstance(text, bytes) else str(text).encode() for text in array.ravel().tolist())
+        return encode_texts(text if isinstance(text, bytes) else str(text).encode() for text in array.ravel().tolist())
     except UnicodeEncodeError as error:
         raise DataError(f"data: {error.object[:40]!r} is no text that can be sent: it has half a character") from None
 
@@ -167,11 +167,11 @@ def _array(datatype: Datatype, raw: bytes, shape: Sequence[int]) -> NDArray[Any]
 
     if datatype not in (Datatype.BYTES, Datatype.BF16):
         return np.frombuffer(raw, datatype.numpy).reshape(shape)
-    from ensemble_runtime.wire_elements import from_bf16, texts_in
+    from ensemble_runtime.wire_elements import decode_texts, from_bf16
 
     if datatype is Datatype.BF16:
         return from_bf16(raw).reshape(shape)
-    return np.array([text.decode() for text in texts_in(raw, math.prod(shape))], np.str_).reshape(shape)
+    return np.array([text.decode() for text in decode_texts(raw, math.prod(shape))], np.str_).reshape(shape)
 
 
 def _names(names: Iterable[str]) -> str:

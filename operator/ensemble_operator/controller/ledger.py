@@ -13,7 +13,7 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory, Node
 from ensemble_operator.inventory.terms import Terms, refusal
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.document_base import earlier_names
+from ensemble_runtime.document_base import legacy_device_types
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -223,7 +223,7 @@ def _counted(devices: Iterable[Device]) -> dict[Kind, int]:
 
 def _same(there: Device, device: Device) -> bool:
     """Whether it is the GPU that was given, and not another that bears its name by now."""
-    alike = device.type == there.type or device.type in earlier_names(there.type)
+    alike = device.type == there.type or device.type in legacy_device_types(there.type)
     return alike and device.uuid == there.uuid
 
 

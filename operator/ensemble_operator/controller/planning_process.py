@@ -15,7 +15,7 @@ from typing import Any
 
 from ensemble_operator.controller.state_sync import Delta, difference, follow
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.parent import die_with_starter
+from ensemble_runtime.parent import die_with_spawner
 
 Decide = Callable[[Mapping[Any, Any], float], Mapping[Any, Any]]
 """From the state and the moment (of the monotonic clock) by which planning has to end to the decisions."""
@@ -100,7 +100,7 @@ class PlanningProcess:
 
 def _serve(connection: Connection, make: Callable[[], Decide]) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # of a terminal: the operator ends this process when it is done
-    die_with_starter()
+    die_with_spawner()
     decide, rounds = make(), 0
     state: dict[Any, Any] = {}
     told: dict[Any, Any] = {}

@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Any
 
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.process_ends import ended, remedy
+from ensemble_runtime.process_ends import crash_hint, describe_exit
 
 _PREFIX = "ensemble-runtime: "
 
@@ -58,7 +58,7 @@ def records(*arguments: str, document: object = None, tell: Callable[[str], None
             process.stdout.close()
         errors.seek(0)
         if code < 0:
-            raise RuntimeCommandError(f"{_of(document)}the runtime {ended(code)}{remedy(code)}", 1)
+            raise RuntimeCommandError(f"{_of(document)}the runtime {describe_exit(code)}{crash_hint(code)}", 1)
         if code:
             raise RuntimeCommandError(_reason(errors.read(), code), code)
         if tell is not None:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.planner.open_stages import OpenStages
 from ensemble_operator.planner.plan import Plan
-from ensemble_runtime.combination import cheapest_first, stage_count
+from ensemble_runtime.combination import default_stages, stage_count
 from ensemble_runtime.config import Combination
 
 LEAST = 0.001
@@ -47,7 +47,7 @@ def staged(combination: Combination, weights: Mapping[str, float], plan: Plan) -
     if not stages and known:
         stages = tuple(names for _, names in plan.stages)
     elif not stages:
-        stages = cheapest_first(combination.rule, weights, plan.seconds_per_row)
+        stages = default_stages(combination.rule, weights, plan.seconds_per_row)
     asked = {name for stage in stages for name in stage}
     firsts = (*(stage[0] for stage in stages), *([name for name in loads if name not in asked][:1]))
     reached = tuple(loads[name] for name in firsts) if known else ()

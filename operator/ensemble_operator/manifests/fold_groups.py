@@ -12,7 +12,7 @@ from ensemble_operator.planner.problem import PlanMember
 from ensemble_operator.profiles.profile import Point
 from ensemble_operator.profiles.table import ProfileTable, WantedPoints
 from ensemble_runtime.config import Combination, DeviceKind, Hosting
-from ensemble_runtime.folds import may_gain
+from ensemble_runtime.folds import can_gain_from_fusion
 from ensemble_runtime.sizes import side_by_side
 
 _KINDS = {DeviceKind.CPU, DeviceKind.GPU}
@@ -65,7 +65,9 @@ def with_fold_costs(
             profile = measured.get(*want.key)
             if profile is None:
                 continue
-            if want.key in wanted or (profile.architecture is None and may_gain(kind, profile.points[0].seconds)):
+            if want.key in wanted or (
+                profile.architecture is None and can_gain_from_fusion(kind, profile.points[0].seconds)
+            ):
                 wanted[want.key] = replace(wanted.get(want.key, want), known=profile.points)
     return tuple(wanted.values())
 

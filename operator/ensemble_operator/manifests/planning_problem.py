@@ -15,7 +15,7 @@ from ensemble_operator.planner.problem import Fold, PlanMember, Problem
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.table import ProfileTable, WantedPoints
 from ensemble_runtime.config import DeviceKind, Hosting, Partition
-from ensemble_runtime.document_base import earlier_names
+from ensemble_runtime.document_base import legacy_device_types
 from ensemble_runtime.errors import DeviceUnavailableError, ManifestError
 from ensemble_runtime.sizes import side_by_side
 
@@ -161,7 +161,7 @@ def _permitted(
 def _interference(
     spec: EnsembleSpec, digests: Mapping[str, str], profiles: ProfileTable, devices: Sequence[Device]
 ) -> dict[tuple[str, str, str], float]:
-    types = {name: device.type for device in devices for name in earlier_names(device.type)}
+    types = {name: device.type for device in devices for name in legacy_device_types(device.type)}
     names: dict[str, list[str]] = {}
     for member in spec.members:
         names.setdefault(digests[member.name], []).append(member.name)

@@ -27,7 +27,7 @@ from ensemble_runtime.config import (
     RuntimeConfig,
     Serving,
 )
-from ensemble_runtime.serving import LONGEST_MS
+from ensemble_runtime.serving import MAX_DURATION_MS
 
 PORT = 8000
 _PATIENCE = 3
@@ -185,7 +185,7 @@ def _serving(serving: Serving, plan: Plan) -> Serving:
     seconds = math.ceil(_PATIENCE * max((point.whole_seconds for point in points if point is not None), default=0))
     if serving.member_timeout_ms is not None or seconds <= serving.patience:
         return serving
-    return Serving.model_validate(serving.model_dump() | {"member_timeout_ms": min(seconds * 1000, LONGEST_MS)})
+    return Serving.model_validate(serving.model_dump() | {"member_timeout_ms": min(seconds * 1000, MAX_DURATION_MS)})
 
 
 _ANYBODY = Listen(host="::", port=PORT)

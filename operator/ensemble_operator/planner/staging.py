@@ -15,7 +15,7 @@ from ensemble_operator.planner.instance import build
 from ensemble_operator.planner.plan import Plan, worth
 from ensemble_operator.planner.problem import Problem
 from ensemble_operator.planner.throughput import steady
-from ensemble_runtime.combination import cheapest_first
+from ensemble_runtime.combination import default_stages
 from ensemble_runtime.errors import EnsembleError
 
 Loads = tuple[float, ...]
@@ -117,7 +117,7 @@ def _cheapest_first(problem: Problem, costs: dict[str, float]) -> Loads:
     stages = problem.open_stages
     assert stages is not None
     weights = dict(zip((member.name for member in problem.members), stages.weights, strict=True))
-    first = cheapest_first(stages.rule, weights, costs)[0]
+    first = default_stages(stages.rule, weights, costs)[0]
     return tuple(1.0 if member.name in first else stages.further for member in problem.members)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from ensemble_runtime.serving import MOST_GATEWAYS
+from ensemble_runtime.serving import MAX_GATEWAYS
 
 GATEWAY_REQUESTS = 30_000
 """Small requests that a gateway reads and answers a second, by `benchmarks/gateway_floor.py`; see docs/manifest.md."""
@@ -19,4 +19,4 @@ def carried(row_bytes: int, request_rows: int) -> float:
 
 def gateways_needed(rate: float, row_bytes: int, request_rows: int) -> int:
     """So many that they are not what limits the rate, as far as there may be as many."""
-    return max(1, min(MOST_GATEWAYS, math.ceil(rate / carried(row_bytes, request_rows))))
+    return max(1, min(MAX_GATEWAYS, math.ceil(rate / carried(row_bytes, request_rows))))

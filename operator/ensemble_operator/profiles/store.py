@@ -28,7 +28,7 @@ from pydantic import ConfigDict, Field, ValidationError
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import Key, ProfileTable, joined, key_of, table
 from ensemble_runtime.config import BatchSize, Partition, Schema, Sha256
-from ensemble_runtime.document_base import earlier_names
+from ensemble_runtime.document_base import legacy_device_types
 
 FORMAT_VERSION = 1
 """Of a file of profiles; one without it is of the first release, which is the same."""
@@ -143,7 +143,7 @@ class ProfileStore:
     def _read(
         self, digest: str, device_type: str, precision: str, partition: Partition | None
     ) -> _StoredProfile | None:
-        names = (device_type, *earlier_names(device_type))
+        names = (device_type, *legacy_device_types(device_type))
         paths = [self._path(digest, name, precision, partition) for name in names]
         path = next((found for path in paths if (found := self._kept_at(path)) is not None), paths[0])
         try:

@@ -10,7 +10,7 @@ from typing import Any
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import LONG_BATCH_SECONDS, Partition
-from ensemble_runtime.document_base import earlier_names
+from ensemble_runtime.document_base import legacy_device_types
 
 MIB = 2**20
 
@@ -48,7 +48,7 @@ class ProfileTable:
 
     def get(self, digest: str, device_type: str, precision: str, partition: Partition | None = None) -> Profile | None:
         """The profile of a model on a device type at a precision; of a split, one that states none holds for any."""
-        for name in (device_type, *earlier_names(device_type)):
+        for name in (device_type, *legacy_device_types(device_type)):
             kept = (digest, name, precision)
             if found := self.profiles.get((*kept, partition)) or self.profiles.get((*kept, None)):
                 return found

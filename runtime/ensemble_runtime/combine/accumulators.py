@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 Array = NDArray[Any]
 Rows = slice | NDArray[np.integer[Any]]
 """Distinct rows of the output area; a slice spares the copies that an index array costs."""
-Map = Callable[[Array], Array]
-EVERYTHING = slice(None)
+Transform = Callable[[Array], Array]
+ALL_ROWS = slice(None)
 
 
 class Accumulator(Protocol):
@@ -56,8 +56,8 @@ class WeightedSum:
     """Adds up `prepare(values)` times the member's share; `finalise` divides by the shares that arrived."""
 
     shares: tuple[float, ...]
-    prepare: Map | None
-    finish: Map | None
+    prepare: Transform | None
+    finish: Transform | None
     streaming: bool = True
     neutral: ClassVar[float] = 0.0
     """The neutral element of a sum."""
@@ -93,8 +93,8 @@ class WeightedSum:
 class ElementwiseMaximum:
     """Keeps the largest of `prepare(values)`, elementwise."""
 
-    prepare: Map | None
-    finish: Map | None
+    prepare: Transform | None
+    finish: Transform | None
     streaming: bool = True
     neutral: ClassVar[float] = -np.inf
     """The neutral element of a maximum."""
@@ -138,7 +138,7 @@ class PartialSums:
 
 
 @dataclass(frozen=True, slots=True)
-class NoAccumulator:
+class NullAccumulator:
     """Leaves the output area alone: a shard's members are combined by its head."""
 
     streaming: bool = True
@@ -157,7 +157,7 @@ Combine = Callable[[Array, NDArray[np.intp]], Array]
 
 
 @dataclass(frozen=True, slots=True)
-class Deferred:
+class BufferedAccumulator:
     """Combines all members' values at once when the rows are complete."""
 
     members: int
@@ -176,7 +176,7 @@ class Deferred:
             raise ValueError("a rule that does not stream needs the values of all members")
         present = np.ones(self.members, dtype=np.bool_) if arrived is None else arrived
         answer = np.empty(members.shape[1:], dtype=self.dtype)
-        for positions, part in _by_arrival(present):
+        for positions, part in _group_by_arrival(present):
             values = members[positions][:, part]
             if self.dtype.kind != "S" and self.dtype not in (np.float32, np.float64):
                 values = values.astype(np.float64)
@@ -201,7 +201,7 @@ def _accumulate(ufunc: np.ufunc, acc: Array, rows: Rows, first: bool | NDArray[n
         acc[rows] = ufunc(held, values, out=values.astype(acc.dtype), where=~fresh)
 
 
-def _write_back(acc: Array, rows: Rows, view: Array, finish: Map | None) -> None:
+def _write_back(acc: Array, rows: Rows, view: Array, finish: Transform | None) -> None:
     """Store what was computed on `acc[rows]`; a slice was changed in place already."""
     if finish is not None:
         acc[rows] = finish(view)
@@ -209,10 +209,10 @@ def _write_back(acc: Array, rows: Rows, view: Array, finish: Map | None) -> None
         acc[rows] = view
 
 
-def _by_arrival(arrived: NDArray[np.bool_]) -> Iterator[tuple[NDArray[np.intp], Any]]:
+def _group_by_arrival(arrived: NDArray[np.bool_]) -> Iterator[tuple[NDArray[np.intp], Any]]:
     """Rows by the set of members that arrived: (positions of the members, selector of the rows)."""
     if arrived.ndim == 1:
-        yield np.flatnonzero(arrived), EVERYTHING
+        yield np.flatnonzero(arrived), ALL_ROWS
         return
     patterns, group = np.unique(arrived, axis=1, return_inverse=True)
     for i in range(patterns.shape[1]):

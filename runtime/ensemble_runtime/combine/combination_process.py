@@ -13,11 +13,11 @@ from ensemble_runtime.members.storage import FetchedModel
 from ensemble_runtime.shm.arena import SERVICES, Arena, gateway_roles
 from ensemble_runtime.shm.doorbells import Doorbells, linger, ring, sleep_until_rung_or
 
-_PAUSE = 0.001
-_LONGEST = 0.25
+_POLL_SECONDS = 0.001
+_MAX_SLEEP_SECONDS = 0.25
 """Seconds of sleep. A cell skips the wake-up while another member still has to report on the same requests; if that one
 skips it by mistake or dies, its reports wait no longer than this."""
-_TRIES = 16
+_SPIN_RETRY_TURNS = 16
 """Turns after which lingering is tried again where the last time no work came."""
 
 
@@ -31,7 +31,7 @@ def run_combination(arena: Arena, doorbells: Doorbells, models: Mapping[str, Fet
     """
     lock = CombinerLock(arena)
     lock.acquire()
-    combiner = _recovered(arena, doorbells, models)
+    combiner = _recover_combiner(arena, doorbells, models)
     arena.service_pids[SERVICES.index("combiner")] = os.getpid()
     pays, turns = True, 0
     while True:
@@ -39,18 +39,18 @@ def run_combination(arena: Arena, doorbells: Doorbells, models: Mapping[str, Fet
         for gateway in completed:
             ring(doorbells.gateways[gateway])
         arena.combining_since[0] = 0
-        if completed and doorbells.lingers and (pays or turns % _TRIES == 0):
+        if completed and doorbells.lingers and (pays or turns % _SPIN_RETRY_TURNS == 0):
             pays = linger(combiner.waiting)
         turns += 1
         if not combiner.waiting():
             lock.release(open_to_cells=combiner.regular)
-            sleep_until_rung_or(_LONGEST, doorbells.combiner)
+            sleep_until_rung_or(_MAX_SLEEP_SECONDS, doorbells.combiner)
             if not lock.acquire():  # a cell has died while it held the lock
-                combiner = _recovered(arena, doorbells, models)
+                combiner = _recover_combiner(arena, doorbells, models)
         arena.combining_since[0] = time.monotonic_ns()
 
 
-def _recovered(arena: Arena, doorbells: Doorbells, models: Mapping[str, FetchedModel]) -> Combiner:
+def _recover_combiner(arena: Arena, doorbells: Doorbells, models: Mapping[str, FetchedModel]) -> Combiner:
     """A combiner that goes on where another process ended."""
     try:
         combiner = Combiner(arena, models)
@@ -58,16 +58,16 @@ def _recovered(arena: Arena, doorbells: Doorbells, models: Mapping[str, FetchedM
         arena.combiner_error.set(str(error))
         raise
     # Until a gateway has read the last combiner's completions, the request table does not say what is answered.
-    while unread := unread_by(arena):
+    while unread := gateways_with_unread_completions(arena):
         for gateway in unread:
             ring(doorbells.gateways[gateway])
-        time.sleep(_PAUSE)
+        time.sleep(_POLL_SECONDS)
     arena.combining_since[0] = time.monotonic_ns()
     combiner.recover()
     return combiner
 
 
-def unread_by(arena: Arena) -> list[int]:
+def gateways_with_unread_completions(arena: Arena) -> list[int]:
     """The gateways that run and have completions to read. One that has died hears of all its requests again."""
     pids = [arena.service_pids[arena.services.index(role)] for role in gateway_roles(arena.geometry.gateways)]
     return [gateway for gateway, pid in enumerate(pids) if pid and len(arena.completions[gateway])]

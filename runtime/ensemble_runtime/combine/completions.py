@@ -33,7 +33,7 @@ from ensemble_runtime.shm.codes import (
 )
 from ensemble_runtime.shm.entries import ENTRY, WORDS
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 class CompletionTracker:
@@ -163,7 +163,7 @@ class CompletionTracker:
                 self._accumulators.accumulate_again(slot, arrived)
         except Exception as error:
             arena.combiner_error.set(first_line(error))
-            log.error("combination failed", extra={"error": first_line(error)})
+            logger.error("combination failed", extra={"error": first_line(error)})
             self._close(slot, DONE_FAILED)
             return
         if arena.requests.flags[slot] & DISAGREE:

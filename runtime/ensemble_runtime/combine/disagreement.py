@@ -59,7 +59,7 @@ def disagreement(
     return np.ascontiguousarray(signals.T, dtype=np.float32)
 
 
-def disagreement_of_texts(members: NDArray[np.bytes_], weights: Sequence[float]) -> NDArray[np.float32]:
+def text_disagreement(members: NDArray[np.bytes_], weights: Sequence[float]) -> NDArray[np.float32]:
     """The same of texts, each of which is a vote; their variance is NaN."""
     first = (members[:, None] == members[None]).argmax(axis=1)  # the first member that says the same
     signals = disagreement((first[..., None] == np.arange(len(members))).astype(np.float64), weights)

@@ -10,7 +10,7 @@ from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.members.fold.sums import Terms
 
 
-def fold_terms(config: RuntimeConfig, fold: Sequence[int]) -> list[Terms]:
+def fused_sum_terms(config: RuntimeConfig, fold: Sequence[int]) -> list[Terms]:
     """For each output what makes the sum of the tensors of a fold's members, which stand side by side; see `summed`."""
     combined = [place for place, member in enumerate(config.members) if not member.shadow]
     weights = [config.members[member].weight for member in combined]

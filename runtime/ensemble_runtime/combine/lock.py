@@ -8,7 +8,7 @@ from ensemble_runtime.shm.arena import Arena
 
 # Words of `Arena.combining`: who holds the lock; whether cells may, while the combiner sleeps; whether a cell has left
 # a report for later, without waking the combiner.
-HOLDER, OPEN, LEFT = range(3)
+HOLDER, OPEN, DEFERRED = range(3)
 
 _NOBODY, _COMBINER = 0, 1
 """Holders. Further ones are cells."""
@@ -26,7 +26,7 @@ class CombinerLock:
 
     def acquire(self) -> bool:
         """Wait for the lock, as the combiner; returns whether its last holder released it."""
-        self._words[LEFT] = 0  # before the system call, and so before any report is read
+        self._words[DEFERRED] = 0  # before the system call, and so before any report is read
         fcntl.lockf(self._fd, fcntl.LOCK_EX, 1, self._place)
         released = self._words[HOLDER] == _NOBODY
         self._words[HOLDER] = self._name

@@ -10,26 +10,26 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.combine.accumulators import (
-    EVERYTHING,
+    ALL_ROWS,
     Accumulator,
     ElementwiseMaximum,
-    NoAccumulator,
+    NullAccumulator,
     PartialSums,
     Rows,
     WeightedSum,
 )
-from ensemble_runtime.combine.disagreement import disagreement, disagreement_of_texts
+from ensemble_runtime.combine.disagreement import disagreement, text_disagreement
 from ensemble_runtime.combine.rules import make_accumulator
-from ensemble_runtime.combine.stacking import STACKING, Stack
+from ensemble_runtime.combine.stacking import COMBINATION_MODEL, Stack
 from ensemble_runtime.config import Rule, RuntimeConfig
-from ensemble_runtime.folds import summed
-from ensemble_runtime.members.storage import FetchedModel, to_parse
+from ensemble_runtime.folds import summed_groups
+from ensemble_runtime.members.storage import FetchedModel, verified_path
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import INDIVIDUAL
 from ensemble_runtime.shm.entries import packed
-from ensemble_runtime.span import summed_by_shards
+from ensemble_runtime.span import shard_summed_members
 
-log = logging.getLogger(__name__)
+_output_logger = logging.getLogger(__name__)
 
 Array = NDArray[Any]
 
@@ -52,8 +52,8 @@ class OutputAccumulators:
         """The output for which disagreement is computed: the first that holds no labels."""
         self._plain = _make_accumulators(config, combined, models)
         self._accumulators = self._with_sums(arena.partials)
-        self._by_shards = summed_by_shards(config)
-        self._folds = summed(config)
+        self._by_shards = shard_summed_members(config)
+        self._folds = summed_groups(config)
         """Members whose cells add them up; a fold of all writes the outputs themselves."""
         self._brought = {member for fold in self._folds for member in fold if member not in arena.partials}
         """Members for which nothing is left to add: the first of their fold brings the sum, unless it is there."""
@@ -82,7 +82,7 @@ class OutputAccumulators:
             for member in members:
                 values = self._members[member][o]
                 batch = values[rows] if isinstance(rows, slice) else values.take(rows, axis=0)
-                accumulator.add(total, EVERYTHING, member == members[0], batch, member)
+                accumulator.add(total, ALL_ROWS, member == members[0], batch, member)
             if not isinstance(rows, slice):
                 out[rows] = total
 
@@ -93,7 +93,7 @@ class OutputAccumulators:
         for o, (accumulator, out) in enumerate(zip(self._accumulators, self._outputs, strict=True)):
             answers = [self._members[member][o][rows] for member in self._combined]
             total = np.empty_like(answers[0], out.dtype)  # adjacent, so that scattered rows are written but once
-            _at_once(accumulator, total, EVERYTHING, answers, None)
+            _at_once(accumulator, total, ALL_ROWS, answers, None)
             out[rows] = total
 
     def finalise(self, rows: Rows) -> bool:
@@ -107,7 +107,7 @@ class OutputAccumulators:
                         accumulator, self._outputs[o], rows, [self._members[m][o][rows] for m in self._combined], None
                     )
         except Exception:  # a stacking model may raise anything; one by one it fails only the requests it must
-            log.warning("combination failed for a batch; trying one request at a time")
+            _output_logger.warning("combination failed for a batch; trying one request at a time")
             return False
         return True
 
@@ -145,7 +145,7 @@ class OutputAccumulators:
         )
         weights = [self._config.members[m].weight for m in arrived]
         if self._config.outputs[self._compared].text:
-            signals = disagreement_of_texts(members, weights)
+            signals = text_disagreement(members, weights)
         else:
             signals = disagreement(members, weights, self._config.combination.predictions)
         base = int(self._arena.requests.base[slot])
@@ -173,9 +173,9 @@ def _make_accumulators(
     config: RuntimeConfig, combined: list[int], models: Mapping[str, FetchedModel]
 ) -> list[Accumulator]:
     if config.shard is not None:
-        return [NoAccumulator() for _ in config.outputs]
+        return [NullAccumulator() for _ in config.outputs]
     if config.combination.rule is Rule.STACKING:
-        return [Stack(config, len(combined), to_parse(models[STACKING]))]
+        return [Stack(config, len(combined), verified_path(models[COMBINATION_MODEL]))]
     weights = [config.members[m].weight for m in combined]
     rules = [(config.combination.of(spec, config.outputs), spec.numpy) for spec in config.outputs]
     return [make_accumulator(rule, weights, datatype) for rule, datatype in rules]

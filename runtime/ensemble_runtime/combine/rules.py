@@ -32,13 +32,13 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from ensemble_runtime.combine.accumulators import (
-    EVERYTHING,
+    ALL_ROWS,
     Accumulator,
     Array,
+    BufferedAccumulator,
     Combine,
-    Deferred,
     ElementwiseMaximum,
-    Map,
+    Transform,
     WeightedSum,
 )
 from ensemble_runtime.config import Combination, Predictions, Rule
@@ -47,7 +47,7 @@ from ensemble_runtime.members.predictions import softmax
 EPSILON = 1e-7
 """The least probability that enters a geometric mean."""
 
-SILENT_SHARE = 1e-25
+ZERO_WEIGHT_SHARE = 1e-25
 """Share of a member of weight 0: below the rounding of any other's, yet enough to divide by when it is alone."""
 
 _TIE = 1e-12
@@ -72,21 +72,21 @@ def make_accumulator(combination: Combination, weights: Sequence[float], dtype: 
     dtype = np.dtype(dtype)
     shares = member_shares(weights)
     if dtype.kind == "S":
-        return Deferred(len(shares), lambda texts, positions: _plurality(texts, shares[positions]), dtype)
+        return BufferedAccumulator(len(shares), lambda texts, positions: _plurality(texts, shares[positions]), dtype)
     order_statistic = _order_statistic(combination, shares)
     if order_statistic is not None:
-        return Deferred(len(shares), order_statistic, dtype)
+        return BufferedAccumulator(len(shares), order_statistic, dtype)
     streaming = _streaming(combination, shares)
     if dtype in (np.float32, np.float64):
         return streaming
-    return Deferred(len(shares), _at_once(streaming, len(shares)), dtype)
+    return BufferedAccumulator(len(shares), _at_once(streaming, len(shares)), dtype)
 
 
 def member_shares(weights: Sequence[float] | NDArray[np.floating[Any]]) -> NDArray[np.float64]:
-    """Weights scaled to at most 1, with `SILENT_SHARE` for 0; all alike when every weight is 0."""
+    """Weights scaled to at most 1, with `ZERO_WEIGHT_SHARE` for 0; all alike when every weight is 0."""
     array = np.asarray(weights, dtype=np.float64)
     largest = array.max()
-    return np.maximum(array / largest, SILENT_SHARE) if largest > 0 else np.ones_like(array)
+    return np.maximum(array / largest, ZERO_WEIGHT_SHARE) if largest > 0 else np.ones_like(array)
 
 
 def stack_features(members: Array, predictions: Predictions) -> Array:
@@ -147,7 +147,7 @@ def _order_statistic(combination: Combination, shares: NDArray[np.float64]) -> C
     plain = combination.predictions is Predictions.VALUES
     logits = combination.predictions is Predictions.LOGITS
 
-    def on_predictions(statistic: Map) -> Combine:
+    def on_predictions(statistic: Transform) -> Combine:
         def combine(values: Array, positions: NDArray[np.intp]) -> Array:
             centre = statistic(softmax(values) if logits else values)
             return centre if plain else _renormalise(centre)
@@ -180,10 +180,10 @@ def _at_once(streaming: WeightedSum | ElementwiseMaximum, members: int) -> Combi
     def combine(values: Array, positions: NDArray[np.intp]) -> Array:
         acc = np.empty(values.shape[1:], dtype=values.dtype)
         for order, position in enumerate(positions.tolist()):
-            streaming.add(acc, EVERYTHING, order == 0, values[order], position)
+            streaming.add(acc, ALL_ROWS, order == 0, values[order], position)
         arrived = np.zeros(members, dtype=np.bool_)
         arrived[positions] = True
-        streaming.finalise(acc, EVERYTHING, arrived)
+        streaming.finalise(acc, ALL_ROWS, arrived)
         return acc
 
     return combine

@@ -8,13 +8,13 @@ process may accumulate any member's row; the one that adds the last member tells
 from __future__ import annotations
 
 from ensemble_runtime.combine.combiner import Combiner
-from ensemble_runtime.combine.lock import LEFT, CombinerLock
+from ensemble_runtime.combine.lock import DEFERRED, CombinerLock
 from ensemble_runtime.config import Rule
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells, ring
 
 
-class LoneRows:
+class InlineCombiner:
     """Combines what one cell has reported, in its own process."""
 
     def __init__(self, arena: Arena, doorbells: Doorbells, cell: int, combiner: Combiner) -> None:
@@ -27,13 +27,13 @@ class LoneRows:
         """Whether its reports are all that a request waits for."""
 
     @staticmethod
-    def of(arena: Arena, doorbells: Doorbells, cell: int) -> LoneRows | None:
+    def of(arena: Arena, doorbells: Doorbells, cell: int) -> InlineCombiner | None:
         """None where the rule needs all members at once, or there are shadows, which only the combiner tracks."""
         config = arena.config
         if config.combination.rule is Rule.STACKING or any(member.shadow for member in config.members):
             return None
         combiner = Combiner(arena, {})
-        return LoneRows(arena, doorbells, cell, combiner) if combiner.streaming else None
+        return InlineCombiner(arena, doorbells, cell, combiner) if combiner.streaming else None
 
     def combine(self, requests: int) -> bool:
         """Combine what the cell has just reported on so many; returns False if the combiner has to be woken."""
@@ -49,4 +49,4 @@ class LoneRows:
         for gateway in completed:
             ring(self._gateways[gateway])
         # Another member's report may be all that is missing, and wait for the combiner.
-        return bool(completed) or (processed and not self._words[LEFT])
+        return bool(completed) or (processed and not self._words[DEFERRED])

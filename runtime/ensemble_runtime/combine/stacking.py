@@ -16,7 +16,7 @@ from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.checks import bad_rows, check_outputs, warm_up
 
 Array = NDArray[Any]
-STACKING = "/stacking"
+COMBINATION_MODEL = "/stacking"
 """Stands for the stacking model among the members' files; no member can have this name."""
 _NAME = "stacking"
 

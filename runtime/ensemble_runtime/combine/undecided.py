@@ -22,17 +22,17 @@ _ROUNDING = 0.02
 _SLACK = 1e-5
 """Sums of members in FP32 may be off by so much."""
 
-_LEAST = 1e-30
+_MIN_PROBABILITY = 1e-30
 """In place of 0, of which there is no logarithm; it adds nothing to an entropy."""
 
-_FEW = 64
+_SCALAR_CLASSES = 64
 """Classes, up to which Python finds the lead of a lone row sooner than calls of NumPy."""
 
-_NO_ROW, _LONE_ROW = np.arange(0), np.arange(1)
+_NO_ROWS, _FIRST_ROW = np.arange(0), np.arange(1)
 
 
 @dataclass(frozen=True, slots=True)
-class Bar:
+class ExitThreshold:
     """From where on rows stop after a stage: to pass one of the two is enough."""
 
     share: float
@@ -105,7 +105,7 @@ class StagedSum:
         """Of the weight."""
         return sum(self._sum.shares[member] for member in members)
 
-    def bar(self, share: float, threshold: float | None = None, *, widened: float = 0.0) -> Bar:
+    def bar(self, share: float, threshold: float | None = None, *, widened: float = 0.0) -> ExitThreshold:
         """From where on a row stops after members with this share of the weight.
 
         Args:
@@ -115,25 +115,25 @@ class StagedSum:
         """
         certain = self._reach * max(0.0, 1.0 - share) + _SLACK
         if threshold is None:
-            return Bar(share, certain)
+            return ExitThreshold(share, certain)
         if self.certainty is Certainty.MARGIN:
             enough = (threshold - _SLACK) * share
-            return Bar(share, min(certain, enough + widened * max(0.0, certain - enough)))
+            return ExitThreshold(share, min(certain, enough + widened * max(0.0, certain - enough)))
         if self.certainty is Certainty.ENTROPY:
-            return Bar(share, certain, -threshold * (1.0 - widened))
-        return Bar(share, certain, threshold + widened * max(0.0, 1.0 - threshold) + _SLACK)
+            return ExitThreshold(share, certain, -threshold * (1.0 - widened))
+        return ExitThreshold(share, certain, threshold + widened * max(0.0, 1.0 - threshold) + _SLACK)
 
-    def undecided(self, total: Array, bar: Bar) -> NDArray[np.intp]:
+    def undecided(self, total: Array, bar: ExitThreshold) -> NDArray[np.intp]:
         """The places of the rows that do not pass the bar, in one of their positions at least."""
-        if len(total) == 1 and total.ndim == 2 and total.size <= _FEW:
-            return _NO_ROW if self._stops(total, bar) else _LONE_ROW
+        if len(total) == 1 and total.ndim == 2 and total.size <= _SCALAR_CLASSES:
+            return _NO_ROWS if self._stops(total, bar) else _FIRST_ROW
         lead = self.lead(total)
         left: NDArray[np.intp] = (~bar.passed(lead, None)).nonzero()[0]
         if bar.sure is None or not len(left):
             return left
         return left[~bar.passed(lead[left], self.sureness(total[left], bar.share))]
 
-    def _stops(self, row: Array, bar: Bar) -> bool:
+    def _stops(self, row: Array, bar: ExitThreshold) -> bool:
         """The same of a lone row, with fewer calls of NumPy."""
         sums = self.sums(row)[0].tolist()
         if math.isnan(sum(sums)):  # what is no number has no order
@@ -145,7 +145,7 @@ class StagedSum:
         """By how much the first class leads, for each row of sums; of several positions the least."""
         ranked = self.sums(total).copy()
         ranked.partition(-2, axis=-1)
-        return _least(ranked[..., -1] - ranked[..., -2])
+        return _min_per_row(ranked[..., -1] - ranked[..., -2])
 
     def sureness(self, total: Array, share: float) -> Array:
         """How sure the answer to each row is by what thresholds are of, the surer the higher; of positions the least.
@@ -155,11 +155,11 @@ class StagedSum:
         if self.certainty is Certainty.MARGIN:
             return self.lead(total)
         if self.certainty is Certainty.ENTROPY:
-            return _least(-_entropy(self.answers(total, share)))
+            return _min_per_row(-_entropy(self.answers(total, share)))
         sums = self.sums(total)
         votes = total[..., total.shape[-1] // 2 :] if self.ballots else total
         chosen = np.take_along_axis(votes, sums.argmax(axis=-1)[..., None], axis=-1)[..., 0]
-        return _least(chosen / share)
+        return _min_per_row(chosen / share)
 
     @property
     def plain(self) -> bool:
@@ -175,14 +175,14 @@ class StagedSum:
         return means if finish is None else finish(means)
 
 
-def _least(positions: Array) -> Array:
+def _min_per_row(positions: Array) -> Array:
     """For each row the least of its positions."""
     return positions if positions.ndim == 1 else positions.min(axis=tuple(range(1, positions.ndim)))
 
 
 def _entropy(probabilities: Array) -> Array:
     """In nats, over the last axis. Scores that do not add up to 1 count as if they did."""
-    positive = np.maximum(probabilities, _LEAST)
+    positive = np.maximum(probabilities, _MIN_PROBABILITY)
     shares = positive / positive.sum(axis=-1, keepdims=True)
     # None is above 1, so that no entropy is below 0.
     entropy: Array = -(shares * np.log(shares)).sum(axis=-1)

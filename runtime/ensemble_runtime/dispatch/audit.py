@@ -10,7 +10,7 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.combine.accumulators import EVERYTHING, Array
+from ensemble_runtime.combine.accumulators import ALL_ROWS, Array
 from ensemble_runtime.dispatch.port import COMPLETE, Outcome, Pipeline
 from ensemble_runtime.dispatch.stages import Stages
 
@@ -28,7 +28,7 @@ class Ended:
 
     def note(self, rows: NDArray[np.intp] | None, total: Array, stage: int) -> None:
         """The sums of rows after a stage."""
-        every = EVERYTHING if rows is None else rows
+        every = ALL_ROWS if rows is None else rows
         self.totals[every] = total
         self.last[every] = stage
 

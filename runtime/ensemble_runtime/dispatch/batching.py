@@ -25,7 +25,7 @@ from ensemble_runtime.dispatch.port import COMPLETE, Health, Options, Outcome, O
 from ensemble_runtime.dispatch.sending import Sender
 from ensemble_runtime.dispatch.traced import TracedRequests
 from ensemble_runtime.dispatch.worker_bells import WorkerBells
-from ensemble_runtime.folds import summed
+from ensemble_runtime.folds import summed_groups
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import (
     ANSWERED,
@@ -47,7 +47,7 @@ from ensemble_runtime.shm.codes import (
 from ensemble_runtime.shm.doorbells import Doorbells, ring
 from ensemble_runtime.shm.entries import ENTRY, segments
 from ensemble_runtime.shm.row_allocator import RowAllocator
-from ensemble_runtime.span import summed_by_shards
+from ensemble_runtime.span import shard_summed_members
 
 log = logging.getLogger(__name__)
 
@@ -101,7 +101,7 @@ class Batcher:
         self._fixed_inputs = all(spec.fixed for spec in config.inputs)
         self._all_outputs_fixed = all(spec.fixed for spec in config.outputs)
         self._requests = arena.requests.words()
-        self._sums = bool(summed(config) or summed_by_shards(config))
+        self._sums = bool(summed_groups(config) or shard_summed_members(config))
         """Whether folds or shards add up members, whose own outputs are then there only where they are wanted."""
         self._segment = min(geometry.segments)
         self._wake = WorkerBells(arena, doorbells).ring

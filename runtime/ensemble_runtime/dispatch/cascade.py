@@ -17,8 +17,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.combine.accumulators import EVERYTHING, Array, Rows
-from ensemble_runtime.combine.undecided import Bar
+from ensemble_runtime.combine.accumulators import ALL_ROWS, Array, Rows
+from ensemble_runtime.combine.undecided import ExitThreshold
 from ensemble_runtime.dispatch.audit import Audit, Ended
 from ensemble_runtime.dispatch.drift import Drift
 from ensemble_runtime.dispatch.port import (
@@ -101,7 +101,7 @@ class Cascade:
         return self.pipeline.in_flight
 
     @property
-    def relaxed_bars(self) -> Sequence[Bar] | None:
+    def relaxed_bars(self) -> Sequence[ExitThreshold] | None:
         """Those that count while requests wait for room; None: the usual ones."""
         return self._relaxed_bars if self._waits else None
 
@@ -308,7 +308,7 @@ class _Descent:
         cascade.absence.note(now)
         names, rows = stages.names, self._places
         came = [name for name in names[self._stage] if name not in missing]
-        total = stages.sum_of(self._lease, came, EVERYTHING if rows is None else rows)
+        total = stages.sum_of(self._lease, came, ALL_ROWS if rows is None else rows)
         present = (*chain(*names[: self._stage]), *came)
         known = PartialSum(total if self._total is None else self._total + total, present, missing)
         others = tuple(chain(*names[self._stage + 1 :]))
@@ -320,7 +320,7 @@ class _Descent:
             self._end_with(known)
             return
         asked = Options(options.priority, options.timeout, max(0, lacking), individually=True, age=age, only=others)
-        every = np.arange(self._lease.rows)[EVERYTHING if rows is None else rows]
+        every = np.arange(self._lease.rows)[ALL_ROWS if rows is None else rows]
         for stage in range(self._stage + 1, len(stages)):
             cascade.counts[stage] += len(every)
 

@@ -8,8 +8,8 @@ from itertools import accumulate
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.combine.accumulators import EVERYTHING, Array, Rows
-from ensemble_runtime.combine.undecided import Bar, StagedSum
+from ensemble_runtime.combine.accumulators import ALL_ROWS, Array, Rows
+from ensemble_runtime.combine.undecided import ExitThreshold, StagedSum
 from ensemble_runtime.config import Datatype, RuntimeConfig
 from ensemble_runtime.dispatch.port import COMPLETE, Lease, Options, Outcome, Verdict
 from ensemble_runtime.serving import Quorum
@@ -66,7 +66,7 @@ class Stages:
             trace=asked.trace,
         )
 
-    def bars(self, thresholds: Sequence[float] = (), *, widened: float = 0.0) -> list[Bar]:
+    def bars(self, thresholds: Sequence[float] = (), *, widened: float = 0.0) -> list[ExitThreshold]:
         """From where on rows stop after each stage but the last; without thresholds where all is certain."""
         each: Sequence[float | None] = thresholds or [None] * (len(self) - 1)
         pairs = zip(self.shares[:-1], each, strict=True)
@@ -96,7 +96,7 @@ class Stages:
             rows: For which it was asked; None: all.
             summed: Whether the output holds the sum.
         """
-        every = EVERYTHING if rows is None else rows
+        every = ALL_ROWS if rows is None else rows
         return lease.output(0)[every] if summed else self.sum_of(lease, self.names[stage], every)
 
     def empty(self, lease: Lease) -> Array:
@@ -114,7 +114,7 @@ class Stages:
         """Of the weight, that these members have."""
         return self._summed.share([self._members.index(name) for name in names])
 
-    def undecided(self, total: Array, bar: Bar) -> NDArray[np.intp]:
+    def undecided(self, total: Array, bar: ExitThreshold) -> NDArray[np.intp]:
         """See `StagedSum.undecided`."""
         return self._summed.undecided(total, bar)
 

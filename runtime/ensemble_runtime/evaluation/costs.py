@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class Cost:
+class MemberCost:
     """Seconds of a device that a member takes."""
 
     row: float

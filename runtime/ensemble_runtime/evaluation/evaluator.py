@@ -9,24 +9,24 @@ from typing import Any
 import numpy as np
 from pydantic import Field
 
-from ensemble_runtime.combination import can_cascade, cheapest_first
+from ensemble_runtime.combination import can_cascade, default_stages
 from ensemble_runtime.config import Combination, Predictions, Rule, Schema, TensorSpec
 from ensemble_runtime.errors import ManifestError
-from ensemble_runtime.evaluation.costs import Cost
+from ensemble_runtime.evaluation.costs import MemberCost
 from ensemble_runtime.evaluation.frontier import find_frontier
 from ensemble_runtime.evaluation.measures import (
     Accuracy,
-    Array,
-    Error,
     Losses,
-    Measure,
+    Metric,
+    RootMeanSquaredError,
+    Values,
     calibration,
-    classes,
-    within_chance,
+    is_within_chance,
+    predicted_classes,
 )
-from ensemble_runtime.evaluation.stages import answered, descend
-from ensemble_runtime.evaluation.subsets import WEIGHTED, Members
-from ensemble_runtime.evaluation.thresholds import Search, Thresholds, rows_needed
+from ensemble_runtime.evaluation.stages import cascade_outputs, simulate_exact_cascade
+from ensemble_runtime.evaluation.subsets import WEIGHTED, MemberOutputs
+from ensemble_runtime.evaluation.thresholds import CalibratedCascade, CascadeSearch, rows_needed
 from ensemble_runtime.evaluation.weights import find_weights
 from ensemble_runtime.members.predictions import softmax
 
@@ -44,11 +44,11 @@ class EvaluatedMember(Schema):
     batch_size: int = Field(1, ge=1, description="Rows of a full batch.")
 
     @property
-    def cost(self) -> Cost:
+    def cost(self) -> MemberCost:
         """What belongs to each row, and what to each batch."""
         fixed = (self.batch_seconds - self.seconds) / (1 - 1 / self.batch_size) if self.batch_size > 1 else 0.0
         fixed = min(max(fixed, 0.0), self.seconds * self.batch_size)
-        return Cost(self.seconds - fixed / self.batch_size, fixed, self.batch_size)
+        return MemberCost(self.seconds - fixed / self.batch_size, fixed, self.batch_size)
 
 
 class EvaluationRequest(Schema):
@@ -77,13 +77,13 @@ def evaluate(request: EvaluationRequest) -> dict[str, Any]:
 
 
 class _Evaluation:
-    def __init__(self, request: EvaluationRequest, values: Array, answers: Array, truth: Array | None) -> None:
+    def __init__(self, request: EvaluationRequest, values: Values, answers: Values, truth: Values | None) -> None:
         self._names = [member.name for member in request.members]
         self._costs = [member.seconds for member in request.members]
         self._asked = None if request.agreement is None else (request.agreement, request.eased)
         self._each = [member.cost for member in request.members]
         combination = request.combination
-        self._members = Members(values, tuple(member.weight for member in request.members), combination)
+        self._members = MemberOutputs(values, tuple(member.weight for member in request.members), combination)
         self._output = request.output
         self._answers = answers
         self._labelled = truth is not None
@@ -108,7 +108,7 @@ class _Evaluation:
             found["frontier"] = self._frontier()
             if len(self._names) > 1 and can_cascade(self._members.combination, self._output):
                 found["cascade"] = self._cascade()
-                search = Search(self._members, self._each, self._right)
+                search = CascadeSearch(self._members, self._each, self._right)
                 staged = (self._staged(search.find(agreement), agreement) for agreement in _AGREEMENTS)
                 found["cascades"] = [cascade for cascade in staged if cascade]
                 if self._asked is not None:
@@ -121,15 +121,15 @@ class _Evaluation:
     def _agreement(self) -> str:
         return "agreement" if self._scored or self._voted else "distance"
 
-    def _measure_by(self, truth: Array | None) -> Measure:
+    def _measure_by(self, truth: Values | None) -> Metric:
         """By what is right; where nobody says, by what the whole ensemble answers."""
         if self._scored:
-            return Accuracy(classes(self._answers) if truth is None else truth, scored=True)
+            return Accuracy(predicted_classes(self._answers) if truth is None else truth, scored=True)
         if self._voted:
             return Accuracy(self._answers if truth is None else truth, scored=False)
-        return Error(self._answers if truth is None else truth)
+        return RootMeanSquaredError(self._answers if truth is None else truth)
 
-    def _judged(self, answers: Array, losses: Losses) -> dict[str, Any]:
+    def _judged(self, answers: Values, losses: Losses) -> dict[str, Any]:
         found: dict[str, Any] = {"score": self._measure.score(losses)}
         if self._labelled and isinstance(self._measure, Accuracy) and self._scored:
             trust = calibration(answers, self._measure.truth)
@@ -149,13 +149,13 @@ class _Evaluation:
 
     def _compared(self, losses: Losses) -> dict[str, Any]:
         """Losses of another ensemble beside those of this one."""
-        return {"score": self._measure.score(losses), "withinChance": within_chance(losses, self._losses)}
+        return {"score": self._measure.score(losses), "withinChance": is_within_chance(losses, self._losses)}
 
     def _disagreement(self) -> dict[str, Any]:
         """Which members part from which others: by the share of rows, or by the distance of their numbers."""
         values = self._members.values
         if self._scored or self._voted:
-            said = np.stack([classes(v) if self._scored else np.rint(v) for v in values])
+            said = np.stack([predicted_classes(v) if self._scored else np.rint(v) for v in values])
             rows = (said != said[0]).reshape(len(said), said.shape[1], -1).any(axis=(0, 2))
             pairs = [[float((one != other).mean()) for other in said] for one in said]
             return {"rows": float(rows.mean()), "pairs": pairs}
@@ -173,21 +173,23 @@ class _Evaluation:
         """What members a row needs where those that are left cannot change its class."""
         weights = dict(zip(self._names, self._members.weights, strict=True))
         costs = dict(zip(self._names, self._costs, strict=True))
-        stages = cheapest_first(self._members.combination.rule, weights, costs)
-        asked, _ = descend(self._members, [[self._names.index(name) for name in stage] for stage in stages])
+        stages = default_stages(self._members.combination.rule, weights, costs)
+        asked, _ = simulate_exact_cascade(
+            self._members, [[self._names.index(name) for name in stage] for stage in stages]
+        )
         seconds = float(asked.mean(axis=1) @ np.array(self._costs))
         return {"membersPerRow": float(asked.sum(axis=0).mean()), "secondsPerRow": seconds}
 
     @property
-    def _right(self) -> Array | None:
+    def _right(self) -> Values | None:
         """The right classes, where they are known."""
         return self._measure.truth if self._labelled and isinstance(self._measure, Accuracy) else None
 
-    def _staged(self, found: Thresholds | None, agreement: float) -> dict[str, Any] | None:
+    def _staged(self, found: CalibratedCascade | None, agreement: float) -> dict[str, Any] | None:
         """The cascade that was found for an agreement."""
         if found is None:
             return None
-        answers = answered(self._members, found.stages, found.last)
+        answers = cascade_outputs(self._members, found.stages, found.last)
         seconds = sum(
             self._each[member].of(share)
             for stage, share in zip(found.stages, found.reached, strict=True)
@@ -204,7 +206,7 @@ class _Evaluation:
             "underLoad": None if found.eased is None else list(found.eased),
         } | self._compared(self._measure.losses(answers))
 
-    def _wanted(self, search: Search, agreement: float, eased: float | None) -> dict[str, Any]:
+    def _wanted(self, search: CascadeSearch, agreement: float, eased: float | None) -> dict[str, Any]:
         """The cascade that was asked for, or how many rows it takes to find it."""
         # Where this is all that is asked for, it is what is enough under load.
         as_right = agreement != eased and self._right is not None

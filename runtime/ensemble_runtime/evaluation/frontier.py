@@ -6,10 +6,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import combinations
 
-from ensemble_runtime.evaluation.measures import Losses, Measure
-from ensemble_runtime.evaluation.subsets import Members
+from ensemble_runtime.evaluation.measures import Losses, Metric
+from ensemble_runtime.evaluation.subsets import MemberOutputs
 
-_MOST_VALUES = 2 * 10**9
+_MAX_EXHAUSTIVE_VALUES = 2 * 10**9
 """Values to combine, at the most, for which every subset is tried."""
 
 
@@ -23,9 +23,9 @@ class Subset:
     loss: float
 
 
-def find_frontier(members: Members, measure: Measure, costs: Sequence[float]) -> list[Subset]:
+def find_frontier(members: MemberOutputs, measure: Metric, costs: Sequence[float]) -> list[Subset]:
     """The subsets that are worth their cost, the cheapest first."""
-    found = (_subset(members, measure, costs, chosen) for chosen in _candidates(members, measure))
+    found = (_evaluate_subset(members, measure, costs, chosen) for chosen in _candidate_subsets(members, measure))
     frontier: list[Subset] = []
     for subset in sorted(found, key=lambda s: (s.cost, s.loss, s.members)):
         if not frontier or subset.loss < frontier[-1].loss:
@@ -33,15 +33,17 @@ def find_frontier(members: Members, measure: Measure, costs: Sequence[float]) ->
     return frontier
 
 
-def _subset(members: Members, measure: Measure, costs: Sequence[float], chosen: tuple[int, ...]) -> Subset:
+def _evaluate_subset(
+    members: MemberOutputs, measure: Metric, costs: Sequence[float], chosen: tuple[int, ...]
+) -> Subset:
     losses = measure.losses(members.combined(chosen))
     return Subset(chosen, sum(costs[member] for member in chosen), losses, float(losses.mean()))
 
 
-def _candidates(members: Members, measure: Measure) -> Iterator[tuple[int, ...]]:
+def _candidate_subsets(members: MemberOutputs, measure: Metric) -> Iterator[tuple[int, ...]]:
     """Every subset; of many members each alone, and what is left when the least useful one goes, again and again."""
     everybody = tuple(range(len(members.values)))
-    if 2 ** len(everybody) * members.values.size <= _MOST_VALUES:
+    if 2 ** len(everybody) * members.values.size <= _MAX_EXHAUSTIVE_VALUES:
         for size in everybody:
             yield from combinations(everybody, size + 1)
         return

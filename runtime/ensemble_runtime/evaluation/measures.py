@@ -8,7 +8,7 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-Array = NDArray[Any]
+Values = NDArray[Any]
 Losses = NDArray[np.float64]
 
 _STANDARD_ERRORS = 2.0
@@ -16,17 +16,17 @@ _BINS = 10
 _ROUNDING = 0.02
 
 
-class Measure(Protocol):
+class Metric(Protocol):
     """Compares answers with what is right."""
 
     @property
     def name(self) -> str:
         """As the report calls it."""
 
-    def losses(self, answers: Array) -> Losses:
+    def losses(self, answers: Values) -> Losses:
         """Of each row: what the score counts."""
 
-    def smooth_losses(self, answers: Array) -> Losses:
+    def smooth_losses(self, answers: Values) -> Losses:
         """Of each row: what weights are found by. It also moves where no answer changes sides."""
 
     def score(self, losses: Losses) -> float:
@@ -37,24 +37,26 @@ class Measure(Protocol):
 class Accuracy:
     """The share of rows with the right class; of a row with several positions the share of those."""
 
-    truth: Array
+    truth: Values
     """Classes by their number, (rows, *positions)."""
     scored: bool
     """Whether answers hold a score for each class; else they are classes themselves."""
     name: str = "accuracy"
 
-    def losses(self, answers: Array) -> Losses:
+    def losses(self, answers: Values) -> Losses:
         """Of each row the share of wrong positions."""
-        return _by_row(classes(answers) != self.truth if self.scored else np.rint(answers) != self.truth)
+        return _mean_per_row(
+            predicted_classes(answers) != self.truth if self.scored else np.rint(answers) != self.truth
+        )
 
-    def smooth_losses(self, answers: Array) -> Losses:
+    def smooth_losses(self, answers: Values) -> Losses:
         """The Brier score, where there are scores."""
         if not self.scored:
             return self.losses(answers)
         if answers.shape[-1] == 1:
-            return _by_row((answers[..., 0] - self.truth) ** 2)
+            return _mean_per_row((answers[..., 0] - self.truth) ** 2)
         right = self.truth[..., None] == np.arange(answers.shape[-1])
-        return _by_row(((answers - right) ** 2).sum(axis=-1))
+        return _mean_per_row(((answers - right) ** 2).sum(axis=-1))
 
     def score(self, losses: Losses) -> float:
         """The share of right answers."""
@@ -62,16 +64,16 @@ class Accuracy:
 
 
 @dataclass(frozen=True)
-class Error:
+class RootMeanSquaredError:
     """The root of the mean squared error of numbers."""
 
-    truth: Array
+    truth: Values
     """(rows, *shape)."""
     name: str = "rootMeanSquaredError"
 
-    def losses(self, answers: Array) -> Losses:
+    def losses(self, answers: Values) -> Losses:
         """Squared errors."""
-        return _by_row((answers.astype(np.float64) - self.truth) ** 2)
+        return _mean_per_row((answers.astype(np.float64) - self.truth) ** 2)
 
     smooth_losses = losses
 
@@ -80,12 +82,12 @@ class Error:
         return float(np.sqrt(losses.mean()))
 
 
-def classes(scores: Array) -> Array:
+def predicted_classes(scores: Values) -> Values:
     """The class with the highest score; of a lone probability whether it is above a half."""
     return (scores[..., 0] > 0.5).astype(np.intp) if scores.shape[-1] == 1 else scores.argmax(axis=-1)
 
 
-def within_chance(losses: Losses, others: Losses) -> bool:
+def is_within_chance(losses: Losses, others: Losses) -> bool:
     """Whether the two could as well be equally right: their difference is below two standard errors of it."""
     differences = losses - others
     error = differences.std(ddof=1) / np.sqrt(len(differences)) if len(differences) > 1 else np.inf
@@ -102,12 +104,12 @@ class Calibration:
     """Of answers of like confidence: its mean, the share of right ones, the share of all answers."""
 
 
-def calibration(answers: Array, truth: Array) -> Calibration | None:
+def calibration(answers: Values, truth: Values) -> Calibration | None:
     """How far to trust the probabilities; None where the answers are no distributions."""
     if answers.shape[-1] == 1 or np.abs(answers.sum(axis=-1) - 1).max() > _ROUNDING:
         return None
     confidence = answers.max(axis=-1).ravel().astype(np.float64)
-    right = (classes(answers) == truth).ravel()
+    right = (predicted_classes(answers) == truth).ravel()
     place = np.minimum((confidence * _BINS).astype(int), _BINS - 1)
     bins = tuple(
         (float(confidence[there].mean()), float(right[there].mean()), float(there.mean()))
@@ -117,7 +119,7 @@ def calibration(answers: Array, truth: Array) -> Calibration | None:
     return Calibration(sum(share * abs(sure - hit) for sure, hit, share in bins), bins)
 
 
-def _by_row(losses: Array) -> Losses:
+def _mean_per_row(losses: Values) -> Losses:
     """The mean of each row."""
     means: Losses = losses.reshape(len(losses), -1).mean(axis=1, dtype=np.float64)
     return means

@@ -9,10 +9,10 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.combine.accumulators import Array
 from ensemble_runtime.combine.undecided import StagedSum
-from ensemble_runtime.evaluation.subsets import Members
+from ensemble_runtime.evaluation.subsets import MemberOutputs
 
 
-def descend(members: Members, stages: Sequence[Sequence[int]]) -> tuple[NDArray[np.bool_], Array]:
+def simulate_exact_cascade(members: MemberOutputs, stages: Sequence[Sequence[int]]) -> tuple[NDArray[np.bool_], Array]:
     """Who was asked, (members, rows), and the answers; a row leaves when nobody who is left can change its class."""
     summed, values = StagedSum(members.combination, members.weights), members.values
     total, shares = np.zeros(values[0].shape), np.zeros(len(values[0]))
@@ -27,7 +27,7 @@ def descend(members: Members, stages: Sequence[Sequence[int]]) -> tuple[NDArray[
     return asked, summed.answers(total, shares)
 
 
-def answered(members: Members, stages: Sequence[Sequence[int]], last: NDArray[np.intp]) -> Array:
+def cascade_outputs(members: MemberOutputs, stages: Sequence[Sequence[int]], last: NDArray[np.intp]) -> Array:
     """The answers of a cascade in which each row came to this last stage."""
     summed, values = StagedSum(members.combination, members.weights), members.values
     total, shares = np.zeros(values[0].shape), np.zeros(len(values[0]))

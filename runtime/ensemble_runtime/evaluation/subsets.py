@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from ensemble_runtime.combine.accumulators import EVERYTHING, Array, WeightedSum
+from ensemble_runtime.combine.accumulators import ALL_ROWS, Array, WeightedSum
 from ensemble_runtime.combine.rules import make_accumulator
 from ensemble_runtime.config import Combination, Rule
 
@@ -22,7 +22,7 @@ WEIGHTED = {
 
 
 @dataclass(frozen=True)
-class Members:
+class MemberOutputs:
     """What each member put out for the same rows."""
 
     values: Array
@@ -42,13 +42,13 @@ class Members:
         answers = np.empty(self.values.shape[1:], self.values.dtype)
         if accumulator.streaming:
             for position, member in enumerate(chosen):
-                accumulator.add(answers, EVERYTHING, position == 0, self.values[member], position)
-            accumulator.finalise(answers, EVERYTHING)
+                accumulator.add(answers, ALL_ROWS, position == 0, self.values[member], position)
+            accumulator.finalise(answers, ALL_ROWS)
         else:
-            accumulator.finalise(answers, EVERYTHING, members=self.values[list(chosen)])
+            accumulator.finalise(answers, ALL_ROWS, members=self.values[list(chosen)])
         return answers
 
-    def weighted(self) -> WeightedMembers | None:
+    def weighted(self) -> WeightedOutputs | None:
         """The members ready for ever new weights; None where the rule has none."""
         rule = WEIGHTED.get(self.combination.rule)
         if rule is None:
@@ -59,11 +59,11 @@ class Members:
             return None
         values = self.values.astype(np.float64)
         prepared = values if accumulator.prepare is None else np.stack([accumulator.prepare(v) for v in values])
-        return WeightedMembers(prepared, accumulator)
+        return WeightedOutputs(prepared, accumulator)
 
 
 @dataclass(frozen=True)
-class WeightedMembers:
+class WeightedOutputs:
     """What a weighted sum adds up, computed once for all weights."""
 
     values: Array

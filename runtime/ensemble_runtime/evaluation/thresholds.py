@@ -21,24 +21,24 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Certainty
-from ensemble_runtime.evaluation.candidates import Course, Plan, make_plans
-from ensemble_runtime.evaluation.costs import Cost
-from ensemble_runtime.evaluation.subsets import Members
+from ensemble_runtime.evaluation.candidates import Candidate, SweepCounts, make_candidates
+from ensemble_runtime.evaluation.costs import MemberCost
+from ensemble_runtime.evaluation.subsets import MemberOutputs
 
-_CHANCE = 0.05
+_SIGNIFICANCE = 0.05
 """Of a promise that does not hold."""
-_LOSS = 0.25
+_LOSS_SIGNIFICANCE = 0.25
 """Accuracy counts as lost where chance turns so many answers wrong more seldom than this. With 0.05 rows would often
 overlook what as many new ones then show."""
-_CHOOSING = 4
+_SELECTION_STRIDE = 4
 """Every fourth row chooses."""
-_WORTH = 1.1
+_NON_MARGIN_PENALTY = 1.1
 """So many times cheaper has to be what does not go by the margin: smaller differences are mostly chance, and the votes
 cost the gateway time."""
 
 
 @dataclass(frozen=True)
-class Thresholds:
+class CalibratedCascade:
     """What keeps a promise."""
 
     stages: tuple[tuple[int, ...], ...]
@@ -58,21 +58,23 @@ class Thresholds:
 
 def rows_needed(agreement: float) -> int:
     """With fewer rows nobody can know, even if all agree."""
-    return math.ceil(math.log(_CHANCE) / math.log(agreement) * _CHOOSING / (_CHOOSING - 1)) + 1
+    return math.ceil(math.log(_SIGNIFICANCE) / math.log(agreement) * _SELECTION_STRIDE / (_SELECTION_STRIDE - 1)) + 1
 
 
-class Search:
+class CascadeSearch:
     """Looks for the cheapest cascade; what rows do in each that may be one is found out once for all agreements."""
 
-    def __init__(self, members: Members, costs: Sequence[Cost], truth: NDArray[np.int64] | None = None) -> None:
+    def __init__(
+        self, members: MemberOutputs, costs: Sequence[MemberCost], truth: NDArray[np.int64] | None = None
+    ) -> None:
         """`truth` has the right classes, (rows, *positions)."""
         rows = members.values.shape[1]
         # Held-out files are often sorted by class: each part takes rows from everywhere.
-        self._choosing = np.random.default_rng(0).permutation(rows) % _CHOOSING == 0
+        self._choosing = np.random.default_rng(0).permutation(rows) % _SELECTION_STRIDE == 0
         self._costs = costs
-        self._plans = [(plan, plan.course(self._choosing)) for plan in make_plans(members, costs, truth)]
+        self._plans = [(plan, plan.course(self._choosing)) for plan in make_candidates(members, costs, truth)]
 
-    def find(self, agreement: float, eased: float | None = None, *, as_right: bool = False) -> Thresholds | None:
+    def find(self, agreement: float, eased: float | None = None, *, as_right: bool = False) -> CalibratedCascade | None:
         """The cheapest cascade of which at least this share of answers has the whole ensemble's class.
 
         Args:
@@ -84,88 +86,88 @@ class Search:
             None where there are too few rows to know.
         """
         others, everywhere = ~self._choosing, np.ones_like(self._choosing)
-        most = most_disagreeing(int(others.sum()), 1 - agreement)
+        most = max_disagreements(int(others.sum()), 1 - agreement)
         if most is None:
             return None
         plan = self._choose(most / others.sum(), as_right=as_right)
         proving, whole = plan.course(others), plan.course(everywhere)
         kept = _last_step(proving, most, whole if as_right else None)
         if eased is not None:
-            relaxed = _last_step(proving, most_disagreeing(proving.rows, 1 - eased) or 0)
-            return _found(plan, kept, plan.thresholds(relaxed))
+            relaxed = _last_step(proving, max_disagreements(proving.rows, 1 - eased) or 0)
+            return _calibrated(plan, kept, plan.thresholds(relaxed))
         # Where only rows of a certain class stop nothing has to be proven.
         certain = min(self._plans, key=lambda one: one[0].cost(self._costs, one[1], 0))[0]
         dearer = plan.cost(self._costs, whole, kept) > certain.cost(self._costs, certain.course(everywhere), 0)
-        return _found(certain, 0) if dearer else _found(plan, kept)
+        return _calibrated(certain, 0) if dearer else _calibrated(plan, kept)
 
-    def _choose(self, share: float, *, as_right: bool) -> Plan:
+    def _choose(self, share: float, *, as_right: bool) -> Candidate:
         """The plan that is cheapest where this share of the rows that choose disagrees, and somewhat less."""
         expected = share * int(self._choosing.sum())
         # Of the rows that prove it more may disagree by chance, and it stops earlier: a plan must not depend on that.
         counts = [max(0, int(expected - deviations * math.sqrt(expected))) for deviations in range(3)]
 
-        def cost(plan: Plan, course: Course) -> float:
+        def cost(plan: Candidate, course: SweepCounts) -> float:
             steps = (_last_step(course, most, course if as_right else None) for most in counts)
             seconds = sum(plan.cost(self._costs, course, step) for step in steps)
-            return seconds if plan.certainty is Certainty.MARGIN else seconds * _WORTH
+            return seconds if plan.certainty is Certainty.MARGIN else seconds * _NON_MARGIN_PENALTY
 
         return min(self._plans, key=lambda one: cost(*one))[0]
 
 
-def _found(plan: Plan, step: int, eased: tuple[float, ...] | None = None) -> Thresholds:
-    return Thresholds(plan.stages, plan.certainty, plan.thresholds(step), plan.last(step), eased)
+def _calibrated(plan: Candidate, step: int, eased: tuple[float, ...] | None = None) -> CalibratedCascade:
+    return CalibratedCascade(plan.stages, plan.certainty, plan.thresholds(step), plan.last(step), eased)
 
 
 def find_thresholds(
-    members: Members,
-    costs: Sequence[Cost],
+    members: MemberOutputs,
+    costs: Sequence[MemberCost],
     agreement: float,
     eased: float | None = None,
     truth: NDArray[np.int64] | None = None,
-) -> Thresholds | None:
-    """See `Search`; with `truth` answers stay as right."""
-    return Search(members, costs, truth).find(agreement, eased, as_right=truth is not None)
+) -> CalibratedCascade | None:
+    """See `CascadeSearch`; with `truth` answers stay as right."""
+    return CascadeSearch(members, costs, truth).find(agreement, eased, as_right=truth is not None)
 
 
-def most_disagreeing(rows: int, allowed: float) -> int | None:
+def max_disagreements(rows: int, allowed: float) -> int | None:
     """So many of these rows may disagree for no more than the allowed share of all to do so (exact binomial test).
 
     None where even none would prove nothing.
     """
     chance = 0.0
     for disagreeing in range(rows + 1):
-        chance += _chance(disagreeing, rows, allowed)
-        if chance > _CHANCE:
+        chance += _binomial_pmf(disagreeing, rows, allowed)
+        if chance > _SIGNIFICANCE:
             return disagreeing - 1 if disagreeing else None
     return rows
 
 
 @cache
-def chance_of_loss(worse: int, better: int) -> float:
+def loss_p_value(worse: int, better: int) -> float:
     """How likely so many answers turn wrong, or more, where as many turn right on the whole (exact sign test)."""
-    return sum(_chance(turned, worse + better, 0.5) for turned in range(better + 1))
+    return sum(_binomial_pmf(turned, worse + better, 0.5) for turned in range(better + 1))
 
 
-def _last_step(course: Course, most: int, judged: Course | None = None) -> int:
+def _last_step(course: SweepCounts, most: int, judged: SweepCounts | None = None) -> int:
     """The last step before more rows disagree than may, and well before accuracy is lost among those judged."""
     steps = range(1, len(course.disagreeing))
     last = next((step for step in steps if course.disagreeing[step] > most), len(steps) + 1) - 1
     if judged is None:
         return last
     for step in steps[:last]:
-        if _loses(int(judged.worse[step]), int(judged.better[step])):
+        if _loses_accuracy(int(judged.worse[step]), int(judged.better[step])):
             # These rows only just don't show the loss, which others may: with half of the changes they seldom do.
             safe = judged.disagreeing[:step] <= judged.disagreeing[step - 1] // 2
             return int(safe.nonzero()[0][-1])
     return last
 
 
-def _loses(worse: int, better: int) -> bool:
+def _loses_accuracy(worse: int, better: int) -> bool:
     """Whether more answers turn wrong than chance explains."""
-    return worse > better and chance_of_loss(worse, better) <= _LOSS
+    return worse > better and loss_p_value(worse, better) <= _LOSS_SIGNIFICANCE
 
 
-def _chance(count: int, rows: int, share: float) -> float:
+def _binomial_pmf(count: int, rows: int, share: float) -> float:
     """Of exactly so many among these rows, if this is their share of all."""
     ways = math.lgamma(rows + 1) - math.lgamma(count + 1) - math.lgamma(rows - count + 1)
     return math.exp(ways + count * math.log(share) + (rows - count) * math.log1p(-share))

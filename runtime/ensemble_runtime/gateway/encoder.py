@@ -20,7 +20,7 @@ from ensemble_runtime.gateway.metadata import class_names
 from ensemble_runtime.gateway.protocol import InferRequest, OutputChoice
 from ensemble_runtime.gateway.refusal import no_geometric_mean, no_number
 from ensemble_runtime.gateway.shared_regions import Place, SharedRegions
-from ensemble_runtime.wire_elements import CODED, encoded, packed, readable
+from ensemble_runtime.wire_elements import ENCODED_TYPES, encode_elements, encode_texts, to_json_elements
 
 _FLOAT32 = np.dtype("<f4")
 
@@ -52,7 +52,7 @@ class Template:
 class Encoder:
     """Turns outcomes into answers, for one ensemble."""
 
-    coded = CODED
+    coded = ENCODED_TYPES
     """Types whose bytes in an answer are not as the arena has them."""
 
     def __init__(self, config: RuntimeConfig, regions: SharedRegions | None = None) -> None:
@@ -134,20 +134,20 @@ class Encoder:
             array = self._values(choice, lease)
             coded = choice.signal is None and self._specs[choice.index].datatype in self.coded
             if choice.place is not None and self._regions is not None:
-                data = memoryview(encoded(array)) if coded else array.data.cast("B")
+                data = memoryview(encode_elements(array)) if coded else array.data.cast("B")
                 self._regions.write(choice.place, data)
                 entry = self._placed(choice, choice.place, array, len(data))
             elif choice.highest:
                 entry, tensor = self._classified(choice, array)
                 tensors += [tensor] if choice.binary else []
             elif coded and choice.binary:
-                tensors.append(encoded(array))
+                tensors.append(encode_elements(array))
                 entry = self._entry(choice, array.shape, len(tensors[-1]))
             elif choice.binary:
                 entry, _ = self._binary_entry(choice, array.shape, array.dtype)
                 tensors.append(copied(array) if array.nbytes > LONG_BYTES else array.tobytes())
             else:
-                written = long.data(array.ravel(), readable if coded else lambda numbers: numbers)
+                written = long.data(array.ravel(), to_json_elements if coded else lambda numbers: numbers)
                 entry = self._entry(choice, array.shape) | {"data": written}
             entries.append(entry)
         document = self._json(request, _hint(request) | self._parameters(outcome), entries)
@@ -191,7 +191,7 @@ class Encoder:
         entry = {"name": choice.name, "shape": (len(texts), len(texts[0])), "datatype": "BYTES"}
         if not choice.binary:
             return entry | {"data": [text for row in texts for text in row]}, b""
-        tensor = packed(text.encode() for row in texts for text in row)
+        tensor = encode_texts(text.encode() for row in texts for text in row)
         return entry | {"parameters": {"binary_data_size": len(tensor)}}, tensor
 
     def _entry(self, choice: OutputChoice, shape: tuple[int, ...], size: int | None = None) -> dict[str, Any]:

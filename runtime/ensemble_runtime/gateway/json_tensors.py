@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.gateway.long_json import Numbers
 from ensemble_runtime.member_config import TEXT_BYTES
-from ensemble_runtime.wire_elements import checked_texts, packed, rounded_to_bf16
+from ensemble_runtime.wire_elements import encode_texts, round_to_bf16, validate_texts
 
 
 def from_json(data: object, datatype: Datatype, count: int, most_bytes: int = TEXT_BYTES) -> NDArray[Any]:
@@ -45,7 +45,7 @@ def _converted(values: list[Any], datatype: Datatype, most_bytes: int) -> NDArra
     if datatype.fractions:
         return _floats(values, datatype)
     if datatype is Datatype.BYTES:
-        return np.frombuffer(packed(checked_texts([value.encode() for value in values], most_bytes)), np.uint8)
+        return np.frombuffer(encode_texts(validate_texts([value.encode() for value in values], most_bytes)), np.uint8)
     if datatype is not Datatype.BOOL:
         bounds = np.iinfo(datatype.numpy)
         if min(values) < bounds.min or max(values) > bounds.max:
@@ -87,7 +87,7 @@ def _floats(values: list[Any], datatype: Datatype) -> NDArray[Any]:
         try:
             # An array of Python's numbers makes NaN of None, as clients write a number that is missing.
             numbers = np.array(values, np.float64).astype(datatype.numpy)
-            return numbers if datatype is not Datatype.BF16 else rounded_to_bf16(numbers)
+            return numbers if datatype is not Datatype.BF16 else round_to_bf16(numbers)
         except (FloatingPointError, OverflowError):
             limit = np.finfo(datatype.numpy).max
             raise ValueError(f"expected {datatype} values, at most {limit:g} in magnitude") from None

@@ -21,7 +21,7 @@ from ensemble_runtime.gateway.misspelt import misspelt
 from ensemble_runtime.gateway.refusal import invalid, too_large
 from ensemble_runtime.gateway.request_json import read_json
 from ensemble_runtime.gateway.shared_regions import Place
-from ensemble_runtime.wire_elements import CODED, bytes_of
+from ensemble_runtime.wire_elements import ENCODED_TYPES, encoded_size_bounds
 
 SIGNALS = ("variance", "predictive_entropy", "mutual_information", "vote_margin")
 """What `Lease.disagreement` tells per row."""
@@ -84,7 +84,7 @@ class InferRequest:
 class RequestParser:
     """Knows the ensemble's tensors, members and limits."""
 
-    coded = CODED
+    coded = ENCODED_TYPES
     """Types whose bytes are not as the arena has them."""
 
     def __init__(self, config: RuntimeConfig, max_rows: int) -> None:
@@ -206,7 +206,11 @@ class RequestParser:
         self, size: object, spec: TensorSpec, shape: tuple[int, ...], tensor: dict[str, Any], where: str, name: str
     ) -> int:
         """What a tensor in bytes takes, checked."""
-        least, most = bytes_of(spec, prod(shape)) if spec.datatype in self.coded else (prod(shape) * spec.itemsize,) * 2
+        least, most = (
+            encoded_size_bounds(spec, prod(shape))
+            if spec.datatype in self.coded
+            else (prod(shape) * spec.itemsize,) * 2
+        )
         if type(size) is not int or not least <= size <= most:
             expected = f"{least} bytes" if least == most else f"{least} to {most} bytes, lengths included,"
             raise invalid(

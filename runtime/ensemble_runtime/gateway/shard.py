@@ -12,11 +12,11 @@ import orjson
 from numpy.typing import NDArray
 from pydantic import ValidationError
 
-from ensemble_runtime.combine.accumulators import EVERYTHING
+from ensemble_runtime.combine.accumulators import ALL_ROWS
 from ensemble_runtime.combine.rules import partial_accumulator
 from ensemble_runtime.config import Combination, RuntimeConfig, Shard
 from ensemble_runtime.dispatch.port import Lease, Options, Outcome, Pipeline
-from ensemble_runtime.folds import with_their_folds
+from ensemble_runtime.folds import expand_fused_groups
 from ensemble_runtime.gateway.answers import Answer
 from ensemble_runtime.gateway.encoder import Encoder, Template
 from ensemble_runtime.gateway.inference import Inference
@@ -71,7 +71,7 @@ class ShardParser(RequestParser):
             raise invalid(f"outputs: expected <output>@<member>, or `{PARTIAL}`, which says how to combine")
         summed = partial.shares if partial else ()
         named = (*(choice.member for choice in request.outputs if choice.member), *summed)
-        asked = with_their_folds(self._config, named)
+        asked = expand_fused_groups(self._config, named)
         fields = {field.name: getattr(request, field.name) for field in dataclasses.fields(request)}
         return ShardRequest(**fields | {"options": Options(min_members=1, only=asked), "partial": partial})
 
@@ -120,7 +120,7 @@ class _PartialSums:
         values = [self.member_output(member, index) for member in self._members]
         total = np.empty_like(values[0])
         for place, each in enumerate(values):
-            self._accumulator.add(total, EVERYTHING, place == 0, each, place)
+            self._accumulator.add(total, ALL_ROWS, place == 0, each, place)
         return total
 
 

@@ -15,7 +15,7 @@ from ensemble_runtime.gateway.long_json import PIECE_BYTES
 from ensemble_runtime.gateway.protocol import InferRequest
 from ensemble_runtime.gateway.refusal import invalid
 from ensemble_runtime.gateway.shared_regions import SharedRegions
-from ensemble_runtime.wire_elements import checked_texts, from_bf16, put_texts
+from ensemble_runtime.wire_elements import decode_texts_into, from_bf16, validate_texts
 
 _COPIED_BYTES = 1 << 22
 """Written in about a millisecond."""
@@ -70,9 +70,9 @@ class StagedInputs:
         if not spec.text:
             rows[:] = from_bf16(raw)
         elif self._request.lone_text:
-            rows[:] = checked_texts([bytes(raw)], spec.itemsize)
+            rows[:] = validate_texts([bytes(raw)], spec.itemsize)
         else:
-            put_texts(raw, rows)
+            decode_texts_into(raw, rows)
 
     def _highest(self, index: int) -> int:
         return int(np.frombuffer(self._lease.input(index), np.uint8).max(initial=0))

@@ -12,7 +12,7 @@ from typing import Any
 
 from ensemble_runtime.config import Device
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.folds import may_gain
+from ensemble_runtime.folds import can_gain_from_fusion
 from ensemble_runtime.measure.member_processes import Measured, MeasuredMember
 
 log = logging.getLogger(__name__)
@@ -30,7 +30,7 @@ def as_folds(subject: MeasuredMember, device: Device, known: Mapping[int, dict[s
         device: A set of cores, or a GPU.
         known: The records, by batch size.
     """
-    if not known or not may_gain(device.kind, known[min(known)]["seconds"]):
+    if not known or not can_gain_from_fusion(device.kind, known[min(known)]["seconds"]):
         return
     lacking = {size: record for size, record in sorted(known.items()) if not record.get("furtherSeconds")}
     if not lacking:

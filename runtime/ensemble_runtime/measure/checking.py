@@ -11,7 +11,7 @@ from pydantic import Field
 from ensemble_runtime.config import BatchSize, Device, Member, Schema, TensorSpec
 from ensemble_runtime.errors import ModelUnavailableError, OutOfMemoryError
 from ensemble_runtime.measure.member_processes import MeasuredMember, at_work
-from ensemble_runtime.members.storage import at_hand, fetch_member
+from ensemble_runtime.members.storage import fetch_member, is_available_locally
 
 
 class CheckRequest(Schema):
@@ -39,7 +39,7 @@ def check(request: CheckRequest, cache: Path) -> Iterator[dict[str, Any]]:
 
 
 def _at_hand(member: Member, cache: Path) -> bool:
-    return all(at_hand(source, cache) for source in member.sources)
+    return all(is_available_locally(source, cache) for source in member.sources)
 
 
 def _fits(member: Member, request: CheckRequest, cache: Path) -> bool:

@@ -29,8 +29,8 @@ from ensemble_runtime.measure.member_processes import death, import_libraries
 from ensemble_runtime.members.checks import failure, first_line
 from ensemble_runtime.members.loading import load
 from ensemble_runtime.members.rows import MadeUpRows
-from ensemble_runtime.members.storage import FetchedModel, fetch_member, prepare_to_parse
-from ensemble_runtime.parent import die_with_starter
+from ensemble_runtime.members.storage import FetchedModel, fetch_member, verified_prepare_path
+from ensemble_runtime.parent import die_with_spawner
 
 ROUNDS = 3
 SECONDS = 0.4
@@ -170,7 +170,7 @@ def _member_process(
     pipe: Connection, request: PairsRequest, member: Member, found: FetchedModel, own_turn: Any, next_turn: Any
 ) -> None:
     os.dup2(2, 1)  # what libraries print must not get between the records of the command
-    die_with_starter()
+    die_with_spawner()
     try:
         compute = _ready(request, member, found)
         pipe.send(0.0)
@@ -188,7 +188,7 @@ def _ready(request: PairsRequest, member: Member, found: FetchedModel) -> Callab
     keep_memory()
     bind(request.device)
     import_libraries(member)
-    prepare = prepare_to_parse(found)
+    prepare = verified_prepare_path(found)
     model = load(member, found.path, request.inputs, request.outputs, request.device, prepare=prepare)
     size = request.batch_sizes[member.name]
     return MadeUpRows(member.name, model, request.inputs, request.outputs, size).batch(size)

@@ -27,9 +27,9 @@ from ensemble_runtime.members.checks import failure, first_line
 from ensemble_runtime.members.length_limit import check_length
 from ensemble_runtime.members.loading import Model, libraries_of, load
 from ensemble_runtime.members.rows import MadeUpRows
-from ensemble_runtime.members.storage import FetchedModel, prepare_to_parse, to_parse
-from ensemble_runtime.parent import die_with_starter
-from ensemble_runtime.process_ends import ended, remedy
+from ensemble_runtime.members.storage import FetchedModel, verified_path, verified_prepare_path
+from ensemble_runtime.parent import die_with_spawner
+from ensemble_runtime.process_ends import crash_hint, describe_exit
 
 logger = logging.getLogger(__name__)
 
@@ -122,7 +122,7 @@ def death(process: Any, where: str) -> EnsembleError:
     code = process.exitcode or 0
     if code == -signal.SIGKILL:
         return OutOfMemoryError(f"{where}: the measuring process was killed, most likely for lack of memory")
-    return ModelInvalidError(f"{where}: the measuring process {ended(code)}{remedy(code)}")
+    return ModelInvalidError(f"{where}: the measuring process {describe_exit(code)}{crash_hint(code)}")
 
 
 class Peers:
@@ -188,14 +188,14 @@ def at_work(subject: MeasuredMember, device: Device, beside: Sequence[Device]) -
 def _process(pipe: Connection, subject: MeasuredMember, device: Device, copies: int) -> None:
     """Load, then execute commands: (batch size, whether to measure it, or else to compute until the next command)."""
     os.dup2(2, 1)  # what libraries print must not get between the records of the command
-    die_with_starter()
+    die_with_spawner()
     name = subject.member.name
     try:
         keep_memory()  # as in serving: a batch that faults its memory in again takes a fifth longer
         bind(device)
         import_libraries(subject.member)
         meter: _Meter = GpuMeter(device).begin() if device.kind is DeviceKind.GPU else _CpuMeter()
-        path, prepare = to_parse(subject.model), prepare_to_parse(subject.model)
+        path, prepare = verified_path(subject.model), verified_prepare_path(subject.model)
         model = load(subject.member, path, subject.inputs, subject.outputs, device, prepare=prepare)
         check_length(name, model, subject.inputs)
         rows = MadeUpRows(name, model, subject.inputs, subject.outputs, subject.largest)

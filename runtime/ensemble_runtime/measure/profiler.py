@@ -30,7 +30,7 @@ from ensemble_runtime.errors import ManifestError, OutOfMemoryError
 from ensemble_runtime.measure.as_folds import as_folds
 from ensemble_runtime.measure.member_processes import Measured, MeasuredMember, Peers, at_work
 from ensemble_runtime.members.fold.architecture import DIGITS, architecture
-from ensemble_runtime.members.storage import fetch_member, to_parse
+from ensemble_runtime.members.storage import fetch_member, verified_path
 
 logger = logging.getLogger(__name__)
 
@@ -134,7 +134,7 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
                     yield {**who, "batchSize": sizes[len(seen)], "done": done + len(seen), "total": total}
             if request.folds:
                 # A file that cannot be read so is like itself alone.
-                alike = architecture(to_parse(model), member.model.format) or key["digest"][:DIGITS]
+                alike = architecture(verified_path(model), member.model.format) or key["digest"][:DIGITS]
                 yield from ({**key, "architecture": alike, **record} for record in as_folds(subject, device, found))
             done += len(sizes)
             yield {**who, "batchSize": 0, "done": done, "total": total}

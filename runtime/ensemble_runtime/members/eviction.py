@@ -1,6 +1,6 @@
 """Keeps the model cache within a size: evicts the least recently used files, never one in use.
 
-The cache may be shared by all pods of a node. A process that uses a file holds a shared lock on it (`lease`), which the
+The cache may be shared by all pods of a node. A process that uses a file holds a shared lock on it (`_acquire_lease`), which the
 kernel releases with the process; a file is deleted only under an exclusive lock.
 """
 
@@ -17,14 +17,14 @@ from pathlib import Path
 
 from ensemble_runtime.members.side_files import SUFFIX
 
-PARTIAL = "fetch-"
+_PARTIAL_PREFIX = "fetch-"
 """Files of this prefix are still being fetched, or were when their process died."""
-LOCK_SUFFIX = ".lock"
+_LOCK_SUFFIX = ".lock"
 
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
-def lease(path: Path) -> BufferedReader | None:
+def _acquire_lease(path: Path) -> BufferedReader | None:
     """Open a cached file so that it stays until this is closed; None where it is missing or about to go."""
     try:
         file = path.open("rb")
@@ -41,7 +41,7 @@ def lease(path: Path) -> BufferedReader | None:
     return file
 
 
-def trim(cache: Path, max_bytes: int) -> int:
+def trim_cache(cache: Path, max_bytes: int) -> int:
     """Evict files until the rest fits, or all that is left is in use.
 
     Args:
@@ -53,46 +53,46 @@ def trim(cache: Path, max_bytes: int) -> int:
     """
     if not cache.is_dir():
         return 0
-    with (cache / f"trim{LOCK_SUFFIX}").open("ab") as lock:
+    with (cache / f"trim{_LOCK_SUFFIX}").open("ab") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # two at once would evict more than it takes
-        entries = sorted(_entries(cache), key=lambda entry: entry.used)
+        entries = sorted(_list_entries(cache), key=lambda entry: entry.used)
         total = sum(entry.size for entry in entries)
         for entry in entries:
             if total <= max_bytes:
                 break
-            if _evicted(entry.path):
+            if _try_evict(entry.path):
                 total -= entry.size
-                _log.info("evicted a model", extra={"path": str(entry.path), "bytes": entry.size})
+                logger.info("evicted a model", extra={"path": str(entry.path), "bytes": entry.size})
     if total > max_bytes:
-        _log.warning("the models in use exceed the cache", extra={"bytes": total, "limit": max_bytes})
+        logger.warning("the models in use exceed the cache", extra={"bytes": total, "limit": max_bytes})
     return total
 
 
 @dataclass(frozen=True, slots=True)
-class _Entry:
+class _CacheEntry:
     path: Path
     size: int
     used: float
 
 
-def _entries(cache: Path) -> Iterator[_Entry]:
-    for path in (*cache.glob("sha256/??/*"), *cache.glob(f"{PARTIAL}*")):
-        if path.suffix in (LOCK_SUFFIX, SUFFIX):
+def _list_entries(cache: Path) -> Iterator[_CacheEntry]:
+    for path in (*cache.glob("sha256/??/*"), *cache.glob(f"{_PARTIAL_PREFIX}*")):
+        if path.suffix in (_LOCK_SUFFIX, SUFFIX):
             continue
         try:
             status = path.stat()
-            beside = sum(file.stat().st_size for file in _beside(path).rglob("*") if file.is_file())
+            beside = sum(file.stat().st_size for file in _side_folder(path).rglob("*") if file.is_file())
         except FileNotFoundError:
             continue
-        yield _Entry(path, status.st_size + beside, status.st_mtime)
+        yield _CacheEntry(path, status.st_size + beside, status.st_mtime)
 
 
-def _beside(path: Path) -> Path:
+def _side_folder(path: Path) -> Path:
     """The folder of an entry's side files."""
     return path.with_name(path.name + SUFFIX)
 
 
-def _evicted(path: Path) -> bool:
+def _try_evict(path: Path) -> bool:
     try:
         file = path.open("rb+")  # network file systems lock exclusively only what is open for writing
     except OSError:
@@ -103,7 +103,7 @@ def _evicted(path: Path) -> bool:
             if not os.path.samestat(os.fstat(file.fileno()), path.stat()):  # another file has taken its place
                 return False
             path.unlink()
-            shutil.rmtree(_beside(path), ignore_errors=True)
+            shutil.rmtree(_side_folder(path), ignore_errors=True)
         except OSError:
             return False
     return True

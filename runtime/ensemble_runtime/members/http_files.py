@@ -18,26 +18,26 @@ from typing import IO, Any
 
 from ensemble_runtime.errors import ModelUnavailableError
 
-SILENCE_SECONDS = 60.0
+READ_TIMEOUT_SECONDS = 60.0
 """A server that sends nothing for so long has failed."""
-PAUSES = (1.0, 2.0, 4.0, 8.0)
+BACKOFF_SECONDS = (1.0, 2.0, 4.0, 8.0)
 """Seconds before each further try, where the server does not say how many; they begin anew with every byte."""
-LONGEST_PAUSE = 300.0
+MAX_RETRY_AFTER_SECONDS = 300.0
 """A server that asks for more patience is not waited for."""
 
-PRIVATE = "the repository is private, or there is none of this name"
+_PRIVATE_REPOSITORY = "the repository is private, or there is none of this name"
 """Hugging Face does not say which, to those who may not see it."""
 
-_HIDDEN = frozenset({"RepoNotFound", "GatedRepo"})
-_PASSING = frozenset({408, 429, 500, 502, 503, 504})
+_PRIVATE_ERROR_CODES = frozenset({"RepoNotFound", "GatedRepo"})
+_RETRY_STATUSES = frozenset({408, 429, 500, 502, 503, 504})
 """Statuses that may be gone a moment later."""
 _PORTS = {"http": 80, "https": 443}
 _BLOCK = 2**20
 
-_logger = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
-def redacted(uri: str) -> str:
+def redact_uri(uri: str) -> str:
     """The address without user, password, query and fragment: those carry secrets and must not reach a log."""
     parts = urllib.parse.urlsplit(uri)
     return urllib.parse.urlunsplit((parts.scheme, parts.netloc.rpartition("@")[2], parts.path, "", ""))
@@ -53,7 +53,7 @@ class HttpFile:
             ModelUnavailableError: the server refuses, or has no file there.
             OSError: there is no server, or it does not answer.
         """
-        self._where = redacted(uri)
+        self._where = redact_uri(uri)
         self._uri = uri
         self._at = 0
         self._tries = 0
@@ -94,7 +94,7 @@ class HttpFile:
             self._response.close()
 
     def _may_go_on(self) -> bool:
-        return self._validator is not None and self._tries < len(PAUSES)
+        return self._validator is not None and self._tries < len(BACKOFF_SECONDS)
 
     def _rest(self) -> http.client.HTTPResponse:
         """The answer from where the last one broke off."""
@@ -117,14 +117,14 @@ class HttpFile:
         """The server's answer, asked for again where it may be better a moment later."""
         while True:
             try:
-                response: http.client.HTTPResponse = _opener().open(self._request(), timeout=SILENCE_SECONDS)
+                response: http.client.HTTPResponse = _opener().open(self._request(), timeout=READ_TIMEOUT_SECONDS)
             except urllib.error.HTTPError as error:
                 with error:
-                    if error.code not in _PASSING or self._tries >= len(PAUSES):
+                    if error.code not in _RETRY_STATUSES or self._tries >= len(BACKOFF_SECONDS):
                         raise self._refusal(error.code, error.reason, error.headers) from error
                     self._pause(f"the server answers {error.code}", error.headers.get("Retry-After"))
             except (ConnectionError, urllib.error.URLError) as error:
-                if not _broken(error) or self._tries >= len(PAUSES):
+                if not _broken(error) or self._tries >= len(BACKOFF_SECONDS):
                     raise
                 self._pause("the connection broke before there was an answer", None)
             else:
@@ -150,17 +150,17 @@ class HttpFile:
     def _pause(self, why: str, asked: str | None) -> None:
         seconds = _seconds(asked)
         if seconds is None:
-            seconds = PAUSES[self._tries]
-        if seconds > LONGEST_PAUSE:
+            seconds = BACKOFF_SECONDS[self._tries]
+        if seconds > MAX_RETRY_AFTER_SECONDS:
             raise ModelUnavailableError(f"model {self._where}: {why} and asks to come back in {seconds:.0f} s")
         self._tries += 1
-        _logger.warning("model %s: %s; trying again in %g s", self._where, why, seconds)
+        logger.warning("model %s: %s; trying again in %g s", self._where, why, seconds)
         time.sleep(seconds)
 
     def _refusal(self, status: int, reason: object, headers: Message) -> ModelUnavailableError:
         text = f"model {self._where}: the server answers {status} {' '.join(str(reason).split())}"
-        if headers.get("X-Error-Code") in _HIDDEN:
-            text += f"; {PRIVATE}; use hf:// with a token in HF_TOKEN"
+        if headers.get("X-Error-Code") in _PRIVATE_ERROR_CODES:
+            text += f"; {_PRIVATE_REPOSITORY}; use hf:// with a token in HF_TOKEN"
         return ModelUnavailableError(text)
 
 
@@ -227,10 +227,10 @@ def _opener() -> urllib.request.OpenerDirector:
 
 
 @contextlib.contextmanager
-def opened_by_http(uri: str) -> Iterator[HttpFile]:
+def _open_http(uri: str) -> Iterator[HttpFile]:
     """A file at an address that begins with http:// or https://."""
     try:
         with contextlib.closing(HttpFile(uri)) as file:
             yield file
     except (http.client.HTTPException, ValueError) as error:
-        raise ModelUnavailableError(f"model {redacted(uri)}: no proper HTTP answer: {error!r}") from error
+        raise ModelUnavailableError(f"model {redact_uri(uri)}: no proper HTTP answer: {error!r}") from error

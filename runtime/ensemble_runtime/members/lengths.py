@@ -16,7 +16,7 @@ from ensemble_runtime.members.checks import first_line, lacks_memory, random_row
 from ensemble_runtime.members.length_limit import longest_rows
 from ensemble_runtime.members.loading import load
 from ensemble_runtime.members.model import Model
-from ensemble_runtime.members.storage import at_hand, fetch_member, prepare_to_parse
+from ensemble_runtime.members.storage import fetch_member, is_available_locally, verified_prepare_path
 
 log = logging.getLogger(__name__)
 
@@ -43,9 +43,9 @@ def lengths(request: LengthsRequest, cache: Path) -> Iterator[dict[str, Any]]:
     """
     bind(request.device)
     for member in request.members:
-        if all(at_hand(source, cache) for source in member.sources):
+        if all(is_available_locally(source, cache) for source in member.sources):
             found = fetch_member(member, cache)
-            prepare = prepare_to_parse(found)
+            prepare = verified_prepare_path(found)
             model = load(member, found.path, request.inputs, request.outputs, request.device, prepare=prepare)
             try:
                 longest = longest_rows(model, request.inputs)

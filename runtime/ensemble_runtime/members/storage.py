@@ -32,9 +32,9 @@ from ensemble_runtime.errors import (
     ModelNotCachedError,
     ModelUnavailableError,
 )
-from ensemble_runtime.members.eviction import LOCK_SUFFIX, PARTIAL, lease
-from ensemble_runtime.members.http_files import redacted
-from ensemble_runtime.members.remote_files import Readable, advice, opened, reason_of
+from ensemble_runtime.members.eviction import _LOCK_SUFFIX, _PARTIAL_PREFIX, _acquire_lease
+from ensemble_runtime.members.http_files import redact_uri
+from ensemble_runtime.members.remote_files import Readable, describe_io_error, io_error_hint, open_remote
 from ensemble_runtime.members.side_files import SUFFIX, folder_of, side_files
 
 Progress = Callable[[int, int | None], None]
@@ -99,20 +99,20 @@ def fetch(
     """
     uri = urllib.parse.urlsplit(source.uri)
     if uri.scheme == "file":
-        return _in_place(source, _local_path(uri), progress, max_bytes)
+        return _hash_local(source, _local_path(uri), progress, max_bytes)
     if source.sha256 is None:
-        return _store(source, cache, progress, max_bytes)
-    entry = _entry(cache, source.sha256)
-    with _locked(entry):
-        if (found := _intact(entry, source.sha256)) is not None:
+        return _download_to_cache(source, cache, progress, max_bytes)
+    entry = _entry_path(cache, source.sha256)
+    with _lock_entry(entry):
+        if (found := _open_verified(entry, source.sha256)) is not None:
             return found
         try:
-            return _store(source, cache, progress, max_bytes)
+            return _download_to_cache(source, cache, progress, max_bytes)
         except ModelUnavailableError as error:
             raise ModelNotCachedError(str(error)) from error
 
 
-def to_parse(model: FetchedModel) -> Path:
+def verified_path(model: FetchedModel) -> Path:
     """The file of a model that was fetched before, to be parsed at once.
 
     One that lies in place may have been overwritten meanwhile: if it was touched at all, it is hashed again.
@@ -125,7 +125,7 @@ def to_parse(model: FetchedModel) -> Path:
         return model.path
     try:
         files = [model.path, *(folder_of(model.path) / name for name in side_files(model.path))]
-        if tuple(_seen(file.stat()) for file in files) == model.seen:
+        if tuple(_file_stamp(file.stat()) for file in files) == model.seen:
             return model.path
         hasher = hashlib.sha256()
         for path in files:
@@ -143,19 +143,19 @@ def to_parse(model: FetchedModel) -> Path:
     return model.path
 
 
-def prepare_to_parse(model: FetchedModel) -> Path | None:
+def verified_prepare_path(model: FetchedModel) -> Path | None:
     """The same of the graph that prepares a member's inputs, if it has one."""
-    return None if model.prepare is None else to_parse(model.prepare)
+    return None if model.prepare is None else verified_path(model.prepare)
 
 
-def at_hand(source: ModelSource, cache: Path) -> bool:
+def is_available_locally(source: ModelSource, cache: Path) -> bool:
     """Whether a fetch would find the file on this machine; it is not read."""
     pinned = source.sha256
-    return source.uri.startswith("file://") or (pinned is not None and _entry(cache, pinned).is_file())
+    return source.uri.startswith("file://") or (pinned is not None and _entry_path(cache, pinned).is_file())
 
 
-def _in_place(source: ModelSource, path: Path, progress: Progress | None, max_bytes: int) -> FetchedModel:
-    hashing = _Hashing(source.uri, progress, max_bytes)
+def _hash_local(source: ModelSource, path: Path, progress: Progress | None, max_bytes: int) -> FetchedModel:
+    hashing = _Hasher(source.uri, progress, max_bytes)
     seen: list[tuple[int, ...]] = []
 
     def read(path: Path) -> None:
@@ -164,27 +164,27 @@ def _in_place(source: ModelSource, path: Path, progress: Progress | None, max_by
             if not stat.S_ISREG(status.st_mode):
                 raise ModelUnavailableError(f"model {source.uri}: {path} is no regular file")
             hashing.copy(file, None, status.st_size)
-            seen.append(_seen(status))
+            seen.append(_file_stamp(status))
 
     try:
         read(path)
-        for name in _beside(source, path, hashing):
+        for name in _list_side_files(source, path, hashing):
             read(path.parent / name)
     except OSError as error:
         raise ModelUnavailableError(
-            f"model {source.uri}: {error.strerror}: {error.filename or path}; {_missing(path, error)}"
+            f"model {source.uri}: {error.strerror}: {error.filename or path}; {_missing_file_hint(path, error)}"
         ) from error
-    _check(source, hashing)
+    _check_digest(source, hashing)
     return FetchedModel(path, hashing.digest, hashing.size, seen=tuple(seen))
 
 
-def _missing(path: Path, error: OSError) -> str:
+def _missing_file_hint(path: Path, error: OSError) -> str:
     if error.filename in (None, str(path)):
         return "check the path in the manifest"
     return "the model keeps weights in it; put it beside the model, under this name"
 
 
-def _beside(source: ModelSource, path: Path, hashing: _Hashing) -> tuple[str, ...]:
+def _list_side_files(source: ModelSource, path: Path, hashing: _Hasher) -> tuple[str, ...]:
     """Names of the files that belong to a model that has been read."""
     hashing.first = hashing.digest
     if source.format is not ModelFormat.ONNX:
@@ -192,10 +192,10 @@ def _beside(source: ModelSource, path: Path, hashing: _Hashing) -> tuple[str, ..
     try:
         return side_files(path)
     except ModelInvalidError as error:
-        raise ModelInvalidError(f"model {redacted(source.uri)}: {error}") from error
+        raise ModelInvalidError(f"model {redact_uri(source.uri)}: {error}") from error
 
 
-def _seen(status: os.stat_result) -> tuple[int, ...]:
+def _file_stamp(status: os.stat_result) -> tuple[int, ...]:
     """Changes with every write to a file, and with every other file in its place."""
     return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
@@ -208,25 +208,25 @@ def _local_path(uri: urllib.parse.SplitResult) -> Path:
     return Path(urllib.parse.unquote(host + uri.path)).absolute()
 
 
-def _store(source: ModelSource, cache: Path, progress: Progress | None, max_bytes: int) -> FetchedModel:
+def _download_to_cache(source: ModelSource, cache: Path, progress: Progress | None, max_bytes: int) -> FetchedModel:
     """Download into the cache; the name is known only when all bytes are."""
-    hashing = _Hashing(redacted(source.uri), progress, max_bytes)
+    hashing = _Hasher(redact_uri(source.uri), progress, max_bytes)
     try:
         cache.mkdir(parents=True, exist_ok=True)
-        with tempfile.NamedTemporaryFile(dir=cache, prefix=PARTIAL, delete=False) as partial:
+        with tempfile.NamedTemporaryFile(dir=cache, prefix=_PARTIAL_PREFIX, delete=False) as partial:
             path = Path(partial.name)
             beside = path.with_name(path.name + SUFFIX)
             try:
                 fcntl.flock(partial, fcntl.LOCK_SH)
                 _download(source.uri, partial, hashing)
-                for name in _beside(source, path, hashing):
+                for name in _list_side_files(source, path, hashing):
                     (beside / name).parent.mkdir(parents=True, exist_ok=True)
                     with (beside / name).open("wb") as file:
-                        _download(_sibling(source.uri, name), file, hashing)
-                _check(source, hashing)
-                entry = _entry(cache, hashing.digest)
+                        _download(_sibling_uri(source.uri, name), file, hashing)
+                _check_digest(source, hashing)
+                entry = _entry_path(cache, hashing.digest)
                 entry.parent.mkdir(parents=True, exist_ok=True)
-                held = lease(path)
+                held = _acquire_lease(path)
                 if beside.is_dir():  # first, for the entry is whole as soon as it has its name
                     shutil.rmtree(entry.with_name(entry.name + SUFFIX), ignore_errors=True)
                     beside.rename(entry.with_name(entry.name + SUFFIX))
@@ -236,18 +236,20 @@ def _store(source: ModelSource, cache: Path, progress: Progress | None, max_byte
                 shutil.rmtree(beside, ignore_errors=True)
                 raise
     except OSError as error:
-        raise ModelUnavailableError(f"model {hashing.where}: {reason_of(error)}; {advice(error)}") from error
+        raise ModelUnavailableError(
+            f"model {hashing.where}: {describe_io_error(error)}; {io_error_hint(error)}"
+        ) from error
     return FetchedModel(entry, hashing.digest, hashing.size, held)
 
 
-def _download(uri: str, target: IO[bytes], hashing: _Hashing) -> None:
-    with opened(uri) as (remote, total):
+def _download(uri: str, target: IO[bytes], hashing: _Hasher) -> None:
+    with open_remote(uri) as (remote, total):
         hashing.copy(remote, target, total)
     target.flush()
     os.fsync(target.fileno())
 
 
-def _sibling(uri: str, name: str) -> str:
+def _sibling_uri(uri: str, name: str) -> str:
     """The address of a file beside another one, with the same credentials."""
     parts = urllib.parse.urlsplit(uri)
     escaped = urllib.parse.quote(name) if parts.scheme in ("http", "https") else name
@@ -255,7 +257,7 @@ def _sibling(uri: str, name: str) -> str:
     return urllib.parse.urlunsplit((parts.scheme, parts.netloc, path, parts.query, parts.fragment))
 
 
-class _Hashing:
+class _Hasher:
     """The digest and size of a model's files, read one after the other."""
 
     def __init__(self, where: str, progress: Progress | None, max_bytes: int) -> None:
@@ -296,30 +298,30 @@ class _Hashing:
             raise ModelUnavailableError(f"model {where}: cut short at {self.size - before} of {total} bytes; try again")
 
 
-def _check(source: ModelSource, hashing: _Hashing) -> None:
+def _check_digest(source: ModelSource, hashing: _Hasher) -> None:
     if source.sha256 in (None, hashing.digest):
         return
     if source.sha256 == hashing.first:
         raise DigestMismatchError(
-            f"model {redacted(source.uri)}: the manifest pins its first file alone, but it keeps weights in others; "
+            f"model {redact_uri(source.uri)}: the manifest pins its first file alone, but it keeps weights in others; "
             f"pin all of them: sha256: {hashing.digest}"
         )
     raise DigestMismatchError(
-        f"model {redacted(source.uri)}: its sha256 is {hashing.digest}, the manifest pins {source.sha256}; "
+        f"model {redact_uri(source.uri)}: its sha256 is {hashing.digest}, the manifest pins {source.sha256}; "
         "the file was changed or damaged, or the `sha256` in the manifest is that of another one"
     )
 
 
-def _entry(cache: Path, digest: str) -> Path:
+def _entry_path(cache: Path, digest: str) -> Path:
     return cache / "sha256" / digest[:2] / digest[2:]
 
 
-def _intact(entry: Path, digest: str) -> FetchedModel | None:
+def _open_verified(entry: Path, digest: str) -> FetchedModel | None:
     """The cached file if it is there and unharmed; a damaged one is to be fetched again."""
-    file = lease(entry)
+    file = _acquire_lease(entry)
     if file is None:
         return None
-    hashing = _Hashing(str(entry), None, MAX_MODEL_BYTES)
+    hashing = _Hasher(str(entry), None, MAX_MODEL_BYTES)
     try:
         hashing.copy(file, None, None)
         beside = entry.with_name(entry.name + SUFFIX)
@@ -339,11 +341,11 @@ def _intact(entry: Path, digest: str) -> FetchedModel | None:
 
 
 @contextlib.contextmanager
-def _locked(entry: Path) -> Iterator[None]:
+def _lock_entry(entry: Path) -> Iterator[None]:
     """One fetcher a file: the others wait, and then find it in the cache. The kernel frees the lock of a dead one."""
     try:
         entry.parent.mkdir(parents=True, exist_ok=True)
-        lock = (entry.parent / f"{entry.name}{LOCK_SUFFIX}").open("ab")
+        lock = (entry.parent / f"{entry.name}{_LOCK_SUFFIX}").open("ab")
     except OSError as error:
         raise ModelUnavailableError(
             f"model cache: {error.strerror}: {error.filename}; give a folder that can be written"

@@ -20,7 +20,7 @@ import onnxruntime
 
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.parent import die_with_parent
-from ensemble_runtime.process_ends import ended, remedy
+from ensemble_runtime.process_ends import crash_hint, describe_exit
 
 log = logging.getLogger(__name__)
 
@@ -62,7 +62,9 @@ def _choose_level(options: Any, opened: Callable[[], object]) -> None:
         code = tried(opened)
     if code < 0:
         version = onnxruntime.__version__
-        raise ModelInvalidError(f"cannot be loaded by ONNX Runtime {version}: the process {ended(code)}{remedy(code)}")
+        raise ModelInvalidError(
+            f"cannot be loaded by ONNX Runtime {version}: the process {describe_exit(code)}{crash_hint(code)}"
+        )
     if first != 0 and code == 0:
         log.warning("a model with weights in FP16 opens with fewer optimisations only; on cores one in FP32 is faster")
 

@@ -22,8 +22,8 @@ from ensemble_runtime.errors import EnsembleError, ModelInvalidError, OutOfMemor
 from ensemble_runtime.measure.member_processes import GpuMeter, import_libraries, memory_of
 from ensemble_runtime.members.checks import failure, first_line
 from ensemble_runtime.members.rows import MadeUpRows
-from ensemble_runtime.parent import die_with_starter
-from ensemble_runtime.process_ends import ended, remedy
+from ensemble_runtime.parent import die_with_spawner
+from ensemble_runtime.process_ends import crash_hint, describe_exit
 
 _LOOK_SECONDS = 0.02
 _BATCHES = 4
@@ -118,7 +118,7 @@ def _answer(pipe: Connection, process: Any, cell: PartitionedCell) -> int:
         if process.exitcode == -9:
             raise OutOfMemoryError(f"{where}: the loading process was killed, most likely for lack of memory") from None
         code = process.exitcode or 0
-        raise ModelInvalidError(f"{where}: the loading process {ended(code)}{remedy(code)}") from None
+        raise ModelInvalidError(f"{where}: the loading process {describe_exit(code)}{crash_hint(code)}") from None
     if isinstance(answer, EnsembleError):
         raise answer
     return int(answer)
@@ -162,7 +162,7 @@ def _shared(descriptors: Iterable[Path]) -> Iterable[tuple[int, int]]:
 
 def _process(pipe: Connection, cell: PartitionedCell) -> None:
     os.dup2(2, 1)  # what libraries print must not get between the records of the command
-    die_with_starter()
+    die_with_spawner()
     name, first = cell.member.name, cell.devices[0]
     try:
         keep_memory()  # as in serving

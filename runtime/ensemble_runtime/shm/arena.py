@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from ensemble_runtime.config import RuntimeConfig, TensorSpec
 from ensemble_runtime.devices.cgroup import available_memory
 from ensemble_runtime.errors import SharedMemoryError
-from ensemble_runtime.folds import computed, leaders, partly_summed
+from ensemble_runtime.folds import computed_cells, group_leaders, partial_sum_leaders
 from ensemble_runtime.members.shared_rows import LOCKS, Area, SharedRows
 from ensemble_runtime.shm.codes import ACTIVE, AGAIN, HIGH, NORMAL, TAILS
 from ensemble_runtime.shm.entries import ENTRY_BYTES
@@ -39,7 +39,7 @@ from ensemble_runtime.sizes import (
     shared_memory_bound,
     tensor_bytes,
 )
-from ensemble_runtime.span import summed_by_shards
+from ensemble_runtime.span import shard_summed_members
 
 SHM = Path("/dev/shm")  # noqa: S108  # no temporary file: the memory file system itself
 TEXT_BYTES = 512
@@ -106,7 +106,7 @@ class Geometry:
         # A remote has one process for all its connections: members that go there together are taken together.
         together = {remote.name for remote in config.remotes}
         together |= {device.name for device in config.devices if one_process(config, device)}
-        worked = computed(config)
+        worked = computed_cells(config)
         workers = {cell: place for place, cells in enumerate(worked) for cell in cells}
         hosts = [cell.device if cell.device in together else workers[i] for i, cell in enumerate(config.cells)]
         numbers = {host: process for process, host in enumerate(dict.fromkeys(hosts))}
@@ -128,7 +128,7 @@ class Geometry:
             reporters=_reporters(config, workers),
             in_flight=tuple(batches_in_flight(config, cell) for cell in config.cells),
             segments=tuple(min(config.cells[c].batch_size for c in found) for found in cells_of),
-            leaders=leaders(config),
+            leaders=group_leaders(config),
             computed=worked,
             input_strides=tuple(map(row_stride, config.inputs)),
             output_strides=tuple(map(row_stride, config.outputs)),
@@ -159,7 +159,7 @@ class Arena:
         ]
         self.partials = {
             member: [self._cut.bytes(rows * stride) for stride in geo.output_strides]
-            for member in sorted((*summed_by_shards(config), *partly_summed(config)))
+            for member in sorted((*shard_summed_members(config), *partial_sum_leaders(config)))
         }
         """Partial sums, for members that shards sum and for the first of a fold: read in place of their outputs."""
         self.disagreement: NDArray[np.float32] = self._cut.array((rows, 4), "f4")

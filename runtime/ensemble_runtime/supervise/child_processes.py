@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from ensemble_runtime.errors import EnsembleError, StartupError
 from ensemble_runtime.parent import die_with_parent
-from ensemble_runtime.process_ends import ended, remedy
+from ensemble_runtime.process_ends import crash_hint, describe_exit
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import FAILED, LOADING, WARMING
 
@@ -43,7 +43,7 @@ def startup_error(arena: Arena, cells: tuple[int, ...], status: int) -> Ensemble
     if message and code > 0:
         return error_of(code, message)
     member = arena.config.cells[_at_work_on(arena, cells)].member
-    return StartupError(f"the process of member '{member}' {ended(code)} while starting{remedy(code)}")
+    return StartupError(f"the process of member '{member}' {describe_exit(code)} while starting{crash_hint(code)}")
 
 
 def note_crash(arena: Arena, cells: tuple[int, ...], status: int) -> None:
@@ -74,7 +74,7 @@ def error_of(code: int, message: str) -> EnsembleError:
 
 def described(status: int) -> str:
     """A wait status in words."""
-    return ended(os.waitstatus_to_exitcode(status))
+    return describe_exit(os.waitstatus_to_exitcode(status))
 
 
 def kill(pid: int) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from ensemble_runtime.combine.stacking import STACKING
+from ensemble_runtime.combine.stacking import COMBINATION_MODEL
 from ensemble_runtime.config import DeviceKind, Rule, RuntimeConfig
 from ensemble_runtime.members.storage import FetchedModel, fetch, fetch_member
 from ensemble_runtime.workers.remote.wire import authorization
@@ -22,5 +22,5 @@ def fetch_models(config: RuntimeConfig, cache: Path) -> dict[str, FetchedModel]:
     needed = {cell.member for cell in config.cells if cell.device in real}
     models = {m.name: fetch_member(m, cache) for m in config.members if m.name in needed}
     if config.combination.rule is Rule.STACKING and config.combination.model is not None:
-        models[STACKING] = fetch(config.combination.model, cache)
+        models[COMBINATION_MODEL] = fetch(config.combination.model, cache)
     return models

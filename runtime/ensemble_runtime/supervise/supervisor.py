@@ -27,7 +27,7 @@ from ensemble_runtime.parent import adopt_orphans
 from ensemble_runtime.shm.arena import SERVICES, Arena
 from ensemble_runtime.shm.codes import FAILED, STARTING
 from ensemble_runtime.shm.doorbells import Doorbells
-from ensemble_runtime.span import laid_out
+from ensemble_runtime.span import expand_config
 from ensemble_runtime.supervise import fork_server, recovery
 from ensemble_runtime.supervise.child_processes import (
     described,
@@ -81,7 +81,7 @@ def run(config: RuntimeConfig, cache: Path, gateway: GatewayMain) -> int:
     Raises:
         EnsembleError: it could not start; nothing is left behind.
     """
-    config = laid_out(config)
+    config = expand_config(config)
     check_tokens(config)
     listeners = Listeners.of(config)
     models = fetch_models(config, cache)  # held until the end: a process that is replaced loads its model again

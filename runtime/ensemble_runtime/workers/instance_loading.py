@@ -5,12 +5,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping, Sequence
 
-from ensemble_runtime.combine.fold_terms import fold_terms
+from ensemble_runtime.combine.fold_terms import fused_sum_terms
 from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.devices.binding import leave_cores, take_cores
 from ensemble_runtime.devices.working_memory import drop_freed_memory
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.folds import summed
+from ensemble_runtime.folds import summed_groups
 from ensemble_runtime.members.checks import warm_up
 from ensemble_runtime.members.findings import Findings
 from ensemble_runtime.members.fold.sums import FoldSums
@@ -18,7 +18,7 @@ from ensemble_runtime.members.gpu.way import Plain, Way
 from ensemble_runtime.members.model import Model
 from ensemble_runtime.members.rows import TableAdapter
 from ensemble_runtime.members.simulated_model import SimulatedFold, SimulatedModel
-from ensemble_runtime.members.storage import FetchedModel, prepare_to_parse, to_parse
+from ensemble_runtime.members.storage import FetchedModel, verified_path, verified_prepare_path
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import LOADING, WARMING
 from ensemble_runtime.shm.doorbells import Doorbells
@@ -93,7 +93,7 @@ def _load_all(arena: Arena, cell: int, device: Device, models: Mapping[str, Fetc
     from ensemble_runtime.members.fold.folded import as_one, in_one_call
 
     members = [config.members[arena.geometry.member_of[each]] for each in cells]
-    paths = [to_parse(models[member.name]) for member in members]
+    paths = [verified_path(models[member.name]) for member in members]
     fold = Fold(members, loaded, paths, config.inputs, config.outputs, device)
     if device.kind is DeviceKind.GPU and arena.geometry.in_flight[cell] > 1 and members[0].prepare is None:
         from ensemble_runtime.members.gpu.fold import FoldOnGpu
@@ -112,11 +112,11 @@ def _load(arena: Arena, cell: int, device: Device, models: Mapping[str, FetchedM
     second, batch_size = config.second_device(cell), config.cells[cell].batch_size
     from ensemble_runtime.members.loading import load, to_combine
 
-    path = to_parse(models[member.name])
+    path = verified_path(models[member.name])
     combined = (config.shard and config.shard.predictions) or config.combination.predictions
     model: Model
     if second is None:
-        prepare = prepare_to_parse(models[member.name])
+        prepare = verified_prepare_path(models[member.name])
         shared = arena.prepared.get(cell)
         findings = Findings(arena.findings[cell])
         model = load(member, path, config.inputs, config.outputs, device, combined, prepare, shared, findings)
@@ -142,7 +142,7 @@ def _between_areas(arena: Arena, cell: int, model: Model) -> TableAdapter:
     inputs = [arena.input_rows(i) for i in range(len(config.inputs))]
     answers = [arena.member_rows(member, o) for member in members for o in range(len(config.outputs))]
     names = ", ".join(config.members[member].name for member in members)
-    sums = _sums(arena, members) if tuple(members) in summed(config) else None
+    sums = _sums(arena, members) if tuple(members) in summed_groups(config) else None
     return TableAdapter(names, model, inputs, answers, config.outputs * len(members), arena.prepared.get(cell), sums)
 
 
@@ -151,4 +151,4 @@ def _sums(arena: Arena, fold: Sequence[int]) -> FoldSums:
     config, first = arena.config, fold[0]
     outputs = range(len(config.outputs))
     tables = [arena.partial_rows(first, o) if first in arena.partials else arena.output_rows(o) for o in outputs]
-    return FoldSums(fold_terms(config, fold), tables)
+    return FoldSums(fused_sum_terms(config, fold), tables)

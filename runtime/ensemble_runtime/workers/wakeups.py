@@ -6,7 +6,7 @@ the batch are afterwards. The combiner adds up all that waits for it when a requ
 
 from __future__ import annotations
 
-from ensemble_runtime.combine.lock import LEFT
+from ensemble_runtime.combine.lock import DEFERRED
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import COUNT, HURRIED, NORMAL, QUEUE, ROW_COUNT, SLOT, START
@@ -55,7 +55,7 @@ class CombinerWakeups:
         # Only the queue without priorities is in the order in which requests were sent.
         if queue != NORMAL or large or any(flags[slot] & HURRIED for slot in slots):
             return False
-        self._combining[LEFT] = 1
+        self._combining[DEFERRED] = 1
         # Of two cells that report at once the later one to write here sees that the other has.
         ring(self._sequence)
         generation = self._generation

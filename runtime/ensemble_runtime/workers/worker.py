@@ -14,10 +14,10 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.combine.single_rows import LoneRows
+from ensemble_runtime.combine.single_rows import InlineCombiner
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.folds import summed
+from ensemble_runtime.folds import summed_groups
 from ensemble_runtime.members.checks import first_line
 from ensemble_runtime.members.lost_device import check_device
 from ensemble_runtime.shm.arena import Arena
@@ -95,9 +95,9 @@ class Worker:
         self._fixed = all(spec.fixed for spec in (*config.inputs, *config.outputs))
         self._times = [found for each in self._cells if (found := BatchTimes.of(arena, each)) is not None]
         self._back_off = BackOff(arena, doorbells, cell)
-        self._lone_rows = LoneRows.of(arena, doorbells, cell)
+        self._lone_rows = InlineCombiner.of(arena, doorbells, cell)
         self._model = instance.model(cell)
-        self._sums = bool(summed(config)) and len(self._cells) > 1
+        self._sums = bool(summed_groups(config)) and len(self._cells) > 1
         """Whether it adds up its members, and has their own answers written only where they are wanted."""
         self._any_shape = None if self._fixed else AnyShape(arena, self._members, self._model, arena.prepared.get(cell))
         device = next(i for i, d in enumerate(config.devices) if d.name == config.cells[cell].device)

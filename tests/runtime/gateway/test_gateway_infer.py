@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as npst
 
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.wire_elements import CODED, encoded
+from ensemble_runtime.wire_elements import ENCODED_TYPES, encode_elements
 
 X = {"name": "x", "shape": [2, 4], "datatype": "FP32"}
 VALUES = np.arange(8, dtype="<f4").reshape(2, 4)
@@ -100,10 +100,10 @@ def test_every_type_and_shape_survives_both_ways(mirror: Any, data: st.DataObjec
     tensors, blobs, expected = [], [], {}
     for spec in data.draw(st.permutations(served.config.inputs)):
         shape = (rows, *(data.draw(st.integers(1, 4)) for _ in spec.shape))
-        array, coded = drawn(data, spec.datatype, shape), spec.datatype in CODED
+        array, coded = drawn(data, spec.datatype, shape), spec.datatype in ENCODED_TYPES
         entry: dict[str, Any] = {"name": spec.name, "shape": shape, "datatype": spec.datatype.value}
         if data.draw(st.booleans()):
-            blobs.append(encoded(array) if coded else array.tobytes())
+            blobs.append(encode_elements(array) if coded else array.tobytes())
             entry["parameters"] = {"binary_data_size": len(blobs[-1])}
         else:
             said = np.char.decode(array, "utf-8") if spec.text else array
@@ -119,12 +119,12 @@ def test_every_type_and_shape_survives_both_ways(mirror: Any, data: st.DataObjec
     assert [output["name"] for output in response.json["outputs"]] == asked
     at = 0
     for output in response.json["outputs"]:
-        array, coded = expected[output["name"]], output["datatype"] in CODED
+        array, coded = expected[output["name"]], output["datatype"] in ENCODED_TYPES
         if size := output.get("parameters", {}).get("binary_data_size"):
             raw = response.tensors[at : at + size]
             at += size
             if coded:
-                assert raw == encoded(array)
+                assert raw == encode_elements(array)
                 continue
             found = np.frombuffer(raw, array.dtype)
         elif output["datatype"] == "BYTES":

@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from ensemble_runtime.config import ModelFormat, ModelSource
-from ensemble_runtime.members.eviction import trim
+from ensemble_runtime.members.eviction import trim_cache
 from ensemble_runtime.members.storage import FetchedModel, fetch
 
 SIZE = 1000
@@ -45,7 +45,7 @@ def released(model: FetchedModel) -> Path:
 
 def test_what_was_used_longest_ago_goes_first(cache: Path) -> None:
     paths = [released(fetched(cache, i, used=1000.0 + (i * 7) % 5)) for i in range(5)]
-    assert trim(cache, 2 * SIZE) == 2 * SIZE
+    assert trim_cache(cache, 2 * SIZE) == 2 * SIZE
     by_age = sorted(range(5), key=lambda i: (i * 7) % 5)
     assert {i for i, path in enumerate(paths) if path.exists()} == set(by_age[-2:])
 
@@ -53,14 +53,14 @@ def test_what_was_used_longest_ago_goes_first(cache: Path) -> None:
 def test_a_fetch_counts_as_a_use(cache: Path) -> None:
     old, new = (released(fetched(cache, i, used=1000.0 + i)) for i in range(2))
     released(fetched(cache, 0))
-    trim(cache, SIZE)
+    trim_cache(cache, SIZE)
     assert old.exists() and not new.exists()
 
 
 def test_what_somebody_uses_stays_even_where_the_rest_does_not_fit(cache: Path) -> None:
     held = [fetched(cache, i, used=1000.0) for i in range(3)]
     spare = released(fetched(cache, 3))
-    assert trim(cache, SIZE) == 3 * SIZE
+    assert trim_cache(cache, SIZE) == 3 * SIZE
     assert all(model.path.exists() for model in held) and not spare.exists()
 
 
@@ -77,29 +77,29 @@ def test_another_process_holds_what_it_uses_until_it_ends(cache: Path) -> None:
     process = context.Process(target=hold, args=(cache, ready, end))
     process.start()
     assert ready.wait(60)
-    assert trim(cache, 0) == SIZE
+    assert trim_cache(cache, 0) == SIZE
     process.kill()  # the kernel releases its lease
     process.join(60)
-    assert trim(cache, 0) == 0
+    assert trim_cache(cache, 0) == 0
 
 
 def test_what_a_killed_fetch_left_behind_goes(cache: Path) -> None:
     cache.mkdir()
     dead = cache / "fetch-dead"
     dead.write_bytes(b"x" * SIZE)
-    assert trim(cache, 0) == 0
+    assert trim_cache(cache, 0) == 0
     assert not dead.exists()
 
 
 def test_an_evicted_model_is_fetched_again(cache: Path) -> None:
     first = released(fetched(cache, 0))
-    trim(cache, 0)
+    trim_cache(cache, 0)
     assert not first.exists()
     assert fetched(cache, 0).path == first and first.stat().st_size == SIZE
 
 
 def test_a_cache_that_is_not_there_takes_nothing(cache: Path) -> None:
-    assert trim(cache, 0) == 0 and not cache.exists()
+    assert trim_cache(cache, 0) == 0 and not cache.exists()
 
 
 @settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
@@ -113,7 +113,7 @@ def test_the_rest_fits_or_is_in_use(tmp_path_factory: pytest.TempPathFactory, mo
     for model, (_, used) in zip(kept, models, strict=True):
         if not used:
             released(model)
-    left = trim(cache, limit * SIZE)
+    left = trim_cache(cache, limit * SIZE)
     in_use = sum(used for _, used in models)
     assert left == SIZE * sum(model.path.exists() for model in kept)
     assert left <= max(limit, in_use) * SIZE

@@ -19,7 +19,7 @@ from torch import nn
 from ensemble_runtime.config import Datatype, ModelFormat, ModelSource
 from ensemble_runtime.errors import DigestMismatchError, ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.members.checks import warm_up
-from ensemble_runtime.members.eviction import trim
+from ensemble_runtime.members.eviction import trim_cache
 from ensemble_runtime.members.onnx_graph import read_whole_graph
 from ensemble_runtime.members.storage import fetch
 from ensemble_runtime.members.torch_graph import quiet
@@ -342,5 +342,5 @@ def test_side_files_are_fetched_with_a_remote_model_and_leave_with_it(loaded, sp
     assert np.array_equal(answer, expected)
     found.lease.close()
     again.lease.close()
-    assert trim(tmp_path, 0) == 0
+    assert trim_cache(tmp_path, 0) == 0
     assert not [path for path in tmp_path.rglob("*") if path.name == "side.bin"]

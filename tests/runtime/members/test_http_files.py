@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from ensemble_runtime.config import ModelFormat, ModelSource
 from ensemble_runtime.errors import ModelUnavailableError
 from ensemble_runtime.members import http_files
-from ensemble_runtime.members.remote_files import advice, reason_of
+from ensemble_runtime.members.remote_files import describe_io_error, io_error_hint
 from ensemble_runtime.members.storage import fetch
 
 CONTENT = bytes(range(256)) * 4096
@@ -86,7 +86,7 @@ class Moody:
 
 @pytest.fixture
 def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Moody]:
-    monkeypatch.setattr(http_files, "PAUSES", (0.0, 0.0, 0.0))
+    monkeypatch.setattr(http_files, "BACKOFF_SECONDS", (0.0, 0.0, 0.0))
     moody = Moody()
     threading.Thread(target=moody.server.serve_forever, args=(0.01,), daemon=True).start()
     yield moody
@@ -126,7 +126,7 @@ def test_a_server_that_stays_busy_or_asks_for_hours_is_given_up(server: Moody, g
 def test_a_file_is_whole_wherever_connections_break(server: Moody, cuts: list[int], ranges: bool) -> None:
     server.moods, server.ranges, server.asked = list(cuts), ranges, []
     found = hashlib.sha256()
-    with http_files.opened_by_http(server.url) as file:
+    with http_files._open_http(server.url) as file:
         assert file.size == len(CONTENT)
         try:
             while block := file.read(100_000):
@@ -211,12 +211,12 @@ def test_the_same_of_its_own_addresses(name: str) -> None:
     """As huggingface_hub raises it: a missing file, because of an answer that says more."""
     error = FileNotFoundError("someone/model")
     error.__cause__ = type(name, (OSError,), {})()
-    assert "private" in reason_of(error) and "set HF_TOKEN" in advice(error)
-    assert "private" not in reason_of(FileNotFoundError("someone/model"))
+    assert "private" in describe_io_error(error) and "set HF_TOKEN" in io_error_hint(error)
+    assert "private" not in describe_io_error(FileNotFoundError("someone/model"))
 
 
 def test_what_a_store_answers_is_told() -> None:
     """Errors of huggingface_hub carry the response, and no text of the system's."""
     error = OSError("403 Forbidden\nhttps://example.org/secret")
     error.response = SimpleNamespace(status_code=403)
-    assert reason_of(error) == "the store answers 403"
+    assert describe_io_error(error) == "the store answers 403"

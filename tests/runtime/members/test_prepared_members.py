@@ -17,7 +17,7 @@ from ensemble_runtime.config import Datatype, Device, Member, ModelFormat, Model
 from ensemble_runtime.errors import DigestMismatchError, ModelInvalidError
 from ensemble_runtime.members.loading import load
 from ensemble_runtime.members.model import Model
-from ensemble_runtime.members.storage import fetch_member, prepare_to_parse
+from ensemble_runtime.members.storage import fetch_member, verified_prepare_path
 
 Spec = Callable[..., TensorSpec]
 
@@ -58,7 +58,7 @@ def prepared(core: Device, tmp_path: Path) -> Callable[..., Model]:
     ) -> Model:
         member = Member(name="m", model=model, prepare=graph, **says)
         found = fetch_member(member, tmp_path / "cache")
-        return load(member, found.path, tuple(given), (output,), core, prepare=prepare_to_parse(found))
+        return load(member, found.path, tuple(given), (output,), core, prepare=verified_prepare_path(found))
 
     return run
 

@@ -20,7 +20,7 @@ import pytest
 from ensemble_runtime.config import ModelFormat, ModelSource
 from ensemble_runtime.errors import DigestMismatchError, ModelUnavailableError
 from ensemble_runtime.members import http_files, storage
-from ensemble_runtime.members.storage import fetch, redacted, to_parse
+from ensemble_runtime.members.storage import fetch, redact_uri, verified_path
 
 CONTENT = b"model bytes " * 200_000  # more than one block
 DIGEST = hashlib.sha256(CONTENT).hexdigest()
@@ -126,7 +126,7 @@ def in_place(tmp_path, cache):
 def test_an_unchanged_file_in_place_is_not_hashed_again(in_place, monkeypatch):
     model, path = in_place
     monkeypatch.setattr(hashlib, "file_digest", None)
-    assert to_parse(model) == path
+    assert verified_path(model) == path
 
 
 @pytest.mark.parametrize("way", ["written in place", "renamed over it", "as long and as old"])
@@ -142,7 +142,7 @@ def test_a_file_in_place_that_was_overwritten_is_not_parsed(in_place, way):
         if way == "as long and as old":
             os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
     with pytest.raises(DigestMismatchError) as caught:
-        to_parse(model)
+        verified_path(model)
     for part in (str(path), DIGEST, hashlib.sha256(other).hexdigest()):
         assert part in str(caught.value)
 
@@ -151,14 +151,14 @@ def test_a_file_in_place_with_the_same_bytes_is_the_same_model(in_place):
     model, path = in_place
     path.write_bytes(b"something else")
     path.write_bytes(CONTENT)
-    assert to_parse(model) == path
+    assert verified_path(model) == path
 
 
 def test_a_file_in_place_that_is_gone(in_place):
     model, path = in_place
     path.unlink()
     with pytest.raises(ModelUnavailableError, match="it was there before"):
-        to_parse(model)
+        verified_path(model)
 
 
 def test_a_path_relative_to_the_working_directory(tmp_path, cache, monkeypatch):
@@ -247,7 +247,7 @@ def test_what_a_server_can_get_wrong(url, cache, path, message):
 
 
 def test_a_silent_server_is_given_up(url, cache, monkeypatch):
-    monkeypatch.setattr(http_files, "SILENCE_SECONDS", 0.2)
+    monkeypatch.setattr(http_files, "READ_TIMEOUT_SECONDS", 0.2)
     with pytest.raises(ModelUnavailableError, match="timed out"):
         fetch(source(url("/silent")), cache)
 
@@ -374,5 +374,5 @@ def test_an_unknown_scheme(cache):
 
 
 def test_addresses_without_their_secrets():
-    assert redacted("https://me:pw@host:1/a/b?token=x#y") == "https://host:1/a/b"
-    assert redacted("s3://bucket/key") == "s3://bucket/key"
+    assert redact_uri("https://me:pw@host:1/a/b?token=x#y") == "https://host:1/a/b"
+    assert redact_uri("s3://bucket/key") == "s3://bucket/key"

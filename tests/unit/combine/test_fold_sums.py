@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from stepped_pipeline import arena_of, make_config
 
-from ensemble_runtime.combine.fold_terms import fold_terms
+from ensemble_runtime.combine.fold_terms import fused_sum_terms
 from ensemble_runtime.combine.output_accumulators import OutputAccumulators
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.folds import partly_summed, summed
+from ensemble_runtime.folds import partial_sum_leaders, summed_groups
 from ensemble_runtime.members.fold.sums import FoldSums
 from ensemble_runtime.members.model import Array
 from ensemble_runtime.members.rows import Rows, TableAdapter
@@ -42,8 +42,8 @@ def adapter(setting: RuntimeConfig, answers: list[Array], rows: int = 12) -> Tab
     specs = setting.outputs * len(setting.folds[0])
     own, sums = ([np.full((rows, *x.shape), np.nan, x.numpy) for x in each] for each in (specs, setting.outputs))
     x = np.zeros((rows, 3), np.float32)
-    (fold,) = summed(setting)
-    return TableAdapter("fold", Known(answers), [x], own, specs, None, FoldSums(fold_terms(setting, fold), sums))
+    (fold,) = summed_groups(setting)
+    return TableAdapter("fold", Known(answers), [x], own, specs, None, FoldSums(fused_sum_terms(setting, fold), sums))
 
 
 CHOSEN: list[Rows] = [slice(2, 7), [9, 0, 4, 5, 11], np.array([3, 1, 8, 2, 0])]
@@ -107,15 +107,15 @@ def test_what_each_member_answers_is_there_where_one_of_them_answers_no_number(s
     ],
 )
 def test_whatever_else_is_combined_as_ever(changes: dict[str, object]) -> None:
-    assert summed(config(**{"folds": [list(NAMES)], **changes})) == ()
+    assert summed_groups(config(**{"folds": [list(NAMES)], **changes})) == ()
 
 
 def test_a_shadow_is_no_part_of_the_answer() -> None:
     members = [*NAMES, {"name": "e", "shadow": True}]
     cells = [("s0", name, 8) for name in "abcde"]
     setting = config(members=members, cells=cells, folds=[list(NAMES)])
-    assert summed(setting) == ((0, 1, 2, 3),)
-    assert partly_summed(setting) == (), "its sum is the whole answer"
+    assert summed_groups(setting) == ((0, 1, 2, 3),)
+    assert partial_sum_leaders(setting) == (), "its sum is the whole answer"
 
 
 @given(
@@ -136,10 +136,10 @@ def test_any_members_make_the_answer_that_they_make_apart(
         with arena_of(setting) as (arena, _):
             arena.requests.row_count[0] = 1
             arena.member_rows(0, 0)[0] = arena.output_rows(0)[0] = np.nan
-            sums = summed(setting)
+            sums = summed_groups(setting)
             for fold in sums:
-                tables = [arena.partial_rows(fold[0], 0) if partly_summed(setting) else arena.output_rows(0)]
-                added = FoldSums(fold_terms(setting, fold)[:1], tables)
+                tables = [arena.partial_rows(fold[0], 0) if partial_sum_leaders(setting) else arena.output_rows(0)]
+                added = FoldSums(fused_sum_terms(setting, fold)[:1], tables)
                 added.add_up([0], [said[[m]] for m in fold for _ in OUTPUTS])
             whole = {member for fold in sums if set(fold) <= set(arrived) for member in fold}
             for member in range(4):

@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_runtime.combine.accumulators import EVERYTHING, ElementwiseMaximum, PartialSums, WeightedSum
+from ensemble_runtime.combine.accumulators import ALL_ROWS, ElementwiseMaximum, PartialSums, WeightedSum
 from ensemble_runtime.combine.rules import make_accumulator, partial_accumulator
 from ensemble_runtime.config import Combination, Predictions, Rule, RuntimeConfig
-from ensemble_runtime.span import SUMS, laid_out, summed_by_shards
+from ensemble_runtime.span import SUMS, expand_config, shard_summed_members
 
 
 @st.composite
@@ -38,21 +38,21 @@ def test_a_sum_made_elsewhere_changes_no_answer(
 
     expected = np.full((4, 3), np.nan)
     for order, place in enumerate(places):
-        whole.add(expected, EVERYTHING, order == 0, outputs[place], place)
-    whole.finalise(expected, EVERYTHING, np.array(arrived))
+        whole.add(expected, ALL_ROWS, order == 0, outputs[place], place)
+    whole.finalise(expected, ALL_ROWS, np.array(arrived))
 
     contributions = outputs.copy()
     if far:
         shares = whole.shares if isinstance(whole, WeightedSum) else [1.0] * len(weights)
         part = partial_accumulator(combination, [shares[place] for place in far])
         for order, place in enumerate(far):
-            part.add(contributions[far[0]], EVERYTHING, order == 0, outputs[place], order)
+            part.add(contributions[far[0]], ALL_ROWS, order == 0, outputs[place], order)
         contributions[far[1:]] = part.neutral
     sums = PartialSums(whole, frozenset(far))
     answer = np.full((4, 3), np.nan)
     for order, place in enumerate(random.permutation(places).tolist()):
-        sums.add(answer, EVERYTHING, order == 0, contributions[place], place)
-    sums.finalise(answer, EVERYTHING, np.array(arrived))
+        sums.add(answer, ALL_ROWS, order == 0, contributions[place], place)
+    sums.finalise(answer, ALL_ROWS, np.array(arrived))
     np.testing.assert_allclose(answer, expected, rtol=1e-9, atol=1e-12)
 
 
@@ -75,8 +75,8 @@ def head(**changes: object) -> RuntimeConfig:
 
 
 def test_members_that_are_nowhere_else_are_folded_there() -> None:
-    assert summed_by_shards(head()) == {1, 2}
-    assert summed_by_shards(laid_out(head())) == {1, 2}
+    assert shard_summed_members(head()) == {1, 2}
+    assert shard_summed_members(expand_config(head())) == {1, 2}
 
 
 @pytest.mark.parametrize(
@@ -90,11 +90,11 @@ def test_members_that_are_nowhere_else_are_folded_there() -> None:
     ],
 )
 def test_where_each_members_rows_are_needed_nothing_is_folded(changes: dict[str, object]) -> None:
-    assert summed_by_shards(head(**changes)) == frozenset()
+    assert shard_summed_members(head(**changes)) == frozenset()
 
 
 def test_each_connection_has_a_cell_for_each_member_of_one_size() -> None:
-    cells = [(cell.device, cell.member, cell.batch_size) for cell in laid_out(head()).cells]
+    cells = [(cell.device, cell.member, cell.batch_size) for cell in expand_config(head()).cells]
     lane = [("far", member, 8) for member in "bcde"]
     assert cells == [("s", "a", 4), ("s", "d", 4), *lane, *lane, *lane]
 
@@ -102,4 +102,4 @@ def test_each_connection_has_a_cell_for_each_member_of_one_size() -> None:
 def test_a_runtime_without_shards_is_laid_out_as_it_is() -> None:
     cells = [{"device": "s", "member": name, "batchSize": 4} for name in "abcde"]
     config = head(remotes=[], cells=cells)
-    assert laid_out(config) is config
+    assert expand_config(config) is config

@@ -11,7 +11,7 @@ from stepped_pipeline import SteppedLoop, arena_of, make_config, rung
 
 from ensemble_runtime.combine.combiner import Combiner
 from ensemble_runtime.combine.lock import CombinerLock
-from ensemble_runtime.combine.single_rows import LoneRows
+from ensemble_runtime.combine.single_rows import InlineCombiner
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.port import Options, Verdict
 from ensemble_runtime.shm.arena import SERVICES, Arena
@@ -34,7 +34,7 @@ class Scene:
         self.lock = CombinerLock(arena)
         self.recover()
         self.consumers = [QueueConsumer(arena, cell) for cell in range(MEMBERS)]
-        self.lone_rows = [LoneRows.of(arena, doorbells, cell) for cell in range(MEMBERS)]
+        self.lone_rows = [InlineCombiner.of(arena, doorbells, cell) for cell in range(MEMBERS)]
         for cell in range(MEMBERS):
             arena.state[cell] = READY
         self.answers: list[tuple[Verdict, float]] = []

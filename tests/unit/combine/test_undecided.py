@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from ensemble_runtime.combine.rules import make_accumulator
 from ensemble_runtime.combine.undecided import StagedSum
 from ensemble_runtime.config import Certainty, Combination, Predictions, Rule
-from ensemble_runtime.evaluation.stages import descend
-from ensemble_runtime.evaluation.subsets import Members
+from ensemble_runtime.evaluation.stages import simulate_exact_cascade
+from ensemble_runtime.evaluation.subsets import MemberOutputs
 
 RULES = [Rule.MEAN, Rule.WEIGHTED_MEAN, Rule.SOFT_VOTE, Rule.HARD_VOTE, Rule.GEOMETRIC_MEAN]
 
@@ -30,7 +30,7 @@ def whole(combination: Combination, weights: list[float], values: np.ndarray) ->
 def cascade(combination: Combination, weights: list[float], values: np.ndarray, first: int) -> tuple[Any, np.ndarray]:
     """The cascade's answers, and which members were asked of which rows."""
     stages = [range(first), *([member] for member in range(first, len(values)))]
-    asked, answers = descend(Members(values, tuple(weights), combination), stages)
+    asked, answers = simulate_exact_cascade(MemberOutputs(values, tuple(weights), combination), stages)
     return answers, asked
 
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import ValidationError
 
-from ensemble_runtime.combine.disagreement import disagreement_of_texts
+from ensemble_runtime.combine.disagreement import text_disagreement
 from ensemble_runtime.combine.rules import make_accumulator
 from ensemble_runtime.config import Combination, Datatype, Predictions, Rule, TensorSpec
 
@@ -35,7 +35,7 @@ def test_the_text_with_the_most_weight_wins(said: list[tuple[bytes, int]], data:
 
 def test_members_that_say_different_things_disagree() -> None:
     said = np.array([[b"a", b"a"], [b"a", b"b"], [b"a", b"c"], [b"a", b"b"]])
-    variance, entropy, information, margin = disagreement_of_texts(said, [1, 1, 1, 1]).T
+    variance, entropy, information, margin = text_disagreement(said, [1, 1, 1, 1]).T
     assert np.isnan(variance).all()
     shares = np.array([0.25, 0.5, 0.25])
     np.testing.assert_allclose(entropy, [0, -(shares * np.log(shares)).sum()], atol=1e-6)

@@ -21,9 +21,9 @@ from ensemble_runtime.config import Certainty, Combination, Datatype, Rule, Tens
 from ensemble_runtime.dispatch.cascade import Cascade
 from ensemble_runtime.dispatch.port import COMPLETE, CascadeStatus, Health, Options, Outcome, OverloadedError, Verdict
 from ensemble_runtime.dispatch.stages import ranges
-from ensemble_runtime.evaluation.candidates import make_plans
-from ensemble_runtime.evaluation.costs import Cost
-from ensemble_runtime.evaluation.subsets import Members as EvaluatedMembers
+from ensemble_runtime.evaluation.candidates import make_candidates
+from ensemble_runtime.evaluation.costs import MemberCost
+from ensemble_runtime.evaluation.subsets import MemberOutputs as EvaluatedMembers
 
 CLASSES = 3
 NAMES = ("a", "b", "c", "d", "e")
@@ -201,7 +201,7 @@ def test_each_row_asks_the_members_that_evaluation_foresees(
 ) -> None:
     values = said(np.random.default_rng(8), 60, 1.0)
     known = EvaluatedMembers(values, (1.0,) * len(NAMES), Combination(rule=Rule.SOFT_VOTE))
-    plans = [p for p in make_plans(known, [Cost(1.0)] * len(NAMES), None) if p.certainty is certainty]
+    plans = [p for p in make_candidates(known, [MemberCost(1.0)] * len(NAMES), None) if p.certainty is certainty]
     stopped = set()
     for plan, step in product(plans[::3], (0, 30, 60, 90)):
         stages = tuple(tuple(NAMES[member] for member in stage) for stage in plan.stages)

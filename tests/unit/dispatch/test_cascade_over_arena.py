@@ -18,7 +18,7 @@ from stepped_pipeline import SteppedLoop, arena_of, make_config
 
 from ensemble_runtime.combine.combiner import Combiner
 from ensemble_runtime.combine.lock import CombinerLock
-from ensemble_runtime.combine.single_rows import LoneRows
+from ensemble_runtime.combine.single_rows import InlineCombiner
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.cascade import Cascade
@@ -27,7 +27,7 @@ from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED, CANCELLED, CODE, RAISED, READY, ROW_COUNT, SKIPPED, SLOT
 from ensemble_runtime.shm.doorbells import Doorbells, ring
 from ensemble_runtime.shm.member_queue import QueueConsumer
-from ensemble_runtime.span import laid_out
+from ensemble_runtime.span import expand_config
 from ensemble_runtime.workers.remote.connection_consumer import ConnectionConsumer, report_together
 
 MEMBERS = ["a", "b", "c"]
@@ -45,7 +45,7 @@ def drawn(draw: Random) -> RuntimeConfig:
         combination={"cascade": {"sameAnswer": "Always", "stages": stages, "audit": draw.choice([0, 0.5])}},
         serving={"queueRows": ROWS, "queueRequests": 8, "timeoutMs": 3000, **quorum},
     )
-    return laid_out(config)
+    return expand_config(config)
 
 
 @dataclass(eq=False)
@@ -65,7 +65,7 @@ class Scene:
         self.combiner, self.lock = Combiner(arena, {}), CombinerLock(arena)
         kinds = [ConnectionConsumer if cell.device == "far" else QueueConsumer for cell in arena.config.cells]
         self.cells = [kind(arena, cell) for cell, kind in enumerate(kinds)]
-        self.lone = {consumer: LoneRows.of(arena, doorbells, cell) for cell, consumer in enumerate(self.cells)}
+        self.lone = {consumer: InlineCombiner.of(arena, doorbells, cell) for cell, consumer in enumerate(self.cells)}
         for cell in range(len(self.cells)):
             arena.state[cell] = READY
         self.requests: list[Request] = []
@@ -193,7 +193,7 @@ def test_rows_of_a_stage_that_fails_stay_taken_although_the_stage_before_settled
         remotes=[{"name": "far", "url": "http://shard:8000", "tokenFile": "/token"}],
         combination={"cascade": {"sameAnswer": "Always", "stages": [["a"], ["b"], ["c"]], "audit": 0}},
     )
-    with arena_of(laid_out(config)) as (arena, doorbells):
+    with arena_of(expand_config(config)) as (arena, doorbells):
         scene = Scene(arena, doorbells, Random(0))
         lease, outcomes = scene.cascade.lease(2, [(len(MEMBERS), 3)]), list[Outcome]()
         said = np.full((2, len(MEMBERS), 3), 1 / 3, "f4")

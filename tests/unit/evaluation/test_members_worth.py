@@ -15,8 +15,8 @@ from ensemble_runtime.config import Combination, Datatype, Predictions, Rule, Te
 from ensemble_runtime.evaluation import frontier
 from ensemble_runtime.evaluation.evaluator import EvaluationRequest, evaluate
 from ensemble_runtime.evaluation.frontier import find_frontier
-from ensemble_runtime.evaluation.measures import Accuracy, Error, calibration, within_chance
-from ensemble_runtime.evaluation.subsets import Members
+from ensemble_runtime.evaluation.measures import Accuracy, RootMeanSquaredError, calibration, is_within_chance
+from ensemble_runtime.evaluation.subsets import MemberOutputs
 
 CLASSES = 4
 SCORES = TensorSpec(name="y", datatype=Datatype.FP32, shape=(CLASSES,))
@@ -118,8 +118,8 @@ def test_numbers_are_judged_by_their_error(tmp_path: Path) -> None:
 @pytest.mark.parametrize("predictions", [Predictions.PROBABILITIES, Predictions.LOGITS])
 def test_every_rule_combines_some_members_as_it_does_all(rule: Rule, predictions: Predictions) -> None:
     values = np.random.default_rng(1).random((4, 30, CLASSES)).astype(np.float32)
-    members = Members(values, (1.0, 2.0, 3.0, 4.0), Combination(rule=rule, predictions=predictions))
-    alone = Members(values[[1, 3]], (2.0, 4.0), members.combination)
+    members = MemberOutputs(values, (1.0, 2.0, 3.0, 4.0), Combination(rule=rule, predictions=predictions))
+    alone = MemberOutputs(values[[1, 3]], (2.0, 4.0), members.combination)
     np.testing.assert_allclose(members.combined((1, 3)), alone.combined((0, 1)), rtol=1e-6)
     if (weighted := members.weighted()) is not None and rule is not Rule.MEAN:
         np.testing.assert_allclose(weighted.combined((0, 2, 0, 4)), members.combined((1, 3)), rtol=1e-4, atol=1e-6)
@@ -129,7 +129,7 @@ def test_every_rule_combines_some_members_as_it_does_all(rule: Rule, predictions
 def test_no_subset_of_the_frontier_is_dearer_and_no_better(count: int, seed: int) -> None:
     random = np.random.default_rng(seed)
     truth = random.integers(0, CLASSES, 40)
-    members = Members(random.random((count, 40, CLASSES)), (1.0,) * count, Combination())
+    members = MemberOutputs(random.random((count, 40, CLASSES)), (1.0,) * count, Combination())
     costs, measure = random.random(count).tolist(), Accuracy(truth, scored=True)
     found = find_frontier(members, measure, costs)
     everything = [chosen for size in range(1, count + 1) for chosen in combinations(range(count), size)]
@@ -141,10 +141,10 @@ def test_no_subset_of_the_frontier_is_dearer_and_no_better(count: int, seed: int
 
 
 def test_many_members_are_not_tried_in_every_set(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(frontier, "_MOST_VALUES", 1000)
+    monkeypatch.setattr(frontier, "_MAX_EXHAUSTIVE_VALUES", 1000)
     truth = np.random.default_rng(0).integers(0, CLASSES, 300)
     values = np.stack([scores(truth, 0.9 if i < 3 else 0.1, i) for i in range(12)])
-    found = find_frontier(Members(values, (1.0,) * 12, Combination()), Accuracy(truth, scored=True), [1.0] * 12)
+    found = find_frontier(MemberOutputs(values, (1.0,) * 12, Combination()), Accuracy(truth, scored=True), [1.0] * 12)
     assert set(found[-1].members) >= {0, 1, 2} and len(found[-1].members) < 12
 
 
@@ -162,12 +162,12 @@ def test_confidence_that_is_kept_is_well_calibrated() -> None:
 def test_chance_needs_rows_to_be_ruled_out() -> None:
     better, worse = np.zeros(1000), np.zeros(1000)
     worse[::10] = 1.0
-    assert not within_chance(better, worse)
-    assert within_chance(better[:5], worse[:5])
-    assert within_chance(better, better)
+    assert not is_within_chance(better, worse)
+    assert is_within_chance(better[:5], worse[:5])
+    assert is_within_chance(better, better)
 
 
 def test_a_lone_probability_is_that_of_the_second_class() -> None:
     answers = np.array([[0.2], [0.7], [0.9]])
     assert Accuracy(np.array([0, 1, 0]), scored=True).losses(answers).tolist() == [0, 0, 1]
-    assert Error(np.zeros((3, 1))).score(np.array([1.0, 1.0, 1.0])) == 1.0
+    assert RootMeanSquaredError(np.zeros((3, 1))).score(np.array([1.0, 1.0, 1.0])) == 1.0

@@ -12,14 +12,14 @@ from numpy.typing import NDArray
 from scipy.stats import binom, binomtest, entropy
 
 from ensemble_runtime.config import Certainty, Combination, Rule
-from ensemble_runtime.evaluation.costs import Cost
-from ensemble_runtime.evaluation.stages import descend
-from ensemble_runtime.evaluation.subsets import Members
+from ensemble_runtime.evaluation.costs import MemberCost
+from ensemble_runtime.evaluation.stages import simulate_exact_cascade
+from ensemble_runtime.evaluation.subsets import MemberOutputs
 from ensemble_runtime.evaluation.thresholds import (
-    Thresholds,
-    chance_of_loss,
+    CalibratedCascade,
     find_thresholds,
-    most_disagreeing,
+    loss_p_value,
+    max_disagreements,
     rows_needed,
 )
 
@@ -55,16 +55,16 @@ def with_twins(random: np.random.Generator, rows: int) -> NDArray[np.float32]:
     return values
 
 
-def members(values: NDArray[np.float32], rule: Rule = Rule.SOFT_VOTE) -> Members:
-    return Members(values, (1.0,) * MEMBERS, Combination(rule=rule))
+def members(values: NDArray[np.float32], rule: Rule = Rule.SOFT_VOTE) -> MemberOutputs:
+    return MemberOutputs(values, (1.0,) * MEMBERS, Combination(rule=rule))
 
 
-def disagreeing(found: Thresholds, values: NDArray[np.float32]) -> float:
+def disagreeing(found: CalibratedCascade, values: NDArray[np.float32]) -> float:
     """The share of rows that get another class than the whole ensemble gives."""
     return float((answered(found, values) != values.mean(axis=0).argmax(axis=-1)).mean())
 
 
-def answered(found: Thresholds, values: NDArray[np.float32]) -> NDArray[np.int64]:
+def answered(found: CalibratedCascade, values: NDArray[np.float32]) -> NDArray[np.int64]:
     """The classes that a cascade gives, by thresholds alone."""
     answers = np.zeros(values.shape[1], int)
     asked: list[int] = []
@@ -90,7 +90,7 @@ def answered(found: Thresholds, values: NDArray[np.float32]) -> NDArray[np.int64
 def test_the_promise_holds_for_new_rows(agreement: float) -> None:
     """Of 60 evaluations at most one in twenty may promise too much; more than 8 would come of chance once in 500."""
     random, broken = np.random.default_rng(7), 0
-    costs = [Cost(1.0 + member) for member in range(MEMBERS)]
+    costs = [MemberCost(1.0 + member) for member in range(MEMBERS)]
     for _ in range(60):
         found = find_thresholds(members(said(random, 1200)), costs, agreement)
         assert found is not None and found.reached[0] == 1 and found.reached[-1] < 0.9
@@ -104,7 +104,7 @@ def test_thresholds_are_of_what_tells_rows_apart(
 ) -> None:
     """And the promise holds for new rows, as above: more than 4 in 20 would come of chance once in 400."""
     random, broken, chosen = np.random.default_rng(0), 0, []
-    costs = [Cost(1.0 + member) for member in range(MEMBERS)]
+    costs = [MemberCost(1.0 + member) for member in range(MEMBERS)]
     for _ in range(20):
         found = find_thresholds(members(draw(random, 3000)), costs, 0.97)
         assert found is not None
@@ -116,7 +116,7 @@ def test_thresholds_are_of_what_tells_rows_apart(
 def test_with_labels_answers_to_new_rows_are_as_right_as_the_whole_ensembles() -> None:
     """Within chance: an exact test on as many new rows finds a loss in few evaluations, without labels in most."""
     random, lost = np.random.default_rng(11), {True: 0, False: 0}
-    costs = [Cost(1.0 + member) for member in range(MEMBERS)]
+    costs = [MemberCost(1.0 + member) for member in range(MEMBERS)]
     for _ in range(40):
         (values, truth), (new, right) = labelled(random, 1200), labelled(random, 1200)
         whole = new.mean(axis=0).argmax(axis=-1) == right
@@ -124,7 +124,7 @@ def test_with_labels_answers_to_new_rows_are_as_right_as_the_whole_ensembles() -
             found = find_thresholds(members(values), costs, 0.95, truth=truth if knows else None)
             assert found is not None
             still = answered(found, new) == right
-            lost[knows] += chance_of_loss(int((whole & ~still).sum()), int((still & ~whole).sum())) <= 0.025
+            lost[knows] += loss_p_value(int((whole & ~still).sum()), int((still & ~whole).sum())) <= 0.025
     assert lost[True] <= 2 and lost[False] >= 20
 
 
@@ -134,16 +134,16 @@ def test_a_promise_costs_no_more_than_asking_until_the_class_is_certain() -> Non
     for _ in range(20):
         values, truth = labelled(random, 1200, noise=(1, 1))
         voting = members(values, Rule.HARD_VOTE)
-        found = find_thresholds(voting, [Cost(price) for price in prices.tolist()], 0.995, truth=truth)
+        found = find_thresholds(voting, [MemberCost(price) for price in prices.tolist()], 0.995, truth=truth)
         assert found is not None
-        asked, _ = descend(voting, [[0, 1, 2, 3], [4, 5]])
+        asked, _ = simulate_exact_cascade(voting, [[0, 1, 2, 3], [4, 5]])
         spent = sum(share * prices[list(stage)].sum() for share, stage in zip(found.reached, found.stages, strict=True))
         assert spent <= 1.02 * asked.mean(axis=1) @ prices
 
 
 def test_labels_raise_no_threshold_where_answers_only_turn_right() -> None:
     values = said(np.random.default_rng(2), 2000)
-    costs = [Cost(1.0 + member) for member in range(MEMBERS)]
+    costs = [MemberCost(1.0 + member) for member in range(MEMBERS)]
     without = find_thresholds(members(values), costs, 0.95, 0.9)
     assert without is not None
     found = find_thresholds(members(values), costs, 0.95, 0.9, answered(without, values))
@@ -154,7 +154,7 @@ def test_labels_raise_no_threshold_where_answers_only_turn_right() -> None:
 
 
 def test_few_rows_promise_nothing() -> None:
-    costs = [Cost(1.0)] * MEMBERS
+    costs = [MemberCost(1.0)] * MEMBERS
     alike = np.repeat(said(np.random.default_rng(0), 900)[:1], MEMBERS, axis=0)  # nobody ever disagrees
     needed = rows_needed(0.99)
     assert find_thresholds(members(alike[:, : needed // 2]), costs, 0.99) is None
@@ -162,7 +162,7 @@ def test_few_rows_promise_nothing() -> None:
 
 
 def test_less_agreement_takes_fewer_members() -> None:
-    found = find_thresholds(members(said(np.random.default_rng(1), 3000)), [Cost(1.0)] * MEMBERS, 0.99, 0.9)
+    found = find_thresholds(members(said(np.random.default_rng(1), 3000)), [MemberCost(1.0)] * MEMBERS, 0.99, 0.9)
     assert found is not None and found.eased is not None
     assert all(eased <= usual for eased, usual in zip(found.eased, found.thresholds, strict=True))
     assert found.eased != found.thresholds
@@ -170,13 +170,13 @@ def test_less_agreement_takes_fewer_members() -> None:
 
 @given(st.integers(1, 5000), st.sampled_from([0.001, 0.005, 0.05, 0.3]))
 def test_the_bound_is_the_exact_binomial_one(rows: int, allowed: float) -> None:
-    most = most_disagreeing(rows, allowed)
+    most = max_disagreements(rows, allowed)
     least = -1 if most is None else most
     assert binom.cdf(least, rows, allowed) <= 0.05 < binom.cdf(least + 1, rows, allowed)
 
 
 @given(st.integers(0, 300), st.integers(0, 300))
 def test_the_chance_of_a_loss_is_that_of_the_exact_sign_test(worse: int, better: int) -> None:
-    assert chance_of_loss(worse, better) == pytest.approx(
+    assert loss_p_value(worse, better) == pytest.approx(
         binomtest(worse, max(worse + better, 1), alternative="greater").pvalue
     )

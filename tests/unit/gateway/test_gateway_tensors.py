@@ -13,7 +13,7 @@ from hypothesis.extra import numpy as npst
 
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.gateway.json_tensors import from_json
-from ensemble_runtime.wire_elements import encoded, from_bf16
+from ensemble_runtime.wire_elements import encode_elements, from_bf16
 
 
 def arrays(datatype: Datatype) -> st.SearchStrategy[np.ndarray[Any, Any]]:
@@ -37,7 +37,7 @@ def test_every_value_of_every_type_survives_json(data: st.DataObject, datatype: 
     said = array.ravel() if flat else array
     if datatype is Datatype.BYTES:
         heard = orjson.loads(orjson.dumps(np.char.decode(said, "utf-8").tolist()))
-        assert from_json(heard, datatype, array.size, 64).tobytes() == encoded(array)
+        assert from_json(heard, datatype, array.size, 64).tobytes() == encode_elements(array)
         return
     heard = orjson.loads(orjson.dumps(said.tolist()))
     result = from_json(heard, datatype, array.size)

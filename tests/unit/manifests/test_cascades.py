@@ -11,7 +11,7 @@ from sample_plans import DIGESTS, cpu, make_ensemble, make_plan
 from ensemble_operator.manifests.cascade_stages import member_loads, open_stages
 from ensemble_operator.manifests.runtime_config import runtime_config
 from ensemble_operator.planner.staging import with_loads
-from ensemble_runtime.combination import cheapest_first
+from ensemble_runtime.combination import default_stages
 from ensemble_runtime.config import Listen, Rule
 from ensemble_runtime.errors import ManifestError
 
@@ -28,10 +28,10 @@ def test_the_cheapest_members_are_asked_first() -> None:
     cascade = runtime_config(ensemble, DIGESTS, plan, Listen()).combination.cascade
     assert cascade is not None and sorted(name for stage in cascade.stages for name in stage) == sorted(DIGESTS)
     costs = {"one": 2.0, "two": 9.0, "three": 1.0}
-    assert cheapest_first(Rule.SOFT_VOTE, dict.fromkeys(costs, 1.0), costs) == (("three", "one"), ("two",))
-    assert cheapest_first(Rule.SOFT_VOTE, {"one": 0.1, "two": 3.0, "three": 0.1}, costs) == (("three", "one", "two"),)
+    assert default_stages(Rule.SOFT_VOTE, dict.fromkeys(costs, 1.0), costs) == (("three", "one"), ("two",))
+    assert default_stages(Rule.SOFT_VOTE, {"one": 0.1, "two": 3.0, "three": 0.1}, costs) == (("three", "one", "two"),)
     nothing = {"one": 1.0, "two": 1.0, "three": 0.0}  # what it says decides nothing, however cheap it is
-    assert cheapest_first(Rule.SOFT_VOTE, nothing, costs) == (("one", "two"), ("three",))
+    assert default_stages(Rule.SOFT_VOTE, nothing, costs) == (("one", "two"), ("three",))
 
 
 def test_stages_that_are_written_stay() -> None:

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ensemble_operator.planner.way_in import carried, gateways_needed
-from ensemble_runtime.serving import MOST_GATEWAYS
+from ensemble_runtime.serving import MAX_GATEWAYS
 
 IMAGE = 4 * 3 * 224 * 224
 
@@ -14,8 +14,8 @@ IMAGE = 4 * 3 * 224 * 224
 @given(st.floats(0.1, 1e9), st.integers(1, 2**28), st.integers(1, 65_536))
 def test_they_carry_the_rate_and_one_fewer_would_not(rate: float, row_bytes: int, request_rows: int) -> None:
     needed, each = gateways_needed(rate, row_bytes, request_rows), carried(row_bytes, request_rows)
-    assert 1 <= needed <= MOST_GATEWAYS
-    assert needed == MOST_GATEWAYS or needed * each >= rate * (1 - 1e-9)
+    assert 1 <= needed <= MAX_GATEWAYS
+    assert needed == MAX_GATEWAYS or needed * each >= rate * (1 - 1e-9)
     assert needed == 1 or (needed - 1) * each < rate
 
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from ensemble_runtime.config import RuntimeConfig, Serving
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.sizes import queue_rows, shared_memory_bound
-from ensemble_runtime.span import laid_out
+from ensemble_runtime.span import expand_config
 
 SPARSE = 2**38
 
@@ -74,13 +74,13 @@ def test_the_bound_holds_and_is_near(config: RuntimeConfig) -> None:
     fd = os.memfd_create("arena")
     try:
         os.ftruncate(fd, SPARSE)
-        size = Arena(laid_out(config), fd).size
+        size = Arena(expand_config(config), fd).size
     finally:
         os.close(fd)
     bound = shared_memory_bound(config)
     assert size <= bound
     # What each member and cell is granted for words and rounding outweighs the tensors of a very small arena.
-    assert bound <= 2 * size + 4096 * (len(config.members) + len(laid_out(config).cells) + 4)
+    assert bound <= 2 * size + 4096 * (len(config.members) + len(expand_config(config).cells) + 4)
 
 
 def test_masks_of_many_classes_stay_under_a_gibibyte():

@@ -17,11 +17,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 from stepped_pipeline import DiedError, MortalCell, SteppedLoop, arena_of, make_config, mortal, rung
 
-from ensemble_runtime.combine.combination_process import unread_by
+from ensemble_runtime.combine.combination_process import gateways_with_unread_completions
 from ensemble_runtime.combine.combiner import Combiner
 from ensemble_runtime.combine.disagreement import disagreement
 from ensemble_runtime.combine.lock import CombinerLock
-from ensemble_runtime.combine.single_rows import LoneRows
+from ensemble_runtime.combine.single_rows import InlineCombiner
 from ensemble_runtime.config import Combination
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.leases import RowLease
@@ -98,7 +98,7 @@ class Pipeline(RuleBasedStateMachine):
         self.in_flight: list[np.ndarray | None] = [None] * len(self.cells)
         for cell in range(len(self.cells)):
             self.arena.state[cell] = READY
-        self.lone_rows = [LoneRows.of(self.arena, self.doorbells, cell) for cell in range(len(self.cells))]
+        self.lone_rows = [InlineCombiner.of(self.arena, self.doorbells, cell) for cell in range(len(self.cells))]
         self.lock = CombinerLock(self.arena)
         self.inputs_seen = 0
         self.loops, self.batchers = [SteppedLoop() for _ in range(gateways)], [NOBODY] * gateways
@@ -123,13 +123,13 @@ class Pipeline(RuleBasedStateMachine):
     def start_combiner(self) -> None:
         # A combiner that waits for a gateway that has died is ended by the supervisor with that one's requests.
         for gateway, batcher in enumerate(self.batchers):
-            if batcher is NOBODY and gateway in unread_by(self.arena):
+            if batcher is NOBODY and gateway in gateways_with_unread_completions(self.arena):
                 self.bury_gateway(gateway)
                 return
         # As `run_combination` begins.
         self.combiner = Combiner(self.arena, {})
         self.lock.acquire()
-        while unread := unread_by(self.arena):
+        while unread := gateways_with_unread_completions(self.arena):
             for gateway in unread:
                 ring(self.doorbells.gateways[gateway])
                 self.read_completions(gateway)

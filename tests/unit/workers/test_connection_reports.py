@@ -11,7 +11,7 @@ from stepped_pipeline import DiedError, MortalCell, arena_of, make_config, push
 
 from ensemble_runtime.shm.codes import NORMAL
 from ensemble_runtime.shm.member_queue import recover
-from ensemble_runtime.span import laid_out
+from ensemble_runtime.span import expand_config
 from ensemble_runtime.workers.remote.connection_consumer import ConnectionConsumer, report_together
 
 WORK = [(0, 0, 1, 0), (1, 1, 2, 0)]
@@ -21,7 +21,7 @@ def head() -> Any:
     """a is here; b and c are far away, over two connections."""
     remote = {"name": "far", "url": "http://far:8000", "tokenFile": "/token"}
     cells = [("s0", "a", 4), ("far", "b", 4), ("far", "c", 4)]
-    return laid_out(make_config(remotes=[remote], cells=cells))
+    return expand_config(make_config(remotes=[remote], cells=cells))
 
 
 def lane_of(arena: Any, cells: tuple[int, ...]) -> tuple[list[ConnectionConsumer], Any]:

@@ -26,7 +26,7 @@ from ensemble_operator.cli.served_ensemble import Server
 from ensemble_operator.cli.tensors import Answer
 from ensemble_operator.inventory.runtime_command import records
 from ensemble_operator.planner.plan import Plan
-from ensemble_runtime.combination import cascade_faults
+from ensemble_runtime.combination import check_cascade
 from ensemble_runtime.config import Cascade, SameAnswer
 
 _ROWS = 256
@@ -102,7 +102,7 @@ def _wanted(spec: EnsembleSpec, agreement: float | None) -> Cascade | None:
 def _refused(spec: EnsembleSpec, cascade: Cascade | None) -> str | None:
     """Why a manifest may not have this cascade."""
     combination = spec.combination.model_copy(update={"cascade": cascade})
-    faults = cascade_faults(combination, spec.outputs, spec.members, evaluated=False)
+    faults = check_cascade(combination, spec.outputs, spec.members, evaluated=False)
     return next((message for _, message in faults), None)
 
 

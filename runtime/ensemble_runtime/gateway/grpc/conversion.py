@@ -13,7 +13,7 @@ from ensemble_runtime.config import Datatype
 from ensemble_runtime.gateway.answers import Answer
 from ensemble_runtime.gateway.grpc.messages import message
 from ensemble_runtime.gateway.refusal import invalid
-from ensemble_runtime.wire_elements import packed
+from ensemble_runtime.wire_elements import encode_texts
 
 _CONTENTS = {
     Datatype.BOOL: "bool_contents",
@@ -90,7 +90,7 @@ def _packed(tensor: Any) -> bytes:
         raise invalid(f"inputs: {datatype} values of '{tensor.name[:80]}' are sent in raw_input_contents alone")
     values, dtype = getattr(tensor.contents, place), np.dtype(datatype.numpy)
     if datatype is Datatype.BYTES:
-        return packed(values)
+        return encode_texts(values)
     array = _array(values, np.int64 if place == "int_contents" else np.uint64 if place == "uint_contents" else dtype)
     cast = array.astype(dtype)
     if (cast != array).any() and dtype.kind in "iu":

@@ -16,7 +16,7 @@ from ensemble_runtime.members.model import dtype_of
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import CARRIES, DISAGREE, INDIVIDUAL, ROW_COUNT, SLOT
 from ensemble_runtime.shm.entries import Entries
-from ensemble_runtime.span import summed_by_shards
+from ensemble_runtime.span import shard_summed_members
 from ensemble_runtime.workers.remote.link import ConnectionLostError, Reply
 from ensemble_runtime.workers.remote.row_access import RowAccess
 from ensemble_runtime.workers.remote.wire import Answers, Partial, Wire
@@ -114,7 +114,7 @@ class ShardRequests:
 def _shares(config: RuntimeConfig) -> tuple[dict[int, float], float]:
     """The shares of the members that their shard sums, and the neutral element for the areas of all but one."""
     combined = [m for m, member in enumerate(config.members) if not member.shadow]
-    summed = summed_by_shards(config)
+    summed = shard_summed_members(config)
     if not summed:
         return {}, 0.0
     weights = [config.members[m].weight for m in combined]
