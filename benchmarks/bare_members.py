@@ -24,7 +24,7 @@ from models import CLASSES_OUTPUT, member
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.members.loading import load
+from ensemble_runtime.members.loading import load_member
 
 # glibc otherwise returns and faults in each large batch's working memory again and again.
 MALLOC = {
@@ -48,7 +48,7 @@ def as_torch_does(path: Path, core: int) -> Predict:
 
 def as_the_runtime_does(path: Path, core: int, spec: TensorSpec) -> Predict:
     """The same through the runtime's loader, with whatever that does to make a model faster."""
-    model = load(member(path), path, (spec,), (CLASSES_OUTPUT,), core_device(core))
+    model = load_member(member(path), path, (spec,), (CLASSES_OUTPUT,), core_device(core))
     return lambda rows: model.predict([rows])
 
 

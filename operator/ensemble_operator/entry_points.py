@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from ensemble_runtime.extras import start
+from ensemble_runtime.extras import run_main
 
 
 def ensemblectl() -> None:
     """Run `ensemblectl`."""
-    start("ensemble_operator.cli.main", "ensemblectl")
+    run_main("ensemble_operator.cli.main", "ensemblectl")
 
 
 def kubectl_ensemble() -> None:
     """Run `kubectl ensemble`."""
-    start("ensemble_operator.cli.kubectl", "kubectl ensemble")
+    run_main("ensemble_operator.cli.kubectl", "kubectl ensemble")
 
 
 def ensemble_operator() -> None:
     """Run the operator."""
-    start("ensemble_operator.controller.__main__", "ensemble-operator")
+    run_main("ensemble_operator.controller.__main__", "ensemble-operator")

@@ -19,7 +19,7 @@ from ensemble_runtime import termination_message as report
 from ensemble_runtime.config import RuntimeConfig, Schema
 from ensemble_runtime.document_base import format_path
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelEvictedError, ModelNotCachedError
-from ensemble_runtime.extras import remedy
+from ensemble_runtime.extras import install_hint
 from ensemble_runtime.logs import log_to_stderr
 
 PROGRESS_SECONDS = 1.0
@@ -30,7 +30,7 @@ Document = TypeVar("Document", bound=Schema)
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command; returns the exit code (see `ensemble_runtime.errors`)."""
-    options = _parser().parse_args(arguments)
+    options = _build_parser().parse_args(arguments)
     log_to_stderr(options.log_level)
     try:
         return int(options.command(options))
@@ -39,13 +39,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
         report.write_message(report.format_reason(error), getattr(options, "termination_message", None))
         return error.exit_code
     except ModuleNotFoundError as error:
-        if (told := remedy(error)) is None:
+        if (told := install_hint(error)) is None:
             raise
         print(f"ensemble-runtime: {told}", file=sys.stderr)
         return 1
 
 
-def _parser() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="ensemble-runtime", description="Serves an ensemble of deep networks.")
     parser.add_argument("--version", action="version", version=version("ensemblectl"))
     parser.add_argument("--log-level", default="INFO", choices=("DEBUG", "INFO", "WARNING", "ERROR"))
@@ -137,7 +137,7 @@ def _serve(options: argparse.Namespace) -> int:
     # Containers start with 1,024, which many members or clients are beyond.
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-    config = _read(options.document, RuntimeConfig)
+    config = _read_document(options.document, RuntimeConfig)
     check_files(config.serving)
     config = config.model_copy(update={"devices": slots.bound(config.devices, slots.needed(config))})
     try:
@@ -154,10 +154,10 @@ def _fetch(options: argparse.Namespace) -> int:
     from ensemble_runtime.members.storage import fetch, is_available_locally
 
     fetched = []  # all of them at once: none makes room for another
-    for member in _read(options.document, FetchRequest).members:
+    for member in _read_document(options.document, FetchRequest).members:
         if options.missing and all(is_available_locally(source, options.cache) for source in member.sources):
             continue
-        model, *others = [fetch(source, options.cache, _progress_of(member.name)) for source in member.sources]
+        model, *others = [fetch(source, options.cache, _progress_reporter(member.name)) for source in member.sources]
         fetched += [model, *others]
         _emit({"member": member.name, "path": str(model.path), "sha256": model.sha256, "size": model.size})
     if options.cache_mib is not None:
@@ -169,7 +169,7 @@ def _describe(options: argparse.Namespace) -> int:
     from ensemble_runtime.members.describing import describe
     from ensemble_runtime.model_description import DescriptionRequest
 
-    for described in describe(_read(options.document, DescriptionRequest), options.cache):
+    for described in describe(_read_document(options.document, DescriptionRequest), options.cache):
         _emit(described.model_dump(mode="json", by_alias=True, exclude_none=True))
     return 0
 
@@ -177,11 +177,11 @@ def _describe(options: argparse.Namespace) -> int:
 def _export(options: argparse.Namespace) -> int:
     from ensemble_runtime.members.hub_export import ExportRequest, export
 
-    _emit(export(_read(options.document, ExportRequest)))
+    _emit(export(_read_document(options.document, ExportRequest)))
     return 0
 
 
-def _progress_of(member: str) -> Callable[[int, int | None], None]:
+def _progress_reporter(member: str) -> Callable[[int, int | None], None]:
     """Prints now and then how much of a member's model is there; nothing of one that is there at once."""
     told: float | None = None
 
@@ -202,7 +202,7 @@ def _profile(options: argparse.Namespace) -> int:
     from ensemble_runtime.devices import slots
     from ensemble_runtime.measure.profiler import ProfileRequest, profile
 
-    request = _read(options.document, ProfileRequest)
+    request = _read_document(options.document, ProfileRequest)
     nothing = {device.name: 0 for device in request.devices}  # what they need is to be found out
     request = request.model_copy(update={"devices": slots.bound(request.devices, nothing)})
     measured: dict[tuple[object, ...], dict[str, Any]] = {}
@@ -220,7 +220,7 @@ def _check(options: argparse.Namespace) -> int:
     from ensemble_runtime.devices import slots
     from ensemble_runtime.measure.checking import CheckRequest, check
 
-    request = _read(options.document, CheckRequest)
+    request = _read_document(options.document, CheckRequest)
     (device,) = slots.bound((request.device,))
     for record in check(request.model_copy(update={"device": device}), options.cache):
         _emit(record)
@@ -230,11 +230,11 @@ def _check(options: argparse.Namespace) -> int:
 def _lengths(options: argparse.Namespace) -> int:
     os.environ["OPENBLAS_NUM_THREADS"] = "1"  # before numpy is imported, as in `_serve`
     from ensemble_runtime.devices import slots
-    from ensemble_runtime.members.lengths import LengthsRequest, lengths
+    from ensemble_runtime.members.lengths import LengthsRequest, measure_lengths
 
-    request = _read(options.document, LengthsRequest)
+    request = _read_document(options.document, LengthsRequest)
     (device,) = slots.bound((request.device,))
-    for record in lengths(request.model_copy(update={"device": device}), options.cache):
+    for record in measure_lengths(request.model_copy(update={"device": device}), options.cache):
         _emit(record)
     return 0
 
@@ -243,7 +243,7 @@ def _interference(options: argparse.Namespace) -> int:
     os.environ["OPENBLAS_NUM_THREADS"] = "1"  # before numpy is imported, as in `_serve`
     from ensemble_runtime.measure.interference import PairsRequest, interference
 
-    for record in interference(_read(options.document, PairsRequest), options.cache):
+    for record in interference(_read_document(options.document, PairsRequest), options.cache):
         _emit(record)
     return 0
 
@@ -253,7 +253,7 @@ def _partition(options: argparse.Namespace) -> int:
     from ensemble_runtime.devices import slots
     from ensemble_runtime.partition.report import POINT, PartitionRequest, partition
 
-    request = _read(options.document, PartitionRequest)
+    request = _read_document(options.document, PartitionRequest)
     if request.simulated is None:
         first, second = slots.bound(request.devices, {device.name: 0 for device in request.devices})
         request = request.model_copy(update={"devices": (first, second)})
@@ -273,7 +273,7 @@ def _partition(options: argparse.Namespace) -> int:
 def _evaluate(options: argparse.Namespace) -> int:
     from ensemble_runtime.evaluation.evaluator import EvaluationRequest, evaluate
 
-    _emit(evaluate(_read(options.document, EvaluationRequest)))
+    _emit(evaluate(_read_document(options.document, EvaluationRequest)))
     return 0
 
 
@@ -285,7 +285,7 @@ def _devices(options: argparse.Namespace) -> int:
     return 0
 
 
-def _read(path: Path, document: type[Document]) -> Document:
+def _read_document(path: Path, document: type[Document]) -> Document:
     """Read and validate a JSON document; one line a fault, with its path."""
     try:
         return document.model_validate_json(path.read_bytes())

@@ -29,14 +29,14 @@ EXTRAS = {
 """Modules by the extra that brings them."""
 
 
-def remedy(error: ImportError) -> str | None:
+def install_hint(error: ImportError) -> str | None:
     """One line that names the package and the extra; None where it is none of an extra's."""
     module = (error.name or "").partition(".")[0]
     extra = next((extra for extra, modules in EXTRAS.items() if module in modules), None)
     return f"{module} is not installed; pip install 'ensemblectl[{extra}]'" if extra else None
 
 
-def start(module: str, name: str) -> None:
+def run_main(module: str, name: str) -> None:
     """Run the `main` of a module that may need an extra.
 
     Linear algebra gets one thread: what is solved here is small, and OpenBLAS' threads would wait for each other.
@@ -46,6 +46,6 @@ def start(module: str, name: str) -> None:
         main: Callable[[], None] = import_module(module).main
         main()
     except ModuleNotFoundError as error:
-        if (told := remedy(error)) is None:
+        if (told := install_hint(error)) is None:
             raise
         sys.exit(f"{name}: {told}")

@@ -23,10 +23,10 @@ from ensemble_runtime.document_base import (
     TensorName,
 )
 
-ModelsName = Annotated[str, StringConstraints(min_length=1, max_length=256)]
+ModelTensorName = Annotated[str, StringConstraints(min_length=1, max_length=256)]
 """What a model calls one of its tensors: anything."""
-ModelsOutput = Annotated[
-    ModelsName,
+ModelOutputRef = Annotated[
+    ModelTensorName,
     BeforeValidator(lambda value: str(value) if type(value) is int else value),  # a place, as YAML reads it
     WithJsonSchema({"x-kubernetes-int-or-string": True}),
 ]
@@ -179,12 +179,12 @@ class Member(Schema):
         description="Predicts on every request and is compared with the answer; never combined, never waited for.",
     )
     partition: Partition | None = Field(None, description="Permit that one cell of it stands on two devices.")
-    inputs: dict[TensorName, ModelsName] = Field(
+    inputs: dict[TensorName, ModelTensorName] = Field(
         {},
         max_length=64,
         description="The model's names of the ensemble's inputs, by the latter's, where they are not the same.",
     )
-    outputs: dict[TensorName, ModelsOutput] = Field(
+    outputs: dict[TensorName, ModelOutputRef] = Field(
         {},
         max_length=64,
         description="The model's outputs that the ensemble's stand for: a name each, or a place, counted from 0.",

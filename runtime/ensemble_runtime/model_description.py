@@ -57,10 +57,10 @@ class Sample(Schema):
     )
 
 
-Colours = tuple[float, float, float]
+ChannelValues = tuple[float, float, float]
 
 
-class ImagePreparation(Schema):
+class ImagePreprocessing(Schema):
     """What a model's publisher did to images while it was trained."""
 
     height: int = Field(gt=0, description="What it got of each image, in pixels.")
@@ -72,11 +72,11 @@ class ImagePreparation(Schema):
         False, description="Half a pixel beside the middle is rounded as torchvision does; else it is dropped."
     )
     cubic: bool = Field(False, description="Scaled by a cubic; else linearly.")
-    mean: Colours = Field(description="Of each colour, with pixels from 0 to 1.")
-    deviation: Colours
+    mean: ChannelValues = Field(description="Of each colour, with pixels from 0 to 1.")
+    deviation: ChannelValues
 
 
-class FoundTokenizer(Schema):
+class TokenizerInfo(Schema):
     """A tokenizer that was found beside a model."""
 
     uri: str
@@ -92,8 +92,8 @@ class DescribedModel(Schema):
     architecture: str | None = Field(None, description="What files share that differ in weights alone.")
     signature: Signature | None = None
     sample: Sample | None = None
-    images: ImagePreparation | None = Field(None, description="Where what lies beside the file tells.")
-    tokenizer: FoundTokenizer | None = Field(None, description="What lies beside a model of tokens.")
+    images: ImagePreprocessing | None = Field(None, description="Where what lies beside the file tells.")
+    tokenizer: TokenizerInfo | None = Field(None, description="What lies beside a model of tokens.")
     pairs: bool = Field(False, description="Whether it was trained with two texts a row, where that is told.")
     refused: str | None = None
 

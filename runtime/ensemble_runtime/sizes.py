@@ -26,11 +26,11 @@ from ensemble_runtime.span import expand_config, shard_summed_members
 DEFAULT_ARENA_BYTES = 256 * 2**20
 """What the tensors of all rows in the pipeline may take where `serving.queueRows` does not say how many there are."""
 
-MOST_ARENA_BYTES = 768 * 2**20
-"""What they may take where rows are so large that `_FEW_ROWS` of them need more than that."""
-_FEW_ROWS = 64
+MAX_ARENA_BYTES = 768 * 2**20
+"""What they may take where rows are so large that `_MIN_QUEUE_ROWS` of them need more than that."""
+_MIN_QUEUE_ROWS = 64
 
-PREPARED_BYTES = 128 * 2**20
+PREPROCESS_CACHE_BYTES = 128 * 2**20
 """Room for what a graph makes of rows that several members need; see `members.shared_rows`."""
 
 GPU_CELL_BYTES = 1536 * 2**20
@@ -78,7 +78,7 @@ def queue_rows(config: RuntimeConfig) -> int:
         return config.serving.queue_rows
     batches = _SHARD_BATCHES * max(cell.batch_size for cell in config.cells) if config.shard else 0
     row_bytes = tensor_bytes(config)
-    least = max(1, min(_FEW_ROWS, MOST_ARENA_BYTES // row_bytes))
+    least = max(1, min(_MIN_QUEUE_ROWS, MAX_ARENA_BYTES // row_bytes))
     return max(least, batches, min(8192, DEFAULT_ARENA_BYTES // row_bytes))
 
 
@@ -88,13 +88,13 @@ def batches_in_flight(config: RuntimeConfig, cell: Cell) -> int:
     Processes that share a device have one each.
     """
     device = next((device for device in config.devices if device.name == cell.device), None)
-    if device is None or not _overlaps(config, device):
+    if device is None or not _overlaps_batches(config, device):
         return 1
     alone = sum(other.device == cell.device for other in config.cells) == 1
-    return IN_FLIGHT if alone or one_process(config, device) else 1
+    return IN_FLIGHT if alone or is_single_process(config, device) else 1
 
 
-def prepared_together(config: RuntimeConfig) -> tuple[tuple[int, ...], ...]:
+def shared_preprocess_groups(config: RuntimeConfig) -> tuple[tuple[int, ...], ...]:
     """The cells of each graph that several members name as their `prepare` and run on one kind of device."""
     members = {member.name: member for member in config.members if member.prepare is not None}
     kinds = {device.name: device.kind for device in config.devices if device.kind is not DeviceKind.SIMULATED}
@@ -108,7 +108,7 @@ def prepared_together(config: RuntimeConfig) -> tuple[tuple[int, ...], ...]:
     return tuple(tuple(cells) for cells in found.values() if len({config.cells[i].member for i in cells}) > 1)
 
 
-def one_process(config: RuntimeConfig, device: Device) -> bool:
+def is_single_process(config: RuntimeConfig, device: Device) -> bool:
     """Whether all cells of a device are in one process; a GPU in exclusive mode admits no other.
 
     On cores the members of a cascade share one: most sleep most of the time, and to wake a process for a few rows costs
@@ -116,12 +116,12 @@ def one_process(config: RuntimeConfig, device: Device) -> bool:
     """
     hosting = config.serving.hosting
     staged = config.combination.cascade is not None and device.kind is not DeviceKind.GPU
-    together = staged or _overlaps(config, device)
+    together = staged or _overlaps_batches(config, device)
     shared = hosting is Hosting.PER_DEVICE or (hosting is Hosting.PER_CELL and together)
     return device.exclusive or shared
 
 
-def _overlaps(config: RuntimeConfig, device: Device) -> bool:
+def _overlaps_batches(config: RuntimeConfig, device: Device) -> bool:
     """Whether the cells of a device have several batches in flight.
 
     Not where shapes vary, since rows are gathered for each batch then; nor beside a member that shares work with cores.
@@ -132,11 +132,11 @@ def _overlaps(config: RuntimeConfig, device: Device) -> bool:
         device.overlaps
         and all(spec.fixed for spec in (*config.inputs, *config.outputs))
         and all(cell.second_device is None for cell in cells)
-        and (device.kind is not DeviceKind.GPU or side_by_side([m for m in config.members if m.name in names]))
+        and (device.kind is not DeviceKind.GPU or can_share_gpu_process([m for m in config.members if m.name in names]))
     )
 
 
-def side_by_side(members: Sequence[Member]) -> bool:
+def can_share_gpu_process(members: Sequence[Member]) -> bool:
     """Whether members can compute on a GPU in threads of one process.
 
     Not such in torch of which only some may use TF32: torch knows that of the process alone.
@@ -167,8 +167,8 @@ def shared_memory_bound(config: RuntimeConfig) -> int:
         others += 8 * CLIENT_LINES * (1 + 2 * gateways) if config.serving.api_keys else 0
         others += REGIONS_BYTES if config.serving.shared_memory else 0
     journals = sum(batches_in_flight(config, cell) * (_ENTRY * cell.batch_size + _JOURNAL) for cell in config.cells)
-    together = prepared_together(config)
-    prepared = len(together) * PREPARED_BYTES + (4 * rows if together else 0)
+    together = shared_preprocess_groups(config)
+    prepared = len(together) * PREPROCESS_CACHE_BYTES + (4 * rows if together else 0)
     traces = slots * CONTEXT_BYTES if config.remotes else 0
     traces += members * rows * 8 * TIMED_WORDS if config.serving.tracing else 0
     own = table + rings + journals + prepared + traces + others

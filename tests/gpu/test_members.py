@@ -29,7 +29,7 @@ from ensemble_runtime.devices import nvidia
 from ensemble_runtime.devices.local import discover
 from ensemble_runtime.errors import DeviceUnavailableError, OutOfMemoryError
 from ensemble_runtime.measure.profiler import ProfileRequest, profile
-from ensemble_runtime.members.loading import load
+from ensemble_runtime.members.loading import load_member
 from ensemble_runtime.members.onnx_model import OnnxModel
 
 
@@ -79,7 +79,7 @@ def test_an_onnx_member_answers_as_on_a_core(gpu: Device, core: Device, tmp_path
     member = Member(name="m", model=source, precision=Precision.FP16 if half else Precision.FP32_STRICT)
     x = TensorSpec(name="x", datatype=datatype, shape=(3, 32, 32))
     y = TensorSpec(name="y", datatype=datatype, shape=(10,))
-    there, here = (load(member, path, (x,), (y,), device) for device in (gpu, core))
+    there, here = (load_member(member, path, (x,), (y,), device) for device in (gpu, core))
     tolerance = 2e-2 if half else 1e-5
     for rows in (1, 7, 32):
         batch = np.random.default_rng(rows).random((rows, 3, 32, 32)).astype(np.float16 if half else np.float32)
@@ -102,7 +102,7 @@ def test_lack_of_memory_is_told_as_such(gpu: Device, case: Callable[..., Any]) -
     member, path, inputs, outputs = case(hidden=512)
     small = gpu.model_copy(update={"memory_bytes": 2**20})
     with pytest.raises(OutOfMemoryError, match="memory"):
-        load(member, path, inputs, outputs, small)
+        load_member(member, path, inputs, outputs, small)
 
 
 def test_a_gpu_that_is_not_there_is_told_with_those_that_are(gpu: Device) -> None:
@@ -135,7 +135,7 @@ core = Device(name="cpu0", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=2**33
 print(bind(gpu))
 import numpy as np
 import torch
-from ensemble_runtime.members.loading import load
+from ensemble_runtime.members.loading import load_member as load
 torch.manual_seed(0)
 layers = torch.nn.Conv2d(3, 8, 3), torch.nn.ReLU(), torch.nn.Flatten(), torch.nn.Linear(8 * 30 * 30, 5)
 net = torch.nn.Sequential(*layers).eval()
@@ -182,7 +182,7 @@ gpu = Device(name="gpu0", kind=DeviceKind.GPU, type="gpu", memory_bytes=2**33, u
 bind(gpu)
 import numpy as np, onnx, torch
 from onnx import TensorProto, helper, numpy_helper
-from ensemble_runtime.members.loading import load
+from ensemble_runtime.members.loading import load_member as load
 rng = np.random.default_rng(0)
 weights, batch = (rng.normal(size=shape).astype(np.float32) for shape in ((1024, 512), (64, 1024)))
 net = torch.nn.Linear(1024, 512, bias=False).eval()

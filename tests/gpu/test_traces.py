@@ -12,8 +12,8 @@ from ensemble_runtime.config import Datatype, Device, Member, ModelFormat, Model
 from ensemble_runtime.devices.cuda import Cuda
 from ensemble_runtime.members.gpu.choice import Compiled
 from ensemble_runtime.members.gpu.memory import Uploads
-from ensemble_runtime.members.loading import load
-from ensemble_runtime.members.rows import TableAdapter
+from ensemble_runtime.members.loading import load_member
+from ensemble_runtime.members.rows import BatchAdapter
 
 LENGTH, WIDTH, CLASSES = 5, 6, 3
 
@@ -33,9 +33,9 @@ def test_sizes_are_computed_on_the_host(gpu: Device, tmp_path: Path) -> None:
     source = ModelSource(uri=(tmp_path / "net.pt").as_uri(), format=ModelFormat.TORCH_SCRIPT)
     member = Member(name="m", model=source)
     x, y = (TensorSpec(name=name, datatype=Datatype.FP32, shape=(WIDTH,)) for name in "xy")
-    model = load(member, tmp_path / "net.pt", (x,), (y,), gpu)
+    model = load_member(member, tmp_path / "net.pt", (x,), (y,), gpu)
     rows, answers = (np.random.default_rng(0).random((4, WIDTH), np.float32) for _ in range(2))
-    adapter = TableAdapter("m", model, [rows], [answers], (y,))
+    adapter = BatchAdapter("m", model, [rows], [answers], (y,))
     way = Compiled(member, adapter, Uploads(Cuda(), [rows]), graphs=True).way([1, 4])
     way.begin(slice(0, 4), np.arange(4))()()
     np.testing.assert_allclose(answers, np.exp(rows[:, [0, 3, 1, 4, 2, 5]]), rtol=1e-5)
@@ -72,7 +72,7 @@ def test_a_recurrent_net_answers_on_both_devices(
         (Precision.FP16, gpu, 1e-2),
         (Precision.FP32, core, 1e-5),
     ):
-        model = load(
+        model = load_member(
             Member(name="m", model=source, precision=precision), tmp_path / "net.pt", (given,), (answered,), device
         )
         np.testing.assert_allclose(model.predict([x.numpy()])[0], expected, rtol=tolerance, atol=tolerance)

@@ -20,7 +20,7 @@ from ensemble_runtime.measure.on_gpu import OnGpu
 from ensemble_runtime.members.gpu.choice import quickest
 from ensemble_runtime.members.gpu.memory import Uploads
 from ensemble_runtime.members.gpu.way import Way
-from ensemble_runtime.members.rows import MadeUpRows
+from ensemble_runtime.members.rows import SyntheticBatches
 from ensemble_runtime.workers.gpu_instance import GpuInstance
 
 
@@ -79,7 +79,7 @@ def test_members_compute_side_by_side_in_one_process(gpu: Device, tmp_path: Path
 
 def test_copies_are_measured_apart(gpu: Device, suffix: str, tmp_path: Path) -> None:
     member = Member(tmp_path, suffix, LARGE, gpu)
-    made_up = MadeUpRows(member.member.name, member.model, member.inputs, member.outputs, LARGEST)
+    made_up = SyntheticBatches(member.member.name, member.model, member.inputs, member.outputs, LARGEST)
 
     def mean(compute: object) -> float:
         assert callable(compute)

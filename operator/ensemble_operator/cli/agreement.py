@@ -9,11 +9,11 @@ from ensemble_runtime.config import Datatype, Precision, Predictions, Rule
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.model_description import (
     DescribedModel,
-    FoundTokenizer,
-    ImagePreparation,
+    ImagePreprocessing,
     Sample,
     Signature,
     TensorSignature,
+    TokenizerInfo,
 )
 
 
@@ -27,9 +27,9 @@ class Model:
     sample: Sample
     architecture: str | None = None
     """What it has in common with files that differ in weights alone."""
-    images: ImagePreparation | None = None
+    images: ImagePreprocessing | None = None
     """What it was trained with, where its publisher tells."""
-    tokenizer: FoundTokenizer | None = None
+    tokenizer: TokenizerInfo | None = None
     """What lies beside a model of tokens."""
     pairs: bool = False
     """Whether it was trained with two texts a row, where its publisher tells."""

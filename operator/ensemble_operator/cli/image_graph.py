@@ -14,7 +14,7 @@ from ensemble_operator.cli.image_scaling import as_published, scaled_to, whole
 from ensemble_operator.cli.normalization import MEAN_AND_DEVIATION, Normalize
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
-from ensemble_runtime.model_description import Colours, ImagePreparation, TensorSignature
+from ensemble_runtime.model_description import ChannelValues, ImagePreprocessing, TensorSignature
 
 _NAME = re.compile(r"prepare-image-\d+x\d+-[a-z0-9-]+\.onnx")
 
@@ -25,7 +25,7 @@ class ImageGraph:
 
     height: int
     width: int
-    trained_with: Normalize | ImagePreparation
+    trained_with: Normalize | ImagePreprocessing
     """What the pixels were; or all that the model's publisher did, which is then done here."""
     channels_last: bool
 
@@ -72,13 +72,13 @@ class ImageGraph:
         return content
 
 
-def _mean_and_deviation(trained_with: Normalize | ImagePreparation) -> tuple[Colours, Colours]:
+def _mean_and_deviation(trained_with: Normalize | ImagePreprocessing) -> tuple[ChannelValues, ChannelValues]:
     if isinstance(trained_with, Normalize):
         return MEAN_AND_DEVIATION[trained_with]
     return trained_with.mean, trained_with.deviation
 
 
-def _named(trained_with: Normalize | ImagePreparation) -> str:
+def _named(trained_with: Normalize | ImagePreprocessing) -> str:
     """What the pixels were in a word, or as figures where there is none; and how a publisher scales and cuts."""
     if isinstance(trained_with, Normalize):
         return trained_with

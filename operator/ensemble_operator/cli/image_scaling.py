@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from ensemble_runtime.model_description import ImagePreparation
+from ensemble_runtime.model_description import ImagePreprocessing
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -34,7 +34,7 @@ def whole(height: int, width: int, *, scaled: str = "scaled", **how: Any) -> Sca
     return Scaling(nodes, {"plane": np.array([3, height, width], np.int64)})
 
 
-def scaled_to(images: ImagePreparation, height: int, width: int) -> ImagePreparation:
+def scaled_to(images: ImagePreprocessing, height: int, width: int) -> ImagePreprocessing:
     """The same for a model that was exported for another size: it sees as much of each image."""
     if images.shortest is None:
         return images.model_copy(update={"height": height, "width": width})
@@ -42,7 +42,7 @@ def scaled_to(images: ImagePreparation, height: int, width: int) -> ImagePrepara
     return images.model_copy(update={"height": height, "width": width, "shortest": shortest})
 
 
-def as_published(images: ImagePreparation) -> Scaling:
+def as_published(images: ImagePreprocessing) -> Scaling:
     """What a publisher's own code does, up to single steps of 256: it rounds to such, as this does."""
     import numpy as np
     from onnx import helper
@@ -60,7 +60,7 @@ def as_published(images: ImagePreparation) -> Scaling:
     return Scaling([*scaling.nodes, *nodes], {**scaling.constants, **ends})
 
 
-def _middle(images: ImagePreparation, shortest: int, how: Mapping[str, Any]) -> Scaling:
+def _middle(images: ImagePreprocessing, shortest: int, how: Mapping[str, Any]) -> Scaling:
     """The shorter side is scaled to a length, the other with it; then the middle is cut out."""
     import numpy as np
     from onnx import TensorProto, helper

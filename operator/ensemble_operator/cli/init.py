@@ -26,7 +26,7 @@ from ensemble_operator.cli.text_input import agree_on_text
 from ensemble_operator.inventory.runtime_command import records
 from ensemble_runtime.config import MAX_MEMBERS, Member, ModelFormat, ModelSource, Rule
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
-from ensemble_runtime.model_description import DescribedModel, DescriptionRequest, FoundTokenizer
+from ensemble_runtime.model_description import DescribedModel, DescriptionRequest, TokenizerInfo
 
 
 @dataclass(frozen=True)
@@ -95,7 +95,7 @@ def write_manifest(
     sys.stdout.write(written)
 
 
-def _tokenizer(found: FoundTokenizer, folder: Path) -> tuple[str, str, ModelFormat]:
+def _tokenizer(found: TokenizerInfo, folder: Path) -> tuple[str, str, ModelFormat]:
     """What a manifest of this folder says of a tokenizer."""
     address = urlsplit(found.uri)
     here = uri(Path(unquote(address.path)), folder) if address.scheme == "file" else found.uri

@@ -179,7 +179,7 @@ def random_rows(server: Server, rows: int, seed: int = 0) -> dict[str, NDArray[n
     """Rows for every input, the same each time: fractions, words, or 0 and 1, which index anything."""
     import numpy as np
 
-    from ensemble_runtime.made_up_texts import made_up_texts
+    from ensemble_runtime.made_up_texts import synthetic_texts
 
     random = np.random.default_rng(seed)
     arrays: dict[str, NDArray[np.generic]] = {}
@@ -188,7 +188,7 @@ def random_rows(server: Server, rows: int, seed: int = 0) -> dict[str, NDArray[n
         shape = (rows, *(length if dim == -1 else dim for dim in tensor.shape))
         if tensor.datatype is Datatype.BYTES:
             most = min(_TEXT_BYTES, tensor.max_bytes or _TEXT_BYTES)
-            arrays[tensor.name] = made_up_texts(shape, most, random, tensor.examples)
+            arrays[tensor.name] = synthetic_texts(shape, most, random, tensor.examples)
             continue
         dtype = np.dtype(tensor.datatype.numpy)
         values = random.random(shape) if dtype.kind == "f" else random.integers(0, 2, shape)

@@ -13,7 +13,7 @@ from ensemble_operator.profiles.profile import Point
 from ensemble_operator.profiles.table import ProfileTable, WantedPoints
 from ensemble_runtime.config import Combination, DeviceKind, Hosting
 from ensemble_runtime.folds import can_gain_from_fusion
-from ensemble_runtime.sizes import side_by_side
+from ensemble_runtime.sizes import can_share_gpu_process
 
 _KINDS = {DeviceKind.CPU, DeviceKind.GPU}
 """Devices that folds are computed as one on."""
@@ -34,7 +34,7 @@ def may_be_fold(spec: EnsembleSpec, member: MemberSpec, kind: DeviceKind) -> boo
 def _share_gpu(spec: EnsembleSpec) -> bool:
     """Whether members of a GPU have a process in common, in which rows cross once."""
     fixed = all(tensor.fixed for tensor in (*spec.inputs, *spec.outputs))
-    return fixed and spec.serving.hosting is not Hosting.ISOLATED and side_by_side(spec.members)
+    return fixed and spec.serving.hosting is not Hosting.ISOLATED and can_share_gpu_process(spec.members)
 
 
 def with_fold_costs(

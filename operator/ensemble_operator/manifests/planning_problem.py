@@ -17,7 +17,7 @@ from ensemble_operator.profiles.table import ProfileTable, WantedPoints
 from ensemble_runtime.config import DeviceKind, Hosting, Partition
 from ensemble_runtime.document_base import legacy_device_types
 from ensemble_runtime.errors import DeviceUnavailableError, ManifestError
-from ensemble_runtime.sizes import side_by_side
+from ensemble_runtime.sizes import can_share_gpu_process
 
 
 def usable(spec: EnsembleSpec, devices: Sequence[Device]) -> tuple[Device, ...]:
@@ -134,7 +134,9 @@ def _apart(spec: EnsembleSpec, devices: Sequence[Device]) -> set[str]:
     """Types of devices on which each cell has a process of its own, and one batch in flight."""
     if spec.serving.hosting is Hosting.ISOLATED or not all(x.fixed for x in (*spec.inputs, *spec.outputs)):
         return {device.type for device in devices}
-    return {device.type for device in devices if device.kind is DeviceKind.GPU and not side_by_side(spec.members)}
+    return {
+        device.type for device in devices if device.kind is DeviceKind.GPU and not can_share_gpu_process(spec.members)
+    }
 
 
 def _types(member: MemberSpec, devices: Sequence[Device]) -> tuple[str, ...]:

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.combine.output_accumulators import OutputAccumulators
-from ensemble_runtime.members.checks import first_line
+from ensemble_runtime.members.checks import summarize_error
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import (
     ACTIVE,
@@ -162,8 +162,8 @@ class CompletionTracker:
             if arrived:
                 self._accumulators.accumulate_again(slot, arrived)
         except Exception as error:
-            arena.combiner_error.set(first_line(error))
-            logger.error("combination failed", extra={"error": first_line(error)})
+            arena.combiner_error.set(summarize_error(error))
+            logger.error("combination failed", extra={"error": summarize_error(error)})
             self._close(slot, DONE_FAILED)
             return
         if arena.requests.flags[slot] & DISAGREE:

@@ -13,7 +13,7 @@ from ensemble_runtime.combine.accumulators import Rows
 from ensemble_runtime.combine.rules import stack_features
 from ensemble_runtime.config import Device, DeviceKind, Member, RuntimeConfig
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.checks import bad_rows, check_outputs, warm_up
+from ensemble_runtime.members.checks import check_outputs, find_non_finite_rows, warm_up
 
 Array = NDArray[Any]
 COMBINATION_MODEL = "/stacking"
@@ -30,7 +30,7 @@ class Stack:
     streaming = False
 
     def __init__(self, config: RuntimeConfig, members: int, path: Path) -> None:
-        from ensemble_runtime.members.loading import load  # here, so that other rules need no model library
+        from ensemble_runtime.members.loading import load_member  # here, so that other rules need no model library
 
         model = config.combination.model
         if model is None:
@@ -41,7 +41,7 @@ class Stack:
         )
         self._predictions = config.combination.predictions
         self._outputs = config.outputs
-        self._model = load(Member(name=_NAME, model=model), path, (features,), config.outputs, device)
+        self._model = load_member(Member(name=_NAME, model=model), path, (features,), config.outputs, device)
         warm_up(_NAME, self._model, (features,), config.outputs, 1)
 
     def add(self, acc: Array, rows: Rows, first: bool | NDArray[np.bool_], values: Array, member: int) -> None:
@@ -55,6 +55,6 @@ class Stack:
             raise ValueError("stacking needs the values of every member")
         answers = self._model.predict([stack_features(members, self._predictions)])
         check_outputs(_NAME, answers, self._outputs, members.shape[1])
-        if bad_rows(answers) is not None:
+        if find_non_finite_rows(answers) is not None:
             raise ModelInvalidError(f"member '{_NAME}': returned NaN or infinity")
         acc[rows] = answers[0]

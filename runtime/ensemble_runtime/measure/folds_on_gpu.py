@@ -13,8 +13,8 @@ from ensemble_runtime.members.fold.fold import Fold
 from ensemble_runtime.members.fold.folded import in_one_call
 from ensemble_runtime.members.gpu.fold import FoldOnGpu, SideBySide
 from ensemble_runtime.members.gpu.memory import Uploads
-from ensemble_runtime.members.loading import load
-from ensemble_runtime.members.rows import MadeUpRows
+from ensemble_runtime.members.loading import load_member
+from ensemble_runtime.members.rows import SyntheticBatches
 
 
 def folds_on_gpu(
@@ -32,11 +32,11 @@ def folds_on_gpu(
         ModelInvalidError: they are no quicker as one model, or cannot be one.
     """
     members = [member.model_copy(update={"name": f"{member.name}-{i}"}) for i in range(copies)]
-    models = [load(each, path, inputs, outputs, device) for each in members]
+    models = [load_member(each, path, inputs, outputs, device) for each in members]
     for model in models:
         warm_up(member.name, model, inputs, outputs, largest)
     fold = FoldOnGpu(members, models, in_one_call(Fold(members, models, [path] * copies, inputs, outputs, device)))
-    rows = MadeUpRows(member.name, fold, inputs, outputs * copies, largest)
+    rows = SyntheticBatches(member.name, fold, inputs, outputs * copies, largest)
     way = fold.way(inputs, rows.adapter, largest, Uploads(Cuda(), rows.adapter.inputs))
     if isinstance(way, SideBySide):
         raise ModelInvalidError(f"copies of member '{member.name}' are no quicker as one model")

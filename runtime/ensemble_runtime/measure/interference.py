@@ -26,9 +26,9 @@ from ensemble_runtime.devices.binding import bind
 from ensemble_runtime.devices.working_memory import keep_memory
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelInvalidError
 from ensemble_runtime.measure.member_processes import death, import_libraries
-from ensemble_runtime.members.checks import failure, first_line
-from ensemble_runtime.members.loading import load
-from ensemble_runtime.members.rows import MadeUpRows
+from ensemble_runtime.members.checks import classify_error, summarize_error
+from ensemble_runtime.members.loading import load_member
+from ensemble_runtime.members.rows import SyntheticBatches
 from ensemble_runtime.members.storage import FetchedModel, fetch_member, verified_prepare_path
 from ensemble_runtime.parent import die_with_spawner
 
@@ -180,7 +180,7 @@ def _member_process(
     except EnsembleError as error:
         pipe.send(error)
     except Exception as error:  # a model may raise anything
-        pipe.send(failure(error, f"member '{member.name}' on {request.device.name}: {first_line(error)}"))
+        pipe.send(classify_error(error, f"member '{member.name}' on {request.device.name}: {summarize_error(error)}"))
 
 
 def _ready(request: PairsRequest, member: Member, found: FetchedModel) -> Callable[[], object]:
@@ -189,9 +189,9 @@ def _ready(request: PairsRequest, member: Member, found: FetchedModel) -> Callab
     bind(request.device)
     import_libraries(member)
     prepare = verified_prepare_path(found)
-    model = load(member, found.path, request.inputs, request.outputs, request.device, prepare=prepare)
+    model = load_member(member, found.path, request.inputs, request.outputs, request.device, prepare=prepare)
     size = request.batch_sizes[member.name]
-    return MadeUpRows(member.name, model, request.inputs, request.outputs, size).batch(size)
+    return SyntheticBatches(member.name, model, request.inputs, request.outputs, size).batch(size)
 
 
 def _alone(compute: Callable[[], object], seconds: float) -> float:

@@ -23,10 +23,10 @@ from ensemble_runtime.devices.binding import bind
 from ensemble_runtime.devices.cgroup import available_memory
 from ensemble_runtime.devices.working_memory import keep_memory
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.members.checks import failure, first_line
+from ensemble_runtime.members.checks import classify_error, summarize_error
 from ensemble_runtime.members.length_limit import check_length
-from ensemble_runtime.members.loading import Model, libraries_of, load
-from ensemble_runtime.members.rows import MadeUpRows
+from ensemble_runtime.members.loading import Model, load_member, preload_modules
+from ensemble_runtime.members.rows import SyntheticBatches
 from ensemble_runtime.members.storage import FetchedModel, verified_path, verified_prepare_path
 from ensemble_runtime.parent import die_with_spawner
 from ensemble_runtime.process_ends import crash_hint, describe_exit
@@ -196,9 +196,9 @@ def _process(pipe: Connection, subject: MeasuredMember, device: Device, copies: 
         import_libraries(subject.member)
         meter: _Meter = GpuMeter(device).begin() if device.kind is DeviceKind.GPU else _CpuMeter()
         path, prepare = verified_path(subject.model), verified_prepare_path(subject.model)
-        model = load(subject.member, path, subject.inputs, subject.outputs, device, prepare=prepare)
+        model = load_member(subject.member, path, subject.inputs, subject.outputs, device, prepare=prepare)
         check_length(name, model, subject.inputs)
-        rows = MadeUpRows(name, model, subject.inputs, subject.outputs, subject.largest)
+        rows = SyntheticBatches(name, model, subject.inputs, subject.outputs, subject.largest)
         costs = _costs(subject, device, rows) if copies == 1 else _as_one(subject, device, model, path, copies)
         pipe.send(meter.peak_bytes())
         while True:
@@ -214,7 +214,7 @@ def _process(pipe: Connection, subject: MeasuredMember, device: Device, copies: 
     except EnsembleError as error:
         pipe.send(error)
     except Exception as error:  # a model may raise anything
-        pipe.send(failure(error, f"member '{name}' on {device.name}: {first_line(error)}"))
+        pipe.send(classify_error(error, f"member '{name}' on {device.name}: {summarize_error(error)}"))
 
 
 def _as_one(
@@ -233,7 +233,7 @@ def _as_one(
     fold = Fold([subject.member] * copies, [model] * copies, [path] * copies, inputs, outputs, device)
     together = as_one(fold, subject.largest)
     one, turns = (
-        MadeUpRows(subject.member.name, each, inputs, outputs * copies, subject.largest)
+        SyntheticBatches(subject.member.name, each, inputs, outputs * copies, subject.largest)
         for each in (together, InTurn(fold.models))
     )
 
@@ -244,7 +244,7 @@ def _as_one(
     return costs
 
 
-def _costs(subject: MeasuredMember, device: Device, rows: MadeUpRows) -> Callable[[int], dict[str, float]]:
+def _costs(subject: MeasuredMember, device: Device, rows: SyntheticBatches) -> Callable[[int], dict[str, float]]:
     """What measures the seconds of a batch size."""
     if device.kind is DeviceKind.GPU and all(spec.fixed for spec in (*subject.inputs, *subject.outputs)):
         from ensemble_runtime.measure.on_gpu import OnGpu  # here: only a GPU needs its driver
@@ -332,6 +332,6 @@ def memory_of(process: int | str = "self") -> dict[str, int]:
 
 def import_libraries(member: Member) -> None:
     """Import what the member's format needs; one that is missing is told of by loading."""
-    for module in libraries_of([member]):
+    for module in preload_modules([member]):
         with contextlib.suppress(ImportError):
             importlib.import_module(module)

@@ -14,12 +14,12 @@ import numpy as np
 from ensemble_runtime.config import IN_FLIGHT, Member
 from ensemble_runtime.devices.cuda import Cuda
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.members.checks import first_line
+from ensemble_runtime.members.checks import summarize_error
 from ensemble_runtime.members.gpu.choice import Compiled, compilable, reopen_model
 from ensemble_runtime.members.gpu.memory import Uploads
 from ensemble_runtime.members.gpu.overlapped import Overlapped
 from ensemble_runtime.members.gpu.way import Finish
-from ensemble_runtime.members.rows import MadeUpRows, Rows
+from ensemble_runtime.members.rows import Rows, SyntheticBatches
 
 log = logging.getLogger(__name__)
 
@@ -30,7 +30,7 @@ Mean = Callable[[Callable[[], object]], float]
 class OnGpu:
     """A member on a GPU with made-up rows."""
 
-    def __init__(self, member: Member, rows: MadeUpRows) -> None:
+    def __init__(self, member: Member, rows: SyntheticBatches) -> None:
         """Compile it, if that can be; otherwise it is measured by itself."""
         self._rows = rows
         self._ways: dict[int, Overlapped | None] = {}
@@ -62,11 +62,11 @@ class OnGpu:
         try:
             return self._compiled.way([size])
         except Exception as error:  # lack of memory, above all
-            log.warning("batches of %d are measured with copies that block: %s", size, first_line(error))
+            log.warning("batches of %d are measured with copies that block: %s", size, summarize_error(error))
             return None
 
 
-def _compiled(member: Member, rows: MadeUpRows) -> Compiled | None:
+def _compiled(member: Member, rows: SyntheticBatches) -> Compiled | None:
     if not compilable(member, rows.adapter):
         return None
     try:
@@ -80,7 +80,7 @@ def _compiled(member: Member, rows: MadeUpRows) -> Compiled | None:
             found.way([1])
             return found
         except Exception as error:  # whatever the libraries raise
-            log.info("member '%s', CUDA graphs %s: %s", member.name, graphs, first_line(error))
+            log.info("member '%s', CUDA graphs %s: %s", member.name, graphs, summarize_error(error))
     reopen_model(rows.adapter)
     return None
 

@@ -15,21 +15,21 @@ import numpy as np
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.members.model import Array
 
-Place = int | None
+BatchAxis = int | None
 """The axis of the batch; None where there is none."""
 Dims = Sequence[Any]
 """A shape as its file has it: a number for each size that is fixed, anything else where it varies."""
 Compute = Callable[[Sequence[Array]], Sequence[Any]]
 
 
-def places_of(shapes: Sequence[Dims | None]) -> list[Place]:
+def find_batch_axes(shapes: Sequence[Dims | None]) -> list[BatchAxis]:
     """Where the batch is in each input, or in each output, of a model; the first axis where its file does not say."""
-    first = [_size(shape[0]) for shape in shapes if shape]
+    first = [_static_size(shape[0]) for shape in shapes if shape]
     batch = -1 if -1 in first else Counter(first).most_common(1)[0][0] if first else -1
-    return [0 if shape is None else _place([_size(dim) for dim in shape], batch) for shape in shapes]
+    return [0 if shape is None else _find_batch_axis([_static_size(dim) for dim in shape], batch) for shape in shapes]
 
 
-def _place(sizes: Sequence[int], batch: int) -> Place:
+def _find_batch_axis(sizes: Sequence[int], batch: int) -> BatchAxis:
     if not sizes:
         return None
     if len(sizes) < 3:  # [1, length], which counts for all rows, is no state
@@ -38,24 +38,24 @@ def _place(sizes: Sequence[int], batch: int) -> Place:
     return there[0] if len(there) == 1 else 0
 
 
-def _size(dim: object) -> int:
+def _static_size(dim: object) -> int:
     return dim if isinstance(dim, int) and dim > 0 else -1
 
 
-def rows_first(shape: Dims, place: Place) -> tuple[Any, ...]:
+def batch_first_shape(shape: Dims, place: BatchAxis) -> tuple[Any, ...]:
     """A shape with the batch on its first axis."""
     if place is None:
         return (-1, *shape)
     return (shape[place], *shape[:place], *shape[place + 1 :])
 
 
-class Layout:
+class BatchLayout:
     """Transposes inputs to the model's own axes, and its answers back."""
 
-    def __init__(self, inputs: Sequence[Place]) -> None:
+    def __init__(self, inputs: Sequence[BatchAxis]) -> None:
         """`inputs`: where the model has the batch."""
         self._inputs = inputs
-        self._outputs: list[Place] | None = None
+        self._outputs: list[BatchAxis] | None = None
 
     @property
     def learnt(self) -> bool:
@@ -66,7 +66,7 @@ class Layout:
         """Find out where the batch is in the answers, from rows of a number that is no other size there."""
         count = len(rows[0])
         answers = compute(self._given(rows))
-        self._outputs = [_axis_of(count, answer) for answer in answers]
+        self._outputs = [_find_axis_of_size(count, answer) for answer in answers]
 
     def run(self, compute: Compute, inputs: Sequence[Array]) -> list[Any]:
         """Compute a batch; rows of different settings apart."""
@@ -88,7 +88,7 @@ class Layout:
     def _batch(self, compute: Compute, inputs: Sequence[Array]) -> list[Any]:
         answers = compute(self._given(inputs))
         places = self._outputs or [0] * len(answers)
-        return [_turned(answer, place, len(inputs[0])) for answer, place in zip(answers, places, strict=True)]
+        return [_to_batch_first(answer, place, len(inputs[0])) for answer, place in zip(answers, places, strict=True)]
 
     def _given(self, inputs: Sequence[Array]) -> list[Array]:
         return [
@@ -97,13 +97,13 @@ class Layout:
         ]
 
 
-def rows_to_learn_from(inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec]) -> int:
+def probe_batch_size(inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec]) -> int:
     """A number of rows that no fixed size of these tensors is."""
     sizes = {size for spec in (*inputs, *outputs) for size in spec.shape}
     return next(rows for rows in range(3, len(sizes) + 4) if rows not in sizes)
 
 
-def _axis_of(count: int, answer: Any) -> Place:
+def _find_axis_of_size(count: int, answer: Any) -> BatchAxis:
     if not isinstance(answer, np.ndarray):
         return 0
     if not answer.ndim:
@@ -111,7 +111,7 @@ def _axis_of(count: int, answer: Any) -> Place:
     return next((axis for axis, size in enumerate(answer.shape) if size == count), 0)
 
 
-def _turned(answer: Any, place: Place, count: int) -> Any:
+def _to_batch_first(answer: Any, place: BatchAxis, count: int) -> Any:
     if place is None:
         return np.full(count, answer)
     return answer if place == 0 else np.moveaxis(answer, place, 0)

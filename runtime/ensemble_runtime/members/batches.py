@@ -9,7 +9,7 @@ import numpy as np
 from ensemble_runtime.members.model import Array, Model
 
 
-class InBatchesOf:
+class FixedBatchModel:
     """A model with a fixed batch size: larger batches are divided, smaller ones padded with the last row."""
 
     def __init__(self, model: Model, size: int, *, apart: bool = False) -> None:

@@ -12,14 +12,14 @@ from numpy.typing import NDArray
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.devices.cuda_errors import gpu_unavailable
 from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.made_up_texts import made_up_texts
+from ensemble_runtime.made_up_texts import synthetic_texts
 from ensemble_runtime.members.model import Array, Model, dtype_of
 
-_TELLING = 100_000
+_MAX_COMPARED_VALUES = 100_000
 """So many values of two answers are compared at the most."""
-_OTHER_OUTPUT = "; change its `shape`, or name another output in the member's `outputs`"
+_OUTPUT_SHAPE_HINT = "; change its `shape`, or name another output in the member's `outputs`"
 _SAMPLING_RATE = re.compile(r"sr|fs|sampl(e|ing)_?rate", re.IGNORECASE)
-_FIRST_WORD, _END = 4, 2
+_FIRST_WORD_TOKEN, _EOS_TOKEN = 4, 2
 """Tokens: those of lower numbers begin, end and fill up a text, in the vocabularies of language models."""
 _WARM_UP_LENGTH = 32
 """Length that a variable dimension has at warm-up, unless its maximum is smaller."""
@@ -36,23 +36,25 @@ def warm_up(
         ModelInvalidError: names the member, the output, what was found and what was expected, or the model's failure.
         OutOfMemoryError: the model fails for lack of memory.
     """
-    length = working_length(model, inputs, _WARM_UP_LENGTH)
+    length = find_working_length(model, inputs, _WARM_UP_LENGTH)
     for rows in (1, batch_size):
         for value in (0, 1):
-            batch = [_filled(spec, _shape(spec, rows, length), value) for spec in inputs]
+            batch = [_constant_rows(spec, _batch_shape(spec, rows, length), value) for spec in inputs]
             try:
                 answers = model.predict(batch)
             except ModelInvalidError as error:
                 raise ModelInvalidError(f"member '{member}': {error}") from error
             except Exception as error:
-                raise _refusal(member, inputs, batch, error) from error
+                raise _warm_up_error(member, inputs, batch, error) from error
             check_outputs(member, answers, outputs, rows)
 
 
-def _refusal(member: str, inputs: Sequence[TensorSpec], batch: Sequence[Array], error: Exception) -> EnsembleError:
+def _warm_up_error(
+    member: str, inputs: Sequence[TensorSpec], batch: Sequence[Array], error: Exception
+) -> EnsembleError:
     shapes = ", ".join(f"{spec.name} {list(x.shape)}" for x, spec in zip(batch, inputs, strict=True))
-    found = f"member '{member}': fails on made-up rows ({shapes}, batch first): {first_line(error)}"
-    refusal = failure(error, found)
+    found = f"member '{member}': fails on made-up rows ({shapes}, batch first): {summarize_error(error)}"
+    refusal = classify_error(error, found)
     if not isinstance(refusal, ModelInvalidError):  # other shapes would not help
         return refusal
     remedy = "if it takes others, change `shape` and `datatype` of the `inputs`"
@@ -61,13 +63,13 @@ def _refusal(member: str, inputs: Sequence[TensorSpec], batch: Sequence[Array], 
     return ModelInvalidError(f"{found}; {remedy}")
 
 
-def _filled(spec: TensorSpec, shape: tuple[int, ...], value: int) -> Array:
+def _constant_rows(spec: TensorSpec, shape: tuple[int, ...], value: int) -> Array:
     if spec.text:
-        return made_up_texts(shape, spec.itemsize, np.random.default_rng(value), spec.examples)
-    return usual_value(spec.name, np.full(shape, value, dtype_of(spec)))
+        return synthetic_texts(shape, spec.itemsize, np.random.default_rng(value), spec.examples)
+    return make_plausible(spec.name, np.full(shape, value, dtype_of(spec)))
 
 
-def working_length(model: Model, inputs: Sequence[TensorSpec], least: int) -> int:
+def find_working_length(model: Model, inputs: Sequence[TensorSpec], least: int) -> int:
     """What variable dimensions are tried with: a length that the model computes.
 
     Models of sound take no row of a few samples: less than their first window is nothing.
@@ -83,7 +85,7 @@ def working_length(model: Model, inputs: Sequence[TensorSpec], least: int) -> in
         try:
             model.predict([random_rows(spec, 1, length, random) for spec in inputs])
         except Exception as error:
-            if lacks_memory(error):
+            if is_out_of_memory(error):
                 raise
         else:
             return length
@@ -99,34 +101,36 @@ def random_rows(spec: TensorSpec, rows: int, length: int, random: np.random.Gene
     These may be indices into a vocabulary, as may the whole part of a fraction: on a GPU one too large would end
     the process. Variable dimensions get `length`, or their maximum if that is less.
     """
-    shape, dtype = _shape(spec, rows, length), dtype_of(spec)
+    shape, dtype = _batch_shape(spec, rows, length), dtype_of(spec)
     if spec.text:
-        return made_up_texts(shape, spec.itemsize, random, spec.examples)
+        return synthetic_texts(shape, spec.itemsize, random, spec.examples)
     values = random.uniform(-1, 1, shape) if dtype.kind == "f" else random.integers(0, 2, shape)
-    return usual_value(spec.name, values.astype(dtype))
+    return make_plausible(spec.name, values.astype(dtype))
 
 
-def made_up_rows(model: Model, inputs: Sequence[TensorSpec], rows: int) -> list[Array]:
+def synthetic_inputs(model: Model, inputs: Sequence[TensorSpec], rows: int) -> list[Array]:
     """Made-up rows of all inputs, as long as the model takes them."""
-    length, random = working_length(model, inputs, _WARM_UP_LENGTH), np.random.default_rng(0)
+    length, random = find_working_length(model, inputs, _WARM_UP_LENGTH), np.random.default_rng(0)
     return [random_rows(spec, rows, length, random) for spec in inputs]
 
 
-def usual_value(name: str, made_up: Array) -> Array:
+def make_plausible(name: str, made_up: Array) -> Array:
     """Made-up rows of an input, or what such a one usually has: a sampling rate, or tokens.
 
     Models refuse other rates. Tokens of the lowest numbers fill rows up, and have no place of their own among the
     positions that a model knows: more of them are taken than of any others.
     """
     if name == "input_ids" and made_up.dtype.kind in "iu":
-        tokens: Array = made_up + made_up.dtype.type(_FIRST_WORD)
-        tokens[..., -1] = _END  # where BART's classifiers look
+        tokens: Array = made_up + made_up.dtype.type(_FIRST_WORD_TOKEN)
+        tokens[..., -1] = _EOS_TOKEN  # where BART's classifiers look
         return tokens
     single = made_up.dtype.kind in "iu" and made_up.dtype.itemsize > 1 and made_up.size == len(made_up)
     return np.full_like(made_up, 16_000) if single and _SAMPLING_RATE.fullmatch(name) else made_up
 
 
-def difference(expected: Sequence[Array], found: Sequence[Array], scales: Sequence[float] | None = None) -> float:
+def relative_difference(
+    expected: Sequence[Array], found: Sequence[Array], scales: Sequence[float] | None = None
+) -> float:
     """The distance of two answers, relative to the largest value; infinite where shapes or datatypes differ.
 
     Whole numbers count only where there is nothing else: between two classes that are as likely, rounding decides.
@@ -138,7 +142,7 @@ def difference(expected: Sequence[Array], found: Sequence[Array], scales: Sequen
     """
     if any(a.shape != b.shape for a, b in zip(expected, found, strict=True)):
         return math.inf
-    expected, found = [_some(array) for array in expected], [_some(array) for array in found]
+    expected, found = [_subsample(array) for array in expected], [_subsample(array) for array in found]
     fractions = [i for i, array in enumerate(expected) if array.dtype.kind == "f" and array.size]
     if not fractions:
         return 0.0 if all(map(np.array_equal, expected, found)) else math.inf
@@ -150,22 +154,22 @@ def difference(expected: Sequence[Array], found: Sequence[Array], scales: Sequen
         known = np.isfinite(a)
         gap = float(np.abs(a - b)[known].max(initial=0))
         if gap:
-            most = max(most, gap / (scales[i] if scales and scales[i] else largest(a) or gap))
+            most = max(most, gap / (scales[i] if scales and scales[i] else max_magnitude(a) or gap))
     return most
 
 
-def _some(array: Array) -> Array:
+def _subsample(array: Array) -> Array:
     """So many values as tell; a mask of many classes has millions."""
-    if array.size <= _TELLING:
+    if array.size <= _MAX_COMPARED_VALUES:
         return array
-    return array.reshape(-1)[np.random.default_rng(0).integers(0, array.size, _TELLING)]
+    return array.reshape(-1)[np.random.default_rng(0).integers(0, array.size, _MAX_COMPARED_VALUES)]
 
 
-def largest(array: Array) -> float:
+def max_magnitude(array: Array) -> float:
     """The largest magnitude among the finite values; 0 without any."""
     if array.dtype.kind == "S":
         return 0.0
-    array = _some(array)
+    array = _subsample(array)
     return float(np.abs(array[np.isfinite(array)]).max(initial=0))
 
 
@@ -178,13 +182,19 @@ def check_outputs(member: str, answers: Sequence[Array], outputs: Sequence[Tenso
     if len(answers) != len(outputs):
         raise ModelInvalidError(f"member '{member}': {len(answers)} outputs, expected {len(outputs)}; see `outputs`")
     for answer, spec in zip(answers, outputs, strict=True):
-        if answer.shape != (rows, *spec.shape) and (answer.shape[:1] != (rows,) or not _fits(answer.shape[1:], spec)):
+        if answer.shape != (rows, *spec.shape) and (
+            answer.shape[:1] != (rows,) or not _matches_spec(answer.shape[1:], spec)
+        ):
             expected = ", ".join(map(str, (rows, *spec.shape)))
             found = ", ".join(map(str, answer.shape))
             raise ModelInvalidError(
                 f"member '{member}': output '{spec.name}' has shape [{found}], expected [{expected}] (batch first)"
                 + ("" if spec.fixed else f", variable dimensions from 1 to {spec.max_length}")
-                + ("; if it has other classes, name them in the member's `classes`" if spec.classes else _OTHER_OUTPUT)
+                + (
+                    "; if it has other classes, name them in the member's `classes`"
+                    if spec.classes
+                    else _OUTPUT_SHAPE_HINT
+                )
             )
         if answer.dtype != dtype_of(spec):
             raise ModelInvalidError(
@@ -193,7 +203,7 @@ def check_outputs(member: str, answers: Sequence[Array], outputs: Sequence[Tenso
             )
 
 
-def bad_rows(answers: Sequence[Array]) -> NDArray[np.bool_] | None:
+def find_non_finite_rows(answers: Sequence[Array]) -> NDArray[np.bool_] | None:
     """Which rows hold a NaN or an infinity in any output; None if none does.
 
     The common case costs one reduction: a sum of squares is finite only if all its terms are. Where it overflows, the
@@ -208,7 +218,7 @@ def bad_rows(answers: Sequence[Array]) -> NDArray[np.bool_] | None:
     return bad if bad is not None and bad.any() else None
 
 
-def unexplained(bad: NDArray[np.bool_] | None, inputs: Sequence[Array]) -> NDArray[np.bool_] | None:
+def exclude_nan_inputs(bad: NDArray[np.bool_] | None, inputs: Sequence[Array]) -> NDArray[np.bool_] | None:
     """Of bad rows those that did not come with a NaN already: what is missing in a row may be missing in its answer."""
     if bad is None:
         return None
@@ -218,23 +228,23 @@ def unexplained(bad: NDArray[np.bool_] | None, inputs: Sequence[Array]) -> NDArr
     return bad if bad.any() else None
 
 
-def failure(error: BaseException, message: str) -> EnsembleError:
+def classify_error(error: BaseException, message: str) -> EnsembleError:
     """Classify an exception that a model or its library raised.
 
     Lack of memory, a GPU that cannot be used now, or else a model of no use.
     """
-    if lacks_memory(error):
+    if is_out_of_memory(error):
         return OutOfMemoryError(message)
     return (DeviceUnavailableError if gpu_unavailable(error) else ModelInvalidError)(message)
 
 
-def lacks_memory(error: BaseException) -> bool:
+def is_out_of_memory(error: BaseException) -> bool:
     """Whether an exception tells of lacking memory; torch and ONNX Runtime have no common class for it."""
     text = f"{type(error).__name__} {error}".lower()
-    return isinstance(error, MemoryError) or any(phrase in text for phrase in _NO_MEMORY)
+    return isinstance(error, MemoryError) or any(phrase in text for phrase in _OUT_OF_MEMORY_PHRASES)
 
 
-_NO_MEMORY = (
+_OUT_OF_MEMORY_PHRASES = (
     "out of memory",
     "outofmemory",
     "can't allocate memory",
@@ -247,7 +257,7 @@ _NO_MEMORY = (
 )
 
 
-def first_line(error: BaseException) -> str:
+def summarize_error(error: BaseException) -> str:
     """An exception as one line: its class and the line of its message that tells the cause.
 
     That is the first that says something; the last where TorchScript puts its own traceback before it.
@@ -261,11 +271,11 @@ def first_line(error: BaseException) -> str:
     return f"{type(error).__name__}: {lines[0][:500]}"
 
 
-def _shape(spec: TensorSpec, rows: int, length: int) -> tuple[int, ...]:
+def _batch_shape(spec: TensorSpec, rows: int, length: int) -> tuple[int, ...]:
     return (rows, *(min(length, spec.max_length) if dim == -1 else dim for dim in spec.shape))
 
 
-def _fits(shape: tuple[int, ...], spec: TensorSpec) -> bool:
+def _matches_spec(shape: tuple[int, ...], spec: TensorSpec) -> bool:
     return len(shape) == len(spec.shape) and all(
         1 <= found <= spec.max_length if dim == -1 else found == dim
         for found, dim in zip(shape, spec.shape, strict=True)

@@ -9,7 +9,7 @@ import numpy as np
 from ensemble_runtime.config import Member, Predictions, TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.model import Array, Model
-from ensemble_runtime.members.postprocessing import Postprocessed
+from ensemble_runtime.members.postprocessing import PostprocessedModel
 
 
 def reorder_classes(
@@ -28,7 +28,7 @@ def reorder_classes(
     return _ReorderedClasses(outputs, member, model, logits=predictions is Predictions.LOGITS)
 
 
-class _ReorderedClasses(Postprocessed):
+class _ReorderedClasses(PostprocessedModel):
     def __init__(self, outputs: Sequence[TensorSpec], member: Member, model: Model, *, logits: bool) -> None:
         super().__init__(model)
         self._outputs = outputs
@@ -51,11 +51,11 @@ class _ReorderedClasses(Postprocessed):
             )
         mapped: Array = answer.take(self._places[output], axis=-1)
         if len(missing):
-            mapped[..., missing] = _unlikely(answer) if self._logits else 0
+            mapped[..., missing] = _negligible_logit(answer) if self._logits else 0
         return mapped
 
 
-def _unlikely(logits: Array) -> Array:
+def _negligible_logit(logits: Array) -> Array:
     """For each row a logit that its softmax makes 0; finite, as answers have to be."""
     if logits.dtype.kind != "f":
         return np.full((*logits.shape[:-1], 1), np.iinfo(logits.dtype).min, logits.dtype)

@@ -9,10 +9,10 @@ from ensemble_runtime.config import ModelSource
 from ensemble_runtime.document_base import Datatype, ModelFormat
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
 from ensemble_runtime.members.fold.architecture import architecture
-from ensemble_runtime.members.published import published, with_classes, with_length_of_sound
-from ensemble_runtime.members.repository import is_near, tokenizer_beside
-from ensemble_runtime.members.sample import sample
-from ensemble_runtime.members.signature import format_of, read_signature
+from ensemble_runtime.members.published import read_hub_metadata, with_audio_length, with_classes
+from ensemble_runtime.members.repository import find_tokenizer, has_sibling_files
+from ensemble_runtime.members.sample import sample_model
+from ensemble_runtime.members.signature import detect_format, read_signature
 from ensemble_runtime.members.storage import fetch
 from ensemble_runtime.model_description import DescribedModel, DescriptionRequest, Signature, TensorSignature
 
@@ -23,8 +23,8 @@ def describe(request: DescriptionRequest, cache: Path) -> Iterator[DescribedMode
     What a file does not tell of its inputs (a scripted torch model knows their names alone) is taken from the request,
     or else from the other files.
     """
-    paths = [_path(file, request, cache) for file in request.files]
-    found = [_signature(path) for path in paths]
+    paths = [_local_path(file, request, cache) for file in request.files]
+    found = [_try_read_signature(path) for path in paths]
     known = [signature for signature in found if isinstance(signature, Signature)]
     for file, path, signature in zip(request.files, paths, found, strict=True):
         if not isinstance(signature, Signature):
@@ -34,11 +34,13 @@ def describe(request: DescriptionRequest, cache: Path) -> Iterator[DescribedMode
             digest = request.digests.get(file)
             if digest is None:
                 digest = fetch(ModelSource(uri=path.as_uri(), format=signature.format), cache).sha256
-            whole = _completed(signature, known, request)
+            whole = _complete_signature(signature, known, request)
             address = file if file in request.digests else path.as_uri()
-            beside = published(address, cache)
-            seen = with_length_of_sound(sample(path, whole), whole, beside.sampling_rate)
-            wanted = request.tokenizers or (is_near(address) and any(x.name == "input_ids" for x in whole.inputs))
+            beside = read_hub_metadata(address, cache)
+            seen = with_audio_length(sample_model(path, whole), whole, beside.sampling_rate)
+            wanted = request.tokenizers or (
+                has_sibling_files(address) and any(x.name == "input_ids" for x in whole.inputs)
+            )
             yield DescribedModel(
                 file=file,
                 sha256=digest,
@@ -46,29 +48,29 @@ def describe(request: DescriptionRequest, cache: Path) -> Iterator[DescribedMode
                 signature=whole,
                 sample=with_classes(seen, beside.classes),
                 images=beside.images,
-                tokenizer=tokenizer_beside(address, cache) if wanted else None,
+                tokenizer=find_tokenizer(address, cache) if wanted else None,
                 pairs=beside.pairs,
             )
         except EnsembleError as error:
             yield DescribedModel(file=file, refused=str(error))
 
 
-def _path(file: str, request: DescriptionRequest, cache: Path) -> Path:
+def _local_path(file: str, request: DescriptionRequest, cache: Path) -> Path:
     """Where a file is on this machine."""
     if file not in request.digests:
         return Path(file).absolute()
     return fetch(ModelSource(uri=file, format=ModelFormat.ONNX, sha256=request.digests[file]), cache).path
 
 
-def _signature(path: Path) -> Signature | str:
+def _try_read_signature(path: Path) -> Signature | str:
     """The description of a file, or why it is no model."""
     try:
-        return read_signature(path, format_of(path))
+        return read_signature(path, detect_format(path))
     except ModelInvalidError as error:
         return str(error)
 
 
-def _completed(signature: Signature, others: Sequence[Signature], request: DescriptionRequest) -> Signature:
+def _complete_signature(signature: Signature, others: Sequence[Signature], request: DescriptionRequest) -> Signature:
     """A signature whose inputs all have a shape and a datatype.
 
     Raises:
@@ -83,13 +85,13 @@ def _completed(signature: Signature, others: Sequence[Signature], request: Descr
             datatype = tensor.datatype or Datatype.FP32
             inputs.append(tensor.model_copy(update={"shape": (-1, *stated), "datatype": datatype}))
         elif tensor.shape is None or tensor.datatype is None:
-            inputs.append(_borrowed(tensor, place, len(signature.inputs), others))
+            inputs.append(_infer_from_others(tensor, place, len(signature.inputs), others))
         else:
             inputs.append(tensor)
     return signature.model_copy(update={"inputs": tuple(inputs)})
 
 
-def _borrowed(tensor: TensorSignature, place: int, count: int, others: Sequence[Signature]) -> TensorSignature:
+def _infer_from_others(tensor: TensorSignature, place: int, count: int, others: Sequence[Signature]) -> TensorSignature:
     """The input of another file that has the same name, or else the same place."""
     whole = [other.inputs for other in others if all(x.shape is not None and x.datatype for x in other.inputs)]
     alike = [x for inputs in whole for x in inputs if x.name == tensor.name]

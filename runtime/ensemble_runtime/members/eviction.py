@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from io import BufferedReader
 from pathlib import Path
 
-from ensemble_runtime.members.side_files import SUFFIX
+from ensemble_runtime.members.side_files import EXTERNAL_DATA_SUFFIX
 
 _PARTIAL_PREFIX = "fetch-"
 """Files of this prefix are still being fetched, or were when their process died."""
@@ -77,7 +77,7 @@ class _CacheEntry:
 
 def _list_entries(cache: Path) -> Iterator[_CacheEntry]:
     for path in (*cache.glob("sha256/??/*"), *cache.glob(f"{_PARTIAL_PREFIX}*")):
-        if path.suffix in (_LOCK_SUFFIX, SUFFIX):
+        if path.suffix in (_LOCK_SUFFIX, EXTERNAL_DATA_SUFFIX):
             continue
         try:
             status = path.stat()
@@ -89,7 +89,7 @@ def _list_entries(cache: Path) -> Iterator[_CacheEntry]:
 
 def _side_folder(path: Path) -> Path:
     """The folder of an entry's side files."""
-    return path.with_name(path.name + SUFFIX)
+    return path.with_name(path.name + EXTERNAL_DATA_SUFFIX)
 
 
 def _try_evict(path: Path) -> bool:

@@ -21,10 +21,10 @@ from transformers.utils import cached_file
 
 from ensemble_runtime.config import Schema
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
-from ensemble_runtime.members.checks import difference, first_line
-from ensemble_runtime.members.published import images_of
-from ensemble_runtime.members.tokenizer import TOKENS
-from ensemble_runtime.model_description import ImagePreparation
+from ensemble_runtime.members.checks import relative_difference, summarize_error
+from ensemble_runtime.members.published import parse_image_preprocessing
+from ensemble_runtime.members.tokenizer import TOKEN_TENSORS
+from ensemble_runtime.model_description import ImagePreprocessing
 
 _HEADS = ("ForSequenceClassification", "ForTokenClassification")
 """Of a model whose class ends so, the scores count; of any other, what it makes of a text before its head."""
@@ -51,7 +51,7 @@ class _Pooling:
     normalized: bool
 
 
-class _Answers(torch.nn.Module):  # type: ignore[misc]
+class _TextHead(torch.nn.Module):  # type: ignore[misc]
     """A model that answers one tensor."""
 
     def __init__(self, model: Any, pooling: _Pooling | None) -> None:
@@ -73,7 +73,7 @@ class _Answers(torch.nn.Module):  # type: ignore[misc]
         return torch.nn.functional.normalize(text, dim=-1) if self.pooling.normalized else text
 
 
-class _Scores(torch.nn.Module):  # type: ignore[misc]
+class _ImageHead(torch.nn.Module):  # type: ignore[misc]
     """A classifier of images that answers one tensor."""
 
     def __init__(self, model: Any) -> None:
@@ -105,19 +105,19 @@ def export(request: ExportRequest) -> dict[str, str]:
         warnings.simplefilter("ignore")
         try:
             config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False, **said)
-            puts_out = _exporter(config)(name, said, config, folder)
+            puts_out = _select_exporter(config)(name, said, config, folder)
         except (ModelInvalidError, ModelUnavailableError):
             raise
         except OSError as error:
-            raise ModelUnavailableError(f"{request.repository}: {first_line(error)}") from error
+            raise ModelUnavailableError(f"{request.repository}: {summarize_error(error)}") from error
         except ImportError as error:  # which package, and how to install it, in lines of their own
             raise ModelInvalidError(f"{request.repository}: {' '.join(str(error).split())[:300]}") from error
         except Exception as error:  # transformers and torch raise whatever they like
-            raise ModelInvalidError(f"{request.repository}: cannot be exported: {first_line(error)}") from error
+            raise ModelInvalidError(f"{request.repository}: cannot be exported: {summarize_error(error)}") from error
     return {"file": str(folder / "model.onnx"), "output": puts_out}
 
 
-def _exporter(config: Any) -> Callable[[str, Mapping[str, str], Any, Path], str]:
+def _select_exporter(config: Any) -> Callable[[str, Mapping[str, str], Any, Path], str]:
     if config.model_type == "timm_wrapper":
         return _export_timm
     return _export_images if (config.architectures or [""])[0].endswith("ForImageClassification") else _export_texts
@@ -130,26 +130,28 @@ def _export_texts(name: str, said: Mapping[str, str], config: Any, folder: Path)
             f"{name}: its tokenizer has no token to pad with, as of models that write text; set `pad_token`, save the "
             "tokenizer beside the model, and export that folder"
         )
-    model, puts_out = _opened(name, said, config)
+    model, puts_out = _load_text_model(name, said, config)
     folder.mkdir(parents=True, exist_ok=True)
     tokenizer.save_pretrained(folder)
     model.model.config.save_pretrained(folder)
 
     def given(texts: Sequence[str]) -> _Tensors:
         tokens = tokenizer(texts, return_tensors="pt", padding=True)
-        return {name: tokens[name] for name in TOKENS if name in tokens}
+        return {name: tokens[name] for name in TOKEN_TENSORS if name in tokens}
 
     traced, tried = map(given, _EXAMPLES)
-    _write(model, traced, tried, {0: "rows", 1: "tokens"}, puts_out, folder / "model.onnx")
+    _export_and_verify(model, traced, tried, {0: "rows", 1: "tokens"}, puts_out, folder / "model.onnx")
     return puts_out
 
 
 def _export_images(name: str, said: Mapping[str, str], config: Any, folder: Path) -> str:
     processor = cached_file(name, _PROCESSOR, _raise_exceptions_for_missing_entries=False, **said)
-    images = None if processor is None else images_of(json.loads(Path(processor).read_bytes()))
+    images = None if processor is None else parse_image_preprocessing(json.loads(Path(processor).read_bytes()))
     if processor is None or images is None:
         raise ModelInvalidError(f"{name}: no {_PROCESSOR} says which pixels it takes of an image")
-    puts_out = _write_classifier(_loaded(getattr(transformers, config.architectures[0]), name, said), images, folder)
+    puts_out = _write_classifier(
+        _load_pretrained(getattr(transformers, config.architectures[0]), name, said), images, folder
+    )
     copyfile(processor, folder / _PROCESSOR)
     return puts_out
 
@@ -160,36 +162,36 @@ def _export_timm(name: str, said: Mapping[str, str], config: Any, folder: Path) 
         raise ModelInvalidError(f"{name}: its config.json points to another model or a checkpoint; save it whole")
     if not config.num_labels:
         raise ModelInvalidError(f"{name}: has no classes, only features; train a classifier on it, and export that")
-    images = images_of(config.to_dict())
+    images = parse_image_preprocessing(config.to_dict())
     if images is None:
         raise ModelInvalidError(f"{name}: no `pretrained_cfg` in config.json says which pixels it takes of an image")
     if config.model_args:  # timm notes it of a head that was trained anew, and transformers would pass it twice
         config.model_args.pop("num_classes", None)
-    model = _loaded(transformers.TimmWrapperForImageClassification, name, {**said, "config": config})
+    model = _load_pretrained(transformers.TimmWrapperForImageClassification, name, {**said, "config": config})
     return _write_classifier(model, images, folder)
 
 
-def _write_classifier(model: Any, images: ImagePreparation, folder: Path) -> str:
+def _write_classifier(model: Any, images: ImagePreprocessing, folder: Path) -> str:
     folder.mkdir(parents=True, exist_ok=True)
     model.config.save_pretrained(folder)
     pixels = torch.rand(5, 3, images.height, images.width, generator=torch.Generator().manual_seed(0))
     traced, tried = ({"pixel_values": part} for part in (pixels[:2], pixels[2:]))
-    _write(_Scores(model.eval()), traced, tried, {0: "rows"}, "logits", folder / "model.onnx")
+    _export_and_verify(_ImageHead(model.eval()), traced, tried, {0: "rows"}, "logits", folder / "model.onnx")
     return "logits"
 
 
-def _opened(name: str, said: Mapping[str, str], config: Any) -> tuple[_Answers, str]:
+def _load_text_model(name: str, said: Mapping[str, str], config: Any) -> tuple[_TextHead, str]:
     """The model of texts of a repository, and what its answer is called."""
     architecture = (config.architectures or [""])[0]
     if architecture.endswith(_HEADS):
-        return _Answers(_loaded(getattr(transformers, architecture), name, said).eval(), None), "logits"
-    model = _loaded(transformers.AutoModel, name, said, but="pooler")
-    pooling = _pooling(name, said)
+        return _TextHead(_load_pretrained(getattr(transformers, architecture), name, said).eval(), None), "logits"
+    model = _load_pretrained(transformers.AutoModel, name, said, but="pooler")
+    pooling = _read_pooling(name, said)
     encoder = model.get_encoder() if config.is_encoder_decoder else model
-    return _Answers(encoder.eval(), pooling), "sentence_embedding" if pooling else "last_hidden_state"
+    return _TextHead(encoder.eval(), pooling), "sentence_embedding" if pooling else "last_hidden_state"
 
 
-def _loaded(kind: Any, name: str, said: Mapping[str, Any], but: str | None = None) -> Any:
+def _load_pretrained(kind: Any, name: str, said: Mapping[str, Any], but: str | None = None) -> Any:
     """A model with all its weights, but for those of a part that is not needed."""
     model, loaded = kind.from_pretrained(
         name, dtype=torch.float32, use_safetensors=True, output_loading_info=True, **said
@@ -199,7 +201,7 @@ def _loaded(kind: Any, name: str, said: Mapping[str, Any], but: str | None = Non
     return model
 
 
-def _pooling(name: str, said: Mapping[str, str]) -> _Pooling | None:
+def _read_pooling(name: str, said: Mapping[str, str]) -> _Pooling | None:
     """None of a repository that is not one of sentence-transformers."""
 
     def read(file: str) -> Any:
@@ -224,7 +226,7 @@ def _pooling(name: str, said: Mapping[str, str]) -> _Pooling | None:
     return _Pooling(mode, "Normalize" in modules)
 
 
-def _write(
+def _export_and_verify(
     model: torch.nn.Module, traced: _Tensors, tried: _Tensors, axes: Mapping[int, str], puts_out: str, path: Path
 ) -> None:
     """Export a model, and see whether the file answers alike for other rows than those that were traced.
@@ -254,5 +256,5 @@ def _write(
         expected = model(**tried).numpy()
     session = onnxruntime.InferenceSession(path, providers=["CPUExecutionProvider"])
     found = session.run(None, {name: values.numpy() for name, values in tried.items()})
-    if (gap := difference([expected], found)) > 1e-3:
+    if (gap := relative_difference([expected], found)) > 1e-3:
         raise ModelInvalidError(f"the exported model answers otherwise, by {100 * gap:.1f} %")

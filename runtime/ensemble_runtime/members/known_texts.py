@@ -5,25 +5,25 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-_TEXT = 8  # of onnx.TensorProto.DataType
-_COUNTING = ("TfIdfVectorizer", "CountVectorizer")
+_STRING = 8  # of onnx.TensorProto.DataType
+_VECTORIZERS = ("TfIdfVectorizer", "CountVectorizer")
 """What takes any words, and puts out numbers."""
 
 
-def known_texts(graph: Any) -> dict[str, tuple[str, ...]]:
+def _example_texts(graph: Any) -> dict[str, tuple[str, ...]]:
     """A text for each place of a row, by the name of its input; nothing of those that take any text."""
     return {
         value.name: found
         for value in graph.input
-        if value.type.tensor_type.elem_type == _TEXT and (found := tuple(_encoded(graph, value.name)))
+        if value.type.tensor_type.elem_type == _STRING and (found := tuple(_encoder_categories(graph, value.name)))
     }
 
 
-def _encoded(graph: Any, name: str) -> Iterator[str]:
+def _encoder_categories(graph: Any, name: str) -> Iterator[str]:
     """A category of each encoder that reads an input, in the graph's order, which is that of the columns."""
     reached = {name}
     for node in graph.node:
-        if reached.isdisjoint(node.input) or node.op_type in _COUNTING:
+        if reached.isdisjoint(node.input) or node.op_type in _VECTORIZERS:
             continue
         if known := [text for attribute in node.attribute for text in _categories(attribute) if text]:
             yield known[0].decode(errors="replace")

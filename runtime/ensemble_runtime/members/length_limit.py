@@ -9,24 +9,24 @@ import numpy as np
 
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.checks import lacks_memory, random_rows
+from ensemble_runtime.members.checks import is_out_of_memory, random_rows
 from ensemble_runtime.members.model import Array, Model
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
-def longest_rows(model: Model, inputs: Sequence[TensorSpec]) -> int | None:
+def find_max_length(model: Model, inputs: Sequence[TensorSpec]) -> int | None:
     """The longest variable dimension that a model computes, found by trying; None where no input has any.
 
     One that takes no length at all is left to the warm-up, which tells why.
     """
-    most = _allowed(inputs)
-    if most is None or _takes(model, inputs, most):
+    most = _declared_max_length(inputs)
+    if most is None or _accepts_length(model, inputs, most):
         return most
     works, fails = 0, most
     while fails - works > 1:
         middle = 1 << (fails - 1).bit_length() - 1 if not works else (works + fails) // 2
-        if _takes(model, inputs, middle):
+        if _accepts_length(model, inputs, middle):
             works = middle
         else:
             fails = middle
@@ -39,26 +39,26 @@ def check_length(member: str, model: Model, inputs: Sequence[TensorSpec]) -> Non
     Raises:
         ModelInvalidError: It does not; the message tells what to write.
     """
-    longest = longest_rows(model, inputs)
-    if longest != _allowed(inputs):
-        raise ModelInvalidError(f"member '{member}': {_remedy(inputs, longest)}")
+    longest = find_max_length(model, inputs)
+    if longest != _declared_max_length(inputs):
+        raise ModelInvalidError(f"member '{member}': {_length_hint(inputs, longest)}")
 
 
 def limit_length(member: str, model: Model, inputs: Sequence[TensorSpec]) -> Model:
     """A model that refuses longer rows than it takes in words that tell how many these are."""
     try:
-        longest = longest_rows(model, inputs)
+        longest = find_max_length(model, inputs)
     except Exception as error:
-        if lacks_memory(error):  # for the longest rows; shorter ones may have room
+        if is_out_of_memory(error):  # for the longest rows; shorter ones may have room
             return model
         raise
-    if longest is None or longest == _allowed(inputs):
+    if longest is None or longest == _declared_max_length(inputs):
         return model
-    log.warning("member '%s': %s", member, _remedy(inputs, longest))
-    return _Bounded(model, inputs, longest)
+    logger.warning("member '%s': %s", member, _length_hint(inputs, longest))
+    return _LengthLimitedModel(model, inputs, longest)
 
 
-class _Bounded:
+class _LengthLimitedModel:
     def __init__(self, model: Model, inputs: Sequence[TensorSpec], longest: int) -> None:
         self._model, self._inputs, self._longest = model, inputs, longest
 
@@ -71,21 +71,21 @@ class _Bounded:
         return self._model.predict(inputs)
 
 
-def _allowed(inputs: Sequence[TensorSpec]) -> int | None:
+def _declared_max_length(inputs: Sequence[TensorSpec]) -> int | None:
     return max((spec.max_length for spec in inputs if not spec.fixed), default=None)
 
 
-def _remedy(inputs: Sequence[TensorSpec], longest: int | None) -> str:
+def _length_hint(inputs: Sequence[TensorSpec], longest: int | None) -> str:
     place = next(i for i, spec in enumerate(inputs) if not spec.fixed and spec.max_length > (longest or 0))
     return f"takes at most {longest} elements of '{inputs[place].name}' a row; set inputs[{place}].maxLength: {longest}"
 
 
-def _takes(model: Model, inputs: Sequence[TensorSpec], length: int) -> bool:
+def _accepts_length(model: Model, inputs: Sequence[TensorSpec], length: int) -> bool:
     random = np.random.default_rng(0)
     try:
         model.predict([random_rows(spec, 1, length, random) for spec in inputs])
     except Exception as error:
-        if lacks_memory(error):
+        if is_out_of_memory(error):
             raise
         return False
     return True

@@ -12,13 +12,13 @@ from pydantic import Field
 
 from ensemble_runtime.config import Device, Member, Schema, TensorSpec
 from ensemble_runtime.devices.binding import bind
-from ensemble_runtime.members.checks import first_line, lacks_memory, random_rows
-from ensemble_runtime.members.length_limit import longest_rows
-from ensemble_runtime.members.loading import load
+from ensemble_runtime.members.checks import is_out_of_memory, random_rows, summarize_error
+from ensemble_runtime.members.length_limit import find_max_length
+from ensemble_runtime.members.loading import load_member
 from ensemble_runtime.members.model import Model
 from ensemble_runtime.members.storage import fetch_member, is_available_locally, verified_prepare_path
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 class LengthsRequest(Schema):
@@ -30,7 +30,7 @@ class LengthsRequest(Schema):
     device: Device
 
 
-def lengths(request: LengthsRequest, cache: Path) -> Iterator[dict[str, Any]]:
+def measure_lengths(request: LengthsRequest, cache: Path) -> Iterator[dict[str, Any]]:
     """Run each member whose file is on this machine; nothing is downloaded.
 
     Yields:
@@ -46,30 +46,34 @@ def lengths(request: LengthsRequest, cache: Path) -> Iterator[dict[str, Any]]:
         if all(is_available_locally(source, cache) for source in member.sources):
             found = fetch_member(member, cache)
             prepare = verified_prepare_path(found)
-            model = load(member, found.path, request.inputs, request.outputs, request.device, prepare=prepare)
+            model = load_member(member, found.path, request.inputs, request.outputs, request.device, prepare=prepare)
             try:
-                longest = longest_rows(model, request.inputs)
+                longest = find_max_length(model, request.inputs)
             except Exception as error:
-                if not lacks_memory(error):
+                if not is_out_of_memory(error):
                     raise
-                log.warning("member '%s': no room here for its longest rows: %s", member.name, first_line(error))
+                logger.warning(
+                    "member '%s': no room here for its longest rows: %s", member.name, summarize_error(error)
+                )
                 continue
-            outputs = {} if longest is None else _longest_answers(model, request.inputs, request.outputs, longest)
+            outputs = {} if longest is None else _max_output_lengths(model, request.inputs, request.outputs, longest)
             yield {"member": member.name, "maxLength": longest, "outputs": outputs}
 
 
-def _longest_answers(
+def _max_output_lengths(
     model: Model, inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec], length: int
 ) -> dict[str, int]:
     """What the longest rows give, where that follows from their length: as much, or less by strides.
 
     Learnt from two lengths, since the number of e.g. the boxes that are found in a row follows from what is in it.
     """
-    whole, half = (_sizes(model, inputs, outputs, size) for size in (length, length // 2))
+    whole, half = (_output_lengths(model, inputs, outputs, size) for size in (length, length // 2))
     return {name: size for name, size in whole.items() if abs(2 * half.get(name, 0) - size) <= 4 < size}
 
 
-def _sizes(model: Model, inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec], length: int) -> dict[str, int]:
+def _output_lengths(
+    model: Model, inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec], length: int
+) -> dict[str, int]:
     """The longest variable dimension of each output for a row of a length."""
     random = np.random.default_rng(0)
     try:

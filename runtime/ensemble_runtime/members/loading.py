@@ -9,19 +9,19 @@ from typing import TYPE_CHECKING
 
 from ensemble_runtime.config import Device, Member, ModelFormat, Predictions, TensorSpec
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.extras import remedy
+from ensemble_runtime.extras import install_hint
 from ensemble_runtime.members.class_order import reorder_classes
 from ensemble_runtime.members.findings import Findings
 from ensemble_runtime.members.length_limit import limit_length
 from ensemble_runtime.members.model import Model
 from ensemble_runtime.members.predictions import convert_predictions
-from ensemble_runtime.members.row_independence import row_by_row
-from ensemble_runtime.members.shared_rows import SharedRows
+from ensemble_runtime.members.row_independence import ensure_row_independence
+from ensemble_runtime.members.shared_rows import PreprocessCache
 
 if TYPE_CHECKING:
-    from ensemble_runtime.members.prepared_model import PreparedModel
+    from ensemble_runtime.members.prepared_model import PreprocessedModel
 
-__all__ = ["Model", "libraries", "libraries_of", "load"]
+__all__ = ["Model", "format_modules", "load_member", "preload_modules"]
 
 _TORCH = (
     "ensemble_runtime.members.torch_model",
@@ -40,18 +40,18 @@ _LIBRARIES = {
 }
 
 
-def libraries_of(members: Iterable[Member]) -> tuple[str, ...]:
+def preload_modules(members: Iterable[Member]) -> tuple[str, ...]:
     """Modules to import ahead, in a process that forks others: those that loading these members would import."""
-    return libraries({source.format for member in members for source in member.sources})
+    return format_modules({source.format for member in members for source in member.sources})
 
 
-def libraries(formats: Iterable[ModelFormat]) -> tuple[str, ...]:
+def format_modules(formats: Iterable[ModelFormat]) -> tuple[str, ...]:
     """The same of members in these formats."""
     needed = [module for model_format in sorted(formats) for module in _LIBRARIES[model_format]]
     return tuple(dict.fromkeys([*needed, "numpy.random"]))  # the last for made-up rows
 
 
-def load(
+def load_member(
     member: Member,
     path: Path,
     inputs: tuple[TensorSpec, ...],
@@ -59,7 +59,7 @@ def load(
     device: Device,
     predictions: Predictions | None = None,
     prepare: Path | None = None,
-    shared: SharedRows | None = None,
+    shared: PreprocessCache | None = None,
     findings: Findings | None = None,
 ) -> Model:
     """Load a model onto the device that this process is bound to (`devices.binding.bind` comes first).
@@ -86,37 +86,37 @@ def load(
     try:
         prepared = None
         if member.prepare is None:
-            loaded = _loaded(member, path, inputs, outputs, device, findings=findings)
+            loaded = _load_file(member, path, inputs, outputs, device, findings=findings)
         else:
             assert prepare is not None, "fetched with the model"
             loaded = prepared = _behind(member.prepare.format)(
-                member, (path, prepare), inputs, outputs, device, partial(_loaded, findings=findings)
+                member, (path, prepare), inputs, outputs, device, partial(_load_file, findings=findings)
             )
-        model = row_by_row(member, loaded, inputs, device, findings)
+        model = ensure_row_independence(member, loaded, inputs, device, findings)
         if prepared is model and prepared is not None and shared is not None and not member.rows_interact:
             prepared.share(shared)
         model = limit_length(member.name, model, inputs) if predictions else model
-        return to_combine(predictions, member, model, inputs, outputs)
+        return add_postprocessing(predictions, member, model, inputs, outputs)
     except (ModelInvalidError, OutOfMemoryError, DeviceUnavailableError) as error:
         raise type(error)(f"member '{member.name}': {error}") from error
     except ImportError as error:
         raise ModelInvalidError(
-            f"member '{member.name}': `model.format` {member.model.format} needs a package: {remedy(error) or error}"
+            f"member '{member.name}': `model.format` {member.model.format} needs a package: {install_hint(error) or error}"
         ) from error
 
 
-def _behind(prepare: ModelFormat) -> Callable[..., PreparedModel]:
+def _behind(prepare: ModelFormat) -> Callable[..., PreprocessedModel]:
     """What loads a model behind a file that prepares its inputs; imported here, since most members do without."""
     if prepare is ModelFormat.TOKENIZER:
-        from ensemble_runtime.members.text_model import behind_tokenizer
+        from ensemble_runtime.members.text_model import load_with_tokenizer
 
-        return behind_tokenizer
-    from ensemble_runtime.members.prepared_model import with_preparation
+        return load_with_tokenizer
+    from ensemble_runtime.members.prepared_model import load_with_graph
 
-    return with_preparation
+    return load_with_graph
 
 
-def to_combine(
+def add_postprocessing(
     predictions: Predictions | None,
     member: Member,
     model: Model,
@@ -128,7 +128,7 @@ def to_combine(
     return reorder_classes(outputs, member, model, predictions)
 
 
-def _loaded(
+def _load_file(
     member: Member,
     path: Path,
     inputs: tuple[TensorSpec, ...],
@@ -146,9 +146,9 @@ def _loaded(
                 model = OnnxModel(member, path, inputs, outputs, device, any_batch=False)
                 if model.fixed_batch is None:
                     return model
-                from ensemble_runtime.members.fixed_batch import of_any_batch
+                from ensemble_runtime.members.fixed_batch import with_dynamic_batch
 
-                return of_any_batch(model, (member, path, inputs, outputs, device))
+                return with_dynamic_batch(model, (member, path, inputs, outputs, device))
             case ModelFormat.TORCH_EXPORT | ModelFormat.TORCH_SCRIPT:
                 from ensemble_runtime.members.torch_model import load_torch
 
@@ -156,6 +156,8 @@ def _loaded(
             case ModelFormat.TOKENIZER:
                 raise ModelInvalidError("a tokenizer predicts nothing; it belongs into a member's `prepare`")
     except ModelInvalidError as error:
-        from ensemble_runtime.members.signature import mistaken  # here: most files are what they are said to be
+        from ensemble_runtime.members.signature import (
+            explain_format_mismatch,  # here: most files are what they are said to be
+        )
 
-        raise ModelInvalidError(mistaken(path, member.model.format) or str(error)) from error
+        raise ModelInvalidError(explain_format_mismatch(path, member.model.format) or str(error)) from error

@@ -12,10 +12,10 @@ from functools import cache
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
-def matched(
+def match_tensors(
     what: str, found: Sequence[str | None], specs: Sequence[TensorSpec], chosen: Mapping[str, str]
 ) -> list[int]:
     """The place among the model's tensors of each of the manifest's.
@@ -31,9 +31,11 @@ def matched(
     Raises:
         ModelInvalidError: what fits together is open; the message lists the candidates, and the field that decides.
     """
-    places = {name: _chosen(what, found, name, wanted) for name, wanted in chosen.items()}
+    places = {name: _resolve_override(what, found, name, wanted) for name, wanted in chosen.items()}
     if unknown := places.keys() - {spec.name for spec in specs}:
-        raise ModelInvalidError(f"`{what}` names {_list(sorted(unknown))}; the manifest has {_names(specs)}")
+        raise ModelInvalidError(
+            f"`{what}` names {_format_names(sorted(unknown))}; the manifest has {_format_spec_names(specs)}"
+        )
     by_name = {name: place for place, name in enumerate(found) if name is not None}
     for spec in specs:
         if spec.name in by_name and by_name[spec.name] not in places.values():
@@ -41,21 +43,23 @@ def matched(
     open_specs = [spec for spec in specs if spec.name not in places]
     left = [place for place in range(len(found)) if place not in places.values()]
     if open_specs:
-        places |= zip((spec.name for spec in open_specs), _rest(what, found, specs, open_specs, left), strict=True)
+        places |= zip(
+            (spec.name for spec in open_specs), _match_remaining(what, found, specs, open_specs, left), strict=True
+        )
     elif what == "inputs" and left:
-        raise _mismatch(what, found, specs)
+        raise _mismatch_error(what, found, specs)
     return [places[spec.name] for spec in specs]
 
 
-def _chosen(what: str, found: Sequence[str | None], name: str, wanted: str) -> int:
+def _resolve_override(what: str, found: Sequence[str | None], name: str, wanted: str) -> int:
     if wanted in found:
         return found.index(wanted)
     if wanted.isdecimal() and int(wanted) < len(found):
         return int(wanted)
-    raise ModelInvalidError(f"`{what}.{name}`: the model has no '{wanted}'; it has {_found(found)}")
+    raise ModelInvalidError(f"`{what}.{name}`: the model has no '{wanted}'; it has {_format_model_names(found)}")
 
 
-def _rest(
+def _match_remaining(
     what: str,
     found: Sequence[str | None],
     specs: Sequence[TensorSpec],
@@ -65,44 +69,44 @@ def _rest(
     """Places for what no name has decided."""
     if len(open_specs) == len(left) == 1:
         if len(specs) > 1 and found[left[0]]:
-            _tell_of_last_pair(what, open_specs[0].name, str(found[left[0]]))
+            _warn_matched_by_elimination(what, open_specs[0].name, str(found[left[0]]))
         return left
     by_position = len(open_specs) == len(specs)  # no name of the one side is one of the other
     if by_position and len(left) == len(specs):
         return left
     if by_position and what == "outputs" and len(left) > len(specs) and not any(found):
         return left[: len(specs)]  # a tuple: what it is for comes first
-    raise _mismatch(what, found, specs)
+    raise _mismatch_error(what, found, specs)
 
 
 @cache
-def _tell_of_last_pair(what: str, ours: str, theirs: str) -> None:
+def _warn_matched_by_elimination(what: str, ours: str, theirs: str) -> None:
     """Warn, once a process, of two tensors that have nothing in common but that no other is left."""
-    log.warning(
+    logger.warning(
         "'%s' of the model stands for the manifest's '%s', since all others match by name; if that is something else, "
         "say which is which in the member's `%s`",
         *(theirs, ours, what),
     )
 
 
-def _mismatch(what: str, found: Sequence[str | None], specs: Sequence[TensorSpec]) -> ModelInvalidError:
-    counts = f"the model has {len(found)} {what}, the manifest has {len(specs)} ({_names(specs)})"
+def _mismatch_error(what: str, found: Sequence[str | None], specs: Sequence[TensorSpec]) -> ModelInvalidError:
+    counts = f"the model has {len(found)} {what}, the manifest has {len(specs)} ({_format_spec_names(specs)})"
     if not found:
         return ModelInvalidError(counts)
     example = f"{what}: {{{specs[-1].name}: {found[-1] or len(found) - 1}}}"
     return ModelInvalidError(
-        f"{counts}; the model's are {_found(found)}: say which is which in the member's `{what}`, e.g. {example}"
+        f"{counts}; the model's are {_format_model_names(found)}: say which is which in the member's `{what}`, e.g. {example}"
     )
 
 
-def _found(found: Sequence[str | None]) -> str:
-    return _list([name or f"unnamed {place}" for place, name in enumerate(found)])
+def _format_model_names(found: Sequence[str | None]) -> str:
+    return _format_names([name or f"unnamed {place}" for place, name in enumerate(found)])
 
 
-def _names(specs: Sequence[TensorSpec]) -> str:
-    return _list([spec.name for spec in specs])
+def _format_spec_names(specs: Sequence[TensorSpec]) -> str:
+    return _format_names([spec.name for spec in specs])
 
 
-def _list(names: Sequence[str]) -> str:
+def _format_names(names: Sequence[str]) -> str:
     shown = ", ".join(names[:12])
     return f"{shown} and {len(names) - 12} more" if len(names) > 12 else shown

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.texts import as_held
+from ensemble_runtime.members.texts import _encode_texts
 
 Array = NDArray[Any]
 
@@ -44,19 +44,19 @@ class Model(Protocol):
         """
 
 
-def as_declared(array: Array, spec: TensorSpec) -> Array:
+def cast_output(array: Array, spec: TensorSpec) -> Array:
     """The output in the datatype and with the axes that the manifest declares.
 
     Raises:
         ModelInvalidError: the cast would lose more than precision or range, e.g. FP32 to INT64.
     """
     if array.ndim != len(spec.shape) + 1:
-        array = with_axes(array, spec.shape)
+        array = reshape_unit_axes(array, spec.shape)
     wanted = _DTYPES[spec.datatype]
     if array.dtype == wanted:
         return array
     if spec.text:
-        return as_held(array, spec)
+        return _encode_texts(array, spec)
     if not np.can_cast(array.dtype, wanted, "same_kind"):
         found = "text" if array.dtype.kind == "O" else array.dtype.name
         raise ModelInvalidError(
@@ -66,7 +66,7 @@ def as_declared(array: Array, spec: TensorSpec) -> Array:
     return array.astype(wanted)
 
 
-def with_axes(array: Array, shape: Sequence[int]) -> Array:
+def reshape_unit_axes(array: Array, shape: Sequence[int]) -> Array:
     """Rows in a shape that differs by axes of length 1 alone, e.g. (rows,) as (rows, 1); any others as they are.
 
     Args:
@@ -74,13 +74,13 @@ def with_axes(array: Array, shape: Sequence[int]) -> Array:
         shape: What a row should have; -1 is variable.
     """
     row = array.shape[1:]
-    if not alike_but_for_ones(row, shape):
+    if not is_same_shape_squeezed(row, shape):
         return array
     sizes = iter([size for size in row if size != 1])
     return array.reshape(len(array), *(1 if size == 1 else next(sizes) for size in shape))
 
 
-def alike_but_for_ones(found: Sequence[int], shape: Sequence[int]) -> bool:
+def is_same_shape_squeezed(found: Sequence[int], shape: Sequence[int]) -> bool:
     """Whether two shapes of a row differ by axes of length 1 alone; -1 is any length."""
     some, others = ([size for size in sizes if size != 1] for sizes in (found, shape))
     return len(some) == len(others) and all(a == b or -1 in (a, b) for a, b in zip(some, others, strict=True))

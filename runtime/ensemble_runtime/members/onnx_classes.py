@@ -8,15 +8,15 @@ from typing import Any
 _FLOAT = 1  # of onnx.TensorProto.DataType
 
 
-def class_names(graph: Any) -> dict[str, tuple[str, ...]]:
+def _class_names(graph: Any) -> dict[str, tuple[str, ...]]:
     """What the columns of an output stand for, by the output's name.
 
     Dictionaries (ZipMap) tell it of their own; scores in a tensor have the classes of the graph's one classifier, or
     those among which the place of the highest score chooses.
     """
-    found = {node.output[0]: names for node in graph.node if node.op_type == "ZipMap" for names in _labels(node)}
-    classifiers = {names for node in graph.node if node.op_type.endswith("Classifier") for names in _labels(node)}
-    classifiers |= set(_chosen(graph))
+    found = {node.output[0]: names for node in graph.node if node.op_type == "ZipMap" for names in _node_labels(node)}
+    classifiers = {names for node in graph.node if node.op_type.endswith("Classifier") for names in _node_labels(node)}
+    classifiers |= set(_argmax_labels(graph))
     if len(classifiers) == 1:
         (names,) = classifiers
         for value in graph.output:
@@ -26,7 +26,7 @@ def class_names(graph: Any) -> dict[str, tuple[str, ...]]:
     return found
 
 
-def _chosen(graph: Any) -> Iterator[tuple[str, ...]]:
+def _argmax_labels(graph: Any) -> Iterator[tuple[str, ...]]:
     """Labels of which a graph puts out the one at the place of the highest score, as nets of scikit-learn do."""
     places = {output for node in graph.node if node.op_type == "ArgMax" for output in node.output}
     tensors = {tensor.name: tensor for tensor in graph.initializer}
@@ -37,7 +37,7 @@ def _chosen(graph: Any) -> Iterator[tuple[str, ...]]:
             yield tuple(texts) or tuple(map(str, labels.int32_data or labels.int64_data))
 
 
-def _labels(node: Any) -> Iterator[tuple[str, ...]]:
+def _node_labels(node: Any) -> Iterator[tuple[str, ...]]:
     for attribute in node.attribute:
         if attribute.name.startswith("classlabels") and (attribute.ints or attribute.strings):
             yield tuple(x.decode(errors="replace") for x in attribute.strings) or tuple(map(str, attribute.ints))

@@ -17,9 +17,9 @@ from onnx import TensorProto, helper, numpy_helper
 from onnx.external_data_helper import load_external_data_for_model
 
 from ensemble_runtime.members.fold.sums import Terms
-from ensemble_runtime.members.side_files import folder_of, side_files
+from ensemble_runtime.members.side_files import external_data_files, external_data_folder
 
-_ROWS = "rows"
+_BATCH_DIM = "rows"
 
 
 def read_graph(path: Path) -> Any:
@@ -27,7 +27,7 @@ def read_graph(path: Path) -> Any:
     return onnx.load(str(path), load_external_data=False)
 
 
-def read_whole_graph(path: Path) -> Any:
+def read_graph_with_weights(path: Path) -> Any:
     """The file's graph with its weights, also those in side files.
 
     Raises:
@@ -35,12 +35,12 @@ def read_whole_graph(path: Path) -> Any:
         Exception: whatever `onnx` raises.
     """
     model = read_graph(path)
-    if side_files(path):
-        load_external_data_for_model(model, str(folder_of(path)))
+    if external_data_files(path):
+        load_external_data_for_model(model, str(external_data_folder(path)))
     return model
 
 
-def without_maps(model: Any) -> dict[str, tuple[str, ...]]:
+def remove_zipmaps(model: Any) -> dict[str, tuple[str, ...]]:
     """Put out the tensors that ZipMap makes dictionaries of, under the names that these had.
 
     scikit-learn's exporters write it for the probabilities of each class.
@@ -59,7 +59,7 @@ def without_maps(model: Any) -> dict[str, tuple[str, ...]]:
     return classes
 
 
-def with_initializers(content: bytes) -> Any:
+def constants_to_initializers(content: bytes) -> Any:
     """A graph whose constant tensors are initializers, as the weights of other exporters are."""
     model = onnx.load_from_string(content)
     graph = model.graph
@@ -74,7 +74,7 @@ def with_initializers(content: bytes) -> Any:
     return model
 
 
-def converted(path: Path, changed: Any, wanted: Mapping[str, np.dtype[Any]]) -> Any:
+def cast_graph_io(path: Path, changed: Any, wanted: Mapping[str, np.dtype[Any]]) -> Any:
     """A graph whose inputs and outputs have other types, converted where it computes.
 
     Args:
@@ -85,7 +85,7 @@ def converted(path: Path, changed: Any, wanted: Mapping[str, np.dtype[Any]]) -> 
     Returns:
         The changed graph as it was given where all types are so already.
     """
-    model = _copied(path, changed)
+    model = _copy_or_read(path, changed)
     graph, any_other = model.graph, False
     for value in (*graph.input, *graph.output):
         own, is_input = value.type.tensor_type.elem_type, value in graph.input
@@ -93,7 +93,7 @@ def converted(path: Path, changed: Any, wanted: Mapping[str, np.dtype[Any]]) -> 
         if kind == own:
             continue
         inner = f"{value.name}:converted"
-        rename(graph, value.name, inner)
+        rename_tensor(graph, value.name, inner)
         ends = ([value.name], [inner]) if is_input else ([inner], [value.name])
         cast = helper.make_node("Cast", *ends, to=own if is_input else kind)
         graph.node.insert(0 if is_input else len(graph.node), cast)
@@ -101,7 +101,7 @@ def converted(path: Path, changed: Any, wanted: Mapping[str, np.dtype[Any]]) -> 
     return model if any_other else changed
 
 
-def with_sums(path: Path, changed: Any, tensors: Sequence[str], terms: Sequence[Terms]) -> Any:
+def add_sum_outputs(path: Path, changed: Any, tensors: Sequence[str], terms: Sequence[Terms]) -> Any:
     """A graph that also puts out sums of its outputs, which `sum_name` names.
 
     Args:
@@ -110,7 +110,7 @@ def with_sums(path: Path, changed: Any, tensors: Sequence[str], terms: Sequence[
         tensors: The outputs, in the order that the terms count in.
         terms: Of each sum.
     """
-    model = _copied(path, changed)
+    model = _copy_or_read(path, changed)
     graph = model.graph
     for i, own in enumerate(terms):
         alike = next(value for value in graph.output if value.name == tensors[own[0][0]])
@@ -131,11 +131,11 @@ def sum_name(place: int) -> str:
     return f"sum/{place}"
 
 
-def _copied(path: Path, changed: Any) -> Any:
+def _copy_or_read(path: Path, changed: Any) -> Any:
     return read_graph(path) if changed is None else copy.deepcopy(changed)
 
 
-def rename(graph: Any, name: str, other: str) -> None:
+def rename_tensor(graph: Any, name: str, other: str) -> None:
     """Call a tensor otherwise wherever nodes make or read it."""
     for node in graph.node:
         for names in (node.input, node.output):
@@ -144,16 +144,16 @@ def rename(graph: Any, name: str, other: str) -> None:
                     names[place] = other
         for attribute in node.attribute:
             for inner in [attribute.g] if attribute.HasField("g") else attribute.graphs:
-                rename(inner, name, other)
+                rename_tensor(inner, name, other)
 
 
-def free_batch(model: Any, size: int) -> None:
+def make_batch_dynamic(model: Any, size: int) -> None:
     """Make the first axis variable in a graph that was exported for a number of rows, also where it is reshaped."""
     graph = model.graph
     for value in (*graph.input, *graph.output):
         dims = value.type.tensor_type.shape.dim
         if dims and dims[0].dim_value == size:
-            dims[0].dim_param = _ROWS
+            dims[0].dim_param = _BATCH_DIM
     del graph.value_info[:]
     shapes = {node.input[1] for node in graph.node if node.op_type == "Reshape" and len(node.input) > 1}
     for tensor in _constants(graph):

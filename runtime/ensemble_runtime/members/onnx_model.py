@@ -13,15 +13,21 @@ import onnxruntime
 from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
 from ensemble_runtime.devices.binding import threads
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
-from ensemble_runtime.members.batch_axis import Layout, Place, places_of, rows_first, rows_to_learn_from
-from ensemble_runtime.members.checks import failure, first_line, lacks_memory, made_up_rows
+from ensemble_runtime.members.batch_axis import (
+    BatchAxis,
+    BatchLayout,
+    batch_first_shape,
+    find_batch_axes,
+    probe_batch_size,
+)
+from ensemble_runtime.members.checks import classify_error, is_out_of_memory, summarize_error, synthetic_inputs
 from ensemble_runtime.members.fold.sums import Terms
-from ensemble_runtime.members.matching import matched
-from ensemble_runtime.members.model import Array, alike_but_for_ones, as_declared, dtype_of, with_axes
-from ensemble_runtime.members.onnx_operators import with_operators
-from ensemble_runtime.members.side_files import attached
-from ensemble_runtime.members.text_locale import with_plain_locale
-from ensemble_runtime.members.trial_opening import open_on_cores
+from ensemble_runtime.members.matching import match_tensors
+from ensemble_runtime.members.model import Array, cast_output, dtype_of, is_same_shape_squeezed, reshape_unit_axes
+from ensemble_runtime.members.onnx_operators import retry_with_extensions
+from ensemble_runtime.members.side_files import attach_external_data
+from ensemble_runtime.members.text_locale import with_portable_locale
+from ensemble_runtime.members.trial_opening import create_cpu_session
 
 _MAPS = "seq(map("
 _NUMPY_TYPES = {
@@ -100,27 +106,29 @@ class OnnxModel:
         tf32 = member.precision is not Precision.FP32_STRICT
         how = _SessionSettings(spins, tf32, stream, graphs, self._weights)
         if changed is None and any(spec.text for spec in inputs):
-            changed = with_plain_locale(path)
-        self._session = _session(path, device, changed, how)
-        if _matched("outputs", self._session.get_outputs(), outputs, member.outputs, _MAPS):
-            changed, self._session = _without_maps(path, device, changed, how)
-        if halves := [x.name for x in _tensors(self._session) if x.type == "tensor(bfloat16)"]:
-            from ensemble_runtime.members.onnx_graph import converted  # here: most members do without
+            changed = with_portable_locale(path)
+        self._session = _load_session(path, device, changed, how)
+        if _match_session_tensors("outputs", self._session.get_outputs(), outputs, member.outputs, _MAPS):
+            changed, self._session = _reload_without_zipmaps(path, device, changed, how)
+        if halves := [x.name for x in _session_tensors(self._session) if x.type == "tensor(bfloat16)"]:
+            from ensemble_runtime.members.onnx_graph import cast_graph_io  # here: most members do without
 
-            changed = converted(path, changed, dict.fromkeys(halves, np.dtype(np.float32)))
-            self._session = _session(path, device, changed, how)
-        found_inputs = _matched("inputs", self._session.get_inputs(), inputs, member.inputs)
-        found_outputs = _matched("outputs", self._session.get_outputs(), outputs, member.outputs)
+            changed = cast_graph_io(path, changed, dict.fromkeys(halves, np.dtype(np.float32)))
+            self._session = _load_session(path, device, changed, how)
+        found_inputs = _match_session_tensors("inputs", self._session.get_inputs(), inputs, member.inputs)
+        found_outputs = _match_session_tensors("outputs", self._session.get_outputs(), outputs, member.outputs)
         if stream is None:  # else its types are the manifest's, whatever it computes in
             _check_precision(member.precision, [*found_inputs, *found_outputs])
-        places = _places(found_inputs, inputs)
-        batches = [rows_first(x.shape, place)[0] for x, place in zip(found_inputs, places, strict=True) if x.shape]
+        places = _input_batch_axes(found_inputs, inputs)
+        batches = [
+            batch_first_shape(x.shape, place)[0] for x, place in zip(found_inputs, places, strict=True) if x.shape
+        ]
         self.fixed_batch = next((size for size in batches if isinstance(size, int)), None)
         """The only number of rows that it computes, where it was exported for one."""
         # In the manifest's order.
         self.input_names = [found.name for found in found_inputs]
         self.output_names = [found.name for found in found_outputs]
-        self._axes = list(map(_axes, found_inputs, places, inputs))
+        self._axes = list(map(_reshape_target, found_inputs, places, inputs))
         self._input_types = [_input_type(found, spec) for found, spec in zip(found_inputs, inputs, strict=True)]
         self._casts = any(axes is not None for axes in self._axes) or any(
             dtype_of(spec) != wanted for spec, wanted in zip(inputs, self._input_types, strict=True)
@@ -128,10 +136,10 @@ class OnnxModel:
         self._structured = any(not found.type.startswith("tensor(") for found in found_outputs)
         self._layout = None
         shapes = [found.shape or None for found in (*found_inputs, *found_outputs)]
-        if any(place != 0 for place in (*places, *places_of(shapes)[len(places) :])):
-            self._layout = Layout(places)
+        if any(place != 0 for place in (*places, *find_batch_axes(shapes)[len(places) :])):
+            self._layout = BatchLayout(places)
             with contextlib.suppress(Exception):  # one that does not run is for the warm-up to report
-                made_up = made_up_rows(self, inputs, rows_to_learn_from(inputs, outputs))
+                made_up = synthetic_inputs(self, inputs, probe_batch_size(inputs, outputs))
                 self._layout.learn(self._run, self._cast(made_up))
         return changed
 
@@ -160,11 +168,14 @@ class OnnxModel:
         names = *self.input_names, *self.output_names
         changed, self._session, self._run_options = self._changed, None, None
         if stream is not None:
-            from ensemble_runtime.members.onnx_graph import converted, with_sums  # here: members on cores do without
+            from ensemble_runtime.members.onnx_graph import (  # here: members on cores do without
+                add_sum_outputs,
+                cast_graph_io,
+            )
 
-            changed = converted(path, changed, dict(zip(names, map(dtype_of, (*inputs, *outputs)), strict=True)))
+            changed = cast_graph_io(path, changed, dict(zip(names, map(dtype_of, (*inputs, *outputs)), strict=True)))
             if terms:
-                changed = with_sums(path, changed, self.output_names, terms)
+                changed = add_sum_outputs(path, changed, self.output_names, terms)
         self._open(changed, stream, graphs=graphs)
         if graphs:
             self._run_options = run_options("-1")
@@ -177,7 +188,7 @@ class OnnxModel:
         answers = self._run(inputs) if self._layout is None else self._layout.run(self._run, inputs)
         if self._structured:
             answers = [_as_array(answer) for answer in answers]
-        return [as_declared(answer, spec) for answer, spec in zip(answers, self._outputs, strict=True)]
+        return [cast_output(answer, spec) for answer, spec in zip(answers, self._outputs, strict=True)]
 
     def _run(self, inputs: Sequence[Array]) -> Sequence[Any]:
         given = dict(zip(self.input_names, inputs, strict=True))
@@ -186,7 +197,7 @@ class OnnxModel:
 
     def _cast(self, inputs: Sequence[Array]) -> list[Array]:
         return [
-            (x if axes is None else with_axes(x, axes)).astype(wanted, copy=False)
+            (x if axes is None else reshape_unit_axes(x, axes)).astype(wanted, copy=False)
             for x, axes, wanted in zip(inputs, self._axes, self._input_types, strict=True)
         ]
 
@@ -198,7 +209,7 @@ def run_options(graph: str) -> Any:
     return chosen
 
 
-def options(device: Device, *, spins: bool = False) -> Any:
+def session_options(device: Device, *, spins: bool = False) -> Any:
     """How a session computes on a device."""
     chosen = onnxruntime.SessionOptions()
     chosen.intra_op_num_threads = threads(device)
@@ -212,7 +223,9 @@ def options(device: Device, *, spins: bool = False) -> Any:
     return chosen
 
 
-def providers(device: Device, stream: int | None = None, *, tf32: bool = True, graphs: bool = False) -> list[Any]:
+def execution_providers(
+    device: Device, stream: int | None = None, *, tf32: bool = True, graphs: bool = False
+) -> list[Any]:
     """What computes on a device, in the words of ONNX Runtime; on a GPU in a stream of its own, unless one is given.
 
     With `tf32` a GPU may multiply numbers of FP32 in TF32; with `graphs` runs can be captured as CUDA graphs.
@@ -243,7 +256,7 @@ def providers(device: Device, stream: int | None = None, *, tf32: bool = True, g
     return [("CUDAExecutionProvider", cuda), "CPUExecutionProvider"]
 
 
-def opened(
+def create_session(
     model: bytes | str,
     device: Device,
     chosen: Any,
@@ -267,59 +280,59 @@ def opened(
         Exception: whatever ONNX Runtime raises.
     """
     if device.kind is not DeviceKind.GPU:
-        return open_on_cores(model, chosen, enable_fallback=0)
+        return create_cpu_session(model, chosen, enable_fallback=0)
     lacking = f"{device.name}: ONNX Runtime cannot start CUDA here; check that its CUDA and cuDNN fit"
     try:
-        found = providers(device, stream, tf32=tf32, graphs=graphs)
+        found = execution_providers(device, stream, tf32=tf32, graphs=graphs)
         session = onnxruntime.InferenceSession(model, chosen, providers=found, enable_fallback=0)
     except RuntimeError as error:  # of the provider; those of the model have other classes
-        if not lacks_memory(error):
-            raise DeviceUnavailableError(f"{lacking}: {first_line(error)}") from error
+        if not is_out_of_memory(error):
+            raise DeviceUnavailableError(f"{lacking}: {summarize_error(error)}") from error
         raise
     if "CUDAExecutionProvider" not in session.get_providers():
         raise DeviceUnavailableError(lacking)
     return session
 
 
-def _session(path: Path, device: Device, changed: Any, how: _SessionSettings) -> Any:
-    chosen = options(device, spins=how.spins)
+def _load_session(path: Path, device: Device, changed: Any, how: _SessionSettings) -> Any:
+    chosen = session_options(device, spins=how.spins)
     try:
         # Opened by descriptor, a model has no folder: only those side files are found that its digest covers.
-        with path.open("rb") as file, attached(path, chosen):
+        with path.open("rb") as file, attach_external_data(path, chosen):
             if contents := list(how.weights.values()):
                 sizes = [content.nbytes for content in contents]
                 chosen.add_external_initializers_from_files_in_memory(list(how.weights), contents, sizes)
             model = changed.SerializeToString() if changed is not None else f"/proc/self/fd/{file.fileno()}"
-            return with_operators(
-                chosen, lambda: opened(model, device, chosen, how.stream, tf32=how.tf32, graphs=how.graphs)
+            return retry_with_extensions(
+                chosen, lambda: create_session(model, device, chosen, how.stream, tf32=how.tf32, graphs=how.graphs)
             )
     except (DeviceUnavailableError, ModelInvalidError):
         raise
     except Exception as error:  # ONNX Runtime raises a dozen classes without a common base
-        raise failure(
-            error, f"cannot be loaded by ONNX Runtime {onnxruntime.__version__}: {first_line(error)}"
+        raise classify_error(
+            error, f"cannot be loaded by ONNX Runtime {onnxruntime.__version__}: {summarize_error(error)}"
         ) from error
 
 
-def _tensors(session: Any) -> list[Any]:
+def _session_tensors(session: Any) -> list[Any]:
     return [*session.get_inputs(), *session.get_outputs()]
 
 
-def _matched(
+def _match_session_tensors(
     what: str, found: Sequence[Any], specs: Sequence[TensorSpec], chosen: Mapping[str, str], kind: str = ""
 ) -> list[Any]:
     """The model's tensors in the manifest's order; only those whose type begins so."""
-    places = matched(what, [tensor.name for tensor in found], specs, chosen)
+    places = match_tensors(what, [tensor.name for tensor in found], specs, chosen)
     return [found[place] for place in places if found[place].type.startswith(kind)]
 
 
-def _without_maps(path: Path, device: Device, changed: Any, how: _SessionSettings) -> tuple[Any, Any]:
+def _reload_without_zipmaps(path: Path, device: Device, changed: Any, how: _SessionSettings) -> tuple[Any, Any]:
     """The graph without dictionaries at its end, where that is how they come about, and a session of it."""
-    from ensemble_runtime.members.onnx_graph import read_graph, without_maps  # here: most members do without
+    from ensemble_runtime.members.onnx_graph import read_graph, remove_zipmaps  # here: most members do without
 
     graph = changed if changed is not None else read_graph(path)
-    without_maps(graph)
-    return graph, _session(path, device, graph, how)
+    remove_zipmaps(graph)
+    return graph, _load_session(path, device, graph, how)
 
 
 def _as_array(answer: Any) -> Array:
@@ -332,35 +345,35 @@ def _as_array(answer: Any) -> Array:
     return np.stack(answer) if isinstance(answer, list) else answer
 
 
-def _places(tensors: Sequence[Any], specs: Sequence[TensorSpec]) -> list[Place]:
+def _input_batch_axes(tensors: Sequence[Any], specs: Sequence[TensorSpec]) -> list[BatchAxis]:
     """Where the batch is in each input: not on the first axis only where the manifest's row fits so."""
     single = [spec.shape in ((), (1,)) for spec in specs]  # without a shape it may be a setting
     shapes = [tensor.shape or (() if alone else None) for tensor, alone in zip(tensors, single, strict=True)]
     return [
-        place if place is None or _fits(_row(tensor, place), spec) else 0
-        for tensor, place, spec in zip(tensors, places_of(shapes), specs, strict=True)
+        place if place is None or _matches_spec(_row_shape(tensor, place), spec) else 0
+        for tensor, place, spec in zip(tensors, find_batch_axes(shapes), specs, strict=True)
     ]
 
 
-def _row(tensor: Any, place: Place) -> list[int]:
-    return [dim if isinstance(dim, int) else -1 for dim in rows_first(tensor.shape, place)[1:]]
+def _row_shape(tensor: Any, place: BatchAxis) -> list[int]:
+    return [dim if isinstance(dim, int) else -1 for dim in batch_first_shape(tensor.shape, place)[1:]]
 
 
-def _fits(dims: Sequence[int], spec: TensorSpec) -> bool:
+def _matches_spec(dims: Sequence[int], spec: TensorSpec) -> bool:
     return len(dims) == len(spec.shape) and all(x in (-1, dim) for x, dim in zip(dims, spec.shape, strict=True))
 
 
-def _axes(tensor: Any, place: Place, spec: TensorSpec) -> list[int] | None:
+def _reshape_target(tensor: Any, place: BatchAxis, spec: TensorSpec) -> list[int] | None:
     """The shape that rows of an input are given, where the manifest's has more or fewer axes of length 1.
 
     Outputs are checked when they are real, at warm-up.
     """
     if not tensor.shape:  # a setting, or the file does not say
         return None
-    dims = _row(tensor, place)
-    if _fits(dims, spec):
+    dims = _row_shape(tensor, place)
+    if _matches_spec(dims, spec):
         return None
-    if len(dims) != len(spec.shape) and spec.fixed and alike_but_for_ones(spec.shape, dims):
+    if len(dims) != len(spec.shape) and spec.fixed and is_same_shape_squeezed(spec.shape, dims):
         return dims
     raise ModelInvalidError(
         f"input '{tensor.name}' has shape {dims}, the manifest's '{spec.name}' has {list(spec.shape)} "

@@ -9,12 +9,12 @@ from typing import Any, TypeVar
 
 from ensemble_runtime.errors import ModelInvalidError
 
-_DOMAIN = "ai.onnx.contrib"
+_EXTENSIONS_DOMAIN = "ai.onnx.contrib"
 
 T = TypeVar("T")
 
 
-def with_operators(options: Any, load: Callable[[], T]) -> T:
+def retry_with_extensions(options: Any, load: Callable[[], T]) -> T:
     """What `load` returns; where the graph has such operators, it is called once more with them.
 
     Args:
@@ -28,13 +28,13 @@ def with_operators(options: Any, load: Callable[[], T]) -> T:
     try:
         return load()
     except Exception as error:  # ONNX Runtime's own have no common base
-        if _DOMAIN not in str(error):
+        if _EXTENSIONS_DOMAIN not in str(error):
             raise
-        options.register_custom_ops_library(_library())
+        options.register_custom_ops_library(_extensions_library())
         return load()
 
 
-def _library() -> str:
+def _extensions_library() -> str:
     """The package's library; to import the package would take seconds."""
     found = find_spec("onnxruntime_extensions")
     if found is None or found.origin is None:

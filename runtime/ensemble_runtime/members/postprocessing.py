@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from ensemble_runtime.members.model import Array, Model
 
 
-class Postprocessed(ABC):
+class PostprocessedModel(ABC):
     """A model and its postprocessing: apart, so that folds can be computed as one before it."""
 
     def __init__(self, model: Model) -> None:
@@ -24,13 +24,13 @@ class Postprocessed(ABC):
         """What becomes of the answers to a batch."""
 
 
-class PostprocessedFold:
+class PostprocessedFusedModel:
     """A model that is several: of its answers each has its own, one behind the other, and its own postprocessing."""
 
     def __init__(self, together: Model, members: Sequence[Model], outputs: int) -> None:
         """Each member answers so many tensors."""
         self._together, self._outputs = together, outputs
-        self._steps = [steps_of(member) for member in members]
+        self._steps = [postprocessing_steps(member) for member in members]
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """See `Model.predict`."""
@@ -44,11 +44,11 @@ class PostprocessedFold:
         return found
 
 
-def steps_of(model: Model) -> list[Postprocessed]:
+def postprocessing_steps(model: Model) -> list[PostprocessedModel]:
     """A model's postprocessing, in the order in which it is done."""
-    return [*steps_of(model.model), model] if isinstance(model, Postprocessed) else []
+    return [*postprocessing_steps(model.model), model] if isinstance(model, PostprocessedModel) else []
 
 
-def without_postprocessing(model: Model) -> Model:
+def strip_postprocessing(model: Model) -> Model:
     """The model alone."""
-    return without_postprocessing(model.model) if isinstance(model, Postprocessed) else model
+    return strip_postprocessing(model.model) if isinstance(model, PostprocessedModel) else model

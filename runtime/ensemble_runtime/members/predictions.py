@@ -8,18 +8,18 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from ensemble_runtime.config import Member, Predictions, TensorSpec
-from ensemble_runtime.members.checks import lacks_memory, random_rows, working_length
+from ensemble_runtime.members.checks import find_working_length, is_out_of_memory, random_rows
 from ensemble_runtime.members.model import Array, Model
-from ensemble_runtime.members.postprocessing import Postprocessed
+from ensemble_runtime.members.postprocessing import PostprocessedModel
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-_LENGTH = 16
-_ROWS = 2
-_ROUNDING = 0.02
+_PROBE_LENGTH = 16
+_PROBE_ROWS = 2
+_SUM_TOLERANCE = 0.02
 """How far the sum of a row's probabilities may be from 1: models in FP16 and quantised ones are coarse."""
 
-_WITH_SOFTMAX = "export the model with its softmax along them"
+_SOFTMAX_HINT = "export the model with its softmax along them"
 
 
 def softmax(logits: Array) -> Array:
@@ -42,13 +42,13 @@ def convert_predictions(
         outputs: The manifest's outputs.
     """
     own = member.predictions or predictions
-    _tell_of_others(own, member, model, inputs, outputs)
+    _warn_if_mislabeled(own, member, model, inputs, outputs)
     if own is predictions:
         return model
-    return _Converted(model, softmax if own is Predictions.LOGITS else _logarithm, outputs)
+    return _ConvertedPredictions(model, softmax if own is Predictions.LOGITS else _log_probabilities, outputs)
 
 
-class _Converted(Postprocessed):
+class _ConvertedPredictions(PostprocessedModel):
     """A model whose distributions are converted; labels and other whole numbers stay."""
 
     def __init__(self, model: Model, convert: Callable[[Array], Array], outputs: Sequence[TensorSpec]) -> None:
@@ -60,48 +60,48 @@ class _Converted(Postprocessed):
         return [answer if f is None else f(answer) for f, answer in zip(self._convert, answers, strict=True)]
 
 
-def _logarithm(probabilities: Array) -> Array:
+def _log_probabilities(probabilities: Array) -> Array:
     """Logits whose softmax the probabilities are; finite, as answers have to be."""
     logits: Array = np.log(np.maximum(probabilities, np.finfo(probabilities.dtype).tiny))
     return logits
 
 
-def _tell_of_others(
+def _warn_if_mislabeled(
     own: Predictions, member: Member, model: Model, inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec]
 ) -> None:
     if own is Predictions.VALUES or not any(spec.scores for spec in outputs):
         return
     random = np.random.default_rng(3)
     try:
-        length = working_length(model, inputs, _LENGTH)
-        answers = model.predict([random_rows(spec, _ROWS, length, random) for spec in inputs])
+        length = find_working_length(model, inputs, _PROBE_LENGTH)
+        answers = model.predict([random_rows(spec, _PROBE_ROWS, length, random) for spec in inputs])
     except Exception as error:  # told at warm-up
-        if lacks_memory(error):
+        if is_out_of_memory(error):
             raise
         return
     for spec, answer in zip(outputs, answers, strict=True):
         if not spec.scores or not answer.size:
             continue
-        found = _sums_to_one(answer)
+        found = _is_distribution(answer)
         if own is Predictions.PROBABILITIES and not found:
             sums = answer.sum(axis=-1, dtype=np.float64)
-            log.warning(
+            logger.warning(
                 "member '%s': '%s' is no distribution (rows sum to %.3g up to %.3g and not to 1, the lowest value is "
                 "%.3g); if these are logits %s, if they are plain numbers set `combination.predictions: Values`",
                 *(member.name, spec.name, sums.min(), sums.max(), answer.min()),
-                _WITH_SOFTMAX if _is_mask(answer) else "set the member's `predictions: Logits`",
+                _SOFTMAX_HINT if _is_mask(answer) else "set the member's `predictions: Logits`",
             )
         elif own is Predictions.LOGITS and found:
-            log.warning(
+            logger.warning(
                 "member '%s': '%s' is a distribution already, and gets another softmax; set the member's "
                 "`predictions: Probabilities`",
                 *(member.name, spec.name),
             )
         elif own is Predictions.LOGITS and _is_mask(answer):
-            log.warning(
+            logger.warning(
                 "member '%s': '%s' has rows of shape %s, and its softmax goes along the last axis; if the classes are "
                 "on another one %s, and leave out `predictions: Logits`",
-                *(member.name, spec.name, list(answer.shape[1:]), _WITH_SOFTMAX),
+                *(member.name, spec.name, list(answer.shape[1:]), _SOFTMAX_HINT),
             )
 
 
@@ -110,9 +110,9 @@ def _is_mask(answer: Array) -> bool:
     return answer.ndim > 3
 
 
-def _sums_to_one(answer: Array) -> bool:
+def _is_distribution(answer: Array) -> bool:
     """Whether these are probabilities, of classes along any axis: those of masks are not on the last one."""
-    if answer.min() < -_ROUNDING:
+    if answer.min() < -_SUM_TOLERANCE:
         return False
     axes = [axis for axis in range(1, answer.ndim) if answer.shape[axis] > 1]
-    return any(bool((abs(answer.sum(axis=axis, dtype=np.float64) - 1) < _ROUNDING).all()) for axis in axes)
+    return any(bool((abs(answer.sum(axis=axis, dtype=np.float64) - 1) < _SUM_TOLERANCE).all()) for axis in axes)

@@ -10,15 +10,15 @@ from pathlib import Path
 from ensemble_runtime.config import Datatype, Device, Member, ModelFormat, Precision, TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.model import Array, Model
-from ensemble_runtime.members.shared_rows import SharedRows
+from ensemble_runtime.members.shared_rows import PreprocessCache
 from ensemble_runtime.members.signature import read_signature
 from ensemble_runtime.model_description import TensorSignature
 
 Specs = tuple[TensorSpec, ...]
-Load = Callable[[Member, Path, Specs, Specs, Device], Model]
+LoadFile = Callable[[Member, Path, Specs, Specs, Device], Model]
 
 
-class PreparedModel:
+class PreprocessedModel:
     """A graph and the model that takes what it puts out."""
 
     def __init__(self, graph: Model, model: Model, given: Specs, taken: Sequence[int], passed: Sequence[int]) -> None:
@@ -35,7 +35,7 @@ class PreparedModel:
         self._graph, self._taken, self._passed = graph, taken, passed
         self._prepare: Callable[[Sequence[Array]], list[Array]] = graph.predict
 
-    def share(self, rows: SharedRows) -> None:
+    def share(self, rows: PreprocessCache) -> None:
         """Take what other members have prepared, and leave them what this one does."""
         if rows.hold(self.given[: len(self.given) - len(self._passed)]):
             self._prepare = partial(rows.prepared, compute=self._graph.predict)
@@ -45,16 +45,16 @@ class PreparedModel:
         prepared = self._prepare([inputs[place] for place in self._taken])
         return self.model.predict([*prepared, *(inputs[place] for place in self._passed)])
 
-    def before(self, model: Model) -> PreparedModel:
+    def before(self, model: Model) -> PreprocessedModel:
         """The same graph before another model."""
         found = copy(self)
         found.model = model
         return found
 
 
-def with_preparation(
-    member: Member, files: tuple[Path, Path], inputs: Specs, outputs: Specs, device: Device, load: Load
-) -> PreparedModel:
+def load_with_graph(
+    member: Member, files: tuple[Path, Path], inputs: Specs, outputs: Specs, device: Device, load: LoadFile
+) -> PreprocessedModel:
     """Load a member behind the graph that prepares its inputs.
 
     Args:
@@ -72,27 +72,27 @@ def with_preparation(
     path, graph_path = files
     try:
         signature = read_signature(graph_path, ModelFormat.ONNX)
-        taken = _taken([str(tensor.name) for tensor in signature.inputs], inputs)
+        taken = _graph_input_indices([str(tensor.name) for tensor in signature.inputs], inputs)
         longest = max((spec.max_length for spec in inputs if not spec.fixed), default=1)
-        prepared = tuple(_spec(tensor, longest) for tensor in signature.outputs or ())
+        prepared = tuple(_graph_output_spec(tensor, longest) for tensor in signature.outputs or ())
         half = Datatype.FP16 in {tensor.datatype for tensor in (*signature.inputs, *(signature.outputs or ()))}
         full = Precision.FP32_STRICT if member.precision is Precision.FP32_STRICT else Precision.FP32
         preparing = Member(name=member.name, model=member.prepare, precision=Precision.FP16 if half else full)
         graph = load(preparing, graph_path, tuple(inputs[place] for place in taken), prepared, device)
     except ModelInvalidError as error:
         raise ModelInvalidError(f"`prepare`: {error}") from error
-    model, specs, passed = model_behind(member, path, (prepared, taken), inputs, outputs, device, load)
-    return PreparedModel(graph, model, specs, taken, passed)
+    model, specs, passed = _load_downstream_model(member, path, (prepared, taken), inputs, outputs, device, load)
+    return PreprocessedModel(graph, model, specs, taken, passed)
 
 
-def model_behind(
+def _load_downstream_model(
     member: Member,
     path: Path,
     puts_out: tuple[Specs, Sequence[int]],
     inputs: Specs,
     outputs: Specs,
     device: Device,
-    load: Load,
+    load: LoadFile,
 ) -> tuple[Model, Specs, list[int]]:
     """Load a model behind what prepares some of its inputs.
 
@@ -123,7 +123,7 @@ def model_behind(
     return model, specs, passed
 
 
-def _taken(names: Sequence[str], inputs: Specs) -> list[int]:
+def _graph_input_indices(names: Sequence[str], inputs: Specs) -> list[int]:
     """Places of the manifest's inputs that the graph takes: by name, or all where no name is one of the other side."""
     ours = [spec.name for spec in inputs]
     if set(names) <= set(ours):
@@ -135,7 +135,7 @@ def _taken(names: Sequence[str], inputs: Specs) -> list[int]:
     )
 
 
-def _spec(tensor: TensorSignature, longest: int) -> TensorSpec:
+def _graph_output_spec(tensor: TensorSignature, longest: int) -> TensorSpec:
     """An output of the graph, as the model's manifest would say it."""
     if tensor.datatype is None or not tensor.shape:
         raise ModelInvalidError(

@@ -15,48 +15,48 @@ from typing import Any
 from pydantic import ValidationError
 
 from ensemble_runtime.document_base import Datatype
-from ensemble_runtime.members.repository import document_beside
-from ensemble_runtime.model_description import ImagePreparation, Sample, Signature
+from ensemble_runtime.members.repository import _read_sibling_json
+from ensemble_runtime.model_description import ImagePreprocessing, Sample, Signature
 
-_LONGEST_NAME = 256
-_HIGHEST_RATE = 192_000
-_SECONDS = 10
+_MAX_CLASS_NAME = 256
+_MAX_SAMPLING_RATE = 192_000
+_AUDIO_SECONDS = 10
 """Of sound that an ensemble takes, until its user says more: what is measured are the longest rows."""
 _CUBIC = ("bicubic", "lanczos", 3, 1)
 """In the words of timm, and in Pillow's numbers; graphs have nothing closer to Lanczos."""
 
 
 @dataclass(frozen=True)
-class Published:
+class HubMetadata:
     """What was found beside a model."""
 
     classes: tuple[str, ...] = ()
-    images: ImagePreparation | None = None
+    images: ImagePreprocessing | None = None
     sampling_rate: int | None = None
     """Of sound, in hertz."""
     pairs: bool = False
     """Whether it was trained with two texts a row."""
 
 
-def published(model: str, cache: Path) -> Published:
+def read_hub_metadata(model: str, cache: Path) -> HubMetadata:
     """Read what lies beside a model, given by its address; nothing where nothing does, or it is of something else."""
-    config, processor = (document_beside(model, name, cache) for name in ("config.json", "preprocessor_config.json"))
-    images = images_of(config if "pretrained_cfg" in config else processor)
+    config, processor = (_read_sibling_json(model, name, cache) for name in ("config.json", "preprocessor_config.json"))
+    images = parse_image_preprocessing(config if "pretrained_cfg" in config else processor)
     rate = processor.get("sampling_rate")
-    rate = rate if isinstance(rate, int) and 0 < rate <= _HIGHEST_RATE else None
-    classes = _classes(config)
-    return Published(classes, images, rate, _takes_pairs(config, classes))
+    rate = rate if isinstance(rate, int) and 0 < rate <= _MAX_SAMPLING_RATE else None
+    classes = _class_names(config)
+    return HubMetadata(classes, images, rate, _is_pair_model(config, classes))
 
 
-def images_of(told: Mapping[str, Any]) -> ImagePreparation | None:
+def parse_image_preprocessing(told: Mapping[str, Any]) -> ImagePreprocessing | None:
     """What a model gets of images, by its publisher's document; None if that tells it of none, or in other words."""
     try:
-        return _of_timm(told["pretrained_cfg"]) if "pretrained_cfg" in told else _of_transformers(told)
+        return _parse_timm(told["pretrained_cfg"]) if "pretrained_cfg" in told else _parse_transformers(told)
     except (LookupError, TypeError, ValueError, ArithmeticError, ValidationError):
         return None
 
 
-def _classes(config: Mapping[str, Any]) -> tuple[str, ...]:
+def _class_names(config: Mapping[str, Any]) -> tuple[str, ...]:
     """The names in the order of their numbers. ImageNet has two cranes: such names get their number behind them."""
     labels = config.get("id2label") or dict(enumerate(config.get("label_names") or ()))
     if not isinstance(labels, dict):
@@ -67,23 +67,23 @@ def _classes(config: Mapping[str, Any]) -> tuple[str, ...]:
         return ()
     often = Counter(names)
     told = [name if often[name] == 1 else f"{name} ({place})" for place, name in enumerate(names)]
-    fit = len(set(told)) == len(told) and max(map(len, told)) <= _LONGEST_NAME
+    fit = len(set(told)) == len(told) and max(map(len, told)) <= _MAX_CLASS_NAME
     return tuple(told) if fit else ()
 
 
-def _takes_pairs(config: Mapping[str, Any], classes: tuple[str, ...]) -> bool:
+def _is_pair_model(config: Mapping[str, Any], classes: tuple[str, ...]) -> bool:
     """Cross-encoders of sentence-transformers do, rerankers among them, and models that tell whether a text follows."""
     newer = config.get("sentence_transformers")
     encoder = "sbert_ce_default_activation_function" in config or (isinstance(newer, dict) and "activation_fn" in newer)
     return encoder or "entailment" in map(str.lower, classes)
 
 
-def _of_timm(config: Mapping[str, Any]) -> ImagePreparation | None:
+def _parse_timm(config: Mapping[str, Any]) -> ImagePreprocessing | None:
     _, height, width = config["input_size"]
     mode = config.get("crop_mode") or "center"
     if mode not in ("center", "squash"):
         return None
-    return ImagePreparation(
+    return ImagePreprocessing(
         height=height,
         width=width,
         shortest=int(min(height, width) / config["crop_pct"]) if mode == "center" else None,
@@ -94,18 +94,18 @@ def _of_timm(config: Mapping[str, Any]) -> ImagePreparation | None:
     )
 
 
-def _of_transformers(config: Mapping[str, Any]) -> ImagePreparation | None:
+def _parse_transformers(config: Mapping[str, Any]) -> ImagePreprocessing | None:
     if config.get("do_flip_channel_order") or not math.isclose(config.get("rescale_factor", 1 / 255), 1 / 255):
         return None  # blue first, or other numbers than from 0 to 1: its user has to say so
     size, cuts = config["size"], config.get("do_center_crop", False)
     shortest: Any = size.get("shortest_edge") if isinstance(size, dict) else size
-    height, width = _sides(config.get("crop_size", size) if cuts else size)
+    height, width = _height_and_width(config.get("crop_size", size) if cuts else size)
     if "crop_pct" in config:  # ConvNeXt's: what is smaller than 384 pixels is cut out of something larger
         cuts, shortest = shortest < 384, int(shortest / config["crop_pct"])
-    elif cuts and shortest is None and (height, width) != _sides(size):
+    elif cuts and shortest is None and (height, width) != _height_and_width(size):
         return None  # squeezed to one size, then cut to another: few do, and no graph here does
     normalizes = config.get("do_normalize", True)
-    return ImagePreparation(
+    return ImagePreprocessing(
         height=height,
         width=width,
         shortest=shortest if cuts else None,
@@ -115,17 +115,17 @@ def _of_transformers(config: Mapping[str, Any]) -> ImagePreparation | None:
     )
 
 
-def _sides(size: Any) -> tuple[int, int]:
+def _height_and_width(size: Any) -> tuple[int, int]:
     """Height and width, however a processor writes them; of one that only bounds a side, a square."""
     if not isinstance(size, dict):
         return size, size
     return (size["height"], size["width"]) if "height" in size else (size["shortest_edge"], size["shortest_edge"])
 
 
-def with_length_of_sound(sample: Sample, signature: Signature, rate: int | None) -> Sample:
+def with_audio_length(sample: Sample, signature: Signature, rate: int | None) -> Sample:
     """What a model was seen to take, where that is samples of sound in rows of any length: a thousand last no time."""
     samples = [x.shape for x in signature.inputs] == [(-1, -1)] and signature.inputs[0].datatype is Datatype.FP32
-    return sample.model_copy(update={"samples": _SECONDS * rate}) if samples and rate else sample
+    return sample.model_copy(update={"samples": _AUDIO_SECONDS * rate}) if samples and rate else sample
 
 
 def with_classes(sample: Sample, classes: tuple[str, ...]) -> Sample:

@@ -12,20 +12,20 @@ from urllib.parse import urlsplit
 from ensemble_runtime.config import ModelFormat, ModelSource
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.members.storage import FetchedModel, fetch
-from ensemble_runtime.model_description import FoundTokenizer
+from ensemble_runtime.model_description import TokenizerInfo
 
-_MOST_BYTES = 2**24
+_MAX_DOCUMENT_BYTES = 2**24
 """Of a document; few have more than some thousand."""
 
 
-def tokenizer_beside(model: str, cache: Path) -> FoundTokenizer | None:
+def find_tokenizer(model: str, cache: Path) -> TokenizerInfo | None:
     """The tokenizer of a model, given by its address.
 
     Raises:
         ModelUnavailableError: It cannot be told whether there is one.
         ModelInvalidError: It cannot be read.
     """
-    found = _beside(model, "tokenizer.json", cache)
+    found = _fetch_sibling(model, "tokenizer.json", cache)
     if found is None:
         return None
     address, file = found
@@ -33,43 +33,43 @@ def tokenizer_beside(model: str, cache: Path) -> FoundTokenizer | None:
         words = json.dumps(json.loads(file.path.read_bytes())["model"].get("vocab"), sort_keys=True)
     except (ValueError, AttributeError, KeyError, TypeError) as error:
         raise ModelInvalidError(f"{address}: cannot be read as a tokenizer.json") from error
-    return FoundTokenizer(uri=address, sha256=file.sha256, vocabulary=hashlib.sha256(words.encode()).hexdigest())
+    return TokenizerInfo(uri=address, sha256=file.sha256, vocabulary=hashlib.sha256(words.encode()).hexdigest())
 
 
-def is_near(model: str) -> bool:
+def has_sibling_files(model: str) -> bool:
     """Whether to look beside a model that nobody has said more of: a web server may never have heard of such files."""
     return urlsplit(model).scheme in ("file", "hf")
 
 
-def document_beside(model: str, name: str, cache: Path) -> Mapping[str, Any]:
+def _read_sibling_json(model: str, name: str, cache: Path) -> Mapping[str, Any]:
     """What a JSON file beside a model says; nothing where there is none, or it is somebody else's."""
-    if not is_near(model):
+    if not has_sibling_files(model):
         return {}
     try:
-        found = _beside(model, name, cache)
-        said = {} if found is None or found[1].size > _MOST_BYTES else json.loads(found[1].path.read_bytes())
+        found = _fetch_sibling(model, name, cache)
+        said = {} if found is None or found[1].size > _MAX_DOCUMENT_BYTES else json.loads(found[1].path.read_bytes())
     except (ModelUnavailableError, ValueError, RecursionError):
         return {}
     return said if isinstance(said, dict) else {}
 
 
-def _beside(model: str, name: str, cache: Path) -> tuple[str, FetchedModel] | None:
+def _fetch_sibling(model: str, name: str, cache: Path) -> tuple[str, FetchedModel] | None:
     """A file in the folder of a model, or in the one around it, as of ``onnx/model.onnx``."""
-    for address in _addresses(model, name):
+    for address in _sibling_uris(model, name):
         try:
             return address, fetch(ModelSource(uri=address, format=ModelFormat.TOKENIZER), cache)
         except ModelUnavailableError as error:
-            if not _absent(error.__cause__):
+            if not _is_not_found(error.__cause__):
                 raise
     return None
 
 
-def _absent(cause: BaseException | None) -> bool:
+def _is_not_found(cause: BaseException | None) -> bool:
     """Whether a file could not be fetched for the reason that there is none."""
     return isinstance(cause, FileNotFoundError | NotADirectoryError) or getattr(cause, "code", None) in (403, 404)
 
 
-def _addresses(model: str, name: str) -> Iterator[str]:
+def _sibling_uris(model: str, name: str) -> Iterator[str]:
     folder = model.rpartition("/")[0]
     yield f"{folder}/{name}"
     around = folder.rpartition("/")[0]

@@ -13,32 +13,32 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from ensemble_runtime.config import Device, DeviceKind, Member, ModelFormat, TensorSpec
-from ensemble_runtime.members.batches import InBatchesOf
+from ensemble_runtime.members.batches import FixedBatchModel
 from ensemble_runtime.members.checks import (
-    difference,
-    lacks_memory,
-    largest,
+    find_working_length,
+    is_out_of_memory,
+    make_plausible,
+    max_magnitude,
     random_rows,
-    usual_value,
-    working_length,
+    relative_difference,
 )
 from ensemble_runtime.members.findings import Findings
 from ensemble_runtime.members.model import Array, Model
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-_LENGTH = 16
-_EXTREME = 1000.0
-_SIZES = (2, 4, 8, 16, 32, 64, 128, 256, 3, 5, 6, 10, 12, 20, 24, 50, 100)
+_PROBE_LENGTH = 16
+_EXTREME_SCALE = 1000.0
+_TRACED_BATCH_SIZES = (2, 4, 8, 16, 32, 64, 128, 256, 3, 5, 6, 10, 12, 20, 24, 50, 100)
 """Batches that a model may have been traced with that takes no single row."""
 
-_BATCHES = "batches of"
+_BATCH_SIZE_KEY = "batches of"
 """Among findings; 0: of any size."""
 
-Rows = list[Array]
+_Batch = list[Array]
 
 
-def row_by_row(
+def ensure_row_independence(
     member: Member, model: Model, inputs: Sequence[TensorSpec], device: Device, findings: Findings | None = None
 ) -> Model:
     """The model, such that the answer to a row does not depend on the batch.
@@ -53,49 +53,49 @@ def row_by_row(
     if member.rows_interact:
         return model
     findings = findings or Findings()
-    known = findings[_BATCHES]
+    known = findings[_BATCH_SIZE_KEY]
     if isinstance(known, int):
-        return InBatchesOf(model, known) if known else model
-    found = _tried(member, model, inputs, device)
-    findings[_BATCHES] = found.size if found is not model and isinstance(found, InBatchesOf) else 0
+        return FixedBatchModel(model, known) if known else model
+    found = _probe_row_independence(member, model, inputs, device)
+    findings[_BATCH_SIZE_KEY] = found.size if found is not model and isinstance(found, FixedBatchModel) else 0
     return found
 
 
-def _tried(member: Member, model: Model, inputs: Sequence[TensorSpec], device: Device) -> Model:
-    random, length = np.random.default_rng(1), working_length(model, inputs, _LENGTH)
+def _probe_row_independence(member: Member, model: Model, inputs: Sequence[TensorSpec], device: Device) -> Model:
+    random, length = np.random.default_rng(1), find_working_length(model, inputs, _PROBE_LENGTH)
     row, other = ([random_rows(spec, 1, length, random) for spec in inputs] for _ in range(2))
-    alone = _answer(model, row)
+    alone = _try_predict(model, row)
     if alone is None:
-        return _in_its_own_size(member, model, row)
+        return _with_traced_batch_size(member, model, row)
     if len(alone[0]) != 1:
         return model  # the first axis is no batch: told at warm-up
-    pair = _answer(model, _side_by_side(other, row))
+    pair = _try_predict(model, _concatenate(other, row))
     if pair is None or any(len(answer) != 2 for answer in pair):
-        log.warning(
+        logger.warning(
             "member '%s' computes single rows only; for larger batches export it with a variable first axis",
             member.name,
         )
-        return InBatchesOf(model, 1)
-    scales = [largest(answer) for answer in pair]
+        return FixedBatchModel(model, 1)
+    scales = [max_magnitude(answer) for answer in pair]
     tolerance = _tolerance(member, device)
-    if (again := difference(alone, _answer(model, row) or alone, scales)) > tolerance:
-        log.warning(
+    if (again := relative_difference(alone, _try_predict(model, row) or alone, scales)) > tolerance:
+        logger.warning(
             "member '%s' answers one row differently each time, by %.0f %%: dropout, or other randomness, is in the "
             "graph; export it after `.eval()`. Each row is computed alone, which is slow, since nothing can tell "
             "whether the rows beside it matter; the member's `rowsInteract: true` has it in batches all the same",
             member.name,
             100 * min(again, 1),
         )
-        return InBatchesOf(model, 1)
+        return FixedBatchModel(model, 1)
     found = max(
-        (difference(alone, [a[place : place + 1] for a in answer], scales), who)
-        for who, place, answer in _among_others(member, model, inputs, row, pair, device)
+        (relative_difference(alone, [a[place : place + 1] for a in answer], scales), who)
+        for who, place, answer in _predict_with_neighbors(member, model, inputs, row, pair, device)
     )
     if found[0] <= tolerance:
         return model
-    second = _answer(model, other)
-    dead = second is not None and difference(alone, second, scales) <= tolerance
-    log.warning(
+    second = _try_predict(model, other)
+    dead = second is not None and relative_difference(alone, second, scales) <= tolerance
+    logger.warning(
         "member '%s': its answer to a row depends on the rows beside it, by %.1f %% among %s neighbours, so each row "
         "is computed alone, which is slow%s. Export it after `.eval()`, quantise it statically, or set the member's "
         "`rowsInteract: true` to have it in batches all the same",
@@ -104,32 +104,32 @@ def _tried(member: Member, model: Model, inputs: Sequence[TensorSpec], device: D
         found[1],
         "; alone every row gets the same answer, as batch norm left in training mode gives" if dead else "",
     )
-    return InBatchesOf(model, 1)
+    return FixedBatchModel(model, 1)
 
 
-def _among_others(
-    member: Member, model: Model, inputs: Sequence[TensorSpec], row: Rows, pair: Rows, device: Device
-) -> Iterator[tuple[str, int, Rows]]:
+def _predict_with_neighbors(
+    member: Member, model: Model, inputs: Sequence[TensorSpec], row: _Batch, pair: _Batch, device: Device
+) -> Iterator[tuple[str, int, _Batch]]:
     """Answers to batches that hold the row: who is beside it, its place, and the answer."""
     yield "ordinary", 1, pair
     neighbours = {"empty": [np.zeros_like(values) for values in row]}
     # Any number may be an index to a model of torch: on a GPU one too large would end the process.
     if device.kind is not DeviceKind.GPU or member.model.format is ModelFormat.ONNX:
-        neighbours["extreme"] = _extreme(row, device)
+        neighbours["extreme"] = _extreme_row(row, device)
     for who, others in neighbours.items():
-        beside = [usual_value(spec.name, values) for spec, values in zip(inputs, others, strict=True)]
-        answer = _answer(model, _side_by_side(row, beside))
+        beside = [make_plausible(spec.name, values) for spec, values in zip(inputs, others, strict=True)]
+        answer = _try_predict(model, _concatenate(row, beside))
         if answer is not None and all(len(values) == 2 for values in answer):
             yield who, 0, answer
 
 
-def _extreme(row: Rows, device: Device) -> Rows:
+def _extreme_row(row: _Batch, device: Device) -> _Batch:
     """Values far from the ordinary. Whole numbers may be indices: on a GPU one too large would end the process."""
     random = np.random.default_rng(2)
     found = []
     for values in row:
         if values.dtype.kind == "f":
-            found.append((values * _EXTREME).astype(values.dtype))
+            found.append((values * _EXTREME_SCALE).astype(values.dtype))
         elif values.dtype == np.uint8:
             found.append(np.full_like(values, 255))
         elif values.dtype.kind in "iu" and device.kind is not DeviceKind.GPU:
@@ -139,32 +139,32 @@ def _extreme(row: Rows, device: Device) -> Rows:
     return found
 
 
-def _answer(model: Model, rows: Rows) -> Rows | None:
+def _try_predict(model: Model, rows: _Batch) -> _Batch | None:
     """What the model answers, copied; None where it fails, which a later step tells about."""
     try:
         return [answer.copy() for answer in model.predict(rows)]
     except Exception as error:
-        if lacks_memory(error):
+        if is_out_of_memory(error):
             raise
         return None
 
 
-def _side_by_side(*parts: Rows) -> Rows:
+def _concatenate(*parts: _Batch) -> _Batch:
     return [np.concatenate(values) for values in zip(*parts, strict=True)]
 
 
-def _in_its_own_size(member: Member, model: Model, row: Rows) -> Model:
+def _with_traced_batch_size(member: Member, model: Model, row: _Batch) -> Model:
     """The model in batches of the size that it was traced with, where there is one."""
-    for size in _SIZES:
-        answer = _answer(model, [np.repeat(values, size, axis=0) for values in row])
+    for size in _TRACED_BATCH_SIZES:
+        answer = _try_predict(model, [np.repeat(values, size, axis=0) for values in row])
         if answer is not None and all(len(values) == size for values in answer):
-            log.warning(
+            logger.warning(
                 "member '%s' computes batches of %d rows only, and fewer at the same cost; export it with a variable "
                 "first axis",
                 member.name,
                 size,
             )
-            return InBatchesOf(model, size)
+            return FixedBatchModel(model, size)
     return model
 
 

@@ -10,16 +10,22 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.members.checks import bad_rows, check_outputs, random_rows, unexplained, warm_up
+from ensemble_runtime.members.checks import (
+    check_outputs,
+    exclude_nan_inputs,
+    find_non_finite_rows,
+    random_rows,
+    warm_up,
+)
 from ensemble_runtime.members.fold.sums import FoldSums
 from ensemble_runtime.members.model import Array, Model
-from ensemble_runtime.members.shared_rows import Rows, SharedRows
+from ensemble_runtime.members.shared_rows import PreprocessCache, Rows
 
-__all__ = ["MadeUpRows", "Rows", "TableAdapter", "shared_table"]
+__all__ = ["BatchAdapter", "Rows", "SyntheticBatches", "allocate_shared_table"]
 
 
 @dataclass(frozen=True, slots=True)
-class TableAdapter:
+class BatchAdapter:
     """A model between the table that its rows stand in and the table that its answers go to; all shapes are fixed."""
 
     member: str
@@ -30,7 +36,7 @@ class TableAdapter:
     """The same of each output."""
     specs: Sequence[TensorSpec]
     """Of the outputs."""
-    shared: SharedRows | None = None
+    shared: PreprocessCache | None = None
     """Where other members may have prepared its rows."""
     sums: FoldSums | None = None
     """Of a fold that adds up its members."""
@@ -72,8 +78,8 @@ class TableAdapter:
         """Write answers that have been checked, and no sums; see `compute`."""
         for table, values in zip(self.outputs, answers, strict=True):
             table[rows] = values
-        bad = bad_rows(answers)
-        return None if bad is None else unexplained(bad, [table[rows] for table in self.inputs])
+        bad = find_non_finite_rows(answers)
+        return None if bad is None else exclude_nan_inputs(bad, [table[rows] for table in self.inputs])
 
     def add_up(self, rows: Rows) -> None:
         """Write the sums of answers that are in the tables already, where they are wanted."""
@@ -81,7 +87,7 @@ class TableAdapter:
             self.sums.add_up(rows, [table[rows] for table in self.outputs])
 
 
-class MadeUpRows:
+class SyntheticBatches:
     """A member and made-up rows for it, with which it computes as its cell does.
 
     The rows stand in memory that is shared, as the arena's are: it is not counted as the cell's. Rows of a batch are
@@ -97,11 +103,11 @@ class MadeUpRows:
         self._made = 0
         self._warm: set[int] = set()
         """Sizes that the model has seen."""
-        self.adapter = TableAdapter(
+        self.adapter = BatchAdapter(
             member,
             model,
-            [shared_table(spec, largest) for spec in inputs],
-            [shared_table(spec, largest) for spec in outputs],
+            [allocate_shared_table(spec, largest) for spec in inputs],
+            [allocate_shared_table(spec, largest) for spec in outputs],
             outputs,
         )
 
@@ -130,7 +136,7 @@ class MadeUpRows:
         return compute
 
 
-def shared_table(spec: TensorSpec, rows: int) -> Array:
+def allocate_shared_table(spec: TensorSpec, rows: int) -> Array:
     """A table of so many rows in shared memory; pages that are never written take no room."""
     shape = [spec.max_length if dimension == -1 else dimension for dimension in spec.shape]
     memory = mmap.mmap(-1, max(1, rows * int(np.prod(shape)) * np.dtype(spec.numpy).itemsize))

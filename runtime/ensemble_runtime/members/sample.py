@@ -14,27 +14,27 @@ import numpy as np
 
 from ensemble_runtime.document_base import Datatype, ModelFormat
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.made_up_texts import made_up_texts
+from ensemble_runtime.made_up_texts import synthetic_texts
 from ensemble_runtime.member_config import TEXT_BYTES
-from ensemble_runtime.members.batch_axis import Layout, places_of
-from ensemble_runtime.members.checks import failure, first_line, usual_value
+from ensemble_runtime.members.batch_axis import BatchLayout, find_batch_axes
+from ensemble_runtime.members.checks import classify_error, make_plausible, summarize_error
 from ensemble_runtime.members.model import Array
-from ensemble_runtime.members.onnx_operators import with_operators as with_onnx_operators
-from ensemble_runtime.members.text_locale import with_plain_locale
+from ensemble_runtime.members.onnx_operators import retry_with_extensions as with_onnx_operators
+from ensemble_runtime.members.text_locale import with_portable_locale
 from ensemble_runtime.members.torch_operators import with_operators
 from ensemble_runtime.model_description import Sample, SampleOutput, Signature, TensorSignature
 
-LENGTHS = (1024, 512, 256, 128, 64, 32, 16, 8)
+_PROBE_LENGTHS = (1024, 512, 256, 128, 64, 32, 16, 8)
 """What a variable dimension is tried with, the longest first; the longest that works is the bound."""
-LONGEST_OF_SEVERAL = 256
+_MAX_MULTI_AXIS_LENGTH = 256
 """The same where rows have several, as images of any size do: they would be computed for minutes."""
-_ROWS = (3, 2)
+_PROBE_ROWS = (3, 2)
 
 Run = Callable[[Sequence[Array]], list[tuple[str | None, Any]]]
 """From one array an input, in the file's order, to the outputs with their names."""
 
 
-def sample(path: Path, signature: Signature) -> Sample:
+def sample_model(path: Path, signature: Signature) -> Sample:
     """Run a model on made-up rows.
 
     Args:
@@ -50,27 +50,27 @@ def sample(path: Path, signature: Signature) -> Sample:
     except ModelInvalidError:
         raise
     except Exception as error:  # see `loading`
-        raise failure(error, f"cannot be loaded: {first_line(error)}") from error
+        raise classify_error(error, f"cannot be loaded: {summarize_error(error)}") from error
     named = {tensor.name: tensor.classes for tensor in signature.outputs or () if tensor.classes}
     if named:
-        found = _sampled(run, signature.inputs)
+        found = _probe(run, signature.inputs)
         outputs = (x.model_copy(update={"classes": named.get(x.name, ())}) for x in found.outputs)
         return found.model_copy(update={"outputs": tuple(outputs)})
-    if signature.format is ModelFormat.TORCH_SCRIPT and (text := _with_open_length(signature)) is not None:
+    if signature.format is ModelFormat.TORCH_SCRIPT and (text := _with_variable_length(signature)) is not None:
         try:  # what was traced has the length of its example; text seldom keeps to one
-            return _sampled(run, text)
+            return _probe(run, text)
         except ModelInvalidError:
             pass
     try:
-        return _sampled(run, signature.inputs)
+        return _probe(run, signature.inputs)
     except ModelInvalidError:
         if not any(x.datatype is Datatype.BYTES for x in signature.inputs):
             raise
         # Some tokenizers take a single text.
-        return _sampled(run, [x.model_copy(update={"shape": (1, *(x.shape or ())[1:])}) for x in signature.inputs])
+        return _probe(run, [x.model_copy(update={"shape": (1, *(x.shape or ())[1:])}) for x in signature.inputs])
 
 
-def _with_open_length(signature: Signature) -> tuple[TensorSignature, ...] | None:
+def _with_variable_length(signature: Signature) -> tuple[TensorSignature, ...] | None:
     """The inputs with a variable length where all of them are rows of whole numbers, as tokens are."""
     tokens = all(
         x.datatype in (Datatype.INT32, Datatype.INT64) and x.shape and len(x.shape) == 2 for x in signature.inputs
@@ -78,23 +78,27 @@ def _with_open_length(signature: Signature) -> tuple[TensorSignature, ...] | Non
     return tuple(x.model_copy(update={"shape": (-1, -1)}) for x in signature.inputs) if tokens else None
 
 
-def _sampled(run: Run, inputs: Sequence[TensorSignature]) -> Sample:
+def _probe(run: Run, inputs: Sequence[TensorSignature]) -> Sample:
     shapes = [x.shape or () for x in inputs]
     variable = max(shape[1:].count(-1) for shape in shapes)
     if not variable:
-        return _compared(shapes, [(rows, _answers(run, inputs, rows, 0)) for rows in _ROWS], None)
+        return _merge_runs(shapes, [(rows, _run_synthetic(run, inputs, rows, 0)) for rows in _PROBE_ROWS], None)
     failed: ModelInvalidError | None = None
-    tried = [length for length in LENGTHS if variable == 1 or length <= LONGEST_OF_SEVERAL]
+    tried = [length for length in _PROBE_LENGTHS if variable == 1 or length <= _MAX_MULTI_AXIS_LENGTH]
     for longest, shorter in zip(tried, [*tried[1:], tried[-1] // 2], strict=True):
         try:
-            long = _answers(run, inputs, _ROWS[0], longest)
+            long = _run_synthetic(run, inputs, _PROBE_ROWS[0], longest)
         except ModelInvalidError as error:
             failed = error
             continue
         if failed is not None and variable == 1:
-            longest = _bound(run, inputs, longest, 2 * longest)
+            longest = _bisect_max_length(run, inputs, longest, 2 * longest)
         try:
-            return _compared(shapes, [(_ROWS[0], long), (_ROWS[1], _answers(run, inputs, _ROWS[1], shorter))], longest)
+            return _merge_runs(
+                shapes,
+                [(_PROBE_ROWS[0], long), (_PROBE_ROWS[1], _run_synthetic(run, inputs, _PROBE_ROWS[1], shorter))],
+                longest,
+            )
         except ModelInvalidError as error:
             raise ModelInvalidError(
                 f"takes rows of length {longest} and not of {shorter}, though its file says that any will do: {error}"
@@ -103,12 +107,12 @@ def _sampled(run: Run, inputs: Sequence[TensorSignature]) -> Sample:
     raise failed
 
 
-def _bound(run: Run, inputs: Sequence[TensorSignature], works: int, fails: int) -> int:
+def _bisect_max_length(run: Run, inputs: Sequence[TensorSignature], works: int, fails: int) -> int:
     """The longest row that a model takes, between one length that works and one that does not."""
     tried = works + 1  # most bounds are powers of two, as those of BERT
     while fails - works > 1:
         try:
-            _answers(run, inputs, 1, tried)
+            _run_synthetic(run, inputs, 1, tried)
             works = tried
         except ModelInvalidError:
             fails = tried
@@ -116,33 +120,35 @@ def _bound(run: Run, inputs: Sequence[TensorSignature], works: int, fails: int) 
     return works
 
 
-def _answers(run: Run, inputs: Sequence[TensorSignature], rows: int, length: int) -> list[tuple[str | None, Any]]:
+def _run_synthetic(run: Run, inputs: Sequence[TensorSignature], rows: int, length: int) -> list[tuple[str | None, Any]]:
     random = np.random.default_rng(0)
-    batch = [_made_up(x, rows, length, random) for x in inputs]
+    batch = [_synthetic_input(x, rows, length, random) for x in inputs]
     try:
         return run(batch)
     except ModelInvalidError:
         raise
     except Exception as error:
         shapes = ", ".join(f"{x.name} {list(values.shape)}" for x, values in zip(inputs, batch, strict=True))
-        raise failure(error, f"fails on made-up rows ({shapes}, batch first): {first_line(error)}") from error
+        raise classify_error(
+            error, f"fails on made-up rows ({shapes}, batch first): {summarize_error(error)}"
+        ) from error
 
 
-def _made_up(tensor: TensorSignature, rows: int, length: int, random: np.random.Generator) -> Array:
+def _synthetic_input(tensor: TensorSignature, rows: int, length: int, random: np.random.Generator) -> Array:
     """Normal numbers, or 0 and 1 for whole ones, which may be indices; never 0 alone, which would mask everything."""
     assert tensor.shape is not None and tensor.datatype is not None
     shape = (tensor.fixed_batch or rows, *(length if size == -1 else size for size in tensor.shape[1:]))
     dtype = np.dtype(tensor.datatype.numpy)
     if tensor.datatype is Datatype.BYTES:
-        return made_up_texts(shape, TEXT_BYTES, random, tensor.examples)
+        return synthetic_texts(shape, TEXT_BYTES, random, tensor.examples)
     if dtype.kind == "f":
         return random.standard_normal(shape).astype(dtype)
     values = random.integers(0, 2, shape).astype(dtype)
     values.reshape(len(values), -1)[:, :1] = 1
-    return usual_value(str(tensor.name), values)
+    return make_plausible(str(tensor.name), values)
 
 
-def _compared(
+def _merge_runs(
     shapes: Sequence[tuple[int, ...]], runs: Sequence[tuple[int, list[tuple[str | None, Any]]]], longest: int | None
 ) -> Sample:
     """What two runs have in common; sizes that differ between them are variable."""
@@ -158,7 +164,7 @@ def _compared(
             outputs.append(SampleOutput(name=name, kind=f"a tensor of shape {list(found.shape)} for {rows} rows"))
             continue
         sizes = (a if a == b else -1 for a, b in zip(found.shape[1:], second.shape[1:], strict=True))
-        outputs.append(_described(name, found, (fixed or -1, *sizes)))
+        outputs.append(_describe_output(name, found, (fixed or -1, *sizes)))
     return Sample(inputs=tuple(shapes), outputs=tuple(outputs), max_length=longest)
 
 
@@ -171,7 +177,7 @@ def _as_array(value: Any) -> Array | None:
     return None
 
 
-def _described(name: str | None, values: Array, shape: tuple[int, ...]) -> SampleOutput:
+def _describe_output(name: str | None, values: Array, shape: tuple[int, ...]) -> SampleOutput:
     if values.dtype.kind == "O":
         return SampleOutput(name=name, datatype=Datatype.BYTES, shape=shape)
     finite = values[np.isfinite(values)].astype(np.float64) if values.dtype.kind == "f" else values
@@ -196,16 +202,18 @@ def _opened(path: Path, signature: Signature) -> Run:
 def _onnx(path: Path, inputs: Sequence[TensorSignature]) -> Run:
     import onnxruntime
 
-    from ensemble_runtime.members.trial_opening import open_on_cores
+    from ensemble_runtime.members.trial_opening import create_cpu_session
 
     options = onnxruntime.SessionOptions()
     options.log_severity_level = 4
-    changed = with_plain_locale(path) if any(x.datatype is Datatype.BYTES for x in inputs) else None
+    changed = with_portable_locale(path) if any(x.datatype is Datatype.BYTES for x in inputs) else None
     model = str(path) if changed is None else changed.SerializeToString()
-    session = with_onnx_operators(options, lambda: open_on_cores(model, options))
+    session = with_onnx_operators(options, lambda: create_cpu_session(model, options))
     names = [output.name for output in session.get_outputs()]
     shapes = {found.name: found.shape for found in session.get_inputs()}
-    layout = Layout(places_of([shapes[str(x.name)] or (() if len(x.shape or ()) == 1 else None) for x in inputs]))
+    layout = BatchLayout(
+        find_batch_axes([shapes[str(x.name)] or (() if len(x.shape or ()) == 1 else None) for x in inputs])
+    )
 
     def compute(batch: Sequence[Array]) -> Sequence[Any]:
         answers: Sequence[Any] = session.run(names, {str(x.name): v for x, v in zip(inputs, batch, strict=True)})

@@ -21,20 +21,20 @@ from numpy.typing import NDArray
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.members.model import Array, Model, dtype_of
 
-LOCKS = 2**12
+CACHE_LOCKS = 2**12
 """Places for locks that an area needs: one for the list of rows, and one for each row."""
-_LEAST_BYTES = 4096
+_MIN_ROW_BYTES = 4096
 """Smaller rows are prepared sooner than they are found."""
-_LINE = 64
+_ALIGNMENT = 64
 
 Rows = slice | list[int] | NDArray[np.integer[Any]]
 Compute = Callable[[Sequence[Array]], list[Array]]
-Marks = NDArray[np.uint64]
+RowKeys = NDArray[np.uint64]
 """What tells a row from all others that ever were."""
 
 
 @dataclass(frozen=True, slots=True)
-class Area:
+class CacheRegion:
     """Shared memory for the rows of one graph, zeroed at first."""
 
     memory: memoryview
@@ -46,16 +46,16 @@ class Area:
     """Record locks are a process's, and members of a GPU are threads of one."""
 
 
-class SharedRows:
+class PreprocessCache:
     """What one cell sees of an area."""
 
-    def __init__(self, area: Area, sent: NDArray[np.uint32]) -> None:
+    def __init__(self, area: CacheRegion, sent: NDArray[np.uint32]) -> None:
         """`sent`: for each row of the arena the number of the request that has it."""
         self._fd, self._locks, self._turn = area.fd, area.locks, area.turn
         self._memory = area.memory
         self._sent = sent
         self._rows = np.arange(len(sent), dtype=np.uint64)
-        self._coming: Marks | None = None
+        self._coming: RowKeys | None = None
         self._tables: list[Array] = []
 
     def predict(self, model: Model, rows: Rows, inputs: Sequence[Array]) -> list[Array]:
@@ -69,15 +69,15 @@ class SharedRows:
     def hold(self, specs: Sequence[TensorSpec]) -> bool:
         """Lay the area out for rows of these tensors; false where it would be of no use for them."""
         row_bytes = sum(spec.row_bytes for spec in specs)
-        if not all(spec.fixed for spec in specs) or not _LEAST_BYTES <= row_bytes <= len(self._memory) // 4:
+        if not all(spec.fixed for spec in specs) or not _MIN_ROW_BYTES <= row_bytes <= len(self._memory) // 4:
             return False
-        places = min(LOCKS - 1, (len(self._memory) - _LINE * (len(specs) + 3)) // (row_bytes + 9))
+        places = min(CACHE_LOCKS - 1, (len(self._memory) - _ALIGNMENT * (len(specs) + 3)) // (row_bytes + 9))
         begin = 0
 
         def cut(dtype: Any, *shape: int) -> NDArray[Any]:
             nonlocal begin
             found = np.frombuffer(self._memory, dtype, prod(shape), begin).reshape(shape)
-            begin += -(-found.nbytes // _LINE) * _LINE
+            begin += -(-found.nbytes // _ALIGNMENT) * _ALIGNMENT
             return found
 
         self._next, self._ready, self._marks = cut("u8", 1), cut("u1", places), cut("u8", places)
@@ -120,7 +120,7 @@ class SharedRows:
         return answers
 
     @contextmanager
-    def _claimed(self, marks: Marks) -> Iterator[tuple[dict[int, int], NDArray[np.intp]]]:
+    def _claimed(self, marks: RowKeys) -> Iterator[tuple[dict[int, int], NDArray[np.intp]]]:
         """Places for rows that are not prepared yet, locked; and for each row the place where it is, or else -1."""
         own: dict[int, int] = {}
         theirs = np.full(len(marks), -1, np.intp)

@@ -13,20 +13,20 @@ from typing import Any
 
 from ensemble_runtime.errors import ModelInvalidError
 
-SUFFIX = ".files"
+EXTERNAL_DATA_SUFFIX = ".files"
 """Of the folder that holds the side files of an entry of the cache."""
-_MOST = 4096
-_MARK = b"\x0a\x08location\x12"
+_MAX_FILES = 4096
+_LOCATION_MARKER = b"\x0a\x08location\x12"
 """How a reference to a side file begins in the bytes of a model."""
 
 
-def folder_of(path: Path) -> Path:
+def external_data_folder(path: Path) -> Path:
     """Where a model's side files lie."""
-    own = path.with_name(path.name + SUFFIX)
+    own = path.with_name(path.name + EXTERNAL_DATA_SUFFIX)
     return own if own.is_dir() else path.parent
 
 
-def side_files(path: Path) -> tuple[str, ...]:
+def external_data_files(path: Path) -> tuple[str, ...]:
     """Names of the files that hold a model's weights, relative to its own folder, in order.
 
     Raises:
@@ -36,15 +36,15 @@ def side_files(path: Path) -> tuple[str, ...]:
         if file.seek(0, 2) == 0:
             return ()
         with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
-            if content.find(_MARK) < 0:  # most models: `onnx` is not even imported
+            if content.find(_LOCATION_MARKER) < 0:  # most models: `onnx` is not even imported
                 return ()
     try:
         names = sorted(set(_locations(path)))
     except Exception:  # no model at all: loading reports that
         return ()
-    if len(names) > _MOST:
+    if len(names) > _MAX_FILES:
         raise ModelInvalidError(
-            f"keeps its weights in {len(names)} files, at most {_MOST} are accepted; save it as one"
+            f"keeps its weights in {len(names)} files, at most {_MAX_FILES} are accepted; save it as one"
         )
     for name in names:
         parts = PurePosixPath(name).parts
@@ -55,14 +55,16 @@ def side_files(path: Path) -> tuple[str, ...]:
     return tuple(names)
 
 
-def whole_bytes(path: Path) -> int:
+def total_model_bytes(path: Path) -> int:
     """Of a model with its side files.
 
     Raises:
-        ModelInvalidError: See `side_files`.
+        ModelInvalidError: See `external_data_files`.
         OSError: One is missing.
     """
-    return path.stat().st_size + sum((folder_of(path) / name).stat().st_size for name in side_files(path))
+    return path.stat().st_size + sum(
+        (external_data_folder(path) / name).stat().st_size for name in external_data_files(path)
+    )
 
 
 def _locations(path: Path) -> Iterator[str]:
@@ -75,18 +77,18 @@ def _locations(path: Path) -> Iterator[str]:
 
 
 @contextlib.contextmanager
-def attached(path: Path, options: Any) -> Iterator[None]:
+def attach_external_data(path: Path, options: Any) -> Iterator[None]:
     """Give the options of a session of ONNX Runtime the content of a model's side files, while it is opened.
 
     Raises:
         ModelInvalidError: One is missing.
     """
     with contextlib.ExitStack() as stack:
-        names = side_files(path)
+        names = external_data_files(path)
         contents = []
         for name in names:
             try:
-                file = stack.enter_context((folder_of(path) / name).open("rb"))
+                file = stack.enter_context((external_data_folder(path) / name).open("rb"))
                 contents.append(stack.enter_context(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)))
             except OSError as error:
                 raise ModelInvalidError(f"its weights are in '{name}' beside it: {error.strerror}") from error

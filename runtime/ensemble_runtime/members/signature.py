@@ -15,11 +15,11 @@ from typing import Any
 
 from ensemble_runtime.document_base import Datatype, ModelFormat
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.extras import remedy
-from ensemble_runtime.members.batch_axis import places_of, rows_first
-from ensemble_runtime.members.checks import first_line
-from ensemble_runtime.members.known_texts import known_texts
-from ensemble_runtime.members.onnx_classes import class_names
+from ensemble_runtime.extras import install_hint
+from ensemble_runtime.members.batch_axis import batch_first_shape, find_batch_axes
+from ensemble_runtime.members.checks import summarize_error
+from ensemble_runtime.members.known_texts import _example_texts
+from ensemble_runtime.members.onnx_classes import _class_names
 from ensemble_runtime.members.torch_archive import names_in
 from ensemble_runtime.members.torch_operators import with_operators
 from ensemble_runtime.model_description import Signature, TensorSignature
@@ -66,7 +66,7 @@ _ONNX_DATATYPES = {  # the numbers of onnx.TensorProto.DataType
 }
 
 
-def format_of(path: Path) -> ModelFormat:
+def detect_format(path: Path) -> ModelFormat:
     """Which of the formats a file is in, told from its content.
 
     Raises:
@@ -95,10 +95,10 @@ def format_of(path: Path) -> ModelFormat:
     raise ModelInvalidError("an archive, but none of torch's; expected ONNX, torch.export or TorchScript")
 
 
-def mistaken(path: Path, stated: ModelFormat) -> str | None:
+def explain_format_mismatch(path: Path, stated: ModelFormat) -> str | None:
     """What a file is that is not in the manifest's format; None if it may be, or if that cannot be told."""
     try:
-        found = format_of(path)
+        found = detect_format(path)
         if found is stated:
             return None
         read_signature(path, found)
@@ -126,9 +126,9 @@ def read_signature(path: Path, model_format: ModelFormat) -> Signature:
     except ModelInvalidError:
         raise
     except ImportError as error:
-        raise ModelInvalidError(f"{model_format} needs a package: {remedy(error) or error}") from error
+        raise ModelInvalidError(f"{model_format} needs a package: {install_hint(error) or error}") from error
     except Exception as error:  # a damaged file makes its library raise anything
-        raise ModelInvalidError(f"cannot be read as {model_format}: {first_line(error)}") from error
+        raise ModelInvalidError(f"cannot be read as {model_format}: {summarize_error(error)}") from error
 
 
 def _of_onnx(path: Path) -> Signature:
@@ -141,8 +141,8 @@ def _of_onnx(path: Path) -> Signature:
     if not graph.output:
         raise ModelInvalidError(_NO_MODEL)
     weights = {tensor.name for tensor in graph.initializer} | {t.values.name for t in graph.sparse_initializer}
-    classes = class_names(graph)
-    texts = known_texts(graph)
+    classes = _class_names(graph)
+    texts = _example_texts(graph)
     inputs = [
         _onnx_tensor(value).model_copy(update={"examples": texts.get(value.name, ())})
         for value in graph.input
@@ -157,9 +157,9 @@ def _of_onnx(path: Path) -> Signature:
 
 def _rows_first(tensors: Sequence[TensorSignature]) -> list[TensorSignature]:
     """The tensors with the batch on their first axis, wherever the model has it."""
-    places = places_of([tensor.shape for tensor in tensors])
+    places = find_batch_axes([tensor.shape for tensor in tensors])
     return [
-        tensor if tensor.shape is None else tensor.model_copy(update={"shape": rows_first(tensor.shape, place)})
+        tensor if tensor.shape is None else tensor.model_copy(update={"shape": batch_first_shape(tensor.shape, place)})
         for tensor, place in zip(tensors, places, strict=True)
     ]
 

@@ -56,7 +56,7 @@ class SimulatedModel:
         return answers
 
 
-class SimulatedFold(SimulatedModel):
+class SimulatedFusedModel(SimulatedModel):
     """Members of a fold, which compute one after the other on rows that are copied there once."""
 
     def __init__(self, members: Sequence[SimulatedModel]) -> None:

@@ -35,7 +35,7 @@ from ensemble_runtime.errors import (
 from ensemble_runtime.members.eviction import _LOCK_SUFFIX, _PARTIAL_PREFIX, _acquire_lease
 from ensemble_runtime.members.http_files import redact_uri
 from ensemble_runtime.members.remote_files import Readable, describe_io_error, io_error_hint, open_remote
-from ensemble_runtime.members.side_files import SUFFIX, folder_of, side_files
+from ensemble_runtime.members.side_files import EXTERNAL_DATA_SUFFIX, external_data_files, external_data_folder
 
 Progress = Callable[[int, int | None], None]
 """Called with the bytes so far and the bytes in all, where known."""
@@ -124,7 +124,7 @@ def verified_path(model: FetchedModel) -> Path:
     if model.seen is None:
         return model.path
     try:
-        files = [model.path, *(folder_of(model.path) / name for name in side_files(model.path))]
+        files = [model.path, *(external_data_folder(model.path) / name for name in external_data_files(model.path))]
         if tuple(_file_stamp(file.stat()) for file in files) == model.seen:
             return model.path
         hasher = hashlib.sha256()
@@ -190,7 +190,7 @@ def _list_side_files(source: ModelSource, path: Path, hashing: _Hasher) -> tuple
     if source.format is not ModelFormat.ONNX:
         return ()
     try:
-        return side_files(path)
+        return external_data_files(path)
     except ModelInvalidError as error:
         raise ModelInvalidError(f"model {redact_uri(source.uri)}: {error}") from error
 
@@ -215,7 +215,7 @@ def _download_to_cache(source: ModelSource, cache: Path, progress: Progress | No
         cache.mkdir(parents=True, exist_ok=True)
         with tempfile.NamedTemporaryFile(dir=cache, prefix=_PARTIAL_PREFIX, delete=False) as partial:
             path = Path(partial.name)
-            beside = path.with_name(path.name + SUFFIX)
+            beside = path.with_name(path.name + EXTERNAL_DATA_SUFFIX)
             try:
                 fcntl.flock(partial, fcntl.LOCK_SH)
                 _download(source.uri, partial, hashing)
@@ -228,8 +228,8 @@ def _download_to_cache(source: ModelSource, cache: Path, progress: Progress | No
                 entry.parent.mkdir(parents=True, exist_ok=True)
                 held = _acquire_lease(path)
                 if beside.is_dir():  # first, for the entry is whole as soon as it has its name
-                    shutil.rmtree(entry.with_name(entry.name + SUFFIX), ignore_errors=True)
-                    beside.rename(entry.with_name(entry.name + SUFFIX))
+                    shutil.rmtree(entry.with_name(entry.name + EXTERNAL_DATA_SUFFIX), ignore_errors=True)
+                    beside.rename(entry.with_name(entry.name + EXTERNAL_DATA_SUFFIX))
                 path.rename(entry)
             except BaseException:
                 path.unlink(missing_ok=True)
@@ -324,8 +324,8 @@ def _open_verified(entry: Path, digest: str) -> FetchedModel | None:
     hashing = _Hasher(str(entry), None, MAX_MODEL_BYTES)
     try:
         hashing.copy(file, None, None)
-        beside = entry.with_name(entry.name + SUFFIX)
-        for name in side_files(entry) if beside.is_dir() else ():
+        beside = entry.with_name(entry.name + EXTERNAL_DATA_SUFFIX)
+        for name in external_data_files(entry) if beside.is_dir() else ():
             with (beside / name).open("rb") as other:
                 hashing.copy(other, None, None)
     except (OSError, ModelInvalidError):

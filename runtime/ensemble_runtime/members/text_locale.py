@@ -5,12 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-_USUAL = ("", "en_US", "en_US.UTF-8", "en_US.utf8")
-_PLAIN = "C.UTF-8"
+_DEFAULT_LOCALES = ("", "en_US", "en_US.UTF-8", "en_US.utf8")
+_PORTABLE_LOCALE = "C.UTF-8"
 """Every glibc has it, and it knows the same case of all letters."""
 
 
-def with_plain_locale(path: Path) -> Any:
+def with_portable_locale(path: Path) -> Any:
     """The file's graph with a locale that is there; None where it may stay as it is."""
     from onnx import helper  # here: most members do without
 
@@ -21,8 +21,8 @@ def with_plain_locale(path: Path) -> Any:
         if node.op_type == "StringNormalizer":
             stated = next((attribute for attribute in node.attribute if attribute.name == "locale"), None)
             if stated is None:
-                node.attribute.append(helper.make_attribute("locale", _PLAIN))
-            elif stated.s.decode() in _USUAL:
-                stated.s = _PLAIN.encode()
+                node.attribute.append(helper.make_attribute("locale", _PORTABLE_LOCALE))
+            elif stated.s.decode() in _DEFAULT_LOCALES:
+                stated.s = _PORTABLE_LOCALE.encode()
             changed = True
     return model if changed else None

@@ -11,7 +11,7 @@ from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
 
 
-def as_held(array: NDArray[Any], spec: TensorSpec) -> NDArray[Any]:
+def _encode_texts(array: NDArray[Any], spec: TensorSpec) -> NDArray[Any]:
     """Texts that a model puts out, as rows of its output.
 
     Raises:

@@ -11,17 +11,17 @@ import numpy as np
 
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.checks import first_line
+from ensemble_runtime.members.checks import summarize_error
 from ensemble_runtime.members.model import Array, dtype_of
 from ensemble_runtime.model_description import TensorSignature
 
-TOKENS = {"input_ids": "ids", "attention_mask": "attention_mask", "token_type_ids": "type_ids"}
+TOKEN_TENSORS = {"input_ids": "ids", "attention_mask": "attention_mask", "token_type_ids": "type_ids"}
 """What language models call the tensors that they take, by what the library calls them in an encoding."""
-MOST_TOKENS = 4096
+MAX_BATCH_TOKENS = 4096
 """Of one call of a model, unless a single row has more: it bounds the memory that long texts take."""
-_MOST_FILLED = 512
+_MAX_PADDING_TOKENS = 512
 """So many tokens that only fill rows up are computed sooner than another call is made."""
-_FILLS = ("[PAD]", "<pad>", "<|endoftext|>")
+_PAD_TOKENS = ("[PAD]", "<pad>", "<|endoftext|>")
 """Tokens that rows are filled up with, where the file does not tell."""
 
 
@@ -33,7 +33,7 @@ class Tokenizer:
 
         Args:
             path: A ``tokenizer.json``. What it says of a length is left out: that is the model's.
-            tensors: What to put out, named as in `TOKENS`.
+            tensors: What to put out, named as in `TOKEN_TENSORS`.
             longest: Texts of more tokens are cut, each at its end, the longer one of a pair first.
 
         Raises:
@@ -47,11 +47,11 @@ class Tokenizer:
         try:
             self._tokenizer = tokenizers.Tokenizer.from_file(str(path))
         except Exception as error:  # the library raises no class of its own
-            raise ModelInvalidError(f"cannot be read as a tokenizer.json: {first_line(error)}") from error
+            raise ModelInvalidError(f"cannot be read as a tokenizer.json: {summarize_error(error)}") from error
         padding = self._tokenizer.padding or {}
-        known = (number for token in _FILLS if (number := self._tokenizer.token_to_id(token)) is not None)
+        known = (number for token in _PAD_TOKENS if (number := self._tokenizer.token_to_id(token)) is not None)
         fills = {"ids": padding.get("pad_id", next(known, 0)), "type_ids": padding.get("pad_type_id", 0)}
-        self._fields = [(field := TOKENS[spec.name], dtype_of(spec), fills.get(field, 0)) for spec in tensors]
+        self._fields = [(field := TOKEN_TENSORS[spec.name], dtype_of(spec), fills.get(field, 0)) for spec in tensors]
         self._from_the_left = padding.get("direction") == "left"
         self._tokenizer.no_padding()
         self.cut(longest)
@@ -67,7 +67,9 @@ class Tokenizer:
     def parts(self, texts: Array) -> list[tuple[Sequence[int], list[Array]]]:
         """The same of rows that are computed together, with their places: those of about one length."""
         found = self._read(texts)
-        return [(rows, self._filled_up([found[row] for row in rows])) for rows in of_one_length(list(map(len, found)))]
+        return [
+            (rows, self._filled_up([found[row] for row in rows])) for rows in bucket_by_length(list(map(len, found)))
+        ]
 
     def _read(self, texts: Array) -> list[Any]:
         rows = np.char.decode(texts.reshape(len(texts), -1), "utf-8").tolist()
@@ -85,20 +87,20 @@ class Tokenizer:
         return arrays
 
 
-def of_one_length(lengths: Sequence[int]) -> list[Sequence[int]]:
+def bucket_by_length(lengths: Sequence[int]) -> list[Sequence[int]]:
     """Places of rows that are worth computing together: a single long one would make all others as long.
 
     Args:
         lengths: Tokens of each row.
     """
-    if len(lengths) * max(lengths) <= min(MOST_TOKENS, sum(lengths) + _MOST_FILLED):
+    if len(lengths) * max(lengths) <= min(MAX_BATCH_TOKENS, sum(lengths) + _MAX_PADDING_TOKENS):
         return [range(len(lengths))]
     parts: list[Sequence[int]] = []
     part: list[int] = []
     tokens = 0
     for row in sorted(range(len(lengths)), key=lengths.__getitem__):
         whole = (len(part) + 1) * lengths[row]
-        if part and (whole > MOST_TOKENS or whole - tokens - lengths[row] > _MOST_FILLED):
+        if part and (whole > MAX_BATCH_TOKENS or whole - tokens - lengths[row] > _MAX_PADDING_TOKENS):
             parts.append(part)
             part, tokens = [], 0
         part.append(row)
@@ -106,7 +108,7 @@ def of_one_length(lengths: Sequence[int]) -> list[Sequence[int]]:
     return [*parts, part]
 
 
-def tensors_of(inputs: Sequence[TensorSignature], names: Mapping[str, str], longest: int) -> tuple[TensorSpec, ...]:
+def token_specs(inputs: Sequence[TensorSignature], names: Mapping[str, str], longest: int) -> tuple[TensorSpec, ...]:
     """What a model takes of what a tokenizer can put out.
 
     Args:
@@ -118,12 +120,12 @@ def tensors_of(inputs: Sequence[TensorSignature], names: Mapping[str, str], long
         ModelInvalidError: It takes no tokens.
     """
     theirs = {tensor.name: tensor for tensor in inputs}
-    taken = {name: theirs[names.get(name, name)] for name in TOKENS if names.get(name, name) in theirs}
+    taken = {name: theirs[names.get(name, name)] for name in TOKEN_TENSORS if names.get(name, name) in theirs}
     if "input_ids" not in taken and len(inputs) == 1 and not (inputs[0].datatype or Datatype.INT64).fractions:
         taken = {"input_ids": inputs[0]}
     if "input_ids" not in taken:
         raise ModelInvalidError(
-            f"a tokenizer puts out {', '.join(TOKENS)}; the model takes {', '.join(map(str, theirs))}: "
+            f"a tokenizer puts out {', '.join(TOKEN_TENSORS)}; the model takes {', '.join(map(str, theirs))}: "
             "say in the member's `inputs` which is which, e.g. inputs: {input_ids: tokens}"
         )
     return tuple(
@@ -132,7 +134,7 @@ def tensors_of(inputs: Sequence[TensorSignature], names: Mapping[str, str], long
     )
 
 
-def text_among(inputs: Sequence[TensorSpec]) -> int:
+def find_text_input(inputs: Sequence[TensorSpec]) -> int:
     """The place of the manifest's input that a tokenizer reads.
 
     Raises:

@@ -27,7 +27,7 @@ from torch.export.passes import move_to_device_pass
 from torch.export.pt2_archive import PT2ArchiveReader
 
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.checks import lacks_memory
+from ensemble_runtime.members.checks import is_out_of_memory
 from ensemble_runtime.members.torch_archive import names_in
 from ensemble_runtime.members.torch_graph import Flat, flat_module
 
@@ -122,7 +122,7 @@ def _check_record(name: str, archive: Any) -> None:
         try:
             torch.load(io.BytesIO(archive.read_bytes(name)), weights_only=True)
         except Exception as error:
-            if lacks_memory(error):
+            if is_out_of_memory(error):
                 raise
             raise ModelInvalidError(f"{name} cannot be read without unpickling objects; {_LEAVE}") from error
     elif name.endswith("_config.json"):

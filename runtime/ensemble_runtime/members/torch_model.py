@@ -15,10 +15,16 @@ import torch
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelFormat, Precision, TensorSpec
 from ensemble_runtime.devices.binding import threads
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
-from ensemble_runtime.members.checks import failure, first_line, lacks_memory, made_up_rows, random_rows
+from ensemble_runtime.members.checks import (
+    classify_error,
+    is_out_of_memory,
+    random_rows,
+    summarize_error,
+    synthetic_inputs,
+)
 from ensemble_runtime.members.findings import Findings
-from ensemble_runtime.members.matching import matched
-from ensemble_runtime.members.model import Array, as_declared
+from ensemble_runtime.members.matching import match_tensors
+from ensemble_runtime.members.model import Array, cast_output
 from ensemble_runtime.members.torch_archive import check_script
 from ensemble_runtime.members.torch_graph import quiet, scripted
 from ensemble_runtime.members.torch_operators import with_operators
@@ -97,7 +103,7 @@ class TorchModel:
         self._outputs = tuple(outputs)
         self.precision = _DTYPES[member.precision]
         self._device = device
-        places = matched("inputs", [argument.name for argument in signature.inputs], inputs, member.inputs)
+        places = match_tensors("inputs", [argument.name for argument in signature.inputs], inputs, member.inputs)
         self._order = [places.index(i) for i in range(len(places))]
         self._types = [
             self._type_of(argument, inputs[place])
@@ -143,7 +149,7 @@ class TorchModel:
 
     def example(self) -> tuple[torch.Tensor, ...]:
         """Made-up rows, as its own inputs."""
-        rows = made_up_rows(self, self._inputs, 2)
+        rows = synthetic_inputs(self, self._inputs, 2)
         return tuple(map(self._onto_device, self._order, self._types, [rows] * len(self._order)))
 
     def variable_axes(self) -> list[list[int]]:
@@ -200,7 +206,7 @@ class TorchModel:
             try:
                 self.predict([random_rows(spec, rows, length, random) for spec in self._inputs])
             except Exception as error:
-                if lacks_memory(error):
+                if is_out_of_memory(error):
                     raise
             else:
                 return True
@@ -210,7 +216,7 @@ class TorchModel:
         """See `Model.predict`."""
         if self._on_arrays is not None and self._as_is and self._places is not None:
             found = self._on_arrays(inputs)
-            return [as_declared(found[place], spec) for place, spec in zip(self._places, self._outputs, strict=True)]
+            return [cast_output(found[place], spec) for place, spec in zip(self._places, self._outputs, strict=True)]
         if self._private_inputs:
             inputs = [values.copy() for values in inputs]
         with self._inference:
@@ -219,9 +225,9 @@ class TorchModel:
             else:
                 answer = self._compute(*map(self._onto_device, self._order, self._types, [inputs] * len(self._order)))
         if self._as_is and self._on_arrays is None and len(self._outputs) == 1 and isinstance(answer, torch.Tensor):
-            return [as_declared(self._onto_host(answer), self._outputs[0])]  # most members: nothing to look up
+            return [cast_output(self._onto_host(answer), self._outputs[0])]  # most members: nothing to look up
         return [
-            as_declared(self._onto_host(tensor), spec)
+            cast_output(self._onto_host(tensor), spec)
             for tensor, spec in zip(self._wanted(answer), self._outputs, strict=True)
         ]
 
@@ -256,7 +262,7 @@ class TorchModel:
             names = self._signature.outputs
             if names is None or len(names) != len(named):
                 names = tuple(name for name, _ in named)
-            self._places = matched("outputs", names, self._outputs, self._chosen)
+            self._places = match_tensors("outputs", names, self._outputs, self._chosen)
         return [named[place][1] for place in self._places]
 
 
@@ -320,7 +326,9 @@ def _read(member: Member, path: Path, inputs: tuple[TensorSpec, ...], target: to
     except ModelInvalidError:
         raise
     except Exception as error:  # torch raises RuntimeError, AssertionError, KeyError and more on damaged archives
-        raise failure(error, f"cannot be loaded by torch {torch.__version__}: {first_line(error)}") from error
+        raise classify_error(
+            error, f"cannot be loaded by torch {torch.__version__}: {summarize_error(error)}"
+        ) from error
 
 
 def _differ(found: Array, expected: Array) -> bool:

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 
 from ensemble_runtime.config import Device, TensorSpec
-from ensemble_runtime.members.checks import first_line, lacks_memory, made_up_rows, random_rows
+from ensemble_runtime.members.checks import is_out_of_memory, random_rows, summarize_error, synthetic_inputs
 from ensemble_runtime.members.findings import Findings
 from ensemble_runtime.members.timing import best_seconds
 from ensemble_runtime.members.torch_graph import optimised, scripted
@@ -42,7 +42,7 @@ def faster(
         try:
             return _again(str(known), plain, reference, inputs, device)
         except Exception as error:  # e.g. for lack of memory, where there was enough before
-            logger.info("member is tried anew: %s", first_line(error))
+            logger.info("member is tried anew: %s", summarize_error(error))
     found, findings[_WAY] = _quickest(plain, reference, inputs, device)
     return found
 
@@ -74,7 +74,7 @@ def _quickest(
             return reference, _AS_IS
     except Exception as error:
         # Not every model can be compiled; one that cannot be run at all is for the warm-up to report.
-        logger.info("member runs uncompiled: %s", first_line(error))
+        logger.info("member runs uncompiled: %s", summarize_error(error))
         return reference, _AS_IS
     other = _in_onnx_runtime(module, compiled, inputs, device)
     return (compiled, _COMPILED) if other is None else (other, _CONVERTED)
@@ -110,16 +110,16 @@ def _in_onnx_runtime(
         elif other and _sooner(compiled, other, inputs):
             return other
     except Exception as error:  # whatever the libraries raise
-        if lacks_memory(error):
+        if is_out_of_memory(error):
             raise
-        logger.info("member runs in torch: %s", first_line(error))
+        logger.info("member runs in torch: %s", summarize_error(error))
     return None
 
 
 def _sooner(one: TorchModel, other: TorchModel, inputs: Sequence[TensorSpec]) -> bool:
     """Whether the other model is no slower, for a row and for a few."""
     for rows in (1, _FEW_ROWS):
-        batch = made_up_rows(one, inputs, rows)
+        batch = synthetic_inputs(one, inputs, rows)
         seconds, others = best_seconds([partial(model.predict, batch) for model in (one, other)])
         logger.info("%d rows: %.3g ms in torch, %.3g in ONNX Runtime", rows, 1e3 * seconds, 1e3 * others)
         if others > _ALIKE * seconds:

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.members.checks import first_line, made_up_rows
+from ensemble_runtime.members.checks import summarize_error, synthetic_inputs
 from ensemble_runtime.members.timing import best_seconds
 from ensemble_runtime.members.torch_layout import laid_out
 from ensemble_runtime.members.torch_model import TorchModel
@@ -46,10 +46,10 @@ def for_tensor_cores(
         if not agree(reference, other, inputs, full=_IN_TF32 if tf32 else _IN_FP32):
             logger.info("member runs as it is: laid out for tensor cores, it answers differently")
             return None
-        batch = made_up_rows(reference, inputs, _ROWS)
+        batch = synthetic_inputs(reference, inputs, _ROWS)
         seconds, others = best_seconds([partial(model.predict, batch) for model in (reference, other)])
     except Exception as error:  # whatever torch raises, lack of memory above all; the model itself is still there
-        logger.info("member runs as it is: %s", first_line(error))
+        logger.info("member runs as it is: %s", summarize_error(error))
         return None
     logger.info("%d rows: %.3g ms as it is, %.3g laid out for tensor cores", _ROWS, 1e3 * seconds, 1e3 * others)
     return other if others <= _ALIKE * seconds else None

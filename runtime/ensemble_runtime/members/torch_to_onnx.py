@@ -17,7 +17,7 @@ from ensemble_runtime.config import Device
 from ensemble_runtime.devices.cgroup import available_memory
 from ensemble_runtime.members.fold.stacked import Stacked
 from ensemble_runtime.members.model import Array
-from ensemble_runtime.members.onnx_model import options
+from ensemble_runtime.members.onnx_model import session_options
 from ensemble_runtime.members.torch_graph import frozen, quiet
 
 _MOST_BYTES = 2**29
@@ -125,7 +125,7 @@ class Session:
 
     def __init__(self, graph: Exported, device: Device) -> None:
         """Open it on cores."""
-        session = onnxruntime.InferenceSession(graph.model, options(device), providers=["CPUExecutionProvider"])
+        session = onnxruntime.InferenceSession(graph.model, session_options(device), providers=["CPUExecutionProvider"])
         self._run = session.run
         _, self._given, self._wanted, self._alone = graph
 

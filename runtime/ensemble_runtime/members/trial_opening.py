@@ -22,19 +22,19 @@ from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.parent import die_with_parent
 from ensemble_runtime.process_ends import crash_hint, describe_exit
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-_ALL = onnxruntime.GraphOptimizationLevel.ORT_ENABLE_ALL
-_LESS = getattr(
+_FULL_OPTIMIZATION = onnxruntime.GraphOptimizationLevel.ORT_ENABLE_ALL
+_REDUCED_OPTIMIZATION = getattr(
     onnxruntime.GraphOptimizationLevel, "ORT_ENABLE_LAYOUT", onnxruntime.GraphOptimizationLevel.ORT_ENABLE_EXTENDED
 )
-_PATIENCE = 300
+_TRIAL_TIMEOUT_SECONDS = 300
 """Seconds; a lock that another thread held at the fork never opens."""
 _GRAPH, _INITIALIZER, _DATA_TYPE, _FLOAT16 = 7, 5, 2, 10
 """Fields of ONNX's messages, and a value of the last."""
 
 
-def open_on_cores(model: bytes | str, options: Any, **how: Any) -> Any:
+def create_cpu_session(model: bytes | str, options: Any, **how: Any) -> Any:
     """A session of ONNX Runtime on cores, with all optimisations that it survives.
 
     Args:
@@ -50,26 +50,28 @@ def open_on_cores(model: bytes | str, options: Any, **how: Any) -> Any:
     def opened() -> Any:
         return onnxruntime.InferenceSession(model, options, providers=["CPUExecutionProvider"], **how)
 
-    if options.graph_optimization_level == _ALL and has_halves(model):
-        _choose_level(options, opened)
+    if options.graph_optimization_level == _FULL_OPTIMIZATION and has_fp16_weights(model):
+        _choose_optimization_level(options, opened)
     return opened()
 
 
-def _choose_level(options: Any, opened: Callable[[], object]) -> None:
-    first = code = tried(opened)
+def _choose_optimization_level(options: Any, opened: Callable[[], object]) -> None:
+    first = code = run_in_child(opened)
     if first != 0:
-        options.graph_optimization_level = _LESS
-        code = tried(opened)
+        options.graph_optimization_level = _REDUCED_OPTIMIZATION
+        code = run_in_child(opened)
     if code < 0:
         version = onnxruntime.__version__
         raise ModelInvalidError(
             f"cannot be loaded by ONNX Runtime {version}: the process {describe_exit(code)}{crash_hint(code)}"
         )
     if first != 0 and code == 0:
-        log.warning("a model with weights in FP16 opens with fewer optimisations only; on cores one in FP32 is faster")
+        logger.warning(
+            "a model with weights in FP16 opens with fewer optimisations only; on cores one in FP32 is faster"
+        )
 
 
-def tried(attempt: Callable[[], object]) -> int:
+def run_in_child(attempt: Callable[[], object]) -> int:
     """The exit code of a process that makes an attempt: 0 where it succeeds, negative where a signal ended it."""
     parent = os.getpid()
     pid = os.fork()
@@ -79,7 +81,7 @@ def tried(attempt: Callable[[], object]) -> int:
             die_with_parent(parent)
             faulthandler.disable()  # a crash is an answer here
             resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-            signal.alarm(_PATIENCE)
+            signal.alarm(_TRIAL_TIMEOUT_SECONDS)
             silence = os.open(os.devnull, os.O_WRONLY)
             os.dup2(silence, 1)
             os.dup2(silence, 2)
@@ -90,7 +92,7 @@ def tried(attempt: Callable[[], object]) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
 
-def has_halves(model: bytes | str) -> bool:
+def has_fp16_weights(model: bytes | str) -> bool:
     """Whether a graph has weights in FP16; `onnx` would take long to import, and reads all of them."""
     try:
         if isinstance(model, bytes):

@@ -28,7 +28,7 @@ from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.devices.binding import DeviceThread, at_once
 from ensemble_runtime.devices.cuda import Block, Copy
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.members.checks import failure, first_line
+from ensemble_runtime.members.checks import classify_error, summarize_error
 from ensemble_runtime.partition.execute.executor import SecondDevice, computation
 from ensemble_runtime.partition.execute.gpu_runs import Gpu, on_gpu, timed
 from ensemble_runtime.partition.execute.program import Program, Run, program
@@ -290,7 +290,7 @@ class _Chain:
         except DeviceUnavailableError:
             raise
         except Exception as error:  # ONNX Runtime raises a dozen classes without a common base
-            raise failure(error, f"cannot be computed in parts: {first_line(error)}") from error
+            raise classify_error(error, f"cannot be computed in parts: {summarize_error(error)}") from error
 
 
 def _times(steps: Sequence[Callable[[], None]]) -> list[float]:

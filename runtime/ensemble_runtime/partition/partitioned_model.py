@@ -15,9 +15,9 @@ import numpy as np
 from ensemble_runtime.config import Device, DeviceKind, Member, ModelFormat, Partition, PartitionObjective, TensorSpec
 from ensemble_runtime.devices.working_memory import lean
 from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.members.checks import first_line, random_rows
-from ensemble_runtime.members.model import Array, Model, as_declared
-from ensemble_runtime.members.onnx_graph import read_whole_graph
+from ensemble_runtime.members.checks import random_rows, summarize_error
+from ensemble_runtime.members.model import Array, Model, cast_output
+from ensemble_runtime.members.onnx_graph import read_graph_with_weights
 from ensemble_runtime.members.onnx_model import OnnxModel
 from ensemble_runtime.partition.execute.executor import Executor
 from ensemble_runtime.partition.graph.operator_graph import Graph, parse
@@ -373,13 +373,13 @@ class PartitionedModel:
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """See `Model.predict`."""
         answers = self._executor.compute([inputs[i] for i in self._inputs])
-        return [as_declared(answers[i], spec) for i, spec in self._outputs]
+        return [cast_output(answers[i], spec) for i, spec in self._outputs]
 
 
 def _graph(case: _Case, names: Names) -> Graph:
     try:
-        model = read_whole_graph(case.path)
+        model = read_graph_with_weights(case.path)
     except Exception as error:  # protobuf's errors have no common base
-        raise ModelInvalidError(f"cannot be read: {first_line(error)}") from error
+        raise ModelInvalidError(f"cannot be read: {summarize_error(error)}") from error
     shapes = zip(names.input_names, case.inputs, strict=True)
     return parse(model, {name: (case.batch_size, *spec.shape) for name, spec in shapes})

@@ -20,8 +20,8 @@ from ensemble_runtime.devices.binding import bind, leave_cores, take_cores
 from ensemble_runtime.devices.working_memory import keep_memory
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.measure.member_processes import GpuMeter, import_libraries, memory_of
-from ensemble_runtime.members.checks import failure, first_line
-from ensemble_runtime.members.rows import MadeUpRows
+from ensemble_runtime.members.checks import classify_error, summarize_error
+from ensemble_runtime.members.rows import SyntheticBatches
 from ensemble_runtime.parent import die_with_spawner
 from ensemble_runtime.process_ends import crash_hint, describe_exit
 
@@ -176,7 +176,7 @@ def _process(pipe: Connection, cell: PartitionedCell) -> None:
         model = load_partitioned(cell.member, cell.path, *specs, cell.devices, cell.batch_size, cell.booked)
         if not isinstance(model, PartitionedModel):
             take_cores(left)
-        compute = MadeUpRows(name, model, *specs, cell.batch_size).batch(cell.batch_size)
+        compute = SyntheticBatches(name, model, *specs, cell.batch_size).batch(cell.batch_size)
         for _ in range(_BATCHES):
             compute()
         pipe.send(0)
@@ -184,4 +184,4 @@ def _process(pipe: Connection, cell: PartitionedCell) -> None:
     except EnsembleError as error:
         pipe.send(error)
     except Exception as error:  # a model may raise anything
-        pipe.send(failure(error, f"member '{name}' on {first.name}: {first_line(error)}"))
+        pipe.send(classify_error(error, f"member '{name}' on {first.name}: {summarize_error(error)}"))

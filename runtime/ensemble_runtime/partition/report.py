@@ -29,8 +29,8 @@ from ensemble_runtime.config import (
 from ensemble_runtime.devices.binding import bind, leave_cores
 from ensemble_runtime.devices.working_memory import give_memory_back
 from ensemble_runtime.errors import ManifestError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.members.checks import first_line
-from ensemble_runtime.members.onnx_graph import read_whole_graph
+from ensemble_runtime.members.checks import summarize_error
+from ensemble_runtime.members.onnx_graph import read_graph_with_weights
 from ensemble_runtime.members.storage import fetch
 from ensemble_runtime.partition.execute.executor import PROCESS_BYTES
 from ensemble_runtime.partition.graph.operator_graph import Graph, Tensor, parse
@@ -82,9 +82,9 @@ def partition(
     wanted = request.member.partition or Partition(objective=PartitionObjective.LATENCY)
     found = fetch(request.member.model, cache)
     try:
-        model = read_whole_graph(found.path)
+        model = read_graph_with_weights(found.path)
     except Exception as error:  # protobuf and onnx have no common base
-        raise ModelInvalidError(f"{found.path.name}: cannot be read as ONNX: {first_line(error)}") from error
+        raise ModelInvalidError(f"{found.path.name}: cannot be read as ONNX: {summarize_error(error)}") from error
     real = request.devices[1:] if request.simulated else request.devices
     gpu = next((device for device in real if device.kind is DeviceKind.GPU), None)
     before = 0

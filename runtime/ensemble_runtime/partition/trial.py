@@ -21,9 +21,9 @@ import numpy as np
 from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
 from ensemble_runtime.devices.binding import DeviceThread
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.members.checks import failure, first_line, lacks_memory, random_rows
+from ensemble_runtime.members.checks import classify_error, is_out_of_memory, random_rows, summarize_error
 from ensemble_runtime.members.model import Array, Model
-from ensemble_runtime.members.onnx_model import OnnxModel, opened, options
+from ensemble_runtime.members.onnx_model import OnnxModel, create_session, session_options
 from ensemble_runtime.partition.execute.executor import Executor
 from ensemble_runtime.partition.graph.operator_graph import Graph, Placement
 from ensemble_runtime.partition.measure import random_inputs
@@ -90,7 +90,7 @@ def time_shared(graph: Graph, devices: tuple[Device, Device]) -> float:
 
     def open_session() -> Any:
         with threads_on(both):
-            return opened(model, both, options(both, spins=True))
+            return create_session(model, both, session_options(both, spins=True))
 
     try:
         with _failures():
@@ -110,7 +110,7 @@ def _failures() -> Iterator[None]:
     except EnsembleError:
         raise
     except Exception as error:
-        raise failure(error, f"cannot be computed: {first_line(error)}") from error
+        raise classify_error(error, f"cannot be computed: {summarize_error(error)}") from error
 
 
 def _medians(batches: Sequence[Callable[[], object]]) -> list[float]:
@@ -167,7 +167,7 @@ def reference_batches(whole: Model, inputs: Sequence[TensorSpec], rows: int) -> 
     except EnsembleError:
         raise
     except Exception as error:  # ONNX Runtime raises a dozen classes without a common base
-        raise failure(error, f"fails on made-up rows: {first_line(error)}") from error
+        raise classify_error(error, f"fails on made-up rows: {summarize_error(error)}") from error
 
 
 def mismatch(parts: Model, batches: Sequence[ReferenceBatch], tolerance: float) -> str | None:
@@ -185,9 +185,9 @@ def mismatch(parts: Model, batches: Sequence[ReferenceBatch], tolerance: float) 
         try:
             found = parts.predict(batch.batch)
         except Exception as error:  # ONNX Runtime raises a dozen classes without a common base
-            if lacks_memory(error):
-                raise failure(error, f"has no room: {first_line(error)}") from error
-            return f"it fails where the whole one does not: {first_line(error)}"
+            if is_out_of_memory(error):
+                raise classify_error(error, f"has no room: {summarize_error(error)}") from error
+            return f"it fails where the whole one does not: {summarize_error(error)}"
         for i, (right, answer) in enumerate(zip(batch.expected, found, strict=True)):
             if (excess := _excess(answer, right, tolerance)) is not None:
                 most = f"by up to {excess:.2g} of its largest number"

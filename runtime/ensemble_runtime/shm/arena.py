@@ -21,7 +21,7 @@ from ensemble_runtime.config import RuntimeConfig, TensorSpec
 from ensemble_runtime.devices.cgroup import available_memory
 from ensemble_runtime.errors import SharedMemoryError
 from ensemble_runtime.folds import computed_cells, group_leaders, partial_sum_leaders
-from ensemble_runtime.members.shared_rows import LOCKS, Area, SharedRows
+from ensemble_runtime.members.shared_rows import CACHE_LOCKS, CacheRegion, PreprocessCache
 from ensemble_runtime.shm.codes import ACTIVE, AGAIN, HIGH, NORMAL, TAILS
 from ensemble_runtime.shm.entries import ENTRY_BYTES
 from ensemble_runtime.shm.gateway_tables import GatewayTables, RecordLock
@@ -30,13 +30,13 @@ from ensemble_runtime.shm.rings import BumpAllocator, Journal, Ring, Text
 from ensemble_runtime.shm.traces import TraceTable
 from ensemble_runtime.shm.urgent_ring import ROOM
 from ensemble_runtime.sizes import (
-    PREPARED_BYTES,
+    PREPROCESS_CACHE_BYTES,
     batches_in_flight,
-    one_process,
-    prepared_together,
+    is_single_process,
     queue_rows,
     row_stride,
     shared_memory_bound,
+    shared_preprocess_groups,
     tensor_bytes,
 )
 from ensemble_runtime.span import shard_summed_members
@@ -105,7 +105,7 @@ class Geometry:
         rows, gateways = queue_rows(config), config.serving.gateway_count
         # A remote has one process for all its connections: members that go there together are taken together.
         together = {remote.name for remote in config.remotes}
-        together |= {device.name for device in config.devices if one_process(config, device)}
+        together |= {device.name for device in config.devices if is_single_process(config, device)}
         worked = computed_cells(config)
         workers = {cell: place for place, cells in enumerate(worked) for cell in cells}
         hosts = [cell.device if cell.device in together else workers[i] for i, cell in enumerate(config.cells)]
@@ -224,12 +224,17 @@ class Arena:
         self.observed = [Text(self._cut.bytes(TEXT_BYTES)) for _ in range(len(geo.processes))]
 
         # What graphs have made of the inputs, for several members. A row is written under its lock.
-        together = prepared_together(config)
+        together = shared_preprocess_groups(config)
         self.sent = self._cut.array((rows if together else 0,), "u4")
         """The generation of each row's request; written by the gateway."""
-        areas = [Area(self._cut.bytes(PREPARED_BYTES), fd, _PREPARED_LOCKS + i * LOCKS) for i in range(len(together))]
+        areas = [
+            CacheRegion(self._cut.bytes(PREPROCESS_CACHE_BYTES), fd, _PREPARED_LOCKS + i * CACHE_LOCKS)
+            for i in range(len(together))
+        ]
         self.prepared = {
-            cell: SharedRows(area, self.sent) for cells, area in zip(together, areas, strict=True) for cell in cells
+            cell: PreprocessCache(area, self.sent)
+            for cells, area in zip(together, areas, strict=True)
+            for cell in cells
         }
         """By cell, where there is any."""
         # Behind the locks of queues, devices, the combiner, and gateways that send.

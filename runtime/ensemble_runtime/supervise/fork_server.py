@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.members.loading import libraries_of
+from ensemble_runtime.members.loading import preload_modules
 from ensemble_runtime.supervise.child_processes import run_child
 
 READY = b"ready"
@@ -30,7 +30,7 @@ SPARE = "spare"
 def modules_for(config: RuntimeConfig, members: Iterable[str]) -> tuple[str, ...]:
     """The modules that these members' models need."""
     named = set(members)
-    return libraries_of(member for member in config.members if member.name in named)
+    return preload_modules(member for member in config.members if member.name in named)
 
 
 def run_fork_server(

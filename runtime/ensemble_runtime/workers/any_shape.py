@@ -7,9 +7,9 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.members.checks import bad_rows, check_outputs, unexplained
+from ensemble_runtime.members.checks import check_outputs, exclude_nan_inputs, find_non_finite_rows
 from ensemble_runtime.members.model import Model
-from ensemble_runtime.members.shared_rows import SharedRows
+from ensemble_runtime.members.shared_rows import PreprocessCache
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ROW_COUNT
 from ensemble_runtime.shm.entries import Entries, rows_of
@@ -19,7 +19,7 @@ from ensemble_runtime.shm.variable_rows import input_shapes, read_rows, write_ro
 class AnyShape:
     """An adapter for rows of variable shape."""
 
-    def __init__(self, arena: Arena, members: Sequence[int], model: Model, shared: SharedRows | None) -> None:
+    def __init__(self, arena: Arena, members: Sequence[int], model: Model, shared: PreprocessCache | None) -> None:
         """For a member, given by its index, or for all of a fold; others may have prepared its rows."""
         self._arena = arena
         self._shared = shared
@@ -51,4 +51,4 @@ class AnyShape:
         misfits = np.zeros(len(batch), np.bool_)
         for place, member in enumerate(self._members):
             misfits |= write_rows(self._arena, member, batch, outputs[place * own : (place + 1) * own])
-        return unexplained(bad_rows(outputs), inputs), misfits
+        return exclude_nan_inputs(find_non_finite_rows(outputs), inputs), misfits

@@ -8,7 +8,7 @@ from functools import partial
 import numpy as np
 
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.members.checks import bad_rows, unexplained
+from ensemble_runtime.members.checks import exclude_nan_inputs, find_non_finite_rows
 from ensemble_runtime.members.model import Array
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED, CODE, FIRST_ROW, MEMBER_SHIFT, NOT_FINITE, ROW_COUNT, SLOT
@@ -50,7 +50,10 @@ def _unsound(arena: Arena, member: int, entry: Entries) -> bool:
     )
     inputs = _rows(arena.inputs, geometry.input_strides, arena.config.inputs, requests.input_shapes[slot])
     place = int(requests.base[slot]), int(entry[FIRST_ROW]), int(entry[ROW_COUNT])
-    return unexplained(bad_rows([at(*place) for at in outputs]), [at(*place) for at in inputs]) is not None
+    return (
+        exclude_nan_inputs(find_non_finite_rows([at(*place) for at in outputs]), [at(*place) for at in inputs])
+        is not None
+    )
 
 
 def _rows(

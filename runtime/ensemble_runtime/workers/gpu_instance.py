@@ -12,7 +12,7 @@ from ensemble_runtime.config import IN_FLIGHT
 from ensemble_runtime.members.gpu.threads import InThread, computing_thread
 from ensemble_runtime.members.gpu.way import Requests, Way
 from ensemble_runtime.members.model import Model
-from ensemble_runtime.members.rows import Rows, TableAdapter
+from ensemble_runtime.members.rows import BatchAdapter, Rows
 from ensemble_runtime.shm.doorbells import ring, sleep_until_rung_or
 from ensemble_runtime.workers.instances import Bad, Computing, Running
 
@@ -22,7 +22,7 @@ class GpuInstance:
 
     in_order = False
 
-    def __init__(self, adapters: Mapping[int, TableAdapter], way: Callable[[int], Way], doorbell: int) -> None:
+    def __init__(self, adapters: Mapping[int, BatchAdapter], way: Callable[[int], Way], doorbell: int) -> None:
         """Find each member's way, in its own thread and one after the other.
 
         Args:

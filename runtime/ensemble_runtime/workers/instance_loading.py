@@ -16,8 +16,8 @@ from ensemble_runtime.members.findings import Findings
 from ensemble_runtime.members.fold.sums import FoldSums
 from ensemble_runtime.members.gpu.way import Plain, Way
 from ensemble_runtime.members.model import Model
-from ensemble_runtime.members.rows import TableAdapter
-from ensemble_runtime.members.simulated_model import SimulatedFold, SimulatedModel
+from ensemble_runtime.members.rows import BatchAdapter
+from ensemble_runtime.members.simulated_model import SimulatedFusedModel, SimulatedModel
 from ensemble_runtime.members.storage import FetchedModel, verified_path, verified_prepare_path
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import LOADING, WARMING
@@ -57,7 +57,7 @@ def instance_of(
     return GpuInstance(adapters, _ways(arena, adapters), doorbells.descriptor(arena.geometry.hosts[cells[0]]))
 
 
-def _ways(arena: Arena, adapters: Mapping[int, TableAdapter]) -> Callable[[int], Way]:
+def _ways(arena: Arena, adapters: Mapping[int, BatchAdapter]) -> Callable[[int], Way]:
     """What finds the way of each cell's batches over the GPU."""
     from ensemble_runtime.devices.cuda import Cuda  # here: only a GPU needs its driver
     from ensemble_runtime.members.gpu.choice import quickest
@@ -88,7 +88,7 @@ def _load_all(arena: Arena, cell: int, device: Device, models: Mapping[str, Fetc
     if len(cells) == 1:
         return loaded[0]
     if device.kind is DeviceKind.SIMULATED:
-        return SimulatedFold([model for model in loaded if isinstance(model, SimulatedModel)])
+        return SimulatedFusedModel([model for model in loaded if isinstance(model, SimulatedModel)])
     from ensemble_runtime.members.fold.fold import Fold  # here: most ensembles have none
     from ensemble_runtime.members.fold.folded import as_one, in_one_call
 
@@ -110,7 +110,7 @@ def _load(arena: Arena, cell: int, device: Device, models: Mapping[str, FetchedM
         return SimulatedModel(device, member.name, config.outputs, arena.geometry.member_of[cell])
     # Imported here, so that simulated devices need no model library.
     second, batch_size = config.second_device(cell), config.cells[cell].batch_size
-    from ensemble_runtime.members.loading import load, to_combine
+    from ensemble_runtime.members.loading import add_postprocessing, load_member
 
     path = verified_path(models[member.name])
     combined = (config.shard and config.shard.predictions) or config.combination.predictions
@@ -119,9 +119,9 @@ def _load(arena: Arena, cell: int, device: Device, models: Mapping[str, FetchedM
         prepare = verified_prepare_path(models[member.name])
         shared = arena.prepared.get(cell)
         findings = Findings(arena.findings[cell])
-        model = load(member, path, config.inputs, config.outputs, device, combined, prepare, shared, findings)
+        model = load_member(member, path, config.inputs, config.outputs, device, combined, prepare, shared, findings)
     else:
-        from ensemble_runtime.members.row_independence import row_by_row
+        from ensemble_runtime.members.row_independence import ensure_row_independence
         from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_partitioned
 
         left = leave_cores(device, second)
@@ -129,21 +129,21 @@ def _load(arena: Arena, cell: int, device: Device, models: Mapping[str, FetchedM
         model = load_partitioned(member, path, config.inputs, config.outputs, (device, second), batch_size, booked)
         if not isinstance(model, PartitionedModel):  # the whole one may serve on those cores
             take_cores(left)
-        model = row_by_row(member, model, config.inputs, device)
-        model = to_combine(combined, member, model, config.inputs, config.outputs)
+        model = ensure_row_independence(member, model, config.inputs, device)
+        model = add_postprocessing(combined, member, model, config.inputs, config.outputs)
     arena.state[cell] = WARMING
     warm_up(member.name, model, config.inputs, config.outputs, batch_size)
     return model
 
 
-def _between_areas(arena: Arena, cell: int, model: Model) -> TableAdapter:
+def _between_areas(arena: Arena, cell: int, model: Model) -> BatchAdapter:
     config = arena.config
     members = [arena.geometry.member_of[each] for each in arena.geometry.computed[cell]]
     inputs = [arena.input_rows(i) for i in range(len(config.inputs))]
     answers = [arena.member_rows(member, o) for member in members for o in range(len(config.outputs))]
     names = ", ".join(config.members[member].name for member in members)
     sums = _sums(arena, members) if tuple(members) in summed_groups(config) else None
-    return TableAdapter(names, model, inputs, answers, config.outputs * len(members), arena.prepared.get(cell), sums)
+    return BatchAdapter(names, model, inputs, answers, config.outputs * len(members), arena.prepared.get(cell), sums)
 
 
 def _sums(arena: Arena, fold: Sequence[int]) -> FoldSums:

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.members.gpu.way import Requests
 from ensemble_runtime.members.model import Model
-from ensemble_runtime.members.rows import Rows, TableAdapter
+from ensemble_runtime.members.rows import BatchAdapter, Rows
 
 Bad = NDArray[np.bool_] | None
 """Which rows of a batch hold a NaN or an infinity; None if none does."""
@@ -80,7 +80,7 @@ class Overlapping(Instance, Protocol):
 class OneByOne:
     """Models on cores, which two batches at once would only have to share."""
 
-    def __init__(self, models: Mapping[int, Model], adapters: Mapping[int, TableAdapter]) -> None:
+    def __init__(self, models: Mapping[int, Model], adapters: Mapping[int, BatchAdapter]) -> None:
         """By cell: the models, and their ways through the arena where all shapes are fixed."""
         self._models = models
         self._adapters = adapters

@@ -11,7 +11,7 @@ from ensemble_runtime.config import IN_FLIGHT
 from ensemble_runtime.devices.simulated_clock import STAGES
 from ensemble_runtime.members.gpu.way import Requests
 from ensemble_runtime.members.model import Array, Model
-from ensemble_runtime.members.rows import Rows, TableAdapter
+from ensemble_runtime.members.rows import BatchAdapter, Rows
 from ensemble_runtime.members.simulated_model import SimulatedModel
 from ensemble_runtime.shm.doorbells import sleep_until_rung_or
 from ensemble_runtime.workers.instances import Bad, Computing, Running
@@ -25,7 +25,7 @@ class _PendingBatch(NamedTuple):
     """A batch whose answers are known, and written when its time is over."""
 
     end: float
-    adapter: TableAdapter
+    adapter: BatchAdapter
     rows: Rows
     answers: list[Array]
 
@@ -46,7 +46,7 @@ class SimulatedInstance:
     batches = IN_FLIGHT
     in_order = True
 
-    def __init__(self, adapters: Mapping[int, TableAdapter]) -> None:
+    def __init__(self, adapters: Mapping[int, BatchAdapter]) -> None:
         """`adapters`: of simulated models, by cell."""
         self._adapters = adapters
         self._free = [0.0] * len(STAGES)

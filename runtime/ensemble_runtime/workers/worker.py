@@ -18,7 +18,7 @@ from ensemble_runtime.combine.single_rows import InlineCombiner
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.folds import summed_groups
-from ensemble_runtime.members.checks import first_line
+from ensemble_runtime.members.checks import summarize_error
 from ensemble_runtime.members.lost_device import check_device
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import (
@@ -285,7 +285,7 @@ class Worker:
                 self._attempt(entries, part[i : i + 1])
             return
         misshapen = isinstance(error, ModelInvalidError)
-        message = str(error) if misshapen else f"member '{self._name}': {first_line(error)}"
+        message = str(error) if misshapen else f"member '{self._name}': {summarize_error(error)}"
         self._mark(entries, part, MISSHAPEN if misshapen else RAISED)
         self._count_errors(part)
         self._tell(message)

@@ -19,7 +19,7 @@ from ensemble_runtime.config import (
     Precision,
     TensorSpec,
 )
-from ensemble_runtime.members.loading import load
+from ensemble_runtime.members.loading import load_member
 from ensemble_runtime.members.model import Model
 
 CORE = min(os.sched_getaffinity(0))
@@ -46,7 +46,7 @@ def loaded(core: Device) -> Callable[..., Model]:
     ) -> Model:
         source = ModelSource(uri=path.as_uri(), format=model_format, allow_pickle=allow_pickle)
         member = Member(name="m", model=source, precision=precision, **(says or {}))
-        return load(member, path, tuple(inputs), tuple(outputs), core)
+        return load_member(member, path, tuple(inputs), tuple(outputs), core)
 
     return run
 

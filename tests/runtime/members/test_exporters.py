@@ -20,7 +20,7 @@ from ensemble_runtime.config import Datatype, ModelFormat, ModelSource
 from ensemble_runtime.errors import DigestMismatchError, ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.members.checks import warm_up
 from ensemble_runtime.members.eviction import trim_cache
-from ensemble_runtime.members.onnx_graph import read_whole_graph
+from ensemble_runtime.members.onnx_graph import read_graph_with_weights
 from ensemble_runtime.members.storage import fetch
 from ensemble_runtime.members.torch_graph import quiet
 
@@ -81,7 +81,7 @@ def test_a_graph_is_read_with_the_weights_of_its_side_files_also_from_the_cache(
     (tmp_path / "entry.files" / "side.bin").write_bytes(split.with_name("side.bin").read_bytes())
     expected = [numpy_helper.to_array(tensor) for tensor in onnx.load(onnx_mlp()).graph.initializer]
     for path in (split, cached):
-        found = [numpy_helper.to_array(tensor) for tensor in read_whole_graph(path).graph.initializer]
+        found = [numpy_helper.to_array(tensor) for tensor in read_graph_with_weights(path).graph.initializer]
         assert all(map(np.array_equal, found, expected))
 
 
@@ -227,7 +227,7 @@ def test_the_first_of_several_outputs_also_nested_ones(loaded, spec, tmp_path, m
 
 LOAD = """
 import sys; from pathlib import Path; import numpy as np
-from ensemble_runtime.config import *; from ensemble_runtime.members.loading import load
+from ensemble_runtime.config import *; from ensemble_runtime.members.loading import load_member as load
 device = Device(name="cpu", kind="CPU", type="cpu-1", memory_bytes=1, cores=(0,))
 member = Member(name="m", model=ModelSource(uri="file:///m", format="TorchExport"))
 specs = [TensorSpec(name=name, datatype="FP32", shape=(size,)) for name, size in (("x", 4), ("logits", 3))]
@@ -257,7 +257,7 @@ class Detector(nn.Module):
 
 LOAD_DETECTOR = """
 import sys; from pathlib import Path; import numpy as np
-from ensemble_runtime.config import *; from ensemble_runtime.members.loading import load
+from ensemble_runtime.config import *; from ensemble_runtime.members.loading import load_member as load
 assert "torchvision" not in sys.modules
 device = Device(name="cpu", kind="CPU", type="cpu-1", memory_bytes=1, cores=(0,))
 member = Member(name="m", model=ModelSource(uri="file:///m", format=sys.argv[2]))

@@ -12,7 +12,7 @@ from torch import nn
 from ensemble_runtime.config import Member, ModelFormat, ModelSource
 from ensemble_runtime.members import row_independence, torch_on_cores
 from ensemble_runtime.members.findings import Findings
-from ensemble_runtime.members.loading import load
+from ensemble_runtime.members.loading import load_member
 from ensemble_runtime.members.torch_graph import quiet
 from ensemble_runtime.shm.arena import TEXT_BYTES
 from ensemble_runtime.shm.rings import Text
@@ -44,7 +44,7 @@ def opened(core, spec, tmp_path):
         with quiet():
             torch.jit.trace(net.eval(), torch.rand(2, 6)).save(str(path))
         member = Member(name="m", model=ModelSource(uri=path.as_uri(), format=ModelFormat.TORCH_SCRIPT))
-        return load(member, path, (spec("x", 6),), (spec("y", 6),), core, findings=Findings(note))
+        return load_member(member, path, (spec("x", 6),), (spec("y", 6),), core, findings=Findings(note))
 
     return run
 
@@ -56,7 +56,7 @@ def no_trials(monkeypatch):
 
     def begin():
         monkeypatch.setattr(torch_on_cores, "_quickest", refuse)
-        monkeypatch.setattr(row_independence, "_tried", refuse)
+        monkeypatch.setattr(row_independence, "_probe_row_independence", refuse)
 
     return begin
 

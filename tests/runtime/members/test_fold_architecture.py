@@ -25,7 +25,7 @@ from ensemble_runtime.members.fold.architecture import architecture
 from ensemble_runtime.members.fold.fold import Fold
 from ensemble_runtime.members.fold.folded import InTurn, in_one_call
 from ensemble_runtime.members.fold.unstackable import UnstackableError
-from ensemble_runtime.members.loading import load
+from ensemble_runtime.members.loading import load_member
 
 ONNX = ModelFormat.ONNX
 
@@ -122,7 +122,7 @@ def test_folds_of_scikit_learn_are_found_and_computed_in_one_call(
         )
         for seed, path in enumerate(paths)
     ]
-    models = [load(member, path, inputs, outputs, core) for member, path in zip(members, paths, strict=True)]
+    models = [load_member(member, path, inputs, outputs, core) for member, path in zip(members, paths, strict=True)]
     x = np.random.default_rng(9).normal(size=(5, 4)).astype("f4")
     expected = InTurn(models).predict([x])
     assert np.abs(expected[0] - expected[1]).max() > 1e-3

@@ -21,7 +21,7 @@ from ensemble_runtime.members.fold.architecture import architecture
 from ensemble_runtime.members.fold.fold import Fold
 from ensemble_runtime.members.fold.folded import InTurn
 from ensemble_runtime.members.fold.onnx_fold import with_common_operators
-from ensemble_runtime.members.loading import load
+from ensemble_runtime.members.loading import load_member
 
 
 class Residual(nn.Module):
@@ -135,7 +135,7 @@ def test_folds_are_computed_by_common_operators(
         )
         for path in paths
     ]
-    models = [load(member, path, inputs, outputs, core) for member, path in zip(members, paths, strict=True)]
+    models = [load_member(member, path, inputs, outputs, core) for member, path in zip(members, paths, strict=True)]
     caplog.set_level(logging.INFO)
     together = with_common_operators(Fold(members, models, paths, inputs, outputs, core))
     assert together is not None
@@ -162,7 +162,7 @@ def test_texts_may_have_any_length(tmp_path: Path, core: Any) -> None:
     inputs = (TensorSpec(name="x", datatype=Datatype.INT64, shape=(-1,)),)
     outputs = (TensorSpec(name="y", datatype=Datatype.FP32, shape=(-1, 3)),)
     members = [Member(name=f"m{p.stem}", model=ModelSource(uri=p.as_uri(), format=ModelFormat.ONNX)) for p in paths]
-    models = [load(member, path, inputs, outputs, core) for member, path in zip(members, paths, strict=True)]
+    models = [load_member(member, path, inputs, outputs, core) for member, path in zip(members, paths, strict=True)]
     together = with_common_operators(Fold(members, models, paths, inputs, outputs, core))
     assert together is not None
     for shape in ((1, 32), (3, 1), (2, 50)):

@@ -20,7 +20,7 @@ from ensemble_runtime.members.fold.fold import Fold
 from ensemble_runtime.members.fold.folded import InTurn, as_one
 from ensemble_runtime.members.fold.torch_fold import in_onnx_runtime, with_common_operators
 from ensemble_runtime.members.fold.unstackable import UnstackableError
-from ensemble_runtime.members.loading import load
+from ensemble_runtime.members.loading import load_member
 from ensemble_runtime.shm.arena import TEXT_BYTES
 from ensemble_runtime.shm.rings import Text
 
@@ -155,7 +155,7 @@ def members_of(folder: Path, name: str, kind: ModelFormat, core: Any, count: int
         torch.manual_seed(seed)
         paths.append(saved(folder / f"{seed}.pt2", build().eval(), example, kind))
     members = [Member(name=f"fold-{p.stem}", model=ModelSource(uri=p.as_uri(), format=kind)) for p in paths]
-    models = [load(member, path, inputs, outputs, core) for member, path in zip(members, paths, strict=True)]
+    models = [load_member(member, path, inputs, outputs, core) for member, path in zip(members, paths, strict=True)]
     for model in models:
         warm_up("m", model, inputs, outputs, 2)
     return models, members, paths, inputs, outputs

@@ -25,9 +25,9 @@ from ensemble_runtime.members.fold.folded import InTurn, as_one
 from ensemble_runtime.members.fold.onnx_fold import in_one_session, with_common_operators
 from ensemble_runtime.members.fold.torch_fold import in_one_module
 from ensemble_runtime.members.fold.weights_apart import WeightsApart
-from ensemble_runtime.members.loading import load
+from ensemble_runtime.members.loading import load_member
 from ensemble_runtime.members.onnx_model import OnnxModel
-from ensemble_runtime.members.postprocessing import without_postprocessing
+from ensemble_runtime.members.postprocessing import strip_postprocessing
 from ensemble_runtime.members.torch_graph import optimised
 from ensemble_runtime.members.torch_model import Argument, Signature, TorchModel, script_of
 
@@ -90,7 +90,7 @@ def fold(paths, kind, core, spec, precision="FP32"):
     inputs, outputs = (spec("x", 4),), (spec("y", 3),)
     sources = [ModelSource(uri=path.as_uri(), format=kind) for path in paths]
     members = [Member(name=f"fold-{i}", model=source, precision=precision) for i, source in enumerate(sources)]
-    models = [load(member, path, inputs, outputs, core) for member, path in zip(members, paths, strict=True)]
+    models = [load_member(member, path, inputs, outputs, core) for member, path in zip(members, paths, strict=True)]
     return members, models, inputs, outputs
 
 
@@ -219,12 +219,12 @@ def test_what_members_say_of_their_answers_keeps_none_from_a_fold(tmp_path, core
         path = tmp_path / f"{i}"
         paths.append(onnx_net(path, i, [4, 8, 3]) if kind is ONNX else torch_net(path, i, 8, kind))
         members.append(Member(name=f"m{i}", model=ModelSource(uri=path.as_uri(), format=kind), **own))
-        models.append(load(members[-1], path, inputs, outputs, core, Predictions.PROBABILITIES))
+        models.append(load_member(members[-1], path, inputs, outputs, core, Predictions.PROBABILITIES))
     x = np.random.default_rng(0).normal(size=(5, 4)).astype("f4")
     expected = InTurn(models).predict([x])
     monkeypatch.setattr(folded, "best_seconds", lambda calls: [1 / (i + 1) for i in range(len(calls))])
     together = as_one(Fold(members, models, paths, inputs, outputs, core), 8)
-    for model in map(without_postprocessing, models):
+    for model in map(strip_postprocessing, models):
         monkeypatch.setattr(model, "predict", None)
     for found, right in zip(together.predict([x]), expected, strict=True):
         np.testing.assert_allclose(found, right, rtol=1e-4, atol=1e-6)

@@ -29,7 +29,7 @@ from ensemble_operator.manifests.runtime_config import plain_member
 from ensemble_runtime.config import Device, Rule
 from ensemble_runtime.members.checks import warm_up
 from ensemble_runtime.members.describing import describe
-from ensemble_runtime.members.loading import load
+from ensemble_runtime.members.loading import load_member
 from ensemble_runtime.members.torch_graph import quiet
 from ensemble_runtime.model_description import DescriptionRequest
 
@@ -45,7 +45,7 @@ def answer(path: Path, device: Device, rows: dict[str, Any], **shapes: tuple[int
     written = MemberText("m", path.as_uri(), found[0].signature.format, "a" * 64, agreement.own[0])
     spec = load_manifest(manifest_text("e", agreement, [written], Rule.MEAN), folder="/").ensemble.spec
     member = plain_member(spec.members[0], "")
-    model = load(member, path, spec.inputs, spec.outputs, device, spec.combination.predictions)
+    model = load_member(member, path, spec.inputs, spec.outputs, device, spec.combination.predictions)
     warm_up("m", model, spec.inputs, spec.outputs, 4)
     return model.predict([np.ascontiguousarray(rows[tensor.name], tensor.datatype.numpy) for tensor in spec.inputs])[0]
 

@@ -21,7 +21,7 @@ from ensemble_runtime.measure import interference, member_processes
 from ensemble_runtime.members import trial_opening
 from ensemble_runtime.members.model import Model
 from ensemble_runtime.members.storage import fetch_member
-from ensemble_runtime.members.trial_opening import has_halves, open_on_cores, tried
+from ensemble_runtime.members.trial_opening import create_cpu_session, has_fp16_weights, run_in_child
 from ensemble_runtime.partition.graph.operator_graph import parse
 from ensemble_runtime.partition.trial import time_shared
 
@@ -68,21 +68,23 @@ def test_only_what_crashes_is_opened_with_fewer_optimisations(monkeypatch: pytes
 
     monkeypatch.setattr(trial_opening.onnxruntime, "InferenceSession", session)
     other = attention().replace(b"attention", b"convolute")
-    levels = [open_on_cores(m, onnxruntime.SessionOptions()).graph_optimization_level for m in (attention(), other)]
+    levels = [
+        create_cpu_session(m, onnxruntime.SessionOptions()).graph_optimization_level for m in (attention(), other)
+    ]
     assert [level == ALL for level in levels] == [False, True]
 
 
 def test_a_graph_that_is_not_survived_at_all_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trial_opening.onnxruntime, "InferenceSession", crash)
     with pytest.raises(ModelInvalidError, match=r"killed by signal 11 \(Segmentation fault\).*export the model anew"):
-        open_on_cores(attention(), onnxruntime.SessionOptions())
+        create_cpu_session(attention(), onnxruntime.SessionOptions())
 
 
 def test_what_a_trial_raises_is_left_to_the_opening() -> None:
-    assert tried(lambda: None) == 0
-    assert tried(lambda: [][0]) == 1
+    assert run_in_child(lambda: None) == 0
+    assert run_in_child(lambda: [][0]) == 1
     with pytest.raises(Exception, match=r"INVALID_PROTOBUF|INVALID_GRAPH"):
-        open_on_cores(attention()[:-40], onnxruntime.SessionOptions())
+        create_cpu_session(attention()[:-40], onnxruntime.SessionOptions())
 
 
 @pytest.mark.parametrize("beside", [False, True], ids=["in one file", "weights beside it"])
@@ -90,13 +92,13 @@ def test_weights_in_fp16_are_seen_in_the_file(tmp_path: Path, beside: bool) -> N
     for kind in (np.float16, np.float32):
         path = tmp_path / f"{kind.__name__}.onnx"
         onnx.save(onnx.load_from_string(attention(kind)), path, save_as_external_data=beside, size_threshold=0)
-        assert has_halves(str(path)) == has_halves(path.read_bytes()) == (kind is np.float16)
+        assert has_fp16_weights(str(path)) == has_fp16_weights(path.read_bytes()) == (kind is np.float16)
 
 
 @pytest.mark.parametrize("content", [b"", b"\xff" * 99, b"PK\x03\x04"])
 def test_a_file_that_is_no_graph_has_none(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "file").write_bytes(content)
-    assert not has_halves(str(tmp_path / "file"))
+    assert not has_fp16_weights(str(tmp_path / "file"))
 
 
 def test_a_member_whose_library_crashes_while_it_is_measured_is_named(
@@ -105,7 +107,7 @@ def test_a_member_whose_library_crashes_while_it_is_measured_is_named(
     path = tmp_path / "model.onnx"
     path.write_bytes(attention(np.float32))
     member = Member(name="vit", model=ModelSource(uri=path.as_uri(), format=ModelFormat.ONNX))
-    monkeypatch.setattr(member_processes, "load", crash)
+    monkeypatch.setattr(member_processes, "load_member", crash)
     subject = member_processes.MeasuredMember(member, fetch_member(member, tmp_path).without_lease(), (), (), 1)
     measured = member_processes.Measured(subject, core)
     try:
@@ -145,7 +147,7 @@ def test_threads_that_share_a_model_open_it_with_the_same_care(monkeypatch: pyte
     if len(cores) < 2:
         pytest.skip("needs two cores")
     pair = [Device(name=f"cpu{i}", kind="CPU", type="cpu-1", memory_bytes=2**30, cores=(i,)) for i in cores[:2]]
-    monkeypatch.setattr(trial_opening, "tried", lambda _: -signal.SIGSEGV)
+    monkeypatch.setattr(trial_opening, "run_in_child", lambda _: -signal.SIGSEGV)
     graph = parse(onnx.load_from_string(attention()), {"x": (2, 5, 4)})
     with pytest.raises(ModelInvalidError, match="killed by signal 11"):
         time_shared(graph, (pair[0], pair[1]))

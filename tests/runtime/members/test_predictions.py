@@ -10,7 +10,7 @@ import pytest
 from onnx import TensorProto, helper
 
 from ensemble_runtime.config import Device, Member, ModelFormat, ModelSource, Predictions
-from ensemble_runtime.members.loading import load
+from ensemble_runtime.members.loading import load_member
 from ensemble_runtime.members.predictions import softmax
 
 P, L, V = Predictions.PROBABILITIES, Predictions.LOGITS, Predictions.VALUES
@@ -31,7 +31,7 @@ def served(tmp_path, core: Device, spec):
         path = tmp_path / "fold.onnx"
         onnx.save(helper.make_model(graph, opset_imports=[helper.make_opsetid("", 17)], ir_version=8), path)
         member = Member(name="fold", model=ModelSource(uri=path.as_uri(), format=ModelFormat.ONNX), predictions=own)
-        return load(member, path, (spec("x", *shape),), (spec("p", *shape),), core, combined)
+        return load_member(member, path, (spec("x", *shape),), (spec("p", *shape),), core, combined)
 
     return make
 

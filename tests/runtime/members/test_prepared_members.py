@@ -15,7 +15,7 @@ from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_runtime.config import Datatype, Device, Member, ModelFormat, ModelSource, TensorSpec
 from ensemble_runtime.errors import DigestMismatchError, ModelInvalidError
-from ensemble_runtime.members.loading import load
+from ensemble_runtime.members.loading import load_member
 from ensemble_runtime.members.model import Model
 from ensemble_runtime.members.storage import fetch_member, verified_prepare_path
 
@@ -58,7 +58,7 @@ def prepared(core: Device, tmp_path: Path) -> Callable[..., Model]:
     ) -> Model:
         member = Member(name="m", model=model, prepare=graph, **says)
         found = fetch_member(member, tmp_path / "cache")
-        return load(member, found.path, tuple(given), (output,), core, prepare=verified_prepare_path(found))
+        return load_member(member, found.path, tuple(given), (output,), core, prepare=verified_prepare_path(found))
 
     return run
 

@@ -9,17 +9,17 @@ from typing import Any
 import pytest
 
 from ensemble_runtime.config import Datatype, ModelFormat
-from ensemble_runtime.members.published import Published, published, with_length_of_sound
+from ensemble_runtime.members.published import HubMetadata, read_hub_metadata, with_audio_length
 from ensemble_runtime.model_description import Sample, Signature, TensorSignature
 
 NORMAL = {"image_mean": [0.5, 0.5, 0.5], "image_std": [0.5, 0.5, 0.5]}
 
 
-def beside(folder: Path, **files: Any) -> Published:
+def beside(folder: Path, **files: Any) -> HubMetadata:
     """What is found there."""
     for name, content in files.items():
         (folder / f"{name}.json").write_text(content if isinstance(content, str) else json.dumps(content))
-    return published((folder / "model.onnx").as_uri(), folder / "cache")
+    return read_hub_metadata((folder / "model.onnx").as_uri(), folder / "cache")
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_sound_lasts_some_seconds() -> None:
     tokens = samples.model_copy(update={"datatype": Datatype.INT64})
     seen = Sample(inputs=((-1, -1),), outputs=(), max_length=1024)
     longest = [
-        with_length_of_sound(seen, Signature(format=ModelFormat.ONNX, inputs=(tensor,)), 16_000).samples
+        with_audio_length(seen, Signature(format=ModelFormat.ONNX, inputs=(tensor,)), 16_000).samples
         for tensor in (samples, tokens)
     ]
     assert longest == [160_000, None]

@@ -14,7 +14,7 @@ from sklearn.preprocessing import StandardScaler
 
 from ensemble_runtime.config import Datatype, ModelFormat
 from ensemble_runtime.members.checks import warm_up
-from ensemble_runtime.members.onnx_classes import class_names
+from ensemble_runtime.members.onnx_classes import _class_names
 
 IRIS = load_iris()
 X = IRIS.data.astype(np.float32)
@@ -55,7 +55,7 @@ def test_scores_in_a_tensor_have_the_names_of_their_classes(kind):
     ):
         fold = KINDS[kind].fit(X, targets)
         graph = to_onnx(fold, X[:1], options={"zipmap": False}).graph
-        assert class_names(graph)["probabilities"] == names
+        assert _class_names(graph)["probabilities"] == names
 
 
 def test_labels_that_are_numbers_come_beside_the_probabilities(loaded, spec, tmp_path):

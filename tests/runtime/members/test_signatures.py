@@ -14,7 +14,7 @@ from torch import nn
 
 from ensemble_runtime.config import Datatype, ModelFormat
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.signature import format_of, read_signature
+from ensemble_runtime.members.signature import detect_format, read_signature
 from ensemble_runtime.members.torch_graph import quiet
 from ensemble_runtime.model_description import Signature, TensorSignature
 
@@ -35,7 +35,7 @@ MASK = TensorSignature(name="mask", datatype=Datatype.INT64, shape=(-1, 1))
 
 
 def signature_of(path: Path) -> Signature:
-    return read_signature(path, format_of(path))
+    return read_signature(path, detect_format(path))
 
 
 def test_an_onnx_file_tells_all(onnx_mlp):

@@ -23,9 +23,9 @@ from ensemble_runtime.config import Datatype, Device, Member, ModelFormat, Model
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.checks import warm_up
 from ensemble_runtime.members.describing import describe
-from ensemble_runtime.members.loading import load
+from ensemble_runtime.members.loading import load_member
 from ensemble_runtime.members.model import Model
-from ensemble_runtime.members.rows import MadeUpRows
+from ensemble_runtime.members.rows import SyntheticBatches
 from ensemble_runtime.members.torch_graph import quiet
 from ensemble_runtime.model_description import DescriptionRequest
 
@@ -59,7 +59,7 @@ def test_a_vectorizer_reads_text(loaded: Loaded, tmp_path: Path) -> None:
     probabilities, labels = model.predict([rows])
     np.testing.assert_allclose(probabilities, pipeline.predict_proba(FILMS), atol=1e-5)
     assert labels.tolist() == [label.encode() for label in pipeline.predict(FILMS)]
-    assert MadeUpRows("films", model, inputs, OUTPUTS, 4).batch(4)() is None  # as profiles are measured
+    assert SyntheticBatches("films", model, inputs, OUTPUTS, 4).batch(4)() is None  # as profiles are measured
 
 
 def test_the_case_of_letters_needs_no_locale_that_few_images_have(loaded: Loaded, tmp_path: Path) -> None:
@@ -168,6 +168,6 @@ def test_torch_reads_text_through_a_graph_alone(loaded: Loaded, core: Device, tm
         for file, kind in ((path, ModelFormat.TORCH_SCRIPT), (graph, ModelFormat.ONNX))
     ]
     member = Member(name="m", model=sources[0], prepare=sources[1])
-    model = load(member, path, (word,), (answer,), core, prepare=graph)
+    model = load_member(member, path, (word,), (answer,), core, prepare=graph)
     found = model.predict([np.array([["a", "b"], ["b", "b"]], word.numpy)])[0]
     np.testing.assert_allclose(found, np.tanh([[0.5, 2], [2, 2]]), rtol=1e-6)

@@ -19,9 +19,9 @@ from ensemble_runtime.members.checks import warm_up
 from ensemble_runtime.members.describing import describe
 from ensemble_runtime.members.fold.fold import Fold
 from ensemble_runtime.members.fold.folded import as_one
-from ensemble_runtime.members.loading import load
+from ensemble_runtime.members.loading import load_member
 from ensemble_runtime.members.model import Model
-from ensemble_runtime.members.tokenizer import MOST_TOKENS, of_one_length
+from ensemble_runtime.members.tokenizer import MAX_BATCH_TOKENS, bucket_by_length
 from ensemble_runtime.members.torch_graph import quiet
 from ensemble_runtime.model_description import DescriptionRequest
 
@@ -48,7 +48,7 @@ def behind(core: Device) -> Behind:
     """Loads a model behind a tokenizer."""
 
     def run(model: Path, tokenizer: Path, text: TensorSpec = TEXT, kind: ModelFormat = ModelFormat.ONNX) -> Model:
-        return load(member_of(model, tokenizer, kind), model, (text,), (LOGITS,), core, prepare=tokenizer)
+        return load_member(member_of(model, tokenizer, kind), model, (text,), (LOGITS,), core, prepare=tokenizer)
 
     return run
 
@@ -145,11 +145,11 @@ def test_a_long_text_makes_short_ones_beside_it_no_longer(behind: Behind, tmp_pa
     texts = [("good " if i % 2 else "bad ") * (600 if i == 3 else 1 + i % 5) for i in range(12)]
     together = model.predict(rows(*texts))[0].copy()
     np.testing.assert_allclose(together, [model.predict(rows(text))[0][0].copy() for text in texts], rtol=1e-5)
-    assert [len(part) for part in of_one_length([5, 6, 600, 7, 3])] == [4, 1]
+    assert [len(part) for part in bucket_by_length([5, 6, 600, 7, 3])] == [4, 1]
 
 
 @given(st.lists(st.integers(0, 512), min_size=1, max_size=128))
 def test_every_row_is_computed_once_and_no_call_is_larger_than_was_tried(lengths: list[int]) -> None:
-    parts = of_one_length(lengths)
+    parts = bucket_by_length(lengths)
     assert sorted(row for part in parts for row in part) == list(range(len(lengths)))
-    assert all(len(part) * max(lengths[row] for row in part) <= MOST_TOKENS for part in parts)
+    assert all(len(part) * max(lengths[row] for row in part) <= MAX_BATCH_TOKENS for part in parts)

@@ -12,7 +12,7 @@ from torch import nn
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelFormat, ModelSource, Precision
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.members.checks import warm_up
-from ensemble_runtime.members.loading import load
+from ensemble_runtime.members.loading import load_member
 from ensemble_runtime.members.torch_graph import quiet
 from ensemble_runtime.members.torch_model import on_gpu
 
@@ -148,7 +148,7 @@ def test_a_member_for_a_gpu_that_torch_does_not_find_is_named(script, spec, monk
     member = Member(name="m", model=ModelSource(uri="file:///none", format=SCRIPT))
     gpu = Device(name="gpu0", kind=DeviceKind.GPU, type="any", memory_bytes=2**30)
     with pytest.raises(DeviceUnavailableError, match=r"^member 'm': gpu0: torch .* finds no CUDA device"):
-        load(member, script(mlp()), (spec("x", 4),), (spec("p", 3),), gpu)
+        load_member(member, script(mlp()), (spec("x", 4),), (spec("p", 3),), gpu)
 
 
 def test_variable_lengths_stay_variable_when_compiled(exported, loaded, spec, caplog):

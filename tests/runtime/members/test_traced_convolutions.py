@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelFormat, ModelSource, TensorSpec
-from ensemble_runtime.members.loading import load
+from ensemble_runtime.members.loading import load_member
 
 CORE = Device(name="core", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=2**30, cores=(0,))
 LENGTH = 7
@@ -33,5 +33,5 @@ def test_they_answer_as_the_net_does(tmp_path: Path, rank: int, transposed: bool
     source = ModelSource(uri=(tmp_path / "net.pt").as_uri(), format=ModelFormat.TORCH_SCRIPT)
     given = TensorSpec(name="x", datatype=Datatype.FP32, shape=x.shape[1:])
     answered = TensorSpec(name="y", datatype=Datatype.FP32, shape=expected.shape[1:])
-    model = load(Member(name="m", model=source), tmp_path / "net.pt", (given,), (answered,), CORE)
+    model = load_member(Member(name="m", model=source), tmp_path / "net.pt", (given,), (answered,), CORE)
     np.testing.assert_allclose(model.predict([x.numpy()])[0], expected, rtol=1e-5, atol=1e-6)

@@ -24,8 +24,8 @@ from ensemble_runtime.members.gpu.fold import FoldOnGpu
 from ensemble_runtime.members.gpu.memory import Uploads
 from ensemble_runtime.members.gpu.overlapped import Overlapped, sizes
 from ensemble_runtime.members.gpu.way import Way
-from ensemble_runtime.members.loading import load
-from ensemble_runtime.members.rows import Rows, TableAdapter
+from ensemble_runtime.members.loading import load_member
+from ensemble_runtime.members.rows import BatchAdapter, Rows
 
 LARGEST, ROWS, CLASSES = 6, 32, 3
 FORMATS = {"onnx": "ONNX", "pt": "TorchScript", "pt2": "TorchExport"}
@@ -73,20 +73,20 @@ class Member:
         on_cores = onnxruntime.InferenceSession(str(plain), providers=["CPUExecutionProvider"])
         self.right = on_cores.run(None, {"x": self.x.astype(np.float32)})[0]
         self.path, self.device = path, device
-        self.model = load(self.member, path, self.inputs, self.outputs, device)
+        self.model = load_member(self.member, path, self.inputs, self.outputs, device)
 
-    def adapter(self, x: np.ndarray | None = None) -> TableAdapter:
+    def adapter(self, x: np.ndarray | None = None) -> BatchAdapter:
         """To a table of answers of its own."""
         table = self.x if x is None else x
-        return TableAdapter(
+        return BatchAdapter(
             self.member.name, self.model, [table], [np.zeros((ROWS, CLASSES), np.float32)], self.outputs
         )
 
-    def way(self, adapter: TableAdapter, uploads: Uploads, *, graphs: bool = True) -> Overlapped:
+    def way(self, adapter: BatchAdapter, uploads: Uploads, *, graphs: bool = True) -> Overlapped:
         """In streams."""
         return Compiled(self.member, adapter, uploads, graphs=graphs).way(sizes(LARGEST))
 
-    def check(self, adapter: TableAdapter, rows: Rows) -> None:
+    def check(self, adapter: BatchAdapter, rows: Rows) -> None:
         """Whether the answers to these rows are there."""
         scale = np.abs(self.right).max()
         np.testing.assert_allclose(adapter.outputs[0][rows], self.right[rows], rtol=0, atol=1e-4 * scale)
@@ -120,7 +120,7 @@ class Fold:
         answers = [np.full((ROWS, CLASSES), np.nan, np.float32) for _ in members]
         self.mean = np.full((ROWS, CLASSES), np.nan, np.float32)
         sums = FoldSums([tuple((place, 1 / count) for place in range(count))], [self.mean])
-        self.adapter = TableAdapter("fold", self.model, [first.x], answers, first.outputs * count, None, sums)
+        self.adapter = BatchAdapter("fold", self.model, [first.x], answers, first.outputs * count, None, sums)
 
     def way(self) -> Way:
         """The quickest."""
@@ -196,7 +196,7 @@ def numbers(rows: Rows, first: int = 0) -> np.ndarray:
     return np.arange(first, first + count)
 
 
-def check_batches(member: Member, adapter: TableAdapter, way: Way) -> None:
+def check_batches(member: Member, adapter: BatchAdapter, way: Way) -> None:
     """Several are computed before the first is awaited, adjacent rows and scattered ones, of any number."""
     batches: list[Rows] = [slice(0, 6), [7, 9, 30], np.array([1, 3, 20, 21]), slice(8, 9), [5], slice(26, 32)]
     answers = adapter.outputs[0]

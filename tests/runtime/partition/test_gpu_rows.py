@@ -23,7 +23,7 @@ from ensemble_runtime.members.gpu import choice, torch_runs
 from ensemble_runtime.members.gpu.memory import DeviceRows, Uploads, runs
 from ensemble_runtime.members.gpu.overlapped import Overlapped, sizes
 from ensemble_runtime.members.gpu.way import Plain
-from ensemble_runtime.members.rows import MadeUpRows, TableAdapter
+from ensemble_runtime.members.rows import BatchAdapter, SyntheticBatches
 
 pytestmark = pytest.mark.slow
 
@@ -138,7 +138,7 @@ def test_memory_that_cannot_be_pinned_crosses_all_the_same(gpu: AbsentGpu, membe
     member.check(adapter, slice(4, 9))
 
 
-def quickest(member: Member, adapter: TableAdapter) -> Any:
+def quickest(member: Member, adapter: BatchAdapter) -> Any:
     return choice.quickest(member.member, member.inputs, adapter, LARGEST, Uploads(Cuda(), [member.x]))
 
 
@@ -204,7 +204,7 @@ def test_a_profile_has_copies_apart_where_they_take_place_beside_other_batches(
     gpu: AbsentGpu, member: Member, slower_alone: bool
 ) -> None:
     """What is measured is called here, to the end, and costs as the test says."""
-    rows = MadeUpRows(member.member.name, member.model, member.inputs, member.outputs, LARGEST)
+    rows = SyntheticBatches(member.member.name, member.model, member.inputs, member.outputs, LARGEST)
     on_gpu = OnGpu(member.member, rows)
     costs = iter([9.0 if slower_alone else 0.5, 1.0, 0.25, 0.125] * 2)
     crossed = []

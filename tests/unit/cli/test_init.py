@@ -29,7 +29,7 @@ from ensemble_operator.cli.manifest_text import MemberText, manifest_text
 from ensemble_operator.cli.model_files import addresses, ensemble_name, member_names, model_files, uri
 from ensemble_runtime.config import Datatype, ModelFormat, Predictions, Rule, TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.matching import matched
+from ensemble_runtime.members.matching import match_tensors
 from ensemble_runtime.model_description import Sample, SampleOutput, Signature, TensorSignature
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
@@ -448,5 +448,5 @@ def test_every_member_gets_each_input_under_whatever_name_and_place_it_has_it(da
         return  # an order that no name tells
     specs = [TensorSpec(name=x.name, datatype=x.datatype, shape=x.shape) for x in found.inputs]
     for one, own_names in zip(models, found.own, strict=True):
-        places = matched("inputs", [tensor.name for tensor in one.signature.inputs], specs, own_names.inputs)
+        places = match_tensors("inputs", [tensor.name for tensor in one.signature.inputs], specs, own_names.inputs)
         assert [one.inputs[place].shape for place in places] == [(-1, *spec.shape) for spec in specs]

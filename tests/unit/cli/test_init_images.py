@@ -19,7 +19,7 @@ from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.image_graph import ImageGraph
 from ensemble_operator.cli.normalization import MEAN_AND_DEVIATION, Normalize
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.model_description import ImagePreparation
+from ensemble_runtime.model_description import ImagePreprocessing
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
 
@@ -163,12 +163,12 @@ def test_each_model_gets_images_as_its_publisher_prepared_them_and_answers_by_na
 @pytest.mark.parametrize(
     "images",
     [
-        ImagePreparation(height=20, width=20, shortest=25, mean=(0, 0, 0), deviation=(1, 1, 1), cubic=True),
-        ImagePreparation(height=24, width=24, shortest=24, mean=(0, 0, 0), deviation=(1, 1, 1)),
-        ImagePreparation(height=20, width=30, mean=(0, 0, 0), deviation=(1, 1, 1)),
+        ImagePreprocessing(height=20, width=20, shortest=25, mean=(0, 0, 0), deviation=(1, 1, 1), cubic=True),
+        ImagePreprocessing(height=24, width=24, shortest=24, mean=(0, 0, 0), deviation=(1, 1, 1)),
+        ImagePreprocessing(height=20, width=30, mean=(0, 0, 0), deviation=(1, 1, 1)),
     ],
 )
-def test_a_graph_does_to_images_what_pillow_does(images: ImagePreparation, size: tuple[int, int]) -> None:
+def test_a_graph_does_to_images_what_pillow_does(images: ImagePreprocessing, size: tuple[int, int]) -> None:
     noise = np.random.default_rng(0).integers(0, 256, (6, 5, 3)).astype(np.uint8)
     image = Image.fromarray(noise).resize(size, Image.Resampling.BICUBIC)
     kind = Image.Resampling.BICUBIC if images.cubic else Image.Resampling.BILINEAR

@@ -16,7 +16,7 @@ from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.folds import partial_sum_leaders, summed_groups
 from ensemble_runtime.members.fold.sums import FoldSums
 from ensemble_runtime.members.model import Array
-from ensemble_runtime.members.rows import Rows, TableAdapter
+from ensemble_runtime.members.rows import BatchAdapter, Rows
 
 NAMES = "abcd"
 OUTPUTS = [{"name": "y", "datatype": "FP32", "shape": [2, 3]}, {"name": "z", "datatype": "FP64", "shape": []}]
@@ -37,13 +37,13 @@ class Known:
         return self.answers
 
 
-def adapter(setting: RuntimeConfig, answers: list[Array], rows: int = 12) -> TableAdapter:
+def adapter(setting: RuntimeConfig, answers: list[Array], rows: int = 12) -> BatchAdapter:
     """Of a cell whose members answer so."""
     specs = setting.outputs * len(setting.folds[0])
     own, sums = ([np.full((rows, *x.shape), np.nan, x.numpy) for x in each] for each in (specs, setting.outputs))
     x = np.zeros((rows, 3), np.float32)
     (fold,) = summed_groups(setting)
-    return TableAdapter("fold", Known(answers), [x], own, specs, None, FoldSums(fused_sum_terms(setting, fold), sums))
+    return BatchAdapter("fold", Known(answers), [x], own, specs, None, FoldSums(fused_sum_terms(setting, fold), sums))
 
 
 CHOSEN: list[Rows] = [slice(2, 7), [9, 0, 4, 5, 11], np.array([3, 1, 8, 2, 0])]

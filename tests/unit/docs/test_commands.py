@@ -11,7 +11,7 @@ import typer
 from shown import CHECKED_IN, PAGES, ROOT, Command, mentioned, typed
 
 from ensemble_operator.cli import kubectl, main
-from ensemble_runtime.__main__ import _parser
+from ensemble_runtime.__main__ import _build_parser
 
 NOT_RUN = {
     "docker": "needs a Docker daemon; tests/cluster/machines builds and runs the images of the same files",
@@ -66,7 +66,7 @@ def test_python_finds_it(command: Command) -> None:
         assert all(word in source for word in words if word.startswith("--"))
         return
     if words:
-        _parser().parse_args(words if len(words) > 1 else [*words, *(["file"] if words[0] != "devices" else [])])
+        _build_parser().parse_args(words if len(words) > 1 else [*words, *(["file"] if words[0] != "devices" else [])])
 
 
 @pytest.mark.parametrize("command", of("make"))

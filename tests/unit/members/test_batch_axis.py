@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_runtime.members.batch_axis import Layout, places_of
+from ensemble_runtime.members.batch_axis import BatchLayout, find_batch_axes
 from ensemble_runtime.members.model import Array
 
 
@@ -25,7 +25,7 @@ from ensemble_runtime.members.model import Array
     ],
 )
 def test_a_file_tells_where_the_batch_is(shapes: Sequence[Sequence[object] | None], places: list[int | None]) -> None:
-    assert places_of(shapes) == places
+    assert find_batch_axes(shapes) == places
 
 
 @given(rows=st.integers(1, 9), layers=st.integers(1, 4), rates=st.lists(st.sampled_from([8, 16]), min_size=9))
@@ -36,7 +36,7 @@ def test_each_row_is_computed_with_its_own_state_and_setting(rows: int, layers: 
         assert state.shape == (layers, len(x), 2) and rate.shape == ()
         return [x + state.sum(axis=0) * rate, state + 1, rate]
 
-    layout = Layout([0, 1, None])
+    layout = BatchLayout([0, 1, None])
     layout.learn(model, [np.zeros((11, 2)), np.zeros((11, layers, 2)), np.full(11, 8)])
     random = np.random.default_rng(0)
     x, state, rate = random.normal(size=(rows, 2)), random.normal(size=(rows, layers, 2)), np.array(rates[:rows])

@@ -13,15 +13,15 @@ from hypothesis.extra import numpy as hnp
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.members.checks import (
-    bad_rows,
     check_outputs,
-    difference,
-    first_line,
+    exclude_nan_inputs,
+    find_non_finite_rows,
     random_rows,
-    unexplained,
+    relative_difference,
+    summarize_error,
     warm_up,
 )
-from ensemble_runtime.members.model import as_declared
+from ensemble_runtime.members.model import cast_output
 
 X = TensorSpec(name="x", datatype=Datatype.FP32, shape=(4,))
 P = TensorSpec(name="p", datatype=Datatype.FP32, shape=(3,))
@@ -54,7 +54,7 @@ def test_bad_rows_are_exactly_those_with_a_nan_or_an_infinity(arrays):
     rows = min(map(len, arrays))
     arrays = [array[:rows] for array in arrays]
     expected = np.array([any(not np.isfinite(array[i]).all() for array in arrays) for i in range(rows)])
-    found = bad_rows(arrays)
+    found = find_non_finite_rows(arrays)
     assert np.array_equal(found, expected) if expected.any() else found is None
 
 
@@ -63,15 +63,15 @@ def test_large_sound_values_are_no_bad_rows_and_no_warning(dtype):
     array = np.full((4, 100), np.finfo(dtype).max, dtype)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        assert bad_rows([array]) is None
+        assert find_non_finite_rows([array]) is None
 
 
 def test_whole_numbers_are_never_bad():
-    assert bad_rows([np.full((2, 2), 2**62)]) is None
+    assert find_non_finite_rows([np.full((2, 2), 2**62)]) is None
 
 
 def test_a_row_without_elements_is_sound():
-    assert bad_rows([np.zeros((2, 0), np.float32)]) is None
+    assert find_non_finite_rows([np.zeros((2, 0), np.float32)]) is None
 
 
 @pytest.mark.parametrize("spec", [P, BOXES])
@@ -171,21 +171,21 @@ def test_a_gpu_that_fails_is_no_matter_of_shapes():
 
 @pytest.mark.parametrize(("error", "line"), [(ValueError(), "ValueError"), (KeyError("a\nb"), "KeyError: 'a\\nb'")])
 def test_an_exception_as_one_line(error, line):
-    assert first_line(error) == line
+    assert summarize_error(error) == line
 
 
 def test_casts_lose_no_more_than_precision():
-    assert as_declared(np.ones((1, 3)), P).dtype == np.float32
+    assert cast_output(np.ones((1, 3)), P).dtype == np.float32
     already = np.ones((1, 3), np.float32)
-    assert as_declared(already, P) is already
+    assert cast_output(already, P) is already
     with pytest.raises(ModelInvalidError, match="output 'n': the model gives float32, the manifest says INT64"):
-        as_declared(already, TensorSpec(name="n", datatype=Datatype.INT64, shape=(3,)))
+        cast_output(already, TensorSpec(name="n", datatype=Datatype.INT64, shape=(3,)))
 
 
 def test_what_came_without_a_number_may_go_without():
     inputs = [np.array([[1, np.nan], [1, 2], [3, 4]], np.float32), np.zeros((3, 1), np.int64)]
-    assert unexplained(np.array([True, False, False]), inputs) is None
-    assert unexplained(np.array([True, True, False]), inputs).tolist() == [False, True, False]
+    assert exclude_nan_inputs(np.array([True, False, False]), inputs) is None
+    assert exclude_nan_inputs(np.array([True, True, False]), inputs).tolist() == [False, True, False]
 
 
 def test_the_cause_of_an_error_in_torchscript_is_its_last_line():
@@ -194,7 +194,7 @@ def test_the_cause_of_an_error_in_torchscript_is_its_last_line():
         "Traceback of TorchScript (most recent call last):\n"
         "  File 'x', line 1, in forward\nRuntimeError: mat1 and mat2 shapes cannot be multiplied (2x5 and 4x3)\n"
     )
-    assert first_line(error) == "RuntimeError: mat1 and mat2 shapes cannot be multiplied (2x5 and 4x3)"
+    assert summarize_error(error) == "RuntimeError: mat1 and mat2 shapes cannot be multiplied (2x5 and 4x3)"
 
 
 def test_a_warm_up_takes_as_long_rows_as_the_model_needs():
@@ -215,9 +215,9 @@ def test_large_answers_are_compared_by_as_many_values_as_tell():
     mask = np.ones((1, 21, 100, 100), np.float32)
     other = mask.copy()
     other[:, 3] = 0.5
-    assert difference([mask], [mask.copy()]) == 0
-    assert difference([mask], [other]) == 0.5
-    assert difference([mask], [mask[:, :20]]) == np.inf
+    assert relative_difference([mask], [mask.copy()]) == 0
+    assert relative_difference([mask], [other]) == 0.5
+    assert relative_difference([mask], [mask[:, :20]]) == np.inf
 
 
 def test_a_sampling_rate_is_made_up_as_one_that_models_take():

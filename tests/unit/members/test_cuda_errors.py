@@ -6,7 +6,7 @@ import pytest
 
 from ensemble_runtime.devices.cuda_errors import cuda_error
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.members.checks import failure
+from ensemble_runtime.members.checks import classify_error
 
 ADVICE = (
     "\nCUDA kernel errors might be asynchronously reported at some other API call.\nCompile with `TORCH_USE_CUDA_DSA`."
@@ -35,7 +35,7 @@ ADVICE = (
     ],
 )
 def test_a_gpu_that_cannot_be_used_is_no_invalid_model(text: str, kind: type[Exception]) -> None:
-    assert type(failure(RuntimeError(text), "m")) is kind
+    assert type(classify_error(RuntimeError(text), "m")) is kind
 
 
 def test_the_line_that_tells_is_found_among_others() -> None:

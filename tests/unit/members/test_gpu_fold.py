@@ -10,7 +10,7 @@ import pytest
 from ensemble_runtime.members.fold.folded import InTurn
 from ensemble_runtime.members.gpu.fold import SideBySide
 from ensemble_runtime.members.gpu.way import Finish, Queue, Requests
-from ensemble_runtime.members.rows import Rows, TableAdapter
+from ensemble_runtime.members.rows import BatchAdapter, Rows
 
 ONE = np.array([1])
 
@@ -40,7 +40,7 @@ class Scripted:
 
 
 def side_by_side(*ways: Scripted) -> SideBySide:
-    return SideBySide(ways, [ThreadPoolExecutor(1) for _ in ways], TableAdapter("fold", InTurn([]), [], [], []))
+    return SideBySide(ways, [ThreadPoolExecutor(1) for _ in ways], BatchAdapter("fold", InTurn([]), [], [], []))
 
 
 @pytest.mark.parametrize(("fails", "others"), [("begin", ["a"]), ("compute", ["a", "c"]), ("answer", ["a", "b", "c"])])

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.length_limit import check_length, limit_length, longest_rows
+from ensemble_runtime.members.length_limit import check_length, find_max_length, limit_length
 
 
 class Bounded:
@@ -32,13 +32,13 @@ def ids(most, *shape):
 @given(positions=st.integers(1, 3000), most=st.integers(1, 3000))
 def test_the_longest_that_works_is_found_in_few_runs(positions, most):
     model = Bounded(positions)
-    assert longest_rows(model, ids(most)) == min(positions, most)
+    assert find_max_length(model, ids(most)) == min(positions, most)
     assert model.runs <= 26
 
 
 def test_fixed_shapes_have_no_bound_and_a_model_that_takes_nothing_is_left_to_the_warm_up():
-    assert longest_rows(Bounded(0), ids(64, 4)) is None
-    assert longest_rows(Bounded(0), ids(64)) == 64
+    assert find_max_length(Bounded(0), ids(64, 4)) is None
+    assert find_max_length(Bounded(0), ids(64)) == 64
 
 
 def test_a_model_that_takes_less_than_the_manifest_says_is_told_with_the_field(caplog):

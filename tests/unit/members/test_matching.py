@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.matching import matched
+from ensemble_runtime.members.matching import match_tensors
 
 names = st.lists(st.sampled_from("abcdefgh"), min_size=1, max_size=8, unique=True)
 
@@ -20,13 +20,13 @@ def specs(*tensors):
 @given(names, st.randoms())
 def test_names_decide_whatever_the_order(found, random):
     wanted = random.sample(found, len(found))
-    assert [found[place] for place in matched("inputs", found, specs(*wanted), {})] == wanted
+    assert [found[place] for place in match_tensors("inputs", found, specs(*wanted), {})] == wanted
 
 
 @given(names, names, st.sampled_from(["inputs", "outputs"]))
 def test_a_name_that_both_sides_have_is_never_given_to_another(found, wanted, what):
     try:
-        places = matched(what, found, specs(*wanted), {})
+        places = match_tensors(what, found, specs(*wanted), {})
     except ModelInvalidError:
         return
     assert len(set(places)) == len(wanted)
@@ -36,31 +36,31 @@ def test_a_name_that_both_sides_have_is_never_given_to_another(found, wanted, wh
 
 
 def test_by_position_only_where_no_name_is_shared():
-    assert matched("inputs", ["input.1", "input.2"], specs("image", "mask"), {}) == [0, 1]
+    assert match_tensors("inputs", ["input.1", "input.2"], specs("image", "mask"), {}) == [0, 1]
     with pytest.raises(ModelInvalidError, match=r"say which is which in the member's `inputs`, e\.g\. inputs: {mask: "):
-        matched("inputs", ["ids", "types", "attention"], specs("ids", "kinds", "mask"), {})
+        match_tensors("inputs", ["ids", "types", "attention"], specs("ids", "kinds", "mask"), {})
 
 
 def test_the_last_of_each_side_belong_together_and_the_log_says_so(caplog):
-    assert matched("inputs", ["ids", "token_types"], specs("ids", "mask"), {}) == [0, 1]
+    assert match_tensors("inputs", ["ids", "token_types"], specs("ids", "mask"), {}) == [0, 1]
     assert "'token_types' of the model stands for the manifest's 'mask'" in caplog.text
     caplog.clear()
-    assert matched("inputs", ["ids", "kinds"], specs("ids", "mask"), {"mask": "kinds"}) == [0, 1]
-    assert matched("inputs", ["input.1"], specs("image"), {}) == [0]
+    assert match_tensors("inputs", ["ids", "kinds"], specs("ids", "mask"), {"mask": "kinds"}) == [0, 1]
+    assert match_tensors("inputs", ["input.1"], specs("image"), {}) == [0]
     assert not caplog.text
 
 
 def test_the_first_of_a_tuple_that_has_more_and_the_named_of_a_dictionary():
-    assert matched("outputs", [None, None], specs("probabilities"), {}) == [0]
-    assert matched("outputs", ["features", "p"], specs("p"), {}) == [1]
+    assert match_tensors("outputs", [None, None], specs("probabilities"), {}) == [0]
+    assert match_tensors("outputs", ["features", "p"], specs("p"), {}) == [1]
     with pytest.raises(ModelInvalidError, match=r"the model's are label, scores: .* outputs: {p: scores}"):
-        matched("outputs", ["label", "scores"], specs("p"), {})
+        match_tensors("outputs", ["label", "scores"], specs("p"), {})
 
 
 def test_the_member_says_which_by_name_or_by_place():
-    assert matched("outputs", ["label", "scores"], specs("p"), {"p": "scores"}) == [1]
-    assert matched("outputs", [None, None], specs("p"), {"p": "1"}) == [1]
-    assert matched("inputs", ["a", "b"], specs("b", "x"), {"b": "a", "x": "b"}) == [0, 1]
+    assert match_tensors("outputs", ["label", "scores"], specs("p"), {"p": "scores"}) == [1]
+    assert match_tensors("outputs", [None, None], specs("p"), {"p": "1"}) == [1]
+    assert match_tensors("inputs", ["a", "b"], specs("b", "x"), {"b": "a", "x": "b"}) == [0, 1]
 
 
 @pytest.mark.parametrize(
@@ -73,4 +73,4 @@ def test_the_member_says_which_by_name_or_by_place():
 )
 def test_a_choice_that_cannot_be_is_told(chosen, words):
     with pytest.raises(ModelInvalidError, match=words):
-        matched("outputs", ["label", "scores"], specs("p"), chosen)
+        match_tensors("outputs", ["label", "scores"], specs("p"), chosen)

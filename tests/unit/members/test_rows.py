@@ -9,7 +9,7 @@ import pytest
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.model import Array
-from ensemble_runtime.members.rows import MadeUpRows, TableAdapter
+from ensemble_runtime.members.rows import BatchAdapter, SyntheticBatches
 
 X = TensorSpec(name="x", datatype=Datatype.FP32, shape=(2,))
 Y = TensorSpec(name="y", datatype=Datatype.FP32, shape=(1,))
@@ -26,8 +26,8 @@ class Sum:
         return [inputs[0].sum(axis=1, keepdims=True)]
 
 
-def adapter(rows: Array) -> TableAdapter:
-    return TableAdapter("m", Sum(), [rows], [np.zeros((len(rows), 1), np.float32)], [Y])
+def adapter(rows: Array) -> BatchAdapter:
+    return BatchAdapter("m", Sum(), [rows], [np.zeros((len(rows), 1), np.float32)], [Y])
 
 
 @pytest.mark.parametrize("chosen", [slice(1, 3), np.array([3, 0])])
@@ -49,14 +49,14 @@ def test_rows_that_are_no_numbers_are_told() -> None:
 
 
 def test_answers_of_another_shape_are_refused() -> None:
-    through = TableAdapter("m", Sum(), [np.ones((3, 2), np.float32)], [np.zeros((3, 2), np.float32)], [X])
+    through = BatchAdapter("m", Sum(), [np.ones((3, 2), np.float32)], [np.zeros((3, 2), np.float32)], [X])
     with pytest.raises(ModelInvalidError, match="output 'x' has shape"):
         through.compute(slice(0, 2))
 
 
 def test_a_made_up_batch_has_its_size_and_rows_of_its_own() -> None:
     model = Sum()
-    made = MadeUpRows("m", model, [X], [Y], largest=8)
+    made = SyntheticBatches("m", model, [X], [Y], largest=8)
     for size in (8, 1, 4):
         compute = made.batch(size)
         model.seen.clear()
@@ -68,7 +68,7 @@ def test_a_made_up_batch_has_its_size_and_rows_of_its_own() -> None:
 def test_made_up_rows_of_a_variable_dimension_have_its_maximum() -> None:
     of_any_length = TensorSpec(name="x", datatype=Datatype.FP32, shape=(-1,), max_length=5)
     model = Sum()
-    MadeUpRows("m", model, [of_any_length], [Y], largest=2).batch(2)()
+    SyntheticBatches("m", model, [of_any_length], [Y], largest=2).batch(2)()
     assert model.seen[-1].shape == (2, 5)
 
 
@@ -83,6 +83,6 @@ def test_made_up_rows_are_no_memory_of_the_cell() -> None:
 
     wide = TensorSpec(name="x", datatype=Datatype.FP32, shape=(2**20,))
     before = anonymous_kib()
-    compute = MadeUpRows("m", Nothing(), [wide], [Y], largest=16).batch(16)
+    compute = SyntheticBatches("m", Nothing(), [wide], [Y], largest=16).batch(16)
     assert anonymous_kib() - before < 32 * 2**10  # the rows take 64 MiB, one that is being made 12
     compute()

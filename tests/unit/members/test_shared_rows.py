@@ -12,7 +12,7 @@ import pytest
 
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.members.model import Array
-from ensemble_runtime.members.shared_rows import Area, SharedRows
+from ensemble_runtime.members.shared_rows import CacheRegion, PreprocessCache
 
 PIXELS = TensorSpec(name="pixels", datatype=Datatype.FP32, shape=(2048,))
 ROW = PIXELS.row_bytes
@@ -29,8 +29,8 @@ def memory() -> Iterator[tuple[int, mmap.mmap]]:
 SENT = np.ones(64, np.uint32)
 
 
-def shared(memory: tuple[int, mmap.mmap], size: int = 48 * ROW) -> SharedRows:
-    rows = SharedRows(Area(memoryview(memory[1])[:size], memory[0], 100), SENT)
+def shared(memory: tuple[int, mmap.mmap], size: int = 48 * ROW) -> PreprocessCache:
+    rows = PreprocessCache(CacheRegion(memoryview(memory[1])[:size], memory[0], 100), SENT)
     assert rows.hold([PIXELS])
     return rows
 
@@ -38,14 +38,14 @@ def shared(memory: tuple[int, mmap.mmap], size: int = 48 * ROW) -> SharedRows:
 class Behind:
     """A member that answers what its graph makes."""
 
-    def __init__(self, rows: SharedRows, graph: Callable[..., list[Array]]) -> None:
+    def __init__(self, rows: PreprocessCache, graph: Callable[..., list[Array]]) -> None:
         self.rows, self.graph = rows, graph
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         return self.rows.prepared(inputs, self.graph)
 
 
-def prepared(rows: SharedRows, batch: Iterable[int], graph: Callable[..., list[Array]]) -> Array:
+def prepared(rows: PreprocessCache, batch: Iterable[int], graph: Callable[..., list[Array]]) -> Array:
     """What the graph makes of numbers that stand in rows of the same number."""
     places = np.array(list(batch), np.int64)
     (found,) = rows.predict(Behind(rows, graph), places, [places[:, None]])
@@ -100,7 +100,7 @@ def test_a_row_that_could_not_be_prepared_is_tried_by_the_next(memory: tuple[int
 
 
 def test_rows_of_any_length_and_small_ones_are_not_shared(memory: tuple[int, mmap.mmap]) -> None:
-    rows = SharedRows(Area(memoryview(memory[1]), memory[0], 100), SENT)
+    rows = PreprocessCache(CacheRegion(memoryview(memory[1]), memory[0], 100), SENT)
     assert not rows.hold([PIXELS.model_copy(update={"shape": (-1,)})])
     assert not rows.hold([PIXELS.model_copy(update={"shape": (4,)})])
     assert not rows.hold([PIXELS.model_copy(update={"shape": (2048, 2048)})])
@@ -108,7 +108,7 @@ def test_rows_of_any_length_and_small_ones_are_not_shared(memory: tuple[int, mma
 
 def test_the_next_request_in_a_row_is_another_one(memory: tuple[int, mmap.mmap]) -> None:
     graph, sent = Graph(), np.ones(4, np.uint32)
-    rows = SharedRows(Area(memoryview(memory[1]), memory[0], 100), sent)
+    rows = PreprocessCache(CacheRegion(memoryview(memory[1]), memory[0], 100), sent)
     assert rows.hold([PIXELS])
     for number in (5, 6):
         inputs = [np.array([[number]])]

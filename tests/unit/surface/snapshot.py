@@ -56,11 +56,11 @@ def surface() -> Iterator[Line]:
 
 def _commands() -> Iterator[Line]:
     from ensemble_operator.cli import kubectl, main
-    from ensemble_runtime.__main__ import _parser
+    from ensemble_runtime.__main__ import _build_parser
 
     for program, app in (("ensemblectl", main.app), ("kubectl-ensemble", kubectl.app)):
         yield from _click(program, typer.main.get_command(app))
-    yield from _argparse("ensemble-runtime", _parser())
+    yield from _argparse("ensemble-runtime", _build_parser())
 
 
 def _click(name: str, command: Any) -> Iterator[Line]:

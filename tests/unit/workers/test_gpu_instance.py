@@ -13,7 +13,7 @@ import pytest
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.members.gpu.way import Finish, Plain, Requests, Way
 from ensemble_runtime.members.model import Array
-from ensemble_runtime.members.rows import Rows, TableAdapter
+from ensemble_runtime.members.rows import BatchAdapter, Rows
 from ensemble_runtime.workers.gpu_instance import GpuInstance
 
 ONE = np.array([1])
@@ -44,7 +44,7 @@ def instance(doorbell: int, *before: Callable[[Array], object]) -> tuple[GpuInst
     rows = np.arange(8, dtype=np.float32)[:, None]
     answers = [np.zeros_like(rows) for _ in before]
     adapters = {
-        cell: TableAdapter("m", Scripted(act), [rows], [written], [X])
+        cell: BatchAdapter("m", Scripted(act), [rows], [written], [X])
         for cell, (act, written) in enumerate(zip(before, answers, strict=True))
     }
     return GpuInstance(adapters, lambda cell: Plain(adapters[cell]), doorbell), answers
@@ -113,7 +113,7 @@ def test_a_batch_is_computed_while_the_answers_of_the_one_before_are_awaited(doo
     way: Way = Slow()
     model = Scripted(lambda _: None)
     rows = np.zeros((2, 1), np.float32)
-    found = GpuInstance({0: TableAdapter("m", model, [rows], [rows], [X])}, lambda _: way, doorbell)
+    found = GpuInstance({0: BatchAdapter("m", model, [rows], [rows], [X])}, lambda _: way, doorbell)
     assert [batch.result() for batch in [found.begin(0, slice(i, i + 1), ONE) for i in (0, 1)]] == [None, None]
 
 
@@ -124,7 +124,7 @@ def test_everything_of_a_member_happens_in_its_thread(doorbell: int) -> None:
     def note(_: object) -> None:
         threads.append(threading.current_thread().name)
 
-    adapter = TableAdapter("m", Scripted(note), [np.zeros((2, 1), np.float32)], [np.zeros((2, 1), np.float32)], [X])
+    adapter = BatchAdapter("m", Scripted(note), [np.zeros((2, 1), np.float32)], [np.zeros((2, 1), np.float32)], [X])
 
     def way(_: int) -> Way:
         note(_)

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.config import Datatype, Device, DeviceKind, TensorSpec
-from ensemble_runtime.members.rows import TableAdapter
-from ensemble_runtime.members.simulated_model import SimulatedFold, SimulatedModel
+from ensemble_runtime.members.rows import BatchAdapter
+from ensemble_runtime.members.simulated_model import SimulatedFusedModel, SimulatedModel
 from ensemble_runtime.workers.simulated_instance import SimulatedInstance
 
 X = TensorSpec(name="x", datatype=Datatype.FP32, shape=(2,))
@@ -24,7 +24,7 @@ def instance(**stages: dict[str, dict[int, float]]) -> tuple[SimulatedInstance, 
     device = Device(name="s", kind=DeviceKind.SIMULATED, type="sim", memory_bytes=1, **stages)
     rows, answers = np.arange(16, dtype=np.float32).reshape(8, 2), np.zeros((8, 1), np.float32)
     adapters = {
-        cell: TableAdapter(name, SimulatedModel(device, name, [Y], cell), [rows], [answers], [Y])
+        cell: BatchAdapter(name, SimulatedModel(device, name, [Y], cell), [rows], [answers], [Y])
         for cell, name in enumerate(stages["seconds"])
     }
     return SimulatedInstance(adapters), answers
@@ -76,9 +76,9 @@ def test_the_rows_of_a_fold_go_up_once() -> None:
         name="s", kind=DeviceKind.SIMULATED, type="sim", memory_bytes=1,
         **{stage: {name: {1: seconds} for name in "abc"} for stage, seconds in stated.items()},
     )  # fmt: skip
-    fold = SimulatedFold([SimulatedModel(device, name, [Y], column) for column, name in enumerate("abc")])
+    fold = SimulatedFusedModel([SimulatedModel(device, name, [Y], column) for column, name in enumerate("abc")])
     rows, answers = np.ones((8, 2), np.float32), [np.zeros((8, 1), np.float32) for _ in "abc"]
-    found = SimulatedInstance({0: TableAdapter("a, b, c", fold, [rows], answers, [Y] * 3)})
+    found = SimulatedInstance({0: BatchAdapter("a, b, c", fold, [rows], answers, [Y] * 3)})
     assert ends(found, [0, 0]) == pytest.approx([0, 4 * HOURS], abs=60)
     assert fold.seconds(1) == [4 * HOURS, 3 * HOURS, 3 * HOURS]
     assert [answer[0, 0] for answer in fold.answers([rows])] == [1, 2, 3]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from ensemble_runtime.config import Device, Member, TensorSpec
 from ensemble_runtime.members.model import Model
-from ensemble_runtime.members.side_files import whole_bytes
+from ensemble_runtime.members.side_files import total_model_bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,4 +40,4 @@ class Fold:
     @property
     def file_bytes(self) -> int:
         """Of all files, with the weights beside them."""
-        return sum(map(whole_bytes, self.paths))
+        return sum(map(total_model_bytes, self.paths))

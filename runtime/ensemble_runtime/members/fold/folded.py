@@ -17,11 +17,17 @@ from functools import partial
 import numpy as np
 
 from ensemble_runtime.config import DeviceKind, ModelFormat, Precision, TensorSpec
-from ensemble_runtime.members.checks import difference, first_line, lacks_memory, random_rows, working_length
+from ensemble_runtime.members.checks import (
+    find_working_length,
+    is_out_of_memory,
+    random_rows,
+    relative_difference,
+    summarize_error,
+)
 from ensemble_runtime.members.findings import Findings
 from ensemble_runtime.members.fold.fold import Fold
 from ensemble_runtime.members.model import Array, Model
-from ensemble_runtime.members.postprocessing import PostprocessedFold, without_postprocessing
+from ensemble_runtime.members.postprocessing import PostprocessedFusedModel, strip_postprocessing
 from ensemble_runtime.members.timing import best_seconds
 
 log = logging.getLogger(__name__)
@@ -75,14 +81,14 @@ def as_one(fold: Fold, batch_size: int, findings: Findings | None = None) -> Mod
         batch_size: The largest.
         findings: What loading them has shown before.
     """
-    findings, own = findings or Findings(), list(map(without_postprocessing, fold.models))
+    findings, own = findings or Findings(), list(map(strip_postprocessing, fold.models))
     if any(model is not whole for model, whole in zip(own, fold.models, strict=True)):
         together = as_one(replace(fold, models=own), batch_size, findings)
-        return PostprocessedFold(together, fold.models, len(fold.outputs))
+        return PostprocessedFusedModel(together, fold.models, len(fold.outputs))
     if fold.members[0].prepare is not None:
-        from ensemble_runtime.members.prepared_model import PreparedModel  # here: most members do without
+        from ensemble_runtime.members.prepared_model import PreprocessedModel  # here: most members do without
 
-        behind = [model for model in fold.models if isinstance(model, PreparedModel)]
+        behind = [model for model in fold.models if isinstance(model, PreprocessedModel)]
         if len(behind) == len(fold.models):
             plain = [member.model_copy(update={"prepare": None}) for member in fold.members]
             own = [model.model for model in behind]
@@ -93,7 +99,7 @@ def as_one(fold: Fold, batch_size: int, findings: Findings | None = None) -> Mod
         try:
             return _again(json.loads(str(known)), openers)
         except Exception as error:  # e.g. for lack of memory, where there was enough before
-            log.info("a fold is tried anew: %s", first_line(error))
+            log.info("a fold is tried anew: %s", summarize_error(error))
     ways = _open(fold, openers, trial_sizes(batch_size))
     chosen: Choice = [(batch_size, 0)]
     if len(ways) > 1:
@@ -120,9 +126,9 @@ def _open(fold: Fold, openers: Sequence[OpenWay], sizes: Sequence[int]) -> dict[
             if way is not None and _answers_alike(first, way, fold.inputs, sizes, tolerance):
                 ways[place] = way
         except Exception as error:  # whatever the libraries raise; the members themselves have been warmed up
-            if lacks_memory(error):
+            if is_out_of_memory(error):
                 raise
-            log.info("a way to compute a fold is left out: %s", first_line(error))
+            log.info("a way to compute a fold is left out: %s", summarize_error(error))
     return ways
 
 
@@ -155,7 +161,7 @@ def _tolerance(precision: Precision) -> float:
 
 
 def _made_up(model: Model, inputs: Sequence[TensorSpec], sizes: Sequence[int]) -> Iterator[tuple[int, list[Array]]]:
-    random, length = np.random.default_rng(0), working_length(model, inputs, _LENGTH)
+    random, length = np.random.default_rng(0), find_working_length(model, inputs, _LENGTH)
     for size in sizes:
         yield size, [random_rows(spec, size, length, random) for spec in inputs]
 
@@ -166,7 +172,7 @@ def _answers_alike(
     """Whether one call for all gives the answers of the members."""
     for _, batch in _made_up(apart, inputs, sizes):
         expected = [answer.copy() for answer in apart.predict(batch)]
-        if (gap := difference(expected, together.predict(batch))) > tolerance:
+        if (gap := relative_difference(expected, together.predict(batch))) > tolerance:
             log.info("a way to compute a fold is left out: its answers differ by %.2g", gap)
             return False
     return True

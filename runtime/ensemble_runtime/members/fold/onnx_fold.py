@@ -21,7 +21,7 @@ from ensemble_runtime.members.fold.stacked_onnx.graph import stacked
 from ensemble_runtime.members.fold.unstackable import UnstackableError
 from ensemble_runtime.members.fold.weights_apart import WeightsApart
 from ensemble_runtime.members.model import Model
-from ensemble_runtime.members.onnx_graph import rename, without_maps
+from ensemble_runtime.members.onnx_graph import remove_zipmaps, rename_tensor
 from ensemble_runtime.members.onnx_model import OnnxModel
 
 log = logging.getLogger(__name__)
@@ -113,7 +113,7 @@ def side_by_side(graphs: Sequence[Any], inputs: Sequence[Sequence[str]]) -> Any:
     shared = [f"0/{name}" for name in inputs[0]]
     whole: Any = None
     for i, (model, names) in enumerate(zip(graphs, inputs, strict=True)):
-        without_maps(model)
+        remove_zipmaps(model)
         weights = {tensor.name for tensor in model.graph.initializer}
         taken = [value for value in model.graph.input if value.name not in weights]
         del model.graph.input[:]
@@ -128,7 +128,7 @@ def side_by_side(graphs: Sequence[Any], inputs: Sequence[Sequence[str]]) -> Any:
         }:
             raise ValueError("members use different operator sets")
         for name, common in zip(names, shared, strict=True):
-            rename(graph, f"{i}/{name}", common)
+            rename_tensor(graph, f"{i}/{name}", common)
         for part in ("node", "initializer", "sparse_initializer", "value_info", "output"):
             getattr(whole.graph, part).extend(getattr(graph, part))
         whole.functions.extend(prefixed.functions)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from ensemble_runtime.members.checks import bad_rows
+from ensemble_runtime.members.checks import find_non_finite_rows
 from ensemble_runtime.members.model import Array
 from ensemble_runtime.members.shared_rows import Rows
 
@@ -29,7 +29,7 @@ class FoldSums:
         """Write sums; returns whether they are numbers, as they are if all that was added is."""
         for table, values in zip(self.tables, sums, strict=True):
             table[rows] = values
-        return bad_rows(sums) is None
+        return find_non_finite_rows(sums) is None
 
 
 def added_up(answers: Sequence[Array], terms: Terms) -> Array:

@@ -62,7 +62,7 @@ def in_onnx_runtime(fold: Fold) -> list[OpenWay]:
         return []
     from ensemble_runtime.members.fold.onnx_fold import side_by_side  # here: members on a GPU do without
     from ensemble_runtime.members.fold.stacked_onnx.graph import stacked
-    from ensemble_runtime.members.onnx_graph import with_initializers
+    from ensemble_runtime.members.onnx_graph import constants_to_initializers
     from ensemble_runtime.members.torch_to_onnx import Exported, Session, exported
 
     @cache
@@ -74,7 +74,7 @@ def in_onnx_runtime(fold: Fold) -> list[OpenWay]:
         if len(found) < len(fold.members):
             return None
         wanted = [found[0].outputs[place] for place in first.places]
-        whole = join([with_initializers(each.model) for each in found], found[0], wanted)
+        whole = join([constants_to_initializers(each.model) for each in found], found[0], wanted)
         answers = [f"{i}/{name}" for i in range(len(found)) for name in wanted]
         graph = Exported(whole.SerializeToString(), [f"0/{name}" for name in found[0].inputs], answers)
         return first.beside(Session(graph, fold.device), _unnamed(fold), fold.outputs_of_all)

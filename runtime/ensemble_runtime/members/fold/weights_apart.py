@@ -14,7 +14,7 @@ import numpy as np
 from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_runtime.members.model import Array
-from ensemble_runtime.members.onnx_graph import read_whole_graph
+from ensemble_runtime.members.onnx_graph import read_graph_with_weights
 
 _LARGE = 2**16
 """Bytes; sizes and axes, which ONNX Runtime has to know early, are smaller."""
@@ -33,8 +33,8 @@ class WeightsApart:
         return self._contents
 
     def read(self, path: Path) -> Any:
-        """A file's graph, whose large weights are here from now on; for errors see `read_whole_graph`."""
-        model = read_whole_graph(path)
+        """A file's graph, whose large weights are here from now on; for errors see `read_graph_with_weights`."""
+        model = read_graph_with_weights(path)
         for tensor in model.graph.initializer:
             content = np.frombuffer(tensor.raw_data, np.uint8)
             if content.nbytes >= _LARGE and content.nbytes == _bytes(tensor):  # else several numbers share a byte

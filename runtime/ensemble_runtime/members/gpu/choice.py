@@ -19,12 +19,12 @@ import numpy as np
 from ensemble_runtime.config import IN_FLIGHT, Member, ModelFormat, Precision, TensorSpec
 from ensemble_runtime.devices.cuda import CudaError, Stream
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.members.checks import failure, first_line, random_rows
+from ensemble_runtime.members.checks import classify_error, random_rows, summarize_error
 from ensemble_runtime.members.gpu.memory import DeviceRows, Uploads
 from ensemble_runtime.members.gpu.overlapped import Overlapped, Program, sizes
 from ensemble_runtime.members.gpu.way import Plain, Way
 from ensemble_runtime.members.model import Array
-from ensemble_runtime.members.rows import Rows, TableAdapter, shared_table
+from ensemble_runtime.members.rows import BatchAdapter, Rows, allocate_shared_table
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +50,7 @@ class Compiler(Protocol):
 class Compiled:
     """A model on a device in a stream of its own, as CUDA graphs or operator by operator."""
 
-    def __init__(self, member: Member, adapter: TableAdapter, uploads: Uploads, *, graphs: bool) -> None:
+    def __init__(self, member: Member, adapter: BatchAdapter, uploads: Uploads, *, graphs: bool) -> None:
         """Between the tables of an adapter.
 
         Raises:
@@ -76,7 +76,7 @@ class Compiled:
 
 
 def quickest(
-    member: Member, inputs: Sequence[TensorSpec], adapter: TableAdapter, largest: int, uploads: Uploads
+    member: Member, inputs: Sequence[TensorSpec], adapter: BatchAdapter, largest: int, uploads: Uploads
 ) -> Way:
     """The way of a member whose model has been warmed up. The thread that calls this has to be the one that computes.
 
@@ -98,11 +98,13 @@ def quickest(
     except EnsembleError:
         raise
     except Exception as error:  # whatever the libraries raise
-        raise failure(error, f"member '{member.name}': fails on full batches: {first_line(error)}") from error
+        raise classify_error(
+            error, f"member '{member.name}': fails on full batches: {summarize_error(error)}"
+        ) from error
 
 
 def _looked_for(
-    member: Member, inputs: Sequence[TensorSpec], adapter: TableAdapter, largest: int, uploads: Uploads
+    member: Member, inputs: Sequence[TensorSpec], adapter: BatchAdapter, largest: int, uploads: Uploads
 ) -> Way:
     trial = Trial(inputs, adapter, largest, uploads, TOLERANCE[member.precision])
     found = _tried(member, trial, graphs=True) or _tried(member, trial, graphs=False)
@@ -121,18 +123,18 @@ def _tried(member: Member, trial: Trial, *, graphs: bool) -> tuple[Overlapped, f
         seconds = trial.seconds(way)
     except Exception as error:  # whatever the libraries raise; the model itself has been warmed up
         trial.settle()
-        log.info("member '%s' is not computed %s: %s", member.name, what, first_line(error))
+        log.info("member '%s' is not computed %s: %s", member.name, what, summarize_error(error))
         return None
     log.info("member '%s' %s: %.3g ms a batch, %.3g by itself", member.name, what, 1e3 * seconds, 1e3 * trial.alone)
     return way, seconds
 
 
-def compilable(member: Member, adapter: TableAdapter) -> bool:
+def compilable(member: Member, adapter: BatchAdapter) -> bool:
     """Whether a model is a library's own, and does not e.g. compute row by row."""
     return _library(member, adapter) is not None
 
 
-def _library(member: Member, adapter: TableAdapter) -> Callable[..., Compiler] | None:
+def _library(member: Member, adapter: BatchAdapter) -> Callable[..., Compiler] | None:
     """What makes a compiler."""
     model = adapter.model
     if member.model.format is ModelFormat.ONNX:
@@ -146,7 +148,7 @@ def _library(member: Member, adapter: TableAdapter) -> Callable[..., Compiler] |
     return partial(TorchRuns, model) if isinstance(model, TorchModel) else None
 
 
-def reopen_model(adapter: TableAdapter) -> None:
+def reopen_model(adapter: BatchAdapter) -> None:
     """Give a model back the session that it had before it was tried otherwise."""
     if hasattr(adapter.model, "reopen"):
         adapter.model.reopen()
@@ -156,7 +158,7 @@ class Trial:
     """Made-up batches: what the model answers by itself, and how soon."""
 
     def __init__(
-        self, inputs: Sequence[TensorSpec], adapter: TableAdapter, largest: int, uploads: Uploads, tolerance: float
+        self, inputs: Sequence[TensorSpec], adapter: BatchAdapter, largest: int, uploads: Uploads, tolerance: float
     ) -> None:
         """Have the adapter's model compute some.
 
@@ -171,7 +173,7 @@ class Trial:
         """Of the member, as it will serve."""
         self._tolerance, self._requests = tolerance, 0
         rows = IN_FLIGHT * largest
-        given, answers = ([shared_table(spec, rows) for spec in specs] for specs in (inputs, adapter.specs))
+        given, answers = ([allocate_shared_table(spec, rows) for spec in specs] for specs in (inputs, adapter.specs))
         sums = adapter.sums
         if sums is not None:  # those tables are in use where others serve
             sums = replace(sums, tables=[np.zeros((rows, *x.shape[1:]), x.dtype) for x in sums.tables])

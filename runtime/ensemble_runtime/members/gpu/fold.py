@@ -14,14 +14,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Member, TensorSpec
-from ensemble_runtime.members.checks import first_line, warm_up
+from ensemble_runtime.members.checks import summarize_error, warm_up
 from ensemble_runtime.members.fold.folded import OpenWay, trial_sizes
 from ensemble_runtime.members.gpu.choice import TOLERANCE, Trial, quickest
 from ensemble_runtime.members.gpu.memory import Uploads
 from ensemble_runtime.members.gpu.threads import InThread, computing_thread
 from ensemble_runtime.members.gpu.way import Finish, Queue, Requests, Way
 from ensemble_runtime.members.model import Array, Model
-from ensemble_runtime.members.rows import Rows, TableAdapter
+from ensemble_runtime.members.rows import BatchAdapter, Rows
 
 log = logging.getLogger(__name__)
 
@@ -34,11 +34,11 @@ Bad = NDArray[np.bool_] | None
 class SideBySide:
     """The way of members of which each goes its own, in a thread of its own; their rows cross once."""
 
-    def __init__(self, ways: Sequence[Way], threads: Sequence[ThreadPoolExecutor], adapter: TableAdapter) -> None:
+    def __init__(self, ways: Sequence[Way], threads: Sequence[ThreadPoolExecutor], adapter: BatchAdapter) -> None:
         """In the members' order; each way was found in its thread, and leads to its part of the adapter's tables."""
         self._ways, self._threads, self._adapter = ways, threads, adapter
 
-    def through(self, adapter: TableAdapter, uploads: Uploads) -> SideBySide:
+    def through(self, adapter: BatchAdapter, uploads: Uploads) -> SideBySide:
         """See `Way.through`."""
         parts = _of_each(adapter, len(self._ways))
         ways = [way.through(part, uploads) for way, part in zip(self._ways, parts, strict=True)]
@@ -108,7 +108,7 @@ class FoldOnGpu:
             return self._together.predict(inputs)
         return [answer for model in self._models for answer in model.predict(inputs)]
 
-    def way(self, inputs: Sequence[TensorSpec], adapter: TableAdapter, largest: int, uploads: Uploads) -> Way:
+    def way(self, inputs: Sequence[TensorSpec], adapter: BatchAdapter, largest: int, uploads: Uploads) -> Way:
         """The quickest way of their batches; see `choice.quickest`."""
         apart = self._apart(inputs, adapter, largest, uploads)
         found: Way | None = None
@@ -116,14 +116,14 @@ class FoldOnGpu:
             try:
                 found = self._as_one(self._open_ways.pop(0), apart, inputs, adapter, largest, uploads)
             except Exception as error:  # whatever the libraries raise, lack of memory above all
-                log.info("a way to compute a fold is left out: %s", first_line(error))
+                log.info("a way to compute a fold is left out: %s", summarize_error(error))
             if found is not None:
                 self._forget_members()
                 del apart
             _free_memory()
         return found or apart
 
-    def _apart(self, inputs: Sequence[TensorSpec], adapter: TableAdapter, largest: int, uploads: Uploads) -> SideBySide:
+    def _apart(self, inputs: Sequence[TensorSpec], adapter: BatchAdapter, largest: int, uploads: Uploads) -> SideBySide:
         """Each member's own way, found one after the other: only one may use the device while a graph is captured."""
         parts = _of_each(adapter, len(self._members))
         each = [
@@ -143,7 +143,7 @@ class FoldOnGpu:
         open_way: OpenWay,
         apart: SideBySide,
         inputs: Sequence[TensorSpec],
-        adapter: TableAdapter,
+        adapter: BatchAdapter,
         largest: int,
         uploads: Uploads,
     ) -> Way | None:
@@ -164,7 +164,7 @@ class FoldOnGpu:
         return way
 
 
-def _of_each(adapter: TableAdapter, count: int) -> list[TableAdapter]:
+def _of_each(adapter: BatchAdapter, count: int) -> list[BatchAdapter]:
     """The part of each member: its outputs."""
     width = len(adapter.outputs) // count
     return [

@@ -22,7 +22,7 @@ from ensemble_runtime.devices.cuda import Copy, Cuda, Event, Stream
 from ensemble_runtime.members.gpu.memory import DeviceRows, PinnedRows, Uploads, runs
 from ensemble_runtime.members.gpu.way import Finish, Queue, Requests
 from ensemble_runtime.members.model import Array
-from ensemble_runtime.members.rows import Rows, TableAdapter
+from ensemble_runtime.members.rows import BatchAdapter, Rows
 
 _WORTH_A_COPY = 2**14
 """Bytes: runs of rows that are shorter than this on average are gathered on the host, and cross together."""
@@ -70,7 +70,7 @@ class _Batch:
 class Overlapped:
     """The way of a member whose model is a program."""
 
-    def __init__(self, uploads: Uploads, program: Program, adapter: TableAdapter) -> None:
+    def __init__(self, uploads: Uploads, program: Program, adapter: BatchAdapter) -> None:
         """Make room for as many batches as may be in flight.
 
         Args:
@@ -90,7 +90,7 @@ class Overlapped:
         """Outputs of the model; behind them are sums."""
         self._row_bytes = sum(x.row_bytes for x in program.inputs)
 
-    def through(self, adapter: TableAdapter, uploads: Uploads) -> Overlapped:
+    def through(self, adapter: BatchAdapter, uploads: Uploads) -> Overlapped:
         """See `Way.through`."""
         found = copy(self)
         found._adapter, found._uploads = adapter, uploads

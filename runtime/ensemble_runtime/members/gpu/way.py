@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.members.rows import Rows, TableAdapter
+from ensemble_runtime.members.rows import BatchAdapter, Rows
 
 if TYPE_CHECKING:
     from ensemble_runtime.members.gpu.memory import Uploads
@@ -28,18 +28,18 @@ class Way(Protocol):
     def begin(self, rows: Rows, requests: Requests, *, individually: bool = True) -> Queue:
         """Begin to copy rows to the device; for `individually` see `TableAdapter.compute`."""
 
-    def through(self, adapter: TableAdapter, uploads: Uploads) -> Way:
+    def through(self, adapter: BatchAdapter, uploads: Uploads) -> Way:
         """The same way between other tables."""
 
 
 class Plain:
     """The way of a model that copies and computes by itself, while its caller waits."""
 
-    def __init__(self, adapter: TableAdapter) -> None:
+    def __init__(self, adapter: BatchAdapter) -> None:
         """By way of its adapter."""
         self._adapter = adapter
 
-    def through(self, adapter: TableAdapter, _: object) -> Plain:
+    def through(self, adapter: BatchAdapter, _: object) -> Plain:
         """See `Way.through`."""
         return Plain(replace(adapter, model=self._adapter.model))
 

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from ensemble_runtime.devices.cuda import Block, Copy, Cuda, CudaError, Event, Stream
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
-from ensemble_runtime.members.checks import failure, first_line
+from ensemble_runtime.members.checks import classify_error, summarize_error
 from ensemble_runtime.partition.execute.program import Run
 from ensemble_runtime.partition.execute.second_process import FlagChannel
 from ensemble_runtime.partition.execute.sessions import AsyncRuns, call
@@ -216,7 +216,7 @@ def on_gpu(
     except (DeviceUnavailableError, ModelInvalidError):
         raise
     except Exception as error:  # ONNX Runtime raises a dozen classes without a common base
-        raise failure(error, f"cannot be bound to a GPU: {first_line(error)}") from error
+        raise classify_error(error, f"cannot be bound to a GPU: {summarize_error(error)}") from error
 
 
 def _bound(

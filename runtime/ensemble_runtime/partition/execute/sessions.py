@@ -22,8 +22,8 @@ from onnx import helper
 from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.devices.cuda import Cuda, CudaError, Stream
 from ensemble_runtime.errors import DeviceUnavailableError
-from ensemble_runtime.members.checks import failure, first_line
-from ensemble_runtime.members.onnx_model import opened, options
+from ensemble_runtime.members.checks import classify_error, summarize_error
+from ensemble_runtime.members.onnx_model import create_session, session_options
 from ensemble_runtime.partition.graph.operator_graph import Graph, bodies
 from ensemble_runtime.partition.graph.shapes import Array, KnownTensor
 
@@ -139,14 +139,14 @@ def open_session(model: bytes | str, device: Device, stream: int | None = None) 
         DeviceUnavailableError: a GPU, and this ONNX Runtime has no CUDA, or cannot start it.
     """
     try:
-        chosen = options(device)
+        chosen = session_options(device)
         if stream is not None:
             chosen.add_session_config_entry("session.record_ep_graph_assignment_info", "1")
-        return opened(model, device, chosen, stream)
+        return create_session(model, device, chosen, stream)
     except DeviceUnavailableError:
         raise
     except Exception as error:  # ONNX Runtime raises a dozen classes without a common base
-        raise failure(error, f"cannot be computed in parts: {first_line(error)}") from error
+        raise classify_error(error, f"cannot be computed in parts: {summarize_error(error)}") from error
 
 
 def call(session: Any, binding: Any, *, ahead: bool = False) -> Callable[[], None]:

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from onnx import helper, numpy_helper
 
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.checks import first_line
+from ensemble_runtime.members.checks import summarize_error
 
 Array = NDArray[Any]
 Weights = Mapping[str, onnx.TensorProto]
@@ -68,7 +68,7 @@ def _inferred(model: onnx.ModelProto, shapes: Mapping[str, tuple[int, ...]]) -> 
     try:
         graph = onnx.shape_inference.infer_shapes(_at(model, shapes), data_prop=True, strict_mode=False).graph
     except Exception as error:  # inference errors have no common base
-        raise ModelInvalidError(f"shapes cannot be inferred: {first_line(error)}") from error
+        raise ModelInvalidError(f"shapes cannot be inferred: {summarize_error(error)}") from error
     return {x.name: y for x in (*graph.input, *graph.value_info, *graph.output) if (y := _found(x)) is not None}
 
 
@@ -171,7 +171,7 @@ def _ran(model: onnx.ModelProto, tries: Sequence[dict[str, Array]], wanted: list
                 return feeds, session.run(wanted, feeds)
         return tries[-1], session.run(wanted, tries[-1])
     except Exception as error:  # ONNX Runtime raises a dozen classes without a common base
-        raise ModelInvalidError(f"cannot be run by ONNX Runtime: {first_line(error)}") from error
+        raise ModelInvalidError(f"cannot be run by ONNX Runtime: {summarize_error(error)}") from error
 
 
 def _samples(model: onnx.ModelProto, inputs: Mapping[str, KnownTensor]) -> Iterator[dict[str, Array]]:

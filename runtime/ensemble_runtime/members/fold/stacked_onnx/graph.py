@@ -20,7 +20,7 @@ from ensemble_runtime.members.fold.stacked_onnx.shapes import CHANCE, Known, kno
 from ensemble_runtime.members.fold.stacked_onnx.step import Rule, Step
 from ensemble_runtime.members.fold.unstackable import UnstackableError
 from ensemble_runtime.members.model import Array
-from ensemble_runtime.members.onnx_graph import rename, without_maps
+from ensemble_runtime.members.onnx_graph import remove_zipmaps, rename_tensor
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +50,7 @@ def stacked(
         UnstackableError: they differ in more than weights, or there is no node that can compute for all.
     """
     for model in graphs:
-        without_maps(model)
+        remove_zipmaps(model)
     if graphs[0].functions:  # older exports of torch name parts of the net so
         graphs = list(map(inliner.inline_local_functions, graphs))
     first = graphs[0]
@@ -183,7 +183,7 @@ def _again(whole: Whole, node: Any, names: Mapping[str, str]) -> list[str]:
     for attribute in whole.nodes[-1].attribute:
         for inner in [attribute.g] if attribute.HasField("g") else attribute.graphs:
             for name, other in names.items():
-                rename(inner, name, other)
+                rename_tensor(inner, name, other)
     return made
 
 
