@@ -20,7 +20,7 @@ from gpu_cases import Work, read
 from gpu_members import Model, load
 from gpu_stacking import stacked
 
-from ensemble_runtime.members.torch_layout import laid_out
+from ensemble_runtime.members.torch_layout import optimize_convolutions
 
 SCAN = 0.4
 """Seconds for which each way to compute is tried."""
@@ -113,7 +113,7 @@ class Ceiling:
         self._work, self._on_gpu = work, work.device != "cpu"
         torch.backends.cudnn.benchmark = True
         modules = [load(file, work.device) for file in work.files]
-        self._modules = [laid_out(module, channels_last=True) or module for module in modules]
+        self._modules = [optimize_convolutions(module, channels_last=True) or module for module in modules]
         self._models: Sequence[Model] = list(map(_prepared, self._modules))
         self._streams = [torch.cuda.Stream() for _ in self._models] if self._on_gpu else []
         self._fastest: dict[bool, tuple[float, Loop]] = {}

@@ -241,9 +241,9 @@ def _lengths(options: argparse.Namespace) -> int:
 
 def _interference(options: argparse.Namespace) -> int:
     os.environ["OPENBLAS_NUM_THREADS"] = "1"  # before numpy is imported, as in `_serve`
-    from ensemble_runtime.measure.interference import PairsRequest, interference
+    from ensemble_runtime.measure.interference import PairsRequest, measure_interference
 
-    for record in interference(_read_document(options.document, PairsRequest), options.cache):
+    for record in measure_interference(_read_document(options.document, PairsRequest), options.cache):
         _emit(record)
     return 0
 

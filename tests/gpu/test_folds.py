@@ -14,7 +14,7 @@ from over_gpu import FORMATS, LARGE, SMALL, Fold, check_fold
 from ensemble_runtime.config import Device
 from ensemble_runtime.measure.profiler import ProfileRequest, profile
 from ensemble_runtime.members.gpu import fold as module
-from ensemble_runtime.members.gpu.fold import SideBySide
+from ensemble_runtime.members.gpu.fold import ConcurrentExecutor
 
 
 @pytest.mark.parametrize("suffix", FORMATS)
@@ -28,7 +28,7 @@ def test_members_answer_as_they_do_alone(
     monkeypatch.setattr(module, "_QUICK", np.inf if as_one else 0)
     fold = Fold(tmp_path, suffix, width, gpu)
     way = fold.way()
-    assert isinstance(way, SideBySide) is not as_one
+    assert isinstance(way, ConcurrentExecutor) is not as_one
     check_fold(fold, way)
 
 

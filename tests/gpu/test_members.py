@@ -228,7 +228,7 @@ from ensemble_runtime.devices.binding import bind
 from ensemble_runtime.members.lost_device import check_device
 bind(Device(name="gpu0", kind=DeviceKind.GPU, type="gpu", memory_bytes=2**33, uuid=sys.argv[1]))
 import torch
-from ensemble_runtime.members.torch_model import Argument, Signature, TorchModel
+from ensemble_runtime.members.torch_model import Argument, TorchSignature as Signature, TorchModel
 x, y = (TensorSpec(name=name, datatype=kind, shape=(1,)) for name, kind in (("x", "INT64"), ("y", "FP32")))
 table = torch.ones(4, device="cuda")
 member = Member(name="m", model=ModelSource(uri="file:///none", format=ModelFormat.TORCH_SCRIPT))

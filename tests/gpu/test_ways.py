@@ -16,10 +16,10 @@ from over_gpu import FORMATS, LARGE, LARGEST, ROWS, SMALL, Member, check_batches
 
 from ensemble_runtime.config import IN_FLIGHT, Device
 from ensemble_runtime.devices.cuda import Cuda
-from ensemble_runtime.measure.on_gpu import OnGpu
-from ensemble_runtime.members.gpu.choice import quickest
-from ensemble_runtime.members.gpu.memory import Uploads
-from ensemble_runtime.members.gpu.way import Way
+from ensemble_runtime.measure.on_gpu import GpuProfiler
+from ensemble_runtime.members.gpu.choice import select_executor
+from ensemble_runtime.members.gpu.memory import DeviceInputs
+from ensemble_runtime.members.gpu.way import BatchExecutor
 from ensemble_runtime.members.rows import SyntheticBatches
 from ensemble_runtime.workers.gpu_instance import GpuInstance
 
@@ -40,13 +40,13 @@ def test_each_batch_is_answered_from_its_own_rows(
     """Bytes cross as bytes, whatever the model computes in."""
     member = Member(tmp_path, suffix, width, gpu)
     adapter = member.adapter()
-    check_batches(member, adapter, member.way(adapter, Uploads(Cuda(), [member.x]), graphs=graphs))
+    check_batches(member, adapter, member.way(adapter, DeviceInputs(Cuda(), [member.x]), graphs=graphs))
 
 
 def test_members_of_all_formats_share_the_rows_that_are_there(gpu: Device, tmp_path: Path) -> None:
     pytest.importorskip("torch")
     members = [Member(tmp_path, suffix, LARGE, gpu) for suffix in FORMATS]
-    check_sharing(members, Uploads(Cuda(), [members[0].x]), members[0].x)
+    check_sharing(members, DeviceInputs(Cuda(), [members[0].x]), members[0].x)
 
 
 def test_members_compute_side_by_side_in_one_process(gpu: Device, tmp_path: Path) -> None:
@@ -54,10 +54,10 @@ def test_members_compute_side_by_side_in_one_process(gpu: Device, tmp_path: Path
     pytest.importorskip("torch")
     members = [Member(tmp_path, suffix, LARGE, gpu) for suffix in FORMATS]
     x = members[0].x
-    uploads, adapters = Uploads(Cuda(), [x]), [member.adapter(x) for member in members]
+    uploads, adapters = DeviceInputs(Cuda(), [x]), [member.adapter(x) for member in members]
 
-    def way(cell: int) -> Way:
-        return quickest(members[cell].member, members[cell].inputs, adapters[cell], LARGEST, uploads)
+    def way(cell: int) -> BatchExecutor:
+        return select_executor(members[cell].member, members[cell].inputs, adapters[cell], LARGEST, uploads)
 
     bell = os.eventfd(0)
     instance = GpuInstance(dict(enumerate(adapters)), way, bell)
@@ -88,6 +88,6 @@ def test_copies_are_measured_apart(gpu: Device, suffix: str, tmp_path: Path) -> 
             compute()
         return (time.perf_counter() - begin) / 50
 
-    found = OnGpu(member.member, made_up).seconds(LARGEST, mean)
+    found = GpuProfiler(member.member, made_up).seconds(LARGEST, mean)
     assert found.keys() in ({"seconds"}, {"seconds", "uploadSeconds", "downloadSeconds"})
     assert all(0 < seconds < 1 for seconds in found.values())

@@ -16,7 +16,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_runtime.members.torch_layout import laid_out
+from ensemble_runtime.members.torch_layout import optimize_convolutions
 
 ROOT = Path(__file__).parents[2]
 BENCHMARKS = ROOT / "benchmarks"
@@ -59,7 +59,7 @@ def test_members_with_stacked_weights_answer_as_one_by_one(modules: dict[str, Mo
         module = torch.nn.Sequential(*layers, torch.nn.Linear(36 * width, 5)).eval()
         return torch.export.export(module, (torch.zeros(2, 3, 8, 8),)).module(check_guards=False)
 
-    members, x = [laid_out(net(4, seed), channels_last=True) for seed in range(3)], torch.randn(2, 3, 8, 8)
+    members, x = [optimize_convolutions(net(4, seed), channels_last=True) for seed in range(3)], torch.randn(2, 3, 8, 8)
     stacked = modules["gpu_stacking"].stacked
     with torch.inference_mode():
         torch.testing.assert_close(stacked(members)(x), torch.stack([member(x) for member in members]))

@@ -10,11 +10,11 @@ import pytest
 from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.errors import OutOfMemoryError
 from ensemble_runtime.measure import as_folds as module
-from ensemble_runtime.measure.member_processes import Measured, Peers
-from ensemble_runtime.measure.profiler import LOOKS, MORE_LOOKS, _beside, _first_looks, _settled
+from ensemble_runtime.measure.member_processes import BackgroundLoad, ProfilingProcess
+from ensemble_runtime.measure.profiler import EXTRA_SAMPLES, SAMPLES, _disjoint_peers, _resample, _take_first_samples
 
 
-class Seen(Measured):
+class Seen(ProfilingProcess):
     """Sees what it is told to, look by look, whatever the size; then its memory runs out."""
 
     def __init__(self, *looks: float) -> None:
@@ -28,9 +28,9 @@ class Seen(Measured):
 
 
 def settled(first: float, *looks: float) -> list[float]:
-    no_peers = Peers(None, ())  # without devices it starts nothing
+    no_peers = BackgroundLoad(None, ())  # without devices it starts nothing
     found = [{"batchSize": 4, "seconds": first, "memoryBytes": 1}]
-    return [record["seconds"] for record in _settled(Seen(*looks), no_peers, found)]
+    return [record["seconds"] for record in _resample(Seen(*looks), no_peers, found)]
 
 
 def test_nobody_waits_for_larger_batches_than_a_long_one() -> None:
@@ -38,7 +38,7 @@ def test_nobody_waits_for_larger_batches_than_a_long_one() -> None:
         def loaded(self) -> int:
             return 1
 
-    first = list(_first_looks(Loaded(0.3, 0.4, 0.7), Peers(None, ()), (1, 2, 4, 8, 16)))
+    first = list(_take_first_samples(Loaded(0.3, 0.4, 0.7), BackgroundLoad(None, ()), (1, 2, 4, 8, 16)))
     assert [record["batchSize"] for record in first] == [1, 2, 4]
 
 
@@ -49,7 +49,7 @@ def test_one_look_that_was_spoiled_does_not_count() -> None:
 def test_where_looks_differ_there_are_more() -> None:
     spoiled = [2.0, 2.1]
     calm = [1.0, 1.01, 1.02]
-    assert len(spoiled) < LOOKS and len(spoiled + calm) == LOOKS + MORE_LOOKS
+    assert len(spoiled) < SAMPLES and len(spoiled + calm) == SAMPLES + EXTRA_SAMPLES
     assert settled(*spoiled, *calm) == [1.02]
 
 
@@ -65,7 +65,7 @@ def test_copies_that_are_measured_apart_are_settled_as_well() -> None:
         uploads = iter([3.0, 0.2])
 
     first = {"batchSize": 4, "seconds": 1.0, "uploadSeconds": 0.1, "memoryBytes": 9, "contextBytes": 5}
-    (record,) = _settled(Apart(1.01, 1.02), Peers(None, ()), [first])
+    (record,) = _resample(Apart(1.01, 1.02), BackgroundLoad(None, ()), [first])
     assert record == {**first, "seconds": 1.01, "uploadSeconds": 0.2}
 
 
@@ -92,11 +92,11 @@ def cores(*numbers: int, kind: DeviceKind = DeviceKind.CPU) -> Device:
 )
 def test_beside_a_core_set_are_those_that_share_no_core_with_it(device: Device, beside: list[Device]) -> None:
     peers = (cores(0, 1), cores(2, 3), cores(4, 5), cores(), cores(kind=DeviceKind.GPU))
-    assert list(_beside(device, peers)) == beside
+    assert list(_disjoint_peers(device, peers)) == beside
 
 
 def test_a_subject_that_is_too_large_for_all_has_no_peers() -> None:
-    peers = Peers(None, [cores(0)])  # nothing is started
+    peers = BackgroundLoad(None, [cores(0)])  # nothing is started
     peers.busy(1, 2**60)
     assert not peers._running
 
@@ -117,8 +117,8 @@ def test_what_cannot_be_measured_as_folds_is_told_as_it_is(monkeypatch: pytest.M
         def end(self) -> None:
             pass
 
-    monkeypatch.setattr(module, "Measured", Copies)
+    monkeypatch.setattr(module, "ProfilingProcess", Copies)
     further = {1: 0.0, 2: 5e-4, 8: 0.0}
     known = {size: {"batchSize": size, "seconds": 1e-3, "furtherSeconds": further[size]} for size in further}
-    told = list(module.as_folds(None, cores(0), known))  # nothing is loaded
+    told = list(module.measure_fusion_cost(None, cores(0), known))  # nothing is loaded
     assert {record["batchSize"]: record["furtherSeconds"] for record in told} == {1: pytest.approx(1e-5), 8: 0}

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from ensemble_runtime.combine.accumulators import WeightedSum
 from ensemble_runtime.combine.rules import make_accumulator
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.members.fold.sums import Terms
+from ensemble_runtime.members.fold.sums import SumTerms
 
 
-def fused_sum_terms(config: RuntimeConfig, fold: Sequence[int]) -> list[Terms]:
+def fused_sum_terms(config: RuntimeConfig, fold: Sequence[int]) -> list[SumTerms]:
     """For each output what makes the sum of the tensors of a fold's members, which stand side by side; see `summed`."""
     combined = [place for place, member in enumerate(config.members) if not member.shadow]
     weights = [config.members[member].weight for member in combined]

@@ -13,14 +13,16 @@ from typing import Any
 from ensemble_runtime.config import Device
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.folds import can_gain_from_fusion
-from ensemble_runtime.measure.member_processes import Measured, MeasuredMember
+from ensemble_runtime.measure.member_processes import ProfiledMember, ProfilingProcess
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-COPIES = 4
+FUSED_COPIES = 4
 
 
-def as_folds(subject: MeasuredMember, device: Device, known: Mapping[int, dict[str, Any]]) -> Iterator[dict[str, Any]]:
+def measure_fusion_cost(
+    subject: ProfiledMember, device: Device, known: Mapping[int, dict[str, Any]]
+) -> Iterator[dict[str, Any]]:
     """The records that lack it again, with what each further fold takes of a batch.
 
     Where that cannot be measured they come as they are: who keeps them need not ask again.
@@ -35,17 +37,17 @@ def as_folds(subject: MeasuredMember, device: Device, known: Mapping[int, dict[s
     lacking = {size: record for size, record in sorted(known.items()) if not record.get("furtherSeconds")}
     if not lacking:
         return
-    measured = Measured(subject, device, copies=COPIES)
+    measured = ProfilingProcess(subject, device, copies=FUSED_COPIES)
     try:
         measured.loaded()
         for size in list(lacking):
             found = measured.look(size)
             # Copies as one take what one takes, and a further part for each of the others.
-            further = (COPIES * found["seconds"] / found["apartSeconds"] - 1) / (COPIES - 1)
+            further = (FUSED_COPIES * found["seconds"] / found["apartSeconds"] - 1) / (FUSED_COPIES - 1)
             record = lacking.pop(size)
             yield record | {"furtherSeconds": min(1.0, max(0.01, further)) * record["seconds"]}
     except EnsembleError as error:
-        log.info("not measured as folds: %s", error)
+        logger.info("not measured as folds: %s", error)
         yield from lacking.values()
     finally:
         measured.end()

@@ -10,7 +10,7 @@ from pydantic import Field
 
 from ensemble_runtime.config import BatchSize, Device, Member, Schema, TensorSpec
 from ensemble_runtime.errors import ModelUnavailableError, OutOfMemoryError
-from ensemble_runtime.measure.member_processes import MeasuredMember, at_work
+from ensemble_runtime.measure.member_processes import ProfiledMember, profiling_processes
 from ensemble_runtime.members.storage import fetch_member, is_available_locally
 
 
@@ -35,18 +35,21 @@ def check(request: CheckRequest, cache: Path) -> Iterator[dict[str, Any]]:
         EnsembleError: a model contradicts the manifest, or is not the one that is pinned.
     """
     for member in request.members:
-        yield {"member": member.name, "checked": _at_hand(member, cache) and _fits(member, request, cache)}
+        yield {
+            "member": member.name,
+            "checked": _is_available_locally(member, cache) and _can_load_and_run(member, request, cache),
+        }
 
 
-def _at_hand(member: Member, cache: Path) -> bool:
+def _is_available_locally(member: Member, cache: Path) -> bool:
     return all(is_available_locally(source, cache) for source in member.sources)
 
 
-def _fits(member: Member, request: CheckRequest, cache: Path) -> bool:
+def _can_load_and_run(member: Member, request: CheckRequest, cache: Path) -> bool:
     try:
         model = fetch_member(member, cache)
-        subject = MeasuredMember(member, model.without_lease(), request.inputs, request.outputs, request.batch_size)
-        with at_work(subject, request.device, ()) as (worker, _):
+        subject = ProfiledMember(member, model.without_lease(), request.inputs, request.outputs, request.batch_size)
+        with profiling_processes(subject, request.device, ()) as (worker, _):
             worker.loaded()
             worker.start(request.batch_size)
             worker.started()

@@ -9,15 +9,15 @@ from ensemble_runtime.config import Device, Member, TensorSpec
 from ensemble_runtime.devices.cuda import Cuda
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.checks import warm_up
-from ensemble_runtime.members.fold.fold import Fold
+from ensemble_runtime.members.fold.fold import FusionGroup
 from ensemble_runtime.members.fold.folded import in_one_call
-from ensemble_runtime.members.gpu.fold import FoldOnGpu, SideBySide
-from ensemble_runtime.members.gpu.memory import Uploads
+from ensemble_runtime.members.gpu.fold import ConcurrentExecutor, GpuFusedModel
+from ensemble_runtime.members.gpu.memory import DeviceInputs
 from ensemble_runtime.members.loading import load_member
 from ensemble_runtime.members.rows import SyntheticBatches
 
 
-def folds_on_gpu(
+def measure_fused_on_gpu(
     member: Member,
     path: Path,
     inputs: tuple[TensorSpec, ...],
@@ -35,10 +35,12 @@ def folds_on_gpu(
     models = [load_member(each, path, inputs, outputs, device) for each in members]
     for model in models:
         warm_up(member.name, model, inputs, outputs, largest)
-    fold = FoldOnGpu(members, models, in_one_call(Fold(members, models, [path] * copies, inputs, outputs, device)))
+    fold = GpuFusedModel(
+        members, models, in_one_call(FusionGroup(members, models, [path] * copies, inputs, outputs, device))
+    )
     rows = SyntheticBatches(member.name, fold, inputs, outputs * copies, largest)
-    way = fold.way(inputs, rows.adapter, largest, Uploads(Cuda(), rows.adapter.inputs))
-    if isinstance(way, SideBySide):
+    way = fold.way(inputs, rows.adapter, largest, DeviceInputs(Cuda(), rows.adapter.inputs))
+    if isinstance(way, ConcurrentExecutor):
         raise ModelInvalidError(f"copies of member '{member.name}' are no quicker as one model")
 
     def costs(size: int) -> dict[str, float]:

@@ -25,7 +25,7 @@ from ensemble_runtime.config import BatchSize, Device, DeviceKind, Member, Name,
 from ensemble_runtime.devices.binding import bind
 from ensemble_runtime.devices.working_memory import keep_memory
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelInvalidError
-from ensemble_runtime.measure.member_processes import death, import_libraries
+from ensemble_runtime.measure.member_processes import import_libraries, process_exit_error
 from ensemble_runtime.members.checks import classify_error, summarize_error
 from ensemble_runtime.members.loading import load_member
 from ensemble_runtime.members.rows import SyntheticBatches
@@ -33,9 +33,9 @@ from ensemble_runtime.members.storage import FetchedModel, fetch_member, verifie
 from ensemble_runtime.parent import die_with_spawner
 
 ROUNDS = 3
-SECONDS = 0.4
+RUN_SECONDS = 0.4
 """Of each of a round's three runs: one member alone, the other, both."""
-PATIENCE = 600.0
+TIMEOUT_SECONDS = 600.0
 
 
 class PairsRequest(Schema):
@@ -50,7 +50,7 @@ class PairsRequest(Schema):
 
 
 @dataclass(frozen=True, slots=True)
-class _Side:
+class _PairProcess:
     """A member of a pair in its process."""
 
     who: str
@@ -66,13 +66,13 @@ class _Side:
         try:
             answer = self.pipe.recv()
         except (EOFError, ConnectionResetError):
-            raise death(self.process, f"{self.who}, in a pair") from None
+            raise process_exit_error(self.process, f"{self.who}, in a pair") from None
         if isinstance(answer, EnsembleError):
             raise answer
         return float(answer)
 
 
-def interference(request: PairsRequest, cache: Path) -> Iterator[dict[str, Any]]:
+def measure_interference(request: PairsRequest, cache: Path) -> Iterator[dict[str, Any]]:
     """Measure each pair.
 
     Yields:
@@ -85,11 +85,11 @@ def interference(request: PairsRequest, cache: Path) -> Iterator[dict[str, Any]]
     if request.device.kind is DeviceKind.SIMULATED:
         raise ManifestError(f"device '{request.device.name}': nothing to measure, a simulated device has no caches")
     members = {member.name: member for member in request.members}
-    in_turn = _admits_one_process(request.device)
+    in_turn = _is_exclusive(request.device)
     for one, other in request.pairs:
         pair = [members[one], members[other]]
         models = [fetch_member(member, cache) for member in pair]
-        factor = 1.0 if in_turn else _factor(request, pair, [model.without_lease() for model in models])
+        factor = 1.0 if in_turn else _measure_pair(request, pair, [model.without_lease() for model in models])
         yield {
             "member": one,
             "otherMember": other,
@@ -100,7 +100,7 @@ def interference(request: PairsRequest, cache: Path) -> Iterator[dict[str, Any]]
         }
 
 
-def _admits_one_process(device: Device) -> bool:
+def _is_exclusive(device: Device) -> bool:
     """Whether the members of a device have to share a process, in which they compute one after the other."""
     if device.kind is not DeviceKind.GPU or device.uuid is None:
         return False
@@ -109,7 +109,7 @@ def _admits_one_process(device: Device) -> bool:
     return nvidia.find(device.uuid).exclusive
 
 
-def _factor(request: PairsRequest, pair: list[Member], models: list[FetchedModel]) -> float:
+def _measure_pair(request: PairsRequest, pair: list[Member], models: list[FetchedModel]) -> float:
     cores = request.device.kind is DeviceKind.CPU
     if cores:
         for member in pair:  # once, for both to share by forking
@@ -117,7 +117,7 @@ def _factor(request: PairsRequest, pair: list[Member], models: list[FetchedModel
     context: Any = multiprocessing.get_context("fork" if cores else "spawn")
     # Whose turn it is on cores; a GPU is there for both at once.
     turns = [context.Semaphore(0), context.Semaphore(0)] if cores else [None, None]
-    sides: list[_Side] = []
+    sides: list[_PairProcess] = []
     try:
         for i, (member, model) in enumerate(zip(pair, models, strict=True)):
             ours, theirs = context.Pipe()
@@ -126,42 +126,44 @@ def _factor(request: PairsRequest, pair: list[Member], models: list[FetchedModel
             )
             process.start()
             theirs.close()
-            sides.append(_Side(f"member '{member.name}' on {request.device.name}", ours, process))
-        _answers(sides)  # loaded and warm
-        return statistics.median(_round(sides, turns) for _ in range(ROUNDS))
+            sides.append(_PairProcess(f"member '{member.name}' on {request.device.name}", ours, process))
+        _receive_all(sides)  # loaded and warm
+        return statistics.median(_measure_round(sides, turns) for _ in range(ROUNDS))
     finally:
         for side in sides:
             side.process.kill()
             side.process.join()
 
 
-def _round(sides: list[_Side], turns: list[Any]) -> float:
+def _measure_round(sides: list[_PairProcess], turns: list[Any]) -> float:
     alone: list[float] = []
     for side in sides:
-        side.pipe.send(("alone", SECONDS))
-        alone += _answers([side])
+        side.pipe.send(("alone", RUN_SECONDS))
+        alone += _receive_all([side])
     if turns[0] is None:
         for side in sides:
-            side.pipe.send(("alone", SECONDS))
-        together = _answers(sides)
+            side.pipe.send(("alone", RUN_SECONDS))
+        together = _receive_all(sides)
         return sum(before / after for before, after in zip(alone, together, strict=True))
-    batches = max(3, round(SECONDS / sum(alone)))
+    batches = max(3, round(RUN_SECONDS / sum(alone)))
     for side in sides:
         side.pipe.send(("in turn", batches))
     turns[0].release()
-    both = _answers(sides)
+    both = _receive_all(sides)
     turns[0].acquire()  # what the last turn left
     # Either saw all of its own batches, and the other's between them.
     return sum(alone) / (sum(both) / (2 * batches - 1))
 
 
-def _answers(sides: Sequence[_Side]) -> list[float]:
+def _receive_all(sides: Sequence[_PairProcess]) -> list[float]:
     """What each says next, as `_Side.said`; one that dies is told of at once, though the other awaits its turn."""
     found: dict[str, float] = {}
     while waiting := {side.pipe: side for side in sides if side.who not in found}:
-        ready = wait(list(waiting), PATIENCE)
+        ready = wait(list(waiting), TIMEOUT_SECONDS)
         if not ready:
-            raise ModelInvalidError(f"{next(iter(waiting.values())).who}: did not finish within {PATIENCE:.0f} s")
+            raise ModelInvalidError(
+                f"{next(iter(waiting.values())).who}: did not finish within {TIMEOUT_SECONDS:.0f} s"
+            )
         found |= {side.who: side.said() for pipe, side in waiting.items() if pipe in ready}
     return [found[side.who] for side in sides]
 
@@ -172,18 +174,22 @@ def _member_process(
     os.dup2(2, 1)  # what libraries print must not get between the records of the command
     die_with_spawner()
     try:
-        compute = _ready(request, member, found)
+        compute = _load_batch_runner(request, member, found)
         pipe.send(0.0)
         while True:
             task, amount = pipe.recv()
-            pipe.send(_alone(compute, amount) if task == "alone" else _in_turn(compute, amount, own_turn, next_turn))
+            pipe.send(
+                _time_free_running(compute, amount)
+                if task == "alone"
+                else _time_alternating(compute, amount, own_turn, next_turn)
+            )
     except EnsembleError as error:
         pipe.send(error)
     except Exception as error:  # a model may raise anything
         pipe.send(classify_error(error, f"member '{member.name}' on {request.device.name}: {summarize_error(error)}"))
 
 
-def _ready(request: PairsRequest, member: Member, found: FetchedModel) -> Callable[[], object]:
+def _load_batch_runner(request: PairsRequest, member: Member, found: FetchedModel) -> Callable[[], object]:
     """What computes a batch of the member as its cell does."""
     keep_memory()
     bind(request.device)
@@ -194,7 +200,7 @@ def _ready(request: PairsRequest, member: Member, found: FetchedModel) -> Callab
     return SyntheticBatches(member.name, model, request.inputs, request.outputs, size).batch(size)
 
 
-def _alone(compute: Callable[[], object], seconds: float) -> float:
+def _time_free_running(compute: Callable[[], object], seconds: float) -> float:
     """Mean seconds of a batch over a stretch of time."""
     start, batches = time.perf_counter(), 0
     while (passed := time.perf_counter() - start) < seconds or batches < 3:
@@ -203,7 +209,7 @@ def _alone(compute: Callable[[], object], seconds: float) -> float:
     return passed / batches
 
 
-def _in_turn(compute: Callable[[], object], batches: int, own_turn: Any, next_turn: Any) -> float:
+def _time_alternating(compute: Callable[[], object], batches: int, own_turn: Any, next_turn: Any) -> float:
     """Seconds from the first of these batches to the end of the last, when the other computes between any two."""
     own_turn.acquire()
     start = time.perf_counter()

@@ -40,7 +40,7 @@ MAX_RUNS, MAX_SECONDS = 4_000, 1.5
 
 
 @dataclass(frozen=True, slots=True)
-class MeasuredMember:
+class ProfiledMember:
     """A member with its file, and the largest batch that it will compute."""
 
     member: Member
@@ -50,10 +50,10 @@ class MeasuredMember:
     largest: int
 
 
-class Measured:
+class ProfilingProcess:
     """A member in a process of its own on a device, which ends with this process."""
 
-    def __init__(self, subject: MeasuredMember, device: Device, copies: int = 1) -> None:
+    def __init__(self, subject: ProfiledMember, device: Device, copies: int = 1) -> None:
         """`copies`: so many of it compute as one, beside as many that compute one after the other."""
         self.device = device
         self._name = subject.member.name
@@ -62,7 +62,7 @@ class Measured:
             import_libraries(subject.member)
         context: Any = multiprocessing.get_context("fork" if device.kind is DeviceKind.CPU else "spawn")
         self._pipe, theirs = context.Pipe()
-        self._process = context.Process(target=_process, args=(theirs, subject, device, copies), daemon=True)
+        self._process = context.Process(target=_run_process, args=(theirs, subject, device, copies), daemon=True)
         self._process.start()
         theirs.close()
 
@@ -110,13 +110,13 @@ class Measured:
         try:
             answer = self._pipe.recv()
         except (EOFError, ConnectionResetError):
-            raise death(self._process, f"member '{self._name}' on {self.device.name}, {doing}") from None
+            raise process_exit_error(self._process, f"member '{self._name}' on {self.device.name}, {doing}") from None
         if isinstance(answer, EnsembleError):
             raise answer
         return answer
 
 
-def death(process: Any, where: str) -> EnsembleError:
+def process_exit_error(process: Any, where: str) -> EnsembleError:
     """What to say of a measuring process that has ended without an answer."""
     process.join()
     code = process.exitcode or 0
@@ -125,15 +125,15 @@ def death(process: Any, where: str) -> EnsembleError:
     return ModelInvalidError(f"{where}: the measuring process {describe_exit(code)}{crash_hint(code)}")
 
 
-class Peers:
+class BackgroundLoad:
     """A member on further core sets, which it keeps busy while it is measured on one, as they are in serving.
 
     Beside a busy core a core is slower: they share the clock's budget, caches, memory bandwidth, at times a pipeline.
     """
 
-    def __init__(self, subject: MeasuredMember, devices: Sequence[Device]) -> None:
+    def __init__(self, subject: ProfiledMember, devices: Sequence[Device]) -> None:
         self._subject, self._devices = subject, devices
-        self._running: list[Measured] | None = None
+        self._running: list[ProfilingProcess] | None = None
 
     def busy(self, size: int, memory_bytes: int) -> None:
         """Let all of them compute batches of a size; those that cannot are left out.
@@ -146,13 +146,13 @@ class Peers:
         if self._running is None:
             self._running = []
             if self._room_for(len(self._devices), memory_bytes):
-                self._running = [Measured(self._subject, device) for device in self._devices]
-                self._keep(Measured.loaded)
+                self._running = [ProfilingProcess(self._subject, device) for device in self._devices]
+                self._keep(ProfilingProcess.loaded)
         if self._running and not self._room_for(len(self._running), memory_bytes):
             self.end()
         for peer in self._running:
             peer.start(size)
-        self._keep(Measured.started)
+        self._keep(ProfilingProcess.started)
 
     def end(self) -> None:
         """Kill them all."""
@@ -163,7 +163,7 @@ class Peers:
     def _room_for(self, count: int, memory_bytes: int) -> bool:
         return count * memory_bytes <= available_memory() // 2
 
-    def _keep(self, step: Callable[[Measured], object]) -> None:
+    def _keep(self, step: Callable[[ProfilingProcess], object]) -> None:
         for peer in list(self._running or ()):
             try:
                 step(peer)
@@ -175,9 +175,11 @@ class Peers:
 
 
 @contextlib.contextmanager
-def at_work(subject: MeasuredMember, device: Device, beside: Sequence[Device]) -> Iterator[tuple[Measured, Peers]]:
+def profiling_processes(
+    subject: ProfiledMember, device: Device, beside: Sequence[Device]
+) -> Iterator[tuple[ProfilingProcess, BackgroundLoad]]:
     """A member on a device and on those beside it; all processes end with the context."""
-    measured, peers = Measured(subject, device), Peers(subject, beside)
+    measured, peers = ProfilingProcess(subject, device), BackgroundLoad(subject, beside)
     try:
         yield measured, peers
     finally:
@@ -185,7 +187,7 @@ def at_work(subject: MeasuredMember, device: Device, beside: Sequence[Device]) -
         measured.end()
 
 
-def _process(pipe: Connection, subject: MeasuredMember, device: Device, copies: int) -> None:
+def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copies: int) -> None:
     """Load, then execute commands: (batch size, whether to measure it, or else to compute until the next command)."""
     os.dup2(2, 1)  # what libraries print must not get between the records of the command
     die_with_spawner()
@@ -194,12 +196,14 @@ def _process(pipe: Connection, subject: MeasuredMember, device: Device, copies: 
         keep_memory()  # as in serving: a batch that faults its memory in again takes a fifth longer
         bind(device)
         import_libraries(subject.member)
-        meter: _Meter = GpuMeter(device).begin() if device.kind is DeviceKind.GPU else _CpuMeter()
+        meter: _MemoryMeter = GpuMemoryMeter(device).begin() if device.kind is DeviceKind.GPU else _CpuMemoryMeter()
         path, prepare = verified_path(subject.model), verified_prepare_path(subject.model)
         model = load_member(subject.member, path, subject.inputs, subject.outputs, device, prepare=prepare)
         check_length(name, model, subject.inputs)
         rows = SyntheticBatches(name, model, subject.inputs, subject.outputs, subject.largest)
-        costs = _costs(subject, device, rows) if copies == 1 else _as_one(subject, device, model, path, copies)
+        costs = (
+            _batch_timer(subject, device, rows) if copies == 1 else _fusion_timer(subject, device, model, path, copies)
+        )
         pipe.send(meter.peak_bytes())
         while True:
             size, measure = pipe.recv()
@@ -217,39 +221,41 @@ def _process(pipe: Connection, subject: MeasuredMember, device: Device, copies: 
         pipe.send(classify_error(error, f"member '{name}' on {device.name}: {summarize_error(error)}"))
 
 
-def _as_one(
-    subject: MeasuredMember, device: Device, model: Model, path: Path, copies: int
+def _fusion_timer(
+    subject: ProfiledMember, device: Device, model: Model, path: Path, copies: int
 ) -> Callable[[int], dict[str, float]]:
     """What measures a batch size of copies of a member, as one and one after the other."""
-    from ensemble_runtime.members.fold.fold import Fold  # here: few members need it
-    from ensemble_runtime.members.fold.folded import InTurn, as_one
-    from ensemble_runtime.members.timing import best_seconds
+    from ensemble_runtime.members.fold.fold import FusionGroup  # here: few members need it
+    from ensemble_runtime.members.fold.folded import SequentialModel, fuse_members
+    from ensemble_runtime.members.timing import time_calls
 
     if device.kind is DeviceKind.GPU:
-        from ensemble_runtime.measure.folds_on_gpu import folds_on_gpu  # here: only a GPU needs its driver
+        from ensemble_runtime.measure.folds_on_gpu import measure_fused_on_gpu  # here: only a GPU needs its driver
 
-        return folds_on_gpu(subject.member, path, subject.inputs, subject.outputs, device, subject.largest, copies)
+        return measure_fused_on_gpu(
+            subject.member, path, subject.inputs, subject.outputs, device, subject.largest, copies
+        )
     inputs, outputs = subject.inputs, subject.outputs
-    fold = Fold([subject.member] * copies, [model] * copies, [path] * copies, inputs, outputs, device)
-    together = as_one(fold, subject.largest)
+    fold = FusionGroup([subject.member] * copies, [model] * copies, [path] * copies, inputs, outputs, device)
+    together = fuse_members(fold, subject.largest)
     one, turns = (
         SyntheticBatches(subject.member.name, each, inputs, outputs * copies, subject.largest)
-        for each in (together, InTurn(fold.models))
+        for each in (together, SequentialModel(fold.models))
     )
 
     def costs(size: int) -> dict[str, float]:
-        seconds, apart = best_seconds([one.batch(size), turns.batch(size)])
+        seconds, apart = time_calls([one.batch(size), turns.batch(size)])
         return {"seconds": seconds, "apartSeconds": apart}
 
     return costs
 
 
-def _costs(subject: MeasuredMember, device: Device, rows: SyntheticBatches) -> Callable[[int], dict[str, float]]:
+def _batch_timer(subject: ProfiledMember, device: Device, rows: SyntheticBatches) -> Callable[[int], dict[str, float]]:
     """What measures the seconds of a batch size."""
     if device.kind is DeviceKind.GPU and all(spec.fixed for spec in (*subject.inputs, *subject.outputs)):
-        from ensemble_runtime.measure.on_gpu import OnGpu  # here: only a GPU needs its driver
+        from ensemble_runtime.measure.on_gpu import GpuProfiler  # here: only a GPU needs its driver
 
-        on_gpu = OnGpu(subject.member, rows)
+        on_gpu = GpuProfiler(subject.member, rows)
         return lambda size: on_gpu.seconds(size, _mean_seconds)
     return lambda size: {"seconds": _mean_seconds(rows.batch(size))}
 
@@ -264,29 +270,29 @@ def _mean_seconds(compute: Callable[[], object]) -> float:
             return spent / runs
 
 
-class _Meter(Protocol):
+class _MemoryMeter(Protocol):
     def peak_bytes(self) -> int: ...
 
     def apart(self) -> dict[str, int]: ...
 
 
-class _CpuMeter:
+class _CpuMemoryMeter:
     """Anonymous memory of this process beyond what it had at first, at its highest."""
 
     def __init__(self) -> None:
         with contextlib.suppress(OSError):  # where it is forbidden, the peak of the imports counts as well
             Path("/proc/self/clear_refs").write_text("5")  # forget the highest resident size so far
-        self._baseline = memory_of()["RssAnon"]
+        self._baseline = read_process_memory()["RssAnon"]
 
     def peak_bytes(self) -> int:
-        now = memory_of()
+        now = read_process_memory()
         return now["RssAnon"] + max(0, now["VmHWM"] - now["VmRSS"]) - self._baseline
 
     def apart(self) -> dict[str, int]:
         return {"baselineBytes": self._baseline}
 
 
-class GpuMeter:
+class GpuMemoryMeter:
     """By how much a device's free memory has fallen; the allocators of torch and ONNX Runtime hold on to their peak."""
 
     def __init__(self, device: Device) -> None:
@@ -316,7 +322,7 @@ class GpuMeter:
         return nvidia.find(self._uuid).free_bytes
 
 
-def memory_of(process: int | str = "self") -> dict[str, int]:
+def read_process_memory(process: int | str = "self") -> dict[str, int]:
     """The sizes in /proc/PROCESS/status, in bytes.
 
     Raises:

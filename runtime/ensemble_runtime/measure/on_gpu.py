@@ -15,29 +15,29 @@ from ensemble_runtime.config import IN_FLIGHT, Member
 from ensemble_runtime.devices.cuda import Cuda
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.members.checks import summarize_error
-from ensemble_runtime.members.gpu.choice import Compiled, compilable, reopen_model
-from ensemble_runtime.members.gpu.memory import Uploads
-from ensemble_runtime.members.gpu.overlapped import Overlapped
-from ensemble_runtime.members.gpu.way import Finish
+from ensemble_runtime.members.gpu.choice import StreamModel, compilable, reopen_model
+from ensemble_runtime.members.gpu.memory import DeviceInputs
+from ensemble_runtime.members.gpu.overlapped import StreamExecutor
+from ensemble_runtime.members.gpu.way import FinishBatch
 from ensemble_runtime.members.rows import Rows, SyntheticBatches
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-Mean = Callable[[Callable[[], object]], float]
+MeanTimer = Callable[[Callable[[], object]], float]
 """Mean seconds of what is called again and again."""
 
 
-class OnGpu:
+class GpuProfiler:
     """A member on a GPU with made-up rows."""
 
     def __init__(self, member: Member, rows: SyntheticBatches) -> None:
         """Compile it, if that can be; otherwise it is measured by itself."""
         self._rows = rows
-        self._ways: dict[int, Overlapped | None] = {}
+        self._ways: dict[int, StreamExecutor | None] = {}
         """By batch size; None: it is quicker by itself."""
-        self._compiled = _compiled(member, rows)
+        self._compiled = _build_stream_model(member, rows)
 
-    def seconds(self, size: int, mean: Mean) -> dict[str, float]:
+    def seconds(self, size: int, mean: MeanTimer) -> dict[str, float]:
         """Of a batch: ``{"seconds"}``, and ``{"uploadSeconds", "downloadSeconds"}`` where it is quicker so."""
         if size in self._ways:
             way = self._ways[size]
@@ -47,47 +47,47 @@ class OnGpu:
         self._ways[size] = way if max(apart.values()) < alone["seconds"] else None
         return apart if self._ways[size] else alone
 
-    def _alone(self, size: int, mean: Mean) -> dict[str, float]:
+    def _alone(self, size: int, mean: MeanTimer) -> dict[str, float]:
         return {"seconds": mean(self._rows.batch(size))}
 
-    def _apart(self, way: Overlapped, size: int, mean: Mean) -> dict[str, float]:
+    def _apart(self, way: StreamExecutor, size: int, mean: MeanTimer) -> dict[str, float]:
         rows = self._rows.rows(size)
         up, down = way.copies(rows)
-        computing = _computing(way, rows, size, mean)
+        computing = _time_compute(way, rows, size, mean)
         return {"seconds": computing, "uploadSeconds": mean(up), "downloadSeconds": mean(down)}
 
-    def _way(self, size: int) -> Overlapped | None:
+    def _way(self, size: int) -> StreamExecutor | None:
         if self._compiled is None:
             return None
         try:
             return self._compiled.way([size])
         except Exception as error:  # lack of memory, above all
-            log.warning("batches of %d are measured with copies that block: %s", size, summarize_error(error))
+            logger.warning("batches of %d are measured with copies that block: %s", size, summarize_error(error))
             return None
 
 
-def _compiled(member: Member, rows: SyntheticBatches) -> Compiled | None:
+def _build_stream_model(member: Member, rows: SyntheticBatches) -> StreamModel | None:
     if not compilable(member, rows.adapter):
         return None
     try:
-        uploads = Uploads(Cuda(), rows.adapter.inputs)
+        uploads = DeviceInputs(Cuda(), rows.adapter.inputs)
     except EnsembleError as error:
-        log.warning("member '%s' is measured with copies that block: %s", member.name, error)
+        logger.warning("member '%s' is measured with copies that block: %s", member.name, error)
         return None
     for graphs in (True, False):
         try:
-            found = Compiled(member, rows.adapter, uploads, graphs=graphs)
+            found = StreamModel(member, rows.adapter, uploads, graphs=graphs)
             found.way([1])
             return found
         except Exception as error:  # whatever the libraries raise
-            log.info("member '%s', CUDA graphs %s: %s", member.name, graphs, summarize_error(error))
+            logger.info("member '%s', CUDA graphs %s: %s", member.name, graphs, summarize_error(error))
     reopen_model(rows.adapter)
     return None
 
 
-def _computing(way: Overlapped, rows: Rows, size: int, mean: Mean) -> float:
+def _time_compute(way: StreamExecutor, rows: Rows, size: int, mean: MeanTimer) -> float:
     """Seconds of a batch among others, with rows that are there already."""
-    begun: deque[Finish] = deque()
+    begun: deque[FinishBatch] = deque()
     requests = np.zeros(size, np.int64)
 
     def compute() -> None:

@@ -27,18 +27,23 @@ from pydantic.alias_generators import to_camel
 
 from ensemble_runtime.config import LONG_BATCH_SECONDS, BatchSize, Device, DeviceKind, Member, Schema, TensorSpec
 from ensemble_runtime.errors import ManifestError, OutOfMemoryError
-from ensemble_runtime.measure.as_folds import as_folds
-from ensemble_runtime.measure.member_processes import Measured, MeasuredMember, Peers, at_work
-from ensemble_runtime.members.fold.architecture import DIGITS, architecture
+from ensemble_runtime.measure.as_folds import measure_fusion_cost
+from ensemble_runtime.measure.member_processes import (
+    BackgroundLoad,
+    ProfiledMember,
+    ProfilingProcess,
+    profiling_processes,
+)
+from ensemble_runtime.members.fold.architecture import ARCHITECTURE_DIGITS, architecture_hash
 from ensemble_runtime.members.storage import fetch_member, verified_path
 
 logger = logging.getLogger(__name__)
 
-LOOKS, MORE_LOOKS = 3, 2
+SAMPLES, EXTRA_SAMPLES = 3, 2
 """So often a batch size is looked at, and so much more often where the looks differ ..."""
-ALIKE = 1.1
+MAX_SAMPLE_SPREAD = 1.1
 """... by more than this factor."""
-PARTS = ("seconds", "uploadSeconds", "downloadSeconds")
+TIMING_KEYS = ("seconds", "uploadSeconds", "downloadSeconds")
 
 
 class FetchRequest(Schema):
@@ -114,7 +119,7 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
         model = fetch_member(member, cache)
         # A process that is not forked is sent what it needs; this one holds the lease.
         largest = max(*sizes, *known, 1)
-        subject = MeasuredMember(member, model.without_lease(), request.inputs, request.outputs, largest)
+        subject = ProfiledMember(member, model.without_lease(), request.inputs, request.outputs, largest)
         for device in request.devices:
             who = {"member": member.name, "deviceType": device.type}
             key = {
@@ -126,7 +131,9 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
             found = dict(known)
             if sizes:
                 yield {**who, "batchSize": sizes[0], "done": done, "total": total}
-            for record in _records(subject, device, _beside(device, request.peers), sizes) if sizes else ():
+            for record in (
+                _measure_sizes(subject, device, _disjoint_peers(device, request.peers), sizes) if sizes else ()
+            ):
                 found[record["batchSize"]] = record
                 yield {**key, **record}
                 if record["batchSize"] not in seen and len(seen) < len(sizes) - 1:
@@ -134,38 +141,44 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
                     yield {**who, "batchSize": sizes[len(seen)], "done": done + len(seen), "total": total}
             if request.folds:
                 # A file that cannot be read so is like itself alone.
-                alike = architecture(verified_path(model), member.model.format) or key["digest"][:DIGITS]
-                yield from ({**key, "architecture": alike, **record} for record in as_folds(subject, device, found))
+                alike = (
+                    architecture_hash(verified_path(model), member.model.format) or key["digest"][:ARCHITECTURE_DIGITS]
+                )
+                yield from (
+                    {**key, "architecture": alike, **record} for record in measure_fusion_cost(subject, device, found)
+                )
             done += len(sizes)
             yield {**who, "batchSize": 0, "done": done, "total": total}
 
 
-def _beside(device: Device, peers: tuple[Device, ...]) -> tuple[Device, ...]:
+def _disjoint_peers(device: Device, peers: tuple[Device, ...]) -> tuple[Device, ...]:
     """The core sets that share no core with a core set."""
     if device.kind is not DeviceKind.CPU or not device.cores:
         return ()
     return tuple(p for p in peers if p.kind is DeviceKind.CPU and p.cores and not set(p.cores) & set(device.cores))
 
 
-def _records(
-    subject: MeasuredMember, device: Device, beside: Sequence[Device], sizes: tuple[int, ...]
+def _measure_sizes(
+    subject: ProfiledMember, device: Device, beside: Sequence[Device], sizes: tuple[int, ...]
 ) -> Iterator[dict[str, Any]]:
     """A record of each size that fits, at its first look and when it is settled."""
     found: list[dict[str, Any]] = []
-    with at_work(subject, device, beside) as (measured, peers):
-        for record in _first_looks(measured, peers, sizes):
+    with profiling_processes(subject, device, beside) as (measured, peers):
+        for record in _take_first_samples(measured, peers, sizes):
             found.append(record)
             yield record
-        if len(found) == len(sizes) or _long(found[-1]):
-            yield from _settled(measured, peers, found)
+        if len(found) == len(sizes) or _is_long_batch(found[-1]):
+            yield from _resample(measured, peers, found)
             return
     # The process did not survive the size that is too large.
-    with at_work(subject, device, beside) as (measured, peers):
+    with profiling_processes(subject, device, beside) as (measured, peers):
         measured.loaded()
-        yield from _settled(measured, peers, found)
+        yield from _resample(measured, peers, found)
 
 
-def _first_looks(measured: Measured, peers: Peers, sizes: tuple[int, ...]) -> Iterator[dict[str, Any]]:
+def _take_first_samples(
+    measured: ProfilingProcess, peers: BackgroundLoad, sizes: tuple[int, ...]
+) -> Iterator[dict[str, Any]]:
     """A record of each size, up to a long batch, or to the first that does not fit."""
     memory_bytes, any_fits = measured.loaded(), False
     for size in sizes:
@@ -179,16 +192,16 @@ def _first_looks(measured: Measured, peers: Peers, sizes: tuple[int, ...]) -> It
             return
         memory_bytes, any_fits = record["memoryBytes"], True
         yield record
-        if _long(record):
+        if _is_long_batch(record):
             return
 
 
-def _long(record: dict[str, Any]) -> bool:
+def _is_long_batch(record: dict[str, Any]) -> bool:
     seconds: float = record["seconds"]
     return seconds >= LONG_BATCH_SECONDS
 
 
-def _settled(measured: Measured, peers: Peers, found: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def _resample(measured: ProfilingProcess, peers: BackgroundLoad, found: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """The records with their seconds settled; none where memory runs out meanwhile."""
     looks = {record["batchSize"]: [record] for record in found}
     memory_bytes = found[-1]["memoryBytes"]
@@ -202,15 +215,18 @@ def _settled(measured: Measured, peers: Peers, found: list[dict[str, Any]]) -> l
             looks[size].append(measured.look(size))
 
     try:
-        for _ in range(LOOKS - 1):
+        for _ in range(SAMPLES - 1):
             look_at(list(looks))
-        differ = [size for size in looks if max(seconds(size)) > ALIKE * min(seconds(size))]
-        for _ in range(MORE_LOOKS):
+        differ = [size for size in looks if max(seconds(size)) > MAX_SAMPLE_SPREAD * min(seconds(size))]
+        for _ in range(EXTRA_SAMPLES):
             look_at(differ)
     except OutOfMemoryError as error:
         logger.warning("%s; it is not measured again", error)
         return []
     return [
-        {**record, **{part: statistics.median(seconds(record["batchSize"], part)) for part in PARTS if part in record}}
+        {
+            **record,
+            **{part: statistics.median(seconds(record["batchSize"], part)) for part in TIMING_KEYS if part in record},
+        }
         for record in found
     ]

@@ -8,7 +8,7 @@ from pathlib import Path
 from ensemble_runtime.config import ModelSource
 from ensemble_runtime.document_base import Datatype, ModelFormat
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
-from ensemble_runtime.members.fold.architecture import architecture
+from ensemble_runtime.members.fold.architecture import architecture_hash
 from ensemble_runtime.members.published import read_hub_metadata, with_audio_length, with_classes
 from ensemble_runtime.members.repository import find_tokenizer, has_sibling_files
 from ensemble_runtime.members.sample import sample_model
@@ -44,7 +44,7 @@ def describe(request: DescriptionRequest, cache: Path) -> Iterator[DescribedMode
             yield DescribedModel(
                 file=file,
                 sha256=digest,
-                architecture=architecture(path, signature.format),
+                architecture=architecture_hash(path, signature.format),
                 signature=whole,
                 sample=with_classes(seen, beside.classes),
                 images=beside.images,

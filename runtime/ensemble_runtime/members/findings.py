@@ -9,7 +9,7 @@ import json
 from typing import Protocol
 
 
-class Note(Protocol):
+class TextStore(Protocol):
     """Text that outlives a process."""
 
     def get(self) -> str:
@@ -19,10 +19,10 @@ class Note(Protocol):
         """Write it."""
 
 
-class Findings:
+class TuningCache:
     """By name, each a short word or a number."""
 
-    def __init__(self, note: Note | None = None) -> None:
+    def __init__(self, note: TextStore | None = None) -> None:
         """Go on from a note; None: start from nothing, and leave nothing."""
         self._note = note
 

@@ -11,7 +11,7 @@ from ensemble_runtime.config import Device, Member, ModelFormat, Predictions, Te
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.extras import install_hint
 from ensemble_runtime.members.class_order import reorder_classes
-from ensemble_runtime.members.findings import Findings
+from ensemble_runtime.members.findings import TuningCache
 from ensemble_runtime.members.length_limit import limit_length
 from ensemble_runtime.members.model import Model
 from ensemble_runtime.members.predictions import convert_predictions
@@ -60,7 +60,7 @@ def load_member(
     predictions: Predictions | None = None,
     prepare: Path | None = None,
     shared: PreprocessCache | None = None,
-    findings: Findings | None = None,
+    findings: TuningCache | None = None,
 ) -> Model:
     """Load a model onto the device that this process is bound to (`devices.binding.bind` comes first).
 
@@ -82,7 +82,7 @@ def load_member(
         OutOfMemoryError: has no room on the device.
         DeviceUnavailableError: the device cannot be used now.
     """
-    findings = findings or Findings()
+    findings = findings or TuningCache()
     try:
         prepared = None
         if member.prepare is None:
@@ -135,7 +135,7 @@ def _load_file(
     outputs: tuple[TensorSpec, ...],
     device: Device,
     *,
-    findings: Findings,
+    findings: TuningCache,
 ) -> Model:
     # Imported here, so that a runtime whose members are all ONNX never imports torch, and the other way round.
     try:

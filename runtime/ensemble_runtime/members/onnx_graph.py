@@ -16,7 +16,7 @@ import onnx
 from onnx import TensorProto, helper, numpy_helper
 from onnx.external_data_helper import load_external_data_for_model
 
-from ensemble_runtime.members.fold.sums import Terms
+from ensemble_runtime.members.fold.sums import SumTerms
 from ensemble_runtime.members.side_files import external_data_files, external_data_folder
 
 _BATCH_DIM = "rows"
@@ -101,7 +101,7 @@ def cast_graph_io(path: Path, changed: Any, wanted: Mapping[str, np.dtype[Any]])
     return model if any_other else changed
 
 
-def add_sum_outputs(path: Path, changed: Any, tensors: Sequence[str], terms: Sequence[Terms]) -> Any:
+def add_sum_outputs(path: Path, changed: Any, tensors: Sequence[str], terms: Sequence[SumTerms]) -> Any:
     """A graph that also puts out sums of its outputs, which `sum_name` names.
 
     Args:

@@ -21,7 +21,7 @@ from ensemble_runtime.members.batch_axis import (
     probe_batch_size,
 )
 from ensemble_runtime.members.checks import classify_error, is_out_of_memory, summarize_error, synthetic_inputs
-from ensemble_runtime.members.fold.sums import Terms
+from ensemble_runtime.members.fold.sums import SumTerms
 from ensemble_runtime.members.matching import match_tensors
 from ensemble_runtime.members.model import Array, cast_output, dtype_of, is_same_shape_squeezed, reshape_unit_axes
 from ensemble_runtime.members.onnx_operators import retry_with_extensions
@@ -149,7 +149,7 @@ class OnnxModel:
         _, _, inputs, outputs, _ = self._given
         return self._layout is None and not any(spec.text for spec in (*inputs, *outputs))
 
-    def reopen(self, stream: int | None = None, *, graphs: bool = False, terms: Sequence[Terms] = ()) -> Any:
+    def reopen(self, stream: int | None = None, *, graphs: bool = False, terms: Sequence[SumTerms] = ()) -> Any:
         """Close the session on a GPU and open another, since there may be no room for two.
 
         Args:

@@ -22,7 +22,7 @@ from ensemble_runtime.members.checks import (
     random_rows,
     relative_difference,
 )
-from ensemble_runtime.members.findings import Findings
+from ensemble_runtime.members.findings import TuningCache
 from ensemble_runtime.members.model import Array, Model
 
 logger = logging.getLogger(__name__)
@@ -39,7 +39,7 @@ _Batch = list[Array]
 
 
 def ensure_row_independence(
-    member: Member, model: Model, inputs: Sequence[TensorSpec], device: Device, findings: Findings | None = None
+    member: Member, model: Model, inputs: Sequence[TensorSpec], device: Device, findings: TuningCache | None = None
 ) -> Model:
     """The model, such that the answer to a row does not depend on the batch.
 
@@ -52,7 +52,7 @@ def ensure_row_independence(
     """
     if member.rows_interact:
         return model
-    findings = findings or Findings()
+    findings = findings or TuningCache()
     known = findings[_BATCH_SIZE_KEY]
     if isinstance(known, int):
         return FixedBatchModel(model, known) if known else model

@@ -17,7 +17,7 @@ from ensemble_runtime.members.checks import (
     random_rows,
     warm_up,
 )
-from ensemble_runtime.members.fold.sums import FoldSums
+from ensemble_runtime.members.fold.sums import FusedSums
 from ensemble_runtime.members.model import Array, Model
 from ensemble_runtime.members.shared_rows import PreprocessCache, Rows
 
@@ -38,7 +38,7 @@ class BatchAdapter:
     """Of the outputs."""
     shared: PreprocessCache | None = None
     """Where other members may have prepared its rows."""
-    sums: FoldSums | None = None
+    sums: FusedSums | None = None
     """Of a fold that adds up its members."""
 
     @property

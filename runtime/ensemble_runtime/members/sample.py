@@ -21,7 +21,7 @@ from ensemble_runtime.members.checks import classify_error, make_plausible, summ
 from ensemble_runtime.members.model import Array
 from ensemble_runtime.members.onnx_operators import retry_with_extensions as with_onnx_operators
 from ensemble_runtime.members.text_locale import with_portable_locale
-from ensemble_runtime.members.torch_operators import with_operators
+from ensemble_runtime.members.torch_operators import retry_with_torchvision
 from ensemble_runtime.model_description import Sample, SampleOutput, Signature, TensorSignature
 
 _PROBE_LENGTHS = (1024, 512, 256, 128, 64, 32, 16, 8)
@@ -230,17 +230,19 @@ def _onnx(path: Path, inputs: Sequence[TensorSignature]) -> Run:
 def _torch(path: Path, signature: Signature) -> Run:
     import torch
 
-    from ensemble_runtime.members.torch_graph import quiet
+    from ensemble_runtime.members.torch_graph import suppress_warnings
 
     labels: Sequence[str | None] | None = None
     if signature.format is ModelFormat.TORCH_EXPORT:
         from ensemble_runtime.members.torch_export import load_export
 
         cpu = torch.device("cpu")
-        module: Any = with_operators(path, lambda: load_export(path, cpu, torch.float32, allow_pickle=False)).module
+        module: Any = retry_with_torchvision(
+            path, lambda: load_export(path, cpu, torch.float32, allow_pickle=False)
+        ).module
         labels = [output.name for output in signature.outputs or ()]
     else:
-        with quiet():
+        with suppress_warnings():
             module = torch.jit.load(path, map_location="cpu").eval().float()  # as it is served
 
     def run(batch: Sequence[Array]) -> list[tuple[str | None, Any]]:

@@ -20,8 +20,8 @@ from ensemble_runtime.members.batch_axis import batch_first_shape, find_batch_ax
 from ensemble_runtime.members.checks import summarize_error
 from ensemble_runtime.members.known_texts import _example_texts
 from ensemble_runtime.members.onnx_classes import _class_names
-from ensemble_runtime.members.torch_archive import names_in
-from ensemble_runtime.members.torch_operators import with_operators
+from ensemble_runtime.members.torch_archive import list_archive
+from ensemble_runtime.members.torch_operators import retry_with_torchvision
 from ensemble_runtime.model_description import Signature, TensorSignature
 
 MAX_GRAPH_BYTES = 2**30
@@ -84,7 +84,7 @@ def detect_format(path: Path) -> ModelFormat:
         if head[8:10] == b'{"':
             raise ModelInvalidError("safetensors, weights without a graph; `ensemblectl export` makes a model of them")
         return ModelFormat.ONNX  # which begins with no mark of its own: its reader tells
-    names = names_in(path)
+    names = list_archive(path)
     inner = {name.partition("/")[2] for name in names}
     if "constants.pkl" in inner:
         return ModelFormat.TORCH_SCRIPT
@@ -194,7 +194,7 @@ def _onnx_kind(kind: Any) -> str:
 
 
 def _of_export(path: Path) -> Signature:
-    names = names_in(path)
+    names = list_archive(path)
     if "serialized_exported_program.json" in names:
         raise ModelInvalidError("saved by torch 2.7 or older; export it again with the torch that serves it")
     models = [name for name in names if name.partition("/")[2].startswith("models/") and name.endswith(".json")]
@@ -256,8 +256,10 @@ def _of_script(path: Path) -> Signature:
 
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # that TorchScript is deprecated
-        was_traced = any(name.endswith("/traced_inputs.pkl") for name in names_in(path))
-        module = with_operators(path, lambda: torch.jit.load(path, map_location="cpu", _restore_shapes=was_traced))
+        was_traced = any(name.endswith("/traced_inputs.pkl") for name in list_archive(path))
+        module = retry_with_torchvision(
+            path, lambda: torch.jit.load(path, map_location="cpu", _restore_shapes=was_traced)
+        )
     arguments = [argument for argument in module.forward.schema.arguments[1:] if not argument.has_default_value()]
     traced = dict(_traced(module))
     return Signature(

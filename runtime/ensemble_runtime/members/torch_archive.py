@@ -8,7 +8,7 @@ from pathlib import Path
 from ensemble_runtime.errors import ModelInvalidError
 
 
-def names_in(path: Path) -> list[str]:
+def list_archive(path: Path) -> list[str]:
     """Names of the files in an archive.
 
     Raises:
@@ -31,7 +31,7 @@ def check_script(path: Path) -> None:
     Raises:
         ModelInvalidError: no TorchScript archive; the message says what it is, where that can be told.
     """
-    names = {name.partition("/")[2] for name in names_in(path)}
+    names = {name.partition("/")[2] for name in list_archive(path)}
     if "constants.pkl" in names:
         return
     if "archive_format" in names:

@@ -28,10 +28,10 @@ from torch.export.pt2_archive import PT2ArchiveReader
 
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.checks import is_out_of_memory
-from ensemble_runtime.members.torch_archive import names_in
-from ensemble_runtime.members.torch_graph import Flat, flat_module
+from ensemble_runtime.members.torch_archive import list_archive
+from ensemble_runtime.members.torch_graph import FlatProgram, flatten_program
 
-_LEAVE = "if you trust the file, set `model.allowPickle: true`"
+_ALLOW_PICKLE_HINT = "if you trust the file, set `model.allowPickle: true`"
 _OPERATOR = re.compile(r"torch\.ops(\.\w+){2,3}|torch\.sym_\w+|torch\._sym_sqrt|_operator\.[a-z]\w*|math\.[a-z]\w*")
 _IDENTIFIER = re.compile(r"\w*")
 _IDENTIFIER_KEYS = frozenset({"name", "as_name", "forward_arg_names"})
@@ -41,7 +41,7 @@ _ARITHMETIC = (
 )
 
 
-def load_export(path: Path, target: torch.device, precision: torch.dtype, allow_pickle: bool) -> Flat:
+def load_export(path: Path, target: torch.device, precision: torch.dtype, allow_pickle: bool) -> FlatProgram:
     """Load an exported program onto a device.
 
     Raises:
@@ -49,10 +49,10 @@ def load_export(path: Path, target: torch.device, precision: torch.dtype, allow_
         Exception: whatever torch raises on damaged archives.
     """
     check_export(path, allow_pickle)
-    _stand_in_for_unknown_structures(path)
+    _register_unknown_pytrees(path)
     with path.open("rb") as file:  # by name torch would insist on the suffix .pt2, which files in the cache lack
         program = torch.export.load(file)
-    return flat_module(move_to_device_pass(program, target), precision)
+    return flatten_program(move_to_device_pass(program, target), precision)
 
 
 def check_export(path: Path, allow_pickle: bool) -> None:
@@ -65,7 +65,7 @@ def check_export(path: Path, allow_pickle: bool) -> None:
     Raises:
         ModelInvalidError: no torch.export archive, or one that needs leave; the message names the part.
     """
-    names = names_in(path)
+    names = list_archive(path)
     if "serialized_exported_program.json" in names:
         raise ModelInvalidError("saved by torch 2.7 or older; export it again with the torch that serves it")
     inner = {name.partition("/")[2] for name in names}
@@ -77,13 +77,13 @@ def check_export(path: Path, allow_pickle: bool) -> None:
         return
     # torch.export.load tries its older layout, which this check does not read, if the newer one fails.
     if "version" in names:
-        raise ModelInvalidError(f"mixes two archive layouts; {_LEAVE}")
+        raise ModelInvalidError(f"mixes two archive layouts; {_ALLOW_PICKLE_HINT}")
     with path.open("rb") as file, PT2ArchiveReader(file) as archive:
         for name in archive.get_file_names():
             _check_record(name, archive)
 
 
-def _stand_in_for_unknown_structures(path: Path) -> None:
+def _register_unknown_pytrees(path: Path) -> None:
     """Let programs load that take or answer objects of a package that is not imported here.
 
     Such as the ModelOutput of Hugging Face: only the names of its fields are needed, and those are in the archive.
@@ -91,11 +91,11 @@ def _stand_in_for_unknown_structures(path: Path) -> None:
     with path.open("rb") as file, PT2ArchiveReader(file) as archive:
         for name in archive.get_file_names():
             if name.startswith("models/"):
-                for text in _structures(json.loads(archive.read_bytes(name))):
-                    _register(json.loads(text)[1])
+                for text in _pytree_specs(json.loads(archive.read_bytes(name))):
+                    _register_placeholder(json.loads(text)[1])
 
 
-def _structures(program: Any) -> Iterator[str]:
+def _pytree_specs(program: Any) -> Iterator[str]:
     """The serialised structures of what a program and its parts take and answer."""
     for call in program["graph_module"]["module_call_graph"]:
         for key in ("in_spec", "out_spec"):
@@ -103,7 +103,7 @@ def _structures(program: Any) -> Iterator[str]:
                 yield text
 
 
-def _register(structure: Any) -> None:
+def _register_placeholder(structure: Any) -> None:
     kind = structure["type"]
     if kind is not None and kind not in pytree.SERIALIZED_TYPE_TO_PYTHON_TYPE:
         stand_in = type("Structure", (tuple,), {"__doc__": kind})
@@ -111,25 +111,27 @@ def _register(structure: Any) -> None:
             stand_in, lambda value: (list(value), None), lambda values, _: tuple(values), serialized_type_name=kind
         )
     for child in structure["children_spec"]:
-        _register(child)
+        _register_placeholder(child)
 
 
 def _check_record(name: str, archive: Any) -> None:
     """One record of the archive; kinds that are not known are not loaded, except those refused here."""
     if name.startswith("data/aotinductor/"):
-        raise ModelInvalidError(f"holds native code ({name}); {_LEAVE}")
+        raise ModelInvalidError(f"holds native code ({name}); {_ALLOW_PICKLE_HINT}")
     if name.endswith(".pt"):
         try:
             torch.load(io.BytesIO(archive.read_bytes(name)), weights_only=True)
         except Exception as error:
             if is_out_of_memory(error):
                 raise
-            raise ModelInvalidError(f"{name} cannot be read without unpickling objects; {_LEAVE}") from error
+            raise ModelInvalidError(
+                f"{name} cannot be read without unpickling objects; {_ALLOW_PICKLE_HINT}"
+            ) from error
     elif name.endswith("_config.json"):
         for tensor, payload in json.loads(archive.read_bytes(name))["config"].items():
             kind = str(payload["path_name"]).rpartition("_")[0]
             if payload["use_pickle"] or kind not in ("weight", "tensor"):
-                raise ModelInvalidError(f"'{tensor}' is a pickled object; {_LEAVE}")
+                raise ModelInvalidError(f"'{tensor}' is a pickled object; {_ALLOW_PICKLE_HINT}")
     elif name.startswith("models/"):
         for key, text in _strings(json.loads(archive.read_bytes(name))):
             _check_string(key, text)
@@ -149,15 +151,15 @@ def _strings(value: Any, key: str = "") -> Iterator[tuple[str, str]]:
 
 def _check_string(key: str, text: str) -> None:
     """The strings that torch evaluates, calls, or writes into generated Python; the others stay data."""
-    if key == "expr_str" and not _harmless(text):
-        raise ModelInvalidError(f"the shape expression {text[:80]!r} is more than arithmetic; {_LEAVE}")
+    if key == "expr_str" and not _is_arithmetic(text):
+        raise ModelInvalidError(f"the shape expression {text[:80]!r} is more than arithmetic; {_ALLOW_PICKLE_HINT}")
     if key == "target" and not _OPERATOR.fullmatch(text):
-        raise ModelInvalidError(f"calls {text[:80]!r}, which is no registered operator; {_LEAVE}")
+        raise ModelInvalidError(f"calls {text[:80]!r}, which is no registered operator; {_ALLOW_PICKLE_HINT}")
     if key in _IDENTIFIER_KEYS and not _IDENTIFIER.fullmatch(text):
-        raise ModelInvalidError(f"{text[:80]!r} is no name of a value; {_LEAVE}")
+        raise ModelInvalidError(f"{text[:80]!r} is no name of a value; {_ALLOW_PICKLE_HINT}")
 
 
-def _harmless(expression: str) -> bool:
+def _is_arithmetic(expression: str) -> bool:
     """Whether an expression is arithmetic alone: sympy's functions by name, on numbers, symbols and each other."""
     try:
         tree = ast.parse(expression, mode="eval")

@@ -21,13 +21,13 @@ import torch
 from torch.export import ExportedProgram
 from torch.fx.graph import CodeGen
 
-_LARGE = 2**29
+_MAX_RELOAD_BYTES = 2**29
 """Bytes of weights."""
 _CONVOLUTION = re.compile(r"aten::\w*conv")
 
 
 @dataclass(frozen=True, slots=True)
-class Flat:
+class FlatProgram:
     """An exported program as a module that takes its tensors by position and answers a flat tuple."""
 
     module: torch.fx.GraphModule
@@ -38,7 +38,7 @@ class Flat:
     """Names, where the program answers a dictionary or an object with fields."""
 
 
-def flat_module(program: ExportedProgram, precision: torch.dtype) -> Flat:
+def flatten_program(program: ExportedProgram, precision: torch.dtype) -> FlatProgram:
     """Make a program cheap to call.
 
     Guards are left out: their code comes from the file, and shapes are checked before and after.
@@ -51,7 +51,7 @@ def flat_module(program: ExportedProgram, precision: torch.dtype) -> Flat:
     graph = unlifted.graph
     graph.set_codegen(CodeGen())
     if precision is not torch.float32:
-        _retype(graph, precision)
+        _cast_factory_ops(graph, precision)
     placeholders = [node for node in graph.nodes if node.op == "placeholder"]
     spec = program.call_spec
     given = _leaf_names(spec.in_spec) if spec.in_spec is not None else ()
@@ -61,7 +61,7 @@ def flat_module(program: ExportedProgram, precision: torch.dtype) -> Flat:
         if not _is_tensor(node) and not node.users:  # a constant that the exporter was given, e.g. None
             graph.erase_node(node)
     arguments = [(node, name) for node, name in arguments if _is_tensor(node) or node.users]
-    return Flat(
+    return FlatProgram(
         torch.fx.GraphModule(unlifted, graph).to(precision),
         tuple(name for _, name in arguments),
         tuple(node.meta["val"].dtype if _is_tensor(node) else None for node, _ in arguments),
@@ -86,7 +86,7 @@ def _leaf_names(spec: Any, label: str | None = None) -> tuple[str | None, ...]:
     return tuple(names)
 
 
-def scripted(module: torch.fx.GraphModule) -> torch.jit.ScriptModule:
+def script_module(module: torch.fx.GraphModule) -> torch.jit.ScriptModule:
     """Compile a flat module with TorchScript.
 
     Raises:
@@ -99,16 +99,16 @@ def scripted(module: torch.fx.GraphModule) -> torch.jit.ScriptModule:
             node.target = torch.ops.aten.size
         elif isinstance(node.target, torch._ops.OpOverload):
             node.target = node.target.overloadpacket
-    with quiet():
-        return _on_its_own(torch.jit.script(torch.fx.GraphModule(module, graph).eval()))
+    with suppress_warnings():
+        return _reload(torch.jit.script(torch.fx.GraphModule(module, graph).eval()))
 
 
-def _on_its_own(module: torch.jit.ScriptModule) -> torch.jit.ScriptModule:
+def _reload(module: torch.jit.ScriptModule) -> torch.jit.ScriptModule:
     """The module as if it came from a file: what a process compiles itself torch never forgets, nor its weights.
 
     Large ones stay as they are: it takes their weights twice for a moment, and torch goes on to compute them.
     """
-    if sum(tensor.nbytes for tensor in module.state_dict().values()) > _LARGE:
+    if sum(tensor.nbytes for tensor in module.state_dict().values()) > _MAX_RELOAD_BYTES:
         return module
     written = io.BytesIO()
     torch.jit.save(module, written)
@@ -116,16 +116,16 @@ def _on_its_own(module: torch.jit.ScriptModule) -> torch.jit.ScriptModule:
     return torch.jit.load(written)
 
 
-def frozen(module: torch.jit.ScriptModule) -> Any:
+def freeze_module(module: torch.jit.ScriptModule) -> Any:
     """With its weights as constants, and without what only training needs; it may have been saved so."""
-    with quiet():
+    with suppress_warnings():
         return torch.jit.freeze(module.eval()) if hasattr(module, "training") else module
 
 
-def optimised(module: torch.jit.ScriptModule, precision: torch.dtype) -> Any:
+def optimize_for_cpu(module: torch.jit.ScriptModule, precision: torch.dtype) -> Any:
     """A frozen copy for inference on a CPU; convolutions in FP32 with weights laid out for oneDNN."""
-    found = frozen(module)
-    with quiet():
+    found = freeze_module(module)
+    with suppress_warnings():
         # Without convolutions all that the pass does is to turn the weights of linear layers round, which makes every
         # batch of more than two rows slower, by 3 to 6 %.
         convolves = _CONVOLUTION.search(str(found.graph)) is not None
@@ -133,14 +133,14 @@ def optimised(module: torch.jit.ScriptModule, precision: torch.dtype) -> Any:
 
 
 @contextlib.contextmanager
-def quiet() -> Iterator[None]:
+def suppress_warnings() -> Iterator[None]:
     """Without TorchScript's warnings that it is deprecated: torch offers no other way to calls this cheap."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         yield
 
 
-def _retype(graph: torch.fx.Graph, precision: torch.dtype) -> None:
+def _cast_factory_ops(graph: torch.fx.Graph, precision: torch.dtype) -> None:
     """Make what the graph creates match weights of another precision, e.g. the zero state of a recurrent layer."""
     for node in list(graph.nodes):
         if node.target is torch.ops.aten._assert_tensor_metadata.default:

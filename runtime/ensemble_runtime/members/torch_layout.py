@@ -13,13 +13,13 @@ from typing import Any
 import torch
 from torch.nn.utils.fusion import fuse_conv_bn_weights
 
-from ensemble_runtime.members.torch_graph import frozen
+from ensemble_runtime.members.torch_graph import freeze_module
 
 _ATEN = torch.ops.aten
 _CONVOLUTIONS = (_ATEN.conv2d.default, _ATEN.conv2d.padding)
 
 
-def laid_out(module: Any, *, channels_last: bool) -> Any | None:
+def optimize_convolutions(module: Any, *, channels_last: bool) -> Any | None:
     """The same model so; None where it convolves no images. It shares the weights that stay as they are.
 
     Args:
@@ -27,8 +27,8 @@ def laid_out(module: Any, *, channels_last: bool) -> Any | None:
         channels_last: Lay images out so as well.
     """
     if isinstance(module, torch.fx.GraphModule):
-        return _graph_laid_out(module, channels_last)
-    found = frozen(module)  # which takes the batch norms along
+        return _optimize_fx_graph(module, channels_last)
+    found = freeze_module(module)  # which takes the batch norms along
     kernels = [node.inputsAt(1).node() for node in found.graph.findAllNodes("aten::conv2d")]
     kernels += [node.inputsAt(1).node() for node in found.graph.findAllNodes("aten::_convolution")]
     for kernel in kernels:
@@ -37,33 +37,33 @@ def laid_out(module: Any, *, channels_last: bool) -> Any | None:
     return found if kernels else None
 
 
-def _graph_laid_out(given: torch.fx.GraphModule, channels_last: bool) -> torch.fx.GraphModule | None:
+def _optimize_fx_graph(given: torch.fx.GraphModule, channels_last: bool) -> torch.fx.GraphModule | None:
     module = torch.fx.GraphModule(given, copy.deepcopy(given.graph))
-    convolutions = [node for target in _CONVOLUTIONS for node in _calls(module, target)]
+    convolutions = [node for target in _CONVOLUTIONS for node in _find_calls(module, target)]
     if not convolutions:
         return None
     with torch.no_grad():
-        for i, norm in enumerate(_calls(module, _ATEN.batch_norm.default)):
+        for i, norm in enumerate(_find_calls(module, _ATEN.batch_norm.default)):
             convolution = norm.args[0]
             if convolution in convolutions and len(convolution.users) == 1:
-                _fold(module, convolution, norm, i)
+                _fold_batch_norm(module, convolution, norm, i)
         for i, convolution in enumerate(convolutions if channels_last else ()):
-            weights = _value(module, convolution.args[1]).contiguous(memory_format=torch.channels_last)
+            weights = _read_attribute(module, convolution.args[1]).contiguous(memory_format=torch.channels_last)
             _set_argument(module, convolution, 1, f"turned_{i}", weights)
-    for view in _calls(module, _ATEN.view.default):  # refuses rows whose axes are in another order
+    for view in _find_calls(module, _ATEN.view.default):  # refuses rows whose axes are in another order
         view.target = _ATEN.reshape.default
     module.graph.eliminate_dead_code()
     return torch.fx.GraphModule(module, module.graph)  # without the weights that nothing reads any more
 
 
-def _calls(module: torch.fx.GraphModule, target: Any) -> list[torch.fx.Node]:
+def _find_calls(module: torch.fx.GraphModule, target: Any) -> list[torch.fx.Node]:
     return list(module.graph.find_nodes(op="call_function", target=target))
 
 
-def _fold(module: torch.fx.GraphModule, convolution: torch.fx.Node, norm: torch.fx.Node, i: int) -> None:
+def _fold_batch_norm(module: torch.fx.GraphModule, convolution: torch.fx.Node, norm: torch.fx.Node, i: int) -> None:
     """Put a batch norm into the convolution before it; in FP32, since FP16 would round twice."""
     kernel, bias = convolution.args[1], (*convolution.args, None)[2]
-    weights = [_value(module, node) for node in (kernel, bias, *norm.args[1:5])]
+    weights = [_read_attribute(module, node) for node in (kernel, bias, *norm.args[1:5])]
     precision = weights[0].dtype
     filters, offset, scale, shift, mean, variance = (None if x is None else x.float() for x in weights)
     folded = fuse_conv_bn_weights(filters, offset, mean, variance, norm.args[7], scale, shift)
@@ -82,6 +82,6 @@ def _set_argument(
     node.args = (*node.args[:place], read, *node.args[place + 1 :])
 
 
-def _value(module: torch.fx.GraphModule, node: Any) -> Any:
+def _read_attribute(module: torch.fx.GraphModule, node: Any) -> Any:
     """What a node reads from the module."""
     return None if node is None else attrgetter(node.target)(module)

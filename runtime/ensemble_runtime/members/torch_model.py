@@ -22,14 +22,14 @@ from ensemble_runtime.members.checks import (
     summarize_error,
     synthetic_inputs,
 )
-from ensemble_runtime.members.findings import Findings
+from ensemble_runtime.members.findings import TuningCache
 from ensemble_runtime.members.matching import match_tensors
 from ensemble_runtime.members.model import Array, cast_output
 from ensemble_runtime.members.torch_archive import check_script
-from ensemble_runtime.members.torch_graph import quiet, scripted
-from ensemble_runtime.members.torch_operators import with_operators
-from ensemble_runtime.members.torch_tf32 import on_gpu
-from ensemble_runtime.members.torch_traces import made_here
+from ensemble_runtime.members.torch_graph import script_module, suppress_warnings
+from ensemble_runtime.members.torch_operators import retry_with_torchvision
+from ensemble_runtime.members.torch_tf32 import with_tf32
+from ensemble_runtime.members.torch_traces import retarget_trace
 
 logger = logging.getLogger(__name__)
 
@@ -46,8 +46,8 @@ _DTYPES = {
 }
 
 
-_CORES = torch.device("cpu")
-_WRITES = "writes into its inputs"
+_CPU = torch.device("cpu")
+_MUTATES_INPUTS_KEY = "writes into its inputs"
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ class Argument:
 
 
 @dataclass(frozen=True, slots=True)
-class Signature:
+class TorchSignature:
     """What is known of a model before it runs."""
 
     inputs: tuple[Argument, ...]
@@ -74,7 +74,7 @@ class TorchModel:
     def __init__(
         self,
         compute: Callable[..., Any],
-        signature: Signature,
+        signature: TorchSignature,
         member: Member,
         inputs: Sequence[TensorSpec],
         outputs: Sequence[TensorSpec],
@@ -164,7 +164,7 @@ class TorchModel:
     def beside(self, compute: Callable[..., Any], member: Member, outputs: Sequence[TensorSpec]) -> TorchModel:
         """A model that takes what this one takes, and answers more."""
         _, signature, _, inputs, _, device = self._given
-        return self._like(TorchModel(compute, Signature(signature.inputs), member, inputs, outputs, device))
+        return self._like(TorchModel(compute, TorchSignature(signature.inputs), member, inputs, outputs, device))
 
     def _like(self, model: TorchModel) -> TorchModel:
         model._private_inputs = self._private_inputs
@@ -172,17 +172,17 @@ class TorchModel:
         model._settle()
         return model
 
-    def protect_inputs(self, findings: Findings) -> None:
+    def protect_inputs(self, findings: TuningCache) -> None:
         """Compute on copies from now on, if this model writes into its inputs: other members read the same rows."""
-        if (known := findings[_WRITES]) is not None:
+        if (known := findings[_MUTATES_INPUTS_KEY]) is not None:
             self._private_inputs = bool(known)
             return
         random = np.random.default_rng(0)
         batch = [random_rows(spec, 3, 5, random) for spec in self._inputs]
         before = [values.copy() for values in batch]
         self.predict(batch)
-        self._private_inputs = any(map(_differ, batch, before))
-        findings[_WRITES] = int(self._private_inputs)
+        self._private_inputs = any(map(_differs, batch, before))
+        findings[_MUTATES_INPUTS_KEY] = int(self._private_inputs)
 
     def find_types(self) -> None:
         """Find out whether whole numbers, e.g. the pixels of an image, have to become fractions for this model."""
@@ -253,7 +253,7 @@ class TorchModel:
 
     def _wanted(self, answer: Any) -> list[torch.Tensor]:
         """Of the answer's tensors those that the manifest has, in its order."""
-        named = list(_tensors(answer))
+        named = list(_flatten_output(answer))
         if not named:
             raise ModelInvalidError(
                 f"answers {type(answer).__name__}, expected a tensor, or a tuple, list or dictionary of them"
@@ -272,7 +272,7 @@ def load_torch(
     inputs: tuple[TensorSpec, ...],
     outputs: tuple[TensorSpec, ...],
     device: Device,
-    findings: Findings,
+    findings: TuningCache,
 ) -> TorchModel:
     """Load a torch.export or TorchScript archive; see `loading.load`."""
     if text := next((spec.name for spec in (*inputs, *outputs) if spec.text), None):
@@ -281,10 +281,10 @@ def load_torch(
             "the member's `prepare`"
         )
     torch.set_num_threads(threads(device))
-    target = _target(device)
-    plain, signature = _read(member, path, inputs, target)
+    target = _torch_device(device)
+    plain, signature = _load_module(member, path, inputs, target)
     tf32 = member.precision is not Precision.FP32_STRICT
-    compute = plain if target.type == "cpu" else on_gpu(plain, tf32=tf32)
+    compute = plain if target.type == "cpu" else with_tf32(plain, tf32=tf32)
     reference = TorchModel(compute, signature, member, inputs, outputs, target)
     reference.find_types()
     with contextlib.suppress(Exception):  # one that cannot be run at all is for the warm-up to report
@@ -299,30 +299,32 @@ def load_torch(
     return faster(plain, reference, inputs, device, findings)
 
 
-def script_of(
-    member: Member, path: Path, inputs: tuple[TensorSpec, ...], target: torch.device = _CORES
+def load_as_script(
+    member: Member, path: Path, inputs: tuple[TensorSpec, ...], target: torch.device = _CPU
 ) -> torch.jit.ScriptModule:
     """A member's file as TorchScript on a device, before it is optimised.
 
     Raises:
         Exception: whatever torch raises on what it cannot compile.
     """
-    plain, _ = _read(member, path, inputs, target)
-    return scripted(plain) if isinstance(plain, torch.fx.GraphModule) else plain
+    plain, _ = _load_module(member, path, inputs, target)
+    return script_module(plain) if isinstance(plain, torch.fx.GraphModule) else plain
 
 
-def _read(member: Member, path: Path, inputs: tuple[TensorSpec, ...], target: torch.device) -> tuple[Any, Signature]:
+def _load_module(
+    member: Member, path: Path, inputs: tuple[TensorSpec, ...], target: torch.device
+) -> tuple[Any, TorchSignature]:
     precision = _DTYPES[member.precision]
     try:
         if member.model.format is ModelFormat.TORCH_EXPORT:
             from ensemble_runtime.members.torch_export import load_export  # here: it takes seconds to import
 
-            flat = with_operators(path, lambda: load_export(path, target, precision, member.model.allow_pickle))
-            return flat.module, Signature(tuple(map(Argument, flat.inputs, flat.types)), flat.outputs)
+            flat = retry_with_torchvision(path, lambda: load_export(path, target, precision, member.model.allow_pickle))
+            return flat.module, TorchSignature(tuple(map(Argument, flat.inputs, flat.types)), flat.outputs)
         check_script(path)
-        script = with_operators(path, lambda: _load_script(path, target, precision))
+        script = retry_with_torchvision(path, lambda: _load_script(path, target, precision))
         named = {spec.name for spec in inputs} | {*member.inputs.values()}
-        return script, Signature(tuple(Argument(name) for name in _arguments(script, named)))
+        return script, TorchSignature(tuple(Argument(name) for name in _forward_arguments(script, named)))
     except ModelInvalidError:
         raise
     except Exception as error:  # torch raises RuntimeError, AssertionError, KeyError and more on damaged archives
@@ -331,17 +333,17 @@ def _read(member: Member, path: Path, inputs: tuple[TensorSpec, ...], target: to
         ) from error
 
 
-def _differ(found: Array, expected: Array) -> bool:
+def _differs(found: Array, expected: Array) -> bool:
     return not np.array_equal(found, expected)
 
 
 def _load_script(path: Path, target: torch.device, precision: torch.dtype) -> Any:
-    with quiet():
+    with suppress_warnings():
         module = torch.jit.load(path, map_location=target)
-    return made_here(module.eval().to(precision), target, precision)
+    return retarget_trace(module.eval().to(precision), target, precision)
 
 
-def _target(device: Device) -> torch.device:
+def _torch_device(device: Device) -> torch.device:
     if device.kind is not DeviceKind.GPU:
         return torch.device("cpu")
     if not torch.cuda.is_available():
@@ -351,7 +353,7 @@ def _target(device: Device) -> torch.device:
     return torch.device("cuda", 0)  # the process is bound to this one device
 
 
-def _tensors(answer: Any, label: str | None = None) -> Iterator[tuple[str | None, torch.Tensor]]:
+def _flatten_output(answer: Any, label: str | None = None) -> Iterator[tuple[str | None, torch.Tensor]]:
     """The tensors of an answer of any structure, each with the key or field that it stands under."""
     if isinstance(answer, torch.Tensor):
         yield label, answer
@@ -364,14 +366,14 @@ def _tensors(answer: Any, label: str | None = None) -> Iterator[tuple[str | None
     else:  # a number, or nothing, beside the tensors
         return
     for place, (key, value) in enumerate(named):
-        yield from _tensors(value, key if label is None else f"{label}.{place if key is None else key}")
+        yield from _flatten_output(value, key if label is None else f"{label}.{place if key is None else key}")
 
 
 def _torch_type(spec: TensorSpec) -> torch.dtype:
     return _TYPES[spec.datatype]
 
 
-def _arguments(module: Any, named: Collection[str]) -> list[str]:
+def _forward_arguments(module: Any, named: Collection[str]) -> list[str]:
     """What the `forward` of a TorchScript module takes; optional arguments only where they are named."""
     arguments = module.forward.schema.arguments[1:]
     while arguments and arguments[-1].has_default_value() and arguments[-1].name not in named:

@@ -15,9 +15,9 @@ import torch
 
 from ensemble_runtime.config import Device, TensorSpec
 from ensemble_runtime.members.checks import is_out_of_memory, random_rows, summarize_error, synthetic_inputs
-from ensemble_runtime.members.findings import Findings
-from ensemble_runtime.members.timing import best_seconds
-from ensemble_runtime.members.torch_graph import optimised, scripted
+from ensemble_runtime.members.findings import TuningCache
+from ensemble_runtime.members.timing import time_calls
+from ensemble_runtime.members.torch_graph import optimize_for_cpu, script_module
 from ensemble_runtime.members.torch_model import TorchModel
 
 logger = logging.getLogger(__name__)
@@ -35,7 +35,7 @@ _AS_IS, _COMPILED, _CONVERTED = "as it is", "by torch", "by ONNX Runtime"
 
 
 def faster(
-    plain: Any, reference: TorchModel, inputs: Sequence[TensorSpec], device: Device, findings: Findings
+    plain: Any, reference: TorchModel, inputs: Sequence[TensorSpec], device: Device, findings: TuningCache
 ) -> TorchModel:
     """What computes the same model on cores soonest and gives the same answers; perhaps the model as it is."""
     if (known := findings[_WAY]) is not None:
@@ -81,12 +81,12 @@ def _quickest(
 
 
 def _script(plain: Any) -> Any:
-    return scripted(plain) if isinstance(plain, torch.fx.GraphModule) else plain
+    return script_module(plain) if isinstance(plain, torch.fx.GraphModule) else plain
 
 
 def _compiled(module: Any, reference: TorchModel) -> TorchModel:
     with torch.inference_mode():
-        return reference.computing(optimised(module, reference.precision))
+        return reference.computing(optimize_for_cpu(module, reference.precision))
 
 
 def _converted(module: Any, model: TorchModel, device: Device) -> TorchModel | None:
@@ -120,7 +120,7 @@ def _sooner(one: TorchModel, other: TorchModel, inputs: Sequence[TensorSpec]) ->
     """Whether the other model is no slower, for a row and for a few."""
     for rows in (1, _FEW_ROWS):
         batch = synthetic_inputs(one, inputs, rows)
-        seconds, others = best_seconds([partial(model.predict, batch) for model in (one, other)])
+        seconds, others = time_calls([partial(model.predict, batch) for model in (one, other)])
         logger.info("%d rows: %.3g ms in torch, %.3g in ONNX Runtime", rows, 1e3 * seconds, 1e3 * others)
         if others > _ALIKE * seconds:
             return False

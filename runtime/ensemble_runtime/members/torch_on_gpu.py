@@ -11,11 +11,11 @@ import torch
 
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.members.checks import summarize_error, synthetic_inputs
-from ensemble_runtime.members.timing import best_seconds
-from ensemble_runtime.members.torch_layout import laid_out
+from ensemble_runtime.members.timing import time_calls
+from ensemble_runtime.members.torch_layout import optimize_convolutions
 from ensemble_runtime.members.torch_model import TorchModel
 from ensemble_runtime.members.torch_on_cores import agree
-from ensemble_runtime.members.torch_tf32 import on_gpu
+from ensemble_runtime.members.torch_tf32 import with_tf32
 
 logger = logging.getLogger(__name__)
 
@@ -39,15 +39,15 @@ def for_tensor_cores(
     """
     half = reference.precision is not torch.float32
     try:
-        found = laid_out(plain, channels_last=half or tf32)
+        found = optimize_convolutions(plain, channels_last=half or tf32)
         if found is None:
             return None
-        other = reference.computing(on_gpu(found, tf32=tf32))
+        other = reference.computing(with_tf32(found, tf32=tf32))
         if not agree(reference, other, inputs, full=_IN_TF32 if tf32 else _IN_FP32):
             logger.info("member runs as it is: laid out for tensor cores, it answers differently")
             return None
         batch = synthetic_inputs(reference, inputs, _ROWS)
-        seconds, others = best_seconds([partial(model.predict, batch) for model in (reference, other)])
+        seconds, others = time_calls([partial(model.predict, batch) for model in (reference, other)])
     except Exception as error:  # whatever torch raises, lack of memory above all; the model itself is still there
         logger.info("member runs as it is: %s", summarize_error(error))
         return None

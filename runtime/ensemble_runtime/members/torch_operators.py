@@ -14,7 +14,7 @@ from ensemble_runtime.errors import ModelInvalidError
 Loaded = TypeVar("Loaded")
 
 
-def with_operators(path: Path, load: Callable[[], Loaded]) -> Loaded:
+def retry_with_torchvision(path: Path, load: Callable[[], Loaded]) -> Loaded:
     """Load a torch file whose operators may be torchvision's, e.g. `nms`.
 
     Raises:
@@ -26,7 +26,7 @@ def with_operators(path: Path, load: Callable[[], Loaded]) -> Loaded:
     except ModelInvalidError:
         raise
     except Exception as error:
-        named = "torchvision" in str(error) or _holds(path, b"torchvision")
+        named = "torchvision" in str(error) or _contains(path, b"torchvision")
         if "torchvision" in sys.modules or not named:
             raise
         try:
@@ -36,7 +36,7 @@ def with_operators(path: Path, load: Callable[[], Loaded]) -> Loaded:
         return load()
 
 
-def _holds(path: Path, word: bytes) -> bool:
+def _contains(path: Path, word: bytes) -> bool:
     """Whether an archive of torch holds a word where it is not compressed: its list of operators never is."""
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
         return content.find(word) >= 0

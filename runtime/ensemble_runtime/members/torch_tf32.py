@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 
-def on_gpu(module: Any, *, tf32: bool) -> Callable[..., Any]:
+def with_tf32(module: Any, *, tf32: bool) -> Callable[..., Any]:
     """A module that may use TF32 or not: torch knows that of the process, which may serve several members."""
     forward = module.forward if isinstance(module, torch.jit.ScriptModule) else module
     matrices, cudnn = torch.backends.cuda.matmul, torch.backends.cudnn

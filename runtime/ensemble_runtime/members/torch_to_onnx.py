@@ -15,19 +15,19 @@ import torch
 
 from ensemble_runtime.config import Device
 from ensemble_runtime.devices.cgroup import available_memory
-from ensemble_runtime.members.fold.stacked import Stacked
+from ensemble_runtime.members.fold.stacked import StackedModule
 from ensemble_runtime.members.model import Array
 from ensemble_runtime.members.onnx_model import session_options
-from ensemble_runtime.members.torch_graph import frozen, quiet
+from ensemble_runtime.members.torch_graph import freeze_module, suppress_warnings
 
-_MOST_BYTES = 2**29
+_MAX_WEIGHT_BYTES = 2**29
 """Of a module's weights."""
-_ROOM = 16
+_MEMORY_FACTOR = 16
 """So many times its weights have to be free: while it is turned into a graph they are there up to six times, and the
 members beside it may be at the same."""
 
 _OPSET = 17
-_KNOWN = {
+_SUPPORTED_OPS = {
     "Int", "ScalarImplicit", "__getitem__", "_convolution", "abs", "adaptive_avg_pool1d", "adaptive_avg_pool2d", "add",
     "addmm", "arange", "avg_pool1d", "avg_pool2d", "baddbmm", "batch_norm", "bmm", "cat", "chunk", "clamp", "clamp_min",
     "contiguous", "conv1d", "conv2d", "conv3d", "conv_transpose1d", "conv_transpose2d", "conv_transpose3d", "detach",
@@ -45,7 +45,7 @@ graph(%words, %index, %padding, %scaled, %sparse):
     %found : Tensor = aten::embedding(%words, %index, %padding, %scaled, %sparse)
     return (%found)
 """
-_CHECKED = """
+_CHECKED_EMBEDDING = """
 graph(%words, %index, %padding, %scaled, %sparse):
     %none : int = prim::Constant[value=0]()
     %beyond : int = prim::Constant[value=2147483647]()
@@ -56,10 +56,10 @@ graph(%words, %index, %padding, %scaled, %sparse):
 """
 """torch refuses an index below 0, where ONNX Runtime counts from the end; one beyond it both refuse."""
 _TENSOR, _TUPLE = "TensorType", "TupleType"
-_PLAIN = {"Constant", "ListConstruct", "ListUnpack", "NumToTensor", "TupleConstruct", "TupleUnpack"}
+_SUPPORTED_PRIMITIVES = {"Constant", "ListConstruct", "ListUnpack", "NumToTensor", "TupleConstruct", "TupleUnpack"}
 
 
-class Exported(NamedTuple):
+class ExportedGraph(NamedTuple):
     """A graph of ONNX, and what its inputs and outputs are called, in the module's order."""
 
     model: bytes
@@ -72,14 +72,14 @@ class Exported(NamedTuple):
 def in_onnx_runtime(
     module: torch.jit.ScriptModule, example: tuple[torch.Tensor, ...], variable: Sequence[Sequence[int]], device: Device
 ) -> Callable[..., Any] | None:
-    """What answers as the module does; for arguments and errors see `exported`."""
-    found = exported(module, example, variable)
-    return found and Session(found, device)
+    """What answers as the module does; for arguments and errors see `export_to_onnx`."""
+    found = export_to_onnx(module, example, variable)
+    return found and OnnxSession(found, device)
 
 
-def exported(
+def export_to_onnx(
     module: torch.jit.ScriptModule, example: tuple[torch.Tensor, ...], variable: Sequence[Sequence[int]]
-) -> Exported | None:
+) -> ExportedGraph | None:
     """The module as a graph.
 
     Args:
@@ -93,22 +93,28 @@ def exported(
     Raises:
         Exception: whatever torch raises; not every module can be exported.
     """
-    whole = frozen(module)
+    whole = freeze_module(module)
     graph = whole.graph
     size = _weight_bytes(graph)
-    if not all(map(_is_known, graph.nodes())) or size > _MOST_BYTES or _ROOM * size > available_memory():
+    if (
+        not all(map(_is_supported, graph.nodes()))
+        or size > _MAX_WEIGHT_BYTES
+        or _MEMORY_FACTOR * size > available_memory()
+    ):
         return None
     answer = next(graph.outputs()).type()
     alone = answer.kind() == _TENSOR
     if not alone and not (answer.kind() == _TUPLE and all(part.kind() == _TENSOR for part in answer.elements())):
         return None
-    torch._C._jit_pass_custom_pattern_based_rewrite_graph(_EMBEDDING, _CHECKED, graph)
+    torch._C._jit_pass_custom_pattern_based_rewrite_graph(_EMBEDDING, _CHECKED_EMBEDDING, graph)
     count = 1 if alone else len(answer.elements())
     inputs, outputs = [f"input{i}" for i in range(len(example))], [f"output{i}" for i in range(count)]
     written = io.BytesIO()
-    with quiet(), _silent():
+    with suppress_warnings(), _suppress_stdout():
         torch.onnx.export(
-            Stacked([whole], range(count), torch.device("cpu")),  # traced, it tells the shapes that some operators need
+            StackedModule(
+                [whole], range(count), torch.device("cpu")
+            ),  # traced, it tells the shapes that some operators need
             example,
             written,
             dynamo=False,
@@ -117,13 +123,13 @@ def exported(
             output_names=outputs,
             dynamic_axes={name: list(axes) for name, axes in zip(inputs, variable, strict=True)},
         )
-    return Exported(written.getvalue(), inputs, outputs, alone)
+    return ExportedGraph(written.getvalue(), inputs, outputs, alone)
 
 
-class Session:
+class OnnxSession:
     """A session that takes and gives torch's tensors, whose memory numpy's arrays share."""
 
-    def __init__(self, graph: Exported, device: Device) -> None:
+    def __init__(self, graph: ExportedGraph, device: Device) -> None:
         """Open it on cores."""
         session = onnxruntime.InferenceSession(graph.model, session_options(device), providers=["CPUExecutionProvider"])
         self._run = session.run
@@ -149,15 +155,19 @@ def _holds_tensor(node: Any) -> bool:
     return bool(node.hasAttribute("value")) and node.kindOf("value") == "t"
 
 
-def _is_known(node: Any) -> bool:
+def _is_supported(node: Any) -> bool:
     space, _, name = str(node.kind()).partition("::")
     if name == "floor_divide":  # a size is never below 0, where ONNX rounds the other way
         return bool(next(node.inputs()).node().kind() == "prim::NumToTensor")
-    return name.removesuffix("_") in _KNOWN if space == "aten" else space == "prim" and name in _PLAIN
+    return (
+        name.removesuffix("_") in _SUPPORTED_OPS
+        if space == "aten"
+        else space == "prim" and name in _SUPPORTED_PRIMITIVES
+    )
 
 
 @contextlib.contextmanager
-def _silent() -> Iterator[None]:
+def _suppress_stdout() -> Iterator[None]:
     """Without the graphs that torch prints where it fails."""
     with contextlib.redirect_stdout(io.StringIO()):
         yield

@@ -19,7 +19,7 @@ from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.devices.binding import bind, leave_cores, take_cores
 from ensemble_runtime.devices.working_memory import keep_memory
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.measure.member_processes import GpuMeter, import_libraries, memory_of
+from ensemble_runtime.measure.member_processes import GpuMemoryMeter, import_libraries, read_process_memory
 from ensemble_runtime.members.checks import classify_error, summarize_error
 from ensemble_runtime.members.rows import SyntheticBatches
 from ensemble_runtime.parent import die_with_spawner
@@ -80,7 +80,7 @@ def peak_memory_of(cell: PartitionedCell) -> PeakMemory:
 def _loaded(cell: PartitionedCell) -> PeakMemory:
     first = cell.devices[0]
     # This process has its own context by now. What the other one takes is seen from here: it closes sessions again.
-    meter = GpuMeter(first) if first.kind is DeviceKind.GPU else None
+    meter = GpuMemoryMeter(first) if first.kind is DeviceKind.GPU else None
     context: Any = multiprocessing.get_context("spawn")
     pipe, theirs = context.Pipe()
     process = context.Process(target=_process, args=(theirs, cell), daemon=True)
@@ -98,7 +98,7 @@ def _loaded(cell: PartitionedCell) -> PeakMemory:
         pipe.close()
 
 
-def _most(pipe: Connection, process: int, meter: GpuMeter | None) -> tuple[int, int]:
+def _most(pipe: Connection, process: int, meter: GpuMemoryMeter | None) -> tuple[int, int]:
     """Bytes of main memory and of a GPU that are taken at once until there is an answer."""
     main_bytes = gpu_bytes = 0
     answered = False
@@ -130,7 +130,7 @@ def _taken(process: int) -> int:
     shared: dict[int, int] = {}
     for one in (process, *_children(process)):
         with contextlib.suppress(OSError, KeyError):  # a process that has ended takes nothing
-            found = memory_of(one)
+            found = read_process_memory(one)
             anonymous += found["RssAnon"] + max(0, found["VmHWM"] - found["VmRSS"])
             _forget_peak(one)
             shared |= dict(_shared(Path(f"/proc/{one}/fd").iterdir()))
@@ -169,7 +169,7 @@ def _process(pipe: Connection, cell: PartitionedCell) -> None:
         bind(first)
         left = leave_cores(first, cell.devices[1])
         import_libraries(cell.member)
-        pipe.send(0 if first.kind is DeviceKind.GPU else memory_of(os.getpid())["RssAnon"])
+        pipe.send(0 if first.kind is DeviceKind.GPU else read_process_memory(os.getpid())["RssAnon"])
         from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_partitioned
 
         specs = cell.inputs, cell.outputs

@@ -9,8 +9,8 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 
 from ensemble_runtime.config import IN_FLIGHT
-from ensemble_runtime.members.gpu.threads import InThread, computing_thread
-from ensemble_runtime.members.gpu.way import Requests, Way
+from ensemble_runtime.members.gpu.threads import ThreadBoundModel, create_compute_thread
+from ensemble_runtime.members.gpu.way import BatchExecutor, RequestIds
 from ensemble_runtime.members.model import Model
 from ensemble_runtime.members.rows import BatchAdapter, Rows
 from ensemble_runtime.shm.doorbells import ring, sleep_until_rung_or
@@ -22,7 +22,9 @@ class GpuInstance:
 
     in_order = False
 
-    def __init__(self, adapters: Mapping[int, BatchAdapter], way: Callable[[int], Way], doorbell: int) -> None:
+    def __init__(
+        self, adapters: Mapping[int, BatchAdapter], way: Callable[[int], BatchExecutor], doorbell: int
+    ) -> None:
         """Find each member's way, in its own thread and one after the other.
 
         Args:
@@ -33,12 +35,12 @@ class GpuInstance:
         self.batches = len(adapters) + IN_FLIGHT - 1
         self._adapters = adapters
         self._doorbell = doorbell
-        self._computing = {cell: computing_thread(f"cell-{cell}") for cell in adapters}
+        self._computing = {cell: create_compute_thread(f"cell-{cell}") for cell in adapters}
         self._finishing = {cell: ThreadPoolExecutor(1, f"cell-{cell}-answers") for cell in adapters}
         self._ways = {cell: thread.submit(way, cell).result() for cell, thread in self._computing.items()}
         self._last: dict[int, Future[Bad]] = {}
 
-    def begin(self, cell: int, rows: Rows, requests: Requests, *, individually: bool = True) -> Running:
+    def begin(self, cell: int, rows: Rows, requests: RequestIds, *, individually: bool = True) -> Running:
         """See `Overlapping.begin`."""
         queued = self._computing[cell].submit(self._ways[cell].begin(rows, requests, individually=individually))
         found = self._finishing[cell].submit(lambda: queued.result()())
@@ -55,7 +57,7 @@ class GpuInstance:
 
     def model(self, cell: int) -> Model:
         """See `Instance.model`."""
-        return InThread(self._adapters[cell].model, self._computing[cell])
+        return ThreadBoundModel(self._adapters[cell].model, self._computing[cell])
 
     def idle(self, cell: int) -> bool:
         """See `Overlapping.idle`. Members compute side by side: none waits for another to be done."""

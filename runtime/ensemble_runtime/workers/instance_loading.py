@@ -12,9 +12,9 @@ from ensemble_runtime.devices.working_memory import drop_freed_memory
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.folds import summed_groups
 from ensemble_runtime.members.checks import warm_up
-from ensemble_runtime.members.findings import Findings
-from ensemble_runtime.members.fold.sums import FoldSums
-from ensemble_runtime.members.gpu.way import Plain, Way
+from ensemble_runtime.members.findings import TuningCache
+from ensemble_runtime.members.fold.sums import FusedSums
+from ensemble_runtime.members.gpu.way import BatchExecutor, SyncExecutor
 from ensemble_runtime.members.model import Model
 from ensemble_runtime.members.rows import BatchAdapter
 from ensemble_runtime.members.simulated_model import SimulatedFusedModel, SimulatedModel
@@ -57,26 +57,26 @@ def instance_of(
     return GpuInstance(adapters, _ways(arena, adapters), doorbells.descriptor(arena.geometry.hosts[cells[0]]))
 
 
-def _ways(arena: Arena, adapters: Mapping[int, BatchAdapter]) -> Callable[[int], Way]:
+def _ways(arena: Arena, adapters: Mapping[int, BatchAdapter]) -> Callable[[int], BatchExecutor]:
     """What finds the way of each cell's batches over the GPU."""
     from ensemble_runtime.devices.cuda import Cuda  # here: only a GPU needs its driver
-    from ensemble_runtime.members.gpu.choice import quickest
-    from ensemble_runtime.members.gpu.fold import FoldOnGpu
-    from ensemble_runtime.members.gpu.memory import Uploads
+    from ensemble_runtime.members.gpu.choice import select_executor
+    from ensemble_runtime.members.gpu.fold import GpuFusedModel
+    from ensemble_runtime.members.gpu.memory import DeviceInputs
 
     config = arena.config
     try:
-        uploads = Uploads(Cuda(), next(iter(adapters.values())).inputs)
+        uploads = DeviceInputs(Cuda(), next(iter(adapters.values())).inputs)
     except EnsembleError as error:
         log.warning("members copy their rows to the GPU themselves: %s", error)
-        return lambda cell: Plain(adapters[cell])
+        return lambda cell: SyncExecutor(adapters[cell])
 
-    def way(cell: int) -> Way:
+    def way(cell: int) -> BatchExecutor:
         model = adapters[cell].model
-        if isinstance(model, FoldOnGpu):
+        if isinstance(model, GpuFusedModel):
             return model.way(config.inputs, adapters[cell], config.cells[cell].batch_size, uploads)
         member = config.members[arena.geometry.member_of[cell]]
-        return quickest(member, config.inputs, adapters[cell], config.cells[cell].batch_size, uploads)
+        return select_executor(member, config.inputs, adapters[cell], config.cells[cell].batch_size, uploads)
 
     return way
 
@@ -89,17 +89,17 @@ def _load_all(arena: Arena, cell: int, device: Device, models: Mapping[str, Fetc
         return loaded[0]
     if device.kind is DeviceKind.SIMULATED:
         return SimulatedFusedModel([model for model in loaded if isinstance(model, SimulatedModel)])
-    from ensemble_runtime.members.fold.fold import Fold  # here: most ensembles have none
-    from ensemble_runtime.members.fold.folded import as_one, in_one_call
+    from ensemble_runtime.members.fold.fold import FusionGroup  # here: most ensembles have none
+    from ensemble_runtime.members.fold.folded import fuse_members, in_one_call
 
     members = [config.members[arena.geometry.member_of[each]] for each in cells]
     paths = [verified_path(models[member.name]) for member in members]
-    fold = Fold(members, loaded, paths, config.inputs, config.outputs, device)
+    fold = FusionGroup(members, loaded, paths, config.inputs, config.outputs, device)
     if device.kind is DeviceKind.GPU and arena.geometry.in_flight[cell] > 1 and members[0].prepare is None:
-        from ensemble_runtime.members.gpu.fold import FoldOnGpu
+        from ensemble_runtime.members.gpu.fold import GpuFusedModel
 
-        return FoldOnGpu(members, loaded, in_one_call(fold))
-    return as_one(fold, config.cells[cell].batch_size, Findings(arena.findings[cell]))
+        return GpuFusedModel(members, loaded, in_one_call(fold))
+    return fuse_members(fold, config.cells[cell].batch_size, TuningCache(arena.findings[cell]))
 
 
 def _load(arena: Arena, cell: int, device: Device, models: Mapping[str, FetchedModel]) -> Model:
@@ -118,7 +118,7 @@ def _load(arena: Arena, cell: int, device: Device, models: Mapping[str, FetchedM
     if second is None:
         prepare = verified_prepare_path(models[member.name])
         shared = arena.prepared.get(cell)
-        findings = Findings(arena.findings[cell])
+        findings = TuningCache(arena.findings[cell])
         model = load_member(member, path, config.inputs, config.outputs, device, combined, prepare, shared, findings)
     else:
         from ensemble_runtime.members.row_independence import ensure_row_independence
@@ -146,9 +146,9 @@ def _between_areas(arena: Arena, cell: int, model: Model) -> BatchAdapter:
     return BatchAdapter(names, model, inputs, answers, config.outputs * len(members), arena.prepared.get(cell), sums)
 
 
-def _sums(arena: Arena, fold: Sequence[int]) -> FoldSums:
+def _sums(arena: Arena, fold: Sequence[int]) -> FusedSums:
     """Of a fold that is the whole answer the sum goes where that leaves from."""
     config, first = arena.config, fold[0]
     outputs = range(len(config.outputs))
     tables = [arena.partial_rows(first, o) if first in arena.partials else arena.output_rows(o) for o in outputs]
-    return FoldSums(fused_sum_terms(config, fold), tables)
+    return FusedSums(fused_sum_terms(config, fold), tables)

@@ -8,7 +8,7 @@ from typing import Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.members.gpu.way import Requests
+from ensemble_runtime.members.gpu.way import RequestIds
 from ensemble_runtime.members.model import Model
 from ensemble_runtime.members.rows import BatchAdapter, Rows
 
@@ -54,7 +54,7 @@ class Overlapping(Instance, Protocol):
     in_order: bool
     """Whether batches of all cells end in the order in which they were begun, and not only those of each."""
 
-    def begin(self, cell: int, rows: Rows, requests: Requests, *, individually: bool = True) -> Running:
+    def begin(self, cell: int, rows: Rows, requests: RequestIds, *, individually: bool = True) -> Running:
         """Begin a batch.
 
         Args:

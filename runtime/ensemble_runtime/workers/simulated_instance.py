@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from ensemble_runtime.config import IN_FLIGHT
 from ensemble_runtime.devices.simulated_clock import STAGES
-from ensemble_runtime.members.gpu.way import Requests
+from ensemble_runtime.members.gpu.way import RequestIds
 from ensemble_runtime.members.model import Array, Model
 from ensemble_runtime.members.rows import BatchAdapter, Rows
 from ensemble_runtime.members.simulated_model import SimulatedModel
@@ -53,7 +53,7 @@ class SimulatedInstance:
         """When each stage is done with all that it was given."""
         self._ends: deque[float] = deque()
 
-    def begin(self, cell: int, rows: Rows, _: Requests | None = None, *, individually: bool = True) -> Running:
+    def begin(self, cell: int, rows: Rows, _: RequestIds | None = None, *, individually: bool = True) -> Running:
         """See `Overlapping.begin`."""
         adapter = self._adapters[cell]
         model = adapter.model

@@ -9,7 +9,7 @@ import torch
 from ensemble_runtime.config import ModelFormat
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.checks import warm_up
-from ensemble_runtime.members.torch_graph import quiet
+from ensemble_runtime.members.torch_graph import suppress_warnings
 
 X = np.random.default_rng(0).normal(size=(5, 4)).astype(np.float32)
 
@@ -20,7 +20,7 @@ def fold(request, onnx_mlp, tmp_path):
     if request.param is ModelFormat.ONNX:
         return onnx_mlp(classes=2), request.param
     net = torch.nn.Sequential(torch.nn.Linear(4, 2), torch.nn.Softmax(-1)).eval()
-    with quiet():
+    with suppress_warnings():
         torch.jit.trace(net, torch.zeros(2, 4)).save(str(tmp_path / "fold.pt"))
     return tmp_path / "fold.pt", request.param
 

@@ -8,7 +8,7 @@ from torch import nn
 
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.members.describing import describe
-from ensemble_runtime.members.torch_graph import quiet
+from ensemble_runtime.members.torch_graph import suppress_warnings
 from ensemble_runtime.model_description import DescriptionRequest
 
 
@@ -36,7 +36,7 @@ def told(tmp_path):
 
 
 def test_the_longest_row_that_a_model_takes_is_found(told, tmp_path):
-    with quiet():
+    with suppress_warnings():
         torch.jit.trace(Reader().eval(), torch.zeros(2, 7, dtype=torch.int64)).save(tmp_path / "reader.pt")
         torch.jit.script(Reader().eval()).save(tmp_path / "scripted.pt")
     for found in told("reader.pt", "scripted.pt"):  # of the scripted one the other tells type and shape
@@ -48,7 +48,7 @@ def test_the_longest_row_that_a_model_takes_is_found(told, tmp_path):
 
 
 def test_a_scripted_model_alone_needs_to_be_told_its_shape(told, tmp_path):
-    with quiet():
+    with suppress_warnings():
         torch.jit.script(nn.Linear(4, 3).eval()).save(tmp_path / "alone.pt")
     (refused,) = told("alone.pt")
     assert "give it without the batch axis, e.g. --shape input=3,224,224" in refused.refused

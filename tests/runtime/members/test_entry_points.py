@@ -17,7 +17,7 @@ from onnx import TensorProto, helper, numpy_helper
 from ensemble_runtime.config import Device, Member, ModelSource
 from ensemble_runtime.devices.local import discover
 from ensemble_runtime.errors import DigestMismatchError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.measure.member_processes import Measured, MeasuredMember
+from ensemble_runtime.measure.member_processes import ProfiledMember, ProfilingProcess
 from ensemble_runtime.members.storage import fetch
 from ensemble_runtime.termination_message import unpack
 
@@ -161,9 +161,9 @@ def test_a_file_that_is_overwritten_while_it_is_measured_is_not_measured_under_i
     path = tmp_path / "m.onnx"
     path.write_bytes(onnx_mlp().read_bytes())
     member = Member(name="m", model=ModelSource(uri=path.as_uri(), format="ONNX"))
-    subject = MeasuredMember(member, fetch(member.model, tmp_path / "cache"), (spec("x", 4),), (spec("y", 3),), 1)
+    subject = ProfiledMember(member, fetch(member.model, tmp_path / "cache"), (spec("x", 4),), (spec("y", 3),), 1)
     path.write_bytes(onnx_mlp(classes=5).read_bytes())
-    measured = Measured(subject, core)
+    measured = ProfilingProcess(subject, core)
     with pytest.raises(DigestMismatchError, match="was overwritten"):
         measured.loaded()
     measured.end()

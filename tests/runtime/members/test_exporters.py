@@ -22,7 +22,7 @@ from ensemble_runtime.members.checks import warm_up
 from ensemble_runtime.members.eviction import trim_cache
 from ensemble_runtime.members.onnx_graph import read_graph_with_weights
 from ensemble_runtime.members.storage import fetch
-from ensemble_runtime.members.torch_graph import quiet
+from ensemble_runtime.members.torch_graph import suppress_warnings
 
 ONNX, SCRIPT, EXPORT = ModelFormat.ONNX, ModelFormat.TORCH_SCRIPT, ModelFormat.TORCH_EXPORT
 WEIGHTS = np.random.default_rng(0).normal(size=(4, 3)).astype(np.float32)
@@ -154,7 +154,7 @@ class Baked(nn.Module):
 def test_a_fixed_batch_of_a_torch_model_is_computed_at_its_own_size(loaded, spec, tmp_path, model_format, size):
     module, example = Baked(size).eval(), torch.randn(size, 2, 3)
     if model_format is SCRIPT:
-        with quiet():
+        with suppress_warnings():
             torch.jit.trace(module, example).save(str(tmp_path / "m"))
     else:
         torch.export.save(torch.export.export(module, (example,)), tmp_path / "m.pt2")
@@ -212,7 +212,7 @@ class HuggingFace(Backbone):
 def test_the_first_of_several_outputs_also_nested_ones(loaded, spec, tmp_path, model_format, says):
     module, example = Backbone().eval(), torch.randn(2, 4)
     if model_format is SCRIPT:
-        with quiet():
+        with suppress_warnings():
             torch.jit.trace(module, example).save(str(tmp_path / "m"))
     else:
         program = torch.export.export(module, (example,), dynamic_shapes=({0: torch.export.Dim("n")},))
@@ -274,7 +274,7 @@ def test_operators_of_torchvision_are_there_once_the_package_is(tmp_path, model_
 
     path = tmp_path / "m.pt2"
     if model_format is SCRIPT:
-        with quiet():
+        with suppress_warnings():
             torch.jit.script(Detector()).save(str(path))
     else:
         torch.export.save(torch.export.export(Detector(), (torch.rand(1, 3, 5),)), path)
@@ -300,7 +300,7 @@ class Image(nn.Module):
 def test_pixels_as_whole_numbers_go_into_torch_models(loaded, spec, tmp_path, model_format):
     module, example = Image().eval(), torch.randn(2, 3, 8, 8)
     if model_format is SCRIPT:
-        with quiet():
+        with suppress_warnings():
             torch.jit.trace(module, example).save(str(tmp_path / "m"))
     else:
         program = torch.export.export(module, (example,), dynamic_shapes=({0: torch.export.Dim("n")},))

@@ -11,9 +11,9 @@ from torch import nn
 
 from ensemble_runtime.config import Member, ModelFormat, ModelSource
 from ensemble_runtime.members import row_independence, torch_on_cores
-from ensemble_runtime.members.findings import Findings
+from ensemble_runtime.members.findings import TuningCache
 from ensemble_runtime.members.loading import load_member
-from ensemble_runtime.members.torch_graph import quiet
+from ensemble_runtime.members.torch_graph import suppress_warnings
 from ensemble_runtime.shm.arena import TEXT_BYTES
 from ensemble_runtime.shm.rings import Text
 
@@ -41,10 +41,10 @@ class Comparing(nn.Module):
 def opened(core, spec, tmp_path):
     def run(net, note):
         path = tmp_path / "net.pt"
-        with quiet():
+        with suppress_warnings():
             torch.jit.trace(net.eval(), torch.rand(2, 6)).save(str(path))
         member = Member(name="m", model=ModelSource(uri=path.as_uri(), format=ModelFormat.TORCH_SCRIPT))
-        return load_member(member, path, (spec("x", 6),), (spec("y", 6),), core, findings=Findings(note))
+        return load_member(member, path, (spec("x", 6),), (spec("y", 6),), core, findings=TuningCache(note))
 
     return run
 
@@ -64,7 +64,7 @@ def no_trials(monkeypatch):
 @pytest.mark.parametrize("seconds", [[1.0, 0.5], [0.5, 1.0]], ids=["ONNX Runtime", "torch"])
 @pytest.mark.parametrize("net", [nn.Sequential(nn.Linear(6, 6), nn.Softmax(-1)), Scaling(), Comparing()])
 def test_what_was_found_stays(opened, note, no_trials, monkeypatch, net, seconds):
-    monkeypatch.setattr(torch_on_cores, "best_seconds", lambda calls: seconds)
+    monkeypatch.setattr(torch_on_cores, "time_calls", lambda calls: seconds)
     rows = np.random.default_rng(0).normal(size=(5, 6)).astype(np.float32)
     before = opened(net, note)
     expected = [answer.copy() for answer in before.predict([rows.copy()])]

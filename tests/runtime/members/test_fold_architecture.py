@@ -21,9 +21,9 @@ from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
 from ensemble_runtime.config import Datatype, Member, ModelFormat, ModelSource, TensorSpec
-from ensemble_runtime.members.fold.architecture import architecture
-from ensemble_runtime.members.fold.fold import Fold
-from ensemble_runtime.members.fold.folded import InTurn, in_one_call
+from ensemble_runtime.members.fold.architecture import architecture_hash
+from ensemble_runtime.members.fold.fold import FusionGroup
+from ensemble_runtime.members.fold.folded import SequentialModel, in_one_call
 from ensemble_runtime.members.fold.unstackable import UnstackableError
 from ensemble_runtime.members.loading import load_member
 
@@ -72,7 +72,9 @@ def test_folds_of_several_processes_and_scripts_are_one_architecture(tmp_path: P
         ("frozen", ModelFormat.TORCH_SCRIPT),
         ("exported", ModelFormat.TORCH_EXPORT),
     ):
-        one, other, wider = (architecture(tmp_path / f"{way}-{fold}", kind) for fold in ("first", "second", "wider"))
+        one, other, wider = (
+            architecture_hash(tmp_path / f"{way}-{fold}", kind) for fold in ("first", "second", "wider")
+        )
         assert one is not None
         assert one == other != wider, way
 
@@ -108,8 +110,8 @@ def test_folds_of_scikit_learn_are_found_and_computed_in_one_call(
     """Their operators hold in attributes what they have learned; here every tensor also has a name of its own."""
     paths = [renamed(saved(NETS[name](), tmp_path / f"{seed}.onnx", seed), seed) for seed in range(3)]
     other = saved(NETS[name](), tmp_path / "other.onnx", 0, classes=4)
-    assert len({architecture(path, ONNX) for path in paths}) == 1
-    assert architecture(other, ONNX) not in {None, architecture(paths[0], ONNX)}
+    assert len({architecture_hash(path, ONNX) for path in paths}) == 1
+    assert architecture_hash(other, ONNX) not in {None, architecture_hash(paths[0], ONNX)}
 
     inputs = (TensorSpec(name="x", datatype=Datatype.FP32, shape=(4,)),)
     outputs = (TensorSpec(name="y", datatype=Datatype.FP32, shape=(3,)),)
@@ -124,10 +126,10 @@ def test_folds_of_scikit_learn_are_found_and_computed_in_one_call(
     ]
     models = [load_member(member, path, inputs, outputs, core) for member, path in zip(members, paths, strict=True)]
     x = np.random.default_rng(9).normal(size=(5, 4)).astype("f4")
-    expected = InTurn(models).predict([x])
+    expected = SequentialModel(models).predict([x])
     assert np.abs(expected[0] - expected[1]).max() > 1e-3
     found = []
-    for open_way in in_one_call(Fold(members, models, paths, inputs, outputs, core)):
+    for open_way in in_one_call(FusionGroup(members, models, paths, inputs, outputs, core)):
         try:
             found.append(open_way())
         except UnstackableError:

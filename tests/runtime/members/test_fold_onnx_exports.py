@@ -17,9 +17,9 @@ from sklearn.neural_network import MLPClassifier
 from torch import nn
 
 from ensemble_runtime.config import Datatype, Member, ModelFormat, ModelSource, TensorSpec
-from ensemble_runtime.members.fold.architecture import architecture
-from ensemble_runtime.members.fold.fold import Fold
-from ensemble_runtime.members.fold.folded import InTurn
+from ensemble_runtime.members.fold.architecture import architecture_hash
+from ensemble_runtime.members.fold.fold import FusionGroup
+from ensemble_runtime.members.fold.folded import SequentialModel
 from ensemble_runtime.members.fold.onnx_fold import with_common_operators
 from ensemble_runtime.members.loading import load_member
 
@@ -123,7 +123,7 @@ def test_folds_are_computed_by_common_operators(
     paths = [tmp_path / f"{seed}.onnx" for seed in range(3)]
     for seed, path in enumerate(paths):
         of_torch(path, seed, name, opset) if opset else of_scikit_learn(path, seed)
-    assert len({architecture(path, ModelFormat.ONNX) for path in paths}) == 1
+    assert len({architecture_hash(path, ModelFormat.ONNX) for path in paths}) == 1
     datatype = Datatype.INT64 if name == "words" else Datatype.FP32
     inputs = (TensorSpec(name="x", datatype=datatype, shape=NETS[name][1] if opset else (4,)),)
     outputs = (TensorSpec(name="y" if opset else "probabilities", datatype=Datatype.FP32, shape=(3,)),)
@@ -137,14 +137,14 @@ def test_folds_are_computed_by_common_operators(
     ]
     models = [load_member(member, path, inputs, outputs, core) for member, path in zip(members, paths, strict=True)]
     caplog.set_level(logging.INFO)
-    together = with_common_operators(Fold(members, models, paths, inputs, outputs, core))
+    together = with_common_operators(FusionGroup(members, models, paths, inputs, outputs, core))
     assert together is not None
     assert "nodes of their own" not in caplog.text
     for rows in (1, 5):
         random = np.random.default_rng(rows)
         shape = (rows, *inputs[0].shape)
         x = random.integers(0, 20, shape) if name == "words" else random.normal(size=shape).astype("f4")
-        for found, expected in zip(together.predict([x]), InTurn(models).predict([x]), strict=True):
+        for found, expected in zip(together.predict([x]), SequentialModel(models).predict([x]), strict=True):
             np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-5)
 
 
@@ -163,9 +163,9 @@ def test_texts_may_have_any_length(tmp_path: Path, core: Any) -> None:
     outputs = (TensorSpec(name="y", datatype=Datatype.FP32, shape=(-1, 3)),)
     members = [Member(name=f"m{p.stem}", model=ModelSource(uri=p.as_uri(), format=ModelFormat.ONNX)) for p in paths]
     models = [load_member(member, path, inputs, outputs, core) for member, path in zip(members, paths, strict=True)]
-    together = with_common_operators(Fold(members, models, paths, inputs, outputs, core))
+    together = with_common_operators(FusionGroup(members, models, paths, inputs, outputs, core))
     assert together is not None
     for shape in ((1, 32), (3, 1), (2, 50)):
         x = np.random.default_rng(0).integers(0, 20, shape)
-        for found, expected in zip(together.predict([x]), InTurn(models).predict([x]), strict=True):
+        for found, expected in zip(together.predict([x]), SequentialModel(models).predict([x]), strict=True):
             np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-5)

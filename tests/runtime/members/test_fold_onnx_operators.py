@@ -13,7 +13,7 @@ import pytest
 from onnx import TensorProto, helper
 from random_nets import OPERATORS, Dims, Net, activation, broadcast, convolution, graphs_of, looked_up, matmul
 
-from ensemble_runtime.members.fold.stacked_onnx.graph import stacked
+from ensemble_runtime.members.fold.stacked_onnx.graph import stack_graphs
 from ensemble_runtime.members.fold.unstackable import UnstackableError
 
 OPSETS = (11, 12, 13, 15, 17, 18, 20, 21, 22)
@@ -31,7 +31,7 @@ def assert_alike(net: Net, row: Dims, answer: str, varies: bool = False) -> None
     if varies:
         for copy in copies:
             copy.graph.input[0].type.CopyFrom(helper.make_tensor_type_proto(TensorProto.FLOAT, [None] * (len(row) + 1)))
-    whole = stacked(copies, {"x": [-1] * len(row) if varies else row}, [answer])
+    whole = stack_graphs(copies, {"x": [-1] * len(row) if varies else row}, [answer])
     for rows in (1, 4):
         x = net.random.normal(size=(rows, *row)).astype("f4")
         expected = [answers(graph, "x", x)[0] for graph in graphs]
@@ -84,7 +84,7 @@ def test_parts_of_a_net_that_have_names_are_looked_into(caplog: pytest.LogCaptur
     caplog.set_level(logging.INFO)
     x = net.random.normal(size=(2, 4)).astype("f4")
     expected = [answers(graph, "x", x)[0] for graph in graphs]
-    np.testing.assert_allclose(answers(stacked(graphs, {"x": (4,)}, [last]), "0/x", x), expected, rtol=1e-5)
+    np.testing.assert_allclose(answers(stack_graphs(graphs, {"x": (4,)}, [last]), "0/x", x), expected, rtol=1e-5)
     assert "nodes of their own" not in caplog.text
 
 
@@ -100,4 +100,4 @@ def test_what_cannot_be_common_is_refused() -> None:
         for graph in graphs if reason == "none of" else graphs[:1]:
             change(graph)
         with pytest.raises(UnstackableError, match=reason):
-            stacked(graphs, {"x": (4,)}, ["t0.0"])
+            stack_graphs(graphs, {"x": (4,)}, ["t0.0"])

@@ -14,10 +14,10 @@ from torch import nn
 
 from ensemble_runtime.config import Datatype, Member, ModelFormat, ModelSource, TensorSpec
 from ensemble_runtime.members.checks import warm_up
-from ensemble_runtime.members.findings import Findings
+from ensemble_runtime.members.findings import TuningCache
 from ensemble_runtime.members.fold import folded, torch_fold
-from ensemble_runtime.members.fold.fold import Fold
-from ensemble_runtime.members.fold.folded import InTurn, as_one
+from ensemble_runtime.members.fold.fold import FusionGroup
+from ensemble_runtime.members.fold.folded import SequentialModel, fuse_members
 from ensemble_runtime.members.fold.torch_fold import in_onnx_runtime, with_common_operators
 from ensemble_runtime.members.fold.unstackable import UnstackableError
 from ensemble_runtime.members.loading import load_member
@@ -181,7 +181,9 @@ def members_of(folder: Path, name: str, kind: ModelFormat, core: Any, count: int
 )
 def test_members_answer_as_one_by_one(tmp_path: Path, core: Any, name: str, kind: ModelFormat) -> None:
     models, members, paths, inputs, outputs = members_of(tmp_path, name, kind, core)
-    check_answers(with_common_operators(Fold(members, models, paths, inputs, outputs, core)), models, inputs, name)
+    check_answers(
+        with_common_operators(FusionGroup(members, models, paths, inputs, outputs, core)), models, inputs, name
+    )
 
 
 @pytest.mark.parametrize(
@@ -189,7 +191,7 @@ def test_members_answer_as_one_by_one(tmp_path: Path, core: Any, name: str, kind
 )
 def test_members_answer_as_one_by_one_in_onnx_runtime(tmp_path: Path, core: Any, name: str, ways: int) -> None:
     models, members, paths, inputs, outputs = members_of(tmp_path, name, SCRIPT, core)
-    opened = in_onnx_runtime(Fold(members, models, paths, inputs, outputs, core))
+    opened = in_onnx_runtime(FusionGroup(members, models, paths, inputs, outputs, core))
     found = [way for open_way in opened if (way := open_way()) is not None]
     assert len(found) == ways
     for way in found:
@@ -206,7 +208,7 @@ def check_answers(together: Any, models: Any, inputs: Any, name: str) -> None:
             if BUILDS[name][2] is Datatype.INT64
             else random.normal(size=shape).astype("f4")
         )
-        for found, expected in zip(together.predict([x]), InTurn(models).predict([x]), strict=True):
+        for found, expected in zip(together.predict([x]), SequentialModel(models).predict([x]), strict=True):
             np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-5)
 
 
@@ -214,8 +216,8 @@ def test_what_is_not_known_is_refused(tmp_path: Path, core: Any) -> None:
     """A dictionary in TorchScript; such members are computed one by one."""
     models, members, paths, inputs, outputs = members_of(tmp_path, "two answers", SCRIPT, core, 2)
     with pytest.raises(UnstackableError, match="DictConstruct"):
-        with_common_operators(Fold(members, models, paths, inputs, outputs, core))
-    found = as_one(Fold(members, models, paths, inputs, outputs, core), 2)
+        with_common_operators(FusionGroup(members, models, paths, inputs, outputs, core))
+    found = fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 2)
     x = np.ones((2, 4), "f4")
     np.testing.assert_allclose(found.predict([x])[1], models[1].predict([x])[0], rtol=1e-5, atol=1e-6)
 
@@ -230,11 +232,11 @@ def test_each_batch_size_is_computed_in_its_own_way(
     """
     models, members, paths, inputs, outputs = members_of(tmp_path, "dense", SCRIPT, core, 2)
     looks = iter([[3.0, 2.0, 1.0], [3.0, 1.0, 2.0], [1.0, 2.0, 3.0]])
-    monkeypatch.setattr(folded, "best_seconds", lambda calls: next(looks) + [9.0] * (len(calls) - 3))
-    findings = Findings(Text(memoryview(bytearray(TEXT_BYTES))))
-    found = as_one(Fold(members, models, paths, inputs, outputs, core), 64, findings)
+    monkeypatch.setattr(folded, "time_calls", lambda calls: next(looks) + [9.0] * (len(calls) - 3))
+    findings = TuningCache(Text(memoryview(bytearray(TEXT_BYTES))))
+    found = fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 64, findings)
     if once_more:
-        found = as_one(Fold(members, models, paths, inputs, outputs, core), 64, findings)
+        found = fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 64, findings)
     asked: list[int] = []
     for model in models:
         monkeypatch.setattr(model, "predict", lambda x, predict=model.predict: asked.append(len(x[0])) or predict(x))
@@ -248,9 +250,9 @@ def test_each_batch_size_is_computed_in_its_own_way(
 def test_heavy_members_are_held_for_one_way_alone(tmp_path: Path, core: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """One that is slower at any size is none for them."""
     models, members, paths, inputs, outputs = members_of(tmp_path, "dense", SCRIPT, core, 2)
-    monkeypatch.setattr(folded, "LIGHT_BYTES", 0)
-    for full, kind in ((2.0, InTurn), (0.9, type(models[0]))):
+    monkeypatch.setattr(folded, "MAX_SMALL_GROUP_BYTES", 0)
+    for full, kind in ((2.0, SequentialModel), (0.9, type(models[0]))):
         looks = iter([[1.0, 0.5], [1.0, 0.5], [1.0, full]] * 2)
-        monkeypatch.setattr(folded, "best_seconds", lambda calls, looks=looks: next(looks)[: len(calls)])
-        monkeypatch.setattr(torch_fold, "LIGHT_BYTES", 0)
-        assert isinstance(as_one(Fold(members, models, paths, inputs, outputs, core), 64), kind)
+        monkeypatch.setattr(folded, "time_calls", lambda calls, looks=looks: next(looks)[: len(calls)])
+        monkeypatch.setattr(torch_fold, "MAX_SMALL_GROUP_BYTES", 0)
+        assert isinstance(fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 64), kind)

@@ -19,17 +19,17 @@ from torch import nn
 
 from ensemble_runtime.config import Member, ModelFormat, ModelSource, Predictions
 from ensemble_runtime.members.fold import folded, onnx_fold, torch_fold, weights_apart
-from ensemble_runtime.members.fold.architecture import architecture
-from ensemble_runtime.members.fold.fold import Fold
-from ensemble_runtime.members.fold.folded import InTurn, as_one
+from ensemble_runtime.members.fold.architecture import architecture_hash
+from ensemble_runtime.members.fold.fold import FusionGroup
+from ensemble_runtime.members.fold.folded import SequentialModel, fuse_members
 from ensemble_runtime.members.fold.onnx_fold import in_one_session, with_common_operators
 from ensemble_runtime.members.fold.torch_fold import in_one_module
-from ensemble_runtime.members.fold.weights_apart import WeightsApart
+from ensemble_runtime.members.fold.weights_apart import ExternalWeights
 from ensemble_runtime.members.loading import load_member
 from ensemble_runtime.members.onnx_model import OnnxModel
 from ensemble_runtime.members.postprocessing import strip_postprocessing
-from ensemble_runtime.members.torch_graph import optimised
-from ensemble_runtime.members.torch_model import Argument, Signature, TorchModel, script_of
+from ensemble_runtime.members.torch_graph import optimize_for_cpu
+from ensemble_runtime.members.torch_model import Argument, TorchModel, TorchSignature, load_as_script
 
 ONNX, SCRIPT, EXPORT = ModelFormat.ONNX, ModelFormat.TORCH_SCRIPT, ModelFormat.TORCH_EXPORT
 
@@ -110,7 +110,7 @@ for fold in range(3):
 def test_what_one_script_saves_is_one_architecture(way: str, tmp_path: Path) -> None:
     """Torch names the classes of the first model otherwise than those of the next ones."""
     subprocess.run([sys.executable, "-W", "ignore", "-c", IN_ONE_GO], cwd=tmp_path, check=True)
-    assert len({architecture(tmp_path / f"{way}{i}.pt", SCRIPT) for i in range(3)} - {None}) == 1
+    assert len({architecture_hash(tmp_path / f"{way}{i}.pt", SCRIPT) for i in range(3)} - {None}) == 1
 
 
 @settings(deadline=None, max_examples=25, derandomize=True)
@@ -128,9 +128,9 @@ def test_onnx_folds_answer_in_one_session_as_one_by_one(
     folder = tmp_path_factory.mktemp("folds")
     paths = [onnx_net(folder / f"{i}.onnx", seed + i, [4, *hidden, 3], inner=inner) for i in range(count)]
     members, models, inputs, outputs = fold(paths, ONNX, core, spec)
-    together = join(Fold(members, models, paths, inputs, outputs, core))
+    together = join(FusionGroup(members, models, paths, inputs, outputs, core))
     x = np.random.default_rng(seed).normal(size=(rows, 4)).astype("f4")
-    for found, expected in zip(together.predict([x]), InTurn(models).predict([x]), strict=True):
+    for found, expected in zip(together.predict([x]), SequentialModel(models).predict([x]), strict=True):
         np.testing.assert_allclose(found, expected, rtol=1e-5, atol=1e-6)
 
 
@@ -139,18 +139,18 @@ def test_onnx_folds_answer_in_one_session_as_one_by_one(
 @pytest.mark.parametrize("side_files", [False, True])
 def test_large_weights_are_given_apart_from_the_graph(tmp_path, core, spec, monkeypatch, join, side_files, half):
     """Large ones: here those of more than 40 bytes. A graph that held them would end at 2 GB."""
-    monkeypatch.setattr(weights_apart, "_LARGE", 40)
+    monkeypatch.setattr(weights_apart, "_MIN_EXTERNAL_BYTES", 40)
     paths = [onnx_net(tmp_path / f"{i}.onnx", i, [4, 32, 3], half=half) for i in range(3)]
     if side_files:
         for path in paths:
             onnx.save(onnx.load(path), path, save_as_external_data=True, location=f"{path.stem}.data", size_threshold=0)
-    weights = WeightsApart()
+    weights = ExternalWeights()
     sizes, width = [weights.read(path).ByteSize() for path in paths], 2 if half else 4
     assert max(sizes) < 800 and [len(x) // width for x in weights.contents.values()] == 3 * [4 * 32, 32, 32 * 3]
     members, models, inputs, outputs = fold(paths, ONNX, core, spec, "FP16" if half else "FP32")
-    together = join(Fold(members, models, paths, inputs, outputs, core))
+    together = join(FusionGroup(members, models, paths, inputs, outputs, core))
     x = np.random.default_rng(0).normal(size=(5, 4)).astype("f4")
-    for found, expected in zip(together.predict([x]), InTurn(models).predict([x]), strict=True):
+    for found, expected in zip(together.predict([x]), SequentialModel(models).predict([x]), strict=True):
         np.testing.assert_allclose(found, expected, rtol=1e-5, atol=1e-2 if half else 1e-6)
 
 
@@ -158,25 +158,25 @@ def test_large_weights_are_given_apart_from_the_graph(tmp_path, core, spec, monk
 def test_torch_folds_answer_in_one_module_as_one_by_one(tmp_path, core, spec, kind):
     paths = [torch_net(tmp_path / f"{i}.pt", i, 8, kind) for i in range(3)]
     members, models, inputs, outputs = fold(paths, kind, core, spec)
-    together = in_one_module(Fold(members, models, paths, inputs, outputs, core))
+    together = in_one_module(FusionGroup(members, models, paths, inputs, outputs, core))
     for rows in (1, 2, 17):
         x = np.random.default_rng(rows).normal(size=(rows, 4)).astype("f4")
-        for found, expected in zip(together.predict([x]), InTurn(models).predict([x]), strict=True):
+        for found, expected in zip(together.predict([x]), SequentialModel(models).predict([x]), strict=True):
             np.testing.assert_allclose(found, expected, rtol=1e-5, atol=1e-6)
 
 
 @pytest.mark.parametrize("kind", [SCRIPT, EXPORT])
 def test_torch_folds_are_traced_where_their_members_are(tmp_path, core, spec, kind, monkeypatch):
     """On a device that computes shapes alone, where nothing can be frozen: what is left on cores is refused there."""
-    monkeypatch.setattr(torch_fold, "laid_out", lambda traced, **_: traced)
+    monkeypatch.setattr(torch_fold, "optimize_convolutions", lambda traced, **_: traced)
     paths = [torch_net(tmp_path / f"m{i}", i, 8, kind) for i in range(2)]
     members, _, inputs, outputs = fold(paths, kind, core, spec)
-    device, signature = torch.device("meta"), Signature((Argument("x"),))
+    device, signature = torch.device("meta"), TorchSignature((Argument("x"),))
     there = [
-        TorchModel(script_of(member, path, inputs, device), signature, member, inputs, outputs, device)
+        TorchModel(load_as_script(member, path, inputs, device), signature, member, inputs, outputs, device)
         for member, path in zip(members, paths, strict=True)
     ]
-    together = in_one_module(Fold(members, there, paths, inputs, outputs, core))
+    together = in_one_module(FusionGroup(members, there, paths, inputs, outputs, core))
     answers = together.answers_there([torch.empty(5, *inputs[0].shape, device=device)])
     assert [answer.shape for answer in answers] == 2 * [(5, *outputs[0].shape)]
 
@@ -184,13 +184,15 @@ def test_torch_folds_are_traced_where_their_members_are(tmp_path, core, spec, ki
 def test_copies_of_a_torch_member_cost_what_others_like_it_do(tmp_path, core, spec, monkeypatch):
     """Profiles are measured with copies, of which torch would compute one alone."""
     compiled = []
-    monkeypatch.setattr(torch_fold, "optimised", lambda *given: compiled.append(optimised(*given)) or compiled[-1])
+    monkeypatch.setattr(
+        torch_fold, "optimize_for_cpu", lambda *given: compiled.append(optimize_for_cpu(*given)) or compiled[-1]
+    )
     paths = [torch_net(tmp_path / f"{i}.pt", i, 8, SCRIPT) for i in range(3)]
     for each in (paths, paths[:1] * 3):
         members, models, inputs, outputs = fold(each, SCRIPT, core, spec)
-        together = in_one_module(Fold(members, models, each, inputs, outputs, core))
+        together = in_one_module(FusionGroup(members, models, each, inputs, outputs, core))
         x = np.random.default_rng(0).normal(size=(5, 4)).astype("f4")
-        for found, expected in zip(together.predict([x]), InTurn(models).predict([x]), strict=True):
+        for found, expected in zip(together.predict([x]), SequentialModel(models).predict([x]), strict=True):
             np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-6)
     others, copies = ([node.kind() for node in module.graph.nodes()].count("aten::linear") for module in compiled)
     assert copies == others == 3 * 2
@@ -203,9 +205,9 @@ def test_without_room_for_all_weights_once_more_they_compute_in_turn(tmp_path, c
     for left, kind in ((free, OnnxModel), (free - 1, type(None))):
         monkeypatch.setattr(onnx_fold, "available_memory", lambda left=left: left)
         members, models, inputs, outputs = given
-        found = in_one_session(Fold(members, models, paths, inputs, outputs, core))
+        found = in_one_session(FusionGroup(members, models, paths, inputs, outputs, core))
         assert type(found) is kind
-    assert isinstance(as_one(Fold(members, models, paths, inputs, outputs, core), 8), InTurn)
+    assert isinstance(fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 8), SequentialModel)
 
 
 @pytest.mark.parametrize("kind", [ONNX, SCRIPT])
@@ -221,9 +223,9 @@ def test_what_members_say_of_their_answers_keeps_none_from_a_fold(tmp_path, core
         members.append(Member(name=f"m{i}", model=ModelSource(uri=path.as_uri(), format=kind), **own))
         models.append(load_member(members[-1], path, inputs, outputs, core, Predictions.PROBABILITIES))
     x = np.random.default_rng(0).normal(size=(5, 4)).astype("f4")
-    expected = InTurn(models).predict([x])
-    monkeypatch.setattr(folded, "best_seconds", lambda calls: [1 / (i + 1) for i in range(len(calls))])
-    together = as_one(Fold(members, models, paths, inputs, outputs, core), 8)
+    expected = SequentialModel(models).predict([x])
+    monkeypatch.setattr(folded, "time_calls", lambda calls: [1 / (i + 1) for i in range(len(calls))])
+    together = fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 8)
     for model in map(strip_postprocessing, models):
         monkeypatch.setattr(model, "predict", None)
     for found, right in zip(together.predict([x]), expected, strict=True):
@@ -233,8 +235,8 @@ def test_what_members_say_of_their_answers_keeps_none_from_a_fold(tmp_path, core
 def test_what_cannot_be_one_graph_computes_in_turn(tmp_path, core, spec):
     paths = [onnx_net(tmp_path / f"{i}.onnx", i, [4, 3], opset=opset) for i, opset in enumerate((13, 17))]
     members, models, inputs, outputs = fold(paths, ONNX, core, spec)
-    model = as_one(Fold(members, models, paths, inputs, outputs, core), 8)
-    assert isinstance(model, InTurn)
+    model = fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 8)
+    assert isinstance(model, SequentialModel)
     assert [answer.shape for answer in model.predict([np.zeros((2, 4), "f4")])] == [(2, 3)] * 2
 
 
@@ -245,12 +247,12 @@ def test_files_that_differ_in_weights_alone_have_one_architecture(tmp_path, kind
         return onnx_net(path, seed, [4, width, 3]) if kind is ONNX else torch_net(path, seed, width, kind)
 
     one, other, wider = net("a", 0, 8), net("b", 1, 8), net("c", 0, 9)
-    assert architecture(one, kind) == architecture(other, kind) != architecture(wider, kind)
-    assert len(architecture(one, kind)) == 16
+    assert architecture_hash(one, kind) == architecture_hash(other, kind) != architecture_hash(wider, kind)
+    assert len(architecture_hash(one, kind)) == 16
 
 
 def test_a_file_that_cannot_be_read_has_none(tmp_path):
     path = tmp_path / "torn.pt"
     path.write_bytes(b"PK\x03\x04 and no more")
-    assert architecture(path, SCRIPT) is None
-    assert architecture(path, ONNX) is None
+    assert architecture_hash(path, SCRIPT) is None
+    assert architecture_hash(path, ONNX) is None

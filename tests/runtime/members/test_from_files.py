@@ -30,7 +30,7 @@ from ensemble_runtime.config import Device, Rule
 from ensemble_runtime.members.checks import warm_up
 from ensemble_runtime.members.describing import describe
 from ensemble_runtime.members.loading import load_member
-from ensemble_runtime.members.torch_graph import quiet
+from ensemble_runtime.members.torch_graph import suppress_warnings
 from ensemble_runtime.model_description import DescriptionRequest
 
 IRIS = load_iris()
@@ -115,7 +115,7 @@ def test_keyword_arguments_and_nothing_among_the_answers(core: Device, tmp_path:
 
 def test_scripted_with_an_argument_that_may_be_left_out(core: Device, tmp_path: Path) -> None:
     module = Optional().eval()
-    with quiet():
+    with suppress_warnings():
         torch.jit.script(module).save(str(tmp_path / "m.pt"))
     found = answer(tmp_path / "m.pt", core, {"x": X}, x=(4,))
     np.testing.assert_allclose(found, module(torch.from_numpy(X)).detach(), rtol=1e-3, atol=1e-3)
@@ -123,7 +123,7 @@ def test_scripted_with_an_argument_that_may_be_left_out(core: Device, tmp_path: 
 
 def test_weights_of_double_precision(core: Device, tmp_path: Path) -> None:
     module = nn.Sequential(nn.Linear(4, 3), nn.Softmax(-1)).double().eval()
-    with quiet():
+    with suppress_warnings():
         torch.jit.trace(module, torch.rand(2, 4).double()).save(str(tmp_path / "m.pt"))
     found = answer(tmp_path / "m.pt", core, {"input": X})
     np.testing.assert_allclose(found, module(torch.from_numpy(X).double()).detach(), rtol=1e-3, atol=1e-3)

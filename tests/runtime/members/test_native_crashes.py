@@ -108,8 +108,8 @@ def test_a_member_whose_library_crashes_while_it_is_measured_is_named(
     path.write_bytes(attention(np.float32))
     member = Member(name="vit", model=ModelSource(uri=path.as_uri(), format=ModelFormat.ONNX))
     monkeypatch.setattr(member_processes, "load_member", crash)
-    subject = member_processes.MeasuredMember(member, fetch_member(member, tmp_path).without_lease(), (), (), 1)
-    measured = member_processes.Measured(subject, core)
+    subject = member_processes.ProfiledMember(member, fetch_member(member, tmp_path).without_lease(), (), (), 1)
+    measured = member_processes.ProfilingProcess(subject, core)
     try:
         with pytest.raises(ModelInvalidError, match=r"'vit' on cpu0, loading: .* signal 11 .*in native code; export"):
             measured.loaded()
@@ -136,9 +136,9 @@ def test_a_member_whose_library_crashes_in_a_pair_is_named(
         process(pipe, request, member, *others)
 
     monkeypatch.setattr(interference, "_member_process", of_one)
-    monkeypatch.setattr(interference, "SECONDS", 0.01)
+    monkeypatch.setattr(interference, "RUN_SECONDS", 0.01)
     with pytest.raises(ModelInvalidError, match=r"'vit' on cpu0, in a pair: .* signal 11 .*in native code; export"):
-        list(interference.interference(request, tmp_path))
+        list(interference.measure_interference(request, tmp_path))
 
 
 def test_threads_that_share_a_model_open_it_with_the_same_care(monkeypatch: pytest.MonkeyPatch) -> None:

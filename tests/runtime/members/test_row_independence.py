@@ -12,7 +12,7 @@ from onnx import TensorProto, helper, numpy_helper
 from torch import nn
 
 from ensemble_runtime.config import Datatype, ModelFormat
-from ensemble_runtime.members.torch_graph import quiet
+from ensemble_runtime.members.torch_graph import suppress_warnings
 
 ONNX, SCRIPT = ModelFormat.ONNX, ModelFormat.TORCH_SCRIPT
 
@@ -20,7 +20,7 @@ ONNX, SCRIPT = ModelFormat.ONNX, ModelFormat.TORCH_SCRIPT
 @pytest.fixture
 def traced(tmp_path):
     def save(module, *examples):
-        with quiet(), torch.no_grad():
+        with suppress_warnings(), torch.no_grad():
             torch.jit.trace(module, examples, check_trace=False).save(str(tmp_path / "model.pt"))
         return tmp_path / "model.pt"
 

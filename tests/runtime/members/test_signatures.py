@@ -15,7 +15,7 @@ from torch import nn
 from ensemble_runtime.config import Datatype, ModelFormat
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.signature import detect_format, read_signature
-from ensemble_runtime.members.torch_graph import quiet
+from ensemble_runtime.members.torch_graph import suppress_warnings
 from ensemble_runtime.model_description import Signature, TensorSignature
 
 
@@ -86,7 +86,7 @@ def test_an_exported_program_tells_names_types_and_variable_sizes(tmp_path):
 
 
 def test_a_traced_archive_tells_the_shapes_of_its_inputs_and_a_scripted_one_their_names(tmp_path):
-    with quiet():
+    with suppress_warnings():
         torch.jit.trace(Backbone().eval(), EXAMPLES, strict=False).save(tmp_path / "traced.pt")
         torch.jit.script(Backbone().eval()).save(tmp_path / "scripted.pt")
     assert signature_of(tmp_path / "traced.pt") == Signature(format=ModelFormat.TORCH_SCRIPT, inputs=(IMAGE, MASK))
@@ -134,7 +134,7 @@ def test_a_file_in_another_format_than_is_said_is_told_what_to_write(loaded, spe
         return str(refusal.value)
 
     traced = tmp_path / "net.pt"
-    with quiet():
+    with suppress_warnings():
         torch.jit.trace(torch.nn.Linear(4, 3), torch.zeros(2, 4)).save(str(traced))
     assert refused(onnx_mlp(), ModelFormat.TORCH_SCRIPT).endswith("a file in ONNX; set `model.format: ONNX`")
     assert refused(onnx_mlp(), ModelFormat.TORCH_EXPORT).endswith("a file in ONNX; set `model.format: ONNX`")

@@ -26,7 +26,7 @@ from ensemble_runtime.members.describing import describe
 from ensemble_runtime.members.loading import load_member
 from ensemble_runtime.members.model import Model
 from ensemble_runtime.members.rows import SyntheticBatches
-from ensemble_runtime.members.torch_graph import quiet
+from ensemble_runtime.members.torch_graph import suppress_warnings
 from ensemble_runtime.model_description import DescriptionRequest
 
 Loaded = Callable[..., Model]
@@ -158,7 +158,7 @@ def test_text_is_no_number(loaded: Loaded, tmp_path: Path, given: TensorSpec, an
 def test_torch_reads_text_through_a_graph_alone(loaded: Loaded, core: Device, tmp_path: Path) -> None:
     path, word = tmp_path / "sum.pt", text("word", 2, examples=("a", "b"))
     answer = TensorSpec(name="y", datatype=Datatype.FP32, shape=(2,))
-    with quiet():
+    with suppress_warnings():
         torch.jit.trace(torch.nn.Tanh(), torch.ones(3, 2)).save(path)
     with pytest.raises(ModelInvalidError, match=r"'word' is text, and torch has none; .* `prepare`"):
         loaded(path, [word], [answer], ModelFormat.TORCH_SCRIPT)

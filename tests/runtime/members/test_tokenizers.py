@@ -17,12 +17,12 @@ from ensemble_runtime.config import Datatype, Device, Member, ModelFormat, Model
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.checks import warm_up
 from ensemble_runtime.members.describing import describe
-from ensemble_runtime.members.fold.fold import Fold
-from ensemble_runtime.members.fold.folded import as_one
+from ensemble_runtime.members.fold.fold import FusionGroup
+from ensemble_runtime.members.fold.folded import fuse_members
 from ensemble_runtime.members.loading import load_member
 from ensemble_runtime.members.model import Model
 from ensemble_runtime.members.tokenizer import MAX_BATCH_TOKENS, bucket_by_length
-from ensemble_runtime.members.torch_graph import quiet
+from ensemble_runtime.members.torch_graph import suppress_warnings
 from ensemble_runtime.model_description import DescriptionRequest
 
 Behind = Callable[..., Model]
@@ -91,7 +91,7 @@ def test_folds_have_a_text_read_once_for_all(behind: Behind, core: Device, tmp_p
     tokenizer, paths = folders[0] / "tokenizer.json", [folder / "model.onnx" for folder in folders]
     members = [member_of(path, tokenizer, name=path.parent.name) for path in paths]
     models = [behind(path, tokenizer) for path in paths]
-    together = as_one(Fold(members, models, paths, (TEXT,), (LOGITS,), core), 4)
+    together = fuse_members(FusionGroup(members, models, paths, (TEXT,), (LOGITS,), core), 4)
     texts = rows("good", "a bad, bad film")
     expected = [model.predict(texts)[0].copy() for model in models]
     np.testing.assert_allclose(together.predict(texts), expected, rtol=1e-5)
@@ -102,7 +102,7 @@ def test_a_torch_model_of_tokens_reads_text_too(behind: Behind, tmp_path: Path) 
         def forward(self, tokens: torch.Tensor) -> torch.Tensor:
             return torch.stack([(tokens == 4).sum(1), (tokens == 5).sum(1)], 1).float()
 
-    with quiet():
+    with suppress_warnings():
         torch.jit.script(Counts()).save(tmp_path / "counts.pt")
     write_tokenizer(tmp_path / "tokenizer.json", ["good", "bad"])
     model = behind(tmp_path / "counts.pt", tmp_path / "tokenizer.json", kind=ModelFormat.TORCH_SCRIPT)
@@ -133,7 +133,7 @@ def test_rows_of_tokens_are_as_long_as_real_ones_may_be(tmp_path: Path) -> None:
         def forward(self, input_ids: torch.Tensor) -> torch.Tensor:
             return self.table((input_ids != 1).cumsum(1)).sum(1)
 
-    with quiet():
+    with suppress_warnings():
         torch.jit.trace(Positions(), torch.ones(2, 5, dtype=torch.int64)).save(tmp_path / "positions.pt")
     (found,) = describe(DescriptionRequest(files=(str(tmp_path / "positions.pt"),)), tmp_path / "cache")
     assert found.sample and found.sample.max_length == 20

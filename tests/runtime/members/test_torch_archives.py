@@ -19,7 +19,7 @@ from torch import nn
 from ensemble_runtime.config import ModelFormat
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.torch_export import check_export
-from ensemble_runtime.members.torch_graph import quiet
+from ensemble_runtime.members.torch_graph import suppress_warnings
 
 EXPORT = ModelFormat.TORCH_EXPORT
 
@@ -209,7 +209,7 @@ def test_the_older_layout_alone(tmp_path):
 
 def test_torchscript_never_reaches_pythons_unpickler(loaded, spec, tmp_path, trace):
     path, evil = tmp_path / "model.pt", tmp_path / "evil.pt"
-    with quiet():
+    with suppress_warnings():
         torch.jit.save(torch.jit.script(nn.Linear(4, 3).eval()), path)
     with zipfile.ZipFile(path) as old, zipfile.ZipFile(evil, "w") as new:
         for name in old.namelist():

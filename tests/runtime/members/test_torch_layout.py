@@ -11,8 +11,8 @@ import torch
 
 from ensemble_runtime.config import Datatype, Member, ModelFormat, ModelSource, Precision, TensorSpec
 from ensemble_runtime.members import torch_on_gpu
-from ensemble_runtime.members.torch_layout import laid_out
-from ensemble_runtime.members.torch_model import Argument, Signature, TorchModel
+from ensemble_runtime.members.torch_layout import optimize_convolutions
+from ensemble_runtime.members.torch_model import Argument, TorchModel, TorchSignature
 
 
 class Net(torch.nn.Module):
@@ -48,7 +48,7 @@ def test_a_graph_answers_as_before_without_batch_norms(
     module = torch.export.export(net, (x,)).module(check_guards=False)
     with torch.no_grad():
         expected = module(x)
-        found = laid_out(module, channels_last=channels_last)
+        found = optimize_convolutions(module, channels_last=channels_last)
         torch.testing.assert_close(found(x), expected, rtol=tolerance, atol=tolerance)
         torch.testing.assert_close(module(x), expected, rtol=0, atol=0)
     assert len(found.graph.find_nodes(op="call_function", target=torch.ops.aten.batch_norm.default)) == 1
@@ -64,7 +64,7 @@ def test_a_script_answers_as_before() -> None:
     script = torch.jit.trace(net, x)
     with torch.no_grad():
         expected = script(x)
-        found = laid_out(script, channels_last=True)
+        found = optimize_convolutions(script, channels_last=True)
         answer = found(x)
     torch.testing.assert_close(answer, expected, rtol=1e-5, atol=1e-5)
     assert answer.is_contiguous(memory_format=torch.channels_last) and "batch_norm" not in str(found.graph)
@@ -72,13 +72,15 @@ def test_a_script_answers_as_before() -> None:
 
 def test_what_convolves_no_images_stays_as_it_is() -> None:
     linear, x = torch.nn.Linear(3, 2).eval(), torch.randn(4, 3)
-    assert laid_out(torch.jit.trace(linear, x), channels_last=True) is None
-    assert laid_out(torch.export.export(linear, (x,)).module(check_guards=False), channels_last=True) is None
+    assert optimize_convolutions(torch.jit.trace(linear, x), channels_last=True) is None
+    assert (
+        optimize_convolutions(torch.export.export(linear, (x,)).module(check_guards=False), channels_last=True) is None
+    )
 
 
 @pytest.mark.parametrize(("seconds", "wins"), [([1.0, 1.04], True), ([1.0, 1.1], False)])
 def test_it_serves_where_it_is_no_slower(monkeypatch: pytest.MonkeyPatch, seconds: list[float], wins: bool) -> None:
-    monkeypatch.setattr(torch_on_gpu, "best_seconds", lambda _: seconds)
+    monkeypatch.setattr(torch_on_gpu, "time_calls", lambda _: seconds)
     model, module = reference()
     found = torch_on_gpu.for_tensor_cores(module, model, INPUTS, tf32=True)
     assert (found is not None) is wins
@@ -93,8 +95,8 @@ def test_one_that_answers_otherwise_is_left_out(
     other = copy.deepcopy(module)
     for value in other.parameters():
         value.data.mul_(factor ** (1 / 3))
-    monkeypatch.setattr(torch_on_gpu, "laid_out", lambda *_, **__: other)
-    monkeypatch.setattr(torch_on_gpu, "best_seconds", lambda _: [1.0, 1.0])
+    monkeypatch.setattr(torch_on_gpu, "optimize_convolutions", lambda *_, **__: other)
+    monkeypatch.setattr(torch_on_gpu, "time_calls", lambda _: [1.0, 1.0])
     assert (torch_on_gpu.for_tensor_cores(module, model, INPUTS, tf32=tf32) is not None) is kept
 
 
@@ -108,6 +110,6 @@ def reference() -> tuple[TorchModel, Any]:
     source = ModelSource(uri="file:///none", format=ModelFormat.TORCH_EXPORT)
     member = Member(name="m", model=source, precision=Precision.FP32)
     outputs = (TensorSpec(name="y", datatype=Datatype.FP32, shape=(4 * 36,)),)
-    model = TorchModel(module, Signature((Argument("x"),)), member, INPUTS, outputs, torch.device("cpu"))
+    model = TorchModel(module, TorchSignature((Argument("x"),)), member, INPUTS, outputs, torch.device("cpu"))
     model.predict([np.zeros((2, 3, 8, 8), np.float32)])
     return model, module

@@ -13,8 +13,8 @@ from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelF
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.members.checks import warm_up
 from ensemble_runtime.members.loading import load_member
-from ensemble_runtime.members.torch_graph import quiet
-from ensemble_runtime.members.torch_model import on_gpu
+from ensemble_runtime.members.torch_graph import suppress_warnings
+from ensemble_runtime.members.torch_model import with_tf32
 
 EXPORT, SCRIPT = ModelFormat.TORCH_EXPORT, ModelFormat.TORCH_SCRIPT
 BATCH, LENGTH = torch.export.Dim("batch"), torch.export.Dim("length", max=64)
@@ -105,7 +105,7 @@ def script(tmp_path):
     """Saves a module with TorchScript."""
 
     def save(module, *_):
-        with quiet():
+        with suppress_warnings():
             torch.jit.save(torch.jit.script(module.eval()), tmp_path / "model.pt")
         return tmp_path / "model.pt"
 
@@ -324,7 +324,7 @@ def test_members_of_a_gpu_process_use_tf32_each_as_it_may():
         found.append((torch.backends.cuda.matmul.allow_tf32, torch.backends.cudnn.allow_tf32))
         return x
 
-    may, must_not = (on_gpu(module, tf32=tf32) for tf32 in (True, False))
+    may, must_not = (with_tf32(module, tf32=tf32) for tf32 in (True, False))
     for compute in (may, must_not, must_not, may):
         assert compute(1) == 1
     assert found == [(True, True), (False, False), (False, False), (True, True)]

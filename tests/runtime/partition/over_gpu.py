@@ -18,12 +18,12 @@ from ensemble_runtime.devices.cuda import Cuda
 from ensemble_runtime.members.checks import warm_up
 from ensemble_runtime.members.fold import fold
 from ensemble_runtime.members.fold.folded import in_one_call
-from ensemble_runtime.members.fold.sums import FoldSums
-from ensemble_runtime.members.gpu.choice import Compiled
-from ensemble_runtime.members.gpu.fold import FoldOnGpu
-from ensemble_runtime.members.gpu.memory import Uploads
-from ensemble_runtime.members.gpu.overlapped import Overlapped, sizes
-from ensemble_runtime.members.gpu.way import Way
+from ensemble_runtime.members.fold.sums import FusedSums
+from ensemble_runtime.members.gpu.choice import StreamModel
+from ensemble_runtime.members.gpu.fold import GpuFusedModel
+from ensemble_runtime.members.gpu.memory import DeviceInputs
+from ensemble_runtime.members.gpu.overlapped import StreamExecutor, padded_sizes
+from ensemble_runtime.members.gpu.way import BatchExecutor
 from ensemble_runtime.members.loading import load_member
 from ensemble_runtime.members.rows import BatchAdapter, Rows
 
@@ -82,9 +82,9 @@ class Member:
             self.member.name, self.model, [table], [np.zeros((ROWS, CLASSES), np.float32)], self.outputs
         )
 
-    def way(self, adapter: BatchAdapter, uploads: Uploads, *, graphs: bool = True) -> Overlapped:
+    def way(self, adapter: BatchAdapter, uploads: DeviceInputs, *, graphs: bool = True) -> StreamExecutor:
         """In streams."""
-        return Compiled(self.member, adapter, uploads, graphs=graphs).way(sizes(LARGEST))
+        return StreamModel(self.member, adapter, uploads, graphs=graphs).way(padded_sizes(LARGEST))
 
     def check(self, adapter: BatchAdapter, rows: Rows) -> None:
         """Whether the answers to these rows are there."""
@@ -115,17 +115,17 @@ class Fold:
         for member, model in zip(members, models, strict=True):
             warm_up(member.name, model, first.inputs, first.outputs, LARGEST)
         paths = [each.path for each in self.members]
-        ways = in_one_call(fold.Fold(members, models, paths, first.inputs, first.outputs, device))
-        self.model = FoldOnGpu(members, models, [lambda way=way: (before(), way())[1] for way in ways])
+        ways = in_one_call(fold.FusionGroup(members, models, paths, first.inputs, first.outputs, device))
+        self.model = GpuFusedModel(members, models, [lambda way=way: (before(), way())[1] for way in ways])
         answers = [np.full((ROWS, CLASSES), np.nan, np.float32) for _ in members]
         self.mean = np.full((ROWS, CLASSES), np.nan, np.float32)
-        sums = FoldSums([tuple((place, 1 / count) for place in range(count))], [self.mean])
+        sums = FusedSums([tuple((place, 1 / count) for place in range(count))], [self.mean])
         self.adapter = BatchAdapter("fold", self.model, [first.x], answers, first.outputs * count, None, sums)
 
-    def way(self) -> Way:
+    def way(self) -> BatchExecutor:
         """The quickest."""
         first = self.members[0]
-        return self.model.way(first.inputs, self.adapter, LARGEST, Uploads(Cuda(), [first.x]))
+        return self.model.way(first.inputs, self.adapter, LARGEST, DeviceInputs(Cuda(), [first.x]))
 
     def check(self, rows: Rows) -> None:
         """Whether the answers of all members to these rows are there, and their mean; they are taken away."""
@@ -142,7 +142,7 @@ class Fold:
         self.mean[...] = np.nan
 
 
-def check_fold(fold: Fold, way: Way) -> None:
+def check_fold(fold: Fold, way: BatchExecutor) -> None:
     """Several batches at once, and some by the model itself, as after one that has failed."""
     batches: list[Rows] = [slice(0, 6), [7, 9, 30], slice(8, 9)]
     begun = [way.begin(rows, numbers(rows, 100 * i)) for i, rows in enumerate(batches)]
@@ -196,7 +196,7 @@ def numbers(rows: Rows, first: int = 0) -> np.ndarray:
     return np.arange(first, first + count)
 
 
-def check_batches(member: Member, adapter: BatchAdapter, way: Way) -> None:
+def check_batches(member: Member, adapter: BatchAdapter, way: BatchExecutor) -> None:
     """Several are computed before the first is awaited, adjacent rows and scattered ones, of any number."""
     batches: list[Rows] = [slice(0, 6), [7, 9, 30], np.array([1, 3, 20, 21]), slice(8, 9), [5], slice(26, 32)]
     answers = adapter.outputs[0]
@@ -210,7 +210,7 @@ def check_batches(member: Member, adapter: BatchAdapter, way: Way) -> None:
             assert np.isnan(answers).sum() == CLASSES * (ROWS - len(answers[rows])), "rows of others were written"
 
 
-def check_sharing(members: Sequence[Member], uploads: Uploads, x: np.ndarray) -> None:
+def check_sharing(members: Sequence[Member], uploads: DeviceInputs, x: np.ndarray) -> None:
     """Rows that one member's batch has brought are there for the others', until their place is another request's."""
     adapters = [member.adapter(x) for member in members]
     ways = [member.way(adapter, uploads) for member, adapter in zip(members, adapters, strict=True)]

@@ -15,12 +15,12 @@ from test_gpu_rows import CORE, LateTorch
 
 from ensemble_runtime.config import Cell, Combination, Predictions, RuntimeConfig
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.measure.folds_on_gpu import folds_on_gpu
+from ensemble_runtime.measure.folds_on_gpu import measure_fused_on_gpu
 from ensemble_runtime.members.gpu import fold as module
 from ensemble_runtime.members.gpu import torch_runs
-from ensemble_runtime.members.gpu.choice import Compiled
-from ensemble_runtime.members.gpu.fold import SideBySide
-from ensemble_runtime.members.gpu.overlapped import sizes
+from ensemble_runtime.members.gpu.choice import StreamModel
+from ensemble_runtime.members.gpu.fold import ConcurrentExecutor
+from ensemble_runtime.members.gpu.overlapped import padded_sizes
 from ensemble_runtime.members.storage import fetch_member
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
@@ -48,7 +48,7 @@ def test_members_answer_as_they_do_alone(
     monkeypatch.setattr(module, "_QUICK", np.inf if as_one else 0)
     fold = made(tmp_path, suffix, width)
     way = fold.way()
-    assert isinstance(way, SideBySide) is not as_one
+    assert isinstance(way, ConcurrentExecutor) is not as_one
     check_fold(fold, way)
 
 
@@ -56,7 +56,7 @@ def test_rows_cross_once_for_members_that_go_their_own_ways(
     gpu: AbsentGpu, suffix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "_QUICK", 0)
-    monkeypatch.setattr(module, "quickest", in_streams)
+    monkeypatch.setattr(module, "select_executor", in_streams)
     fold = made(tmp_path, suffix, LARGE)
     way, x = fold.way(), fold.members[0].x
     gpu.clear()
@@ -67,14 +67,14 @@ def test_rows_cross_once_for_members_that_go_their_own_ways(
 
 def in_streams(member, inputs, adapter, largest, uploads):
     uploads.cuda.enter()
-    return Compiled(member, adapter, uploads, graphs=True).way(sizes(largest))
+    return StreamModel(member, adapter, uploads, graphs=True).way(padded_sizes(largest))
 
 
 @pytest.fixture
 def streamed(monkeypatch: pytest.MonkeyPatch) -> None:
     """As one model, whose rows go up and come down in streams."""
     monkeypatch.setattr(module, "_QUICK", np.inf)
-    monkeypatch.setattr(module, "quickest", in_streams)
+    monkeypatch.setattr(module, "select_executor", in_streams)
 
 
 @pytest.mark.usefixtures("streamed")
@@ -110,7 +110,7 @@ def test_where_there_is_no_room_for_one_model_more_members_serve_as_before(
     monkeypatch.setattr(module, "_QUICK", np.inf)
     fold = Fold(tmp_path, "onnx", LARGE, DEVICE, before=lambda: gpu.stub.stub_limit(gpu.stub.stub_held()))
     way = fold.way()
-    assert isinstance(way, SideBySide)
+    assert isinstance(way, ConcurrentExecutor)
     check_fold(fold, way)
 
 
@@ -120,11 +120,11 @@ def test_what_copies_take_is_told_where_they_are_quicker_as_one(
     member = Member(tmp_path, "onnx", SMALL, DEVICE)
     subject = member.member, member.path, member.inputs, member.outputs, DEVICE, LARGEST, 2
     monkeypatch.setattr(module, "_QUICK", np.inf)
-    costs = folds_on_gpu(*subject)
+    costs = measure_fused_on_gpu(*subject)
     assert all(costs(size).keys() == {"seconds", "apartSeconds"} for size in (1, 2, LARGEST))
     monkeypatch.setattr(module, "_QUICK", 0)
     with pytest.raises(ModelInvalidError, match="no quicker as one model"):
-        folds_on_gpu(*subject)
+        measure_fused_on_gpu(*subject)
 
 
 def test_the_device_holds_their_weights_once(

@@ -18,11 +18,11 @@ from over_gpu import CLASSES, LARGE, LARGEST, SMALL, Member, check_batches, chec
 
 from ensemble_runtime.config import IN_FLIGHT, Device, DeviceKind
 from ensemble_runtime.devices.cuda import Cuda, Stream
-from ensemble_runtime.measure.on_gpu import OnGpu
+from ensemble_runtime.measure.on_gpu import GpuProfiler
 from ensemble_runtime.members.gpu import choice, torch_runs
-from ensemble_runtime.members.gpu.memory import DeviceRows, Uploads, runs
-from ensemble_runtime.members.gpu.overlapped import Overlapped, sizes
-from ensemble_runtime.members.gpu.way import Plain
+from ensemble_runtime.members.gpu.memory import DeviceInputs, DeviceRows, contiguous_ranges
+from ensemble_runtime.members.gpu.overlapped import StreamExecutor, padded_sizes
+from ensemble_runtime.members.gpu.way import SyncExecutor
 from ensemble_runtime.members.rows import BatchAdapter, SyntheticBatches
 
 pytestmark = pytest.mark.slow
@@ -83,14 +83,14 @@ def member(suffix: str, tmp_path: Path) -> Member:
 def test_each_batch_is_answered_from_its_own_rows(suffix: str, tmp_path: Path, width: int, graphs: bool) -> None:
     member = made(tmp_path, suffix, width)
     adapter = member.adapter()
-    check_batches(member, adapter, member.way(adapter, Uploads(Cuda(), [member.x]), graphs=graphs))
+    check_batches(member, adapter, member.way(adapter, DeviceInputs(Cuda(), [member.x]), graphs=graphs))
 
 
 @pytest.mark.usefixtures("suffix")
 def test_members_share_the_rows_that_are_there(gpu: AbsentGpu, tmp_path: Path) -> None:
     members = [made(tmp_path, suffix) for suffix in ("onnx", "pt")]
     x = members[0].x
-    uploads = Uploads(Cuda(), [x])
+    uploads = DeviceInputs(Cuda(), [x])
     check_sharing(members, uploads, x)
     first, second = (member.way(member.adapter(x), uploads, graphs=False) for member in members)
     row = x[0].nbytes
@@ -105,7 +105,7 @@ def test_members_share_the_rows_that_are_there(gpu: AbsentGpu, tmp_path: Path) -
 
 def test_rows_cross_pinned_as_they_are(gpu: AbsentGpu, member: Member) -> None:
     adapter = member.adapter()
-    way = member.way(adapter, Uploads(Cuda(), [member.x]))
+    way = member.way(adapter, DeviceInputs(Cuda(), [member.x]))
     gpu.clear()
     way.begin(slice(4, 9), np.arange(5))()()
     up, down = gpu.crossed
@@ -118,7 +118,7 @@ def test_batches_are_queued_while_the_device_computes_others(gpu: AbsentGpu, tmp
     """ONNX Runtime waits for its stream unless it is told otherwise; meanwhile nothing would be queued behind it."""
     member = made(tmp_path, "onnx")
     adapter = member.adapter()
-    way = member.way(adapter, Uploads(Cuda(), [member.x]))
+    way = member.way(adapter, DeviceInputs(Cuda(), [member.x]))
     with gpu.held_up():
         batches = [slice(i, i + 3) for i in range(IN_FLIGHT)]
         before = gpu.awaited
@@ -134,12 +134,12 @@ def test_batches_are_queued_while_the_device_computes_others(gpu: AbsentGpu, tmp
 def test_memory_that_cannot_be_pinned_crosses_all_the_same(gpu: AbsentGpu, member: Member) -> None:
     gpu.stub.stub_let_pin(0)
     adapter = member.adapter()
-    member.way(adapter, Uploads(Cuda(), [member.x])).begin(slice(4, 9), np.arange(5))()()
+    member.way(adapter, DeviceInputs(Cuda(), [member.x])).begin(slice(4, 9), np.arange(5))()()
     member.check(adapter, slice(4, 9))
 
 
 def quickest(member: Member, adapter: BatchAdapter) -> Any:
-    return choice.quickest(member.member, member.inputs, adapter, LARGEST, Uploads(Cuda(), [member.x]))
+    return choice.select_executor(member.member, member.inputs, adapter, LARGEST, DeviceInputs(Cuda(), [member.x]))
 
 
 @pytest.fixture
@@ -153,9 +153,9 @@ def overlapping_wins(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_quicker_way_is_taken_and_the_model_still_computes_by_itself(gpu: AbsentGpu, member: Member) -> None:
     adapter, before = member.adapter(), LateTorch.captures
     way = quickest(member, adapter)
-    assert isinstance(way, Overlapped)
+    assert isinstance(way, StreamExecutor)
     captures = gpu.captures + LateTorch.captures - before
-    assert captures == len(sizes(LARGEST))
+    assert captures == len(padded_sizes(LARGEST))
     way.begin(slice(0, 5), np.arange(5))()()
     adapter.compute([8, 20])
     member.check(adapter, [0, 1, 2, 3, 4, 8, 20])
@@ -170,7 +170,7 @@ def test_what_cannot_be_captured_is_computed_operator_by_operator(
     gpu.host_only = {"Conv"}
     adapter, before = member.adapter(), gpu.captures
     way = quickest(member, adapter)
-    assert isinstance(way, Overlapped) and gpu.captures == before
+    assert isinstance(way, StreamExecutor) and gpu.captures == before
     gpu.host_only = set()
     way.begin(slice(0, 5), np.arange(5))()()
     member.check(adapter, slice(0, 5))
@@ -181,20 +181,20 @@ def test_whoever_answers_differently_that_way_is_left_as_it_was(gpu: AbsentGpu, 
     adapter = member.adapter()
     gpu.stub.stub_let_copies_up(0)
     way = quickest(member, adapter)
-    assert isinstance(way, Plain)
+    assert isinstance(way, SyncExecutor)
     way.begin(slice(0, 6), np.arange(6))()()
     member.check(adapter, slice(0, 6))
 
 
 def test_batches_are_filled_up_to_a_few_sizes() -> None:
-    assert sizes(1) == [1]
-    assert sizes(6) == [1, 2, 4, 6]
-    assert sizes(64) == [1, 2, 4, 8, 16, 32, 64]
+    assert padded_sizes(1) == [1]
+    assert padded_sizes(6) == [1, 2, 4, 6]
+    assert padded_sizes(64) == [1, 2, 4, 8, 16, 32, 64]
 
 
 @given(st.lists(st.integers(0, 40), min_size=1, unique=True))
 def test_runs_are_the_rows_in_their_order(rows: list[int]) -> None:
-    found = runs(rows)
+    found = contiguous_ranges(rows)
     assert [first + i for first, count in found for i in range(count)] == rows
     assert all(a + count != b for (a, count), (b, _) in itertools.pairwise(found)), "no two could cross together"
 
@@ -205,7 +205,7 @@ def test_a_profile_has_copies_apart_where_they_take_place_beside_other_batches(
 ) -> None:
     """What is measured is called here, to the end, and costs as the test says."""
     rows = SyntheticBatches(member.member.name, member.model, member.inputs, member.outputs, LARGEST)
-    on_gpu = OnGpu(member.member, rows)
+    on_gpu = GpuProfiler(member.member, rows)
     costs = iter([9.0 if slower_alone else 0.5, 1.0, 0.25, 0.125] * 2)
     crossed = []
 

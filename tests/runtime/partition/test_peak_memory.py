@@ -26,7 +26,7 @@ from ensemble_runtime.config import (
     PartitionObjective,
 )
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.measure.member_processes import GpuMeter
+from ensemble_runtime.measure.member_processes import GpuMemoryMeter
 from ensemble_runtime.partition import peak_memory as looking
 from ensemble_runtime.partition import report as answer
 from ensemble_runtime.partition.execute.executor import PROCESS_BYTES
@@ -143,7 +143,7 @@ def test_beside_a_gpu_a_pod_asks_for_the_rest_itself() -> None:
     assert answer._with_what_is_held(record, small, on_gpu=True) == record
 
 
-class Meter(GpuMeter):
+class Meter(GpuMemoryMeter):
     """Of a GPU on which sessions are opened and closed; the cell is ready with the last look."""
 
     def __init__(self, seen: list[int], ready: Callable[[], None]) -> None:

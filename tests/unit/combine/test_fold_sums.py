@@ -14,7 +14,7 @@ from ensemble_runtime.combine.fold_terms import fused_sum_terms
 from ensemble_runtime.combine.output_accumulators import OutputAccumulators
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.folds import partial_sum_leaders, summed_groups
-from ensemble_runtime.members.fold.sums import FoldSums
+from ensemble_runtime.members.fold.sums import FusedSums
 from ensemble_runtime.members.model import Array
 from ensemble_runtime.members.rows import BatchAdapter, Rows
 
@@ -43,7 +43,7 @@ def adapter(setting: RuntimeConfig, answers: list[Array], rows: int = 12) -> Bat
     own, sums = ([np.full((rows, *x.shape), np.nan, x.numpy) for x in each] for each in (specs, setting.outputs))
     x = np.zeros((rows, 3), np.float32)
     (fold,) = summed_groups(setting)
-    return BatchAdapter("fold", Known(answers), [x], own, specs, None, FoldSums(fused_sum_terms(setting, fold), sums))
+    return BatchAdapter("fold", Known(answers), [x], own, specs, None, FusedSums(fused_sum_terms(setting, fold), sums))
 
 
 CHOSEN: list[Rows] = [slice(2, 7), [9, 0, 4, 5, 11], np.array([3, 1, 8, 2, 0])]
@@ -139,7 +139,7 @@ def test_any_members_make_the_answer_that_they_make_apart(
             sums = summed_groups(setting)
             for fold in sums:
                 tables = [arena.partial_rows(fold[0], 0) if partial_sum_leaders(setting) else arena.output_rows(0)]
-                added = FoldSums(fused_sum_terms(setting, fold)[:1], tables)
+                added = FusedSums(fused_sum_terms(setting, fold)[:1], tables)
                 added.add_up([0], [said[[m]] for m in fold for _ in OUTPUTS])
             whole = {member for fold in sums if set(fold) <= set(arrived) for member in fold}
             for member in range(4):

@@ -7,9 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 
-from ensemble_runtime.members.fold.folded import InTurn
-from ensemble_runtime.members.gpu.fold import SideBySide
-from ensemble_runtime.members.gpu.way import Finish, Queue, Requests
+from ensemble_runtime.members.fold.folded import SequentialModel
+from ensemble_runtime.members.gpu.fold import ConcurrentExecutor
+from ensemble_runtime.members.gpu.way import FinishBatch, LaunchBatch, RequestIds
 from ensemble_runtime.members.rows import BatchAdapter, Rows
 
 ONE = np.array([1])
@@ -25,11 +25,11 @@ class Scripted:
         if self.fails == name:
             raise ValueError(f"{self._name} fails to {name}")
 
-    def begin(self, rows: Rows, requests: Requests, *, individually: bool = True) -> Queue:
+    def begin(self, rows: Rows, requests: RequestIds, *, individually: bool = True) -> LaunchBatch:
         self._step("begin")
         return self._queue
 
-    def _queue(self) -> Finish:
+    def _queue(self) -> FinishBatch:
         self._step("compute")
         return self._finish
 
@@ -39,8 +39,10 @@ class Scripted:
         return None if self._bad is None else np.array(self._bad)
 
 
-def side_by_side(*ways: Scripted) -> SideBySide:
-    return SideBySide(ways, [ThreadPoolExecutor(1) for _ in ways], BatchAdapter("fold", InTurn([]), [], [], []))
+def side_by_side(*ways: Scripted) -> ConcurrentExecutor:
+    return ConcurrentExecutor(
+        ways, [ThreadPoolExecutor(1) for _ in ways], BatchAdapter("fold", SequentialModel([]), [], [], [])
+    )
 
 
 @pytest.mark.parametrize(("fails", "others"), [("begin", ["a"]), ("compute", ["a", "c"]), ("answer", ["a", "b", "c"])])

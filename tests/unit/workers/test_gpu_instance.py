@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.config import Datatype, TensorSpec
-from ensemble_runtime.members.gpu.way import Finish, Plain, Requests, Way
+from ensemble_runtime.members.gpu.way import BatchExecutor, FinishBatch, RequestIds, SyncExecutor
 from ensemble_runtime.members.model import Array
 from ensemble_runtime.members.rows import BatchAdapter, Rows
 from ensemble_runtime.workers.gpu_instance import GpuInstance
@@ -47,7 +47,7 @@ def instance(doorbell: int, *before: Callable[[Array], object]) -> tuple[GpuInst
         cell: BatchAdapter("m", Scripted(act), [rows], [written], [X])
         for cell, (act, written) in enumerate(zip(before, answers, strict=True))
     }
-    return GpuInstance(adapters, lambda cell: Plain(adapters[cell]), doorbell), answers
+    return GpuInstance(adapters, lambda cell: SyncExecutor(adapters[cell]), doorbell), answers
 
 
 def test_members_compute_side_by_side(doorbell: int) -> None:
@@ -100,17 +100,17 @@ def test_a_batch_is_computed_while_the_answers_of_the_one_before_are_awaited(doo
     class Slow:
         """Has the device compute; the answers of its first batch are there when the second is computed."""
 
-        def begin(self, rows: Rows, _: Requests, *, individually: bool = True) -> Callable[[], Finish]:
+        def begin(self, rows: Rows, _: RequestIds, *, individually: bool = True) -> Callable[[], FinishBatch]:
             assert isinstance(rows, slice)
 
-            def compute() -> Finish:
+            def compute() -> FinishBatch:
                 if rows.start:
                     second.set()
                 return lambda: None if second.wait(PATIENCE) else np.ones(1, np.bool_)
 
             return compute
 
-    way: Way = Slow()
+    way: BatchExecutor = Slow()
     model = Scripted(lambda _: None)
     rows = np.zeros((2, 1), np.float32)
     found = GpuInstance({0: BatchAdapter("m", model, [rows], [rows], [X])}, lambda _: way, doorbell)
@@ -126,9 +126,9 @@ def test_everything_of_a_member_happens_in_its_thread(doorbell: int) -> None:
 
     adapter = BatchAdapter("m", Scripted(note), [np.zeros((2, 1), np.float32)], [np.zeros((2, 1), np.float32)], [X])
 
-    def way(_: int) -> Way:
+    def way(_: int) -> BatchExecutor:
         note(_)
-        return Plain(adapter)
+        return SyncExecutor(adapter)
 
     found = GpuInstance({0: adapter}, way, doorbell)
     found.begin(0, slice(0, 1), ONE).result()

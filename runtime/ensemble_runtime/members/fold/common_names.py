@@ -11,43 +11,60 @@ from typing import Any
 
 from onnx import TensorProto, helper
 
-_TREES = ("base_values", "class_ids", "class_nodeids", "class_treeids", "class_weights", "leaf_", "nodes_", "target_")
-_VECTORS = ("coefficients", "kernel_params", "n_supports", "prob_", "rho", "support_vectors", "vectors_per_class")
-_LEARNED: Mapping[str, tuple[str, ...]] = {
+_TREE_ATTRIBUTES = (
+    "base_values",
+    "class_ids",
+    "class_nodeids",
+    "class_treeids",
+    "class_weights",
+    "leaf_",
+    "nodes_",
+    "target_",
+)
+_SVM_ATTRIBUTES = (
+    "coefficients",
+    "kernel_params",
+    "n_supports",
+    "prob_",
+    "rho",
+    "support_vectors",
+    "vectors_per_class",
+)
+_LEARNED_ATTRIBUTES: Mapping[str, tuple[str, ...]] = {
     "Imputer": ("imputed_value",),
     "LinearClassifier": ("coefficients", "intercepts"),
     "LinearRegressor": ("coefficients", "intercepts"),
-    "SVMClassifier": _VECTORS,
-    "SVMRegressor": _VECTORS,
+    "SVMClassifier": _SVM_ATTRIBUTES,
+    "SVMRegressor": _SVM_ATTRIBUTES,
     "Scaler": ("offset", "scale"),
-    "TreeEnsemble": ("membership_values", "tree_roots", *_TREES),
-    "TreeEnsembleClassifier": _TREES,
-    "TreeEnsembleRegressor": _TREES,
+    "TreeEnsemble": ("membership_values", "tree_roots", *_TREE_ATTRIBUTES),
+    "TreeEnsembleClassifier": _TREE_ATTRIBUTES,
+    "TreeEnsembleRegressor": _TREE_ATTRIBUTES,
 }
 """Operators of `ai.onnx.ml`, and how the attributes begin that are weights."""
 _FLOATS = {TensorProto.FLOAT, TensorProto.DOUBLE, TensorProto.FLOAT16, TensorProto.BFLOAT16}
 
 
-def ends(model: Any) -> list[str]:
+def io_names(model: Any) -> list[str]:
     """Names of what a graph takes, and then of what it gives."""
     weights = {tensor.name for tensor in model.graph.initializer}
     taken = [value.name for value in model.graph.input if value.name not in weights]
     return [*taken, *(value.name for value in model.graph.output)]
 
 
-def learned(node: Any) -> list[Any]:
+def learned_attributes(node: Any) -> list[Any]:
     """The attributes of a node that are weights."""
-    begin = _LEARNED.get(node.op_type, ()) if node.domain == "ai.onnx.ml" else ()
+    begin = _LEARNED_ATTRIBUTES.get(node.op_type, ()) if node.domain == "ai.onnx.ml" else ()
     return [attribute for attribute in node.attribute if begin and attribute.name.startswith(begin)]
 
 
-def forget_learned(node: Any) -> None:
+def remove_learned_attributes(node: Any) -> None:
     """Leave a node without the attributes that are weights."""
-    for attribute in learned(node):
+    for attribute in learned_attributes(node):
         node.attribute.remove(attribute)
 
 
-def numbers_held(node: Any) -> Any | None:
+def float_constant(node: Any) -> Any | None:
     """The floating-point tensor of a Constant, if the node is one: torch writes numbers of the code that way."""
     if node.op_type != "Constant" or node.domain not in {"", "ai.onnx"} or len(node.attribute) != 1:
         return None
@@ -59,7 +76,7 @@ def numbers_held(node: Any) -> Any | None:
     return held.t if held.name == "value" and held.t.data_type in _FLOATS else None
 
 
-def name_by_place(model: Any, given: Mapping[str, str]) -> None:
+def canonicalize_names(model: Any, given: Mapping[str, str]) -> None:
     """Name tensors by where they are first used, put weights into that order, and drop notes.
 
     Args:
@@ -71,7 +88,7 @@ def name_by_place(model: Any, given: Mapping[str, str]) -> None:
     for place in reversed(range(len(graph.input))):
         if graph.input[place].name in weights:  # as older exporters list them
             del graph.input[place]
-    _name_nodes(graph.node, names)
+    _rename_node_tensors(graph.node, names)
     for value in (*graph.input, *graph.output, *graph.initializer, *(each.values for each in graph.sparse_initializer)):
         value.name = names.get(value.name, "")
     for place in reversed(range(len(graph.initializer))):
@@ -79,22 +96,22 @@ def name_by_place(model: Any, given: Mapping[str, str]) -> None:
             del graph.initializer[place]
     order = {name: place for place, name in enumerate(names.values())}
     graph.initializer.sort(key=lambda tensor: order[tensor.name])
-    _drop_notes([model, graph, *graph.input, *graph.output, *graph.initializer, *model.functions])
+    _clear_metadata([model, graph, *graph.input, *graph.output, *graph.initializer, *model.functions])
     for function in model.functions:
-        _drop_notes(function.node)
+        _clear_metadata(function.node)
     graph.name = "members"
     for part in (graph.value_info, graph.quantization_annotation):
         del part[:]
 
 
-def _name_nodes(nodes: Iterable[Any], names: dict[str, str]) -> None:
+def _rename_node_tensors(nodes: Iterable[Any], names: dict[str, str]) -> None:
     """Also in the graphs of branches and loops, which read tensors from outside."""
 
     def of(name: str) -> str:
         return names.setdefault(name, f"place {len(names)}") if name else ""
 
     for node in nodes:
-        _drop_notes([node])
+        _clear_metadata([node])
         node.name = ""
         for own in (node.input, node.output):
             own[:] = list(map(of, own))
@@ -102,15 +119,15 @@ def _name_nodes(nodes: Iterable[Any], names: dict[str, str]) -> None:
             for inner in [attribute.g] if attribute.HasField("g") else attribute.graphs:
                 for value in (*inner.input, *inner.initializer):
                     value.name = of(value.name)
-                _name_nodes(inner.node, names)
+                _rename_node_tensors(inner.node, names)
                 for value in inner.output:
                     value.name = of(value.name)
-                _drop_notes([inner, *inner.input, *inner.initializer, *inner.output])
+                _clear_metadata([inner, *inner.input, *inner.initializer, *inner.output])
                 inner.name = "inner"
                 del inner.value_info[:]
 
 
-def _drop_notes(parts: Iterable[Any]) -> None:
+def _clear_metadata(parts: Iterable[Any]) -> None:
     for part in parts:
         part.doc_string = ""
         del part.metadata_props[:]

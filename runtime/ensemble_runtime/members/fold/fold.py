@@ -12,7 +12,7 @@ from ensemble_runtime.members.side_files import total_model_bytes
 
 
 @dataclass(frozen=True, slots=True)
-class Fold:
+class FusionGroup:
     """What there is to open them as one model."""
 
     members: Sequence[Member]

@@ -24,13 +24,13 @@ from ensemble_runtime.members.checks import (
     relative_difference,
     summarize_error,
 )
-from ensemble_runtime.members.findings import Findings
-from ensemble_runtime.members.fold.fold import Fold
+from ensemble_runtime.members.findings import TuningCache
+from ensemble_runtime.members.fold.fold import FusionGroup
 from ensemble_runtime.members.model import Array, Model
 from ensemble_runtime.members.postprocessing import PostprocessedFusedModel, strip_postprocessing
-from ensemble_runtime.members.timing import best_seconds
+from ensemble_runtime.members.timing import time_calls
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 _LENGTH = 32
 _WAYS = "fold"
@@ -45,11 +45,11 @@ OpenWay = Callable[[], Model | None]
 Choice = Sequence[Sequence[int]]
 """Sizes of batches, each with the place of the way to compute those up to it."""
 
-LIGHT_BYTES = 2**26
+MAX_SMALL_GROUP_BYTES = 2**26
 """Of the members' files: up to so many, cores may hold weights once for each way to compute them."""
 
 
-class InTurn:
+class SequentialModel:
     """Models that compute one after the other."""
 
     def __init__(self, models: Sequence[Model]) -> None:
@@ -61,7 +61,7 @@ class InTurn:
         return [answer for model in self._models for answer in model.predict(inputs)]
 
 
-class BySize:
+class BatchSizeRouter:
     """Models that answer alike, each for batches of the sizes that it is quickest at."""
 
     def __init__(self, models: Mapping[int, Model]) -> None:
@@ -73,7 +73,7 @@ class BySize:
         return self._models[min(bisect_left(self._sizes, len(inputs[0])), len(self._models) - 1)].predict(inputs)
 
 
-def as_one(fold: Fold, batch_size: int, findings: Findings | None = None) -> Model:
+def fuse_members(fold: FusionGroup, batch_size: int, findings: TuningCache | None = None) -> Model:
     """One model in place of several, for batches of up to a size.
 
     Args:
@@ -81,9 +81,9 @@ def as_one(fold: Fold, batch_size: int, findings: Findings | None = None) -> Mod
         batch_size: The largest.
         findings: What loading them has shown before.
     """
-    findings, own = findings or Findings(), list(map(strip_postprocessing, fold.models))
+    findings, own = findings or TuningCache(), list(map(strip_postprocessing, fold.models))
     if any(model is not whole for model, whole in zip(own, fold.models, strict=True)):
-        together = as_one(replace(fold, models=own), batch_size, findings)
+        together = fuse_members(replace(fold, models=own), batch_size, findings)
         return PostprocessedFusedModel(together, fold.models, len(fold.outputs))
     if fold.members[0].prepare is not None:
         from ensemble_runtime.members.prepared_model import PreprocessedModel  # here: most members do without
@@ -93,18 +93,18 @@ def as_one(fold: Fold, batch_size: int, findings: Findings | None = None) -> Mod
             plain = [member.model_copy(update={"prepare": None}) for member in fold.members]
             own = [model.model for model in behind]
             alone = replace(fold, members=plain, models=own, inputs=behind[0].given)
-            return behind[0].before(as_one(alone, batch_size, findings))
-    openers = [lambda: InTurn(fold.models), *in_one_call(fold)]
+            return behind[0].before(fuse_members(alone, batch_size, findings))
+    openers = [lambda: SequentialModel(fold.models), *in_one_call(fold)]
     if (known := findings[_WAYS]) is not None:
         try:
             return _again(json.loads(str(known)), openers)
         except Exception as error:  # e.g. for lack of memory, where there was enough before
-            log.info("a fold is tried anew: %s", summarize_error(error))
-    ways = _open(fold, openers, trial_sizes(batch_size))
+            logger.info("a fold is tried anew: %s", summarize_error(error))
+    ways = _open(fold, openers, tuning_batch_sizes(batch_size))
     chosen: Choice = [(batch_size, 0)]
     if len(ways) > 1:
-        light = fold.file_bytes <= LIGHT_BYTES
-        chosen = (_quickest if light else _never_slower)(_seconds(ways, fold.inputs, trial_sizes(batch_size)))
+        light = fold.file_bytes <= MAX_SMALL_GROUP_BYTES
+        chosen = (_quickest if light else _never_slower)(_seconds(ways, fold.inputs, tuning_batch_sizes(batch_size)))
     findings[_WAYS] = json.dumps(chosen)
     return _by_size(chosen, ways)
 
@@ -115,7 +115,7 @@ def _again(chosen: Choice, openers: Sequence[OpenWay]) -> Model:
     return _by_size(chosen, {way: model for way, model in ways.items() if model is not None})
 
 
-def _open(fold: Fold, openers: Sequence[OpenWay], sizes: Sequence[int]) -> dict[int, Model]:
+def _open(fold: FusionGroup, openers: Sequence[OpenWay], sizes: Sequence[int]) -> dict[int, Model]:
     """By their places, the ways that give the answers of the first: the members one after the other."""
     first, tolerance = openers[0](), _tolerance(fold.members[0].precision)
     assert first is not None
@@ -128,11 +128,11 @@ def _open(fold: Fold, openers: Sequence[OpenWay], sizes: Sequence[int]) -> dict[
         except Exception as error:  # whatever the libraries raise; the members themselves have been warmed up
             if is_out_of_memory(error):
                 raise
-            log.info("a way to compute a fold is left out: %s", summarize_error(error))
+            logger.info("a way to compute a fold is left out: %s", summarize_error(error))
     return ways
 
 
-def in_one_call(fold: Fold) -> list[OpenWay]:
+def in_one_call(fold: FusionGroup) -> list[OpenWay]:
     """What has the members' library compute them all, where none of them is more than a model of that library.
 
     Args:
@@ -151,7 +151,7 @@ def in_one_call(fold: Fold) -> list[OpenWay]:
     return [*ways, *torch_fold.in_onnx_runtime(fold)]
 
 
-def trial_sizes(batch_size: int) -> list[int]:
+def tuning_batch_sizes(batch_size: int) -> list[int]:
     """The batch sizes that ways are compared at."""
     return sorted({1, min(8, batch_size), batch_size})
 
@@ -173,7 +173,7 @@ def _answers_alike(
     for _, batch in _made_up(apart, inputs, sizes):
         expected = [answer.copy() for answer in apart.predict(batch)]
         if (gap := relative_difference(expected, together.predict(batch))) > tolerance:
-            log.info("a way to compute a fold is left out: its answers differ by %.2g", gap)
+            logger.info("a way to compute a fold is left out: its answers differ by %.2g", gap)
             return False
     return True
 
@@ -184,9 +184,9 @@ def _seconds(
     """What a batch takes each way, by its size."""
     found = {}
     for size, batch in _made_up(ways[0], inputs, sizes):
-        each = best_seconds([partial(way.predict, batch) for way in ways.values()])
+        each = time_calls([partial(way.predict, batch) for way in ways.values()])
         found[size] = dict(zip(ways, each, strict=True))
-        log.info("fold, %d rows: %s ms", size, ", ".join(f"{1e3 * seconds:.3g}" for seconds in each))
+        logger.info("fold, %d rows: %s ms", size, ", ".join(f"{1e3 * seconds:.3g}" for seconds in each))
     return found
 
 
@@ -210,4 +210,4 @@ def _never_slower(seconds: Mapping[int, Mapping[int, float]]) -> Choice:
 
 def _by_size(chosen: Choice, ways: Mapping[int, Model]) -> Model:
     models = {size: ways[way] for size, way in chosen}
-    return next(iter(models.values())) if len({way for _, way in chosen}) == 1 else BySize(models)
+    return next(iter(models.values())) if len({way for _, way in chosen}) == 1 else BatchSizeRouter(models)

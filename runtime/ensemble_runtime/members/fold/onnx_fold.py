@@ -14,23 +14,23 @@ from onnx import compose
 
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.devices.cgroup import available_memory
-from ensemble_runtime.members.fold.common_names import ends
-from ensemble_runtime.members.fold.fold import Fold
-from ensemble_runtime.members.fold.folded import LIGHT_BYTES
-from ensemble_runtime.members.fold.stacked_onnx.graph import stacked
+from ensemble_runtime.members.fold.common_names import io_names
+from ensemble_runtime.members.fold.fold import FusionGroup
+from ensemble_runtime.members.fold.folded import MAX_SMALL_GROUP_BYTES
+from ensemble_runtime.members.fold.stacked_onnx.graph import stack_graphs
 from ensemble_runtime.members.fold.unstackable import UnstackableError
-from ensemble_runtime.members.fold.weights_apart import WeightsApart
+from ensemble_runtime.members.fold.weights_apart import ExternalWeights
 from ensemble_runtime.members.model import Model
 from ensemble_runtime.members.onnx_graph import remove_zipmaps, rename_tensor
 from ensemble_runtime.members.onnx_model import OnnxModel
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-_ROOM = 3
+_MEMORY_FACTOR = 3
 """So many times its weights have to be free: while a graph is opened, they are there more than twice."""
 
-Names = Sequence[Sequence[str]]
-Join = Callable[[Sequence[Any], Names, Names, WeightsApart], tuple[Any, WeightsApart, Names]]
+TensorNames = Sequence[Sequence[str]]
+Join = Callable[[Sequence[Any], TensorNames, TensorNames, ExternalWeights], tuple[Any, ExternalWeights, TensorNames]]
 """Makes one graph of several.
 
 It is given the names of each one's inputs and outputs in the manifest's order, and their large weights; it tells the
@@ -38,7 +38,7 @@ weights of the new one, and what those outputs are called before the place of th
 """
 
 
-def in_one_session(fold: Fold) -> Model | None:
+def in_one_session(fold: FusionGroup) -> Model | None:
     """A session of all models; None comes back where one is more than a session.
 
     Raises:
@@ -46,42 +46,42 @@ def in_one_session(fold: Fold) -> Model | None:
     """
 
     def join(
-        graphs: Sequence[Any], taken: Names, answers: Names, weights: WeightsApart
-    ) -> tuple[Any, WeightsApart, Names]:
-        return side_by_side(graphs, taken), weights, answers
+        graphs: Sequence[Any], taken: TensorNames, answers: TensorNames, weights: ExternalWeights
+    ) -> tuple[Any, ExternalWeights, TensorNames]:
+        return merge_graphs(graphs, taken), weights, answers
 
-    return _session_of(join, fold)
+    return _create_fused_model(join, fold)
 
 
-def with_common_operators(fold: Fold) -> Model | None:
+def with_common_operators(fold: FusionGroup) -> Model | None:
     """A session in which an operator computes for all members; see `in_one_session`."""
-    if fold.device.kind is not DeviceKind.GPU and fold.file_bytes > LIGHT_BYTES:
+    if fold.device.kind is not DeviceKind.GPU and fold.file_bytes > MAX_SMALL_GROUP_BYTES:
         return None  # it would wait for its weights, and not for its operators
 
     def join(
-        graphs: Sequence[Any], taken: Names, answers: Names, weights: WeightsApart
-    ) -> tuple[Any, WeightsApart, Names]:
-        ways = (zip(map(ends, graphs), names, strict=True) for names in (taken, answers))
+        graphs: Sequence[Any], taken: TensorNames, answers: TensorNames, weights: ExternalWeights
+    ) -> tuple[Any, ExternalWeights, TensorNames]:
+        ways = (zip(map(io_names, graphs), names, strict=True) for names in (taken, answers))
         if any(len({tuple(map(own.index, wanted)) for own, wanted in way}) > 1 for way in ways):
             raise UnstackableError("members that take or give tensors in another order")
         rows = {name: spec.shape for name, spec in zip(taken[0], fold.inputs, strict=True)}
-        made = WeightsApart()
-        whole = stacked(graphs, rows, answers[0], weights.array, made.write)
+        made = ExternalWeights()
+        whole = stack_graphs(graphs, rows, answers[0], weights.array, made.write)
         return whole, made, [answers[0]] * len(graphs)
 
-    return _session_of(join, fold)
+    return _create_fused_model(join, fold)
 
 
-def _session_of(join: Join, fold: Fold) -> Model | None:
+def _create_fused_model(join: Join, fold: FusionGroup) -> Model | None:
     """A session of what `join` makes of their graphs."""
     sessions = [model for model in fold.models if isinstance(model, OnnxModel) and model.takes_rows]
     if len(sessions) < len(fold.models):
         return None
-    if (needed := _ROOM * fold.file_bytes) > (free := available_memory()):
-        log.info("a way to compute a fold is left out: it needs %d MiB, %d are free", needed >> 20, free >> 20)
+    if (needed := _MEMORY_FACTOR * fold.file_bytes) > (free := available_memory()):
+        logger.info("a way to compute a fold is left out: it needs %d MiB, %d are free", needed >> 20, free >> 20)
         return None
     taken, wanted = [model.input_names for model in sessions], [model.output_names for model in sessions]
-    graph, weights, answers = _joined(join, fold.paths, taken, wanted)
+    graph, weights, answers = _read_and_join(join, fold.paths, taken, wanted)
     given = [f"{i}/{name}" for i, names in enumerate(answers) for name in names]
     outputs = fold.outputs_of_all
     own = fold.members[0].model_copy(
@@ -94,13 +94,15 @@ def _session_of(join: Join, fold: Fold) -> Model | None:
     return OnnxModel(own, path, fold.inputs, outputs, fold.device, changed=graph, weights=weights_apart)
 
 
-def _joined(join: Join, paths: Sequence[Path], taken: Names, answers: Names) -> tuple[Any, WeightsApart, Names]:
+def _read_and_join(
+    join: Join, paths: Sequence[Path], taken: TensorNames, answers: TensorNames
+) -> tuple[Any, ExternalWeights, TensorNames]:
     """In a function of its own, so that what was read is forgotten before the session is opened."""
-    weights = WeightsApart()
+    weights = ExternalWeights()
     return join([weights.read(path) for path in paths], taken, answers, weights)
 
 
-def side_by_side(graphs: Sequence[Any], inputs: Sequence[Sequence[str]]) -> Any:
+def merge_graphs(graphs: Sequence[Any], inputs: Sequence[Sequence[str]]) -> Any:
     """One graph of several, whose tensors are called as before behind their place: `0/`, `1/` and so on.
 
     Args:

@@ -10,36 +10,36 @@ from typing import Any
 
 import torch
 
-from ensemble_runtime.members.fold.layers import LAYERS, channels_apart, channels_together
-from ensemble_runtime.members.fold.shapes import SHAPES
-from ensemble_runtime.members.fold.tensors import Folds, aligned, behind, differs
+from ensemble_runtime.members.fold.layers import _LAYER_RULES, _merge_channels, _split_channels
+from ensemble_runtime.members.fold.shapes import _SHAPE_RULES
+from ensemble_runtime.members.fold.tensors import StackedTensor, _align, _has_stacked, _shift_axis
 from ensemble_runtime.members.fold.unstackable import UnstackableError
 
-_ALONG = {
+_AXIS_OPS = {
     "amax", "amin", "argmax", "argmin", "chunk", "cumsum", "flatten", "glu", "log_softmax", "logsumexp", "mean",
     "narrow", "select", "slice", "softmax", "split", "split_with_sizes", "squeeze", "sum", "transpose", "unbind",
     "unflatten", "unsqueeze",
 }  # fmt: skip
 """Operators along axes that they are told."""
-_AXES = {"dim", "dim0", "dim1", "start_dim", "end_dim"}
+_AXIS_ARGUMENTS = {"dim", "dim0", "dim1", "start_dim", "end_dim"}
 """What their schemas call these."""
-_ELEMENTWISE = {
+_ELEMENTWISE_OPS = {
     "__and__", "__or__", "abs", "add", "clamp", "clamp_min", "clone", "cos", "div", "elu", "eq", "erf", "exp", "ge",
     "gelu", "gt", "hardsigmoid", "hardswish", "hardtanh", "le", "leaky_relu", "log", "lt", "masked_fill", "maximum",
     "minimum", "mish", "mul", "ne", "neg", "pow", "reciprocal", "relu", "relu6", "rsqrt", "rsub", "sigmoid", "silu",
     "sin", "softplus", "sqrt", "square", "sub", "tanh", "to", "where",
 }  # fmt: skip
-_AS_IT_IS = {"contiguous", "detach", "dropout", "alias", "feature_dropout"}
+_IDENTITY_OPS = {"contiguous", "detach", "dropout", "alias", "feature_dropout"}
 """Of use where memory or training is concerned."""
-_POOLS = {"adaptive_avg_pool1d", "adaptive_avg_pool2d", "avg_pool1d", "avg_pool2d", "max_pool1d", "max_pool2d"}
+_POOLING_OPS = {"adaptive_avg_pool1d", "adaptive_avg_pool2d", "avg_pool1d", "avg_pool2d", "max_pool1d", "max_pool2d"}
 
 
-def every_member(answer: Any, count: int) -> Sequence[torch.Tensor]:
+def _unstack(answer: Any, count: int) -> Sequence[torch.Tensor]:
     """Each member's tensor."""
-    return answer.all.unbind(0) if isinstance(answer, Folds) else [answer] * count
+    return answer.all.unbind(0) if isinstance(answer, StackedTensor) else [answer] * count
 
 
-def for_all(name: str, arguments: Sequence[str], schema: Any) -> Callable[[list[Any]], Any]:
+def _stacked_operator(name: str, arguments: Sequence[str], schema: Any) -> Callable[[list[Any]], Any]:
     """An operator that computes what all members share, or for each what it has its own of.
 
     Raises:
@@ -58,67 +58,69 @@ def for_all(name: str, arguments: Sequence[str], schema: Any) -> Callable[[list[
     numbers = ["Tensor" not in str(argument.type) for argument in schema.arguments]
 
     def call(given: Sequence[Any]) -> Any:
-        given = [_number(value) if fixed else value for value, fixed in zip(given, numbers, strict=True)]
+        given = [_to_scalar(value) if fixed else value for value, fixed in zip(given, numbers, strict=True)]
         return overload(*given[:count], **dict(zip(named, given[count:], strict=True)))
 
     def compute(given: list[Any]) -> Any:
-        if not any(map(differs, given)):
-            return _SIZED[plain](*given) if plain in _SIZED else call(given)
+        if not any(map(_has_stacked, given)):
+            return _SIZE_TRACING_OPS[plain](*given) if plain in _SIZE_TRACING_OPS else call(given)
         if plain in _RULES:
             return _RULES[plain](*given)
-        if plain in _AS_IT_IS:
+        if plain in _IDENTITY_OPS:
             return given[0]
-        if plain in _ELEMENTWISE:
-            if any(fixed and isinstance(value, Folds) for value, fixed in zip(given, numbers, strict=True)):
-                first, *others = aligned(given)  # what takes a number has a sibling that takes a tensor of them
-                return Folds(packet(first, **dict(zip(arguments[1:], others, strict=True))))
-            return Folds(call(aligned(given)))
-        if plain in _ALONG and isinstance(given[0], Folds):
-            return _along(call, arguments, given)
-        if plain in _POOLS:
-            return channels_apart(call([channels_together(given[0]), *given[1:]]), given[0])
+        if plain in _ELEMENTWISE_OPS:
+            if any(fixed and isinstance(value, StackedTensor) for value, fixed in zip(given, numbers, strict=True)):
+                first, *others = _align(given)  # what takes a number has a sibling that takes a tensor of them
+                return StackedTensor(packet(first, **dict(zip(arguments[1:], others, strict=True))))
+            return StackedTensor(call(_align(given)))
+        if plain in _AXIS_OPS and isinstance(given[0], StackedTensor):
+            return _call_along_axes(call, arguments, given)
+        if plain in _POOLING_OPS:
+            return _split_channels(call([_merge_channels(given[0]), *given[1:]]), given[0])
         raise UnstackableError(plain)
 
     return compute
 
 
-def _number(value: Any) -> Any:
+def _to_scalar(value: Any) -> Any:
     """A size as a trace has it; whoever traces sees to it that it is the same whatever the rows."""
     if isinstance(value, list):
-        return list(map(_number, value))
+        return list(map(_to_scalar, value))
     return value.item() if isinstance(value, torch.Tensor) else value
 
 
 def _size(given: Sequence[Any]) -> Any:
     tensor, axis = given
-    return tensor.all.size(behind(axis)) if isinstance(tensor, Folds) else tensor.size(axis)
+    return tensor.all.size(_shift_axis(axis)) if isinstance(tensor, StackedTensor) else tensor.size(axis)
 
 
-def _along(call: Callable[[Sequence[Any]], Any], arguments: Sequence[str], given: Sequence[Any]) -> Any:
-    if not _AXES & set(arguments):
+def _call_along_axes(call: Callable[[Sequence[Any]], Any], arguments: Sequence[str], given: Sequence[Any]) -> Any:
+    if not _AXIS_ARGUMENTS & set(arguments):
         raise UnstackableError("an operator over all axes")
-    moved = (behind(value) if name in _AXES else value for name, value in zip(arguments, given, strict=True))
-    found = call([value.all if isinstance(value, Folds) else value for value in moved])
-    return list(map(Folds, found)) if isinstance(found, list | tuple) else Folds(found)
+    moved = (
+        _shift_axis(value) if name in _AXIS_ARGUMENTS else value for name, value in zip(arguments, given, strict=True)
+    )
+    found = call([value.all if isinstance(value, StackedTensor) else value for value in moved])
+    return list(map(StackedTensor, found)) if isinstance(found, list | tuple) else StackedTensor(found)
 
 
-_TYPES: Mapping[int, torch.dtype] = {
+_DTYPES: Mapping[int, torch.dtype] = {
     3: torch.int32, 4: torch.int64, 5: torch.float16, 6: torch.float32, 7: torch.float64, 11: torch.bool,
     15: torch.bfloat16,
 }  # fmt: skip
 
 
-def _type(kind: int | None) -> torch.dtype | None:
+def _dtype(kind: int | None) -> torch.dtype | None:
     """A datatype by TorchScript's number."""
-    return None if kind is None else _TYPES[kind]
+    return None if kind is None else _DTYPES[kind]
 
 
-_RULES: Mapping[str, Callable[..., Any]] = {**LAYERS, **SHAPES}
-_SIZED: Mapping[str, Callable[..., Any]] = {
-    "arange": lambda *given: torch.arange(*given[:-4], dtype=_type(given[-4]), device=given[-2]),
+_RULES: Mapping[str, Callable[..., Any]] = {**_LAYER_RULES, **_SHAPE_RULES}
+_SIZE_TRACING_OPS: Mapping[str, Callable[..., Any]] = {
+    "arange": lambda *given: torch.arange(*given[:-4], dtype=_dtype(given[-4]), device=given[-2]),
     "view": lambda x, sizes: x.view(sizes),
     "reshape": lambda x, sizes: x.reshape(sizes),
     "expand": lambda x, sizes, *_: x.expand(sizes),
-    "zeros": lambda sizes, kind=None, _=None, device=None, *__: torch.zeros(sizes, dtype=_type(kind), device=device),
+    "zeros": lambda sizes, kind=None, _=None, device=None, *__: torch.zeros(sizes, dtype=_dtype(kind), device=device),
 }
 """Given sizes that a trace has to follow, which is only done by these ways to call them."""

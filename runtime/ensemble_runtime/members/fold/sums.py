@@ -9,21 +9,21 @@ from ensemble_runtime.members.checks import find_non_finite_rows
 from ensemble_runtime.members.model import Array
 from ensemble_runtime.members.shared_rows import Rows
 
-Terms = tuple[tuple[int, float], ...]
+SumTerms = tuple[tuple[int, float], ...]
 """Places among the tensors of all members, in the order in which they are added, each with its share."""
 
 
 @dataclass(frozen=True, slots=True)
-class FoldSums:
+class FusedSums:
     """The sums of a fold and the tables that they go to, one for each output of the ensemble."""
 
-    terms: Sequence[Terms]
+    terms: Sequence[SumTerms]
     tables: Sequence[Array]
     """(rows, *shape) of each output."""
 
     def add_up(self, rows: Rows, answers: Sequence[Array]) -> bool:
         """Write the sums of what all members answer; see `put`."""
-        return self.put(rows, [added_up(answers, terms) for terms in self.terms])
+        return self.put(rows, [weighted_sum(answers, terms) for terms in self.terms])
 
     def put(self, rows: Rows, sums: Sequence[Array]) -> bool:
         """Write sums; returns whether they are numbers, as they are if all that was added is."""
@@ -32,7 +32,7 @@ class FoldSums:
         return find_non_finite_rows(sums) is None
 
 
-def added_up(answers: Sequence[Array], terms: Terms) -> Array:
+def weighted_sum(answers: Sequence[Array], terms: SumTerms) -> Array:
     """The sum of tensors, each times its share: number by number what the combiner would make of them."""
     (first, share), *others = terms
     total: Array = answers[first] * share

@@ -12,7 +12,7 @@ from ensemble_runtime.members.fold.unstackable import UnstackableError
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Folds:
+class StackedTensor:
     """A tensor of each member, along a first axis of their own."""
 
     all: torch.Tensor
@@ -23,45 +23,50 @@ class Folds:
         return int(self.all.dim()) - 1
 
 
-def differs(given: Any) -> bool:
+def _has_stacked(given: Any) -> bool:
     """Whether members have their own of it, or of a part."""
-    return isinstance(given, Folds) or (isinstance(given, list | tuple) and any(map(differs, given)))
+    return isinstance(given, StackedTensor) or (isinstance(given, list | tuple) and any(map(_has_stacked, given)))
 
 
-def behind(axis: Any) -> Any:
+def _shift_axis(axis: Any) -> Any:
     """An axis of each member's tensor as one of them all; from the end it is the same."""
     if axis is None:
         raise UnstackableError("an operator over all axes")
     if isinstance(axis, list):
-        return list(map(behind, axis))
+        return list(map(_shift_axis, axis))
     return axis + 1 if axis >= 0 else axis
 
 
-def aligned(given: Sequence[Any]) -> list[Any]:
+def _align(given: Sequence[Any]) -> list[Any]:
     """Tensors whose axes are matched from the end, with the members' in front of them all."""
-    rank, kind = max(rank_of(value) for value in given), _kind(given)
-    return [with_rank(_like_others(value, kind), rank) if isinstance(value, Folds) else value for value in given]
+    rank, kind = max(_rank(value) for value in given), _float_dtype(given)
+    return [
+        _expand_rank(_promote_scalar(value, kind), rank) if isinstance(value, StackedTensor) else value
+        for value in given
+    ]
 
 
-def _kind(given: Sequence[Any]) -> torch.dtype | None:
+def _float_dtype(given: Sequence[Any]) -> torch.dtype | None:
     """The floating-point type of what has axes."""
-    tensors = (value.all if isinstance(value, Folds) else value for value in given if rank_of(value))
+    tensors = (value.all if isinstance(value, StackedTensor) else value for value in given if _rank(value))
     return next((tensor.dtype for tensor in tensors if tensor.is_floating_point()), None)
 
 
-def _like_others(value: Folds, kind: torch.dtype | None) -> Folds:
+def _promote_scalar(value: StackedTensor, kind: torch.dtype | None) -> StackedTensor:
     """A number of each member has the type of the tensor that it meets, as a number of all has."""
-    return value if value.rank or kind is None or not value.all.is_floating_point() else Folds(value.all.to(kind))
+    return (
+        value if value.rank or kind is None or not value.all.is_floating_point() else StackedTensor(value.all.to(kind))
+    )
 
 
-def rank_of(value: Any) -> int:
+def _rank(value: Any) -> int:
     """Axes of a tensor, or of each member's."""
-    if isinstance(value, Folds):
+    if isinstance(value, StackedTensor):
         return value.rank
     return int(value.dim()) if isinstance(value, torch.Tensor) else 0
 
 
-def with_rank(value: Folds, rank: int) -> torch.Tensor:
+def _expand_rank(value: StackedTensor, rank: int) -> torch.Tensor:
     """With axes of length 1 between the members' and their own."""
     found = value.all
     for _ in range(rank - value.rank):
@@ -69,9 +74,9 @@ def with_rank(value: Folds, rank: int) -> torch.Tensor:
     return found
 
 
-def stacked(value: Any, like: Folds) -> torch.Tensor:
+def _as_stacked(value: Any, like: StackedTensor) -> torch.Tensor:
     """Each member's, also of what they share."""
-    if isinstance(value, Folds):
+    if isinstance(value, StackedTensor):
         return value.all
     found: torch.Tensor = value.unsqueeze(0).expand(like.all.shape[0], *[-1] * value.dim())
     return found

@@ -9,20 +9,20 @@ from typing import Any
 import torch
 
 from ensemble_runtime.config import Member, Precision
-from ensemble_runtime.members.fold.fold import Fold
-from ensemble_runtime.members.fold.folded import LIGHT_BYTES, OpenWay
-from ensemble_runtime.members.fold.stacked import Stacked
+from ensemble_runtime.members.fold.fold import FusionGroup
+from ensemble_runtime.members.fold.folded import MAX_SMALL_GROUP_BYTES, OpenWay
+from ensemble_runtime.members.fold.stacked import StackedModule
 from ensemble_runtime.members.model import Model
-from ensemble_runtime.members.torch_graph import frozen, optimised, quiet
-from ensemble_runtime.members.torch_layout import laid_out
-from ensemble_runtime.members.torch_model import TorchModel, script_of
-from ensemble_runtime.members.torch_tf32 import on_gpu
-from ensemble_runtime.members.torch_traces import made_here
+from ensemble_runtime.members.torch_graph import freeze_module, optimize_for_cpu, suppress_warnings
+from ensemble_runtime.members.torch_layout import optimize_convolutions
+from ensemble_runtime.members.torch_model import TorchModel, load_as_script
+from ensemble_runtime.members.torch_tf32 import with_tf32
+from ensemble_runtime.members.torch_traces import retarget_trace
 
-_CORES = torch.device("cpu")
+_CPU = torch.device("cpu")
 
 
-def in_one_module(fold: Fold) -> Model | None:
+def in_one_module(fold: FusionGroup) -> Model | None:
     """A module of all models; None comes back where one is more than a module, or takes its inputs otherwise.
 
     Raises:
@@ -31,72 +31,74 @@ def in_one_module(fold: Fold) -> Model | None:
     modules = [model for model in fold.models if isinstance(model, TorchModel)]
     if len(modules) < len(fold.models) or len({model.way_in for model in modules}) > 1:
         return None
-    first, scripts = modules[0], _scripts(fold, modules[0].device)
+    first, scripts = modules[0], _load_scripts(fold, modules[0].device)
     if len(set(fold.paths)) < len(fold.paths):
-        _tell_apart(scripts)
-    if all(map(_answers_a_tensor, scripts)):
-        traced = _traced(scripts, first)
-        return first.beside(_compiled(traced, first, fold.members[0]), _unnamed(fold), fold.outputs_of_all)
-    return first.beside(_in_turn(modules), _unnamed(fold), fold.outputs_of_all)
+        _perturb_weights(scripts)
+    if all(map(_returns_tensor, scripts)):
+        traced = _trace_merged(scripts, first)
+        return first.beside(_optimize(traced, first, fold.members[0]), _positional_member(fold), fold.outputs_of_all)
+    return first.beside(_call_sequentially(modules), _positional_member(fold), fold.outputs_of_all)
 
 
-def with_common_operators(fold: Fold) -> Model | None:
+def with_common_operators(fold: FusionGroup) -> Model | None:
     """A module in which each operator computes for all members; see `in_one_module`."""
     first = fold.models[0]
     if not isinstance(first, TorchModel) or not all(spec.fixed for spec in (*fold.inputs, *fold.outputs)):
         return None  # a graph that was traced may know the lengths that it saw alone
-    if first.device.type == "cpu" and fold.file_bytes > LIGHT_BYTES:
+    if first.device.type == "cpu" and fold.file_bytes > MAX_SMALL_GROUP_BYTES:
         return None  # it would wait for its weights, and not for its operators
-    together = Stacked(_scripts(fold), first.places, first.device)
-    with quiet(), torch.inference_mode():
+    together = StackedModule(_load_scripts(fold), first.places, first.device)
+    with suppress_warnings(), torch.inference_mode():
         traced = torch.jit.trace(together.eval(), first.example(), check_trace=False)
-    return first.beside(_compiled(traced, first, fold.members[0]), _unnamed(fold), fold.outputs_of_all)
+    return first.beside(_optimize(traced, first, fold.members[0]), _positional_member(fold), fold.outputs_of_all)
 
 
-def in_onnx_runtime(fold: Fold) -> list[OpenWay]:
+def in_onnx_runtime(fold: FusionGroup) -> list[OpenWay]:
     """What opens sessions of ONNX Runtime that compute them all on cores."""
     first = fold.models[0]
     if not isinstance(first, TorchModel) or first.device.type != "cpu" or first.precision is not torch.float32:
         return []
-    if fold.file_bytes > LIGHT_BYTES:
+    if fold.file_bytes > MAX_SMALL_GROUP_BYTES:
         return []
-    from ensemble_runtime.members.fold.onnx_fold import side_by_side  # here: members on a GPU do without
-    from ensemble_runtime.members.fold.stacked_onnx.graph import stacked
+    from ensemble_runtime.members.fold.onnx_fold import merge_graphs  # here: members on a GPU do without
+    from ensemble_runtime.members.fold.stacked_onnx.graph import stack_graphs
     from ensemble_runtime.members.onnx_graph import constants_to_initializers
-    from ensemble_runtime.members.torch_to_onnx import Exported, Session, exported
+    from ensemble_runtime.members.torch_to_onnx import ExportedGraph, OnnxSession, export_to_onnx
 
     @cache
-    def graphs() -> list[Exported | None]:
-        return [exported(script, first.example(), first.variable_axes()) for script in _scripts(fold)]
+    def graphs() -> list[ExportedGraph | None]:
+        return [export_to_onnx(script, first.example(), first.variable_axes()) for script in _load_scripts(fold)]
 
-    def session(join: Callable[[list[Any], Exported, list[str]], Any]) -> Model | None:
+    def session(join: Callable[[list[Any], ExportedGraph, list[str]], Any]) -> Model | None:
         found = [each for each in graphs() if each is not None]
         if len(found) < len(fold.members):
             return None
         wanted = [found[0].outputs[place] for place in first.places]
         whole = join([constants_to_initializers(each.model) for each in found], found[0], wanted)
         answers = [f"{i}/{name}" for i in range(len(found)) for name in wanted]
-        graph = Exported(whole.SerializeToString(), [f"0/{name}" for name in found[0].inputs], answers)
-        return first.beside(Session(graph, fold.device), _unnamed(fold), fold.outputs_of_all)
+        graph = ExportedGraph(whole.SerializeToString(), [f"0/{name}" for name in found[0].inputs], answers)
+        return first.beside(OnnxSession(graph, fold.device), _positional_member(fold), fold.outputs_of_all)
 
     rows = [fold.inputs[place].shape for place in first.way_in[0]]
     return [
-        partial(session, lambda all_, one, _: side_by_side(all_, [one.inputs] * len(all_))),
-        partial(session, lambda all_, one, wanted: stacked(all_, dict(zip(one.inputs, rows, strict=True)), wanted)),
+        partial(session, lambda all_, one, _: merge_graphs(all_, [one.inputs] * len(all_))),
+        partial(
+            session, lambda all_, one, wanted: stack_graphs(all_, dict(zip(one.inputs, rows, strict=True)), wanted)
+        ),
     ]
 
 
-def _scripts(fold: Fold, device: torch.device = _CORES) -> list[torch.jit.ScriptModule]:
+def _load_scripts(fold: FusionGroup, device: torch.device = _CPU) -> list[torch.jit.ScriptModule]:
     files = zip(fold.members, fold.paths, strict=True)
-    return [script_of(member, path, fold.inputs, device) for member, path in files]
+    return [load_as_script(member, path, fold.inputs, device) for member, path in files]
 
 
-def _unnamed(fold: Fold) -> Member:
+def _positional_member(fold: FusionGroup) -> Member:
     """The first member: what one model of all answers is told by its place."""
     return fold.members[0].model_copy(update={"outputs": {}})
 
 
-def _tell_apart(copies: Sequence[torch.jit.ScriptModule]) -> None:
+def _perturb_weights(copies: Sequence[torch.jit.ScriptModule]) -> None:
     """Change the weights of copies in their last digits.
 
     torch computes but once what is the same, and what copies of a member cost is to hold for others.
@@ -107,31 +109,31 @@ def _tell_apart(copies: Sequence[torch.jit.ScriptModule]) -> None:
                 weight.mul_(1 + 2 * i * torch.finfo(weight.dtype).eps)
 
 
-def _in_turn(modules: Sequence[TorchModel]) -> Callable[..., Any]:
+def _call_sequentially(modules: Sequence[TorchModel]) -> Callable[..., Any]:
     def compute(*inputs: torch.Tensor) -> Any:
         return tuple(tensor for model in modules for tensor in model.tensors(*inputs))
 
     return compute
 
 
-def _compiled(traced: torch.jit.ScriptModule, first: TorchModel, member: Member) -> Callable[..., Any]:
+def _optimize(traced: torch.jit.ScriptModule, first: TorchModel, member: Member) -> Callable[..., Any]:
     """For the device of the members."""
-    traced = made_here(traced, first.device, first.precision)
+    traced = retarget_trace(traced, first.device, first.precision)
     if first.device.type == "cpu":
-        compute: Callable[..., Any] = optimised(traced, first.precision)
+        compute: Callable[..., Any] = optimize_for_cpu(traced, first.precision)
         return compute
     tf32 = member.precision is not Precision.FP32_STRICT
     half = first.precision is not torch.float32
-    return on_gpu(laid_out(traced, channels_last=half or tf32) or frozen(traced), tf32=tf32)
+    return with_tf32(optimize_convolutions(traced, channels_last=half or tf32) or freeze_module(traced), tf32=tf32)
 
 
-def _traced(scripts: Sequence[torch.jit.ScriptModule], first: TorchModel) -> torch.jit.ScriptModule:
+def _trace_merged(scripts: Sequence[torch.jit.ScriptModule], first: TorchModel) -> torch.jit.ScriptModule:
     """One module of all; a part that is TorchScript is taken over as it is, with all that depends on its input."""
-    with quiet():
-        return torch.jit.trace(_SideBySide(scripts).eval(), first.example(), check_trace=False)
+    with suppress_warnings():
+        return torch.jit.trace(_MergedModule(scripts).eval(), first.example(), check_trace=False)
 
 
-class _SideBySide(torch.nn.Module):  # type: ignore[misc]  # torch has no types here
+class _MergedModule(torch.nn.Module):  # type: ignore[misc]  # torch has no types here
     """Modules that take the same inputs."""
 
     def __init__(self, parts: Sequence[torch.jit.ScriptModule]) -> None:
@@ -142,5 +144,5 @@ class _SideBySide(torch.nn.Module):  # type: ignore[misc]  # torch has no types 
         return tuple(part(*inputs) for part in self.parts)
 
 
-def _answers_a_tensor(script: torch.jit.ScriptModule) -> bool:
+def _returns_tensor(script: torch.jit.ScriptModule) -> bool:
     return [str(found.type) for found in script.forward.schema.returns] == ["Tensor"]

@@ -16,11 +16,11 @@ from onnx import TensorProto, helper, numpy_helper
 from ensemble_runtime.members.model import Array
 from ensemble_runtime.members.onnx_graph import read_graph_with_weights
 
-_LARGE = 2**16
+_MIN_EXTERNAL_BYTES = 2**16
 """Bytes; sizes and axes, which ONNX Runtime has to know early, are smaller."""
 
 
-class WeightsApart:
+class ExternalWeights:
     """The large weights of one graph, or of several."""
 
     def __init__(self) -> None:
@@ -37,7 +37,9 @@ class WeightsApart:
         model = read_graph_with_weights(path)
         for tensor in model.graph.initializer:
             content = np.frombuffer(tensor.raw_data, np.uint8)
-            if content.nbytes >= _LARGE and content.nbytes == _bytes(tensor):  # else several numbers share a byte
+            if content.nbytes >= _MIN_EXTERNAL_BYTES and content.nbytes == _tensor_bytes(
+                tensor
+            ):  # else several numbers share a byte
                 tensor.ClearField("raw_data")
                 self._take(tensor, content)
         light = type(model)()
@@ -55,7 +57,7 @@ class WeightsApart:
 
     def write(self, tensor: Any, name: str, content: Array) -> None:
         """Make a graph's tensor the one of a name and a content."""
-        if content.nbytes < _LARGE:
+        if content.nbytes < _MIN_EXTERNAL_BYTES:
             tensor.CopyFrom(numpy_helper.from_array(content, name))
             return
         tensor.name, tensor.data_type = name, helper.np_dtype_to_tensor_dtype(content.dtype)
@@ -70,6 +72,6 @@ class WeightsApart:
             tensor.external_data.add(key=key, value=value)
 
 
-def _bytes(tensor: Any) -> int:
+def _tensor_bytes(tensor: Any) -> int:
     size = int(helper.tensor_dtype_to_np_dtype(tensor.data_type).itemsize)
     return size * math.prod(map(int, tensor.dims))

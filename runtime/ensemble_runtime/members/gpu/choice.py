@@ -20,21 +20,21 @@ from ensemble_runtime.config import IN_FLIGHT, Member, ModelFormat, Precision, T
 from ensemble_runtime.devices.cuda import CudaError, Stream
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.members.checks import classify_error, random_rows, summarize_error
-from ensemble_runtime.members.gpu.memory import DeviceRows, Uploads
-from ensemble_runtime.members.gpu.overlapped import Overlapped, Program, sizes
-from ensemble_runtime.members.gpu.way import Plain, Way
+from ensemble_runtime.members.gpu.memory import DeviceInputs, DeviceRows
+from ensemble_runtime.members.gpu.overlapped import StreamExecutor, StreamProgram, padded_sizes
+from ensemble_runtime.members.gpu.way import BatchExecutor, SyncExecutor
 from ensemble_runtime.members.model import Array
 from ensemble_runtime.members.rows import BatchAdapter, Rows, allocate_shared_table
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 _LENGTH = 1
-_LOOKS = 5
+_SAMPLES = 5
 TOLERANCE = {Precision.FP32_STRICT: 1e-3, Precision.FP32: 1e-2, Precision.FP16: 5e-2, Precision.BF16: 5e-2}
 """Tolerances relative to the largest number: another batch size may use another algorithm, or TF32."""
 
 
-class Compiler(Protocol):
+class StreamCompiler(Protocol):
     """Makes programs of a model."""
 
     def runs(
@@ -47,10 +47,10 @@ class Compiler(Protocol):
         """
 
 
-class Compiled:
+class StreamModel:
     """A model on a device in a stream of its own, as CUDA graphs or operator by operator."""
 
-    def __init__(self, member: Member, adapter: BatchAdapter, uploads: Uploads, *, graphs: bool) -> None:
+    def __init__(self, member: Member, adapter: BatchAdapter, uploads: DeviceInputs, *, graphs: bool) -> None:
         """Between the tables of an adapter.
 
         Raises:
@@ -61,7 +61,7 @@ class Compiled:
         assert library is not None, "asked before"
         self._compiler = library(self._stream, graphs=graphs, terms=adapter.sums.terms if adapter.sums else ())
 
-    def way(self, steps: Sequence[int]) -> Overlapped:
+    def way(self, steps: Sequence[int]) -> StreamExecutor:
         """The way of batches that are filled up to one of these sizes."""
         cuda, largest = self._uploads.cuda, steps[-1]
         given, answered = (
@@ -71,13 +71,13 @@ class Compiled:
         for rows in (*given, *answered):
             self._stream.clear(rows.at(0), largest * rows.row_bytes)
         self._stream.finish()
-        program = Program(self._stream, given, answered, steps, self._compiler.runs(given, answered, steps))
-        return Overlapped(self._uploads, program, self._adapter)
+        program = StreamProgram(self._stream, given, answered, steps, self._compiler.runs(given, answered, steps))
+        return StreamExecutor(self._uploads, program, self._adapter)
 
 
-def quickest(
-    member: Member, inputs: Sequence[TensorSpec], adapter: BatchAdapter, largest: int, uploads: Uploads
-) -> Way:
+def select_executor(
+    member: Member, inputs: Sequence[TensorSpec], adapter: BatchAdapter, largest: int, uploads: DeviceInputs
+) -> BatchExecutor:
     """The way of a member whose model has been warmed up. The thread that calls this has to be the one that computes.
 
     Args:
@@ -91,7 +91,7 @@ def quickest(
         EnsembleError: The model fails on its own by now, as where others have taken the memory since.
     """
     if not compilable(member, adapter):
-        return Plain(adapter)
+        return SyncExecutor(adapter)
     uploads.cuda.enter()  # else only a thread that torch has used knows the device
     try:
         return _looked_for(member, inputs, adapter, largest, uploads)
@@ -104,28 +104,28 @@ def quickest(
 
 
 def _looked_for(
-    member: Member, inputs: Sequence[TensorSpec], adapter: BatchAdapter, largest: int, uploads: Uploads
-) -> Way:
-    trial = Trial(inputs, adapter, largest, uploads, TOLERANCE[member.precision])
+    member: Member, inputs: Sequence[TensorSpec], adapter: BatchAdapter, largest: int, uploads: DeviceInputs
+) -> BatchExecutor:
+    trial = ExecutorBenchmark(inputs, adapter, largest, uploads, TOLERANCE[member.precision])
     found = _tried(member, trial, graphs=True) or _tried(member, trial, graphs=False)
     if found is not None and found[1] < trial.alone:
         return found[0]
     reopen_model(adapter)
     trial.compute()
-    return Plain(adapter)
+    return SyncExecutor(adapter)
 
 
-def _tried(member: Member, trial: Trial, *, graphs: bool) -> tuple[Overlapped, float] | None:
+def _tried(member: Member, trial: ExecutorBenchmark, *, graphs: bool) -> tuple[StreamExecutor, float] | None:
     """A way with the seconds that a batch takes, if it answers as the model does. One that does not has gone then."""
     what = "as CUDA graphs" if graphs else "operator by operator"
     try:
-        way = Compiled(member, trial.adapter, trial.uploads, graphs=graphs).way(sizes(trial.largest))
+        way = StreamModel(member, trial.adapter, trial.uploads, graphs=graphs).way(padded_sizes(trial.largest))
         seconds = trial.seconds(way)
     except Exception as error:  # whatever the libraries raise; the model itself has been warmed up
         trial.settle()
-        log.info("member '%s' is not computed %s: %s", member.name, what, summarize_error(error))
+        logger.info("member '%s' is not computed %s: %s", member.name, what, summarize_error(error))
         return None
-    log.info("member '%s' %s: %.3g ms a batch, %.3g by itself", member.name, what, 1e3 * seconds, 1e3 * trial.alone)
+    logger.info("member '%s' %s: %.3g ms a batch, %.3g by itself", member.name, what, 1e3 * seconds, 1e3 * trial.alone)
     return way, seconds
 
 
@@ -134,18 +134,18 @@ def compilable(member: Member, adapter: BatchAdapter) -> bool:
     return _library(member, adapter) is not None
 
 
-def _library(member: Member, adapter: BatchAdapter) -> Callable[..., Compiler] | None:
+def _library(member: Member, adapter: BatchAdapter) -> Callable[..., StreamCompiler] | None:
     """What makes a compiler."""
     model = adapter.model
     if member.model.format is ModelFormat.ONNX:
-        from ensemble_runtime.members.gpu.onnx_runs import OnnxRuns  # here: members of other formats do without
+        from ensemble_runtime.members.gpu.onnx_runs import OnnxCompiler  # here: members of other formats do without
         from ensemble_runtime.members.onnx_model import OnnxModel
 
-        return partial(OnnxRuns, model) if isinstance(model, OnnxModel) and model.takes_rows else None
-    from ensemble_runtime.members.gpu.torch_runs import TorchRuns
+        return partial(OnnxCompiler, model) if isinstance(model, OnnxModel) and model.takes_rows else None
+    from ensemble_runtime.members.gpu.torch_runs import TorchCompiler
     from ensemble_runtime.members.torch_model import TorchModel
 
-    return partial(TorchRuns, model) if isinstance(model, TorchModel) else None
+    return partial(TorchCompiler, model) if isinstance(model, TorchModel) else None
 
 
 def reopen_model(adapter: BatchAdapter) -> None:
@@ -154,11 +154,11 @@ def reopen_model(adapter: BatchAdapter) -> None:
         adapter.model.reopen()
 
 
-class Trial:
+class ExecutorBenchmark:
     """Made-up batches: what the model answers by itself, and how soon."""
 
     def __init__(
-        self, inputs: Sequence[TensorSpec], adapter: BatchAdapter, largest: int, uploads: Uploads, tolerance: float
+        self, inputs: Sequence[TensorSpec], adapter: BatchAdapter, largest: int, uploads: DeviceInputs, tolerance: float
     ) -> None:
         """Have the adapter's model compute some.
 
@@ -179,7 +179,7 @@ class Trial:
             sums = replace(sums, tables=[np.zeros((rows, *x.shape[1:]), x.dtype) for x in sums.tables])
         self._made_up = replace(adapter, inputs=given, outputs=answers, sums=sums)
         self._answers = self._made_up.written
-        self._brought = Uploads(uploads.cuda, given)
+        self._brought = DeviceInputs(uploads.cuda, given)
         self._turn = 0
         random = np.random.default_rng(0)
         for table, spec in zip(given, inputs, strict=True):
@@ -188,7 +188,7 @@ class Trial:
         for batch in self._batches():
             self._made_up.compute(batch)
             self._expected.append([table[batch] for table in self._answers])
-        self.alone = self._seconds(Plain(self._made_up))
+        self.alone = self._seconds(SyncExecutor(self._made_up))
         """Seconds of a batch that the model computes by itself."""
 
     def settle(self) -> None:
@@ -200,7 +200,7 @@ class Trial:
         """Have the model compute a batch by itself."""
         self._made_up.compute(slice(0, self.largest))
 
-    def seconds(self, way: Way) -> float:
+    def seconds(self, way: BatchExecutor) -> float:
         """Of a batch among others that way.
 
         Raises:
@@ -210,7 +210,7 @@ class Trial:
         for batch, expected in zip(self._batches(), self._expected, strict=True):
             tried.begin(batch, self._next_requests(batch))()()
             for right, table in zip(expected, self._answers, strict=True):
-                if not _close(table[batch], right, self._tolerance):
+                if not _is_close(table[batch], right, self._tolerance):
                     raise ValueError("its answers differ then")
         return self._seconds(tried)
 
@@ -229,7 +229,7 @@ class Trial:
         self._requests += 1
         return np.full(rows.stop - rows.start if isinstance(rows, slice) else len(rows), self._requests)
 
-    def _seconds(self, way: Way) -> float:
+    def _seconds(self, way: BatchExecutor) -> float:
         batches = [slice(i * self.largest, (i + 1) * self.largest) for i in range(IN_FLIGHT)]
 
         def look() -> float:
@@ -239,10 +239,10 @@ class Trial:
                 finish()
             return (time.perf_counter() - begin) / IN_FLIGHT
 
-        return median(look() for _ in range(_LOOKS))
+        return median(look() for _ in range(_SAMPLES))
 
 
-def _close(found: Array, expected: Array, tolerance: float) -> bool:
+def _is_close(found: Array, expected: Array, tolerance: float) -> bool:
     if expected.dtype.kind != "f":
         return bool((found == expected).mean() >= 1 - tolerance)
     scale = float(np.abs(expected).max(initial=0))

@@ -15,50 +15,52 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import Member, TensorSpec
 from ensemble_runtime.members.checks import summarize_error, warm_up
-from ensemble_runtime.members.fold.folded import OpenWay, trial_sizes
-from ensemble_runtime.members.gpu.choice import TOLERANCE, Trial, quickest
-from ensemble_runtime.members.gpu.memory import Uploads
-from ensemble_runtime.members.gpu.threads import InThread, computing_thread
-from ensemble_runtime.members.gpu.way import Finish, Queue, Requests, Way
+from ensemble_runtime.members.fold.folded import OpenWay, tuning_batch_sizes
+from ensemble_runtime.members.gpu.choice import TOLERANCE, ExecutorBenchmark, select_executor
+from ensemble_runtime.members.gpu.memory import DeviceInputs
+from ensemble_runtime.members.gpu.threads import ThreadBoundModel, create_compute_thread
+from ensemble_runtime.members.gpu.way import BatchExecutor, FinishBatch, LaunchBatch, RequestIds
 from ensemble_runtime.members.model import Array, Model
 from ensemble_runtime.members.rows import BatchAdapter, Rows
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 _QUICK = 1.02
 """As one model they compute where no size of a batch takes longer than so many times what it takes side by side."""
 
-Bad = NDArray[np.bool_] | None
+BadRows = NDArray[np.bool_] | None
 
 
-class SideBySide:
+class ConcurrentExecutor:
     """The way of members of which each goes its own, in a thread of its own; their rows cross once."""
 
-    def __init__(self, ways: Sequence[Way], threads: Sequence[ThreadPoolExecutor], adapter: BatchAdapter) -> None:
+    def __init__(
+        self, ways: Sequence[BatchExecutor], threads: Sequence[ThreadPoolExecutor], adapter: BatchAdapter
+    ) -> None:
         """In the members' order; each way was found in its thread, and leads to its part of the adapter's tables."""
         self._ways, self._threads, self._adapter = ways, threads, adapter
 
-    def through(self, adapter: BatchAdapter, uploads: Uploads) -> SideBySide:
+    def through(self, adapter: BatchAdapter, uploads: DeviceInputs) -> ConcurrentExecutor:
         """See `Way.through`."""
-        parts = _of_each(adapter, len(self._ways))
+        parts = _split_adapter(adapter, len(self._ways))
         ways = [way.through(part, uploads) for way, part in zip(self._ways, parts, strict=True)]
-        return SideBySide(ways, self._threads, adapter)
+        return ConcurrentExecutor(ways, self._threads, adapter)
 
-    def begin(self, rows: Rows, requests: Requests, *, individually: bool = True) -> Queue:
+    def begin(self, rows: Rows, requests: RequestIds, *, individually: bool = True) -> LaunchBatch:
         """See `Way.begin`. What each member answers is written in any case: nobody else has it to add it up."""
-        begun: list[Queue] = []
+        begun: list[LaunchBatch] = []
         try:
             for way in self._ways:
                 begun.append(way.begin(rows, requests))
         except BaseException:
-            _see_through(queue() for queue in begun)  # they have taken room that others wait for
+            _finish_all(queue() for queue in begun)  # they have taken room that others wait for
             raise
 
-        def compute() -> Finish:
+        def compute() -> FinishBatch:
             queued = [thread.submit(queue) for thread, queue in zip(self._threads, begun, strict=True)]
 
-            def finish() -> Bad:
-                bad = _see_through(found.result for found in queued)
+            def finish() -> BadRows:
+                bad = _finish_all(found.result for found in queued)
                 self._adapter.add_up(rows)
                 return bad
 
@@ -67,9 +69,9 @@ class SideBySide:
         return compute
 
 
-def _see_through(steps: Iterable[Callable[[], Finish | Bad]]) -> Bad:
+def _finish_all(steps: Iterable[Callable[[], FinishBatch | BadRows]]) -> BadRows:
     """Take what is left of each member's batch to its end; raises what the first of them does, but only then."""
-    found: list[Bad] = []
+    found: list[BadRows] = []
     errors: list[Exception] = []
     for step in steps:
         try:
@@ -83,7 +85,7 @@ def _see_through(steps: Iterable[Callable[[], Finish | Bad]]) -> Bad:
     return reduce(np.logical_or, unsound) if unsound else None
 
 
-class FoldOnGpu:
+class GpuFusedModel:
     """The members of a cell: a model that answers what they answer one behind the other."""
 
     def __init__(self, members: Sequence[Member], models: Sequence[Model], ways: Sequence[OpenWay]) -> None:
@@ -95,8 +97,8 @@ class FoldOnGpu:
             ways: What opens a model that is all of them.
         """
         self._members, self._open_ways = members, list(ways)
-        self._threads = [computing_thread(member.name) for member in members]
-        self._models = [InThread(model, thread) for model, thread in zip(models, self._threads, strict=True)]
+        self._threads = [create_compute_thread(member.name) for member in members]
+        self._models = [ThreadBoundModel(model, thread) for model, thread in zip(models, self._threads, strict=True)]
         self._own: Sequence[Model] = models
         self._together: Model | None = None
         self.seconds: dict[int, tuple[float, float]] = {}
@@ -108,29 +110,33 @@ class FoldOnGpu:
             return self._together.predict(inputs)
         return [answer for model in self._models for answer in model.predict(inputs)]
 
-    def way(self, inputs: Sequence[TensorSpec], adapter: BatchAdapter, largest: int, uploads: Uploads) -> Way:
+    def way(
+        self, inputs: Sequence[TensorSpec], adapter: BatchAdapter, largest: int, uploads: DeviceInputs
+    ) -> BatchExecutor:
         """The quickest way of their batches; see `choice.quickest`."""
         apart = self._apart(inputs, adapter, largest, uploads)
-        found: Way | None = None
+        found: BatchExecutor | None = None
         while self._open_ways and found is None:
             try:
                 found = self._as_one(self._open_ways.pop(0), apart, inputs, adapter, largest, uploads)
             except Exception as error:  # whatever the libraries raise, lack of memory above all
-                log.info("a way to compute a fold is left out: %s", summarize_error(error))
+                logger.info("a way to compute a fold is left out: %s", summarize_error(error))
             if found is not None:
                 self._forget_members()
                 del apart
             _free_memory()
         return found or apart
 
-    def _apart(self, inputs: Sequence[TensorSpec], adapter: BatchAdapter, largest: int, uploads: Uploads) -> SideBySide:
+    def _apart(
+        self, inputs: Sequence[TensorSpec], adapter: BatchAdapter, largest: int, uploads: DeviceInputs
+    ) -> ConcurrentExecutor:
         """Each member's own way, found one after the other: only one may use the device while a graph is captured."""
-        parts = _of_each(adapter, len(self._members))
+        parts = _split_adapter(adapter, len(self._members))
         each = [
-            thread.submit(quickest, member, inputs, replace(part, model=model), largest, uploads).result()
+            thread.submit(select_executor, member, inputs, replace(part, model=model), largest, uploads).result()
             for thread, member, part, model in zip(self._threads, self._members, parts, self._own, strict=True)
         ]
-        return SideBySide(each, self._threads, adapter)
+        return ConcurrentExecutor(each, self._threads, adapter)
 
     def _forget_members(self) -> None:
         """Let go of their models: what opens them as one refers to them, too."""
@@ -141,30 +147,30 @@ class FoldOnGpu:
     def _as_one(
         self,
         open_way: OpenWay,
-        apart: SideBySide,
+        apart: ConcurrentExecutor,
         inputs: Sequence[TensorSpec],
         adapter: BatchAdapter,
         largest: int,
-        uploads: Uploads,
-    ) -> Way | None:
+        uploads: DeviceInputs,
+    ) -> BatchExecutor | None:
         """The way of all as one model, where that is no slower."""
         model = open_way()
         if model is None:
             return None
         warm_up(adapter.member, model, inputs, adapter.specs, largest)
-        way = quickest(self._members[0], inputs, replace(adapter, model=model), largest, uploads)
-        for size in trial_sizes(largest):
-            trial = Trial(inputs, adapter, size, uploads, TOLERANCE[self._members[0].precision])
+        way = select_executor(self._members[0], inputs, replace(adapter, model=model), largest, uploads)
+        for size in tuning_batch_sizes(largest):
+            trial = ExecutorBenchmark(inputs, adapter, size, uploads, TOLERANCE[self._members[0].precision])
             one, other = (min(trial.seconds(each) for _ in range(2)) for each in (apart, way))
             self.seconds[size] = one, other
-            log.info("fold, %d rows: %.3g ms side by side, %.3g as one model", size, 1e3 * one, 1e3 * other)
+            logger.info("fold, %d rows: %.3g ms side by side, %.3g as one model", size, 1e3 * one, 1e3 * other)
             if other > _QUICK * one:
                 return None
         self._together = model
         return way
 
 
-def _of_each(adapter: BatchAdapter, count: int) -> list[BatchAdapter]:
+def _split_adapter(adapter: BatchAdapter, count: int) -> list[BatchAdapter]:
     """The part of each member: its outputs."""
     width = len(adapter.outputs) // count
     return [

@@ -11,13 +11,13 @@ import numpy as np
 
 from ensemble_runtime.devices.cuda import Block, Copy, Cuda, CudaError, Pinned, Stream
 from ensemble_runtime.errors import OutOfMemoryError
-from ensemble_runtime.members.gpu.way import Requests
+from ensemble_runtime.members.gpu.way import RequestIds
 from ensemble_runtime.members.model import Array
 from ensemble_runtime.members.rows import Rows
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-_NOBODY = -1
+_NO_REQUEST = -1
 
 
 class DeviceRows:
@@ -48,29 +48,29 @@ class PinnedRows:
         size = prod(shape)
         memory = mmap.mmap(-1, max(1, size * like.itemsize))  # whole pages
         self.rows: Array = np.frombuffer(memory, like.dtype, size).reshape(shape)
-        self._pinned = pinned(cuda, [self.rows])
+        self._pinned = pin_arrays(cuda, [self.rows])
 
 
-def pinned(cuda: Cuda, arrays: Sequence[Array]) -> list[Pinned]:
+def pin_arrays(cuda: Cuda, arrays: Sequence[Array]) -> list[Pinned]:
     """Pin the pages of arrays, until the objects are gone; no page can be pinned twice."""
     spans: list[tuple[int, int]] = []
-    for begin, end in sorted(_pages(array) for array in arrays if array.size):
+    for begin, end in sorted(_page_range(array) for array in arrays if array.size):
         if spans and begin < spans[-1][1]:
             begin, end = spans[-1][0], max(end, spans.pop()[1])
         spans.append((begin, end))
     try:
         return [Pinned(cuda, begin, end - begin) for begin, end in spans]
     except (CudaError, OutOfMemoryError) as error:
-        log.warning("rows cross to the GPU by way of a buffer, since memory cannot be pinned: %s", error)
+        logger.warning("rows cross to the GPU by way of a buffer, since memory cannot be pinned: %s", error)
         return []
 
 
-def _pages(array: Array) -> tuple[int, int]:
+def _page_range(array: Array) -> tuple[int, int]:
     begin, size = array.ctypes.data, mmap.PAGESIZE
     return begin // size * size, -(-(begin + array.nbytes) // size) * size
 
 
-class Uploads:
+class DeviceInputs:
     """Tables of the host on the device, where rows have the same places: each crosses once for all members.
 
     A row stays in its place on the host until all members have reported it, and so it does on the device.
@@ -86,24 +86,24 @@ class Uploads:
         self.tables = tables
         self.there = [DeviceRows(cuda, table, len(table)) for table in tables]
         self.stream = Stream(cuda)
-        self._requests = np.full(len(tables[0]), _NOBODY, np.int64)
+        self._requests = np.full(len(tables[0]), _NO_REQUEST, np.int64)
         """The request whose row is on the device."""
-        self._pinned = pinned(cuda, tables)
+        self._pinned = pin_arrays(cuda, tables)
 
-    def bring(self, rows: Rows, requests: Requests) -> None:
+    def bring(self, rows: Rows, requests: RequestIds) -> None:
         """Have the stream copy those that are not there, nor on their way."""
         wanted = np.arange(rows.start, rows.stop) if isinstance(rows, slice) else np.asarray(rows)
         missing = self._requests[wanted] != requests
         if not missing.any():
             return
-        for first, count in runs(wanted[missing]):
+        for first, count in contiguous_ranges(wanted[missing]):
             for table, there in zip(self.tables, self.there, strict=True):
                 here = table.ctypes.data + first * there.row_bytes
                 self.stream.up(Copy(there.at(first), here, count * there.row_bytes))
         self._requests[wanted[missing]] = requests[missing]
 
 
-def runs(rows: Rows) -> list[tuple[int, int]]:
+def contiguous_ranges(rows: Rows) -> list[tuple[int, int]]:
     """Adjacent rows together: the first of them, and how many."""
     if isinstance(rows, slice):
         return [(rows.start, rows.stop - rows.start)]

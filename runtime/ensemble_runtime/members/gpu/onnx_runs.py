@@ -20,20 +20,20 @@ from typing import Any
 import onnxruntime
 
 from ensemble_runtime.devices.cuda import Stream
-from ensemble_runtime.members.fold.sums import Terms
+from ensemble_runtime.members.fold.sums import SumTerms
 from ensemble_runtime.members.gpu.memory import DeviceRows
 from ensemble_runtime.members.onnx_graph import sum_name
 from ensemble_runtime.members.onnx_model import OnnxModel, run_options
 
 Run = Callable[[], None]
 
-_WARM = 2
+_WARM_UP_RUNS = 2
 
 
-class OnnxRuns:
+class OnnxCompiler:
     """Programs of one model, which share its session."""
 
-    def __init__(self, model: OnnxModel, stream: Stream, *, graphs: bool, terms: Sequence[Terms] = ()) -> None:
+    def __init__(self, model: OnnxModel, stream: Stream, *, graphs: bool, terms: Sequence[SumTerms] = ()) -> None:
         """Open the model's session anew, to compute in a stream, also the sums that `terms` make of its outputs.
 
         Raises:
@@ -63,7 +63,7 @@ class OnnxRuns:
             run()  # libraries choose their kernels
             return run
         uncaptured, options = run_options("-1"), run_options(str(next(self._ids)))
-        for _ in range(_WARM):
+        for _ in range(_WARM_UP_RUNS):
             session.run_with_iobinding(binding, uncaptured)
         session.run_with_iobinding(binding, options)
         # From now on: the device would idle until this thread has awaited it and queued the next batch.

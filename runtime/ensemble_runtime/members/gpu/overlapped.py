@@ -19,17 +19,17 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import IN_FLIGHT
 from ensemble_runtime.devices.cuda import Copy, Cuda, Event, Stream
-from ensemble_runtime.members.gpu.memory import DeviceRows, PinnedRows, Uploads, runs
-from ensemble_runtime.members.gpu.way import Finish, Queue, Requests
+from ensemble_runtime.members.gpu.memory import DeviceInputs, DeviceRows, PinnedRows, contiguous_ranges
+from ensemble_runtime.members.gpu.way import FinishBatch, LaunchBatch, RequestIds
 from ensemble_runtime.members.model import Array
 from ensemble_runtime.members.rows import BatchAdapter, Rows
 
-_WORTH_A_COPY = 2**14
+_MIN_COPY_BYTES = 2**14
 """Bytes: runs of rows that are shorter than this on average are gathered on the host, and cross together."""
 
 
 @dataclass(frozen=True, slots=True)
-class Program:
+class StreamProgram:
     """A model on the device, which reads its inputs from the same places in every run, and so with its outputs."""
 
     stream: Stream
@@ -40,7 +40,7 @@ class Program:
     """By size: has the stream compute so many rows."""
 
 
-def sizes(largest: int) -> list[int]:
+def padded_sizes(largest: int) -> list[int]:
     """The sizes that batches are filled up to: powers of two, and the largest."""
     return [*(1 << i for i in range((largest - 1).bit_length())), largest]
 
@@ -49,7 +49,7 @@ class _BatchBuffers:
     """What one batch in flight has of its own."""
 
     def __init__(self, cuda: Cuda, inputs: Sequence[Array], outputs: Sequence[Array], largest: int) -> None:
-        gathered = largest if sum(x.nbytes // len(x) for x in inputs) < _WORTH_A_COPY else 0
+        gathered = largest if sum(x.nbytes // len(x) for x in inputs) < _MIN_COPY_BYTES else 0
         self.gathered = [PinnedRows(cuda, x, gathered) for x in inputs]
         self.outputs = [DeviceRows(cuda, x, largest) for x in outputs]
         self.answers = [PinnedRows(cuda, x, largest) for x in outputs]
@@ -67,10 +67,10 @@ class _Batch:
     """Which of the outputs come down: all, or only the sums behind those of the model."""
 
 
-class Overlapped:
+class StreamExecutor:
     """The way of a member whose model is a program."""
 
-    def __init__(self, uploads: Uploads, program: Program, adapter: BatchAdapter) -> None:
+    def __init__(self, uploads: DeviceInputs, program: StreamProgram, adapter: BatchAdapter) -> None:
         """Make room for as many batches as may be in flight.
 
         Args:
@@ -90,15 +90,15 @@ class Overlapped:
         """Outputs of the model; behind them are sums."""
         self._row_bytes = sum(x.row_bytes for x in program.inputs)
 
-    def through(self, adapter: BatchAdapter, uploads: Uploads) -> Overlapped:
+    def through(self, adapter: BatchAdapter, uploads: DeviceInputs) -> StreamExecutor:
         """See `Way.through`."""
         found = copy(self)
         found._adapter, found._uploads = adapter, uploads
         return found
 
-    def begin(self, rows: Rows, requests: Requests, *, individually: bool = True) -> Queue:
+    def begin(self, rows: Rows, requests: RequestIds, *, individually: bool = True) -> LaunchBatch:
         """See `Way.begin`."""
-        place, count, parts = self._free.get(), len(requests), runs(rows)
+        place, count, parts = self._free.get(), len(requests), contiguous_ranges(rows)
         everything = individually or self._adapter.sums is None
         batch = _Batch(place, rows, count, slice(None if everything else self._own, None))
         if self._gathers(parts, count):
@@ -113,7 +113,7 @@ class Overlapped:
 
     def copies(self, rows: Rows) -> tuple[Callable[[], None], Callable[[], None]]:
         """What copies the rows of a batch there, and its answers back, each alone and to the end: to be measured."""
-        parts, requests = runs(rows), itertools.count(1)
+        parts, requests = contiguous_ranges(rows), itertools.count(1)
         count = sum(number for _, number in parts)
         place = self._free.get()
         self._free.put(place)
@@ -130,9 +130,9 @@ class Overlapped:
         return up, down
 
     def _gathers(self, parts: Sequence[tuple[int, int]], count: int) -> bool:
-        return count * self._row_bytes < _WORTH_A_COPY * len(parts)
+        return count * self._row_bytes < _MIN_COPY_BYTES * len(parts)
 
-    def _queue(self, batch: _Batch, read: Callable[[], None]) -> Finish:
+    def _queue(self, batch: _Batch, read: Callable[[], None]) -> FinishBatch:
         program, stream, down, place = self._program, self._program.stream, self._down, batch.place
         try:
             self._uploads.cuda.enter()

@@ -9,12 +9,12 @@ from concurrent.futures import ThreadPoolExecutor
 from ensemble_runtime.members.model import Array, Model
 
 
-def computing_thread(name: str) -> ThreadPoolExecutor:
+def create_compute_thread(name: str) -> ThreadPoolExecutor:
     """A single thread, whose work is done in its order."""
     return ThreadPoolExecutor(1, name, _use_own_stream)
 
 
-class InThread:
+class ThreadBoundModel:
     """A model that computes in the thread of its batches: a session of CUDA graphs bears no other beside it."""
 
     def __init__(self, model: Model, thread: ThreadPoolExecutor) -> None:

@@ -17,14 +17,14 @@ from functools import partial
 import torch
 
 from ensemble_runtime.devices.cuda import Stream
-from ensemble_runtime.members.fold.sums import Terms
+from ensemble_runtime.members.fold.sums import SumTerms
 from ensemble_runtime.members.gpu.memory import DeviceRows
-from ensemble_runtime.members.torch_graph import quiet
+from ensemble_runtime.members.torch_graph import suppress_warnings
 from ensemble_runtime.members.torch_model import TorchModel
 
 Run = Callable[[], None]
 
-_WARM = 3
+_WARM_UP_RUNS = 3
 
 
 class TorchStream:
@@ -37,7 +37,7 @@ class TorchStream:
 
     def tensor(self, rows: DeviceRows) -> torch.Tensor:
         """Rows as a tensor, in their place."""
-        return torch.as_tensor(_Shared(rows), device="cuda")
+        return torch.as_tensor(_CudaArray(rows), device="cuda")
 
     def repeated(self, compute: Run) -> Run:
         """What has the stream compute this anew, operator by operator."""
@@ -57,9 +57,9 @@ class TorchStream:
         run = self.repeated(compute)
         torch.cuda.synchronize()  # weights may still be on their way, in another stream
         try:
-            for _ in range(_WARM):
+            for _ in range(_WARM_UP_RUNS):
                 run()
-            _check_waits_for_nothing(run)
+            _check_no_sync(run)
             graph = torch.cuda.CUDAGraph()
             gc.disable()  # memory of the device that is given back meanwhile ends the capture
             with torch.cuda.graph(graph, pool=self._pool, stream=self._stream):
@@ -69,10 +69,10 @@ class TorchStream:
         return self.repeated(graph.replay)
 
 
-class TorchRuns:
+class TorchCompiler:
     """Programs of one model, which share memory: they never run at once."""
 
-    def __init__(self, model: TorchModel, stream: Stream, *, graphs: bool, terms: Sequence[Terms] = ()) -> None:
+    def __init__(self, model: TorchModel, stream: Stream, *, graphs: bool, terms: Sequence[SumTerms] = ()) -> None:
         """Compute in a stream, as graphs or operator by operator, also the sums that `terms` make of its outputs."""
         self._model, self._torch, self._terms = model, TorchStream(stream), terms
         self._made = self._torch.captured if graphs else self._torch.repeated
@@ -81,7 +81,7 @@ class TorchRuns:
         """See `Compiler.runs`."""
         given, answered = map(self._torch.tensor, inputs), map(self._torch.tensor, outputs)
         compute = partial(self._compute, list(given), list(answered))
-        with _search():
+        with _cudnn_benchmark():
             largest = self._made(partial(compute, sizes[-1]))  # first: the others find room in its memory
         return [*(self._made(partial(compute, size)) for size in sizes[:-1]), largest]
 
@@ -98,7 +98,7 @@ class TorchRuns:
 
 
 @contextmanager
-def _search() -> Iterator[None]:
+def _cudnn_benchmark() -> Iterator[None]:
     """Have cuDNN try its algorithms on the shapes of convolutions that it meets.
 
     Each thread does so anew for each size of a batch, and the member is not ready meanwhile: full ones are worth it.
@@ -110,9 +110,9 @@ def _search() -> Iterator[None]:
         torch.backends.cudnn.benchmark = before
 
 
-def _check_waits_for_nothing(run: Run) -> None:
+def _check_no_sync(run: Run) -> None:
     """Older releases of torch do not recover from a capture that fails, so what can be known is found out before."""
-    with quiet():
+    with suppress_warnings():
         torch.cuda.set_sync_debug_mode("error")
         try:
             run()
@@ -120,7 +120,7 @@ def _check_waits_for_nothing(run: Run) -> None:
             torch.cuda.set_sync_debug_mode("default")
 
 
-class _Shared:
+class _CudaArray:
     """Rows for torch, which keeps the object as long as a tensor reads them."""
 
     def __init__(self, rows: DeviceRows) -> None:

@@ -12,41 +12,41 @@ from numpy.typing import NDArray
 from ensemble_runtime.members.rows import BatchAdapter, Rows
 
 if TYPE_CHECKING:
-    from ensemble_runtime.members.gpu.memory import Uploads
+    from ensemble_runtime.members.gpu.memory import DeviceInputs
 
-Requests = NDArray[np.integer[Any]]
+RequestIds = NDArray[np.integer[Any]]
 """For each row of a batch the number of its request, which no other request has meanwhile."""
-Finish = Callable[[], NDArray[np.bool_] | None]
+FinishBatch = Callable[[], NDArray[np.bool_] | None]
 """Waits for a batch and writes its answers; returns and raises what `TableAdapter.compute` does."""
-Queue = Callable[[], Finish]
+LaunchBatch = Callable[[], FinishBatch]
 """Has the device compute a batch."""
 
 
-class Way(Protocol):
+class BatchExecutor(Protocol):
     """A member's way. Of its batches each step is taken in their order; a step of one may be beside another's."""
 
-    def begin(self, rows: Rows, requests: Requests, *, individually: bool = True) -> Queue:
+    def begin(self, rows: Rows, requests: RequestIds, *, individually: bool = True) -> LaunchBatch:
         """Begin to copy rows to the device; for `individually` see `TableAdapter.compute`."""
 
-    def through(self, adapter: BatchAdapter, uploads: Uploads) -> Way:
+    def through(self, adapter: BatchAdapter, uploads: DeviceInputs) -> BatchExecutor:
         """The same way between other tables."""
 
 
-class Plain:
+class SyncExecutor:
     """The way of a model that copies and computes by itself, while its caller waits."""
 
     def __init__(self, adapter: BatchAdapter) -> None:
         """By way of its adapter."""
         self._adapter = adapter
 
-    def through(self, adapter: BatchAdapter, _: object) -> Plain:
+    def through(self, adapter: BatchAdapter, _: object) -> SyncExecutor:
         """See `Way.through`."""
-        return Plain(replace(adapter, model=self._adapter.model))
+        return SyncExecutor(replace(adapter, model=self._adapter.model))
 
-    def begin(self, rows: Rows, _: Requests, *, individually: bool = True) -> Queue:
+    def begin(self, rows: Rows, _: RequestIds, *, individually: bool = True) -> LaunchBatch:
         """See `Way.begin`."""
 
-        def compute() -> Finish:
+        def compute() -> FinishBatch:
             bad = self._adapter.compute(rows, individually=individually)
             return lambda: bad
 

@@ -12,25 +12,38 @@ from typing import Any
 import numpy as np
 from onnx import helper, inliner, numpy_helper
 
-from ensemble_runtime.members.fold.common_names import ends, forget_learned, learned, name_by_place, numbers_held
-from ensemble_runtime.members.fold.stacked_onnx.axes import AXES
-from ensemble_runtime.members.fold.stacked_onnx.layers import LAYERS
-from ensemble_runtime.members.fold.stacked_onnx.layouts import Own, Shared, Value, Weights, Whole, attributes
-from ensemble_runtime.members.fold.stacked_onnx.shapes import CHANCE, Known, known_tensors
-from ensemble_runtime.members.fold.stacked_onnx.step import Rule, Step
+from ensemble_runtime.members.fold.common_names import (
+    canonicalize_names,
+    float_constant,
+    io_names,
+    learned_attributes,
+    remove_learned_attributes,
+)
+from ensemble_runtime.members.fold.stacked_onnx.axes import AXIS_RULES
+from ensemble_runtime.members.fold.stacked_onnx.layers import LAYER_RULES
+from ensemble_runtime.members.fold.stacked_onnx.layouts import (
+    GraphBuilder,
+    MemberTensor,
+    MemberWeights,
+    SharedTensor,
+    Value,
+    node_attributes,
+)
+from ensemble_runtime.members.fold.stacked_onnx.shapes import RANDOM_OPS, StaticInfo, infer_static_info
+from ensemble_runtime.members.fold.stacked_onnx.step import NodeContext, StackingRule
 from ensemble_runtime.members.fold.unstackable import UnstackableError
 from ensemble_runtime.members.model import Array
 from ensemble_runtime.members.onnx_graph import remove_zipmaps, rename_tensor
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 _OPSETS = range(11, 26)
 """Of ONNX's own operators: those whose differences the rules know."""
-_ONNX = {"", "ai.onnx"}
-_RULES: Mapping[str, Rule] = {**AXES, **LAYERS}
+_ONNX_DOMAINS = {"", "ai.onnx"}
+_RULES: Mapping[str, StackingRule] = {**AXIS_RULES, **LAYER_RULES}
 
 
-def stacked(
+def stack_graphs(
     graphs: Sequence[Any],
     rows: Mapping[str, Sequence[int]],
     wanted: Collection[str],
@@ -57,39 +70,41 @@ def stacked(
     opsets = {each.domain if each.domain != "ai.onnx" else "": each.version for each in first.opset_import}
     if opsets.get("") not in _OPSETS:
         raise UnstackableError(f"opset {opsets.get('')}")
-    called = ends(first)
+    called = io_names(first)
     for model in graphs:
-        own = ends(model)
+        own = io_names(model)
         if len(own) != len(called):
             raise UnstackableError("graphs that take or give more than others")
-        name_by_place(model, dict(zip(own, called, strict=True)))
-    _make_weights_of_numbers(graphs)
-    if any(_but_for_weights(model) != _but_for_weights(first) for model in graphs[1:]):
+        canonicalize_names(model, dict(zip(own, called, strict=True)))
+    _promote_differing_constants(graphs)
+    if any(_structure(model) != _structure(first) for model in graphs[1:]):
         raise UnstackableError("graphs that differ in more than weights")
-    whole = Whole(len(graphs), opsets[""])
-    values = _constants(graphs, whole, read)
+    whole = GraphBuilder(len(graphs), opsets[""])
+    values = _read_initializers(graphs, whole, read)
     taken = [value for value in first.graph.input if value.name not in values]
     known = {
-        name: value.content for name, value in values.items() if isinstance(value, Shared) and value.content is not None
+        name: value.content
+        for name, value in values.items()
+        if isinstance(value, SharedTensor) and value.content is not None
     }
-    facts = known_tensors(first.graph, opsets, rows, known)
-    values |= {value.name: Shared(f"0/{value.name}", _fact(facts, value.name).dims) for value in taken}
-    nodes = _leading_to(wanted, first.graph.node)
+    facts = infer_static_info(first.graph, opsets, rows, known)
+    values |= {value.name: SharedTensor(f"0/{value.name}", _tensor_info(facts, value.name).dims) for value in taken}
+    nodes = _required_nodes(wanted, first.graph.node)
     alike = {tuple(each[0].output): each for each in zip(*(model.graph.node for model in graphs), strict=True)}
-    apart = [node.op_type for node in nodes if not _compute(whole, alike[tuple(node.output)], values, facts)]
-    if len(apart) == sum(not isinstance(values[node.output[0]], Shared) for node in nodes):
+    apart = [node.op_type for node in nodes if not _stack_node(whole, alike[tuple(node.output)], values, facts)]
+    if len(apart) == sum(not isinstance(values[node.output[0]], SharedTensor) for node in nodes):
         raise UnstackableError("none of its operators can be common")
     if apart:
-        log.info("folds have nodes of their own for %s", ", ".join(sorted(set(apart))))
+        logger.info("folds have nodes of their own for %s", ", ".join(sorted(set(apart))))
     answers = {value.name: values[value.name] for value in first.graph.output if value.name in wanted}
-    return _finished(whole, first, taken, answers, write or _write)
+    return _build_model(whole, first, taken, answers, write or _write_tensor)
 
 
-def _make_weights_of_numbers(graphs: Sequence[Any]) -> None:
+def _promote_differing_constants(graphs: Sequence[Any]) -> None:
     """Those that members hold as constants of their own, such as the mean of what each was trained with."""
     places = list(enumerate(zip(*(model.graph.node for model in graphs), strict=False)))
     for place, nodes in reversed(places):
-        held = [numbers_held(node) for node in nodes]
+        held = [float_constant(node) for node in nodes]
         if None in held or all(tensor == held[0] for tensor in held):
             continue
         for model, node, tensor in zip(graphs, nodes, held, strict=True):
@@ -99,7 +114,7 @@ def _make_weights_of_numbers(graphs: Sequence[Any]) -> None:
             del model.graph.node[place]
 
 
-def _but_for_weights(model: Any) -> tuple[Any, ...]:
+def _structure(model: Any) -> tuple[Any, ...]:
     graph = model.graph
     if graph.sparse_initializer:
         raise UnstackableError("sparse weights")
@@ -111,15 +126,15 @@ def _but_for_weights(model: Any) -> tuple[Any, ...]:
 
 
 def _without_learned(node: Any) -> Any:
-    if not learned(node):
+    if not learned_attributes(node):
         return node
     found = type(node)()
     found.CopyFrom(node)
-    forget_learned(found)
+    remove_learned_attributes(found)
     return found
 
 
-def _constants(graphs: Sequence[Any], whole: Whole, read: Callable[[Any], Array]) -> dict[str, Value]:
+def _read_initializers(graphs: Sequence[Any], whole: GraphBuilder, read: Callable[[Any], Array]) -> dict[str, Value]:
     """The graphs' initializers.
 
     Weights are each member's own even if they are equal: what copies of a member cost is to hold for others.
@@ -131,53 +146,61 @@ def _constants(graphs: Sequence[Any], whole: Whole, read: Callable[[Any], Array]
         whole_numbers = each[0].dtype.kind == "b" or each[0].dtype in {np.dtype("i4"), np.dtype("i8")}
         setting = each[0].size <= 1 or whole_numbers or tensors[0].name in factors
         if setting and all(np.array_equal(each[0], other) for other in each[1:]):
-            found[tensors[0].name] = Shared(whole.constant(each[0]), each[0].shape, each[0])
+            found[tensors[0].name] = SharedTensor(whole.constant(each[0]), each[0].shape, each[0])
         else:
-            found[tensors[0].name] = Weights(each)
+            found[tensors[0].name] = MemberWeights(each)
     return found
 
 
-def _fact(facts: Mapping[str, Known], name: str) -> Known:
-    return facts.get(name, Known())
+def _tensor_info(facts: Mapping[str, StaticInfo], name: str) -> StaticInfo:
+    return facts.get(name, StaticInfo())
 
 
-def _compute(whole: Whole, nodes: Sequence[Any], values: dict[str, Value], facts: Mapping[str, Known]) -> bool:
+def _stack_node(
+    whole: GraphBuilder, nodes: Sequence[Any], values: dict[str, Value], facts: Mapping[str, StaticInfo]
+) -> bool:
     """Add what a node of each member computes to the values; whether one does for all of them."""
     node = nodes[0]
-    made = [_fact(facts, name) for name in node.output]
+    made = [_tensor_info(facts, name) for name in node.output]
     contents = [fact.content for fact in made]
-    read = {name: values[name] for name in _names_read(node) if name in values}
+    read = {name: values[name] for name in _input_names(node) if name in values}
     found: Sequence[Value]
-    if learned(node):
-        values |= zip(node.output, _one_by_one(whole, nodes, read, made), strict=True)
+    if learned_attributes(node):
+        values |= zip(node.output, _replicate_node(whole, nodes, read, made), strict=True)
         return False
     if all(content is not None for content in contents):
-        found = [Shared(whole.constant(content), content.shape, content) for content in contents if content is not None]
-    elif node.op_type not in CHANCE and all(isinstance(value, Shared) for value in read.values()):
-        names = {name: value.name for name, value in read.items() if isinstance(value, Shared)}
-        found = [Shared(name, fact.dims) for name, fact in zip(_again(whole, node, names), made, strict=True)]
+        found = [
+            SharedTensor(whole.constant(content), content.shape, content) for content in contents if content is not None
+        ]
+    elif node.op_type not in RANDOM_OPS and all(isinstance(value, SharedTensor) for value in read.values()):
+        names = {name: value.name for name, value in read.items() if isinstance(value, SharedTensor)}
+        found = [SharedTensor(name, fact.dims) for name, fact in zip(_copy_node(whole, node, names), made, strict=True)]
     else:
         try:
-            if node.domain not in _ONNX or node.op_type not in _RULES:
+            if node.domain not in _ONNX_DOMAINS or node.op_type not in _RULES:
                 raise UnstackableError(node.op_type)
             given = tuple(values[name] if name else None for name in node.input)
-            found = _RULES[node.op_type](whole, Step(node, attributes(node), given, tuple(fact.dims for fact in made)))
+            found = _RULES[node.op_type](
+                whole, NodeContext(node, node_attributes(node), given, tuple(fact.dims for fact in made))
+            )
         except UnstackableError as error:
-            log.debug("folds have nodes of their own for %s: %s", node.op_type, error)
-            values |= zip(node.output, _one_by_one(whole, nodes, read, made), strict=True)
+            logger.debug("folds have nodes of their own for %s: %s", node.op_type, error)
+            values |= zip(node.output, _replicate_node(whole, nodes, read, made), strict=True)
             return False
     values |= zip(node.output, found, strict=False)
     return True
 
 
-def _one_by_one(whole: Whole, nodes: Sequence[Any], read: Mapping[str, Value], made: Sequence[Known]) -> list[Value]:
+def _replicate_node(
+    whole: GraphBuilder, nodes: Sequence[Any], read: Mapping[str, Value], made: Sequence[StaticInfo]
+) -> list[Value]:
     """Each member's node."""
     own = {name: whole.apart(value) for name, value in read.items()}
-    each = [_again(whole, node, {name: names[i] for name, names in own.items()}) for i, node in enumerate(nodes)]
-    return [Own(names, fact.dims) for names, fact in zip(zip(*each, strict=True), made, strict=True)]
+    each = [_copy_node(whole, node, {name: names[i] for name, names in own.items()}) for i, node in enumerate(nodes)]
+    return [MemberTensor(names, fact.dims) for names, fact in zip(zip(*each, strict=True), made, strict=True)]
 
 
-def _again(whole: Whole, node: Any, names: Mapping[str, str]) -> list[str]:
+def _copy_node(whole: GraphBuilder, node: Any, names: Mapping[str, str]) -> list[str]:
     """A node on tensors of other names, also where its inner graphs read them."""
     made = whole.again(node, [names.get(name, name) for name in node.input])
     for attribute in whole.nodes[-1].attribute:
@@ -187,17 +210,17 @@ def _again(whole: Whole, node: Any, names: Mapping[str, str]) -> list[str]:
     return made
 
 
-def _names_read(node: Any) -> set[str]:
+def _input_names(node: Any) -> set[str]:
     """Names of tensors that a node reads; inner graphs also name their own."""
     names = {name for name in node.input if name}
     for attribute in node.attribute:
         for inner in [attribute.g] if attribute.HasField("g") else attribute.graphs:
-            names |= {name for each in inner.node for name in _names_read(each)}
+            names |= {name for each in inner.node for name in _input_names(each)}
     return names
 
 
-def _finished(
-    whole: Whole,
+def _build_model(
+    whole: GraphBuilder,
     first: Any,
     taken: Sequence[Any],
     answers: Mapping[str, Value],
@@ -207,11 +230,11 @@ def _finished(
     outputs = []
     for value in first.graph.output:
         for i, name in enumerate(whole.apart(answers[value.name]) if value.name in answers else ()):
-            outputs.append(_named(value, f"{i}/{value.name}"))
+            outputs.append(_renamed(value, f"{i}/{value.name}"))
             whole.nodes.append(helper.make_node("Identity", [name], [outputs[-1].name]))
-    nodes = _leading_to([value.name for value in outputs], whole.nodes)
-    read = {name for node in nodes for name in _names_read(node)}
-    graph = helper.make_graph(nodes, "folds", [_named(value, f"0/{value.name}") for value in taken], outputs)
+    nodes = _required_nodes([value.name for value in outputs], whole.nodes)
+    read = {name for node in nodes for name in _input_names(node)}
+    graph = helper.make_graph(nodes, "folds", [_renamed(value, f"0/{value.name}") for value in taken], outputs)
     model = helper.make_model(graph, opset_imports=first.opset_import, ir_version=first.ir_version)
     for name, content in whole.initializers.items():
         if name in read:
@@ -219,7 +242,7 @@ def _finished(
     return model
 
 
-def _write(tensor: Any, name: str, content: Array) -> None:
+def _write_tensor(tensor: Any, name: str, content: Array) -> None:
     """As `numpy_helper.from_array`, which would copy the weights once more."""
     if content.dtype.kind not in "iufb":
         tensor.CopyFrom(numpy_helper.from_array(content, name))
@@ -229,17 +252,17 @@ def _write(tensor: Any, name: str, content: Array) -> None:
     tensor.raw_data = content.tobytes()
 
 
-def _leading_to(wanted: Collection[str], nodes: Sequence[Any]) -> list[Any]:
+def _required_nodes(wanted: Collection[str], nodes: Sequence[Any]) -> list[Any]:
     """The nodes that tensors of these names need."""
     needed, found = set(wanted), []
     for node in reversed(nodes):
         if not needed.isdisjoint(node.output):
             found.append(node)
-            needed |= _names_read(node)
+            needed |= _input_names(node)
     return found[::-1]
 
 
-def _named(value: Any, name: str) -> Any:
+def _renamed(value: Any, name: str) -> Any:
     found = type(value)()
     found.CopyFrom(value)
     found.name = name

@@ -19,7 +19,7 @@ from ensemble_runtime.members.model import Array
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Shared:
+class SharedTensor:
     """A tensor that is the same for all members."""
 
     name: str
@@ -28,7 +28,7 @@ class Shared:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Weights:
+class MemberWeights:
     """Constants of which each member has its own."""
 
     each: tuple[Array, ...]
@@ -40,7 +40,7 @@ class Weights:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Own:
+class MemberTensor:
     """What is computed for each member."""
 
     names: tuple[str, ...]
@@ -51,7 +51,7 @@ class Own:
     """The axis along which members stand side by side in the one tensor; None: they have one in front of all others."""
 
 
-Value = Shared | Weights | Own
+Value = SharedTensor | MemberWeights | MemberTensor
 
 
 def rank(value: Value) -> int:
@@ -65,7 +65,7 @@ def rank(value: Value) -> int:
     return len(value.dims)
 
 
-def numbers(dims: Sequence[int | None]) -> list[int]:
+def reshape_sizes(dims: Sequence[int | None]) -> list[int]:
     """Sizes for Reshape, of which it works out one.
 
     Raises:
@@ -76,7 +76,7 @@ def numbers(dims: Sequence[int | None]) -> list[int]:
     return [-1 if dim is None else dim for dim in dims]
 
 
-class Whole:
+class GraphBuilder:
     """The graph of all members."""
 
     def __init__(self, count: int, opset: int) -> None:
@@ -115,14 +115,16 @@ class Whole:
         key = content.dtype.str, content.shape, content.tobytes()
         return str(self._once(key, None, lambda: self._initializer(lambda: content)))
 
-    def changed(self, weights: Weights, key: Hashable, change: Callable[[Array], Array]) -> Weights:
+    def changed(self, weights: MemberWeights, key: Hashable, change: Callable[[Array], Array]) -> MemberWeights:
         """Weights that are made of others before the graph runs; the key tells what of."""
-        made: Weights = self._once(("changed", key), weights, lambda: Weights(tuple(map(change, weights.each))))
+        made: MemberWeights = self._once(
+            ("changed", key), weights, lambda: MemberWeights(tuple(map(change, weights.each)))
+        )
         return made
 
-    def copies(self, value: Shared, content: Array) -> Weights:
+    def copies(self, value: SharedTensor, content: Array) -> MemberWeights:
         """Constants that members have in common, as if each had its own."""
-        made: Weights = self._once("copies", value, lambda: Weights((content,) * self.count))
+        made: MemberWeights = self._once("copies", value, lambda: MemberWeights((content,) * self.count))
         return made
 
     def integers(self, content: Sequence[int]) -> str:
@@ -154,9 +156,9 @@ class Whole:
         return str(self._once("front", value, lambda: self._front(value)))
 
     def _front(self, value: Value) -> str:
-        if isinstance(value, Weights):
+        if isinstance(value, MemberWeights):
             return self._initializer(lambda: np.stack(value.each))
-        if isinstance(value, Shared):
+        if isinstance(value, SharedTensor):
             return self.add("Expand", [value.name, self.integers([self.count] + [1] * rank(value))])[0]
         if len(value.names) > 1:
             rank(value)
@@ -167,26 +169,26 @@ class Whole:
         others = [i for i in range(rank(value) + 1) if i != axis]
         return opened if not axis else self.add("Transpose", [opened], perm=[axis, *others])[0]
 
-    def opened(self, value: Own) -> str:
+    def opened(self, value: MemberTensor) -> str:
         """Of members that stand side by side: with an axis of their own before the one that they stand along."""
         assert value.dims is not None and value.beside is not None
-        sizes = [0] * value.beside + [self.count, *numbers(value.dims[value.beside :])]
+        sizes = [0] * value.beside + [self.count, *reshape_sizes(value.dims[value.beside :])]
         return self.reshaped(value.names[0], sizes)
 
     def closed(self, name: str, dims: Dims, axis: int) -> str:
         """Members side by side along an axis, before which they have had one of their own."""
         size = dims[axis]
         merged = None if size is None else self.count * size
-        return self.reshaped(name, [0] * axis + numbers([merged, *dims[axis + 1 :]]))
+        return self.reshaped(name, [0] * axis + reshape_sizes([merged, *dims[axis + 1 :]]))
 
     def side_by_side(self, value: Value, axis: int) -> str:
         """All members' in one tensor, along an axis that each has."""
         return str(self._once(("beside", axis), value, lambda: self._side_by_side(value, axis)))
 
     def _side_by_side(self, value: Value, axis: int) -> str:
-        if isinstance(value, Weights):
+        if isinstance(value, MemberWeights):
             return self._initializer(lambda: np.concatenate(value.each, axis))
-        if isinstance(value, Shared):
+        if isinstance(value, SharedTensor):
             return self.add("Concat", [value.name] * self.count, axis=axis)[0]
         if len(value.names) > 1:
             return self.add("Concat", value.names, axis=axis)[0]
@@ -203,9 +205,9 @@ class Whole:
         return list(self._once("apart", value, lambda: self._apart(value)))
 
     def _apart(self, value: Value) -> list[str]:
-        if isinstance(value, Weights):
+        if isinstance(value, MemberWeights):
             return [self._initializer(lambda content=content: content) for content in value.each]  # type: ignore[misc]
-        if isinstance(value, Shared):
+        if isinstance(value, SharedTensor):
             return [value.name] * self.count
         if len(value.names) > 1:
             return list(value.names)
@@ -231,6 +233,6 @@ class Whole:
         return f"all/{self._named}"
 
 
-def attributes(node: Any) -> Mapping[str, Any]:
+def node_attributes(node: Any) -> Mapping[str, Any]:
     """A node's attributes by their names."""
     return {attribute.name: helper.get_attribute_value(attribute) for attribute in node.attribute}

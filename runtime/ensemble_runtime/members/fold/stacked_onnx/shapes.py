@@ -19,18 +19,18 @@ from ensemble_runtime.members.model import Array
 
 Dims = tuple[int | None, ...]
 
-_ROWS = (7, 64)
+_PROBE_BATCH_SIZES = (7, 64)
 """Two batches that nothing but rows would make alike."""
-_FEW = 64
+_MAX_FOLDED_ELEMENTS = 64
 """Numbers that a tensor may hold to be worked out."""
 
 
-_UNTOLD = {"GreaterOrEqual": 2, "GroupNormalization": 1, "LessOrEqual": 2}
+_BROADCAST_INPUT_COUNTS = {"GreaterOrEqual": 2, "GroupNormalization": 1, "LessOrEqual": 2}
 """Operators whose axes ONNX does not tell in each opset: those of so many inputs, broadcast."""
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
+class StaticInfo:
     """Of a tensor, whatever the rows."""
 
     dims: Dims | None = None
@@ -38,9 +38,9 @@ class Known:
     content: Array | None = None
 
 
-def known_tensors(
+def infer_static_info(
     graph: Any, opsets: Mapping[str, int], inputs: Mapping[str, Sequence[int]], constants: Mapping[str, Array]
-) -> dict[str, Known]:
+) -> dict[str, StaticInfo]:
     """What is known of each tensor, by its name.
 
     Args:
@@ -49,20 +49,22 @@ def known_tensors(
         inputs: Shapes of a row of each; -1 varies.
         constants: Initializers whose content is known.
     """
-    one, other = (_worked_out(graph, opsets, _fed(graph, inputs, rows), constants) for rows in _ROWS)
-    return {name: _alike(found, other[name]) for name, found in one.items() if name in other}
+    one, other = (
+        _propagate(graph, opsets, _input_types(graph, inputs, rows), constants) for rows in _PROBE_BATCH_SIZES
+    )
+    return {name: _intersect(found, other[name]) for name, found in one.items() if name in other}
 
 
-def _alike(one: Known, other: Known) -> Known:
+def _intersect(one: StaticInfo, other: StaticInfo) -> StaticInfo:
     dims, content = None, one.content
     if one.dims is not None and other.dims is not None and len(one.dims) == len(other.dims):
         dims = tuple(x if x == y else None for x, y in zip(one.dims, other.dims, strict=True))
     if content is None or other.content is None or not np.array_equal(content, other.content):
         content = None
-    return Known(dims, content)
+    return StaticInfo(dims, content)
 
 
-def _fed(graph: Any, inputs: Mapping[str, Sequence[int]], rows: int) -> dict[str, Any]:
+def _input_types(graph: Any, inputs: Mapping[str, Sequence[int]], rows: int) -> dict[str, Any]:
     """The types of the graph's inputs, whose axes are its own where it has them fixed."""
     types = {}
     for value in graph.input:
@@ -77,17 +79,17 @@ def _fed(graph: Any, inputs: Mapping[str, Sequence[int]], rows: int) -> dict[str
     return types
 
 
-def _worked_out(
+def _propagate(
     graph: Any, opsets: Mapping[str, int], types: dict[str, Any], constants: Mapping[str, Array]
-) -> dict[str, Known]:
+) -> dict[str, StaticInfo]:
     """For one number of rows."""
     for tensor in graph.initializer:
         types[tensor.name] = helper.make_tensor_type_proto(tensor.data_type, tensor.dims)
-    contents = {name: content for name, content in constants.items() if content.size <= _FEW}
+    contents = {name: content for name, content in constants.items() if content.size <= _MAX_FOLDED_ELEMENTS}
     for node in graph.node:
-        types |= _types(node, opsets, types, contents)
-        contents |= _contents(node, opsets, types, contents)
-    return {name: Known(_dims(found), contents.get(name)) for name, found in types.items()}
+        types |= _infer_output_types(node, opsets, types, contents)
+        contents |= _fold_constants(node, opsets, types, contents)
+    return {name: StaticInfo(_dims(found), contents.get(name)) for name, found in types.items()}
 
 
 def _dims(found: Any) -> Dims | None:
@@ -96,7 +98,7 @@ def _dims(found: Any) -> Dims | None:
     return tuple(dim.dim_value if dim.HasField("dim_value") else None for dim in found.tensor_type.shape.dim)
 
 
-def _types(
+def _infer_output_types(
     node: Any, opsets: Mapping[str, int], types: Mapping[str, Any], contents: Mapping[str, Array]
 ) -> dict[str, Any]:
     """Of what a node makes; nothing where it cannot be told."""
@@ -111,7 +113,7 @@ def _types(
         found = dict(shape_inference.infer_node_outputs(schema, node, own, numbers, opset_imports=imports))
     except Exception:  # of the schema, or where the sizes do not fit: then ONNX Runtime reports it
         return {}
-    given = [_dims(types[name]) for name in node.input[: _UNTOLD.get(node.op_type, 0)]]
+    given = [_dims(types[name]) for name in node.input[: _BROADCAST_INPUT_COUNTS.get(node.op_type, 0)]]
     if given and not any(dims is None or None in dims for dims in given):
         dims = np.broadcast_shapes(*given)  # type: ignore[arg-type]
         kind = found[node.output[0]].tensor_type.elem_type
@@ -119,13 +121,13 @@ def _types(
     return found
 
 
-def _contents(
+def _fold_constants(
     node: Any, opsets: Mapping[str, int], types: Mapping[str, Any], contents: Mapping[str, Array]
 ) -> dict[str, Array]:
     """What a node makes of numbers that are known."""
     made = [name for name in node.output if name]
     dims = [_dims(types.get(name, TypeProto())) for name in made]
-    if any(each is None or None in each or math.prod(filter(None, each)) > _FEW for each in dims):
+    if any(each is None or None in each or math.prod(filter(None, each)) > _MAX_FOLDED_ELEMENTS for each in dims):
         return {}
     if node.op_type == "Shape":
         given = _dims(types[node.input[0]])
@@ -133,7 +135,7 @@ def _contents(
             return {}
         ends = {attribute.name: attribute.i for attribute in node.attribute}
         return {made[0]: np.array(given[ends.get("start", 0) : ends.get("end", len(given))], np.int64)}
-    if node.domain or node.op_type in CHANCE or not all(name in contents for name in node.input if name):
+    if node.domain or node.op_type in RANDOM_OPS or not all(name in contents for name in node.input if name):
         return {}
     numbers = {name: contents[name] for name in node.input if name}
     # A node by itself would be taken for one of the newest opset.
@@ -143,12 +145,12 @@ def _contents(
     except Exception:  # it lacks a few operators
         return {}
     values = dict(zip(made, map(np.asarray, found), strict=True))
-    return {name: value for name, value in values.items() if _fits(value, types[name])}
+    return {name: value for name, value in values.items() if _matches_type(value, types[name])}
 
 
-def _fits(value: Array, found: Any) -> bool:
+def _matches_type(value: Array, found: Any) -> bool:
     return value.shape == _dims(found) and value.dtype == helper.tensor_dtype_to_np_dtype(found.tensor_type.elem_type)
 
 
-CHANCE = {"Bernoulli", "Multinomial", "RandomNormal", "RandomNormalLike", "RandomUniform", "RandomUniformLike"}
+RANDOM_OPS = {"Bernoulli", "Multinomial", "RandomNormal", "RandomNormalLike", "RandomUniform", "RandomUniformLike"}
 """Operators that answer otherwise each time."""

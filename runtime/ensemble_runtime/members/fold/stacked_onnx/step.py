@@ -6,14 +6,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from ensemble_runtime.members.fold.stacked_onnx.layouts import Shared, Value, Whole
+from ensemble_runtime.members.fold.stacked_onnx.layouts import GraphBuilder, SharedTensor, Value
 from ensemble_runtime.members.fold.stacked_onnx.shapes import Dims
 from ensemble_runtime.members.fold.unstackable import UnstackableError
 from ensemble_runtime.members.model import Array
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class NodeContext:
     """A node that all members have."""
 
     node: Any
@@ -43,17 +43,17 @@ class Step:
         return self.dims[0]
 
 
-def known(value: Value | None) -> Array:
+def constant_value(value: Value | None) -> Array:
     """The numbers of a tensor that all members have in common."""
-    if isinstance(value, Shared) and value.content is not None:
+    if isinstance(value, SharedTensor) and value.content is not None:
         return value.content
     raise UnstackableError("numbers that are worked out while it runs")
 
 
-def integers(value: Value | None) -> list[int]:
+def constant_integers(value: Value | None) -> list[int]:
     """Axes or sizes that all members have in common."""
-    return [int(number) for number in known(value).ravel()]
+    return [int(number) for number in constant_value(value).ravel()]
 
 
-Rule = Callable[[Whole, Step], list[Value]]
+StackingRule = Callable[[GraphBuilder, NodeContext], list[Value]]
 """Adds what computes a node for all members; raises where the node is not of the kind that it knows."""
