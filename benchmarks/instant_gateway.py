@@ -14,7 +14,7 @@ import uvloop
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.dispatch.port import COMPLETE, Health, Options, Outcome
+from ensemble_runtime.dispatch.port import COMPLETE, Health, Outcome, RequestOptions
 from ensemble_runtime.gateway.http.server import serve
 from ensemble_runtime.supervise.listeners import Listeners
 
@@ -69,7 +69,7 @@ class InstantPipeline:
         self._next = first + rows
         return InstantLease(self._data[first * COLUMNS * 4 :], rows)
 
-    def submit(self, lease: InstantLease, options: Options, done: Callable[[Outcome], None]) -> None:
+    def submit(self, lease: InstantLease, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
         """The answer is there already."""
         self._loop.call_soon(done, COMPLETE)
 

@@ -11,7 +11,7 @@ from ensemble_runtime.combine.lock import CombinerLock
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.members.storage import FetchedModel
 from ensemble_runtime.shm.arena import SERVICES, Arena, gateway_roles
-from ensemble_runtime.shm.doorbells import Doorbells, linger, ring, sleep_until_rung_or
+from ensemble_runtime.shm.doorbells import Doorbells, ring, spin_wait, wait_for_ring_timeout
 
 _POLL_SECONDS = 0.001
 _MAX_SLEEP_SECONDS = 0.25
@@ -40,11 +40,11 @@ def run_combination(arena: Arena, doorbells: Doorbells, models: Mapping[str, Fet
             ring(doorbells.gateways[gateway])
         arena.combining_since[0] = 0
         if completed and doorbells.lingers and (pays or turns % _SPIN_RETRY_TURNS == 0):
-            pays = linger(combiner.waiting)
+            pays = spin_wait(combiner.waiting)
         turns += 1
         if not combiner.waiting():
             lock.release(open_to_cells=combiner.regular)
-            sleep_until_rung_or(_MAX_SLEEP_SECONDS, doorbells.combiner)
+            wait_for_ring_timeout(_MAX_SLEEP_SECONDS, doorbells.combiner)
             if not lock.acquire():  # a cell has died while it held the lock
                 combiner = _recover_combiner(arena, doorbells, models)
         arena.combining_since[0] = time.monotonic_ns()

@@ -27,7 +27,7 @@ from ensemble_runtime.shm.codes import (
     ROW_COUNT,
     SLOT,
 )
-from ensemble_runtime.shm.entries import WORDS, Entries, rows_of, rows_of_words
+from ensemble_runtime.shm.entries import WORDS, Entries, entry_rows, entry_rows_from_words
 
 _FEW = 16
 """Up to so many reports are processed faster one by one than together by numpy."""
@@ -123,7 +123,7 @@ class Combiner:
             if waiting := len(reports):
                 for entry in reports.peek(waiting):
                     for member in self._members(index, entry):
-                        arena.status[member, rows_of(entry[None])] = _code(entry)
+                        arena.status[member, entry_rows(entry[None])] = _code(entry)
                 reports.head += waiting
         for slot in np.flatnonzero(arena.requests.flags & ACTIVE).tolist():
             self._completions.resume(slot)
@@ -177,7 +177,7 @@ class Combiner:
 
     def _process_whole(self, words: list[int]) -> None:
         """Whole requests that all members have answered together: nothing is accumulated in between."""
-        slots, found = words[SLOT::WORDS], rows_of_words(words)
+        slots, found = words[SLOT::WORDS], entry_rows_from_words(words)
         rows = np.array(found, np.intp) if isinstance(found, list) else found
         self._arena.status[:, rows] = ARRIVED
         for slot in slots:
@@ -215,7 +215,7 @@ class Combiner:
         for member, part in parts:
             part[:, CODE] &= CODE_MASK
             # Before any request is completed: one member's rows may hold the sum of all.
-            self._arena.status[member, rows_of(part)] = np.repeat(part[:, CODE], part[:, ROW_COUNT])
+            self._arena.status[member, entry_rows(part)] = np.repeat(part[:, CODE], part[:, ROW_COUNT])
         for member, part in parts:
             self._process_member(member, part)
 
@@ -324,7 +324,7 @@ class Combiner:
             self._complete_late(self._late, self._late.note(member, entries.tolist()))
             return
         arena = self._arena
-        rows = rows_of(entries)
+        rows = entry_rows(entries)
         arena.status[member][rows] = ARRIVED
         slots, counts = entries[:, SLOT], entries[:, ROW_COUNT].astype(np.int32)
         if len(slots) > 1:
@@ -344,7 +344,7 @@ class Combiner:
         if len(complete):
             spans = np.empty((len(complete), WORDS), np.uint32)
             spans[:, FIRST_ROW], spans[:, ROW_COUNT] = arena.requests.base[complete], arena.requests.row_count[complete]
-            rows = rows_of(spans)
+            rows = entry_rows(spans)
             self._completions.accumulated[rows] = 0
             self._complete(complete, rows)
 
@@ -363,7 +363,7 @@ class Combiner:
         """The slow path: one report with any code, of a request in any state."""
         arena = self._arena
         slot, count = int(entry[SLOT]), int(entry[ROW_COUNT])
-        arena.status[member, rows_of(entry[None])] = _code(entry)
+        arena.status[member, entry_rows(entry[None])] = _code(entry)
         (arena.requests.remaining if member in self._place else arena.requests.shadowed)[slot] -= count
         if self._completions.closed[slot]:
             self._completions.release_settled(slot)

@@ -17,16 +17,16 @@ from ensemble_runtime.members.checks import summarize_error
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import (
     ACTIVE,
-    ANSWERED,
     ARRIVED,
+    BAD_SHAPE,
     DISAGREE,
     DONE,
     DONE_FAILED,
     DONE_PARTIAL,
     EXPIRE,
     GENERATION,
-    MISSHAPEN,
-    NOTHING,
+    NO_VERDICT,
+    RESPONDED,
     SETTLED,
     SLOT,
     VERDICT,
@@ -89,12 +89,12 @@ class CompletionTracker:
         status = arena.status[:, arena.requests.rows(slot)]
         remaining = np.count_nonzero(status[self._combined] == 0)
         shadowed = np.count_nonzero(status == 0) - remaining
-        answered = arena.requests.phase[slot] == ANSWERED
+        answered = arena.requests.phase[slot] == RESPONDED
         if not active or arena.requests.generation[slot] != generation:
             return  # it has ended meanwhile, and what was read may be of two requests
         if answered and not remaining and not shadowed:
             # The gateway may not have read the completion yet; or it has, and may reuse the slot at any moment.
-            self.completions.append(ENTRY.pack(slot, generation, NOTHING, True))
+            self.completions.append(ENTRY.pack(slot, generation, NO_VERDICT, True))
             return
         # From here on only this process can end it.
         arena.requests.remaining[slot], arena.requests.shadowed[slot] = remaining, shadowed
@@ -115,7 +115,7 @@ class CompletionTracker:
         needed = int(arena.requests.min_members[slot])
         pending = len(self._combined) - len(arrived) - len(failed)
         if not pending or (slot in self._expired and len(alike) >= needed):
-            status[[m for m in arrived if m not in alike]] = MISSHAPEN
+            status[[m for m in arrived if m not in alike]] = BAD_SHAPE
             if len(alike) >= needed:
                 self._answer(slot, alike)
             else:
@@ -128,7 +128,7 @@ class CompletionTracker:
         if self._settled(slot):
             self.closed[slot] = False
             self.closed_count -= 1
-            self._complete(slot, NOTHING, True)
+            self._complete(slot, NO_VERDICT, True)
 
     def handle_control(self, slot: int, generation: int, operation: int) -> None:
         """Cancel or expire a request as the gateway demands."""
@@ -142,7 +142,7 @@ class CompletionTracker:
             self._expired.add(slot)
             self.decide(slot)
         else:
-            self._close(slot, NOTHING)
+            self._close(slot, NO_VERDICT)
 
     def _awaits_reports(self, slot: int) -> bool:
         """By its rows: `resume` leaves the counters of a request that is over as the last combiner had them."""

@@ -15,7 +15,7 @@ from ensemble_runtime.combine.accumulators import Rows
 from ensemble_runtime.combine.output_accumulators import OutputAccumulators
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED
-from ensemble_runtime.shm.entries import rows_of
+from ensemble_runtime.shm.entries import entry_rows
 
 _ARRIVED = bytes([ARRIVED])
 
@@ -61,4 +61,4 @@ class LateSums:
         return rows if len(by_members) == 1 else self._rows_of(slots)
 
     def _rows_of(self, slots: Sequence[int]) -> slice | NDArray[np.integer]:
-        return rows_of(np.array([(slot, self._base[slot], self._row_count[slot], 0) for slot in slots], np.uint32))
+        return entry_rows(np.array([(slot, self._base[slot], self._row_count[slot], 0) for slot in slots], np.uint32))

@@ -26,7 +26,7 @@ from ensemble_runtime.folds import summed_groups
 from ensemble_runtime.members.storage import FetchedModel, verified_path
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import INDIVIDUAL
-from ensemble_runtime.shm.entries import packed
+from ensemble_runtime.shm.entries import view_packed_rows
 from ensemble_runtime.span import shard_summed_members
 
 _output_logger = logging.getLogger(__name__)
@@ -166,7 +166,7 @@ class OutputAccumulators:
         shape = spec.shape if spec.fixed else shapes[slot, member, output, : len(spec.shape)].tolist()
         base, count = arena.requests.extent(slot)
         stride = arena.geometry.output_strides[output]
-        return packed(area, stride, spec.numpy, tuple(shape), base, base, count)
+        return view_packed_rows(area, stride, spec.numpy, tuple(shape), base, base, count)
 
 
 def _make_accumulators(

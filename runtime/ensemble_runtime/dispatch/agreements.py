@@ -8,25 +8,25 @@ from __future__ import annotations
 import numpy as np
 
 from ensemble_runtime.config import Predictions, RuntimeConfig
-from ensemble_runtime.dispatch.leases import Array, RowLease, Tensors
+from ensemble_runtime.dispatch.leases import Array, RowLease, TensorViews
 from ensemble_runtime.dispatch.port import Agreement
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED
 
-_MOST_ROWS = 64
+_MAX_SAMPLED_ROWS = 64
 """Of a request, where members are compared that are no shadows; more would hold up others."""
 
 
-class Agreements:
+class AgreementTracker:
     """Counts of each member that is a shadow, or of each that is none; the first output is what is compared."""
 
-    def __init__(self, arena: Arena, tensors: Tensors, gateway: int = 0, *, of_shadows: bool) -> None:
+    def __init__(self, arena: Arena, tensors: TensorViews, gateway: int = 0, *, of_shadows: bool) -> None:
         self._status = arena.status
-        self._most = None if of_shadows else _MOST_ROWS
+        self._most = None if of_shadows else _MAX_SAMPLED_ROWS
         self._tensors = tensors
         config = arena.config
         self._classes = _has_classes(config) or config.outputs[0].text
-        self._same = _same_text if config.outputs[0].text else _same_class
+        self._same = _count_same_text if config.outputs[0].text else _count_same_class
         # A shard combines nothing; its head compares.
         members = [] if config.shard else enumerate(config.members)
         self._members = {m: member.name for m, member in members if member.shadow is of_shadows}
@@ -46,7 +46,7 @@ class Agreements:
                 continue
             self._own_counts[member] += (
                 len(answer),
-                self._same(answer, own) if self._classes else _distance(answer, own),
+                self._same(answer, own) if self._classes else _sum_distances(answer, own),
             )
 
     def read(self) -> tuple[Agreement, ...]:
@@ -64,18 +64,18 @@ def _has_classes(config: RuntimeConfig) -> bool:
     return config.combination.predictions is not Predictions.VALUES and last not in ((), (1,))
 
 
-def _same_class(answer: Array, own: Array) -> float:
+def _count_same_class(answer: Array, own: Array) -> float:
     """Rows whose likeliest class is the same, or the share of those of a row that has several."""
     same = answer.argmax(axis=-1) == own.argmax(axis=-1)
     return float(same.reshape(len(answer), -1).mean(axis=1).sum())
 
 
-def _same_text(answer: Array, own: Array) -> float:
+def _count_same_text(answer: Array, own: Array) -> float:
     """Rows whose text is the same, or the share of those of a row that has several."""
     return float((answer == own).reshape(len(answer), -1).mean(axis=1).sum())
 
 
-def _distance(answer: Array, own: Array) -> float:
+def _sum_distances(answer: Array, own: Array) -> float:
     """The mean distance of each row's numbers, added up over the rows."""
     distance = np.abs(answer.astype(np.float64) - own.astype(np.float64))
     return float(distance.reshape(len(answer), -1).mean(axis=1).sum())

@@ -12,10 +12,10 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.combine.accumulators import ALL_ROWS, Array
 from ensemble_runtime.dispatch.port import COMPLETE, Outcome, Pipeline
-from ensemble_runtime.dispatch.stages import Stages
+from ensemble_runtime.dispatch.stages import CascadeStages
 
 
-class Ended:
+class ExitRecord:
     """What a cascade knew of a request's rows when it answered."""
 
     def __init__(self, totals: Array) -> None:
@@ -33,17 +33,19 @@ class Ended:
         self.last[every] = stage
 
 
-class Judge(Protocol):
+class AuditCallback(Protocol):
     """Hears of an audited request."""
 
     def __call__(self, rows: int, agreeing: int, *, inputs: int, relaxed: bool) -> None:
         """So many of its rows got the class that the whole ensemble gives; `inputs` is a hash of what it brought."""
 
 
-class Audit:
+class CascadeAudit:
     """One request on its way through the stages that it did not need."""
 
-    def __init__(self, pipeline: Pipeline[Any], stages: Stages, lease: Any, ended: Ended, judge: Judge) -> None:
+    def __init__(
+        self, pipeline: Pipeline[Any], stages: CascadeStages, lease: Any, ended: ExitRecord, judge: AuditCallback
+    ) -> None:
         self._pipeline = pipeline
         self._stages = stages
         self._lease = lease

@@ -16,36 +16,43 @@ from dataclasses import replace
 import numpy as np
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.dispatch.agreements import Agreements
-from ensemble_runtime.dispatch.health import HealthReader, members_needed, queued_rows
-from ensemble_runtime.dispatch.leases import ENDED, UNSENT, WAITING, RowLease, Tensors
-from ensemble_runtime.dispatch.outcomes import Outcomes
-from ensemble_runtime.dispatch.partial_requests import PartialRequests
-from ensemble_runtime.dispatch.port import COMPLETE, Health, Options, Outcome, OverloadedError, RequestTooLargeError
-from ensemble_runtime.dispatch.sending import Sender
-from ensemble_runtime.dispatch.traced import TracedRequests
-from ensemble_runtime.dispatch.worker_bells import WorkerBells
+from ensemble_runtime.dispatch.agreements import AgreementTracker
+from ensemble_runtime.dispatch.health import HealthReader, queued_rows, required_members
+from ensemble_runtime.dispatch.leases import ENDED, UNSENT, WAITING, RowLease, TensorViews
+from ensemble_runtime.dispatch.outcomes import OutcomeReader
+from ensemble_runtime.dispatch.partial_requests import SubsetRequests
+from ensemble_runtime.dispatch.port import (
+    COMPLETE,
+    Health,
+    Outcome,
+    OverloadedError,
+    RequestOptions,
+    RequestTooLargeError,
+)
+from ensemble_runtime.dispatch.sending import QueueSender
+from ensemble_runtime.dispatch.traced import RequestTracer
+from ensemble_runtime.dispatch.worker_bells import WorkerNotifier
 from ensemble_runtime.folds import summed_groups
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import (
-    ANSWERED,
     CANCEL,
     CANCELLED,
     DISAGREE,
     DONE,
     DONE_PARTIAL,
     EXPIRE,
+    HAS_DEADLINE,
     HIGH,
-    HURRIED,
     INDIVIDUAL,
+    NO_VERDICT,
     NORMAL,
-    NOTHING,
     OPEN,
+    RESPONDED,
     SKIPPED,
     TIMED_OUT,
 )
 from ensemble_runtime.shm.doorbells import Doorbells, ring
-from ensemble_runtime.shm.entries import ENTRY, segments
+from ensemble_runtime.shm.entries import ENTRY, pack_entries
 from ensemble_runtime.shm.row_allocator import RowAllocator
 from ensemble_runtime.span import shard_summed_members
 
@@ -76,11 +83,11 @@ class Batcher:
         self._controls, self._completions = arena.controls[gateway], arena.completions[gateway]
         self._loop = loop
         geometry, config = arena.geometry, arena.config
-        self._tensors = Tensors(arena)
-        self._outcomes = Outcomes(arena)
-        self._traced = TracedRequests(arena)
-        self._of_shadows = Agreements(arena, self._tensors, gateway, of_shadows=True)
-        self._of_members = Agreements(arena, self._tensors, gateway, of_shadows=False)
+        self._tensors = TensorViews(arena)
+        self._outcomes = OutcomeReader(arena)
+        self._traced = RequestTracer(arena)
+        self._of_shadows = AgreementTracker(arena, self._tensors, gateway, of_shadows=True)
+        self._of_members = AgreementTracker(arena, self._tensors, gateway, of_shadows=False)
         self._compares = len(self._of_shadows) > 0
         """Whether each answer is compared with those of shadow members."""
         self._next_sample = 0.0 if len(self._of_members) > 1 else math.inf
@@ -92,7 +99,7 @@ class Batcher:
         self._slots = [slot for slot in own_slots if self._leases[slot] is None]
         self._held = arena.gateway_tables.held[gateway]
         self._held[0] = len(orphans)
-        self._sender = Sender.of(arena, gateway)
+        self._sender = QueueSender.of(arena, gateway)
         self._names = [member.name for member in config.members]
         self._combined = [i for i, member in enumerate(config.members) if not member.shadow]
         self._led = [member for member, leader in enumerate(geometry.leaders) if leader != member]
@@ -104,13 +111,13 @@ class Batcher:
         self._sums = bool(summed_groups(config) or shard_summed_members(config))
         """Whether folds or shards add up members, whose own outputs are then there only where they are wanted."""
         self._segment = min(geometry.segments)
-        self._wake = WorkerBells(arena, doorbells).ring
+        self._wake = WorkerNotifier(arena, doorbells).ring
         self._pending: list[RowLease] = []
         self._urgent: list[RowLease] = []
-        self._partial = PartialRequests(arena)
+        self._partial = SubsetRequests(arena)
         self._timeout = config.serving.timeout_ms / 1000
         quorum = config.serving.quorum
-        self._needed = members_needed(config)
+        self._needed = required_members(config)
         self._health = HealthReader(arena, self._needed)
         self._patience = quorum.deadline_ms / 1000 if quorum else math.inf
         # Not numpy's: they are written a word at a time; see `Arena`.
@@ -152,7 +159,7 @@ class Batcher:
         self._held[0] += 1
         return lease
 
-    def submit(self, lease: RowLease, options: Options, done: Callable[[Outcome], None]) -> None:
+    def submit(self, lease: RowLease, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
         """See `port.Pipeline.submit`."""
         slot, rows = lease.slot, lease.rows
         lease.state = WAITING
@@ -176,7 +183,7 @@ class Batcher:
         requests.flags[slot] = (
             (DISAGREE if options.disagreement else 0)
             | (INDIVIDUAL if options.individually or (self._sums and self._comes_apart(lease, needed)) else 0)
-            | (HURRIED if hurried else 0)
+            | (HAS_DEADLINE if hurried else 0)
             | (self._traced.begin(lease, options) if options.trace is not None else 0)
         )
         requests.min_members[slot] = needed
@@ -249,7 +256,7 @@ class Batcher:
     def _end(self, lease: RowLease) -> None:
         lease.state = ENDED
         lease.done = None
-        self._requests.phase[lease.slot] = ANSWERED
+        self._requests.phase[lease.slot] = RESPONDED
         self._timeouts[lease.slot] = self._deadlines[lease.slot] = math.inf
 
     # -- out to the members -------------------------------------------------------------------------------------------
@@ -274,11 +281,11 @@ class Batcher:
             blobs = [blob] * len(self._names)
         else:
             requests = [(lease.slot, lease.base, lease.rows) for lease in leases]
-            by_size = {size: segments(requests, size) for size in set(arena.geometry.segments)}
+            by_size = {size: pack_entries(requests, size) for size in set(arena.geometry.segments)}
             blobs = [by_size[size] for size in arena.geometry.segments]
         for member in self._led:
             blobs[member] = b""
-        for first, end in _runs(leases):
+        for first, end in _contiguous_runs(leases):
             arena.status[:, first:end] = 0
         for member in self._shadows:
             if self._overloaded(member):
@@ -312,7 +319,7 @@ class Batcher:
                 continue
             if settled:
                 lease.settled = True
-            if verdict != NOTHING and lease.state == WAITING:
+            if verdict != NO_VERDICT and lease.state == WAITING:
                 self._answer(lease, verdict)
             elif settled and lease.released:
                 self._free(lease)
@@ -336,7 +343,7 @@ class Batcher:
 
     # -- time ---------------------------------------------------------------------------------------------------------
 
-    def _watch(self, slot: int, options: Options, now: float) -> None:
+    def _watch(self, slot: int, options: RequestOptions, now: float) -> None:
         """Set a request's deadlines; one timer checks all of them."""
         arrival = now - options.age
         shortest = timeout = options.timeout or self._timeout
@@ -382,7 +389,7 @@ class Batcher:
             ring(self._combiners_doorbell)
 
 
-def _runs(leases: Sequence[RowLease]) -> Iterator[tuple[int, int]]:
+def _contiguous_runs(leases: Sequence[RowLease]) -> Iterator[tuple[int, int]]:
     """The rows of leases, in as few runs (first, end) as follow each other: those that come together mostly do."""
     first = end = leases[0].base
     for lease in leases:

@@ -19,35 +19,35 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.combine.accumulators import ALL_ROWS, Array, Rows
 from ensemble_runtime.combine.undecided import ExitThreshold
-from ensemble_runtime.dispatch.audit import Audit, Ended
-from ensemble_runtime.dispatch.drift import Drift
+from ensemble_runtime.dispatch.audit import CascadeAudit, ExitRecord
+from ensemble_runtime.dispatch.drift import DriftDetector
 from ensemble_runtime.dispatch.port import (
     COMPLETE,
     CascadeStatus,
     Health,
-    Options,
     Outcome,
     OverloadedError,
     Pipeline,
+    RequestOptions,
     Verdict,
 )
-from ensemble_runtime.dispatch.quorum import PartialSum, RecentAbsence, RemainingMembers, by_row
-from ensemble_runtime.dispatch.stages import Stages
+from ensemble_runtime.dispatch.quorum import CascadeBypass, PartialSum, QuorumFallback, bytes_by_row
+from ensemble_runtime.dispatch.stages import CascadeStages
 from ensemble_runtime.shm.codes import REASONS
-from ensemble_runtime.shm.gateway_tables import Tally
+from ensemble_runtime.shm.gateway_tables import SharedCounters
 
 log = logging.getLogger(__name__)
 
-_STEPS = 4
+_WIDENING_STEPS = 4
 """In which thresholds move to where every class is certain."""
-_AUDITS = 4
+_AUDIT_LOAD_DIVISOR = 4
 """None begins while the pipeline holds a fourth of the requests that it can."""
 _NO_ROWS = np.arange(0)
-_MOVED = 2**17
+_MAX_COMPACTED_BYTES = 2**17
 """Bytes of input that are moved at most, so that undecided rows lie together: more would hold up other requests."""
 
 
-class Cascade:
+class CascadePipeline:
     """A pipeline over another one; see `port.Pipeline`.
 
     Requests that want to see all members, or set a quorum of their own, are asked of all.
@@ -58,7 +58,7 @@ class Cascade:
         pipeline: Pipeline[Any],
         loop: asyncio.AbstractEventLoop,
         random: Random | None = None,
-        counts: Tally | None = None,
+        counts: SharedCounters | None = None,
     ) -> None:
         """`random` chooses the requests that are audited; `counts` are those of all gateways."""
         self.config = pipeline.config
@@ -68,21 +68,21 @@ class Cascade:
         asked = self.config.combination.cascade
         assert asked is not None
         self._asked = asked
-        self.stages = Stages(self.config)
+        self.stages = CascadeStages(self.config)
         self.inputs = range(len(self.config.inputs))
         self.outcomes = self.stages.outcomes()
-        self.remaining = RemainingMembers(pipeline, self.stages)
-        self.absence = RecentAbsence()
-        self._counts = counts or Tally.alone(len(self.stages) + 4)
+        self.remaining = QuorumFallback(pipeline, self.stages)
+        self.absence = CascadeBypass()
+        self._counts = counts or SharedCounters.alone(len(self.stages) + 4)
         self.counts = self._counts.own
         """First the rows that came to each stage; those of requests that ask for all members came to every one."""
         self._audited, self._agreeing, self.relaxed, self._widened = range(len(self.stages), len(self.stages) + 4)
         """Where the others stand: audited rows, those that agree, relaxed requests, steps of the thresholds."""
         self._random = random or Random()
-        self._crowd = self.config.serving.queue_requests // _AUDITS
-        self._ended: dict[int, Ended] = {}
+        self._crowd = self.config.serving.queue_requests // _AUDIT_LOAD_DIVISOR
+        self._ended: dict[int, ExitRecord] = {}
         """Requests to be audited, by the id of their lease, until this is given back."""
-        self._drift = None if asked.agreement is None else Drift(asked.agreement)
+        self._drift = None if asked.agreement is None else DriftDetector(asked.agreement)
         self._steps = self._counts.most(self._widened)
         self._waits = False
         """Whether requests wait for room."""
@@ -90,7 +90,7 @@ class Cascade:
         self._set_bars()
 
     def _set_bars(self) -> None:
-        widened = self._steps / _STEPS
+        widened = self._steps / _WIDENING_STEPS
         self.bars = self.stages.bars(self._asked.thresholds, widened=widened)
         eased = self._asked.under_load
         self._relaxed_bars = self.stages.bars(eased.thresholds, widened=widened) if eased else None
@@ -115,7 +115,7 @@ class Cascade:
         self._waits = False
         return lease
 
-    def submit(self, lease: Any, options: Options, done: Callable[[Outcome], None]) -> None:
+    def submit(self, lease: Any, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
         """See `port.Pipeline.submit`."""
         whole = options.individually or options.disagreement or options.min_members or options.deadline
         if whole or not options.cascade:
@@ -130,9 +130,9 @@ class Cascade:
             self._ask_all(lease, options, answered)
         else:
             share = self._asked.audited
-            _Descent(self, lease, options, done, audited=share > 0 and self._random.random() < share).ask()
+            _CascadeRequest(self, lease, options, done, audited=share > 0 and self._random.random() < share).ask()
 
-    def _ask_all(self, lease: Any, options: Options, done: Callable[[Outcome], None]) -> None:
+    def _ask_all(self, lease: Any, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
         for stage in range(len(self.stages)):
             self.counts[stage] += lease.rows
         self.pipeline.submit(lease, options, done)
@@ -148,7 +148,7 @@ class Cascade:
         if ended is None or self._waits or self.in_flight > self._crowd:
             self.pipeline.release(lease)
         else:
-            Audit(self.pipeline, self.stages, lease, ended, self._judge).ask()
+            CascadeAudit(self.pipeline, self.stages, lease, ended, self._judge).ask()
 
     def health(self) -> Health:
         """See `port.Pipeline.health`."""
@@ -159,12 +159,12 @@ class Cascade:
             asked=self._asked.agreement,
             audited=total(self._audited),
             agreeing=total(self._agreeing),
-            widened=self._counts.most(self._widened) / _STEPS,
+            widened=self._counts.most(self._widened) / _WIDENING_STEPS,
             relaxed=total(self.relaxed),
         )
         return replace(self.pipeline.health(), cascade=status)
 
-    def keep(self, lease: Any, ended: Ended) -> None:
+    def keep(self, lease: Any, ended: ExitRecord) -> None:
         """Have a request audited once its answer has left."""
         self._ended[id(lease)] = ended
 
@@ -175,7 +175,12 @@ class Cascade:
         if (steps := self._counts.most(self._widened)) > self._steps:  # another gateway has found a drift
             self._steps = steps
             self._set_bars()
-        if self._drift is None or relaxed or not self._drift.note(1 - agreeing / rows, inputs) or self._steps == _STEPS:
+        if (
+            self._drift is None
+            or relaxed
+            or not self._drift.note(1 - agreeing / rows, inputs)
+            or self._steps == _WIDENING_STEPS
+        ):
             return
         self._steps += 1
         self.counts[self._widened] = self._steps
@@ -187,12 +192,12 @@ class Cascade:
                 "asked": self._asked.agreement,
                 "audited_rows": self._counts.total(self._audited),
                 "agreeing_rows": self._counts.total(self._agreeing),
-                "widened": self._steps / _STEPS,
+                "widened": self._steps / _WIDENING_STEPS,
             },
         )
 
 
-class _Descent:
+class _CascadeRequest:
     """One request on its way through the stages.
 
     Rows that go on move together where they are small: then a stage takes them as one short request.
@@ -214,7 +219,13 @@ class _Descent:
     )
 
     def __init__(
-        self, cascade: Cascade, lease: Any, options: Options, done: Callable[[Outcome], None], *, audited: bool
+        self,
+        cascade: CascadePipeline,
+        lease: Any,
+        options: RequestOptions,
+        done: Callable[[Outcome], None],
+        *,
+        audited: bool,
     ) -> None:
         self._cascade = cascade
         self._lease = lease
@@ -230,7 +241,7 @@ class _Descent:
         """Their sums."""
         self._answers: Array | None = None
         self._relaxed = False
-        self._ended = Ended(cascade.stages.empty(lease)) if audited else None
+        self._ended = ExitRecord(cascade.stages.empty(lease)) if audited else None
 
     def ask(self) -> None:
         """Send the undecided rows to the members of the stage."""
@@ -284,10 +295,10 @@ class _Descent:
         if self._ended is not None:
             return now
         inputs = [lease.input(i) for i in self._cascade.inputs]
-        if count * sum(map(len, inputs)) > _MOVED * lease.rows:
+        if count * sum(map(len, inputs)) > _MAX_COMPACTED_BYTES * lease.rows:
             return now
         for tensor in inputs:
-            rows = by_row(tensor, lease.rows)
+            rows = bytes_by_row(tensor, lease.rows)
             rows[:count] = rows.take(now, axis=0)
         return slice(0, count)
 
@@ -319,7 +330,9 @@ class _Descent:
         if not others or (over and lacking <= 0):
             self._end_with(known)
             return
-        asked = Options(options.priority, options.timeout, max(0, lacking), individually=True, age=age, only=others)
+        asked = RequestOptions(
+            options.priority, options.timeout, max(0, lacking), individually=True, age=age, only=others
+        )
         every = np.arange(self._lease.rows)[ALL_ROWS if rows is None else rows]
         for stage in range(self._stage + 1, len(stages)):
             cascade.counts[stage] += len(every)

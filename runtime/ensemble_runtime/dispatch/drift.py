@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 
-ALARM = math.log(1e5)
+ALARM_THRESHOLD = math.log(1e5)
 """Evidence for a drift: by chance it comes up once in 100,000 audited requests at the most."""
 
-_REMEMBERED = 4096
+_MAX_SEEN_INPUTS = 4096
 """Requests that are known again."""
 
 
-class Drift:
+class DriftDetector:
     """Gathers evidence against a promise, request by request, so that it can be looked at after each of them.
 
     For a request of which a share x disagrees it grows by log(1 + x - d), d being the share that may: on average it
@@ -35,11 +35,11 @@ class Drift:
         """
         if inputs in self._known:
             return False
-        if len(self._known) == _REMEMBERED:
+        if len(self._known) == _MAX_SEEN_INPUTS:
             del self._known[next(iter(self._known))]
         self._known[inputs] = None
         self.evidence = max(0.0, self.evidence + math.log1p(disagreeing - self._allowed))
-        if self.evidence < ALARM:
+        if self.evidence < ALARM_THRESHOLD:
             return False
         self.evidence = 0.0
         return True

@@ -84,7 +84,7 @@ class HealthReader:
         )
 
 
-def members_needed(config: RuntimeConfig) -> int:
+def required_members(config: RuntimeConfig) -> int:
     """The fewest members of an answer."""
     combined, quorum = sum(not member.shadow for member in config.members), config.serving.quorum
     return min(quorum.min_members, combined) if quorum else combined

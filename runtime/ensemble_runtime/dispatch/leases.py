@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from ensemble_runtime.combine.disagreement import SIGNALS
 from ensemble_runtime.dispatch.port import Outcome, Trace
 from ensemble_runtime.shm.arena import Arena
-from ensemble_runtime.shm.entries import packed
+from ensemble_runtime.shm.entries import view_packed_rows
 
 Array = NDArray[np.generic]
 
@@ -42,7 +42,9 @@ class RowLease:
         "trace",
     )
 
-    def __init__(self, tensors: Tensors, slot: int, base: int, rows: int, shapes: Sequence[tuple[int, ...]]) -> None:
+    def __init__(
+        self, tensors: TensorViews, slot: int, base: int, rows: int, shapes: Sequence[tuple[int, ...]]
+    ) -> None:
         self._tensors = tensors
         self.slot = slot
         self.base = base
@@ -80,7 +82,7 @@ class RowLease:
         return self._tensors.disagreement(self)
 
 
-class Tensors:
+class TensorViews:
     """Finds the tensors of leases in the arena."""
 
     def __init__(self, arena: Arena) -> None:
@@ -128,4 +130,4 @@ class Tensors:
         if not spec.fixed:
             shape = tuple(self._arena.requests.output_shapes[lease.slot, member, index, : len(shape)].tolist())
         stride = self._arena.geometry.output_strides[index]
-        return packed(area, stride, spec.numpy, shape, lease.base, lease.base, lease.rows)
+        return view_packed_rows(area, stride, spec.numpy, shape, lease.base, lease.base, lease.rows)

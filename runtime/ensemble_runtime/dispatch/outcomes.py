@@ -10,22 +10,22 @@ from ensemble_runtime.dispatch.port import Outcome, Verdict
 from ensemble_runtime.shm.arena import SERVICES, Arena
 from ensemble_runtime.shm.codes import (
     ARRIVED,
+    BAD_SHAPE,
     DIED,
     DONE_PARTIAL,
     FAILED,
-    MISSHAPEN,
     RAISED,
     REASONS,
     TIMED_OUT,
-    UNREACHED,
+    UNREACHABLE,
 )
 
 _COMBINER = SERVICES.index("combiner")
-_EXPLAINED = (RAISED, MISSHAPEN, DIED, UNREACHED)
+_CODES_WITH_MESSAGE = (RAISED, BAD_SHAPE, DIED, UNREACHABLE)
 """Codes for which the cell has an error message."""
 
 
-class Outcomes:
+class OutcomeReader:
     """Reads outcomes from the arena."""
 
     def __init__(self, arena: Arena) -> None:
@@ -59,5 +59,5 @@ class Outcomes:
         if code == DIED:  # only a cell that has ended by itself has a message
             cells = tuple(cell for cell in cells if self._arena.state[cell] == FAILED)
         texts = [self._arena.errors[cell].get() for cell in cells]
-        detail = next((text for text in texts if text), "") if code in _EXPLAINED else ""
+        detail = next((text for text in texts if text), "") if code in _CODES_WITH_MESSAGE else ""
         return f"{reason} ({detail})" if detail else reason

@@ -9,21 +9,21 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.dispatch.leases import RowLease
-from ensemble_runtime.dispatch.port import Options
+from ensemble_runtime.dispatch.port import RequestOptions
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED, HIGH, NORMAL, SKIPPED
-from ensemble_runtime.shm.entries import segments
+from ensemble_runtime.shm.entries import pack_entries
 
 _Ranges = tuple[tuple[int, int], ...]
 _Batch = tuple[int, Sequence[int], list[RowLease], list[bytes]]
 """Queue, members that have entries there, requests, and the entries of each member."""
 
-_MOST_SETS = 256
+_MAX_CACHED_SUBSETS = 256
 """Of members that are remembered; heads may ask their shards for any."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Asked:
+class _MemberSubset:
     """What is fixed of a set of members."""
 
     members: tuple[int, ...]
@@ -37,7 +37,7 @@ class _Asked:
     """The same of rows that do not: as if they were there, so that only the others are waited for."""
 
 
-class PartialRequests:
+class SubsetRequests:
     """Those of one turn of the event loop: what goes to the same members is sent together."""
 
     def __init__(self, arena: Arena) -> None:
@@ -46,11 +46,11 @@ class PartialRequests:
         self._names = [member.name for member in arena.config.members]
         self._sizes = arena.geometry.segments
         self._nothing = [b""] * len(self._names)
-        self._asked: dict[tuple[str, ...], _Asked] = {}
+        self._asked: dict[tuple[str, ...], _MemberSubset] = {}
         """By names."""
         self.waiting: dict[tuple[int, tuple[str, ...]], list[tuple[RowLease, _Ranges | None]]] = {}
 
-    def add(self, lease: RowLease, options: Options) -> None:
+    def add(self, lease: RowLease, options: RequestOptions) -> None:
         """Have a request sent with the next turn's."""
         assert options.only is not None
         queue = HIGH if options.priority > 0 else NORMAL
@@ -72,13 +72,13 @@ class PartialRequests:
             if requests:
                 asked = self._asked.get(names) or self._remember(names)
                 spans = [span for lease, among in requests for span in self._prepare(lease, among, asked)]
-                by_size = {size: segments(spans, size) for size in asked.sizes}
+                by_size = {size: pack_entries(spans, size) for size in asked.sizes}
                 blobs = self._nothing.copy()
                 for member in asked.leading:
                     blobs[member] = by_size[self._sizes[member]]
                 yield queue, asked.leading, [lease for lease, _ in requests], blobs
 
-    def _prepare(self, lease: RowLease, among: _Ranges | None, asked: _Asked) -> Sequence[tuple[int, int, int]]:
+    def _prepare(self, lease: RowLease, among: _Ranges | None, asked: _MemberSubset) -> Sequence[tuple[int, int, int]]:
         """Note which rows are waited for; gives (slot, first row, rows) of each range."""
         lease.asked = asked.members
         status, slot, base, rows = self._arena.status, lease.slot, lease.base, lease.rows
@@ -94,8 +94,8 @@ class PartialRequests:
         self._requests.remaining[slot] = sum([count for _, count in among]) * len(asked.members)
         return [(slot, base + first, count) for first, count in among]
 
-    def _remember(self, names: tuple[str, ...]) -> _Asked:
-        if len(self._asked) == _MOST_SETS:
+    def _remember(self, names: tuple[str, ...]) -> _MemberSubset:
+        if len(self._asked) == _MAX_CACHED_SUBSETS:
             self._asked.clear()
         members = tuple(self._names.index(name) for name in names)
         leaders = self._arena.geometry.leaders
@@ -103,6 +103,6 @@ class PartialRequests:
         within = np.full((len(self._names), 1), SKIPPED, np.uint8)
         without = within.copy()
         within[list(members)], without[list(members)] = 0, ARRIVED
-        asked = _Asked(members, leading, tuple({self._sizes[m] for m in leading}), within, without)
+        asked = _MemberSubset(members, leading, tuple({self._sizes[m] for m in leading}), within, without)
         self._asked[names] = asked
         return asked

@@ -88,7 +88,7 @@ class Trace(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class RequestOptions:
     """What a request asks for. Times are in seconds from its arrival, its head's; None: as the configuration says."""
 
     priority: int = 0
@@ -252,7 +252,7 @@ class Pipeline(Protocol[L]):
             RequestTooLargeError: no room ever.
         """
 
-    def submit(self, lease: L, options: Options, done: Callable[[Outcome], None]) -> None:
+    def submit(self, lease: L, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
         """Send a filled lease to the members; the event loop calls `done` once, unless the lease is cancelled first."""
 
     def cancel(self, lease: L) -> None:

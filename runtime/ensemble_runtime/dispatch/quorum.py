@@ -10,10 +10,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.combine.accumulators import Array
-from ensemble_runtime.dispatch.port import Options, Outcome, OverloadedError, Pipeline, Verdict
-from ensemble_runtime.dispatch.stages import Stages
+from ensemble_runtime.dispatch.port import Outcome, OverloadedError, Pipeline, RequestOptions, Verdict
+from ensemble_runtime.dispatch.stages import CascadeStages
 
-_AT_ONCE_SECONDS = 1.0
+_BYPASS_SECONDS = 1.0
 """For so long requests go to all members at once after one was missing: it would cost them its time in every stage."""
 
 
@@ -28,7 +28,7 @@ class PartialSum:
     """Why others did not answer."""
 
 
-class RecentAbsence:
+class CascadeBypass:
     """Whether members have been missing of late."""
 
     def __init__(self) -> None:
@@ -36,20 +36,20 @@ class RecentAbsence:
 
     def note(self, now: float) -> None:
         """One was missing."""
-        self._until = now + _AT_ONCE_SECONDS
+        self._until = now + _BYPASS_SECONDS
 
     def lasts(self, now: Callable[[], float]) -> bool:
         """Whether all members are to be asked at once."""
         return self._until > 0 and now() < self._until
 
 
-class RemainingMembers:
+class QuorumFallback:
     """Asks further members for the rows of a request.
 
     They get a lease of their own: who is late may still report on the first one, and would be taken for one of them.
     """
 
-    def __init__(self, pipeline: Pipeline[Any], stages: Stages) -> None:
+    def __init__(self, pipeline: Pipeline[Any], stages: CascadeStages) -> None:
         self._pipeline = pipeline
         self._stages = stages
         self._leases: dict[int, Any] = {}
@@ -60,7 +60,7 @@ class RemainingMembers:
         lease: Any,
         rows: NDArray[np.intp],
         known: PartialSum,
-        options: Options,
+        options: RequestOptions,
         done: Callable[[PartialSum, Outcome], None],
     ) -> None:
         """Ask the members that `options` names; `done` gets what is known then, and how it ended."""
@@ -72,7 +72,7 @@ class RemainingMembers:
             done(replace(known, missing={**known.missing, **unasked}), Outcome(Verdict.TIMED_OUT, unasked))
             return
         for index in range(len(pipeline.config.inputs)):
-            by_row(own.input(index), len(rows))[:] = by_row(lease.input(index), lease.rows)[rows]
+            bytes_by_row(own.input(index), len(rows))[:] = bytes_by_row(lease.input(index), lease.rows)[rows]
 
         def answered(outcome: Outcome) -> None:
             del self._leases[id(lease)]
@@ -97,6 +97,6 @@ class RemainingMembers:
         return PartialSum(total, (*known.present, *present), missing)
 
 
-def by_row(tensor: memoryview, rows: int) -> NDArray[np.uint8]:
+def bytes_by_row(tensor: memoryview, rows: int) -> NDArray[np.uint8]:
     """The bytes of a tensor, row by row."""
     return np.frombuffer(tensor, np.uint8).reshape(rows, len(tensor) // rows)

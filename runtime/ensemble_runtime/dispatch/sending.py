@@ -14,11 +14,11 @@ import numpy as np
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ACTIVE, FIRST_SENT, LAST_SENT, SENDER, SENT_TO, TAILS
-from ensemble_runtime.shm.entries import ENTRY_BYTES, segments
-from ensemble_runtime.shm.request_table import HALF
+from ensemble_runtime.shm.entries import ENTRY_BYTES, pack_entries
+from ensemble_runtime.shm.request_table import GENERATION_HALF_RANGE
 
 
-class Sender:
+class QueueSender:
     """The way of the only gateway, which needs no lock."""
 
     def __init__(self, arena: Arena) -> None:
@@ -27,9 +27,9 @@ class Sender:
         self._note = arena.sending
 
     @staticmethod
-    def of(arena: Arena, gateway: int) -> Sender:
+    def of(arena: Arena, gateway: int) -> QueueSender:
         """That of one gateway."""
-        return Sender(arena) if arena.geometry.gateways == 1 else SharingSender(arena, gateway)
+        return QueueSender(arena) if arena.geometry.gateways == 1 else LockingQueueSender(arena, gateway)
 
     def send(self, queue: int, leases: Sequence[RowLease], blobs: Sequence[bytes]) -> None:
         """Queue the members' entries of requests whose part of the request table is written."""
@@ -53,12 +53,12 @@ class Sender:
                 arena.queues[member][queue].push(blob)
 
 
-class SharingSender(Sender):
+class LockingQueueSender(QueueSender):
     """The way of one gateway of several: they send in turns, so that requests stand in every queue in one order."""
 
     def __init__(self, arena: Arena, gateway: int) -> None:
         super().__init__(arena)
-        self._turn = Turn(arena, gateway)
+        self._turn = SendLock(arena, gateway)
 
     def send(self, queue: int, leases: Sequence[RowLease], blobs: Sequence[bytes]) -> None:
         """See `Sender.send`."""
@@ -66,7 +66,7 @@ class SharingSender(Sender):
             super().send(queue, leases, blobs)
 
 
-class Turn:
+class SendLock:
     """A POSIX record lock on the arena's file, which the kernel releases when its holder dies.
 
     Who gets it then finishes what the dead gateway was sending.
@@ -94,17 +94,17 @@ class Turn:
 def finish_sending(arena: Arena, gateway: int) -> None:
     """Queue what a gateway had noted and not yet queued when it died; may be done again by whoever dies in it."""
     note, active = arena.sending, arena.active_slots(gateway)
-    being_sent = active[arena.requests.generation[active] - np.uint32(note[FIRST_SENT]) < HALF]
+    being_sent = active[arena.requests.generation[active] - np.uint32(note[FIRST_SENT]) < GENERATION_HALF_RANGE]
     for member, size in enumerate(arena.geometry.segments):
         queue = arena.queues[member][note[SENT_TO]]
         if queue.tail != note[TAILS + member]:
-            awaited = [span for slot in being_sent.tolist() for span in _awaited(arena, member, slot)]
-            blob = segments(awaited, size)
+            awaited = [span for slot in being_sent.tolist() for span in _unreported_ranges(arena, member, slot)]
+            blob = pack_entries(awaited, size)
             note[TAILS + member] = queue.tail + len(blob) // ENTRY_BYTES
             queue.push(blob)
 
 
-def _awaited(arena: Arena, member: int, slot: int) -> list[tuple[int, int, int]]:
+def _unreported_ranges(arena: Arena, member: int, slot: int) -> list[tuple[int, int, int]]:
     """The rows of a request that a member has to report, as (slot, first row, rows) of those that follow each other."""
     rows = arena.requests.rows(slot)
     awaited = np.concatenate(([False], arena.status[member, rows] == 0, [False]))

@@ -11,13 +11,13 @@ from numpy.typing import NDArray
 from ensemble_runtime.combine.accumulators import ALL_ROWS, Array, Rows
 from ensemble_runtime.combine.undecided import ExitThreshold, StagedSum
 from ensemble_runtime.config import Datatype, RuntimeConfig
-from ensemble_runtime.dispatch.port import COMPLETE, Lease, Options, Outcome, Verdict
+from ensemble_runtime.dispatch.port import COMPLETE, Lease, Outcome, RequestOptions, Verdict
 from ensemble_runtime.serving import Quorum
 
-_PLAIN = Options()
+_DEFAULT_OPTIONS = RequestOptions()
 
 
-class Stages:
+class CascadeStages:
     """What is fixed of a cascade. Sums are over the members asked so far, each with its share of the weight."""
 
     def __init__(self, config: RuntimeConfig) -> None:
@@ -35,7 +35,7 @@ class Stages:
         streams = config.outputs[0].datatype in (Datatype.FP32, Datatype.FP64)
         self.summed_already = self._summed.plain and streams and not config.remotes
         """Whether the combiner leaves the sum of a stage in the output, so that members' own rows need not be read."""
-        self._needed = _needed(self.names, config.serving.quorum)
+        self._needed = _required_per_stage(self.names, config.serving.quorum)
         self.first = self.options(0, None)
         """What the first stage is asked with, unless a request says more."""
         self._used = [
@@ -46,7 +46,9 @@ class Stages:
     def __len__(self) -> int:
         return len(self.names)
 
-    def options(self, stage: int, rows: Rows | None, asked: Options = _PLAIN, age: float = 0.0) -> Options:
+    def options(
+        self, stage: int, rows: Rows | None, asked: RequestOptions = _DEFAULT_OPTIONS, age: float = 0.0
+    ) -> RequestOptions:
         """What a stage is asked with, for some rows or for all.
 
         Args:
@@ -55,14 +57,14 @@ class Stages:
             asked: What the request asks for.
             age: Of the request by now.
         """
-        return Options(
+        return RequestOptions(
             asked.priority,
             asked.timeout,
             self._needed[stage],
             individually=not self.summed_already,
             age=age,
             only=self.names[stage],
-            among=None if rows is None else ranges(rows),
+            among=None if rows is None else to_ranges(rows),
             trace=asked.trace,
         )
 
@@ -128,7 +130,7 @@ class Stages:
         return self._summed.answers(total, share)
 
 
-def _needed(stages: Sequence[Sequence[str]], quorum: Quorum | None) -> list[int]:
+def _required_per_stage(stages: Sequence[Sequence[str]], quorum: Quorum | None) -> list[int]:
     """How many members of each stage have to answer: for a quorum as many as all others cannot make up for."""
     if quorum is None:
         return [len(stage) for stage in stages]
@@ -136,7 +138,7 @@ def _needed(stages: Sequence[Sequence[str]], quorum: Quorum | None) -> list[int]
     return [max(0, quorum.min_members - (members - len(stage))) for stage in stages]
 
 
-def ranges(rows: Rows) -> tuple[tuple[int, int], ...]:
+def to_ranges(rows: Rows) -> tuple[tuple[int, int], ...]:
     """Rows, rising, as (first, number) of those that follow each other."""
     if isinstance(rows, slice):
         return ((rows.start, rows.stop - rows.start),)

@@ -5,29 +5,29 @@ from __future__ import annotations
 import numpy as np
 
 from ensemble_runtime.dispatch.leases import RowLease
-from ensemble_runtime.dispatch.port import MemberBatch, Options
+from ensemble_runtime.dispatch.port import MemberBatch, RequestOptions
 from ensemble_runtime.shm.arena import Arena
-from ensemble_runtime.shm.codes import CARRIES, FOLLOWED
+from ensemble_runtime.shm.codes import PROPAGATES_TRACE, TIMED
 from ensemble_runtime.shm.traces import CELL_SHIFT, ROWS_MASK, TAKEN
 
 
-class TracedRequests:
+class RequestTracer:
     """Those of a pipeline."""
 
     def __init__(self, arena: Arena) -> None:
         self._arena = arena
         self._names = [member.name for member in arena.config.members]
 
-    def begin(self, lease: RowLease, options: Options) -> int:
+    def begin(self, lease: RowLease, options: RequestOptions) -> int:
         """A request is about to be sent to members; returns the bits that its flags need."""
         trace, traces = options.trace, self._arena.traces
         assert trace is not None
         lease.trace = trace
         if traces.carries:
             traces.put_context(lease.slot, str(trace.context), trace.context.state)
-        followed = FOLLOWED if trace.followed and len(traces.times) else 0
+        followed = TIMED if trace.followed and len(traces.times) else 0
         trace.sent(options.only)
-        return followed | (CARRIES if traces.carries else 0)
+        return followed | (PROPAGATES_TRACE if traces.carries else 0)
 
     def end(self, lease: RowLease) -> None:
         """No cell has rows of a request any more: tell when they had."""

@@ -8,7 +8,7 @@ from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells, ring
 
 
-class WorkerBells:
+class WorkerNotifier:
     """The doorbells of the prediction processes, by member."""
 
     def __init__(self, arena: Arena, doorbells: Doorbells) -> None:

@@ -13,7 +13,7 @@ from ensemble_runtime.config import ApiKeys
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.gateway.changed_files import ChangedFiles, files_of
 from ensemble_runtime.gateway.refusal import unknown_client
-from ensemble_runtime.shm.gateway_tables import ClientLines, Tally
+from ensemble_runtime.shm.gateway_tables import ClientTable, SharedCounters
 
 _NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")
 _KEY = re.compile(r"[\x21-\x7e]{8,4096}")
@@ -27,15 +27,15 @@ class Client:
 
     __slots__ = ("_in_flight", "_line", "_requests", "most", "name")
 
-    def __init__(self, name: str, most: int | None, lines: ClientLines | None = None, gateway: int = 0) -> None:
+    def __init__(self, name: str, most: int | None, lines: ClientTable | None = None, gateway: int = 0) -> None:
         """`lines`: where several gateways count; without one each counts for itself."""
         self.name = name
         self.most = most
         line = None if lines is None else lines.of(name)
         shared = lines is not None and line is not None
         self._line = line or 0
-        self._requests = Tally(lines.requests, gateway) if lines and shared else Tally.alone(1)
-        self._in_flight = Tally(lines.in_flight, gateway) if lines and shared else Tally.alone(1)
+        self._requests = SharedCounters(lines.requests, gateway) if lines and shared else SharedCounters.alone(1)
+        self._in_flight = SharedCounters(lines.in_flight, gateway) if lines and shared else SharedCounters.alone(1)
 
     @property
     def requests(self) -> int:
@@ -65,7 +65,7 @@ class Client:
 class Clients:
     """All clients by their keys. Of a key only its digest is kept: looking one up tells nothing of the others."""
 
-    def __init__(self, keys: ApiKeys, lines: ClientLines | None = None, gateway: int = 0) -> None:
+    def __init__(self, keys: ApiKeys, lines: ClientTable | None = None, gateway: int = 0) -> None:
         """Read the keys.
 
         Raises:

@@ -19,7 +19,7 @@ from ensemble_runtime.gateway.clients import Clients
 from ensemble_runtime.gateway.http.server import serve
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
-from ensemble_runtime.shm.gateway_tables import Tally
+from ensemble_runtime.shm.gateway_tables import SharedCounters
 from ensemble_runtime.supervise.listeners import Listeners
 
 _SWITCH_SECONDS = 1e-4
@@ -62,9 +62,9 @@ def serve_until_stopped(arena: Arena, doorbells: Doorbells, listeners: Listeners
         loop.add_signal_handler(signal.SIGUSR1, leaving.set)
         pipeline: Pipeline[Any] = Batcher(arena, doorbells, loop, gateway)
         if arena.config.combination.cascade is not None:
-            from ensemble_runtime.dispatch.cascade import Cascade  # here: most ensembles ask all their members
+            from ensemble_runtime.dispatch.cascade import CascadePipeline  # here: most ensembles ask all their members
 
-            pipeline = Cascade(pipeline, loop, counts=Tally(arena.gateway_tables.cascade, gateway))
+            pipeline = CascadePipeline(pipeline, loop, counts=SharedCounters(arena.gateway_tables.cascade, gateway))
         await serve(pipeline, listeners, stop, leaving, arena.gateway_tables, gateway, loaded=_collect_no_more)
 
     sys.setswitchinterval(_SWITCH_SECONDS)

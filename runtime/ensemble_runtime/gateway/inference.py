@@ -20,7 +20,7 @@ from ensemble_runtime.gateway.refusal import Reason, RefusedError, busy, interna
 from ensemble_runtime.gateway.shared_regions import SharedRegions
 from ensemble_runtime.gateway.tracing import Tracer
 from ensemble_runtime.gateway.troubles import Trouble, Troubles
-from ensemble_runtime.shm.gateway_tables import GatewayTables, Tally
+from ensemble_runtime.shm.gateway_tables import GatewayTables, SharedCounters
 
 _GATHER_BODIES = 4
 """JSON bodies wait outside the arena; together they may take this many times the largest body."""
@@ -41,7 +41,7 @@ class Inference:
         self._beat = tables.beats[gateway]
         self.pipeline = pipeline
         self.config = config
-        self.counters = Counters((member.name for member in config.members), Tally(tables.requests, gateway))
+        self.counters = Counters((member.name for member in config.members), SharedCounters(tables.requests, gateway))
         self.regions = SharedRegions(config.serving.shared_memory, tables.regions)
         self.encoder = Encoder(config, self.regions)
         self.max_body = config.serving.max_body_mib << 20

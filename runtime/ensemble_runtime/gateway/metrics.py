@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from time import perf_counter_ns, time
 
 from ensemble_runtime.gateway.refusal import Reason
-from ensemble_runtime.shm.gateway_tables import REQUEST_WORDS, Tally
+from ensemble_runtime.shm.gateway_tables import REQUEST_WORDS, SharedCounters
 
 BOUNDS_SECONDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
 """Upper bounds of the latency histogram's buckets, all but the last, which has none."""
@@ -28,11 +28,11 @@ class Counters:
 
     __slots__ = ("_own", "_places", "_tally", "_total")
 
-    def __init__(self, members: Iterable[str], tally: Tally | None = None) -> None:
+    def __init__(self, members: Iterable[str], tally: SharedCounters | None = None) -> None:
         """`tally`: that of all gateways; None: there is but this one."""
         # Where members have answered and their combination failed, that is what was missing.
         self._places = {"combination": _COMBINATION} | {name: _MISSING + m for m, name in enumerate(members)}
-        self._tally = tally or Tally.alone(_MISSING + len(self._places))
+        self._tally = tally or SharedCounters.alone(_MISSING + len(self._places))
         self._own, self._total = self._tally.own, self._tally.total
 
     def success(self, rows: int, started: int, submitted: int, finished: int) -> None:

@@ -14,7 +14,7 @@ from typing import Any
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Rule, RuntimeConfig, TensorSpec
-from ensemble_runtime.dispatch.port import Options
+from ensemble_runtime.dispatch.port import RequestOptions
 from ensemble_runtime.gateway.json_tensors import from_json
 from ensemble_runtime.gateway.long_json import MOST_OTHER_BYTES
 from ensemble_runtime.gateway.misspelt import misspelt
@@ -61,7 +61,7 @@ class InferRequest:
     """Inputs whose bytes follow the JSON, in that order."""
     binary_bytes: int
     """How many bytes follow the JSON."""
-    options: Options
+    options: RequestOptions
     outputs: tuple[OutputChoice, ...]
     hint: str | None = None
     """Hints for the client, e.g. about a misspelled parameter."""
@@ -147,7 +147,9 @@ class RequestParser:
             if not all(dim in (1, -1) for dim in spec.shape):
                 raise invalid("Inference-Header-Content-Length: 0 needs an input of one text a row")
             shape = (1,) * len(spec.shape)
-            return InferRequest(None, 1, (shape,), (), (0,), size, Options(), outputs, coded=coded, lone_text=True)
+            return InferRequest(
+                None, 1, (shape,), (), (0,), size, RequestOptions(), outputs, coded=coded, lone_text=True
+            )
         known = (2 if coded else spec.itemsize) * prod(dim for dim in spec.shape if dim != -1)
         variable = spec.shape.count(-1)
         length, rest = divmod(size, known)
@@ -157,7 +159,7 @@ class RequestParser:
                 f"{spec.datatype}, with at most one variable dimension of 1 to {spec.max_length}"
             )
         shape = tuple(length if dim == -1 else dim for dim in spec.shape)
-        return InferRequest(None, 1, (shape,), (), (0,), size, Options(), outputs, coded=coded)
+        return InferRequest(None, 1, (shape,), (), (0,), size, RequestOptions(), outputs, coded=coded)
 
     def _parse_inputs(self, document: dict[str, Any]) -> InferRequest:
         tensors = document.get("inputs")
@@ -199,7 +201,7 @@ class RequestParser:
         ordered = tuple(shapes[i] for i in range(len(self._specs)))
         if sum(place.size for _, place in places) > self._most_bytes:
             raise too_large(self._most_bytes)
-        found = InferRequest(None, rows, ordered, tuple(arrays), tuple(binary), binary_bytes, Options(), ())
+        found = InferRequest(None, rows, ordered, tuple(arrays), tuple(binary), binary_bytes, RequestOptions(), ())
         return replace(found, places=tuple(places), coded=tuple(coded)) if places or coded else found
 
     def _binary_size(
@@ -290,7 +292,7 @@ class RequestParser:
             f"<output>@<member> with a member of {', '.join(self._members)}, or disagreement.<{'|'.join(SIGNALS)}>"
         )
 
-    def _parse_options(self, parameters: dict[str, Any]) -> Options:
+    def _parse_options(self, parameters: dict[str, Any]) -> RequestOptions:
         timeout = _number(parameters, "timeout", "microseconds", _HOUR_US) if parameters.get("timeout") != 0 else None
         deadline = _number(parameters, "deadline", "milliseconds", _HOUR_US / 1e3)
         members = _integer(parameters, "min_members", 1, len(self._members))
@@ -299,7 +301,7 @@ class RequestParser:
         if self._quorum is None and (members is None) != (deadline is None):
             lacking = "deadline (milliseconds)" if deadline is None else "min_members"
             raise invalid(f"parameters: a quorum needs min_members and deadline; add {lacking}")
-        return Options(
+        return RequestOptions(
             priority=_integer(parameters, "priority", 0, 2**31 - 1) or 0,
             # A client may ask for less than the server's limit, not for more.
             timeout=None if timeout is None else min(timeout / 1e6, self._timeout),

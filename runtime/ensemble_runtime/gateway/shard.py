@@ -15,7 +15,7 @@ from pydantic import ValidationError
 from ensemble_runtime.combine.accumulators import ALL_ROWS
 from ensemble_runtime.combine.rules import partial_accumulator
 from ensemble_runtime.config import Combination, RuntimeConfig, Shard
-from ensemble_runtime.dispatch.port import Lease, Options, Outcome, Pipeline
+from ensemble_runtime.dispatch.port import Lease, Outcome, Pipeline, RequestOptions
 from ensemble_runtime.folds import expand_fused_groups
 from ensemble_runtime.gateway.answers import Answer
 from ensemble_runtime.gateway.encoder import Encoder, Template
@@ -25,7 +25,7 @@ from ensemble_runtime.gateway.refusal import invalid
 from ensemble_runtime.shm.gateway_tables import GatewayTables
 from ensemble_runtime.sizes import row_stride
 from ensemble_runtime.span import SUMS
-from ensemble_runtime.workers.remote.wire import PARTIAL, Partial, authorization
+from ensemble_runtime.workers.remote.wire import PARTIAL_SUM_FIELD, PartialSumSpec, read_authorization
 
 _JSON_BYTES = 65_536
 """What the JSON of a question may take besides its tensors."""
@@ -39,7 +39,7 @@ class ShardInference(Inference):
     ) -> None:
         """Raises ManifestError where the token cannot be read."""
         super().__init__(pipeline, tables, gateway)
-        self.authorization = authorization(shard.token_file)
+        self.authorization = read_authorization(shard.token_file)
         self.encoder = ShardEncoder(self.config)
         self.parser = ShardParser(self.config, pipeline.max_rows)
         # A head hands over batches, which no client's limit is meant for: what fits into the arena may come.
@@ -50,7 +50,7 @@ class ShardInference(Inference):
 class ShardRequest(InferRequest):
     """A head's request."""
 
-    partial: Partial | None = None
+    partial: PartialSumSpec | None = None
     """Members whose partial sum is asked for in place of combined outputs."""
 
 
@@ -66,14 +66,14 @@ class ShardParser(RequestParser):
     def parse(self, raw: bytes | bytearray | memoryview) -> InferRequest:
         """See `RequestParser.parse`."""
         request = super().parse(raw)
-        partial = _partial(orjson.loads(raw).get(PARTIAL), self._members)
+        partial = _partial(orjson.loads(raw).get(PARTIAL_SUM_FIELD), self._members)
         if partial is None and any(choice.member is None for choice in request.outputs):
-            raise invalid(f"outputs: expected <output>@<member>, or `{PARTIAL}`, which says how to combine")
+            raise invalid(f"outputs: expected <output>@<member>, or `{PARTIAL_SUM_FIELD}`, which says how to combine")
         summed = partial.shares if partial else ()
         named = (*(choice.member for choice in request.outputs if choice.member), *summed)
         asked = expand_fused_groups(self._config, named)
         fields = {field.name: getattr(request, field.name) for field in dataclasses.fields(request)}
-        return ShardRequest(**fields | {"options": Options(min_members=1, only=asked), "partial": partial})
+        return ShardRequest(**fields | {"options": RequestOptions(min_members=1, only=asked), "partial": partial})
 
     def parse_raw(self, size: int) -> InferRequest:
         """See `RequestParser.parse_raw`; refused, since a head always names the members."""
@@ -106,7 +106,7 @@ class ShardEncoder(Encoder):
 class _PartialSums:
     """A lease whose combined outputs are the sums of some members."""
 
-    def __init__(self, lease: Lease, partial: Partial, members: Sequence[str]) -> None:
+    def __init__(self, lease: Lease, partial: PartialSumSpec, members: Sequence[str]) -> None:
         self.rows = lease.rows
         self.input = lease.input
         self.member_output = lease.member_output
@@ -124,15 +124,15 @@ class _PartialSums:
         return total
 
 
-def _partial(document: object, members: Sequence[str]) -> Partial | None:
+def _partial(document: object, members: Sequence[str]) -> PartialSumSpec | None:
     if document is None:
         return None
     try:
-        partial = Partial.model_validate(document)
+        partial = PartialSumSpec.model_validate(document)
     except ValidationError as error:
-        raise invalid(f"{PARTIAL}: {error.errors()[0]['msg']}") from None
+        raise invalid(f"{PARTIAL_SUM_FIELD}: {error.errors()[0]['msg']}") from None
     if partial.rule not in SUMS:
-        raise invalid(f"{PARTIAL}.rule: {partial.rule} needs each member's rows")
+        raise invalid(f"{PARTIAL_SUM_FIELD}.rule: {partial.rule} needs each member's rows")
     if not partial.shares or not set(partial.shares) <= set(members):
-        raise invalid(f"{PARTIAL}.shares: expected members of {', '.join(members)}")
+        raise invalid(f"{PARTIAL_SUM_FIELD}.shares: expected members of {', '.join(members)}")
     return partial

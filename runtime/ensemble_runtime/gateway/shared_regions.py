@@ -16,7 +16,7 @@ from typing import Any
 import orjson
 
 from ensemble_runtime.gateway.refusal import invalid
-from ensemble_runtime.shm.gateway_tables import RegionBoard
+from ensemble_runtime.shm.gateway_tables import RegionRegistry
 
 _FOLDER = "/dev/shm"  # noqa: S108  # where shm_open(3) has its objects
 _KEY = re.compile(r"/?(?!\.{1,2}$)[^/\0]{1,255}")
@@ -59,7 +59,7 @@ class SharedRegions:
     They are read and written as files, not mapped: whoever cuts one short gets a refusal, and ends no process.
     """
 
-    def __init__(self, enabled: bool, board: RegionBoard | None = None) -> None:
+    def __init__(self, enabled: bool, board: RegionRegistry | None = None) -> None:
         """`board`: what all gateways know; None: there is but this one."""
         self._enabled = enabled
         self._board = board
@@ -185,7 +185,7 @@ class SharedRegions:
             with self._board.lock:
                 self._read(self._board)
 
-    def _read(self, board: RegionBoard) -> None:
+    def _read(self, board: RegionRegistry) -> None:
         if board.edition == self._edition:
             return
         known, edition = self._regions, board.edition

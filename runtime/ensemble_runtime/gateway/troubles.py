@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import chain, cycle
 from time import time_ns
 
-from ensemble_runtime.shm.gateway_tables import MOST_TROUBLES, TroubleLine
+from ensemble_runtime.shm.gateway_tables import MAX_RECENT_ERRORS, ErrorRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +23,7 @@ class Trouble:
 class Troubles:
     """Those of all gateways, each of which notes its own."""
 
-    def __init__(self, lines: Sequence[Sequence[TroubleLine]], gateway: int) -> None:
+    def __init__(self, lines: Sequence[Sequence[ErrorRecord]], gateway: int) -> None:
         self._lines = lines
         self._next = cycle(sorted(lines[gateway], key=lambda line: line.get()[0]))
         """Those of this gateway, the oldest first: an earlier process may have written some."""
@@ -35,4 +35,4 @@ class Troubles:
     def latest(self) -> list[Trouble]:
         """The latest, in the order in which they came."""
         found = [Trouble(*line.get()) for line in chain(*self._lines)]
-        return sorted((trouble for trouble in found if trouble.at), key=lambda trouble: trouble.at)[-MOST_TROUBLES:]
+        return sorted((trouble for trouble in found if trouble.at), key=lambda trouble: trouble.at)[-MAX_RECENT_ERRORS:]

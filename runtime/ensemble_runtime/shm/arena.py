@@ -22,13 +22,13 @@ from ensemble_runtime.devices.cgroup import available_memory
 from ensemble_runtime.errors import SharedMemoryError
 from ensemble_runtime.folds import computed_cells, group_leaders, partial_sum_leaders
 from ensemble_runtime.members.shared_rows import CACHE_LOCKS, CacheRegion, PreprocessCache
-from ensemble_runtime.shm.codes import ACTIVE, AGAIN, HIGH, NORMAL, TAILS
+from ensemble_runtime.shm.codes import ACTIVE, HIGH, NORMAL, RETRY, TAILS
 from ensemble_runtime.shm.entries import ENTRY_BYTES
 from ensemble_runtime.shm.gateway_tables import GatewayTables, RecordLock
 from ensemble_runtime.shm.request_table import RequestTable
-from ensemble_runtime.shm.rings import BumpAllocator, Journal, Ring, Text
+from ensemble_runtime.shm.rings import BumpAllocator, Journal, Ring, SharedText
 from ensemble_runtime.shm.traces import TraceTable
-from ensemble_runtime.shm.urgent_ring import ROOM
+from ensemble_runtime.shm.urgent_ring import PRIORITY_RING_FACTOR
 from ensemble_runtime.sizes import (
     PREPROCESS_CACHE_BYTES,
     batches_in_flight,
@@ -83,11 +83,11 @@ class Geometry:
 
     def own_rows(self, gateway: int) -> range:
         """The rows that a gateway hands out."""
-        return _share(self.rows, self.gateways, gateway)
+        return _gateway_range(self.rows, self.gateways, gateway)
 
     def own_slots(self, gateway: int) -> range:
         """The same of the requests' slots."""
-        return _share(self.slots, self.gateways, gateway)
+        return _gateway_range(self.slots, self.gateways, gateway)
 
     def polling(self, config: RuntimeConfig) -> frozenset[int]:
         """The prediction processes that await more than their doorbells: connections, or several batches in flight."""
@@ -110,10 +110,10 @@ class Geometry:
         workers = {cell: place for place, cells in enumerate(worked) for cell in cells}
         hosts = [cell.device if cell.device in together else workers[i] for i, cell in enumerate(config.cells)]
         numbers = {host: process for process, host in enumerate(dict.fromkeys(hosts))}
-        processes = _grouped([numbers[host] for host in hosts], len(numbers))
+        processes = _group_indices([numbers[host] for host in hosts], len(numbers))
         places = {member.name: place for place, member in enumerate(config.members)}
         members = [places[cell.member] for cell in config.cells]
-        cells_of = _grouped(members, len(places))
+        cells_of = _group_indices(members, len(places))
         return Geometry(
             rows=rows * gateways,
             slots=min(config.serving.queue_requests, rows) * gateways,
@@ -125,7 +125,7 @@ class Geometry:
             member_of=tuple(members),
             cells_of=cells_of,
             processes_of=tuple(tuple(sorted({numbers[hosts[c]] for c in found})) for found in cells_of),
-            reporters=_reporters(config, workers),
+            reporters=_assign_reporters(config, workers),
             in_flight=tuple(batches_in_flight(config, cell) for cell in config.cells),
             segments=tuple(min(config.cells[c].batch_size for c in found) for found in cells_of),
             leaders=group_leaders(config),
@@ -146,9 +146,9 @@ class Arena:
         self.config = config
         self.geometry = geo = Geometry.of(config)
         self.fd = fd
-        self._cut = BumpAllocator(_mapped(fd))
+        self._cut = BumpAllocator(_map_file(fd))
         rows, slots, members, cells = geo.rows, geo.slots, geo.members, geo.cells
-        self.ring_capacity = capacity = _power_of_two(rows)
+        self.ring_capacity = capacity = _next_power_of_two(rows)
 
         # Tensors. Inputs: the rows' gateway. Members' outputs: their cells. Combined outputs: who holds `combine.lock`,
         # or the cells of a fold whose sum is the answer.
@@ -170,7 +170,7 @@ class Arena:
 
         # Queues: AGAIN, HIGH and NORMAL for each member, reports for each cell and one for the supervisor,
         # controls from each gateway to the combiner, completions back.
-        sizes = {AGAIN: capacity, HIGH: ROOM * capacity, NORMAL: capacity}
+        sizes = {RETRY: capacity, HIGH: PRIORITY_RING_FACTOR * capacity, NORMAL: capacity}
         self.queues = [[Ring.cut(self._cut, sizes[queue]) for queue in sorted(sizes)] for _ in range(members)]
         self.sending = self._cut.words(TAILS + members)
         """What a gateway sends to the queues, so that another process can finish it; see `codes`."""
@@ -178,11 +178,13 @@ class Arena:
         # Cells of one connection to a remote share a ring: what they report together is seen together.
         sharing = Counter((*geo.reporters, cells))
         sharing[cells] = max(map(len, geo.computed))
-        rings = {reporter: Ring.cut(self._cut, _power_of_two(rows * shared)) for reporter, shared in sharing.items()}
+        rings = {
+            reporter: Ring.cut(self._cut, _next_power_of_two(rows * shared)) for reporter, shared in sharing.items()
+        }
         self.reports = [rings[reporter] for reporter in (*geo.reporters, cells)]
         own_slots = slots // geo.gateways
-        self.controls = [Ring.cut(self._cut, _power_of_two(4 * own_slots)) for _ in range(geo.gateways)]
-        self.completions = [Ring.cut(self._cut, _power_of_two(4 * own_slots)) for _ in range(geo.gateways)]
+        self.controls = [Ring.cut(self._cut, _next_power_of_two(4 * own_slots)) for _ in range(geo.gateways)]
+        self.completions = [Ring.cut(self._cut, _next_power_of_two(4 * own_slots)) for _ in range(geo.gateways)]
 
         # Cells: the in-flight log, an entry here for each batch that a cell may have taken and not reported yet.
         # Written by its process.
@@ -217,11 +219,11 @@ class Arena:
         self.pids = self._cut.words(len(geo.processes))
         self.services = (*SERVICES, *gateway_roles(geo.gateways)[1:])
         self.service_pids = self._cut.words(len(self.services))
-        self.errors = [Text(self._cut.bytes(TEXT_BYTES)) for _ in range(cells)]
-        self.findings = [Text(self._cut.bytes(TEXT_BYTES)) for _ in range(cells)]
+        self.errors = [SharedText(self._cut.bytes(TEXT_BYTES)) for _ in range(cells)]
+        self.findings = [SharedText(self._cut.bytes(TEXT_BYTES)) for _ in range(cells)]
         """What loading a cell's model has shown, for the process that replaces its own."""
-        self.combiner_error = Text(self._cut.bytes(TEXT_BYTES))
-        self.observed = [Text(self._cut.bytes(TEXT_BYTES)) for _ in range(len(geo.processes))]
+        self.combiner_error = SharedText(self._cut.bytes(TEXT_BYTES))
+        self.observed = [SharedText(self._cut.bytes(TEXT_BYTES)) for _ in range(len(geo.processes))]
 
         # What graphs have made of the inputs, for several members. A row is written under its lock.
         together = shared_preprocess_groups(config)
@@ -253,8 +255,8 @@ class Arena:
         fd = None
         try:
             fd = os.open(SHM, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600)
-            size = _size(config, fd)
-            _check_room(size, fd)
+            size = _measure_size(config, fd)
+            _check_capacity(size, fd)
             os.ftruncate(fd, size)
             os.posix_fallocate(fd, 0, size)
             return Arena(config, fd)
@@ -273,19 +275,19 @@ class Arena:
 
     def partial_rows(self, member: int, output: int) -> NDArray[np.generic]:
         """Partial sums of an output in a member's area, (rows, *shape)."""
-        return _table(self.partials[member][output], self.config.outputs[output], self.geometry.rows)
+        return _as_rows(self.partials[member][output], self.config.outputs[output], self.geometry.rows)
 
     def member_rows(self, member: int, output: int) -> NDArray[np.generic]:
         """A member's area of a fixed-shape output, (rows, *shape)."""
-        return _table(self.member_outputs[member][output], self.config.outputs[output], self.geometry.rows)
+        return _as_rows(self.member_outputs[member][output], self.config.outputs[output], self.geometry.rows)
 
     def input_rows(self, index: int) -> NDArray[np.generic]:
         """A fixed-shape input, (rows, *shape)."""
-        return _table(self.inputs[index], self.config.inputs[index], self.geometry.rows)
+        return _as_rows(self.inputs[index], self.config.inputs[index], self.geometry.rows)
 
     def output_rows(self, index: int) -> NDArray[np.generic]:
         """A fixed-shape combined output, (rows, *shape)."""
-        return _table(self.outputs[index], self.config.outputs[index], self.geometry.rows)
+        return _as_rows(self.outputs[index], self.config.outputs[index], self.geometry.rows)
 
 
 SERVICES = ("supervisor", "gateway", "combiner", "forge")
@@ -296,17 +298,17 @@ def gateway_roles(gateways: int) -> tuple[str, ...]:
     return ("gateway", *(f"gateway-{number}" for number in range(2, gateways + 1)))
 
 
-def _share(total: int, gateways: int, gateway: int) -> range:
+def _gateway_range(total: int, gateways: int, gateway: int) -> range:
     own = total // gateways
     return range(own * gateway, own * (gateway + 1))
 
 
-def _table(area: memoryview, spec: TensorSpec, rows: int) -> NDArray[np.generic]:
+def _as_rows(area: memoryview, spec: TensorSpec, rows: int) -> NDArray[np.generic]:
     table: NDArray[np.generic] = np.frombuffer(area, spec.numpy).reshape(rows, *spec.shape)
     return table
 
 
-def _grouped(groups: Sequence[int], count: int) -> tuple[tuple[int, ...], ...]:
+def _group_indices(groups: Sequence[int], count: int) -> tuple[tuple[int, ...], ...]:
     """The places of each of so many groups, from the group of each place."""
     places: list[list[int]] = [[] for _ in range(count)]
     for place, group in enumerate(groups):
@@ -314,7 +316,7 @@ def _grouped(groups: Sequence[int], count: int) -> tuple[tuple[int, ...], ...]:
     return tuple(map(tuple, places))
 
 
-def _reporters(config: RuntimeConfig, workers: Mapping[int, int]) -> tuple[int, ...]:
+def _assign_reporters(config: RuntimeConfig, workers: Mapping[int, int]) -> tuple[int, ...]:
     reporters = [workers[cell] for cell in range(len(config.cells))]
     for remote in config.remotes:
         cells = [i for i, cell in enumerate(config.cells) if cell.device == remote.name]
@@ -324,11 +326,11 @@ def _reporters(config: RuntimeConfig, workers: Mapping[int, int]) -> tuple[int, 
     return tuple(reporters)
 
 
-def _power_of_two(value: int) -> int:
+def _next_power_of_two(value: int) -> int:
     return 1 << max(0, value - 1).bit_length()
 
 
-def _mapped(fd: int) -> mmap.mmap:
+def _map_file(fd: int) -> mmap.mmap:
     size = os.fstat(fd).st_size
     try:
         return mmap.mmap(fd, size)
@@ -341,13 +343,13 @@ def _mapped(fd: int) -> mmap.mmap:
         ) from error
 
 
-def _size(config: RuntimeConfig, fd: int) -> int:
+def _measure_size(config: RuntimeConfig, fd: int) -> int:
     """Bytes of the arena.
 
     Raises:
         SharedMemoryError: there is no room for its tensors alone.
     """
-    _check_room(config.serving.gateway_count * queue_rows(config) * tensor_bytes(config), fd)
+    _check_capacity(config.serving.gateway_count * queue_rows(config) * tensor_bytes(config), fd)
     # Laid out once over a sparse file: what it came to is the size, so no second list of sizes is kept.
     os.ftruncate(fd, shared_memory_bound(config))
     size = Arena(config, fd).size
@@ -355,7 +357,7 @@ def _size(config: RuntimeConfig, fd: int) -> int:
     return size
 
 
-def _check_room(size: int, fd: int) -> None:
+def _check_capacity(size: int, fd: int) -> None:
     found = os.fstatvfs(fd)
     free, memory = found.f_bavail * found.f_frsize, available_memory()
     needed = f"the arena needs {size / 2**20:.0f} MiB of shared memory"

@@ -11,19 +11,19 @@ CODE = ATTEMPTS
 MEMBER_SHIFT, CODE_MASK = 16, 0xFFFF
 
 # Codes of a report: what became of a member's rows of a request. 0 in `status` means: not arrived.
-ARRIVED, RAISED, MISSHAPEN, NOT_FINITE, DIED, SKIPPED, UNREACHED = range(1, 8)
+ARRIVED, RAISED, BAD_SHAPE, NOT_FINITE, DIED, SKIPPED, UNREACHABLE = range(1, 8)
 REASONS = {
     0: "did not answer in time",
     RAISED: "raised an error",
-    MISSHAPEN: "returned a wrong shape",
+    BAD_SHAPE: "returned a wrong shape",
     NOT_FINITE: "returned NaN or infinity",
     DIED: "died or hung on this request",
     SKIPPED: "was skipped",
-    UNREACHED: "is out of reach",
+    UNREACHABLE: "is out of reach",
 }
 
 # Queues of a member, in the order in which cells take from them.
-AGAIN, HIGH, NORMAL = range(3)
+RETRY, HIGH, NORMAL = range(3)
 
 # Words of a batch in the in-flight log: the number of its entries; one more than the tail of the cell's report ring
 # before its report, 0 until that is begun; the queue that the entries came from; the index of the first in it.
@@ -31,11 +31,11 @@ COUNT, REPORTED, QUEUE, START = range(4)
 
 # Bits of a request's flags, written by the gateway.
 ACTIVE, CANCELLED, DISAGREE, INDIVIDUAL = 1, 2, 4, 8
-HURRIED = 16  # a deadline, at which an answer of some members is enough
-FOLLOWED = 32  # cells note when they had its rows
-CARRIES = 64  # its trace context goes on to shards
+HAS_DEADLINE = 16  # a deadline, at which an answer of some members is enough
+TIMED = 32  # cells note when they had its rows
+PROPAGATES_TRACE = 64  # its trace context goes on to shards
 # Phases of a request, written by the gateway.
-OPEN, ANSWERED = 0, 1
+OPEN, RESPONDED = 0, 1
 
 # Columns of a control: SLOT, GENERATION, OPERATION. The gateway gave up on a request; its quorum deadline has passed.
 GENERATION, OPERATION = 1, 2
@@ -44,7 +44,7 @@ CANCEL, EXPIRE = range(1, 3)
 # Columns of a completion: SLOT, GENERATION, VERDICT, SETTLED (whether every dispatched row is accounted for). The last
 # verdict is the gateway's own: it watches the clock.
 VERDICT, SETTLED = 2, 3
-NOTHING, DONE, DONE_PARTIAL, DONE_FAILED, TIMED_OUT = range(5)
+NO_VERDICT, DONE, DONE_PARTIAL, DONE_FAILED, TIMED_OUT = range(5)
 
 # Words of what a gateway sends: the generations of its first and last request, the queue, one more than the gateway's
 # number (kept only where there are several), and from TAILS on the tail that each member's queue will have then.

@@ -16,7 +16,7 @@ Doorbell = int | Semaphore
 """An eventfd's descriptor, or a semaphore. Each descriptor would have to be open in every process that rings it."""
 
 _ONE = (1).to_bytes(8, sys.byteorder)
-_LINGER = 0.0004
+_SPIN_SECONDS = 0.0004
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +32,7 @@ class Doorbells:
     """A memory barrier, on which no process sleeps: cells write to it between their report and their next read."""
 
     lingers: bool
-    """Whether processes look for work a little longer before they sleep (see `linger`): where each may have a core."""
+    """Whether processes look for work a little longer before they sleep (see `spin_wait`): where each may have a core."""
 
     @staticmethod
     def create(workers: int, gateways: int = 1, polling: Collection[int] = ()) -> Doorbells:
@@ -71,7 +71,7 @@ def ring(doorbell: Doorbell) -> None:
         doorbell.ring()
 
 
-def sleep_until_rung(doorbell: Doorbell) -> None:
+def wait_for_ring(doorbell: Doorbell) -> None:
     """Sleep until the doorbell has been rung since the last call; it may end early."""
     if isinstance(doorbell, int):
         os.read(doorbell, 8)
@@ -79,7 +79,7 @@ def sleep_until_rung(doorbell: Doorbell) -> None:
         doorbell.sleep()
 
 
-def sleep_until_rung_or(seconds: float, doorbell: Doorbell) -> bool:
+def wait_for_ring_timeout(seconds: float, doorbell: Doorbell) -> bool:
     """The same, but no longer than so many seconds, which may be infinite; returns whether it was rung."""
     if not isinstance(doorbell, int):
         return doorbell.sleep_or(seconds)
@@ -91,14 +91,14 @@ def sleep_until_rung_or(seconds: float, doorbell: Doorbell) -> bool:
     return rung
 
 
-def linger(waiting: Callable[[], bool]) -> bool:
+def spin_wait(waiting: Callable[[], bool]) -> bool:
     """Poll for work a little longer before sleeping, and yield meanwhile; returns whether there is some.
 
     A core that falls asleep wakes up cold: the next small batch then takes twice as long. So a process whose work is
     short polls after it; one whose batches take milliseconds gains nothing, and an idle one sleeps. Processes that
     share cores are slowed down by it: the scheduler may run the polling one until its next tick.
     """
-    until = time.perf_counter() + _LINGER
+    until = time.perf_counter() + _SPIN_SECONDS
     while not (came := waiting()) and time.perf_counter() < until:
         os.sched_yield()
     return came

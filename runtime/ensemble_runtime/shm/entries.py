@@ -20,7 +20,7 @@ ENTRY_BYTES = ENTRY.size
 WORDS = 4
 
 
-def segments(requests: Iterable[tuple[int, int, int]], size: int) -> bytes:
+def pack_entries(requests: Iterable[tuple[int, int, int]], size: int) -> bytes:
     """Entries of at most `size` rows each for requests, given as (slot, first row, rows)."""
     return b"".join(
         ENTRY.pack(slot, first, min(size, base + rows - first), 0)
@@ -29,7 +29,7 @@ def segments(requests: Iterable[tuple[int, int, int]], size: int) -> bytes:
     )
 
 
-def by_input_shape(input_shapes: NDArray[np.int32], entries: Entries, *, fixed: bool) -> Iterator[Entries]:
+def group_by_input_shape(input_shapes: NDArray[np.int32], entries: Entries, *, fixed: bool) -> Iterator[Entries]:
     """Entries grouped by the shapes of their inputs, since only equal shapes fit into one batch.
 
     Args:
@@ -48,7 +48,7 @@ def by_input_shape(input_shapes: NDArray[np.int32], entries: Entries, *, fixed: 
         yield entries[places]
 
 
-def rows_of(batch: Entries) -> slice | NDArray[np.integer[Any]]:
+def entry_rows(batch: Entries) -> slice | NDArray[np.integer[Any]]:
     """The arena's rows that entries stand for, in their order: a slice where they are consecutive."""
     first, counts = batch[:, FIRST_ROW], batch[:, ROW_COUNT]
     if len(batch) == 1:
@@ -64,7 +64,7 @@ def rows_of(batch: Entries) -> slice | NDArray[np.integer[Any]]:
     return rows
 
 
-def rows_of_words(words: list[int]) -> Rows:
+def entry_rows_from_words(words: list[int]) -> Rows:
     """The same for the words of entries, in ascending order; numpy is used only where long entries are scattered."""
     spans = sorted(zip(words[FIRST_ROW::WORDS], words[ROW_COUNT::WORDS], strict=True))
     begin = end = spans[0][0]
@@ -76,10 +76,10 @@ def rows_of_words(words: list[int]) -> Rows:
         return slice(begin, end)
     if sum(words[ROW_COUNT::WORDS]) == len(spans):
         return [first for first, _ in spans]
-    return rows_of(np.array([(0, first, count, 0) for first, count in spans], np.uint32))
+    return entry_rows(np.array([(0, first, count, 0) for first, count in spans], np.uint32))
 
 
-def packed(
+def view_packed_rows(
     area: memoryview, stride: int, dtype: str, shape: tuple[int, ...], base: int, first: int, count: int
 ) -> Array:
     """Rows `first` to `first + count` of a request at row `base` whose rows of this shape are packed, as a view."""

@@ -15,18 +15,18 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.shm.rings import BumpAllocator, Text
+from ensemble_runtime.shm.rings import BumpAllocator, SharedText
 from ensemble_runtime.sizes import CLIENT_LINES, REGIONS_BYTES
 
 REQUEST_WORDS = 48
 """For what a gateway counts of its requests, beside a word for each member."""
-MOST_TROUBLES = 10
-_TROUBLE_BYTES = 512
+MAX_RECENT_ERRORS = 10
+_ERROR_BYTES = 512
 CONNECTIONS, LOOKS = range(2)
 """Words of a gateway's load at a port: its open connections, and how often it has looked for new ones (0: it won't)."""
 
 
-class Tally:
+class SharedCounters:
     """Whole numbers of one kind: a gateway counts in `own`, and tells the totals."""
 
     __slots__ = ("_areas", "own")
@@ -36,9 +36,9 @@ class Tally:
         self.own = areas[gateway]
 
     @staticmethod
-    def alone(words: int) -> Tally:
+    def alone(words: int) -> SharedCounters:
         """That of somebody who shares it with nobody."""
-        return Tally([memoryview(bytearray(8 * words)).cast("q")])
+        return SharedCounters([memoryview(bytearray(8 * words)).cast("q")])
 
     def total(self, place: int) -> int:
         """The sum of all gateways' numbers in one place."""
@@ -81,10 +81,10 @@ class GatewayTables:
         """When each event loop last ran, CLOCK_MONOTONIC nanoseconds; 0: it does not serve yet."""
         self.connections = {port: [cut.bytes(16).cast("q") for _ in gateways] for port in ("http", "grpc")}
         """Each gateway's load at the ports that take requests; see `gateway.accepting`."""
-        self.troubles = [[TroubleLine(cut) for _ in range(MOST_TROUBLES)] for _ in gateways]
+        self.troubles = [[ErrorRecord(cut) for _ in range(MAX_RECENT_ERRORS)] for _ in gateways]
         several = lock is not None and len(gateways) > 1
-        self.clients = ClientLines(cut, len(gateways), lock) if several and lock and config.serving.api_keys else None
-        self.regions = RegionBoard(cut, lock) if several and lock and config.serving.shared_memory else None
+        self.clients = ClientTable(cut, len(gateways), lock) if several and lock and config.serving.api_keys else None
+        self.regions = RegionRegistry(cut, lock) if several and lock and config.serving.shared_memory else None
 
     @staticmethod
     def alone(config: RuntimeConfig) -> GatewayTables:
@@ -100,12 +100,12 @@ class GatewayTables:
             np.frombuffer(self.clients.in_flight[gateway], np.int64)[:] = 0
 
 
-class TroubleLine:
+class ErrorRecord:
     """A request that failed through no fault of its client."""
 
     def __init__(self, cut: BumpAllocator) -> None:
         self._words = cut.bytes(16).cast("q")
-        self._message = Text(cut.bytes(_TROUBLE_BYTES))
+        self._message = SharedText(cut.bytes(_ERROR_BYTES))
 
     def set(self, at: int, status: int, message: str) -> None:
         """Write down when, in nanoseconds since the epoch, with which HTTP status, and what was said."""
@@ -119,7 +119,7 @@ class TroubleLine:
         return self._words[0], self._words[1], self._message.get()
 
 
-class ClientLines:
+class ClientTable:
     """A line for each client that has a key, the same in all gateways. Lines are not given back."""
 
     def __init__(self, cut: BumpAllocator, gateways: int, lock: RecordLock) -> None:
@@ -141,7 +141,7 @@ class ClientLines:
             return line
 
 
-class RegionBoard:
+class RegionRegistry:
     """The regions of shared memory that clients have registered, as one document that any gateway may replace."""
 
     def __init__(self, cut: BumpAllocator, lock: RecordLock) -> None:

@@ -16,9 +16,9 @@ import numpy as np
 
 from ensemble_runtime.shm import urgent_ring
 from ensemble_runtime.shm.arena import Arena
-from ensemble_runtime.shm.codes import AGAIN, ARRIVED, CODE, COUNT, FIRST_SENT, HIGH, QUEUE, REPORTED, ROW_COUNT, START
+from ensemble_runtime.shm.codes import ARRIVED, CODE, COUNT, FIRST_SENT, HIGH, QUEUE, REPORTED, RETRY, ROW_COUNT, START
 from ensemble_runtime.shm.entries import ENTRY_BYTES, WORDS, Entries
-from ensemble_runtime.shm.request_table import HALF, since
+from ensemble_runtime.shm.request_table import GENERATION_HALF_RANGE, generation_delta
 from ensemble_runtime.shm.rings import Journal, Ring
 
 
@@ -51,7 +51,7 @@ class QueueConsumer:
     def suspect(self) -> bool:
         """Whether an entry that was in flight when a process died is queued again, or in flight now."""
         words = self._journal.words
-        return len(self._rings[AGAIN]) > 0 or (words[COUNT] > 0 and words[QUEUE] == AGAIN)
+        return len(self._rings[RETRY]) > 0 or (words[COUNT] > 0 and words[QUEUE] == RETRY)
 
     def waiting_rows(self) -> int:
         """Rows of the entries that no cell has taken yet."""
@@ -71,12 +71,16 @@ class QueueConsumer:
         if not self._staged:
             return self.waiting_rows()
         if len(self._rings[HIGH]):
-            return 2 * HALF
+            return 2 * GENERATION_HALF_RANGE
         longest = 0
         for ring in self._rings:
             if len(ring):
                 # Of another gateway's requests the first may be the later one.
-                longest = max(longest, HALF + since(self._generation[ring.first_slot()], self._sending[FIRST_SENT]))
+                longest = max(
+                    longest,
+                    GENERATION_HALF_RANGE
+                    + generation_delta(self._generation[ring.first_slot()], self._sending[FIRST_SENT]),
+                )
         return longest
 
     def take(self) -> int:
@@ -108,9 +112,9 @@ class QueueConsumer:
 
     def _share(self, index: int, ring: Ring, waiting: int) -> int:
         # What was in flight when a process died runs alone, so that it cannot crash others' requests.
-        if index == AGAIN or waiting == 1:
+        if index == RETRY or waiting == 1:
             return 1
-        return _within(ring.rows(self._most(waiting)), self._limit)
+        return _count_fitting(ring.rows(self._most(waiting)), self._limit)
 
     def _most(self, waiting: int) -> int:
         """Entries of a fair share: those of the member's cells that are idle get theirs."""
@@ -119,16 +123,16 @@ class QueueConsumer:
         return min(-(-waiting // workers), self._limit)
 
     def _take_urgent(self, ring: Ring) -> int:
-        entries = urgent_ring.in_order(ring, self._arena.requests.priority, self._limit)
+        entries = urgent_ring.peek_by_priority(ring, self._arena.requests.priority, self._limit)
         entries = entries[: self._most(len(entries))]
-        count = _within(entries[:, ROW_COUNT].tolist(), self._limit)
+        count = _count_fitting(entries[:, ROW_COUNT].tolist(), self._limit)
         self._claim_urgent(ring, entries[:count])
         return count
 
     def _claim_urgent(self, ring: Ring, entries: Entries) -> None:
         self._journal.entries[: len(entries) * ENTRY_BYTES] = entries.tobytes()
         self._note(HIGH, ring.head, len(entries))
-        urgent_ring.clear(ring, entries)
+        urgent_ring.remove_priority_entries(ring, entries)
 
     def _claim(self, index: int, ring: Ring, count: int) -> None:
         start = ring.head
@@ -161,7 +165,7 @@ class QueueConsumer:
         self._journal.words[COUNT] = 0
 
 
-def _within(rows: list[int], limit: int) -> int:
+def _count_fitting(rows: list[int], limit: int) -> int:
     """How many of these entries have at most `limit` rows together; at least one."""
     if sum(rows) <= limit:
         return len(rows)
@@ -188,37 +192,37 @@ class MemberLock:
         fcntl.lockf(self._arena.fd, fcntl.LOCK_UN, 1, self._member)
 
 
-def recover(arena: Arena, cell: int) -> Entries:
+def recover_in_flight(arena: Arena, cell: int) -> Entries:
     """The entries that a dead cell had in flight; its log is cleared. The caller holds the member's lock."""
-    return np.concatenate([_lost(arena, cell, journal) for journal in arena.journals[cell]])
+    return np.concatenate([_drain_journal(arena, cell, journal) for journal in arena.journals[cell]])
 
 
-def _lost(arena: Arena, cell: int, journal: Journal) -> Entries:
+def _drain_journal(arena: Arena, cell: int, journal: Journal) -> Entries:
     words = journal.words
     begun, member = words[REPORTED], arena.geometry.member_of[cell]
     reported = begun and arena.reports[cell].tail >= begun
-    lost = 0 if reported or not _taken(arena, member, journal) else words[COUNT]
-    entries: Entries = _entries(journal)[:lost].copy()
+    lost = 0 if reported or not _finish_claim(arena, member, journal) else words[COUNT]
+    entries: Entries = _journal_entries(journal)[:lost].copy()
     words[COUNT] = 0
     return entries
 
 
-def _entries(journal: Journal) -> Entries:
+def _journal_entries(journal: Journal) -> Entries:
     """The entries in flight, and what is left of earlier ones."""
     return np.frombuffer(journal.entries, "u4").reshape(-1, WORDS)
 
 
-def _taken(arena: Arena, member: int, journal: Journal) -> bool:
+def _finish_claim(arena: Arena, member: int, journal: Journal) -> bool:
     """Whether the entries of an unreported batch have left the queue. Those with a priority leave it now."""
     words = journal.words
     queue = arena.queues[member][words[QUEUE]]
     if words[QUEUE] == HIGH:
-        urgent_ring.clear(queue, _entries(journal)[: words[COUNT]])
+        urgent_ring.remove_priority_entries(queue, _journal_entries(journal)[: words[COUNT]])
         return True
     return bool(queue.head > words[START])
 
 
-def clear(journal: Journal) -> None:
+def clear_journal(journal: Journal) -> None:
     """Empty a batch of the in-flight log."""
     journal.words[COUNT] = 0
 
@@ -226,5 +230,5 @@ def clear(journal: Journal) -> None:
 def _roll_back(arena: Arena, member: int, cell: int) -> None:
     """Discard the claim of a cell that died in the lock, if its entries are still in the queue."""
     for journal in arena.journals[cell] if cell < len(arena.journals) else ():
-        if not _taken(arena, member, journal):
+        if not _finish_claim(arena, member, journal):
             journal.words[COUNT] = 0

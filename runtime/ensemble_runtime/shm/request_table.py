@@ -12,13 +12,13 @@ from ensemble_runtime.shm.codes import FIRST_ROW, ROW_COUNT, SLOT
 from ensemble_runtime.shm.entries import WORDS, Entries
 from ensemble_runtime.shm.rings import BumpAllocator
 
-HALF = 2**31
+GENERATION_HALF_RANGE = 2**31
 """Generations go around: of two that are less than this apart, it is clear which is the later one."""
 
 
-def since(first: int, generation: int) -> int:
+def generation_delta(first: int, generation: int) -> int:
     """How much later than the first a generation is."""
-    return (generation - first + HALF) % (2 * HALF) - HALF
+    return (generation - first + GENERATION_HALF_RANGE) % (2 * GENERATION_HALF_RANGE) - GENERATION_HALF_RANGE
 
 
 @dataclass(slots=True)

@@ -15,10 +15,10 @@ from numpy.typing import NDArray
 from ensemble_runtime.shm.codes import ROW_COUNT, SLOT
 from ensemble_runtime.shm.entries import ENTRY_BYTES, WORDS
 
-_IN_ORDER = frozenset({"x86_64", "AMD64", "i686"})
+_STRONGLY_ORDERED = frozenset({"x86_64", "AMD64", "i686"})
 """Processors on which all others see one's writes in their order."""
 
-LINE = 64
+CACHE_LINE = 64
 """Arrays start on cache lines of their own, so that writers do not disturb each other."""
 
 
@@ -32,7 +32,7 @@ class BumpAllocator:
     def bytes(self, size: int) -> memoryview:
         """So many bytes."""
         begin = self.offset
-        self.offset = begin + (size + LINE - 1) // LINE * LINE
+        self.offset = begin + (size + CACHE_LINE - 1) // CACHE_LINE * CACHE_LINE
         return self._view[begin : begin + size]
 
     def words(self, count: int) -> memoryview:
@@ -44,7 +44,7 @@ class BumpAllocator:
         return np.frombuffer(self.bytes(prod(shape) * np.dtype(dtype).itemsize), dtype).reshape(shape)
 
 
-class Text:
+class SharedText:
     """A short message in the arena: a length, then UTF-8."""
 
     def __init__(self, area: memoryview) -> None:
@@ -91,8 +91,8 @@ class Ring:
     def cut(cut: BumpAllocator, capacity: int) -> Ring:
         """Cut a ring of `capacity` entries."""
         # Head and tail on lines of their own: their writers are different processes.
-        kind = Ring if platform.machine() in _IN_ORDER else FencedRing
-        return kind(cut.words(2 * LINE // 8), cut.bytes(capacity * ENTRY_BYTES), capacity)
+        kind = Ring if platform.machine() in _STRONGLY_ORDERED else FencedRing
+        return kind(cut.words(2 * CACHE_LINE // 8), cut.bytes(capacity * ENTRY_BYTES), capacity)
 
     @property
     def head(self) -> int:

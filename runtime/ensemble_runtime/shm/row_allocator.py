@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable
 
-_STRIP = 16
+_STRIP_ROWS = 16
 
 
 class RowAllocator:
@@ -71,7 +71,7 @@ class RowAllocator:
         self._merge_singles()
         lengths = self._lengths
         if lengths:
-            count = min(_STRIP, max(lengths))
+            count = min(_STRIP_ROWS, max(lengths))
             start = self._first_fit(count)
             assert start is not None
             self._strip = list(range(start + count - 1, start - 1, -1))

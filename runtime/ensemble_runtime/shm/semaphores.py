@@ -6,20 +6,20 @@ import ctypes
 import mmap
 import time
 
-_SIZE = 64
+_SEMAPHORE_BYTES = 64
 """Bytes for each: a cache line."""
 
-_LONGEST = 1e6
+_MAX_WAIT_SECONDS = 1e6
 """Seconds of a sleep."""
 
 _LIBC = ctypes.CDLL(None)
-_BRIEF = ctypes.PyDLL(None)
+_LIBC_WITH_GIL = ctypes.PyDLL(None)
 """The same library, for calls that never block: threads that wait for Python are not let in before them."""
-for _call in (_LIBC.sem_init, _LIBC.sem_wait, _LIBC.sem_timedwait, _BRIEF.sem_trywait, _BRIEF.sem_post):
+for _call in (_LIBC.sem_init, _LIBC.sem_wait, _LIBC.sem_timedwait, _LIBC_WITH_GIL.sem_trywait, _LIBC_WITH_GIL.sem_post):
     _call.argtypes = [ctypes.c_void_p]
-_STEADY = hasattr(_LIBC, "sem_clockwait")
+_HAS_CLOCKWAIT = hasattr(_LIBC, "sem_clockwait")
 """Whether a sleep ends in time though somebody sets the clock: from glibc 2.30 on."""
-if _STEADY:
+if _HAS_CLOCKWAIT:
     _LIBC.sem_clockwait.argtypes = [ctypes.c_void_p, ctypes.c_int, ctypes.c_void_p]
 
 
@@ -40,13 +40,15 @@ class Semaphore:
     @staticmethod
     def some(count: int) -> tuple[Semaphore, ...]:
         """So many, in one piece of memory."""
-        memory = mmap.mmap(-1, max(1, count) * _SIZE)
-        return tuple(Semaphore(memory, i * _SIZE) for i in range(count))
+        memory = mmap.mmap(-1, max(1, count) * _SEMAPHORE_BYTES)
+        return tuple(Semaphore(memory, i * _SEMAPHORE_BYTES) for i in range(count))
 
     def ring(self) -> None:
         """Wake the process that sleeps here, or else keep it from sleeping the next time."""
-        _BRIEF.sem_trywait(self._place)  # one that is busy for long is rung often, and would wake as often for nothing
-        _BRIEF.sem_post(self._place)
+        _LIBC_WITH_GIL.sem_trywait(
+            self._place
+        )  # one that is busy for long is rung often, and would wake as often for nothing
+        _LIBC_WITH_GIL.sem_post(self._place)
 
     def sleep(self) -> None:
         """Sleep until it was rung; a signal may end it early."""
@@ -54,8 +56,8 @@ class Semaphore:
 
     def sleep_or(self, seconds: float) -> bool:
         """The same, but no longer than so many seconds; returns whether it was rung."""
-        until = (time.monotonic_ns() if _STEADY else time.time_ns()) + int(min(seconds, _LONGEST) * 1e9)
+        until = (time.monotonic_ns() if _HAS_CLOCKWAIT else time.time_ns()) + int(min(seconds, _MAX_WAIT_SECONDS) * 1e9)
         end = ctypes.byref(_Timespec(until // 10**9, until % 10**9))
-        if _STEADY:
+        if _HAS_CLOCKWAIT:
             return bool(_LIBC.sem_clockwait(self._place, time.CLOCK_MONOTONIC, end) == 0)
         return bool(_LIBC.sem_timedwait(self._place, end) == 0)

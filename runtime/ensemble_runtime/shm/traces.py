@@ -8,9 +8,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.shm.codes import CARRIES
+from ensemble_runtime.shm.codes import PROPAGATES_TRACE
 from ensemble_runtime.shm.request_table import RequestTable
-from ensemble_runtime.shm.rings import BumpAllocator, Text
+from ensemble_runtime.shm.rings import BumpAllocator, SharedText
 from ensemble_runtime.sizes import CONTEXT_BYTES, TIMED_WORDS
 from ensemble_runtime.trace_context import BATCH, MOST_OF_A_BATCH, PARENT, STATE
 
@@ -46,7 +46,7 @@ class TraceTable:
         One speaks for all to whatever is in between: a sampled one, if there is any. A shard hears of each.
         """
         flags = requests.flags
-        found = [self._context(slot).get().partition("\n")[::2] for slot in slots if flags[slot] & CARRIES]
+        found = [self._context(slot).get().partition("\n")[::2] for slot in slots if flags[slot] & PROPAGATES_TRACE]
         if not found:
             return b""
         parent, state = max(found, key=lambda context: context[0].endswith("1"))
@@ -56,5 +56,5 @@ class TraceTable:
             lines.append(f"{BATCH}: {','.join(sampled[:MOST_OF_A_BATCH])}" if sampled else "")
         return "".join(f"\r\n{line}" for line in lines if line).encode("ascii")
 
-    def _context(self, slot: int) -> Text:
-        return Text(self._contexts[slot * CONTEXT_BYTES : (slot + 1) * CONTEXT_BYTES])
+    def _context(self, slot: int) -> SharedText:
+        return SharedText(self._contexts[slot * CONTEXT_BYTES : (slot + 1) * CONTEXT_BYTES])

@@ -2,7 +2,7 @@
 
 An entry that has left counts no rows, and the ring's head passes over it once it comes there. To take is to write the
 entries into the in-flight log, and then to clear them here: a cell that dies between the two has taken them, and
-`clear` finishes what it had begun.
+`remove_priority_entries` finishes what it had begun.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from ensemble_runtime.shm.codes import FIRST_ROW, ROW_COUNT, SLOT
 from ensemble_runtime.shm.entries import Entries
 from ensemble_runtime.shm.rings import Ring
 
-ROOM = 2
+PRIORITY_RING_FACTOR = 2
 """The ring has so many times the entries that can wait. Before those that have left fill more than the rest of it, the
 oldest go first, so that it never overflows."""
 
 
-def in_order(ring: Ring, priorities: NDArray[np.uint32], most: int) -> Entries:
+def peek_by_priority(ring: Ring, priorities: NDArray[np.uint32], most: int) -> Entries:
     """The entries that wait, those first that are to be taken first.
 
     Args:
@@ -30,13 +30,13 @@ def in_order(ring: Ring, priorities: NDArray[np.uint32], most: int) -> Entries:
     waiting = len(ring)
     entries = ring.peek(waiting)
     entries = entries[entries[:, ROW_COUNT] > 0]
-    if (waiting - len(entries) + min(most, len(entries))) * ROOM > len(ring.table):
+    if (waiting - len(entries) + min(most, len(entries))) * PRIORITY_RING_FACTOR > len(ring.table):
         return entries
     ordered: Entries = entries[priorities[entries[:, SLOT]].argsort(kind="stable")]
     return ordered
 
 
-def clear(ring: Ring, entries: Entries) -> None:
+def remove_priority_entries(ring: Ring, entries: Entries) -> None:
     """Take these entries out, as far as they are still there."""
     head, waiting = ring.head, ring.peek(len(ring))
     # The rows of what waits or is in flight are nobody else's.

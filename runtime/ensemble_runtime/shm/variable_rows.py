@@ -10,24 +10,24 @@ from numpy.typing import NDArray
 from ensemble_runtime.members.model import Array
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import SLOT
-from ensemble_runtime.shm.entries import Entries, packed
+from ensemble_runtime.shm.entries import Entries, view_packed_rows
 
 
-def input_shapes(arena: Arena, batch: Entries) -> list[tuple[int, ...]]:
+def batch_input_shapes(arena: Arena, batch: Entries) -> list[tuple[int, ...]]:
     """The shape of each input, without the batch axis, of entries that have the same ones."""
     found = arena.requests.input_shapes[batch[0, SLOT]]
     return [tuple(found[i, : len(spec.shape)].tolist()) for i, spec in enumerate(arena.config.inputs)]
 
 
-def read_rows(arena: Arena, index: int, shape: tuple[int, ...], batch: Entries) -> Iterator[Array]:
+def read_variable_rows(arena: Arena, index: int, shape: tuple[int, ...], batch: Entries) -> Iterator[Array]:
     """The rows of an input, a view of the arena for each entry."""
     area, stride = arena.inputs[index], arena.geometry.input_strides[index]
     datatype = arena.config.inputs[index].numpy
     for base, first, count in arena.requests.spans(batch):
-        yield packed(area, stride, datatype, shape, base, first, count)
+        yield view_packed_rows(area, stride, datatype, shape, base, first, count)
 
 
-def write_rows(arena: Arena, member: int, batch: Entries, outputs: Sequence[Array]) -> NDArray[np.bool_]:
+def write_variable_rows(arena: Arena, member: int, batch: Entries, outputs: Sequence[Array]) -> NDArray[np.bool_]:
     """Write a member's rows, and their shape, which the combiner compares between members.
 
     Returns:
@@ -43,7 +43,7 @@ def write_rows(arena: Arena, member: int, batch: Entries, outputs: Sequence[Arra
                 misfits[i] = True
             else:
                 shape[...] = values.shape[1:]
-                rows = packed(area, stride, spec.numpy, values.shape[1:], base, first, count)
+                rows = view_packed_rows(area, stride, spec.numpy, values.shape[1:], base, first, count)
                 rows[...] = values[start : start + count]
             start += count
     return misfits

@@ -41,38 +41,38 @@ def startup_error(arena: Arena, cells: tuple[int, ...], status: int) -> Ensemble
     message = next((text for cell in cells if (text := arena.errors[cell].get())), "")
     code = os.waitstatus_to_exitcode(status)
     if message and code > 0:
-        return error_of(code, message)
-    member = arena.config.cells[_at_work_on(arena, cells)].member
+        return error_from_exit_code(code, message)
+    member = arena.config.cells[_last_loading_cell(arena, cells)].member
     return StartupError(f"the process of member '{member}' {describe_exit(code)} while starting{crash_hint(code)}")
 
 
-def note_crash(arena: Arena, cells: tuple[int, ...], status: int) -> None:
+def record_load_crash(arena: Arena, cells: tuple[int, ...], status: int) -> None:
     """Let health say which member it is whose loading ended a process: the others of that may well start."""
-    cell = _at_work_on(arena, cells)
+    cell = _last_loading_cell(arena, cells)
     if os.WIFSIGNALED(status) and arena.state[cell] in (LOADING, WARMING):
         arena.errors[cell].set(str(startup_error(arena, cells, status)))
         arena.state[cell] = FAILED
 
 
-def own_words(arena: Arena, cells: tuple[int, ...]) -> dict[str, str]:
+def failure_log_fields(arena: Arena, cells: tuple[int, ...]) -> dict[str, str]:
     """For the log: what the cells of a process that gave up say of it."""
     failed = [cell for cell in cells if arena.state[cell] == FAILED]
     found = dict.fromkeys(text for cell in failed if (text := arena.errors[cell].get()))
     return {"error": "; ".join(found)} if found else {}
 
 
-def _at_work_on(arena: Arena, cells: tuple[int, ...]) -> int:
+def _last_loading_cell(arena: Arena, cells: tuple[int, ...]) -> int:
     """The cell that a process loaded last; they are loaded one after the other."""
     begun = [cell for cell in cells if arena.state[cell] in (LOADING, WARMING)]
     return begun[-1] if begun else cells[0]
 
 
-def error_of(code: int, message: str) -> EnsembleError:
+def error_from_exit_code(code: int, message: str) -> EnsembleError:
     """The error that another process ended with."""
     return next((k for k in EnsembleError.__subclasses__() if k.exit_code == code), StartupError)(message)
 
 
-def described(status: int) -> str:
+def describe_status(status: int) -> str:
     """A wait status in words."""
     return describe_exit(os.waitstatus_to_exitcode(status))
 

@@ -27,7 +27,7 @@ SPARE = "spare"
 """Role of the process that waits to become the fork server."""
 
 
-def modules_for(config: RuntimeConfig, members: Iterable[str]) -> tuple[str, ...]:
+def list_preload_modules(config: RuntimeConfig, members: Iterable[str]) -> tuple[str, ...]:
     """The modules that these members' models need."""
     named = set(members)
     return preload_modules(member for member in config.members if member.name in named)
@@ -67,7 +67,7 @@ def _serve(channel: socket.socket, parent: int, become: Callable[[int], None]) -
             return 0
 
 
-def ask_for_spare(channel: socket.socket) -> socket.socket:
+def request_spare(channel: socket.socket) -> socket.socket:
     """Have a fork server make its successor; returns the channel to that one.
 
     Raises:

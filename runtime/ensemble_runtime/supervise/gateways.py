@@ -8,10 +8,10 @@ from collections.abc import Mapping
 from ensemble_runtime.shm.arena import Arena, gateway_roles
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.supervise.processes import ProcessRecord
-from ensemble_runtime.supervise.recovery import orphan_requests
+from ensemble_runtime.supervise.recovery import cancel_orphaned_requests
 
 
-class Gateways:
+class GatewayGroup:
     """Those of one runtime."""
 
     def __init__(self, arena: Arena) -> None:
@@ -32,7 +32,7 @@ class Gateways:
     def orphan_requests(self, doorbells: Doorbells) -> None:
         """Give up the requests of the dead. Call it while no combiner runs."""
         for role in self.died:
-            orphan_requests(self._arena, doorbells, self.roles.index(role))
+            cancel_orphaned_requests(self._arena, doorbells, self.roles.index(role))
         self.died.clear()
 
     def forget_unread(self, records: Mapping[str, ProcessRecord]) -> None:

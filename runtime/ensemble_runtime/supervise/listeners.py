@@ -13,7 +13,7 @@ from ensemble_runtime.config import Listen, RuntimeConfig
 from ensemble_runtime.errors import PortTakenError
 
 _BACKLOG = 1024
-_ALIVE = ((socket.TCP_KEEPIDLE, 60), (socket.TCP_KEEPINTVL, 15), (socket.TCP_KEEPCNT, 4))
+_KEEPALIVE_OPTIONS = ((socket.TCP_KEEPIDLE, 60), (socket.TCP_KEEPINTVL, 15), (socket.TCP_KEEPCNT, 4))
 """Idle connections are asked for a sign of life: who is gone is noticed, and what lies between does not forget them."""
 
 
@@ -34,18 +34,18 @@ class Listeners:
             PortTakenError: another process listens there, or on one of the ports beside it.
         """
         host = config.listen.host
-        main, beside = opened(host, config.listen.port, listening=True), {}
+        main, beside = bind_socket(host, config.listen.port, listening=True), {}
         if config.shard is None:
             for name, port in config.serving.ports.items():
                 where = f" (serving.{name})"
                 # First: `shared` ones may stand beside those of another runtime.
-                opened(host, port, where).close()
-                beside[name] = opened(host, port, where, shared=True)
+                bind_socket(host, port, where).close()
+                beside[name] = bind_socket(host, port, where, shared=True)
         return Listeners(main, beside)
 
     def at(self, name: str, listen: Listen, port: int) -> socket.socket:
         """The socket for a port beside the main one."""
-        return self.beside.get(name) or opened(listen.host, port)
+        return self.beside.get(name) or bind_socket(listen.host, port)
 
     def close(self) -> None:
         """Close them in this process."""
@@ -53,7 +53,9 @@ class Listeners:
             listener.close()
 
 
-def opened(host: str, port: int, where: str = "", *, listening: bool = False, shared: bool = False) -> socket.socket:
+def bind_socket(
+    host: str, port: int, where: str = "", *, listening: bool = False, shared: bool = False
+) -> socket.socket:
     """A socket that is bound to an address; on `::` to every one, of whichever family.
 
     `shared`: a library that opens sockets of its own may do so at the same address.
@@ -73,7 +75,7 @@ def opened(host: str, port: int, where: str = "", *, listening: bool = False, sh
         if everywhere and family == socket.AF_INET6:
             listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # its connections have it from it
-        for option, value in _ALIVE:
+        for option, value in _KEEPALIVE_OPTIONS:
             listener.setsockopt(socket.IPPROTO_TCP, option, value)
         listener.bind((host, port))
         if listening:

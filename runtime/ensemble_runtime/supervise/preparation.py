@@ -7,13 +7,13 @@ from pathlib import Path
 from ensemble_runtime.combine.stacking import COMBINATION_MODEL
 from ensemble_runtime.config import DeviceKind, Rule, RuntimeConfig
 from ensemble_runtime.members.storage import FetchedModel, fetch, fetch_member
-from ensemble_runtime.workers.remote.wire import authorization
+from ensemble_runtime.workers.remote.wire import read_authorization
 
 
 def check_tokens(config: RuntimeConfig) -> None:
     """Find out now that the shards' token cannot be read, and not when it is needed."""
     for file in [remote.token_file for remote in config.remotes] + ([config.shard.token_file] if config.shard else []):
-        authorization(file)
+        read_authorization(file)
 
 
 def fetch_models(config: RuntimeConfig, cache: Path) -> dict[str, FetchedModel]:

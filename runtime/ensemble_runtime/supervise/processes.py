@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from ensemble_runtime.dispatch.health import members_needed
+from ensemble_runtime.dispatch.health import required_members
 from ensemble_runtime.errors import StartupError
 from ensemble_runtime.shm.arena import SERVICES, Arena, gateway_roles
 from ensemble_runtime.shm.codes import FAILED, READY
@@ -17,10 +17,10 @@ log = logging.getLogger(__name__)
 COMBINER, FORK_SERVER = "combiner", "forge"  # as the metrics of the first release call them
 """Roles beside those of the gateways; that of a prediction process is its number."""
 
-_STEADY = 10.0
+_STABLE_SECONDS = 10.0
 """A process that ran for so many seconds is restarted at once, others after a growing pause."""
-_LONGEST_PAUSE = 30.0
-_LONGEST_SILENCE = 1.0
+_MAX_BACKOFF = 30.0
+_MAX_CRITICAL_BACKOFF = 1.0
 """The same where nobody answers meanwhile."""
 
 
@@ -49,8 +49,8 @@ class ProcessRecord:
             irreplaceable: Whether nobody answers clients until it is there again.
         """
         now = time.monotonic()
-        self.early_exits = 0 if now - self.started_at > _STEADY else self.early_exits + 1
-        longest = _LONGEST_SILENCE if irreplaceable else _LONGEST_PAUSE
+        self.early_exits = 0 if now - self.started_at > _STABLE_SECONDS else self.early_exits + 1
+        longest = _MAX_CRITICAL_BACKOFF if irreplaceable else _MAX_BACKOFF
         pause = 0.0 if self.early_exits <= 1 else min(longest, 0.1 * 2**self.early_exits)
         self.due = now + pause
         return pause
@@ -69,13 +69,13 @@ class UnannouncedExits:
 
     def note(self, pid: int, status: int, records: Mapping[str, ProcessRecord]) -> None:
         """A process without a role has ended."""
-        if _asked(records):
+        if _has_pending_fork(records):
             self._statuses[pid] = status
 
     def of(self, pid: int, records: Mapping[str, ProcessRecord]) -> int | None:
         """The exit status of a process that was announced now; None: it runs."""
         status = self._statuses.pop(pid, None)
-        if not _asked(records):
+        if not _has_pending_fork(records):
             self.forget()
         return status
 
@@ -84,7 +84,7 @@ class UnannouncedExits:
         self._statuses.clear()
 
 
-def _asked(records: Mapping[str, ProcessRecord]) -> bool:
+def _has_pending_fork(records: Mapping[str, ProcessRecord]) -> bool:
     return any(record.asked for record in records.values())
 
 
@@ -100,11 +100,11 @@ def has_started(arena: Arena) -> bool:
             served.add(cell.member)
         elif cell.device not in remotes or arena.state[index] != FAILED:
             return False
-    enough = sum(member.name in served and not member.shadow for member in config.members) >= members_needed(config)
+    enough = sum(member.name in served and not member.shadow for member in config.members) >= required_members(config)
     return enough and bool(arena.service_pids[SERVICES.index(COMBINER)])
 
 
-def hanging(arena: Arena, records: Mapping[str, ProcessRecord], *, started: bool) -> Iterator[int]:
+def find_hung_processes(arena: Arena, records: Mapping[str, ProcessRecord], *, started: bool) -> Iterator[int]:
     """Pids of processes that hang: stopped, deaf, computing, combining or starting for longer than is allowed.
 
     Args:
@@ -124,11 +124,11 @@ def hanging(arena: Arena, records: Mapping[str, ProcessRecord], *, started: bool
     roles = gateway_roles(arena.geometry.gateways)
     for role, beat in zip(roles, arena.gateway_tables.beats, strict=True):
         # A lone one is told by whoever asks whether the server lives; of several, others would answer.
-        if len(roles) > 1 and records[role].pid and _longer(beat[0], patience):
+        if len(roles) > 1 and records[role].pid and _has_exceeded(beat[0], patience):
             log.error("gateway hangs", extra={"role": role, "pid": records[role].pid})
             yield records[role].pid
     combiner = records[COMBINER].pid
-    if combiner and _longer(arena.combining_since[0], patience):
+    if combiner and _has_exceeded(arena.combining_since[0], patience):
         log.error("combination hangs", extra={"pid": combiner})
         yield combiner
     for process, cells in enumerate(arena.geometry.processes):
@@ -140,12 +140,12 @@ def hanging(arena: Arena, records: Mapping[str, ProcessRecord], *, started: bool
                 limit = f"{serving.startup_timeout_ms / 1000:g} s (serving.startupTimeoutMs)"
                 trouble = f": {text}" if (text := arena.errors[cell].get()) else ""
                 raise StartupError(f"member '{name}' was not ready within {limit}{trouble}")
-            if (late and arena.state[cell] < READY) or _longer(arena.batch_started[cell], patience):
+            if (late and arena.state[cell] < READY) or _has_exceeded(arena.batch_started[cell], patience):
                 log.error("cell hangs", extra={"member": name, "pid": record.pid})
                 yield record.pid
                 break
 
 
-def _longer(since: int, seconds: float) -> bool:
+def _has_exceeded(since: int, seconds: float) -> bool:
     """Whether something that began at `since` (CLOCK_MONOTONIC nanoseconds; 0: nothing) has lasted for longer."""
     return bool(since) and time.monotonic_ns() - since > seconds * 1e9

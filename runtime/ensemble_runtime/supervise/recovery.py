@@ -7,29 +7,29 @@ import logging
 import numpy as np
 
 from ensemble_runtime.combine.lock import OPEN
-from ensemble_runtime.dispatch.sending import Turn, finish_sending
+from ensemble_runtime.dispatch.sending import SendLock, finish_sending
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import (
-    AGAIN,
-    ANSWERED,
     ATTEMPTS,
     CANCELLED,
     CODE,
     DIED,
     MEMBER_SHIFT,
     READY,
+    RESPONDED,
+    RETRY,
     ROW_COUNT,
     SKIPPED,
     SLOT,
 )
 from ensemble_runtime.shm.doorbells import Doorbells, ring
 from ensemble_runtime.shm.entries import Entries
-from ensemble_runtime.shm.member_queue import MemberLock, recover
+from ensemble_runtime.shm.member_queue import MemberLock, recover_in_flight
 from ensemble_runtime.shm.rings import Ring
 
 log = logging.getLogger(__name__)
 
-_ATTEMPTS = 2
+_MAX_ATTEMPTS = 2
 
 
 def requeue_in_flight(arena: Arena, doorbells: Doorbells, cell: int) -> None:
@@ -39,11 +39,11 @@ def requeue_in_flight(arena: Arena, doorbells: Doorbells, cell: int) -> None:
     member = arena.geometry.member_of[cell]
     supervisor = len(config.cells)
     with MemberLock(arena, member, supervisor):
-        entries = recover(arena, cell)
+        entries = recover_in_flight(arena, cell)
         entries[:, ATTEMPTS] += 1
-        again = entries[entries[:, ATTEMPTS] < _ATTEMPTS]
-        arena.queues[member][AGAIN].push(again.tobytes())
-    lost = entries[entries[:, ATTEMPTS] >= _ATTEMPTS]
+        again = entries[entries[:, ATTEMPTS] < _MAX_ATTEMPTS]
+        arena.queues[member][RETRY].push(again.tobytes())
+    lost = entries[entries[:, ATTEMPTS] >= _MAX_ATTEMPTS]
     _report(arena, member, lost, DIED)
     # In any case: the cell may have died between its last report and the doorbell, or while it rang another process.
     for doorbell in (doorbells.combiner, *doorbells.gateways, *doorbells.workers):
@@ -89,7 +89,7 @@ def _remove_abandoned(arena: Arena, queue: Ring) -> Entries:
     entries = queue.peek(tail - queue.head).copy()
     entries = entries[entries[:, ROW_COUNT] > 0]  # others have left; see `urgent_ring`
     slots = entries[:, SLOT]
-    over = (arena.requests.phase[slots] == ANSWERED) | ((arena.requests.flags[slots] & CANCELLED) != 0)
+    over = (arena.requests.phase[slots] == RESPONDED) | ((arena.requests.flags[slots] & CANCELLED) != 0)
     kept = entries[~over]
     abandoned: Entries = entries[over]
     # The gateway appends behind the tail meanwhile, so what is kept moves towards it.
@@ -99,7 +99,7 @@ def _remove_abandoned(arena: Arena, queue: Ring) -> Entries:
     return abandoned
 
 
-def orphan_requests(arena: Arena, doorbells: Doorbells, gateway: int = 0) -> None:
+def cancel_orphaned_requests(arena: Arena, doorbells: Doorbells, gateway: int = 0) -> None:
     """Cancel the requests of a gateway that has died: cells skip what they have not begun.
 
     Their rows stay allocated until every cell has reported; the next gateway frees them then, as it does for a client
@@ -109,11 +109,11 @@ def orphan_requests(arena: Arena, doorbells: Doorbells, gateway: int = 0) -> Non
     arena.combining[OPEN] = 0
     active = arena.active_slots(gateway)
     arena.requests.flags[active] |= CANCELLED
-    arena.requests.phase[active] = ANSWERED
+    arena.requests.phase[active] = RESPONDED
     if arena.geometry.gateways == 1:
         finish_sending(arena, gateway)
     else:
-        with Turn(arena):  # whoever has it now has finished that
+        with SendLock(arena):  # whoever has it now has finished that
             pass
     arena.gateway_tables.forget(gateway)
     for ring_ in (arena.controls[gateway], arena.completions[gateway]):

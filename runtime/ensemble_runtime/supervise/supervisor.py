@@ -30,16 +30,16 @@ from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.span import expand_config
 from ensemble_runtime.supervise import fork_server, recovery
 from ensemble_runtime.supervise.child_processes import (
-    described,
-    error_of,
+    describe_status,
+    error_from_exit_code,
+    failure_log_fields,
     kill,
-    note_crash,
-    own_words,
+    record_load_crash,
     run_child,
     startup_error,
 )
 from ensemble_runtime.supervise.fork_server import SPARE
-from ensemble_runtime.supervise.gateways import Gateways
+from ensemble_runtime.supervise.gateways import GatewayGroup
 from ensemble_runtime.supervise.listeners import Listeners
 from ensemble_runtime.supervise.preparation import check_tokens, fetch_models
 from ensemble_runtime.supervise.processes import (
@@ -47,7 +47,7 @@ from ensemble_runtime.supervise.processes import (
     FORK_SERVER,
     ProcessRecord,
     UnannouncedExits,
-    hanging,
+    find_hung_processes,
     has_started,
 )
 from ensemble_runtime.workers.prediction_process import run_prediction
@@ -60,11 +60,11 @@ GatewayMain = Callable[[Arena, Doorbells, Listeners, int], int]
 
 _TICK = 0.2
 _SHORT_TICK = 0.005
-_MOST_EARLY_EXITS = 5
+_MAX_EARLY_EXITS = 5
 """After so many early exits of a service before the first readiness the runtime gives up."""
 _REGISTRATION_SECONDS = 5.0
 """Seconds that a prediction process waits until the supervisor has registered its pid."""
-_PAUSE = 0.001
+_REGISTRATION_POLL_SECONDS = 0.001
 
 
 def run(config: RuntimeConfig, cache: Path, gateway: GatewayMain) -> int:
@@ -111,7 +111,7 @@ class Supervisor:
     _port: int = field(init=False)
     _kinds: tuple[DeviceKind | None, ...] = field(init=False)
     """Of each prediction process's device; None: a remote."""
-    _gateways: Gateways = field(init=False)
+    _gateways: GatewayGroup = field(init=False)
     _unserved: bool = False
     """Whether some member has no worker now."""
     _stopping: bool = False
@@ -121,7 +121,7 @@ class Supervisor:
         geometry = self.arena.geometry
         polling = geometry.polling(self.arena.config)
         self.doorbells = Doorbells.create(len(geometry.processes), geometry.gateways, polling)
-        self._gateways = Gateways(self.arena)
+        self._gateways = GatewayGroup(self.arena)
         self._port = self.listeners.main.getsockname()[1]
         kinds = {device.name: device.kind for device in self.arena.config.devices}
         self._kinds = tuple(kinds.get(self.arena.config.cells[cells[0]].device) for cells in geometry.processes)
@@ -228,7 +228,7 @@ class Supervisor:
                 # Not before: it would only delay the start.
                 if self._started and self._fork_server_ready and self._channel and not record.asked:
                     with contextlib.suppress(OSError):
-                        self._spare_channel = fork_server.ask_for_spare(self._channel)
+                        self._spare_channel = fork_server.request_spare(self._channel)
                         record.asked = True
                 continue
             self._register(role, self._fork(role))
@@ -277,7 +277,7 @@ class Supervisor:
         while self.arena.pids[process] != os.getpid():
             if time.monotonic() > deadline:
                 raise StartupError("the supervisor does not know of this process")
-            time.sleep(_PAUSE)
+            time.sleep(_REGISTRATION_POLL_SECONDS)
         doorbells = self.doorbells.only(self.arena.geometry.siblings(process))
         for model in self.models.values():
             model.release()
@@ -288,7 +288,9 @@ class Supervisor:
     def _modules(self) -> tuple[str, ...]:
         config = self.arena.config
         on_cores = {device.name for device in config.devices if device.kind is DeviceKind.CPU}
-        return fork_server.modules_for(config, [cell.member for cell in config.cells if cell.device in on_cores])
+        return fork_server.list_preload_modules(
+            config, [cell.member for cell in config.cells if cell.device in on_cores]
+        )
 
     def _read_fork_server(self) -> None:
         """All that it has to say: of hundreds of processes each waits to be registered."""
@@ -341,16 +343,18 @@ class Supervisor:
         if self._stopping:
             return
         pause = record.end(irreplaceable=role == COMBINER or self._gateways.roles == (role,))
-        why = own_words(self.arena, self.arena.geometry.processes[int(role)]) if role.isdigit() else {}
-        log.warning("process ended", extra={"role": role, "status": described(status), "restart_in": pause, **why})
+        why = failure_log_fields(self.arena, self.arena.geometry.processes[int(role)]) if role.isdigit() else {}
+        log.warning(
+            "process ended", extra={"role": role, "status": describe_status(status), "restart_in": pause, **why}
+        )
         if role == FORK_SERVER:
             self._handle_fork_server_exit()
         elif role in self._gateways.roles:
             self._handle_gateway_exit(role)
         if role == COMBINER and not self._started and (message := self.arena.combiner_error.get()):
-            raise error_of(os.waitstatus_to_exitcode(status), message)
-        if record.early_exits >= _MOST_EARLY_EXITS and not self._started:
-            raise StartupError(f"the {role} process {described(status)} {record.early_exits} times in a row")
+            raise error_from_exit_code(os.waitstatus_to_exitcode(status), message)
+        if record.early_exits >= _MAX_EARLY_EXITS and not self._started:
+            raise StartupError(f"the {role} process {describe_status(status)} {record.early_exits} times in a row")
 
     def _handle_worker_exit(self, process: int, status: int) -> None:
         """Queue again what the process had in flight; before the first readiness an exit ends the runtime."""
@@ -359,7 +363,7 @@ class Supervisor:
         cells = self.arena.geometry.processes[process]
         if not self._started:
             raise startup_error(self.arena, cells, status)
-        note_crash(self.arena, cells, status)
+        record_load_crash(self.arena, cells, status)
         for cell in cells:
             if self.arena.state[cell] != FAILED:
                 self.arena.state[cell] = STARTING
@@ -395,7 +399,7 @@ class Supervisor:
 
     def _watch(self) -> None:
         """Kill what hangs; skip abandoned entries of members without a worker; notice the first readiness."""
-        for pid in hanging(self.arena, self._records, started=self._started):
+        for pid in find_hung_processes(self.arena, self._records, started=self._started):
             kill(pid)
         members = range(self.arena.geometry.members)
         self._unserved = sum(recovery.skip_abandoned(self.arena, self.doorbells, member) for member in members) > 0

@@ -12,11 +12,11 @@ from ensemble_runtime.members.model import Model
 from ensemble_runtime.members.shared_rows import PreprocessCache
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ROW_COUNT
-from ensemble_runtime.shm.entries import Entries, rows_of
-from ensemble_runtime.shm.variable_rows import input_shapes, read_rows, write_rows
+from ensemble_runtime.shm.entries import Entries, entry_rows
+from ensemble_runtime.shm.variable_rows import batch_input_shapes, read_variable_rows, write_variable_rows
 
 
-class AnyShape:
+class VariableShapeAdapter:
     """An adapter for rows of variable shape."""
 
     def __init__(self, arena: Arena, members: Sequence[int], model: Model, shared: PreprocessCache | None) -> None:
@@ -39,16 +39,17 @@ class AnyShape:
         """
         config = self._arena.config
         parts = [
-            list(read_rows(self._arena, i, shape, batch)) for i, shape in enumerate(input_shapes(self._arena, batch))
+            list(read_variable_rows(self._arena, i, shape, batch))
+            for i, shape in enumerate(batch_input_shapes(self._arena, batch))
         ]
         inputs = [found[0] if len(found) == 1 else np.concatenate(found) for found in parts]
         if self._shared is None:
             outputs = self._model.predict(inputs)
         else:
-            outputs = self._shared.predict(self._model, rows_of(batch), inputs)
+            outputs = self._shared.predict(self._model, entry_rows(batch), inputs)
         own = len(config.outputs)
         check_outputs(self._name, outputs, config.outputs * len(self._members), int(batch[:, ROW_COUNT].sum()))
         misfits = np.zeros(len(batch), np.bool_)
         for place, member in enumerate(self._members):
-            misfits |= write_rows(self._arena, member, batch, outputs[place * own : (place + 1) * own])
+            misfits |= write_variable_rows(self._arena, member, batch, outputs[place * own : (place + 1) * own])
         return exclude_nan_inputs(find_non_finite_rows(outputs), inputs), misfits

@@ -8,12 +8,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.shm.arena import Arena
-from ensemble_runtime.shm.codes import FIRST_ROW, FOLLOWED, ROW_COUNT, SLOT
+from ensemble_runtime.shm.codes import FIRST_ROW, ROW_COUNT, SLOT, TIMED
 from ensemble_runtime.shm.entries import WORDS
 from ensemble_runtime.shm.traces import BEGAN, CELL_SHIFT, ENDED, TAKEN
 
 
-class BatchTimes:
+class BatchTimeRecorder:
     """The notes of one cell."""
 
     def __init__(self, times: NDArray[np.uint64], flags: memoryview, cell: int) -> None:
@@ -23,11 +23,11 @@ class BatchTimes:
         self._cell = cell << CELL_SHIFT
 
     @staticmethod
-    def of(arena: Arena, cell: int) -> BatchTimes | None:
+    def of(arena: Arena, cell: int) -> BatchTimeRecorder | None:
         """None where no spans are wanted."""
         if not len(arena.traces.times):
             return None
-        return BatchTimes(arena.traces.times[arena.geometry.member_of[cell]], arena.requests.flags.data, cell)
+        return BatchTimeRecorder(arena.traces.times[arena.geometry.member_of[cell]], arena.requests.flags.data, cell)
 
     def taken(self, words: list[int]) -> None:
         """The cell has taken these entries; see `QueueConsumer.words`."""
@@ -43,4 +43,4 @@ class BatchTimes:
     def _followed(self, words: list[int]) -> list[int]:
         """The first rows of those entries."""
         flags, entries = self._flags, zip(words[SLOT::WORDS], words[FIRST_ROW::WORDS], strict=True)
-        return [first for slot, first in entries if flags[slot] & FOLLOWED]
+        return [first for slot, first in entries if flags[slot] & TIMED]

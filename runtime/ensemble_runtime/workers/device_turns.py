@@ -13,20 +13,20 @@ import fcntl
 
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import READY
-from ensemble_runtime.shm.doorbells import Doorbells, ring, sleep_until_rung_or
+from ensemble_runtime.shm.doorbells import Doorbells, ring, wait_for_ring_timeout
 from ensemble_runtime.shm.member_queue import QueueConsumer
 
 _PATIENCE = 0.1
 """Seconds after which a waiting process tries the lock by itself: the one that was to wake it may be dead."""
 
 
-def shared(arena: Arena, cell: int) -> bool:
+def is_device_shared(arena: Arena, cell: int) -> bool:
     """Whether other processes have cells on this cell's device."""
     cells, own = arena.config.cells, arena.geometry.processes[arena.geometry.hosts[cell]]
     return any(other.device == cells[cell].device for i, other in enumerate(cells) if i not in own)
 
 
-class Turn:
+class DeviceLock:
     """A cell's turns on its device."""
 
     def __init__(self, arena: Arena, doorbells: Doorbells, device: int, cell: int) -> None:
@@ -52,7 +52,7 @@ class Turn:
         waiting, yields = self._yielded, True
         while waiting or not self._take(yields):
             idle[process] = 0  # its device is in use: other cells of the member can take its share
-            sleep_until_rung_or(_PATIENCE, self._doorbells.turns[process])
+            wait_for_ring_timeout(_PATIENCE, self._doorbells.turns[process])
             waiting = yields = False  # the process that rang has compared the queues
         self._arena.awaits_turn[process] = 0
         idle[process] = 1

@@ -14,11 +14,11 @@ from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED, BATCHES, BUSY_NANOSECONDS, READY, SKIPPED
 from ensemble_runtime.shm.doorbells import Doorbells, ring
 
-_SHORTEST, _LONGEST = 0.001, 1.0
+_MIN_BACKOFF, _MAX_BACKOFF = 0.001, 1.0
 """Seconds of a pause."""
 
 
-class BackOff:
+class FailureBackoff:
     """The pauses of one cell: from the second failed batch in a row on, each is twice as long as the last.
 
     The first is as long as the other cells take for a batch. Where none of them does better, there are no pauses: then
@@ -52,7 +52,7 @@ class BackOff:
         self._arena.failed_batches[self._cell] = failures = self._arena.failed_batches[self._cell] + 1
         if failures > 1 and self._better():
             pause = self._batch_seconds() * 2 ** min(failures - 2, 10)
-            self._until = time.monotonic() + min(_LONGEST, pause)
+            self._until = time.monotonic() + min(_MAX_BACKOFF, pause)
             self.resting = True
             self._arena.resting[self._cell] = 1
 
@@ -77,4 +77,4 @@ class BackOff:
     def _batch_seconds(self) -> float:
         """What a batch takes the other cells."""
         counters = self._arena.counters[self._others].sum(axis=0)
-        return max(_SHORTEST, float(counters[BUSY_NANOSECONDS]) / 1e9 / max(1, int(counters[BATCHES])))
+        return max(_MIN_BACKOFF, float(counters[BUSY_NANOSECONDS]) / 1e9 / max(1, int(counters[BATCHES])))

@@ -12,10 +12,10 @@ from ensemble_runtime.members.checks import exclude_nan_inputs, find_non_finite_
 from ensemble_runtime.members.model import Array
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED, CODE, FIRST_ROW, MEMBER_SHIFT, NOT_FINITE, ROW_COUNT, SLOT
-from ensemble_runtime.shm.entries import Entries, packed
+from ensemble_runtime.shm.entries import Entries, view_packed_rows
 
 
-def by_member(arena: Arena, members: list[int], entries: Entries) -> tuple[Entries, dict[int, int]]:
+def split_reports_by_member(arena: Arena, members: list[int], entries: Entries) -> tuple[Entries, dict[int, int]]:
     """Entries that name their member where not all members fared alike.
 
     Args:
@@ -30,7 +30,7 @@ def by_member(arena: Arena, members: list[int], entries: Entries) -> tuple[Entri
     reports, spoilt = [entries[~unsound]], dict.fromkeys(members, 0)
     for entry in entries[unsound]:
         for member in members:
-            bad = _unsound(arena, member, entry)
+            bad = _has_non_finite_output(arena, member, entry)
             spoilt[member] += bad
             named = entry.copy()
             named[CODE] = (NOT_FINITE if bad else ARRIVED) | (member + 1) << MEMBER_SHIFT
@@ -38,17 +38,17 @@ def by_member(arena: Arena, members: list[int], entries: Entries) -> tuple[Entri
     return np.concatenate(reports), spoilt
 
 
-def _unsound(arena: Arena, member: int, entry: Entries) -> bool:
+def _has_non_finite_output(arena: Arena, member: int, entry: Entries) -> bool:
     """Whether a member's answer holds a NaN or an infinity though none came in with the rows."""
     requests, geometry = arena.requests, arena.geometry
     slot = entry[SLOT]
-    outputs = _rows(
+    outputs = _row_readers(
         arena.member_outputs[member],
         geometry.output_strides,
         arena.config.outputs,
         requests.output_shapes[slot, member],
     )
-    inputs = _rows(arena.inputs, geometry.input_strides, arena.config.inputs, requests.input_shapes[slot])
+    inputs = _row_readers(arena.inputs, geometry.input_strides, arena.config.inputs, requests.input_shapes[slot])
     place = int(requests.base[slot]), int(entry[FIRST_ROW]), int(entry[ROW_COUNT])
     return (
         exclude_nan_inputs(find_non_finite_rows([at(*place) for at in outputs]), [at(*place) for at in inputs])
@@ -56,12 +56,12 @@ def _unsound(arena: Arena, member: int, entry: Entries) -> bool:
     )
 
 
-def _rows(
+def _row_readers(
     areas: Sequence[memoryview], strides: Sequence[int], specs: Sequence[TensorSpec], shapes: Array
 ) -> list[Callable[[int, int, int], Array]]:
     """What finds the rows of each tensor; `shapes`: of the request, where they vary."""
     return [
-        partial(packed, area, stride, spec.numpy, spec.shape if spec.fixed else tuple(shape.tolist()))
+        partial(view_packed_rows, area, stride, spec.numpy, spec.shape if spec.fixed else tuple(shape.tolist()))
         for area, stride, spec, shape in zip(
             areas,
             strides,

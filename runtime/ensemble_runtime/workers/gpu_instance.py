@@ -13,8 +13,8 @@ from ensemble_runtime.members.gpu.threads import ThreadBoundModel, create_comput
 from ensemble_runtime.members.gpu.way import BatchExecutor, RequestIds
 from ensemble_runtime.members.model import Model
 from ensemble_runtime.members.rows import BatchAdapter, Rows
-from ensemble_runtime.shm.doorbells import ring, sleep_until_rung_or
-from ensemble_runtime.workers.instances import Bad, Computing, Running
+from ensemble_runtime.shm.doorbells import ring, wait_for_ring_timeout
+from ensemble_runtime.workers.instances import BatchFuture, ComputeFunction, NonFiniteRows
 
 
 class GpuInstance:
@@ -38,9 +38,9 @@ class GpuInstance:
         self._computing = {cell: create_compute_thread(f"cell-{cell}") for cell in adapters}
         self._finishing = {cell: ThreadPoolExecutor(1, f"cell-{cell}-answers") for cell in adapters}
         self._ways = {cell: thread.submit(way, cell).result() for cell, thread in self._computing.items()}
-        self._last: dict[int, Future[Bad]] = {}
+        self._last: dict[int, Future[NonFiniteRows]] = {}
 
-    def begin(self, cell: int, rows: Rows, requests: RequestIds, *, individually: bool = True) -> Running:
+    def begin(self, cell: int, rows: Rows, requests: RequestIds, *, individually: bool = True) -> BatchFuture:
         """See `Overlapping.begin`."""
         queued = self._computing[cell].submit(self._ways[cell].begin(rows, requests, individually=individually))
         found = self._finishing[cell].submit(lambda: queued.result()())
@@ -48,7 +48,7 @@ class GpuInstance:
         self._last[cell] = found
         return found
 
-    def computing(self, cell: int) -> Computing:
+    def computing(self, cell: int) -> ComputeFunction:
         """See `Instance.computing`. By the model itself: what is asked so has often failed the other way."""
         thread, adapter = self._computing[cell], self._adapters[cell]
         return lambda rows, *, individually=True: thread.submit(
@@ -65,7 +65,7 @@ class GpuInstance:
 
     def sleep(self, doorbell: int, seconds: float) -> None:
         """See `Overlapping.sleep`."""
-        sleep_until_rung_or(seconds, doorbell)
+        wait_for_ring_timeout(seconds, doorbell)
 
     def _tell(self, _: object) -> None:
         ring(self._doorbell)

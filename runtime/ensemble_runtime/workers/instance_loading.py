@@ -23,15 +23,15 @@ from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import LOADING, WARMING
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.workers.gpu_instance import GpuInstance
-from ensemble_runtime.workers.instances import OneByOne, Overlapping
+from ensemble_runtime.workers.instances import AsyncInstance, SyncInstance
 from ensemble_runtime.workers.simulated_instance import SimulatedInstance
 
 log = logging.getLogger(__name__)
 
 
-def instance_of(
+def create_instance(
     arena: Arena, cells: Sequence[int], device: Device, models: Mapping[str, FetchedModel], doorbells: Doorbells
-) -> OneByOne | Overlapping:
+) -> SyncInstance | AsyncInstance:
     """What executes these cells, on the device that this process is bound to.
 
     Args:
@@ -45,19 +45,21 @@ def instance_of(
         EnsembleError: a model cannot be loaded, or does not do what the manifest says.
     """
     working = [cell for cell in cells if arena.geometry.computed[cell]]
-    loaded = {cell: _load_all(arena, cell, device, models) for cell in working}
+    loaded = {cell: _load_cell(arena, cell, device, models) for cell in working}
     if device.kind is not DeviceKind.SIMULATED:
         drop_freed_memory()
     fixed = all(spec.fixed for spec in (*arena.config.inputs, *arena.config.outputs))
-    adapters = {cell: _between_areas(arena, cell, model) for cell, model in loaded.items()} if fixed else {}
+    adapters = {cell: _create_adapter(arena, cell, model) for cell, model in loaded.items()} if fixed else {}
     if max(arena.geometry.in_flight[cell] for cell in cells) == 1:
-        return OneByOne(loaded, adapters)
+        return SyncInstance(loaded, adapters)
     if device.kind is DeviceKind.SIMULATED:
         return SimulatedInstance(adapters)
-    return GpuInstance(adapters, _ways(arena, adapters), doorbells.descriptor(arena.geometry.hosts[cells[0]]))
+    return GpuInstance(
+        adapters, _executor_factory(arena, adapters), doorbells.descriptor(arena.geometry.hosts[cells[0]])
+    )
 
 
-def _ways(arena: Arena, adapters: Mapping[int, BatchAdapter]) -> Callable[[int], BatchExecutor]:
+def _executor_factory(arena: Arena, adapters: Mapping[int, BatchAdapter]) -> Callable[[int], BatchExecutor]:
     """What finds the way of each cell's batches over the GPU."""
     from ensemble_runtime.devices.cuda import Cuda  # here: only a GPU needs its driver
     from ensemble_runtime.members.gpu.choice import select_executor
@@ -81,10 +83,10 @@ def _ways(arena: Arena, adapters: Mapping[int, BatchAdapter]) -> Callable[[int],
     return way
 
 
-def _load_all(arena: Arena, cell: int, device: Device, models: Mapping[str, FetchedModel]) -> Model:
+def _load_cell(arena: Arena, cell: int, device: Device, models: Mapping[str, FetchedModel]) -> Model:
     """The model of a cell; of a fold one whose outputs are those of all members."""
     config, cells = arena.config, arena.geometry.computed[cell]
-    loaded = [_load(arena, each, device, models) for each in cells]
+    loaded = [_load_member(arena, each, device, models) for each in cells]
     if len(cells) == 1:
         return loaded[0]
     if device.kind is DeviceKind.SIMULATED:
@@ -102,7 +104,7 @@ def _load_all(arena: Arena, cell: int, device: Device, models: Mapping[str, Fetc
     return fuse_members(fold, config.cells[cell].batch_size, TuningCache(arena.findings[cell]))
 
 
-def _load(arena: Arena, cell: int, device: Device, models: Mapping[str, FetchedModel]) -> Model:
+def _load_member(arena: Arena, cell: int, device: Device, models: Mapping[str, FetchedModel]) -> Model:
     config = arena.config
     arena.state[cell] = LOADING
     member = config.members[arena.geometry.member_of[cell]]
@@ -136,17 +138,17 @@ def _load(arena: Arena, cell: int, device: Device, models: Mapping[str, FetchedM
     return model
 
 
-def _between_areas(arena: Arena, cell: int, model: Model) -> BatchAdapter:
+def _create_adapter(arena: Arena, cell: int, model: Model) -> BatchAdapter:
     config = arena.config
     members = [arena.geometry.member_of[each] for each in arena.geometry.computed[cell]]
     inputs = [arena.input_rows(i) for i in range(len(config.inputs))]
     answers = [arena.member_rows(member, o) for member in members for o in range(len(config.outputs))]
     names = ", ".join(config.members[member].name for member in members)
-    sums = _sums(arena, members) if tuple(members) in summed_groups(config) else None
+    sums = _create_sums(arena, members) if tuple(members) in summed_groups(config) else None
     return BatchAdapter(names, model, inputs, answers, config.outputs * len(members), arena.prepared.get(cell), sums)
 
 
-def _sums(arena: Arena, fold: Sequence[int]) -> FusedSums:
+def _create_sums(arena: Arena, fold: Sequence[int]) -> FusedSums:
     """Of a fold that is the whole answer the sum goes where that leaves from."""
     config, first = arena.config, fold[0]
     outputs = range(len(config.outputs))

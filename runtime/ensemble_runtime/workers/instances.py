@@ -12,21 +12,21 @@ from ensemble_runtime.members.gpu.way import RequestIds
 from ensemble_runtime.members.model import Model
 from ensemble_runtime.members.rows import BatchAdapter, Rows
 
-Bad = NDArray[np.bool_] | None
+NonFiniteRows = NDArray[np.bool_] | None
 """Which rows of a batch hold a NaN or an infinity; None if none does."""
 
 
-class Computing(Protocol):
+class ComputeFunction(Protocol):
     """Computes a batch while its caller waits."""
 
-    def __call__(self, rows: Rows, *, individually: bool = True) -> Bad:
+    def __call__(self, rows: Rows, *, individually: bool = True) -> NonFiniteRows:
         """See `TableAdapter.compute`."""
 
 
-class Instance(Protocol):
+class ModelInstance(Protocol):
     """Executes the batches of some cells of one device."""
 
-    def computing(self, cell: int) -> Computing:
+    def computing(self, cell: int) -> ComputeFunction:
         """What computes a cell's batches.
 
         Rows are read, and answers written, where they are in the arena. Their shapes have to be fixed.
@@ -36,17 +36,17 @@ class Instance(Protocol):
         """A cell's model: for rows whose shapes vary."""
 
 
-class Running(Protocol):
+class BatchFuture(Protocol):
     """A batch that an instance has begun."""
 
     def done(self) -> bool:
         """Whether `result` has nothing to wait for."""
 
-    def result(self) -> Bad:
+    def result(self) -> NonFiniteRows:
         """Wait until the answers are written; returns and raises what `TableAdapter.compute` does."""
 
 
-class Overlapping(Instance, Protocol):
+class AsyncInstance(ModelInstance, Protocol):
     """An instance that has several batches in flight: its device copies some while it computes others."""
 
     batches: int
@@ -54,7 +54,7 @@ class Overlapping(Instance, Protocol):
     in_order: bool
     """Whether batches of all cells end in the order in which they were begun, and not only those of each."""
 
-    def begin(self, cell: int, rows: Rows, requests: RequestIds, *, individually: bool = True) -> Running:
+    def begin(self, cell: int, rows: Rows, requests: RequestIds, *, individually: bool = True) -> BatchFuture:
         """Begin a batch.
 
         Args:
@@ -77,7 +77,7 @@ class Overlapping(Instance, Protocol):
         """
 
 
-class OneByOne:
+class SyncInstance:
     """Models on cores, which two batches at once would only have to share."""
 
     def __init__(self, models: Mapping[int, Model], adapters: Mapping[int, BatchAdapter]) -> None:
@@ -85,14 +85,14 @@ class OneByOne:
         self._models = models
         self._adapters = adapters
 
-    def computing(self, cell: int) -> Computing:
+    def computing(self, cell: int) -> ComputeFunction:
         """See `Instance.computing`."""
-        return self._adapters[cell].compute if self._adapters else _of_varying_shapes
+        return self._adapters[cell].compute if self._adapters else _reject_variable_shapes
 
     def model(self, cell: int) -> Model:
         """See `Instance.model`."""
         return self._models[cell]
 
 
-def _of_varying_shapes(rows: Rows, *, individually: bool = True) -> Bad:
+def _reject_variable_shapes(rows: Rows, *, individually: bool = True) -> NonFiniteRows:
     raise AssertionError("rows whose shapes vary have no adapter")

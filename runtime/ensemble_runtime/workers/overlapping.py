@@ -14,15 +14,15 @@ from typing import NamedTuple
 
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import SLOT
-from ensemble_runtime.shm.doorbells import Doorbells, sleep_until_rung_or
-from ensemble_runtime.shm.entries import WORDS, Entries, rows_of_words
+from ensemble_runtime.shm.doorbells import Doorbells, wait_for_ring_timeout
+from ensemble_runtime.shm.entries import WORDS, Entries, entry_rows_from_words
 from ensemble_runtime.shm.member_queue import QueueConsumer
-from ensemble_runtime.workers.instances import Overlapping, Running
+from ensemble_runtime.workers.instances import AsyncInstance, BatchFuture
 from ensemble_runtime.workers.wakeups import CombinerWakeups
 from ensemble_runtime.workers.worker import BatchLog, Worker
 
 
-class _Batch(NamedTuple):
+class _InFlightBatch(NamedTuple):
     """A batch in flight."""
 
     log: BatchLog
@@ -32,7 +32,7 @@ class _Batch(NamedTuple):
     """`WORDS` of each entry."""
     began: int
     """CLOCK_MONOTONIC nanoseconds."""
-    running: Running | Exception | None
+    running: BatchFuture | Exception | None
     """What became of it at once, if it is no running batch; None: it has to be computed in parts."""
 
     def done(self) -> bool:
@@ -43,7 +43,7 @@ class _Batch(NamedTuple):
 class OverlappingWorker(Worker):
     """One cell at work, with a journal for each batch that it may have in flight."""
 
-    def __init__(self, arena: Arena, cell: int, doorbells: Doorbells, instance: Overlapping) -> None:
+    def __init__(self, arena: Arena, cell: int, doorbells: Doorbells, instance: AsyncInstance) -> None:
         """For a cell that the instance serves."""
         super().__init__(arena, cell, doorbells, instance)
         self._instance = instance
@@ -52,7 +52,7 @@ class OverlappingWorker(Worker):
             self._first_log,
             *(BatchLog(QueueConsumer(arena, cell, i), CombinerWakeups(arena, doorbells, cell, i)) for i in more),
         ]
-        self._begun: deque[_Batch] = deque()
+        self._begun: deque[_InFlightBatch] = deque()
         self._last_report = 0
         self._begin_at = math.inf
         """When a batch that may still grow has had the time that the manifest grants it."""
@@ -97,15 +97,15 @@ class OverlappingWorker(Worker):
             times.taken(words)
         if not self._begun:
             self._arena.batch_started[self._cell] = now
-        running: Running | Exception | None = None
+        running: BatchFuture | Exception | None = None
         if self._any_shape is None and not self._any_cancelled(words[SLOT::WORDS]):
             try:
                 numbers = self._arena.requests.numbers(words)
                 wanted = self._individually(words[SLOT::WORDS])
-                running = self._instance.begin(self._cell, rows_of_words(words), numbers, individually=wanted)
+                running = self._instance.begin(self._cell, entry_rows_from_words(words), numbers, individually=wanted)
             except Exception as error:  # a model may raise anything; the process has to go on
                 running = error
-        self._begun.append(_Batch(batch_log, count, words, now, running))
+        self._begun.append(_InFlightBatch(batch_log, count, words, now, running))
 
     def report_done(self) -> bool:
         """Report the batches that are done; returns whether there were any."""
@@ -124,7 +124,7 @@ class OverlappingWorker(Worker):
         """What this cell has in flight has not hung so far: what was before it has ended."""
         self._arena.batch_started[self._cell] = time.monotonic_ns() if self._begun else 0
 
-    def _outcome(self, batch: _Batch) -> Entries | None:
+    def _outcome(self, batch: _InFlightBatch) -> Entries | None:
         """The entries of a batch with a code each, or None if all their rows are there."""
         consumer, running = batch.log.consumer, batch.running
         if running is None:
@@ -138,31 +138,31 @@ class OverlappingWorker(Worker):
         return None if bad is None else self._unsound(consumer, batch.size, bad)
 
 
-def keep_busy(
-    arena: Arena, process: int, doorbell: int, workers: Sequence[OverlappingWorker], instance: Overlapping
+def serve_overlapping(
+    arena: Arena, process: int, doorbell: int, workers: Sequence[OverlappingWorker], instance: AsyncInstance
 ) -> None:
     """Serve the cells of an instance; does not return."""
     while True:
-        report_done(workers, in_order=instance.in_order)
+        report_finished(workers, in_order=instance.in_order)
         in_flight = sum([worker.in_flight() for worker in workers])
         if not in_flight:
             arena.idle[process] = int(not any(worker.rest() for worker in workers))
-        if worker := next_to_begin(workers, in_flight, instance.batches):
+        if worker := select_next_worker(workers, in_flight, instance.batches):
             worker.begin()
         elif in_flight:
-            instance.sleep(doorbell, _due(workers))
+            instance.sleep(doorbell, _seconds_until_due(workers))
         else:
             for worker in workers:
                 worker.wake_next()
-            sleep_until_rung_or(_due(workers), doorbell)
+            wait_for_ring_timeout(_seconds_until_due(workers), doorbell)
 
 
-def _due(workers: Sequence[OverlappingWorker]) -> float:
+def _seconds_until_due(workers: Sequence[OverlappingWorker]) -> float:
     """Seconds until one of them may begin a batch without being woken; infinite if there is none."""
     return min(worker.rest() or worker.grows_for() for worker in workers)
 
 
-def next_to_begin(workers: Sequence[OverlappingWorker], in_flight: int, most: int) -> OverlappingWorker | None:
+def select_next_worker(workers: Sequence[OverlappingWorker], in_flight: int, most: int) -> OverlappingWorker | None:
     """The worker that begins the next batch: of those that can, the one with the longest queue.
 
     A request that may have crashed a process runs alone, so that it cannot fail others.
@@ -173,7 +173,7 @@ def next_to_begin(workers: Sequence[OverlappingWorker], in_flight: int, most: in
     return max(able, key=Worker.waiting_rows, default=None)
 
 
-def report_done(workers: Sequence[OverlappingWorker], *, in_order: bool) -> None:
+def report_finished(workers: Sequence[OverlappingWorker], *, in_order: bool) -> None:
     """Report all batches that are done; `in_order`: batches of all cells end in the order of their beginning."""
     done = [worker for worker in workers if worker.report_done()]
     for worker in workers if done and in_order else done:

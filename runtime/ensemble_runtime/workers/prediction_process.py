@@ -12,11 +12,11 @@ from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.members.storage import FetchedModel
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import FAILED
-from ensemble_runtime.shm.doorbells import Doorbell, Doorbells, linger
-from ensemble_runtime.workers.instance_loading import instance_of
-from ensemble_runtime.workers.instances import OneByOne, Overlapping
-from ensemble_runtime.workers.overlapping import OverlappingWorker, keep_busy
-from ensemble_runtime.workers.worker import Worker, sleep
+from ensemble_runtime.shm.doorbells import Doorbell, Doorbells, spin_wait
+from ensemble_runtime.workers.instance_loading import create_instance
+from ensemble_runtime.workers.instances import AsyncInstance, SyncInstance
+from ensemble_runtime.workers.overlapping import OverlappingWorker, serve_overlapping
+from ensemble_runtime.workers.worker import Worker, wait_for_work
 
 
 def run_prediction(arena: Arena, doorbells: Doorbells, process: int, models: Mapping[str, FetchedModel]) -> int:
@@ -33,7 +33,7 @@ def run_prediction(arena: Arena, doorbells: Doorbells, process: int, models: Map
     device = next(d for d in config.devices if d.name == config.cells[cells[0]].device)
     try:
         arena.observed[process].set(bind(device))
-        _work(arena, doorbells, process, instance_of(arena, cells, device, models, doorbells))
+        _run_workers(arena, doorbells, process, create_instance(arena, cells, device, models, doorbells))
     except EnsembleError as error:  # the supervisor queues again what is in flight
         for cell in cells:
             arena.errors[cell].set(str(error))
@@ -42,29 +42,31 @@ def run_prediction(arena: Arena, doorbells: Doorbells, process: int, models: Map
     return 0
 
 
-def _work(arena: Arena, doorbells: Doorbells, process: int, instance: OneByOne | Overlapping) -> None:
+def _run_workers(arena: Arena, doorbells: Doorbells, process: int, instance: SyncInstance | AsyncInstance) -> None:
     """Serve the cells of an instance; does not return.
 
     Raises:
         DeviceUnavailableError: this process has lost its GPU.
     """
     cells = [cell for cell in arena.geometry.processes[process] if arena.geometry.computed[cell]]
-    if isinstance(instance, OneByOne):
+    if isinstance(instance, SyncInstance):
         workers = [Worker(arena, cell, doorbells, instance) for cell in cells]
-        _announce(workers)
-        _serve(arena, process, doorbells.workers[process], workers, lingers=doorbells.lingers)
+        _mark_ready(workers)
+        _serve_sequentially(arena, process, doorbells.workers[process], workers, lingers=doorbells.lingers)
     else:
         overlapping = [OverlappingWorker(arena, cell, doorbells, instance) for cell in cells]
-        _announce(overlapping)
-        keep_busy(arena, process, doorbells.descriptor(process), overlapping, instance)
+        _mark_ready(overlapping)
+        serve_overlapping(arena, process, doorbells.descriptor(process), overlapping, instance)
 
 
-def _announce(workers: Iterable[Worker]) -> None:
+def _mark_ready(workers: Iterable[Worker]) -> None:
     for worker in workers:
         worker.announce()
 
 
-def _serve(arena: Arena, process: int, doorbell: Doorbell, workers: list[Worker], *, lingers: bool) -> None:
+def _serve_sequentially(
+    arena: Arena, process: int, doorbell: Doorbell, workers: list[Worker], *, lingers: bool
+) -> None:
     """Execute one batch after the other; does not return."""
 
     def waiting() -> bool:
@@ -82,9 +84,9 @@ def _serve(arena: Arena, process: int, doorbell: Doorbell, workers: list[Worker]
             continue
         arena.idle[process] = int(not any(worker.rest() for worker in workers))
         if lingering:
-            linger(waiting)
+            spin_wait(waiting)
             lingering = False
         # Entries pushed before the flag was seen: the gateway rings a process in any case, so nothing can be missed.
         if not waiting():
             courtesy.show(worker.crowded)
-            sleep(doorbell, workers)
+            wait_for_work(doorbell, workers)

@@ -11,7 +11,7 @@ import math
 import time
 
 from ensemble_runtime.shm.arena import Arena
-from ensemble_runtime.shm.doorbells import Doorbells, sleep_until_rung_or
+from ensemble_runtime.shm.doorbells import Doorbells, wait_for_ring_timeout
 from ensemble_runtime.shm.member_queue import QueueConsumer
 
 _QUICK = 8e4
@@ -51,7 +51,7 @@ class QuickRows:
         if self._consumer.waiting_rows() * self._each > _SHORT:
             return False
         self._arena.idle[self._process] = 0  # requests wake the other one
-        sleep_until_rung_or(_PAUSE, self._pause)
+        wait_for_ring_timeout(_PAUSE, self._pause)
         return True
 
     def _at_work(self) -> bool:

@@ -13,12 +13,12 @@ from ensemble_runtime.members.gpu.way import RequestIds
 from ensemble_runtime.members.model import Array, Model
 from ensemble_runtime.members.rows import BatchAdapter, Rows
 from ensemble_runtime.members.simulated_model import SimulatedModel
-from ensemble_runtime.shm.doorbells import sleep_until_rung_or
-from ensemble_runtime.workers.instances import Bad, Computing, Running
+from ensemble_runtime.shm.doorbells import wait_for_ring_timeout
+from ensemble_runtime.workers.instances import BatchFuture, ComputeFunction, NonFiniteRows
 
-_TICK = 0.001
+_WAKE_LATENCY = 0.001
 """Seconds by which a process that waits for a doorbell may wake late."""
-_COMPUTE = STAGES.index("seconds")
+_COMPUTE_STAGE = STAGES.index("seconds")
 
 
 class _PendingBatch(NamedTuple):
@@ -33,7 +33,7 @@ class _PendingBatch(NamedTuple):
         """See `Running.done`."""
         return time.monotonic() >= self.end
 
-    def result(self) -> Bad:
+    def result(self) -> NonFiniteRows:
         """See `Running.result`."""
         if (rest := self.end - time.monotonic()) > 0:
             time.sleep(rest)
@@ -53,7 +53,7 @@ class SimulatedInstance:
         """When each stage is done with all that it was given."""
         self._ends: deque[float] = deque()
 
-    def begin(self, cell: int, rows: Rows, _: RequestIds | None = None, *, individually: bool = True) -> Running:
+    def begin(self, cell: int, rows: Rows, _: RequestIds | None = None, *, individually: bool = True) -> BatchFuture:
         """See `Overlapping.begin`."""
         adapter = self._adapters[cell]
         model = adapter.model
@@ -65,7 +65,7 @@ class SimulatedInstance:
         self._ends.append(end)
         return _PendingBatch(end, adapter, rows, model.answers(inputs))
 
-    def computing(self, cell: int) -> Computing:
+    def computing(self, cell: int) -> ComputeFunction:
         """See `Instance.computing`."""
         return lambda rows, *, individually=True: self.begin(cell, rows, individually=individually).result()
 
@@ -75,7 +75,7 @@ class SimulatedInstance:
 
     def idle(self, _: int) -> bool:
         """See `Overlapping.idle`."""
-        return time.monotonic() >= self._free[_COMPUTE]
+        return time.monotonic() >= self._free[_COMPUTE_STAGE]
 
     def sleep(self, doorbell: int, seconds: float) -> None:
         """See `Overlapping.sleep`."""
@@ -83,8 +83,8 @@ class SimulatedInstance:
         if self._ends and self._ends[0] <= now:
             self._ends.popleft()
             return
-        rest = min([seconds, *(end - now for end in (*self._ends, self._free[_COMPUTE]) if end > now)])
-        if rest > _TICK:
-            sleep_until_rung_or(rest - _TICK, doorbell)
+        rest = min([seconds, *(end - now for end in (*self._ends, self._free[_COMPUTE_STAGE]) if end > now)])
+        if rest > _WAKE_LATENCY:
+            wait_for_ring_timeout(rest - _WAKE_LATENCY, doorbell)
         else:
             time.sleep(rest)

@@ -9,10 +9,10 @@ from __future__ import annotations
 from ensemble_runtime.combine.lock import DEFERRED
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.shm.arena import Arena
-from ensemble_runtime.shm.codes import COUNT, HURRIED, NORMAL, QUEUE, ROW_COUNT, SLOT, START
+from ensemble_runtime.shm.codes import COUNT, HAS_DEADLINE, NORMAL, QUEUE, ROW_COUNT, SLOT, START
 from ensemble_runtime.shm.doorbells import Doorbells, ring
 from ensemble_runtime.shm.entries import WORDS
-from ensemble_runtime.shm.request_table import HALF, since
+from ensemble_runtime.shm.request_table import GENERATION_HALF_RANGE, generation_delta
 from ensemble_runtime.shm.rings import Ring
 
 _LARGE = 2**17
@@ -53,21 +53,21 @@ class CombinerWakeups:
         queue, slots, flags = self._journal.words[QUEUE], words[SLOT::WORDS], self._flags
         large = self._row_bytes * sum(words[ROW_COUNT::WORDS]) > _LARGE
         # Only the queue without priorities is in the order in which requests were sent.
-        if queue != NORMAL or large or any(flags[slot] & HURRIED for slot in slots):
+        if queue != NORMAL or large or any(flags[slot] & HAS_DEADLINE for slot in slots):
             return False
         self._combining[DEFERRED] = 1
         # Of two cells that report at once the later one to write here sees that the other has.
         ring(self._sequence)
         generation = self._generation
         first = generation[slots[0]]
-        last = since(first, generation[slots[-1]])
+        last = generation_delta(first, generation[slots[-1]])
         spans: list[tuple[int, int]] = []
         for rings, journals in self._others:
             found = self._spans(rings[queue], queue, journals, first)
             if any(begin <= 0 and last <= end for begin, end in found):
                 return True
             spans += found
-        sent = [since(first, generation[slot]) for slot in slots]
+        sent = [generation_delta(first, generation[slot]) for slot in slots]
         return all(any(begin <= request <= end for begin, end in spans) for request in sent)
 
     def _spans(self, waiting: Ring, queue: int, journals: list[_Journal], first: int) -> list[tuple[int, int]]:
@@ -77,13 +77,13 @@ class CombinerWakeups:
         """
         generation, spans = self._generation, []
         if len(waiting):
-            spans.append((since(first, generation[waiting.first_slot()]), HALF))
+            spans.append((generation_delta(first, generation[waiting.first_slot()]), GENERATION_HALF_RANGE))
         for words, entries in journals:
             start, count = words[START], words[COUNT]
             if count and words[QUEUE] == queue:
                 begin, end = generation[entries[0]], generation[entries[WORDS * (count - 1)]]
                 if words[COUNT] == count and words[START] == start:  # it has not reported one and taken another
-                    spans.append((since(first, begin), since(first, end)))
+                    spans.append((generation_delta(first, begin), generation_delta(first, end)))
         return spans
 
 

@@ -23,6 +23,7 @@ from ensemble_runtime.members.lost_device import check_device
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import (
     ARRIVED,
+    BAD_SHAPE,
     BATCHES,
     BUSY_NANOSECONDS,
     CANCELLED,
@@ -31,7 +32,6 @@ from ensemble_runtime.shm.codes import (
     ERRORS,
     FIRST_ROW,
     INDIVIDUAL,
-    MISSHAPEN,
     NOT_FINITE,
     RAISED,
     READY,
@@ -40,26 +40,26 @@ from ensemble_runtime.shm.codes import (
     SKIPPED,
     SLOT,
 )
-from ensemble_runtime.shm.doorbells import Doorbell, Doorbells, ring, sleep_until_rung, sleep_until_rung_or
-from ensemble_runtime.shm.entries import WORDS, Entries, by_input_shape, rows_of, rows_of_words
+from ensemble_runtime.shm.doorbells import Doorbell, Doorbells, ring, wait_for_ring, wait_for_ring_timeout
+from ensemble_runtime.shm.entries import WORDS, Entries, entry_rows, entry_rows_from_words, group_by_input_shape
 from ensemble_runtime.shm.member_queue import MemberLock, QueueConsumer
-from ensemble_runtime.workers.any_shape import AnyShape
-from ensemble_runtime.workers.batch_times import BatchTimes
-from ensemble_runtime.workers.device_turns import Turn, shared
-from ensemble_runtime.workers.failure_pauses import BackOff
-from ensemble_runtime.workers.fold_reports import by_member
-from ensemble_runtime.workers.instances import Instance
+from ensemble_runtime.workers.any_shape import VariableShapeAdapter
+from ensemble_runtime.workers.batch_times import BatchTimeRecorder
+from ensemble_runtime.workers.device_turns import DeviceLock, is_device_shared
+from ensemble_runtime.workers.failure_pauses import FailureBackoff
+from ensemble_runtime.workers.fold_reports import split_reports_by_member
+from ensemble_runtime.workers.instances import ModelInstance
 from ensemble_runtime.workers.quick_rows import QuickRows
 from ensemble_runtime.workers.wakeups import CombinerWakeups
 
 log = logging.getLogger(__name__)
 
-_BRIEF = 0.001
+_SHORT_BATCH_SECONDS = 0.001
 """Seconds; a process whose last batch took less lingers before it sleeps."""
-_MANY = 8
+_LARGE_BATCH_ENTRIES = 8
 """Entries of a batch, each of which is a request, or a part of a large one."""
 
-_NO_TURN = contextlib.nullcontext()
+_NO_LOCK = contextlib.nullcontext()
 
 
 class BatchLog(NamedTuple):
@@ -72,7 +72,7 @@ class BatchLog(NamedTuple):
 class Worker:
     """One cell at work."""
 
-    def __init__(self, arena: Arena, cell: int, doorbells: Doorbells, instance: Instance) -> None:
+    def __init__(self, arena: Arena, cell: int, doorbells: Doorbells, instance: ModelInstance) -> None:
         """For a cell that the instance serves."""
         config = arena.config
         self._arena = arena
@@ -93,18 +93,20 @@ class Worker:
         self._counters = [arena.counters[each].data for each in self._cells]  # a word at a time; see `Arena`
         self._flags = arena.requests.flags.data
         self._fixed = all(spec.fixed for spec in (*config.inputs, *config.outputs))
-        self._times = [found for each in self._cells if (found := BatchTimes.of(arena, each)) is not None]
-        self._back_off = BackOff(arena, doorbells, cell)
+        self._times = [found for each in self._cells if (found := BatchTimeRecorder.of(arena, each)) is not None]
+        self._back_off = FailureBackoff(arena, doorbells, cell)
         self._lone_rows = InlineCombiner.of(arena, doorbells, cell)
         self._model = instance.model(cell)
         self._sums = bool(summed_groups(config)) and len(self._cells) > 1
         """Whether it adds up its members, and has their own answers written only where they are wanted."""
-        self._any_shape = None if self._fixed else AnyShape(arena, self._members, self._model, arena.prepared.get(cell))
+        self._any_shape = (
+            None if self._fixed else VariableShapeAdapter(arena, self._members, self._model, arena.prepared.get(cell))
+        )
         device = next(i for i, d in enumerate(config.devices) if d.name == config.cells[cell].device)
         # A GPU overlaps the batches of several processes; cores would only share their caches and slow both down.
         kind = config.devices[device].kind
-        takes_turns = kind is not DeviceKind.GPU and shared(arena, cell)
-        self._turn = Turn(arena, doorbells, device, cell) if takes_turns else None
+        takes_turns = kind is not DeviceKind.GPU and is_device_shared(arena, cell)
+        self._turn = DeviceLock(arena, doorbells, device, cell) if takes_turns else None
         self._may_interrupt = kind is DeviceKind.CPU
         self._quick_rows = QuickRows(arena, doorbells, cell, self._consumer) if self._may_interrupt else None
         self.brief = False
@@ -158,7 +160,7 @@ class Worker:
         # For a device that runs one batch at a time the worker waits before it takes entries: the batch grows
         # meanwhile. One brief request alone on cores is computed in the time that it would take to arrange for a turn.
         alone = self.brief and self._may_interrupt and self._consumer.waiting() == 1
-        with self._turn if self._turn and not alone else _NO_TURN:
+        with self._turn if self._turn and not alone else _NO_LOCK:
             if count := self._consumer.take():
                 self._see_through(count)
 
@@ -179,20 +181,20 @@ class Worker:
         if self._any_shape is not None or self._any_cancelled(words[SLOT::WORDS]):
             return self._compute_apart(self._consumer, count)
         try:
-            bad = self._compute(rows_of_words(words), individually=self._individually(words[SLOT::WORDS]))
+            bad = self._compute(entry_rows_from_words(words), individually=self._individually(words[SLOT::WORDS]))
         except Exception as error:  # a model may raise anything; the process has to go on
             return self._failed(self._consumer, count, error)
         return None if bad is None else self._unsound(self._consumer, count, bad)
 
     def _failed(self, consumer: QueueConsumer, count: int, error: Exception) -> Entries:
         """The entries of a batch on which the model failed."""
-        entries = _arrived(consumer, count)
+        entries = _entries_as_arrived(consumer, count)
         self._blame(entries, entries, error)
         return entries
 
     def _unsound(self, consumer: QueueConsumer, count: int, bad: NDArray[np.bool_]) -> Entries:
         """The entries of a batch that came out with a NaN or an infinity in some rows."""
-        entries = _arrived(consumer, count)
+        entries = _entries_as_arrived(consumer, count)
         entries = entries[entries[:, FIRST_ROW].argsort()]  # as they were computed
         self._mark_bad(entries, entries, bad)
         return entries
@@ -206,7 +208,10 @@ class Worker:
             counters[BATCHES] += 1
             counters[ROWS] += rows
             counters[BUSY_NANOSECONDS] += own
-        self.brief, self.crowded = spent < _BRIEF * 1e9, self._may_interrupt and count >= _MANY
+        self.brief, self.crowded = (
+            spent < _SHORT_BATCH_SECONDS * 1e9,
+            self._may_interrupt and count >= _LARGE_BATCH_ENTRIES,
+        )
         if self._quick_rows is not None:
             self._quick_rows.note(rows, spent)
         if entries is not None:
@@ -225,11 +230,11 @@ class Worker:
 
     def _by_member(self, entries: Entries) -> Entries:
         """The entries of a fold's batch, which name their member where not all fared alike."""
-        reports, spoilt = by_member(self._arena, self._members, entries)
+        reports, spoilt = split_reports_by_member(self._arena, self._members, entries)
         for cell, member, counters in zip(self._cells, self._members, self._counters, strict=True):
             if spoilt[member]:
                 counters[ERRORS] += spoilt[member]
-                self._arena.errors[cell].set(_not_finite(self._arena.config.members[member].name))
+                self._arena.errors[cell].set(_format_non_finite_error(self._arena.config.members[member].name))
         return reports
 
     def _any_cancelled(self, slots: list[int]) -> bool:
@@ -245,16 +250,18 @@ class Worker:
         """Give a fuller batch the time that the manifest grants."""
         until = time.monotonic() + self._delay
         while self._consumer.waiting_rows() < self._batch_size and (rest := until - time.monotonic()) > 0:
-            sleep_until_rung_or(rest, self._doorbell)
+            wait_for_ring_timeout(rest, self._doorbell)
 
     # -- in parts -----------------------------------------------------------------------------------------------------
 
     def _compute_apart(self, consumer: QueueConsumer, count: int) -> Entries:
         """Compute a batch in as many parts as its shapes ask for, without entries of cancelled requests."""
-        entries = _arrived(consumer, count)
+        entries = _entries_as_arrived(consumer, count)
         cancelled = self._arena.requests.flags[entries[:, SLOT]] & CANCELLED
         entries[cancelled != 0, CODE] = SKIPPED
-        for group in by_input_shape(self._arena.requests.input_shapes, entries[cancelled == 0], fixed=self._fixed):
+        for group in group_by_input_shape(
+            self._arena.requests.input_shapes, entries[cancelled == 0], fixed=self._fixed
+        ):
             self._attempt(entries, group)
         return entries
 
@@ -264,7 +271,7 @@ class Worker:
         self._arena.batch_started[self._cell] = time.monotonic_ns()
         try:
             if self._any_shape is None:
-                bad = self._compute(rows_of(part))
+                bad = self._compute(entry_rows(part))
             else:
                 bad, misfits = self._any_shape.compute(part)
                 self._mark_misfits(entries, part[misfits])
@@ -286,7 +293,7 @@ class Worker:
             return
         misshapen = isinstance(error, ModelInvalidError)
         message = str(error) if misshapen else f"member '{self._name}': {summarize_error(error)}"
-        self._mark(entries, part, MISSHAPEN if misshapen else RAISED)
+        self._mark(entries, part, BAD_SHAPE if misshapen else RAISED)
         self._count_errors(part)
         self._tell(message)
         log.warning("prediction failed", extra={"member": self._name, "error": message})
@@ -294,7 +301,7 @@ class Worker:
     def _mark_misfits(self, entries: Entries, misfits: Entries) -> None:
         if len(misfits):
             self._tell(f"member '{self._name}': rows of one request differ in shape")
-            self._mark(entries, misfits, MISSHAPEN)
+            self._mark(entries, misfits, BAD_SHAPE)
             self._count_errors(misfits)
 
     def _mark_bad(self, entries: Entries, part: Entries, bad: NDArray[np.bool_] | None) -> None:
@@ -303,7 +310,7 @@ class Worker:
             hit = np.logical_or.reduceat(bad, (ends - part[:, ROW_COUNT]).astype(np.intp))
             self._mark(entries, part[hit], NOT_FINITE)
             if len(self._cells) == 1:  # of a fold, see `_by_member`
-                self._tell(_not_finite(self._name))
+                self._tell(_format_non_finite_error(self._name))
                 self._counters[0][ERRORS] += int(hit.sum())
 
     def _tell(self, message: str) -> None:
@@ -319,21 +326,21 @@ class Worker:
         entries[np.isin(entries[:, FIRST_ROW], part[:, FIRST_ROW]), CODE] = code
 
 
-def sleep(doorbell: Doorbell, workers: Sequence[Worker]) -> None:
+def wait_for_work(doorbell: Doorbell, workers: Sequence[Worker]) -> None:
     """Sleep until there may be work for one of these cells."""
     for worker in workers:
         worker.wake_next()
     if rests := [rest for worker in workers if (rest := worker.rest())]:
-        sleep_until_rung_or(min(rests), doorbell)
+        wait_for_ring_timeout(min(rests), doorbell)
     else:
-        sleep_until_rung(doorbell)
+        wait_for_ring(doorbell)
 
 
-def _not_finite(member: str) -> str:
+def _format_non_finite_error(member: str) -> str:
     return f"member '{member}': returned NaN or infinity"
 
 
-def _arrived(consumer: QueueConsumer, count: int) -> Entries:
+def _entries_as_arrived(consumer: QueueConsumer, count: int) -> Entries:
     entries = consumer.entries(count)
     entries[:, CODE] = ARRIVED
     return entries

@@ -25,9 +25,9 @@ from ensemble_runtime.dispatch.port import (
     CascadeStatus,
     CellStatus,
     Health,
-    Options,
     Outcome,
     OverloadedError,
+    RequestOptions,
     RequestTooLargeError,
     Verdict,
 )
@@ -100,7 +100,7 @@ class ArrayPipeline:
         self.failing: dict[str, str] = {}
         self.reason = ""
         self.room = True
-        self.seen: list[Options] = []
+        self.seen: list[RequestOptions] = []
         self.health_calls = 0
         self.cascade: CascadeStatus | None = None
 
@@ -112,7 +112,7 @@ class ArrayPipeline:
         self.in_flight += 1
         return ArrayLease(self.config, rows, shapes)
 
-    def submit(self, lease: ArrayLease, options: Options, done: Callable[[Outcome], None]) -> None:
+    def submit(self, lease: ArrayLease, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
         self.seen.append(options)
         loop = asyncio.get_running_loop()
         serving = self.config.serving

@@ -15,12 +15,12 @@ from ensemble_runtime.members.findings import TuningCache
 from ensemble_runtime.members.loading import load_member
 from ensemble_runtime.members.torch_graph import suppress_warnings
 from ensemble_runtime.shm.arena import TEXT_BYTES
-from ensemble_runtime.shm.rings import Text
+from ensemble_runtime.shm.rings import SharedText
 
 
 @pytest.fixture
 def note():
-    return Text(memoryview(bytearray(TEXT_BYTES)))
+    return SharedText(memoryview(bytearray(TEXT_BYTES)))
 
 
 class Scaling(nn.Module):

@@ -22,7 +22,7 @@ from ensemble_runtime.members.fold.torch_fold import in_onnx_runtime, with_commo
 from ensemble_runtime.members.fold.unstackable import UnstackableError
 from ensemble_runtime.members.loading import load_member
 from ensemble_runtime.shm.arena import TEXT_BYTES
-from ensemble_runtime.shm.rings import Text
+from ensemble_runtime.shm.rings import SharedText
 
 SCRIPT, EXPORT = ModelFormat.TORCH_SCRIPT, ModelFormat.TORCH_EXPORT
 
@@ -233,7 +233,7 @@ def test_each_batch_size_is_computed_in_its_own_way(
     models, members, paths, inputs, outputs = members_of(tmp_path, "dense", SCRIPT, core, 2)
     looks = iter([[3.0, 2.0, 1.0], [3.0, 1.0, 2.0], [1.0, 2.0, 3.0]])
     monkeypatch.setattr(folded, "time_calls", lambda calls: next(looks) + [9.0] * (len(calls) - 3))
-    findings = TuningCache(Text(memoryview(bytearray(TEXT_BYTES))))
+    findings = TuningCache(SharedText(memoryview(bytearray(TEXT_BYTES))))
     found = fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 64, findings)
     if once_more:
         found = fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 64, findings)

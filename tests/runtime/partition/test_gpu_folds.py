@@ -25,7 +25,7 @@ from ensemble_runtime.members.storage import fetch_member
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.workers.gpu_instance import GpuInstance
-from ensemble_runtime.workers.instance_loading import instance_of
+from ensemble_runtime.workers.instance_loading import create_instance
 
 pytestmark = pytest.mark.slow
 
@@ -165,7 +165,7 @@ def test_a_cell_of_the_runtime_serves_them(
     )
     bells = Doorbells.create(1, polling=[0])
     models = {each.member.name: fetch_member(each.member, tmp_path) for each in members}
-    instance = instance_of(arena, (0, 1, 2), DEVICE, models, bells)
+    instance = create_instance(arena, (0, 1, 2), DEVICE, models, bells)
     assert isinstance(instance, GpuInstance)
     x = members[0].x
     arena.input_rows(0)[: len(x)] = x

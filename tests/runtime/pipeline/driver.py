@@ -25,7 +25,7 @@ import uvloop
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.leases import RowLease
-from ensemble_runtime.dispatch.port import CellStatus, Options, Outcome
+from ensemble_runtime.dispatch.port import CellStatus, Outcome, RequestOptions
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.members.simulated_model import simulated_outputs
 from ensemble_runtime.shm.arena import Arena
@@ -68,7 +68,7 @@ class Client:
         lease = self.batcher.lease(len(values), [values.shape[1:]])
         np.frombuffer(lease.input(0), values.dtype)[:] = values.reshape(-1)
         future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
-        self.batcher.submit(lease, Options(**options), future.set_result)
+        self.batcher.submit(lease, RequestOptions(**options), future.set_result)
         return lease, future
 
     async def ask(self, values: np.ndarray, *, individually: bool = True, **options: Any) -> Answer:

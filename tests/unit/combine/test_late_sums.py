@@ -12,7 +12,7 @@ from stepped_pipeline import SteppedLoop, arena_of, make_config
 
 from ensemble_runtime.combine.combiner import Combiner
 from ensemble_runtime.dispatch.batching import Batcher
-from ensemble_runtime.dispatch.port import COMPLETE, Options, Outcome
+from ensemble_runtime.dispatch.port import COMPLETE, Outcome, RequestOptions
 from ensemble_runtime.shm.codes import ARRIVED, CODE, RAISED, READY
 from ensemble_runtime.shm.doorbells import ring
 from ensemble_runtime.shm.member_queue import QueueConsumer
@@ -93,7 +93,7 @@ def test_each_request_gets_the_sum_of_those_whom_it_asks(
     for i, (lease, (rows, only, asked)) in enumerate(zip(leases, requests, strict=True)):
         among = ((0, min(asked, rows)),) if only else None
         lease.output(0)[...] = 0  # as a cascade does for lone rows
-        options = Options(only=only, among=among, min_members=len(only or MEMBERS))
+        options = RequestOptions(only=only, among=among, min_members=len(only or MEMBERS))
         batcher.submit(lease, options, lambda outcome, i=i: found.update({i: outcome}))
     scene.loop.run_soon()
     failing = leases[unlucky].base if unlucky is not None and unlucky < len(leases) else None

@@ -13,7 +13,7 @@ from ensemble_runtime.combine.combiner import Combiner
 from ensemble_runtime.combine.lock import CombinerLock
 from ensemble_runtime.combine.single_rows import InlineCombiner
 from ensemble_runtime.dispatch.batching import Batcher
-from ensemble_runtime.dispatch.port import Options, Verdict
+from ensemble_runtime.dispatch.port import RequestOptions, Verdict
 from ensemble_runtime.shm.arena import SERVICES, Arena
 from ensemble_runtime.shm.codes import READY
 from ensemble_runtime.shm.doorbells import Doorbells
@@ -52,7 +52,7 @@ class Scene:
             lease = self.batcher.lease(count, [(3,)])
             self.batcher.submit(
                 lease,
-                Options(),
+                RequestOptions(),
                 lambda outcome, lease=lease: self.answers.append((outcome.verdict, float(lease.output(0)[0, 0]))),
             )
         self.loop.run_soon()

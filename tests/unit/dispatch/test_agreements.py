@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from stepped_pipeline import arena_of, make_config
 
-from ensemble_runtime.dispatch.agreements import Agreements
-from ensemble_runtime.dispatch.leases import RowLease, Tensors
+from ensemble_runtime.dispatch.agreements import AgreementTracker
+from ensemble_runtime.dispatch.leases import RowLease, TensorViews
 from ensemble_runtime.dispatch.port import Agreement
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED, SKIPPED
@@ -23,8 +23,8 @@ class Scene:
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
-        self._tensors = Tensors(arena)
-        self.shadows = Agreements(arena, self._tensors, of_shadows=True)
+        self._tensors = TensorViews(arena)
+        self.shadows = AgreementTracker(arena, self._tensors, of_shadows=True)
 
     def answer(self, answer: list[Any], shade: list[Any], status: int = ARRIVED) -> None:
         rows = slice(3, 3 + len(answer))
@@ -88,11 +88,11 @@ def test_without_shadows_nothing_is_counted(play: Callable[..., Scene]) -> None:
 
 def test_members_that_are_no_shadows_are_compared_by_some_rows_of_a_request(play: Callable[..., Scene]) -> None:
     scene = play("Probabilities", [2])
-    members = Agreements(scene.arena, Tensors(scene.arena), of_shadows=False)
+    members = AgreementTracker(scene.arena, TensorViews(scene.arena), of_shadows=False)
     rows = slice(0, 100)
     scene.arena.output_rows(0)[rows] = [0.4, 0.6]
     scene.arena.member_rows(A, 0)[rows] = [0.1, 0.9]
     scene.arena.member_rows(A, 0)[:16] = [0.9, 0.1]
     scene.arena.status[A, rows] = ARRIVED
-    members.compare(RowLease(Tensors(scene.arena), 0, 0, 100, ()))
+    members.compare(RowLease(TensorViews(scene.arena), 0, 0, 100, ()))
     assert members.read() == (Agreement("a", 64, agreeing=48.0, apart=None),)

@@ -18,9 +18,17 @@ from scipy.stats import entropy
 
 from ensemble_runtime.config import Cascade as Document
 from ensemble_runtime.config import Certainty, Combination, Datatype, Rule, TensorSpec
-from ensemble_runtime.dispatch.cascade import Cascade
-from ensemble_runtime.dispatch.port import COMPLETE, CascadeStatus, Health, Options, Outcome, OverloadedError, Verdict
-from ensemble_runtime.dispatch.stages import ranges
+from ensemble_runtime.dispatch.cascade import CascadePipeline
+from ensemble_runtime.dispatch.port import (
+    COMPLETE,
+    CascadeStatus,
+    Health,
+    Outcome,
+    OverloadedError,
+    RequestOptions,
+    Verdict,
+)
+from ensemble_runtime.dispatch.stages import to_ranges
 from ensemble_runtime.evaluation.candidates import make_candidates
 from ensemble_runtime.evaluation.costs import MemberCost
 from ensemble_runtime.evaluation.subsets import MemberOutputs as EvaluatedMembers
@@ -68,14 +76,14 @@ class Members:
         self.full = False
         self.fails = fails
         self.shares = np.array(weights, np.float32) / sum(weights)
-        self.options: list[Options] = []
+        self.options: list[RequestOptions] = []
 
     def lease(self, rows: int, shapes: Sequence[tuple[int, ...]]) -> Any:
         if self.full:
             raise OverloadedError("full", 1.0)
         return rows
 
-    def submit(self, lease: Rows, options: Options, done: Callable[[Outcome], None]) -> None:
+    def submit(self, lease: Rows, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
         asked = options.only or NAMES
         self.options.append(options)
         if self.fails in asked:
@@ -116,16 +124,18 @@ def said(random: np.random.Generator, rows: int, sharpness: float = 3.0) -> NDAr
     return (values / values.sum(axis=-1, keepdims=True)).astype(np.float32)
 
 
-def ask(cascade: Cascade, rows: Rows, options: Options | None = None) -> tuple[Outcome, NDArray[np.float32]]:
+def ask(
+    cascade: CascadePipeline, rows: Rows, options: RequestOptions | None = None
+) -> tuple[Outcome, NDArray[np.float32]]:
     """The outcome and the answer, as they leave; then the rows are given back."""
     found: list[tuple[Outcome, NDArray[np.float32]]] = []
-    cascade.submit(rows, options or Options(), lambda outcome: found.append((outcome, rows.whole.copy())))
+    cascade.submit(rows, options or RequestOptions(), lambda outcome: found.append((outcome, rows.whole.copy())))
     cascade.release(rows)
     assert rows.released == 1
     return found[0]
 
 
-def status(cascade: Cascade) -> CascadeStatus:
+def status(cascade: CascadePipeline) -> CascadeStatus:
     found = cascade.health().cascade
     assert found is not None
     return found
@@ -173,7 +183,7 @@ def test_rows_stop_where_their_answer_is_sure_enough(
 ) -> None:
     values, shares = said(np.random.default_rng(seed), rows), np.array(weights)
     document = staged(*thresholds, audit=audit, thresholds_of=certainty)
-    cascade, request = Cascade(Members(document, weights), loop), Rows(values)
+    cascade, request = CascadePipeline(Members(document, weights), loop), Rows(values)
     _, answers = ask(cascade, request)
 
     asked = [[2], [2, 0, 3], [0, 1, 2, 3, 4]]
@@ -208,7 +218,7 @@ def test_each_row_asks_the_members_that_evaluation_foresees(
         document = Document(
             agreement=0.9, stages=stages, thresholds=plan.thresholds(step), thresholds_of=certainty, audit=0.0
         )
-        cascade, together = Cascade(Members(document), loop), Rows(values)
+        cascade, together = CascadePipeline(Members(document), loop), Rows(values)
         ask(cascade, together)
         alone = [Rows(values[:, row : row + 1]) for row in range(10)]
         for row in alone:
@@ -228,7 +238,7 @@ def test_a_member_that_fails_fails_the_requests_that_ask_it(
 ) -> None:
     """And an audit that it fails counts for nothing."""
     pipeline = Members(staged(0.0, 0.0, audit=1.0), fails=failing)
-    cascade = Cascade(pipeline, loop)
+    cascade = CascadePipeline(pipeline, loop)
     outcome, _ = ask(cascade, Rows(said(np.random.default_rng(0), rows)))
     assert outcome.answered is (failing != "c")
     assert status(cascade).audited == 0
@@ -236,17 +246,20 @@ def test_a_member_that_fails_fails_the_requests_that_ask_it(
 
 def test_who_was_asked_is_told(loop: asyncio.AbstractEventLoop) -> None:
     values = said(np.random.default_rng(1), 1)
-    used = [ask(Cascade(Members(staged(*t, audit=0.0)), loop), Rows(values))[0].used for t in ((0, 0), (1, 0), (1, 1))]
+    used = [
+        ask(CascadePipeline(Members(staged(*t, audit=0.0)), loop), Rows(values))[0].used
+        for t in ((0, 0), (1, 0), (1, 1))
+    ]
     assert used == [("c",), ("a", "c", "d"), None]
 
 
 def test_all_are_asked_where_a_request_says_so(loop: asyncio.AbstractEventLoop) -> None:
-    cascade = Cascade(Members(staged(0.0, 0.0)), loop)
+    cascade = CascadePipeline(Members(staged(0.0, 0.0)), loop)
     for options in (
-        Options(cascade=False),
-        Options(individually=True),
-        Options(disagreement=True),
-        Options(min_members=2, deadline=1.0),
+        RequestOptions(cascade=False),
+        RequestOptions(individually=True),
+        RequestOptions(disagreement=True),
+        RequestOptions(min_members=2, deadline=1.0),
     ):
         rows = Rows(said(np.random.default_rng(2), 4))
         assert ask(cascade, rows, options)[0] is COMPLETE and (rows.asked == 1).all()
@@ -257,7 +270,9 @@ def test_each_stage_has_the_priority_of_the_request_and_what_is_left_of_its_time
 ) -> None:
     pipeline = Members(staged(1.0, 1.0, audit=0.0))
     ask(
-        Cascade(pipeline, loop), Rows(said(np.random.default_rng(5), 1, 0.1)), Options(priority=1, timeout=2.0, age=0.5)
+        CascadePipeline(pipeline, loop),
+        Rows(said(np.random.default_rng(5), 1, 0.1)),
+        RequestOptions(priority=1, timeout=2.0, age=0.5),
     )
     assert [options.only for options in pipeline.options] == [("c",), ("a", "d"), ("b", "e")]
     assert all((options.priority, options.timeout) == (1, 2.0) for options in pipeline.options)
@@ -272,7 +287,7 @@ def test_less_is_enough_only_while_requests_wait_for_room(
     eased = {"agreement": 0.8, "thresholds": (least_sure, least_sure)}
     document = staged(surest, surest, thresholds_of=certainty, audit=0.0, under_load=eased)
     pipeline = Members(document)
-    cascade, random = Cascade(pipeline, loop), np.random.default_rng(3)
+    cascade, random = CascadePipeline(pipeline, loop), np.random.default_rng(3)
     assert ask(cascade, Rows(said(random, 1, 0.1)))[0] is COMPLETE
     pipeline.full = True
     with pytest.raises(OverloadedError):
@@ -289,7 +304,7 @@ def test_a_broken_promise_moves_the_thresholds_until_it_holds(
     loop: asyncio.AbstractEventLoop, caplog: pytest.LogCaptureFixture, certainty: Certainty, least_sure: float
 ) -> None:
     document = staged(least_sure, least_sure, thresholds_of=certainty, audit=1.0)
-    cascade, random = Cascade(Members(document), loop, Random(0)), np.random.default_rng(4)
+    cascade, random = CascadePipeline(Members(document), loop, Random(0)), np.random.default_rng(4)
 
     def agreement() -> float:
         before = status(cascade)
@@ -307,7 +322,7 @@ def test_a_broken_promise_moves_the_thresholds_until_it_holds(
 
 @given(st.lists(st.booleans(), min_size=1, max_size=40).filter(any))
 def test_ranges_hold_the_rows_and_no_others(chosen: list[bool]) -> None:
-    found = ranges(np.flatnonzero(chosen))
+    found = to_ranges(np.flatnonzero(chosen))
     rows = [row for first, count in found for row in range(first, first + count)]
     assert rows == np.flatnonzero(chosen).tolist()
     assert all(first + count < other for (first, count), (other, _) in pairwise(found))

@@ -21,8 +21,8 @@ from ensemble_runtime.combine.lock import CombinerLock
 from ensemble_runtime.combine.single_rows import InlineCombiner
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.dispatch.batching import Batcher
-from ensemble_runtime.dispatch.cascade import Cascade
-from ensemble_runtime.dispatch.port import Options, Outcome, OverloadedError
+from ensemble_runtime.dispatch.cascade import CascadePipeline
+from ensemble_runtime.dispatch.port import Outcome, OverloadedError, RequestOptions
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED, CANCELLED, CODE, RAISED, READY, ROW_COUNT, SKIPPED, SLOT
 from ensemble_runtime.shm.doorbells import Doorbells, ring
@@ -61,7 +61,7 @@ class Scene:
     def __init__(self, arena: Arena, doorbells: Doorbells, draw: Random) -> None:
         self.arena, self.doorbells, self.draw, self.loop = arena, doorbells, draw, SteppedLoop()
         self.batcher = Batcher(arena, doorbells, self.loop)
-        self.cascade = Cascade(self.batcher, self.loop, Random(0))
+        self.cascade = CascadePipeline(self.batcher, self.loop, Random(0))
         self.combiner, self.lock = Combiner(arena, {}), CombinerLock(arena)
         kinds = [ConnectionConsumer if cell.device == "far" else QueueConsumer for cell in arena.config.cells]
         self.cells = [kind(arena, cell) for cell, kind in enumerate(kinds)]
@@ -84,7 +84,7 @@ class Scene:
             said[self.draw.randrange(rows), self.draw.randrange(len(MEMBERS)), 0] = -1
         lease.input(0)[:] = said.tobytes()
         self.requests.append(request := Request(lease, said, self.loop.time()))
-        self.cascade.submit(lease, Options(priority=self.draw.choice([0, 0, 1, 2])), request.outcomes.append)
+        self.cascade.submit(lease, RequestOptions(priority=self.draw.choice([0, 0, 1, 2])), request.outcomes.append)
 
     def work(self, cell: QueueConsumer | None = None) -> None:
         cell = cell or self.draw.choice(self.cells)
@@ -199,7 +199,7 @@ def test_rows_of_a_stage_that_fails_stay_taken_although_the_stage_before_settled
         said = np.full((2, len(MEMBERS), 3), 1 / 3, "f4")
         said[0, 1] = -1
         lease.input(0)[:] = said.tobytes()
-        scene.cascade.submit(lease, Options(), outcomes.append)
+        scene.cascade.submit(lease, RequestOptions(), outcomes.append)
         scene.loop.run_soon()
         scene.replace_combiner()
         for cell in (scene.cells[3], scene.cells[1]):  # a on the shard; then b, which fails on the first of two rows

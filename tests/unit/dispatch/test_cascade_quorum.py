@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import Cascade as Document
 from ensemble_runtime.config import Combination, Datatype, Rule, TensorSpec
-from ensemble_runtime.dispatch.cascade import Cascade
-from ensemble_runtime.dispatch.port import COMPLETE, Options, Outcome, OverloadedError, Verdict
+from ensemble_runtime.dispatch.cascade import CascadePipeline
+from ensemble_runtime.dispatch.port import COMPLETE, Outcome, OverloadedError, RequestOptions, Verdict
 from ensemble_runtime.serving import Quorum
 
 NAMES = ("a", "b", "c", "d", "e")
@@ -80,7 +80,7 @@ class Members:
         self.own.append(Rows(rows, shapes))
         return self.own[-1]
 
-    def submit(self, lease: Rows, options: Options, done: Callable[[Outcome], None]) -> None:
+    def submit(self, lease: Rows, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
         assert not lease.busy, "a late report would be taken for one of this stage"
         names = options.only or NAMES
         needed = self.config.serving.quorum.min_members if options.min_members is None else options.min_members
@@ -109,11 +109,11 @@ class Members:
     cancel = release
 
 
-def ask(cascade: Cascade, x: NDArray[np.float32]) -> tuple[Outcome, NDArray[np.float32]]:
+def ask(cascade: CascadePipeline, x: NDArray[np.float32]) -> tuple[Outcome, NDArray[np.float32]]:
     lease = Rows(len(x), [(COLUMNS,)])
     lease.x[...] = x
     found: list[tuple[Outcome, NDArray[np.float32]]] = []
-    cascade.submit(lease, Options(), lambda outcome: found.append((outcome, lease.whole.copy())))
+    cascade.submit(lease, RequestOptions(), lambda outcome: found.append((outcome, lease.whole.copy())))
     cascade.release(lease)
     assert lease.released == 1
     return found[0]
@@ -136,7 +136,7 @@ def test_an_answer_comes_wherever_enough_members_are_there(
 ) -> None:
     """And has the class of those that answered; nobody is waited for twice."""
     pipeline = Members(quorum, stages, away)
-    cascade = Cascade(pipeline, pipeline)
+    cascade = CascadePipeline(pipeline, pipeline)
     x = np.random.default_rng(seed).normal(size=(rows, COLUMNS)).astype(np.float32) * 3
     outcome, answers = ask(cascade, x)
     assert pipeline.now <= 100 + DEADLINE + 1e-9
@@ -160,7 +160,7 @@ def test_an_answer_comes_wherever_enough_members_are_there(
 def test_while_a_member_is_missing_all_are_asked_at_once() -> None:
     """Nobody waits for it, and then for others; a second after it is back rows come to the first stage again."""
     pipeline = Members(3, [["a", "b"], ["c"]], {"b": LATE})
-    cascade = Cascade(pipeline, pipeline)
+    cascade = CascadePipeline(pipeline, pipeline)
     x = np.zeros((1, COLUMNS), np.float32)
     assert ask(cascade, x)[0].missing == {"b": LATE}
     assert pipeline.asked == [("a", "b"), ("c", "d", "e")]
@@ -177,7 +177,7 @@ def test_while_a_member_is_missing_all_are_asked_at_once() -> None:
 def test_where_there_is_no_room_for_the_others_the_request_is_told_so() -> None:
     pipeline = Members(3, [["a", "b"], ["c"]], {"b": FAILED})
     pipeline.full = True
-    outcome, _ = ask(Cascade(pipeline, pipeline), np.zeros((2, COLUMNS), np.float32))
+    outcome, _ = ask(CascadePipeline(pipeline, pipeline), np.zeros((2, COLUMNS), np.float32))
     assert not outcome.answered
     assert outcome.missing["b"] == FAILED and "no room" in outcome.missing["c"]
 
@@ -185,15 +185,15 @@ def test_where_there_is_no_room_for_the_others_the_request_is_told_so() -> None:
 @pytest.mark.parametrize("away", [FAILED, LATE])
 def test_a_client_that_leaves_takes_the_others_work_along(away: str) -> None:
     pipeline = Members(4, [["a", "b"], ["c"]], {"b": away})
-    cascade = Cascade(pipeline, pipeline)
+    cascade = CascadePipeline(pipeline, pipeline)
     lease, answer = Rows(1, [(COLUMNS,)]), pipeline.submit
 
-    def submit(asked: Rows, options: Options, done: Callable[[Outcome], None]) -> None:
+    def submit(asked: Rows, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
         if asked is lease:
             answer(asked, options, done)
 
     pipeline.submit = submit
-    cascade.submit(lease, Options(), lambda _: pytest.fail("nobody waits for it"))
+    cascade.submit(lease, RequestOptions(), lambda _: pytest.fail("nobody waits for it"))
     assert len(pipeline.own) == 1 and not pipeline.own[0].released
     cascade.cancel(lease)
     assert pipeline.own[0].released == lease.released == 1

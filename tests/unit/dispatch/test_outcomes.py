@@ -6,8 +6,8 @@ import os
 
 from stepped_pipeline import arena_of, make_config
 
-from ensemble_runtime.dispatch.leases import RowLease, Tensors
-from ensemble_runtime.dispatch.outcomes import Outcomes
+from ensemble_runtime.dispatch.leases import RowLease, TensorViews
+from ensemble_runtime.dispatch.outcomes import OutcomeReader
 from ensemble_runtime.dispatch.port import Outcome, Verdict
 from ensemble_runtime.gateway.answers import failed
 from ensemble_runtime.shm.arena import SERVICES
@@ -17,11 +17,11 @@ from ensemble_runtime.shm.codes import ARRIVED, TIMED_OUT
 def test_members_are_not_blamed_while_no_combiner_runs() -> None:
     config = make_config(members=["a", "b"], cells=[("s0", "a", 4), ("s1", "b", 4)])
     with arena_of(config) as (arena, *_):
-        lease = RowLease(Tensors(arena), 0, 0, 2, ())
+        lease = RowLease(TensorViews(arena), 0, 0, 2, ())
         arena.status[0, :2] = ARRIVED
         arena.service_pids[SERVICES.index("combiner")] = os.getpid()
-        late = Outcomes(arena).of(lease, TIMED_OUT)
+        late = OutcomeReader(arena).of(lease, TIMED_OUT)
         assert late == Outcome(Verdict.TIMED_OUT, {"b": "did not answer in time"}) and failed(late).status == 504
         arena.service_pids[SERVICES.index("combiner")] = 0
-        refusal = failed(Outcomes(arena).of(lease, TIMED_OUT))
+        refusal = failed(OutcomeReader(arena).of(lease, TIMED_OUT))
         assert (refusal.status, refusal.retry_after) == (503, 1.0) and "combination process" in refusal.message

@@ -15,7 +15,7 @@ from ensemble_runtime.gateway.metrics import Counters
 from ensemble_runtime.gateway.refusal import Reason, RefusedError
 from ensemble_runtime.gateway.shared_regions import Place, SharedRegions
 from ensemble_runtime.gateway.troubles import Troubles
-from ensemble_runtime.shm.gateway_tables import GatewayTables, Tally
+from ensemble_runtime.shm.gateway_tables import GatewayTables, SharedCounters
 
 GATEWAYS = 0, 1
 KEY = f"ensembles-tables-{os.getpid()}"
@@ -41,7 +41,7 @@ def regions(tables: GatewayTables) -> Iterator[list[SharedRegions]]:
 
 
 def test_counts_add_up(tables: GatewayTables) -> None:
-    counters = [Counters("abc", Tally(tables.requests, gateway)) for gateway in GATEWAYS]
+    counters = [Counters("abc", SharedCounters(tables.requests, gateway)) for gateway in GATEWAYS]
     for rows, one in zip((2, 3), counters, strict=True):
         one.success(rows, 0, 0, 0)
         one.failure(Reason.REJECTED, 0)

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from ensemble_runtime.gateway.http.heads import HeadReader
-from ensemble_runtime.workers.remote.wire import TARGET
+from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
 
-READER = HeadReader((TARGET,), 1000, b"Bearer word")
+READER = HeadReader((SHARD_INFER_PATH,), 1000, b"Bearer word")
 
 
-def head(*authorizations: str, target: str = TARGET) -> bytes:
+def head(*authorizations: str, target: str = SHARD_INFER_PATH) -> bytes:
     fields = [f"Authorization: {value}" for value in authorizations]
     lines = [f"POST {target} HTTP/1.1", "Host: shard", *fields, "Content-Length: 10", "", ""]
     return "\r\n".join(lines).encode()

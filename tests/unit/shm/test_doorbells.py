@@ -13,7 +13,7 @@ import pytest
 from stepped_pipeline import make_config
 
 from ensemble_runtime.shm.arena import Geometry
-from ensemble_runtime.shm.doorbells import Doorbell, Doorbells, ring, sleep_until_rung, sleep_until_rung_or
+from ensemble_runtime.shm.doorbells import Doorbell, Doorbells, ring, wait_for_ring, wait_for_ring_timeout
 
 
 @pytest.fixture(params=["semaphore", "descriptor"])
@@ -29,7 +29,7 @@ def test_a_process_keeps_the_descriptors_that_it_rings_or_sleeps_on() -> None:
     assert kept.workers == (-1, *doorbells.workers[1:])
     for doorbell in (*kept.workers[1:], *kept.turns, kept.combiner, *kept.gateways, kept.sequence):
         ring(doorbell)
-        sleep_until_rung(doorbell)
+        wait_for_ring(doorbell)
 
 
 def test_prediction_processes_that_compute_one_batch_at_a_time_need_no_descriptor() -> None:
@@ -49,18 +49,18 @@ def test_siblings_share_a_member() -> None:
 
 def test_who_was_rung_while_awake_does_not_sleep(doorbell: Doorbell) -> None:
     ring(doorbell)
-    sleep_until_rung(doorbell)
-    assert not sleep_until_rung_or(0.001, doorbell)
+    wait_for_ring(doorbell)
+    assert not wait_for_ring_timeout(0.001, doorbell)
 
 
 def test_one_that_was_rung_often_wakes_once(doorbell: Doorbell) -> None:
     for _ in range(1000):
         ring(doorbell)
-    assert sleep_until_rung_or(10, doorbell)
-    assert not sleep_until_rung_or(0.001, doorbell)
+    assert wait_for_ring_timeout(10, doorbell)
+    assert not wait_for_ring_timeout(0.001, doorbell)
 
 
-@pytest.mark.parametrize("sleep", [sleep_until_rung, lambda doorbell: sleep_until_rung_or(math.inf, doorbell)])
+@pytest.mark.parametrize("sleep", [wait_for_ring, lambda doorbell: wait_for_ring_timeout(math.inf, doorbell)])
 def test_another_process_wakes_a_sleeper(doorbell: Doorbell, sleep: Callable[[Doorbell], object]) -> None:
     woken = threading.Event()
     sleeper = threading.Thread(target=lambda: (sleep(doorbell), woken.set()))

@@ -15,10 +15,10 @@ from stepped_pipeline import DiedError, MortalCell, arena_of, make_config, push
 
 from ensemble_runtime.config import IN_FLIGHT
 from ensemble_runtime.shm.arena import Arena
-from ensemble_runtime.shm.codes import AGAIN, ARRIVED, DIED, HIGH, NORMAL, READY
+from ensemble_runtime.shm.codes import ARRIVED, DIED, HIGH, NORMAL, READY, RETRY
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.shm.entries import ENTRY_BYTES
-from ensemble_runtime.shm.member_queue import QueueConsumer, recover
+from ensemble_runtime.shm.member_queue import QueueConsumer, recover_in_flight
 from ensemble_runtime.supervise import recovery
 
 WRITES_OF_A_TAKE = 5
@@ -138,7 +138,7 @@ def test_what_has_arrived_is_reported_as_it_was_taken(placed: tuple[Arena, Doorb
     assert cell.words(3) == [7, 8, 1, 0, 5, 2, 1, 0, 6, 9, 1, 0]
     cell.report_arrived(3)
     assert arena.reports[1].peek(3).tolist() == [[7, 8, 1, ARRIVED], [5, 2, 1, ARRIVED], [6, 9, 1, ARRIVED]]
-    assert recover(arena, 1).tolist() == []
+    assert recover_in_flight(arena, 1).tolist() == []
 
 
 @pytest.mark.parametrize(("rows", "taken"), [([1, 1, 1], 2), ([2, 1], 1), ([1, 2], 1), ([3, 1], 1)])
@@ -200,14 +200,14 @@ def test_a_busy_sibling_gets_nothing(placed: tuple[Arena, Doorbells]) -> None:
 
 
 @given(
-    st.lists(st.tuples(st.sampled_from([AGAIN, HIGH, NORMAL]), st.integers(1, 2)), max_size=12),
+    st.lists(st.tuples(st.sampled_from([RETRY, HIGH, NORMAL]), st.integers(1, 2)), max_size=12),
     st.lists(st.integers(0, 1), max_size=30),
 )
 def test_entries_are_taken_once_in_order_and_within_the_batch_size(
     pushed: list[tuple[int, int]], takers: list[int]
 ) -> None:
     with arena_of(make_config(serving={"queueRows": 32})) as (arena, _):
-        waiting: dict[int, list[tuple[int, int]]] = {AGAIN: [], HIGH: [], NORMAL: []}
+        waiting: dict[int, list[tuple[int, int]]] = {RETRY: [], HIGH: [], NORMAL: []}
         for number, (ring, rows) in enumerate(pushed):
             push(arena.queues[0][ring], [(7, 2 * number, rows, 0)])
             waiting[ring].append((2 * number, rows))
@@ -216,7 +216,7 @@ def test_entries_are_taken_once_in_order_and_within_the_batch_size(
             assert cells[turn].waiting() == sum(map(len, waiting.values()))
             assert cells[turn].waiting_rows() == sum(rows for ring in waiting.values() for _, rows in ring)
             count = cells[turn].take()
-            first = next((ring for ring in (AGAIN, HIGH, NORMAL) if waiting[ring]), None)
+            first = next((ring for ring in (RETRY, HIGH, NORMAL) if waiting[ring]), None)
             if first is None:
                 assert count == 0
                 continue
@@ -224,7 +224,7 @@ def test_entries_are_taken_once_in_order_and_within_the_batch_size(
             expected, waiting[first] = waiting[first][: len(entries)], waiting[first][len(entries) :]
             assert entries[:, 1:3].tolist() == [list(entry) for entry in expected]
             assert 0 < entries[:, 2].sum() <= arena.config.cells[turn].batch_size
-            assert first != AGAIN or len(entries) == 1
+            assert first != RETRY or len(entries) == 1
             entries[:, 3] = ARRIVED
             cells[turn].report(entries)
         assert not any(waiting.values())

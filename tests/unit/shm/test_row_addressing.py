@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from ensemble_runtime.shm.entries import packed, rows_of, rows_of_words
+from ensemble_runtime.shm.entries import entry_rows, entry_rows_from_words, view_packed_rows
 from ensemble_runtime.shm.row_allocator import RowAllocator
 
 ROWS = 24
@@ -72,8 +72,8 @@ def batches(draw: st.DrawFn) -> list[tuple[int, int]]:
 def test_rows_of_a_batch_are_its_entries_rows_in_their_order(runs: list[tuple[int, int]]) -> None:
     entries = np.array([(7, first, count, 0) for first, count in runs], dtype=np.uint32)
     expected = [row for first, count in runs for row in range(first, first + count)]
-    assert np.arange(100)[rows_of(entries)].tolist() == expected
-    assert np.arange(100)[rows_of_words(entries.reshape(-1).tolist())].tolist() == sorted(expected)
+    assert np.arange(100)[entry_rows(entries)].tolist() == expected
+    assert np.arange(100)[entry_rows_from_words(entries.reshape(-1).tolist())].tolist() == sorted(expected)
 
 
 def test_single_rows_that_are_taken_together_are_neighbours() -> None:
@@ -88,12 +88,12 @@ def test_single_rows_that_are_taken_together_are_neighbours() -> None:
 
 def test_a_batch_is_a_slice_whatever_the_order_of_its_rows() -> None:
     words = [word for first in (6, 4, 5) for word in (first, first, 1, 0)]
-    assert rows_of_words(words) == slice(4, 7)
+    assert entry_rows_from_words(words) == slice(4, 7)
 
 
 def test_rows_that_are_one_run_are_a_slice() -> None:
     entries = np.array([(0, 4, 2, 0), (3, 6, 1, 0), (1, 7, 5, 0)], dtype=np.uint32)
-    assert rows_of(entries) == rows_of_words(entries.reshape(-1).tolist()) == slice(4, 12)
+    assert entry_rows(entries) == entry_rows_from_words(entries.reshape(-1).tolist()) == slice(4, 12)
 
 
 @given(st.integers(1, 4), st.integers(1, 5), st.integers(0, 3), st.data())
@@ -102,11 +102,11 @@ def test_packed_rows_lie_behind_one_another_and_within_their_request(
 ) -> None:
     stride = 8 * 6  # up to six elements a row
     area = bytearray(stride * (base + rows + 1))
-    whole = packed(memoryview(area), stride, "<i8", (length,), base, base, rows)
+    whole = view_packed_rows(memoryview(area), stride, "<i8", (length,), base, base, rows)
     whole[...] = np.arange(rows * length).reshape(rows, length)
     first = data.draw(st.integers(0, rows - 1))
     count = data.draw(st.integers(1, rows - first))
-    part = packed(memoryview(area), stride, "<i8", (length,), base, base + first, count)
+    part = view_packed_rows(memoryview(area), stride, "<i8", (length,), base, base + first, count)
     np.testing.assert_array_equal(part, whole[first : first + count])
     outside = np.ones(len(area), dtype=bool)
     outside[base * stride : base * stride + rows * length * 8] = False

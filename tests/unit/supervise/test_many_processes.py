@@ -10,12 +10,12 @@ import pytest
 from stepped_pipeline import arena_of, make_config
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.dispatch.worker_bells import WorkerBells
+from ensemble_runtime.dispatch.worker_bells import WorkerNotifier
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.supervise.listeners import Listeners
 from ensemble_runtime.supervise.supervisor import Supervisor
-from ensemble_runtime.workers.device_turns import Turn
+from ensemble_runtime.workers.device_turns import DeviceLock
 from ensemble_runtime.workers.wakeups import CombinerWakeups
 
 
@@ -62,8 +62,8 @@ def steps(do: Callable[[], object]) -> int:
 @pytest.mark.parametrize(
     "part",
     [
-        WorkerBells,
-        lambda arena, doorbells: Turn(arena, doorbells, 0, 0),
+        WorkerNotifier,
+        lambda arena, doorbells: DeviceLock(arena, doorbells, 0, 0),
         lambda arena, doorbells: CombinerWakeups(arena, doorbells, 0),
     ],
     ids=["gateway", "turns", "wakeups"],

@@ -25,17 +25,17 @@ from ensemble_runtime.combine.single_rows import InlineCombiner
 from ensemble_runtime.config import Combination
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.leases import RowLease
-from ensemble_runtime.dispatch.port import COMPLETE, Options, Outcome, OverloadedError, Verdict
+from ensemble_runtime.dispatch.port import COMPLETE, Outcome, OverloadedError, RequestOptions, Verdict
 from ensemble_runtime.shm.arena import gateway_roles
-from ensemble_runtime.shm.codes import ARRIVED, CANCELLED, MISSHAPEN, NOT_FINITE, RAISED, READY, SKIPPED, STARTING
-from ensemble_runtime.shm.doorbells import ring, sleep_until_rung
-from ensemble_runtime.shm.entries import packed
+from ensemble_runtime.shm.codes import ARRIVED, BAD_SHAPE, CANCELLED, NOT_FINITE, RAISED, READY, SKIPPED, STARTING
+from ensemble_runtime.shm.doorbells import ring, wait_for_ring
+from ensemble_runtime.shm.entries import view_packed_rows
 from ensemble_runtime.supervise import recovery
 from ensemble_runtime.workers.wakeups import CombinerWakeups
 
 ROWS, SLOTS, TIMEOUT = 12, 5, 8.0
 EXAMPLES = settings().max_examples
-CODES = [ARRIVED] * 6 + [RAISED, NOT_FINITE, MISSHAPEN]
+CODES = [ARRIVED] * 6 + [RAISED, NOT_FINITE, BAD_SHAPE]
 B, C = 2, 3
 """The cells of the members that have only one."""
 NOBODY: Any = None
@@ -186,7 +186,7 @@ class Pipeline(RuleBasedStateMachine):
             arrival + (timeout or TIMEOUT),
             asks,
         )
-        options = Options(priority, timeout, min_members, deadline, asks, age=age)
+        options = RequestOptions(priority, timeout, min_members, deadline, asks, age=age)
         batcher.submit(lease, options, lambda outcome: self.answered.append((request, outcome)))
         self.requests.append(request)
 
@@ -250,7 +250,7 @@ class Pipeline(RuleBasedStateMachine):
         if self.batchers[gateway] is not NOBODY:
             return
         self.tell_pid(gateway, 0)
-        recovery.orphan_requests(self.arena, self.doorbells, gateway)
+        recovery.cancel_orphaned_requests(self.arena, self.doorbells, gateway)
         if at_once:
             self.start_gateway(gateway)
         self.start_combiner()
@@ -265,7 +265,7 @@ class Pipeline(RuleBasedStateMachine):
         if not self.awake[cell]:
             if not rung(self.doorbells.workers[cell]):
                 return
-            sleep_until_rung(self.doorbells.workers[cell])
+            wait_for_ring(self.doorbells.workers[cell])
             self.awake[cell] = True
         try:
             self.in_flight[cell] = self.cells[cell].take(die_before_write)
@@ -333,10 +333,10 @@ class Pipeline(RuleBasedStateMachine):
             shape = (int(self.arena.requests.input_shapes[slot, 0, 0]) if self.variable else 3,)
             base = int(self.arena.requests.base[slot])
             stride_in, stride_out = self.arena.geometry.input_strides[0], self.arena.geometry.output_strides[0]
-            values = packed(self.arena.inputs[0], stride_in, "<f4", shape, base, first, count)
+            values = view_packed_rows(self.arena.inputs[0], stride_in, "<f4", shape, base, first, count)
             area = self.arena.member_outputs[member][0]
             self.arena.requests.output_shapes[slot, member, 0, :1] = shape
-            packed(area, stride_out, "<f4", shape, base, first, count)[...] = (
+            view_packed_rows(area, stride_out, "<f4", shape, base, first, count)[...] = (
                 values + 10 * member if code == ARRIVED else np.nan
             )
 

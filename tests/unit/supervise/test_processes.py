@@ -11,8 +11,8 @@ from stepped_pipeline import arena_of, make_config
 from ensemble_runtime.dispatch.health import HealthReader
 from ensemble_runtime.shm.arena import gateway_roles
 from ensemble_runtime.shm.codes import FAILED, LOADING, READY, STARTING, WARMING
-from ensemble_runtime.supervise.child_processes import note_crash, startup_error
-from ensemble_runtime.supervise.processes import ProcessRecord, UnannouncedExits, hanging
+from ensemble_runtime.supervise.child_processes import record_load_crash, startup_error
+from ensemble_runtime.supervise.processes import ProcessRecord, UnannouncedExits, find_hung_processes
 
 
 def test_a_process_that_dies_before_the_forge_has_told_of_it_is_dead() -> None:
@@ -41,7 +41,7 @@ def test_of_several_gateways_one_whose_loop_stands_still_hangs(gateways: int, fo
         for pid, (role, beat) in enumerate(zip(gateway_roles(gateways), arena.gateway_tables.beats, strict=True), 7):
             records[role].begin(pid)
             beat[0] = time.monotonic_ns() - (2 * 10**9 if role == gateway_roles(gateways)[-1] else 0)
-        assert [*hanging(arena, records, started=True)] == found
+        assert [*find_hung_processes(arena, records, started=True)] == found
 
 
 CRASH = "the process of member 'b' was killed by signal 11 (Segmentation fault) while starting: a library crashed in"
@@ -53,7 +53,7 @@ def test_the_member_whose_loading_crashes_is_named_and_not_those_beside_it() -> 
         arena.state[1], arena.state[2] = WARMING, LOADING
         assert str(startup_error(arena, (1, 2), signal.SIGSEGV)).startswith(CRASH)
         arena.state[0] = arena.state[3] = READY
-        note_crash(arena, (1, 2), signal.SIGSEGV)
+        record_load_crash(arena, (1, 2), signal.SIGSEGV)
         assert list(arena.state) == [READY, WARMING, FAILED, READY]
         health = HealthReader(arena, needed=3).read()
         assert CRASH in health.reason and "export the model anew" in health.reason
@@ -62,7 +62,7 @@ def test_the_member_whose_loading_crashes_is_named_and_not_those_beside_it() -> 
 def test_a_process_that_dies_at_work_has_nothing_wrong_with_its_model() -> None:
     with arena_of(make_config()) as (arena, _):
         arena.state[1] = arena.state[2] = READY
-        note_crash(arena, (1, 2), signal.SIGSEGV)
+        record_load_crash(arena, (1, 2), signal.SIGSEGV)
         assert list(arena.state) == [STARTING, READY, READY, STARTING]
 
 

@@ -10,7 +10,7 @@ import pytest
 from stepped_pipeline import DiedError, MortalCell, arena_of, make_config, push
 
 from ensemble_runtime.shm.codes import NORMAL
-from ensemble_runtime.shm.member_queue import recover
+from ensemble_runtime.shm.member_queue import recover_in_flight
 from ensemble_runtime.span import expand_config
 from ensemble_runtime.workers.remote.connection_consumer import ConnectionConsumer, report_together
 
@@ -49,7 +49,7 @@ def test_a_process_that_dies_while_it_reports_has_reported_all_or_nothing(writes
             report_together({b: entries.copy(), c: entries.copy()})
         reported = len(arena.reports[1])
         assert reported in (0, 4)
-        lost = [recover(arena, cell) for cell in (1, 2)]
+        lost = [recover_in_flight(arena, cell) for cell in (1, 2)]
         for part in lost:
             assert part.tolist() == ([] if reported else [list(entry) for entry in WORK])
 

@@ -14,8 +14,8 @@ from stepped_pipeline import arena_of, make_config, push, rung
 
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import LOADING, NORMAL, READY
-from ensemble_runtime.shm.doorbells import Doorbells, sleep_until_rung
-from ensemble_runtime.workers.device_turns import Turn, shared
+from ensemble_runtime.shm.doorbells import Doorbells, wait_for_ring
+from ensemble_runtime.workers.device_turns import DeviceLock, is_device_shared
 
 A, B, C = range(3)
 
@@ -44,12 +44,12 @@ def woken(doorbells: Doorbells) -> set[int]:
     return {process for process, bell in enumerate(doorbells.turns) if rung(bell)}
 
 
-def turn(placed: tuple[Arena, Doorbells], cell: int) -> Turn:
-    return Turn(*placed, 0, cell)
+def turn(placed: tuple[Arena, Doorbells], cell: int) -> DeviceLock:
+    return DeviceLock(*placed, 0, cell)
 
 
 def test_a_device_is_shared_only_by_cells_of_several_processes(placed: tuple[Arena, Doorbells]) -> None:
-    assert [shared(placed[0], cell) for cell in range(4)] == [True, True, True, False]
+    assert [is_device_shared(placed[0], cell) for cell in range(4)] == [True, True, True, False]
 
 
 def test_who_lets_go_wakes_the_one_furthest_behind(placed: tuple[Arena, Doorbells], wait: Any) -> None:
@@ -109,7 +109,7 @@ def test_who_is_less_behind_gives_way_and_is_woken_after(placed: tuple[Arena, Do
 
     thread = threading.Thread(target=less_behind)
     thread.start()
-    sleep_until_rung(placed[1].turns[B])  # sleeps until a gives way
+    wait_for_ring(placed[1].turns[B])  # sleeps until a gives way
     took.append("b")
     placed[0].queues[B][NORMAL].head += 2
     assert turn(placed, B).wake_next()

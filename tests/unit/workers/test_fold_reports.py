@@ -7,7 +7,7 @@ import numpy as np
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED, CODE, MEMBER_SHIFT, NOT_FINITE
-from ensemble_runtime.workers.fold_reports import by_member
+from ensemble_runtime.workers.fold_reports import split_reports_by_member
 
 MODEL = {"uri": "file:///model.onnx", "format": "ONNX"}
 TEXTS = {
@@ -26,6 +26,6 @@ def test_of_members_that_read_text_only_the_one_at_fault_is_blamed() -> None:
     arena.requests.row_count[0] = 1
     arena.input_rows(0)[0] = b"hello"
     arena.member_rows(1, 0)[0] = np.nan
-    reports, spoilt = by_member(arena, [0, 1], np.array([[0, 0, 1, NOT_FINITE]], np.uint32))
+    reports, spoilt = split_reports_by_member(arena, [0, 1], np.array([[0, 0, 1, NOT_FINITE]], np.uint32))
     assert spoilt == {0: 0, 1: 1}
     assert reports[:, CODE].tolist() == [ARRIVED | 1 << MEMBER_SHIFT, NOT_FINITE | 2 << MEMBER_SHIFT]

@@ -13,9 +13,9 @@ import pytest
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.members.rows import Rows
 from ensemble_runtime.shm.arena import Arena
-from ensemble_runtime.shm.codes import AGAIN, NORMAL
+from ensemble_runtime.shm.codes import NORMAL, RETRY
 from ensemble_runtime.shm.doorbells import Doorbells
-from ensemble_runtime.workers.overlapping import OverlappingWorker, next_to_begin, report_done
+from ensemble_runtime.workers.overlapping import OverlappingWorker, report_finished, select_next_worker
 
 BATCH = 4
 
@@ -147,7 +147,7 @@ def test_a_member_hangs_though_others_go_on_unless_it_waits_for_them(
         worker.begin()
     arena.batch_started[0] = 1  # long ago
     device.begun[1][0].over = True
-    report_done(workers, in_order=in_order)
+    report_finished(workers, in_order=in_order)
     assert arena.batch_started[1] == 0
     assert (arena.batch_started[0] == 1) != in_order
 
@@ -156,14 +156,14 @@ def test_what_may_have_killed_a_process_runs_alone(play: Callable[..., Scene]) -
     arena, _, device, (a, b) = play()
     push(arena, 1, 0)
     b.begin()
-    push(arena, 0, 1, queue=AGAIN)
+    push(arena, 0, 1, queue=RETRY)
     push(arena, 1, *range(2, 8))
-    assert next_to_begin([a, b], 1, 3) is None
+    assert select_next_worker([a, b], 1, 3) is None
     device.begun[1][0].over = True
-    report_done([a, b], in_order=False)
-    assert next_to_begin([a, b], 0, 3) is a
+    report_finished([a, b], in_order=False)
+    assert select_next_worker([a, b], 0, 3) is a
     a.begin()
-    assert next_to_begin([a, b], 1, 3) is None
+    assert select_next_worker([a, b], 1, 3) is None
     device.begun[0][0].over = True
-    report_done([a, b], in_order=False)
-    assert next_to_begin([a, b], 0, 3) is b
+    report_finished([a, b], in_order=False)
+    assert select_next_worker([a, b], 0, 3) is b

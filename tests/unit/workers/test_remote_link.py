@@ -12,11 +12,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ensemble_runtime.workers.remote.link import ConnectionLostError, Link
+from ensemble_runtime.workers.remote.link import ConnectionLostError, ShardConnection
 
 
 @contextlib.contextmanager
-def peer(*pieces: bytes, listens: bool = True) -> Iterator[tuple[Link, list[bytes]]]:
+def peer(*pieces: bytes, listens: bool = True) -> Iterator[tuple[ShardConnection, list[bytes]]]:
     """A link to a server that reads a request of known length, sends these pieces, and closes."""
     heard: list[bytes] = []
     with socket.create_server(("127.0.0.1", 0)) as server:
@@ -32,7 +32,7 @@ def peer(*pieces: bytes, listens: bool = True) -> Iterator[tuple[Link, list[byte
 
         thread = threading.Thread(target=serve)
         thread.start()
-        link = Link(f"http://127.0.0.1:{server.getsockname()[1]}", b"Bearer word", "/there", 10.0)
+        link = ShardConnection(f"http://127.0.0.1:{server.getsockname()[1]}", b"Bearer word", "/there", 10.0)
         try:
             yield link, heard
         finally:
@@ -92,4 +92,4 @@ def test_a_missing_server_is_reported() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
     with pytest.raises(ConnectionLostError, match="refused"):
-        Link(f"http://127.0.0.1:{port}", b"Bearer word", "/there", 1.0)
+        ShardConnection(f"http://127.0.0.1:{port}", b"Bearer word", "/there", 1.0)

@@ -10,7 +10,7 @@ import pytest
 from stepped_pipeline import arena_of, make_config, push
 
 from ensemble_runtime.shm.arena import Arena
-from ensemble_runtime.shm.codes import AGAIN, HIGH, HURRIED, NORMAL
+from ensemble_runtime.shm.codes import HAS_DEADLINE, HIGH, NORMAL, RETRY
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.shm.member_queue import QueueConsumer
 from ensemble_runtime.workers.wakeups import CombinerWakeups
@@ -133,7 +133,7 @@ def test_a_request_with_a_priority_is_told_of_each_member(play: Callable[..., Sc
 def test_a_request_with_a_deadline_is_told_of_each_member(play: Callable[..., Scene]) -> None:
     scene = play()
     scene.ask(0, 1)
-    scene.arena.requests.flags[1] |= HURRIED
+    scene.arena.requests.flags[1] |= HAS_DEADLINE
     scene.take(A)
     assert not scene.held_up(A)
 
@@ -141,7 +141,7 @@ def test_a_request_with_a_deadline_is_told_of_each_member(play: Callable[..., Sc
 def test_what_was_given_back_is_told(play: Callable[..., Scene]) -> None:
     scene = play()
     scene.ask(0)
-    scene.ask(1, queue=AGAIN, members=(A,))
+    scene.ask(1, queue=RETRY, members=(A,))
     scene.take(A)
     assert not scene.held_up(A)
 

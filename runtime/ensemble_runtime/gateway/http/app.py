@@ -36,7 +36,7 @@ from ensemble_runtime.gateway.refusal import (
     stays,
     too_large,
 )
-from ensemble_runtime.workers.remote.wire import TARGET
+from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
 
 SMALL_BYTES = 4096
 """Largest body of a request that is no inference."""
@@ -55,7 +55,7 @@ def build_app(inference: Inference, *, for_people: bool = False) -> web.Applicat
     _route(
         app,
         (_of_model("/infer"), "POST", endpoints.not_here if shard else endpoints.infer),
-        ((TARGET,) if shard else (), "POST", endpoints.infer_for_head),
+        ((SHARD_INFER_PATH,) if shard else (), "POST", endpoints.infer_for_head),
         (("/",), "GET", endpoints.page),
         (("/v2", "/v2/"), "GET", endpoints.server),
         (("/openapi.json",), "GET", endpoints.openapi),

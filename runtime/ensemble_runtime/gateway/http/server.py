@@ -28,7 +28,7 @@ from ensemble_runtime.gateway.shard import ShardInference
 from ensemble_runtime.gateway.tracing import Tracer
 from ensemble_runtime.shm.gateway_tables import GatewayTables
 from ensemble_runtime.supervise.listeners import Listeners
-from ensemble_runtime.workers.remote.wire import TARGET
+from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
 
 CONNECTIONS = 4096
 """At most; fewer where the process may not open as many files."""
@@ -100,7 +100,11 @@ async def serve(
         return len(entrance.connections) + len(manager.connections) >= most
 
     target = f"/v2/models/{config.name}"
-    targets = (f"{target}/infer", f"{target}/versions/{config.version}/infer") if config.shard is None else (TARGET,)
+    targets = (
+        (f"{target}/infer", f"{target}/versions/{config.version}/infer")
+        if config.shard is None
+        else (SHARD_INFER_PATH,)
+    )
     alone = not config.serving.allowed_origins
     heads = HeadReader(targets, inference.max_body, inference.authorization, inference.clients, from_pages=alone)
     entrance = LaneContext(inference, heads, hand_over, crowded, leaving)

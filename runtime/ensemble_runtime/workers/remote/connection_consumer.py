@@ -8,9 +8,9 @@ import numpy as np
 
 from ensemble_runtime.shm.codes import CODE, HIGH, MEMBER_SHIFT, REPORTED
 from ensemble_runtime.shm.entries import Entries
-from ensemble_runtime.shm.member_queue import QueueConsumer, clear
+from ensemble_runtime.shm.member_queue import QueueConsumer, clear_journal
 from ensemble_runtime.shm.rings import Ring
-from ensemble_runtime.shm.urgent_ring import in_order
+from ensemble_runtime.shm.urgent_ring import peek_by_priority
 
 
 class ConnectionConsumer(QueueConsumer):
@@ -27,7 +27,7 @@ class ConnectionConsumer(QueueConsumer):
 
     def clear(self) -> None:
         """Nothing is in flight any more."""
-        clear(self._journal)
+        clear_journal(self._journal)
 
     def take_these(self, wanted: Entries) -> bool:
         """Take exactly these entries, if they are what comes first; returns whether they were."""
@@ -36,7 +36,7 @@ class ConnectionConsumer(QueueConsumer):
             for index, ring in enumerate(self._rings):
                 if waiting := len(ring):
                     urgent = index == HIGH
-                    first = in_order(ring, priorities, len(wanted)) if urgent else ring.peek(waiting)
+                    first = peek_by_priority(ring, priorities, len(wanted)) if urgent else ring.peek(waiting)
                     if not np.array_equal(first[: len(wanted)], wanted):
                         return False
                     if urgent:

@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from urllib.parse import urlsplit
 
 CONNECT_SECONDS = 1.0
-_SILENT_MS = 5000
+_USER_TIMEOUT_MS = 5000
 """A peer that acknowledges nothing for so long is gone, and its node perhaps as well."""
-_HEAD_BYTES = 16_384
-_END = b"\r\n\r\n"
-_MOST_PARTS = 512
+_MAX_HEADER_BYTES = 16_384
+_HEADER_END = b"\r\n\r\n"
+_MAX_IOVECS = 512
 
 
 class ConnectionLostError(Exception):
@@ -20,7 +20,7 @@ class ConnectionLostError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Reply:
+class HttpResponse:
     """An answer. Its views hold until the next one is received."""
 
     status: int
@@ -28,7 +28,7 @@ class Reply:
     tensors: memoryview
 
 
-class Link:
+class ShardConnection:
     """A connection."""
 
     def __init__(self, url: str, authorization: bytes, target: str, seconds: float) -> None:
@@ -55,7 +55,7 @@ class Link:
             (socket.TCP_KEEPIDLE, 2),
             (socket.TCP_KEEPINTVL, 1),
             (socket.TCP_KEEPCNT, 3),
-            (socket.TCP_USER_TIMEOUT, _SILENT_MS),
+            (socket.TCP_USER_TIMEOUT, _USER_TIMEOUT_MS),
         ):
             self._socket.setsockopt(socket.IPPROTO_TCP, option, value)
         self._head = (
@@ -91,36 +91,36 @@ class Link:
         """
         body = len(json) + sum(len(tensor) for tensor in tensors)
         sizes = f"\r\nInference-Header-Content-Length: {len(json)}\r\nContent-Length: {body}".encode()
-        head = self._head + sizes + headers + _END
+        head = self._head + sizes + headers + _HEADER_END
         parts = [memoryview(head + json), *tensors]
         try:
             while parts:
-                parts = _rest(parts, self._socket.sendmsg(parts[:_MOST_PARTS]))
+                parts = _unsent_parts(parts, self._socket.sendmsg(parts[:_MAX_IOVECS]))
         except OSError as error:
             raise ConnectionLostError(error.strerror or str(error)) from error
         return len(head) + body
 
-    def receive(self) -> Reply:
+    def receive(self) -> HttpResponse:
         """The answer to the request that was sent last.
 
         Raises:
             ConnectionLostError: the connection ends before it does, or it is no HTTP.
         """
         filled = self._fill(0, 1)
-        while (end := self._buffer.find(_END, 0, filled)) < 0:
-            if filled > _HEAD_BYTES:
+        while (end := self._buffer.find(_HEADER_END, 0, filled)) < 0:
+            if filled > _MAX_HEADER_BYTES:
                 raise ConnectionLostError("an answer whose head does not end")
             filled = self._fill(filled, filled + 1)
-        start = end + len(_END)
+        start = end + len(_HEADER_END)
         try:
-            status, fields = _parsed(bytes(self._buffer[:end]))
+            status, fields = _parse_headers(bytes(self._buffer[:end]))
             length = int(fields.get(b"content-length", b"0"))
             json_bytes = int(fields.get(b"inference-header-content-length", length))
         except ValueError as error:
             raise ConnectionLostError("an answer that is no HTTP") from error
         self.received = self._fill(filled, start + length)
         body = memoryview(self._buffer)[start : start + length]
-        return Reply(status, body[:json_bytes], body[json_bytes:])
+        return HttpResponse(status, body[:json_bytes], body[json_bytes:])
 
     def _fill(self, filled: int, wanted: int) -> int:
         """Read until so many bytes are there, or more."""
@@ -140,7 +140,7 @@ class Link:
         return filled
 
 
-def _rest(parts: list[memoryview], sent: int) -> list[memoryview]:
+def _unsent_parts(parts: list[memoryview], sent: int) -> list[memoryview]:
     """What is left to send."""
     for i, part in enumerate(parts):
         if sent < len(part):
@@ -149,7 +149,7 @@ def _rest(parts: list[memoryview], sent: int) -> list[memoryview]:
     return []
 
 
-def _parsed(head: bytes) -> tuple[int, dict[bytes, bytes]]:
+def _parse_headers(head: bytes) -> tuple[int, dict[bytes, bytes]]:
     first, *lines = head.split(b"\r\n")
     version, status, *_ = first.split(b" ", 2)
     if not version.startswith(b"HTTP/1."):

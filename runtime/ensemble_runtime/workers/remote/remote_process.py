@@ -24,6 +24,7 @@ from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import (
     ARRIVED,
+    BAD_SHAPE,
     BATCHES,
     BUSY_NANOSECONDS,
     CANCELLED,
@@ -33,7 +34,6 @@ from ensemble_runtime.shm.codes import (
     FIRST_ROW,
     LOADING,
     LOST_CONNECTIONS,
-    MISSHAPEN,
     READY,
     RECEIVED_BYTES,
     REQUESTS,
@@ -42,24 +42,30 @@ from ensemble_runtime.shm.codes import (
     SENT_BYTES,
     SKIPPED,
     SLOT,
-    UNREACHED,
+    UNREACHABLE,
 )
 from ensemble_runtime.shm.doorbells import Doorbells, ring
 from ensemble_runtime.shm.entries import Entries
 from ensemble_runtime.shm.member_queue import MemberLock
-from ensemble_runtime.workers.batch_times import BatchTimes
+from ensemble_runtime.workers.batch_times import BatchTimeRecorder
 from ensemble_runtime.workers.remote.connection_consumer import ConnectionConsumer, report_together
-from ensemble_runtime.workers.remote.link import ConnectionLostError, Link
+from ensemble_runtime.workers.remote.link import ConnectionLostError, ShardConnection
 from ensemble_runtime.workers.remote.row_access import RowAccess
-from ensemble_runtime.workers.remote.shard_requests import Job, ShardRequests
-from ensemble_runtime.workers.remote.wire import TARGET, Answers, UnreadableError, authorization, code_of
+from ensemble_runtime.workers.remote.shard_requests import ShardJob, ShardRequestBuilder
+from ensemble_runtime.workers.remote.wire import (
+    SHARD_INFER_PATH,
+    InvalidResponseError,
+    ShardResponse,
+    read_authorization,
+    reason_to_code,
+)
 
 log = logging.getLogger(__name__)
 
-_FIRST_PAUSE, _LONGEST_PAUSE = 0.05, 1.0
-_FULL_PAUSE = 0.02
+_MIN_BACKOFF, _MAX_BACKOFF = 0.05, 1.0
+_OVERLOAD_RETRY_SECONDS = 0.02
 """Seconds after which a shard that had no room is asked again."""
-_OK, _FULL = 200, 503
+_OK, _UNAVAILABLE = 200, 503
 _WARM_UP_SECONDS = 5.0
 _ABSENT_SECONDS = 10.0
 """A shard that has for so long neither served nor said that it is starting has failed: a start may go on without it."""
@@ -85,12 +91,12 @@ class _Connection:
     cells: dict[int, int]
     """By member, the cell whose journal has it."""
     consumers: dict[int, ConnectionConsumer]
-    times: dict[int, BatchTimes]
+    times: dict[int, BatchTimeRecorder]
     """By member, where spans are wanted."""
-    link: Link | None = None
+    link: ShardConnection | None = None
     taken: dict[int, Entries] = field(default_factory=dict)
     """By member, what it has in flight; the last column becomes the code of each."""
-    jobs: deque[Job] = field(default_factory=deque)
+    jobs: deque[ShardJob] = field(default_factory=deque)
     """Jobs of the batch; the first has been sent."""
     repeated: bool = False
     """Whether that is so for the second time, since a connection was lost."""
@@ -116,7 +122,7 @@ class RemoteProcess:
         self._names = [member.name for member in config.members]
         self._patience = config.serving.timeout_ms / 1000
         self._rows = RowAccess(arena)
-        self._requests = ShardRequests(arena, self._rows)
+        self._requests = ShardRequestBuilder(arena, self._rows)
         width = len(cells) // remote.connections
         self._connections = [self._connection(cells[i : i + width]) for i in range(0, len(cells), width)]
         self._members = tuple(self._connections[0].cells)
@@ -125,7 +131,7 @@ class RemoteProcess:
         for member in self._members:
             self._sent_with.setdefault(arena.geometry.leaders[member], []).append(member)
         self._together = [m for m in self._sent_with if self._elsewhere(m) == []]
-        self._pause = _FIRST_PAUSE
+        self._pause = _MIN_BACKOFF
         self._connect_at = 0.0
         self._trouble = ""
         self._grace = min(_ABSENT_SECONDS, config.serving.startup_timeout_ms / 1000 / 2)  # before the start fails
@@ -149,7 +155,7 @@ class RemoteProcess:
     def _connection(self, cells: Sequence[int]) -> _Connection:
         consumers = [ConnectionConsumer(self._arena, cell) for cell in cells]
         members = [consumer.member for consumer in consumers]
-        times = [BatchTimes.of(self._arena, cell) for cell in cells]
+        times = [BatchTimeRecorder.of(self._arena, cell) for cell in cells]
         return _Connection(
             dict(zip(members, cells, strict=True)),
             dict(zip(members, consumers, strict=True)),
@@ -220,23 +226,23 @@ class RemoteProcess:
             self._lost(connection, str(error))
             return
         self._counters[RECEIVED_BYTES] += connection.link.received
-        if reply.status == _FULL and time.monotonic() - connection.since < self._patience:
-            connection.retry_at = time.monotonic() + _FULL_PAUSE
+        if reply.status == _UNAVAILABLE and time.monotonic() - connection.since < self._patience:
+            connection.retry_at = time.monotonic() + _OVERLOAD_RETRY_SECONDS
             return
         job = connection.jobs.popleft()
         try:
             self._store(connection, job, self._requests.answers(job, reply))
-        except (UnreadableError, ConnectionLostError) as error:
-            self._fail(connection, job, UNREACHED, self._at(str(error)))
+        except (InvalidResponseError, ConnectionLostError) as error:
+            self._fail(connection, job, UNREACHABLE, self._at(str(error)))
         self._send_next(connection)
 
-    def _store(self, connection: _Connection, job: Job, answers: Answers) -> None:
+    def _store(self, connection: _Connection, job: ShardJob, answers: ShardResponse) -> None:
         failed = [m for m in job.members if self._names[m] in answers.missing]
         for member in job.alone:
             if member not in failed:
                 misfits = self._rows.put(member, job.batch, answers.outputs[self._names[member]])
                 if misfits.any():
-                    self._mark(connection, member, job.batch[misfits], MISSHAPEN, "rows of one request differ in shape")
+                    self._mark(connection, member, job.batch[misfits], BAD_SHAPE, "rows of one request differ in shape")
         if answers.partial:
             summed = [m for m in job.members if m in self._requests.shares and m not in failed]
             self._rows.put_partial(summed, job.batch, answers.partial, self._requests.neutral)
@@ -249,9 +255,9 @@ class RemoteProcess:
             return
         for member in failed:
             reason = answers.missing[self._names[member]]
-            self._mark(connection, member, job.batch, code_of(reason), self._at(reason))
+            self._mark(connection, member, job.batch, reason_to_code(reason), self._at(reason))
 
-    def _fail(self, connection: _Connection, job: Job, code: int, detail: str) -> None:
+    def _fail(self, connection: _Connection, job: ShardJob, code: int, detail: str) -> None:
         for member in job.members:
             self._mark(connection, member, job.batch, code, detail)
 
@@ -282,18 +288,20 @@ class RemoteProcess:
         for connection in self._connections:
             if connection.link is None and not self._connect(connection):
                 self._connect_at = time.monotonic() + self._pause
-                self._pause = min(_LONGEST_PAUSE, 2 * self._pause)
+                self._pause = min(_MAX_BACKOFF, 2 * self._pause)
                 return
-        self._pause = _FIRST_PAUSE
+        self._pause = _MIN_BACKOFF
 
     def _connect(self, connection: _Connection) -> bool:
         """Open a connection and see whether its shard answers as it should."""
         link = None
         try:
-            link = Link(self._remote.url, authorization(self._remote.token_file), TARGET, _WARM_UP_SECONDS)
+            link = ShardConnection(
+                self._remote.url, read_authorization(self._remote.token_file), SHARD_INFER_PATH, _WARM_UP_SECONDS
+            )
             self._warm_up(link)
             link.set_timeout(self._patience)
-        except (ConnectionLostError, UnreadableError, ManifestError) as error:
+        except (ConnectionLostError, InvalidResponseError, ManifestError) as error:
             if link is not None:
                 link.close()
             for closed in (other for other in self._connections if other.link is None):
@@ -303,12 +311,12 @@ class RemoteProcess:
         self._set_state(connection, "")
         return True
 
-    def _warm_up(self, link: Link) -> None:
+    def _warm_up(self, link: ShardConnection) -> None:
         """Ask all members for a made-up row."""
         question, rows = self._requests.sample(self._members)
         link.send(question, rows)
         reply = link.receive()
-        if reply.status == _FULL:  # or still loading its models
+        if reply.status == _UNAVAILABLE:  # or still loading its models
             self._awaited_until = time.monotonic() + self._grace
         answers = self._requests.read(self._members, None, 1, reply)
         if answers.missing:
@@ -350,7 +358,7 @@ class RemoteProcess:
         self._connect_at = time.monotonic()
         if connection.jobs:
             for job in connection.jobs:
-                self._fail(connection, job, UNREACHED, self._trouble or self._at(why))
+                self._fail(connection, job, UNREACHABLE, self._trouble or self._at(why))
             connection.jobs.clear()
             self._report(connection)
 
@@ -366,7 +374,7 @@ class RemoteProcess:
             for member in self._sent_with[m]
         }:
             for member, entries in taken.items():
-                entries[:, CODE] = UNREACHED
+                entries[:, CODE] = UNREACHABLE
                 arena.counters[connection.cells[member]][ERRORS] += len(entries)
             report_together({connection.consumers[member]: entries for member, entries in taken.items()})
             ring(self._combiner)

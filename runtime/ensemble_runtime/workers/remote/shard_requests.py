@@ -14,64 +14,64 @@ from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.members.checks import random_rows
 from ensemble_runtime.members.model import dtype_of
 from ensemble_runtime.shm.arena import Arena
-from ensemble_runtime.shm.codes import CARRIES, DISAGREE, INDIVIDUAL, ROW_COUNT, SLOT
+from ensemble_runtime.shm.codes import DISAGREE, INDIVIDUAL, PROPAGATES_TRACE, ROW_COUNT, SLOT
 from ensemble_runtime.shm.entries import Entries
 from ensemble_runtime.span import shard_summed_members
-from ensemble_runtime.workers.remote.link import ConnectionLostError, Reply
+from ensemble_runtime.workers.remote.link import ConnectionLostError, HttpResponse
 from ensemble_runtime.workers.remote.row_access import RowAccess
-from ensemble_runtime.workers.remote.wire import Answers, Partial, Wire
+from ensemble_runtime.workers.remote.wire import PartialSumSpec, ShardCodec, ShardResponse
 
 _OK = 200
 _WARM_UP_LENGTH = 1
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class ShardJob:
     """Rows that go to some members together."""
 
     members: tuple[int, ...]
     batch: Entries
     alone: tuple[int, ...]
     """Members whose own outputs are wanted; of the others, only what they add up to."""
-    partial: Partial | None
+    partial: PartialSumSpec | None
     headers: bytes = b""
     """Those of traces; see `TraceTable.headers`."""
 
 
-class ShardRequests:
+class ShardRequestBuilder:
     """Builds the requests to a shard, and caches their JSON."""
 
     def __init__(self, arena: Arena, desk: RowAccess) -> None:
         self._arena = arena
         self._rows = desk
         self._names = [member.name for member in arena.config.members]
-        self._wire = Wire(arena.config)
-        self.shares, self.neutral = _shares(arena.config)
+        self._wire = ShardCodec(arena.config)
+        self.shares, self.neutral = _shard_shares(arena.config)
         """The shares of the members that their shard sums, and the neutral element for the areas of all but one."""
-        self._partials: dict[tuple[int, ...], Partial] = {}
+        self._partials: dict[tuple[int, ...], PartialSumSpec] = {}
         self._questions: dict[tuple[object, ...], bytes] = {}
 
-    def job(self, members: tuple[int, ...], batch: Entries) -> Job:
+    def job(self, members: tuple[int, ...], batch: Entries) -> ShardJob:
         """A job for some members: asks for their own rows where a request needs them, else for partial sums."""
         summed = [m for m in members if m in self.shares]
         requests, slots = self._arena.requests, batch[:, SLOT]
         flags = int(np.bitwise_or.reduce(requests.flags[slots]))
         alone = members if flags & (DISAGREE | INDIVIDUAL) else tuple(m for m in members if m not in self.shares)
-        headers = self._arena.traces.headers(requests, slots.tolist()) if flags & CARRIES else b""
-        return Job(members, batch, alone, self._partial(tuple(summed)), headers)
+        headers = self._arena.traces.headers(requests, slots.tolist()) if flags & PROPAGATES_TRACE else b""
+        return ShardJob(members, batch, alone, self._partial(tuple(summed)), headers)
 
-    def _partial(self, members: tuple[int, ...]) -> Partial | None:
+    def _partial(self, members: tuple[int, ...]) -> PartialSumSpec | None:
         if not members:
             return None
         known = self._partials.get(members)
         if known is None:
             combination = self._arena.config.combination
             shares = {self._names[m]: self.shares[m] for m in members}
-            known = Partial(rule=combination.rule, predictions=combination.predictions, shares=shares)
+            known = PartialSumSpec(rule=combination.rule, predictions=combination.predictions, shares=shares)
             self._partials[members] = known
         return known
 
-    def question(self, job: Job) -> bytes:
+    def question(self, job: ShardJob) -> bytes:
         """The JSON that asks for a job."""
         shapes, rows = self._rows.shapes(job.batch), int(job.batch[:, ROW_COUNT].sum())
         key = (job.members, job.alone, rows, *shapes)
@@ -95,11 +95,13 @@ class ShardRequests:
         ]
         return self._wire.question([self._names[m] for m in members], None, 1, shapes), rows
 
-    def answers(self, job: Job, reply: Reply) -> Answers:
+    def answers(self, job: ShardJob, reply: HttpResponse) -> ShardResponse:
         """What a shard answered to a job; raises as `read` does."""
         return self.read(job.alone, job.partial, int(job.batch[:, ROW_COUNT].sum()), reply)
 
-    def read(self, members: Sequence[int], partial: Partial | None, rows: int, reply: Reply) -> Answers:
+    def read(
+        self, members: Sequence[int], partial: PartialSumSpec | None, rows: int, reply: HttpResponse
+    ) -> ShardResponse:
         """What a shard answered.
 
         Raises:
@@ -107,11 +109,11 @@ class ShardRequests:
             UnreadableError: no answer to this question.
         """
         if reply.status != _OK:
-            raise ConnectionLostError(_refusal(reply))
+            raise ConnectionLostError(_format_error(reply))
         return self._wire.answers([self._names[m] for m in members], partial, rows, reply.json, reply.tensors)
 
 
-def _shares(config: RuntimeConfig) -> tuple[dict[int, float], float]:
+def _shard_shares(config: RuntimeConfig) -> tuple[dict[int, float], float]:
     """The shares of the members that their shard sums, and the neutral element for the areas of all but one."""
     combined = [m for m, member in enumerate(config.members) if not member.shadow]
     summed = shard_summed_members(config)
@@ -124,7 +126,7 @@ def _shares(config: RuntimeConfig) -> tuple[dict[int, float], float]:
     return dict.fromkeys(summed, 1.0), ElementwiseMaximum.neutral
 
 
-def _refusal(reply: Reply) -> str:
+def _format_error(reply: HttpResponse) -> str:
     """The message of a shard's error."""
     try:
         said = str(orjson.loads(reply.json)["error"])

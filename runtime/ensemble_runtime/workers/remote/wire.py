@@ -19,20 +19,20 @@ from ensemble_runtime.config import Name, Predictions, Rule, RuntimeConfig, Sche
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.shm.codes import DIED, REASONS
 
-TARGET = "/v2/ensemble/shard/infer"
+SHARD_INFER_PATH = "/v2/ensemble/shard/infer"
 """The path of a shard's endpoint."""
 
-PARTIAL = "partial"
+PARTIAL_SUM_FIELD = "partial"
 """The field of a question that says how to sum members' rows."""
 
 Array = NDArray[Any]
 
 
-class UnreadableError(Exception):
+class InvalidResponseError(Exception):
     """What came back is not the answer of a shard of this ensemble."""
 
 
-def authorization(token_file: str) -> bytes:
+def read_authorization(token_file: str) -> bytes:
     """The Authorization header between the shards of an ensemble.
 
     Raises:
@@ -47,7 +47,7 @@ def authorization(token_file: str) -> bytes:
     return f"Bearer {token}".encode()
 
 
-class Partial(Schema):
+class PartialSumSpec(Schema):
     """How a shard sums some members' rows, so that only the sum travels back; see `rules.partial_accumulator`."""
 
     rule: Rule
@@ -56,7 +56,7 @@ class Partial(Schema):
 
 
 @dataclass(frozen=True, slots=True)
-class Answers:
+class ShardResponse:
     """What a shard answered: members' outputs in their order, or the reason why there are none; and their sum."""
 
     outputs: dict[str, list[Array]]
@@ -65,7 +65,7 @@ class Answers:
     """Of those members that were to be summed and are not missing; empty if there are none."""
 
 
-class Wire:
+class ShardCodec:
     """Questions and answers of one ensemble."""
 
     def __init__(self, config: RuntimeConfig) -> None:
@@ -73,7 +73,7 @@ class Wire:
         self._outputs = config.outputs
 
     def question(
-        self, members: Sequence[str], partial: Partial | None, rows: int, shapes: Sequence[tuple[int, ...]]
+        self, members: Sequence[str], partial: PartialSumSpec | None, rows: int, shapes: Sequence[tuple[int, ...]]
     ) -> bytes:
         """The JSON before the input tensors.
 
@@ -85,21 +85,21 @@ class Wire:
         """
         names = [f"{spec.name}@{member}" for member in members for spec in self._outputs]
         document: dict[str, Any] = {
-            "inputs": [_entry(spec, (rows, *shape)) for spec, shape in zip(self._inputs, shapes, strict=True)],
+            "inputs": [_encode_input(spec, (rows, *shape)) for spec, shape in zip(self._inputs, shapes, strict=True)],
         }
         if partial is not None:
             names += [spec.name for spec in self._outputs]
-            document[PARTIAL] = partial.model_dump(mode="json", by_alias=True)
+            document[PARTIAL_SUM_FIELD] = partial.model_dump(mode="json", by_alias=True)
         document["outputs"] = [{"name": name, "parameters": {"binary_data": True}} for name in names]
         return orjson.dumps(document)
 
     def answers(
-        self, members: Sequence[str], partial: Partial | None, rows: int, json: memoryview, tensors: memoryview
-    ) -> Answers:
+        self, members: Sequence[str], partial: PartialSumSpec | None, rows: int, json: memoryview, tensors: memoryview
+    ) -> ShardResponse:
         """Read an answer; the arrays are views of `tensors`.
 
         Raises:
-            UnreadableError: it does not fit what was asked.
+            InvalidResponseError: it does not fit what was asked.
         """
         try:
             document = orjson.loads(json)
@@ -110,23 +110,23 @@ class Wire:
                 found[entry["name"]] = (entry["datatype"], shape, tensors[offset : offset + size])
                 offset += size
             outputs = {
-                member: [_array(spec, rows, *found[f"{spec.name}@{member}"]) for spec in self._outputs]
+                member: [_decode_output(spec, rows, *found[f"{spec.name}@{member}"]) for spec in self._outputs]
                 for member in members
                 if member not in missing
             }
             summed = partial is not None and not partial.shares.keys() <= missing.keys()
-            sums = [_array(spec, rows, *found[spec.name]) for spec in self._outputs] if summed else []
+            sums = [_decode_output(spec, rows, *found[spec.name]) for spec in self._outputs] if summed else []
         except (KeyError, TypeError, ValueError, AttributeError) as error:
-            raise UnreadableError(f"an answer that cannot be read ({type(error).__name__}: {error})") from error
-        return Answers(outputs, missing, sums)
+            raise InvalidResponseError(f"an answer that cannot be read ({type(error).__name__}: {error})") from error
+        return ShardResponse(outputs, missing, sums)
 
 
-def code_of(reason: str) -> int:
+def reason_to_code(reason: str) -> int:
     """The code of a report whose reason another runtime gave; what came too late has died on the request."""
     return next((code for code, text in REASONS.items() if code and reason.startswith(text)), DIED)
 
 
-def _entry(spec: TensorSpec, shape: tuple[int, ...]) -> dict[str, Any]:
+def _encode_input(spec: TensorSpec, shape: tuple[int, ...]) -> dict[str, Any]:
     size = spec.itemsize
     for dim in shape:
         size *= dim
@@ -138,7 +138,7 @@ def _entry(spec: TensorSpec, shape: tuple[int, ...]) -> dict[str, Any]:
     }
 
 
-def _array(spec: TensorSpec, rows: int, datatype: str, shape: tuple[int, ...], data: memoryview) -> Array:
+def _decode_output(spec: TensorSpec, rows: int, datatype: str, shape: tuple[int, ...], data: memoryview) -> Array:
     fits = len(shape) == len(spec.shape) + 1 and all(
         1 <= got <= spec.max_length if dim == -1 else got == dim for got, dim in zip(shape[1:], spec.shape, strict=True)
     )
