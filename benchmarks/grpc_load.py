@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from serving import processor_seconds
 
 from ensemble_runtime.gateway.grpc.framing import framed
-from ensemble_runtime.gateway.grpc.messages import INFERENCE, message
+from ensemble_runtime.gateway.grpc.messages import INFERENCE_SERVICE, message_class
 
 WARM = 1
 """Seconds before those that count."""
@@ -43,7 +43,7 @@ class GrpcLoad:
 
 def infer(port: int, process: psutil.Process, model: str, rows: NDArray[np.float32]) -> GrpcTarget:
     """A `ModelInfer` with one raw input `x`."""
-    request = message("inference.ModelInferRequest")(model_name=model, raw_input_contents=[rows.tobytes()])
+    request = message_class("inference.ModelInferRequest")(model_name=model, raw_input_contents=[rows.tobytes()])
     request.inputs.add(name="x", datatype="FP32", shape=rows.shape)
     return GrpcTarget(port, process, framed(request.SerializeToString()))
 
@@ -63,7 +63,7 @@ def h2load(target: GrpcTarget, connections: int, seconds: float) -> GrpcLoad:
         done = subprocess.run(
             ["h2load", "-t1", f"-c{connections}", "-m1", f"-D{max(1, round(seconds))}", f"--warm-up-time={WARM}",
              "-d", body, f"--log-file={log}", "-H", "content-type: application/grpc", "-H", "te: trailers",
-             f"http://127.0.0.1:{target.port}/{INFERENCE}/ModelInfer"],
+             f"http://127.0.0.1:{target.port}/{INFERENCE_SERVICE}/ModelInfer"],
             capture_output=True, text=True, check=True,
         )  # fmt: skip
         spent = processor_seconds(target.process.pid) - before

@@ -131,14 +131,14 @@ def _serve(options: argparse.Namespace) -> int:
     # Before numpy is imported: its linear algebra would start threads, which a fork does not survive.
     os.environ["OPENBLAS_NUM_THREADS"] = "1"
     from ensemble_runtime.devices import slots
-    from ensemble_runtime.gateway.gateway_process import check_files, serve_until_stopped
+    from ensemble_runtime.gateway.gateway_process import serve_until_stopped, validate_serving_files
     from ensemble_runtime.supervise import supervisor
 
     # Containers start with 1,024, which many members or clients are beyond.
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     config = _read_document(options.document, RuntimeConfig)
-    check_files(config.serving)
+    validate_serving_files(config.serving)
     config = config.model_copy(update={"devices": slots.bound(config.devices, slots.needed(config))})
     try:
         return supervisor.run(config, options.cache, serve_until_stopped)

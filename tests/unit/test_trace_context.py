@@ -7,15 +7,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ensemble_runtime.trace_context import (
-    BATCH,
-    MOST_OF_A_BATCH,
-    STATE_BYTES,
+    BATCH_TRACES_HEADER,
+    MAX_TRACES_PER_BATCH,
+    MAX_TRACESTATE_BYTES,
     TraceContext,
+    extract_batch_contexts,
     member_span_id,
     new_span_id,
     new_trace_id,
-    of_batch,
-    parsed,
+    parse_trace_context,
 )
 
 TRACE, SPAN = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
@@ -23,10 +23,10 @@ TRACE, SPAN = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 ids = st.tuples(st.integers(1, 2**128 - 1), st.integers(1, 2**64 - 1), st.booleans())
 
 
-@given(ids, st.text("abc=,@1 ", max_size=STATE_BYTES))
+@given(ids, st.text("abc=,@1 ", max_size=MAX_TRACESTATE_BYTES))
 def test_what_is_written_is_read(found: tuple[int, int, bool], state: str) -> None:
     context = TraceContext(f"{found[0]:032x}", f"{found[1]:016x}", found[2], state.strip())
-    assert parsed(str(context), state) == context
+    assert parse_trace_context(str(context), state) == context
 
 
 @pytest.mark.parametrize(
@@ -44,32 +44,32 @@ def test_what_is_written_is_read(found: tuple[int, int, bool], state: str) -> No
     ],
 )
 def test_what_is_none_counts_as_absent(parent: str) -> None:
-    assert parsed(parent) is None
+    assert parse_trace_context(parent) is None
 
 
 def test_later_versions_may_say_more() -> None:
-    assert parsed(f"01-{TRACE}-{SPAN}-03-more") == TraceContext(TRACE, SPAN, sampled=True)
-    assert parsed(f" 00-{TRACE}-{SPAN}-02 ") == TraceContext(TRACE, SPAN, sampled=False)
+    assert parse_trace_context(f"01-{TRACE}-{SPAN}-03-more") == TraceContext(TRACE, SPAN, sampled=True)
+    assert parse_trace_context(f" 00-{TRACE}-{SPAN}-02 ") == TraceContext(TRACE, SPAN, sampled=False)
 
 
-@pytest.mark.parametrize("state", ["a" * (STATE_BYTES + 1), "a=1\r\nx: 1", "a=é"])
+@pytest.mark.parametrize("state", ["a" * (MAX_TRACESTATE_BYTES + 1), "a=1\r\nx: 1", "a=é"])
 def test_a_state_that_cannot_go_on_is_dropped(state: str) -> None:
-    assert parsed(f"00-{TRACE}-{SPAN}-01", state) == TraceContext(TRACE, SPAN, sampled=True)
+    assert parse_trace_context(f"00-{TRACE}-{SPAN}-01", state) == TraceContext(TRACE, SPAN, sampled=True)
 
 
 @given(st.text(max_size=200))
 def test_any_text_is_a_context_or_none(text: str) -> None:
-    found = parsed(text, text)
-    assert found is None or parsed(str(found)) is not None
+    found = parse_trace_context(text, text)
+    assert found is None or parse_trace_context(str(found)) is not None
 
 
 def test_of_a_batch_only_so_many_are_followed() -> None:
-    contexts = [TraceContext(new_trace_id(), new_span_id(), sampled=True) for _ in range(MOST_OF_A_BATCH + 5)]
+    contexts = [TraceContext(new_trace_id(), new_span_id(), sampled=True) for _ in range(MAX_TRACES_PER_BATCH + 5)]
     text = ",".join(["nonsense", *map(str, contexts)])
-    assert of_batch({BATCH: text}) == tuple(contexts[: MOST_OF_A_BATCH - 1])
-    assert of_batch({}) == ()
+    assert extract_batch_contexts({BATCH_TRACES_HEADER: text}) == tuple(contexts[: MAX_TRACES_PER_BATCH - 1])
+    assert extract_batch_contexts({}) == ()
 
 
 def test_members_of_a_request_have_spans_of_their_own() -> None:
     spans = {member_span_id(request, member) for request in (SPAN, SPAN[::-1]) for member in ("a", "b", "ab")}
-    assert len(spans) == 6 and all(parsed(f"00-{TRACE}-{span}-01") for span in spans)
+    assert len(spans) == 6 and all(parse_trace_context(f"00-{TRACE}-{span}-01") for span in spans)

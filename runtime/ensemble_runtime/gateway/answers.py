@@ -11,18 +11,18 @@ from math import ceil
 import orjson
 
 from ensemble_runtime.dispatch.port import Outcome, Verdict
-from ensemble_runtime.gateway.long_answers import joined
-from ensemble_runtime.gateway.long_body import LONG_BYTES
-from ensemble_runtime.gateway.refusal import Reason, RefusedError, busy
+from ensemble_runtime.gateway.long_answers import join_buffers
+from ensemble_runtime.gateway.long_body import LARGE_BODY_BYTES
+from ensemble_runtime.gateway.refusal import FailureReason, RequestError, unavailable
 
-COMPRESS_FROM_BYTES = 1024
+MIN_COMPRESS_BYTES = 1024
 """Smaller bodies are not compressed: they fit into a packet."""
 
-_FORMATS = {"gzip": 16 + zlib.MAX_WBITS, "deflate": zlib.MAX_WBITS}
-_PHRASES = {status.value: status.phrase for status in HTTPStatus}
+ZLIB_WBITS = {"gzip": 16 + zlib.MAX_WBITS, "deflate": zlib.MAX_WBITS}
+_REASON_PHRASES = {status.value: status.phrase for status in HTTPStatus}
 
 
-class Answer:
+class Response:
     """A response to the client.
 
     Attributes:
@@ -78,18 +78,18 @@ class Answer:
 
     def worth(self, coding: str | None) -> bool:
         """Whether to send it in this coding. Errors stay as they are: clients read them without decoding."""
-        return coding is not None and self.status == 200 and self.size >= COMPRESS_FROM_BYTES
+        return coding is not None and self.status == 200 and self.size >= MIN_COMPRESS_BYTES
 
-    def compressed(self, coding: str) -> Answer:
+    def compressed(self, coding: str) -> Response:
         """The same answer in gzip or deflate (in zlib's format, as RFC 9110 has it)."""
-        packer = zlib.compressobj(1, wbits=_FORMATS[coding])
+        packer = zlib.compressobj(1, wbits=ZLIB_WBITS[coding])
         body = b"".join((*map(packer.compress, self.parts), packer.flush()))
-        part = memoryview(body) if len(body) > LONG_BYTES else body
-        return Answer(self.status, (part,), self.json_bytes, self.retry_after, coding)
+        part = memoryview(body) if len(body) > LARGE_BODY_BYTES else body
+        return Response(self.status, (part,), self.json_bytes, self.retry_after, coding)
 
-    def joined(self) -> Answer:
+    def joined(self) -> Response:
         """The same with its body in one part; a thread does it for a long one."""
-        return Answer(self.status, (joined(self.parts),), self.json_bytes, self.retry_after, self.coding)
+        return Response(self.status, (join_buffers(self.parts),), self.json_bytes, self.retry_after, self.coding)
 
     @property
     def long(self) -> bool:
@@ -103,12 +103,12 @@ class Answer:
     def pieces(self, keep_alive: bool) -> Sequence[bytes | memoryview]:
         """The same, as it is."""
         if keep_alive and self.head is not None:
-            return _ResponseHeads.ok, self.head, *self.parts
-        status = f"HTTP/1.1 {self.status} {_PHRASES[self.status]}\r\n".encode("latin-1")
-        return status, _ResponseHeads.date, response_head(self, self.size, keep_alive), *self.parts
+            return _CachedHeaders.ok, self.head, *self.parts
+        status = f"HTTP/1.1 {self.status} {_REASON_PHRASES[self.status]}\r\n".encode("latin-1")
+        return status, _CachedHeaders.date, serialize_headers(self, self.size, keep_alive), *self.parts
 
 
-def response_head(answer: Answer, content_length: int, keep_alive: bool) -> bytes:
+def serialize_headers(answer: Response, content_length: int, keep_alive: bool) -> bytes:
     """The bytes of a response from its third line up to its body, the empty line included."""
     fields = answer.headers() | {"Content-Length": str(content_length)}
     if not keep_alive:
@@ -116,32 +116,32 @@ def response_head(answer: Answer, content_length: int, keep_alive: bool) -> byte
     return "\r\n".join((*(f"{k}: {v}" for k, v in fields.items()), "", "")).encode("latin-1")
 
 
-class _ResponseHeads:
+class _CachedHeaders:
     """How responses begin, with the `Date` header (RFC 9110, 6.6.1): written once a second, not once an answer."""
 
     date = b""
     ok = b""
 
 
-def tick() -> None:
+def refresh_date_header() -> None:
     """Call once a second, and before the first answer."""
-    _ResponseHeads.date = f"Date: {formatdate(usegmt=True)}\r\n".encode()
-    _ResponseHeads.ok = b"HTTP/1.1 200 OK\r\n" + _ResponseHeads.date
+    _CachedHeaders.date = f"Date: {formatdate(usegmt=True)}\r\n".encode()
+    _CachedHeaders.ok = b"HTTP/1.1 200 OK\r\n" + _CachedHeaders.date
 
 
-tick()
+refresh_date_header()
 
 
-def refused(error: RefusedError) -> Answer:
+def error_response(error: RequestError) -> Response:
     """The answer to a request that gets no prediction."""
-    return Answer(error.status, (orjson.dumps({"error": error.message}),), retry_after=error.retry_after)
+    return Response(error.status, (orjson.dumps({"error": error.message}),), retry_after=error.retry_after)
 
 
-def failed(outcome: Outcome) -> RefusedError:
+def outcome_error(outcome: Outcome) -> RequestError:
     """A request that the members could not answer: which of them, and why."""
     if outcome.verdict is Verdict.INTERRUPTED:
-        return busy("the combination process is being restarted; try again")
+        return unavailable("the combination process is being restarted; try again")
     members = "; ".join(f"{member}: {reason}" for member, reason in outcome.missing.items())
     if outcome.verdict is Verdict.TIMED_OUT:
-        return RefusedError(504, f"timed out; missing members: {members}", Reason.TIMED_OUT)
-    return RefusedError(500, f"members failed: {members}", Reason.MEMBER_FAILED)
+        return RequestError(504, f"timed out; missing members: {members}", FailureReason.TIMED_OUT)
+    return RequestError(500, f"members failed: {members}", FailureReason.MEMBER_FAILED)

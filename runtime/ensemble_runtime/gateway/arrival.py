@@ -9,23 +9,29 @@ from collections.abc import Callable, Mapping
 from time import perf_counter_ns
 
 from ensemble_runtime.dispatch.port import Lease
-from ensemble_runtime.gateway.clients import Client
-from ensemble_runtime.gateway.encoder import Template
-from ensemble_runtime.gateway.inference import Inference
-from ensemble_runtime.gateway.long_body import LONG_BYTES, LongBody, view_of
-from ensemble_runtime.gateway.long_json import PIECE_BYTES, commas
+from ensemble_runtime.gateway.clients import ApiClient
+from ensemble_runtime.gateway.encoder import ResponseTemplate
+from ensemble_runtime.gateway.inference import InferenceService
+from ensemble_runtime.gateway.long_body import LARGE_BODY_BYTES, LargeBodyBuffer, view_body
+from ensemble_runtime.gateway.long_json import CHUNK_BYTES, count_commas
 from ensemble_runtime.gateway.protocol import InferRequest
-from ensemble_runtime.gateway.refusal import RefusedError, internal, invalid, too_large, too_many
-from ensemble_runtime.gateway.request_json import in_gzip, undeclared_gzip
+from ensemble_runtime.gateway.refusal import (
+    RequestError,
+    bad_request,
+    internal_error,
+    payload_too_large,
+    too_many_requests,
+)
+from ensemble_runtime.gateway.request_json import is_gzip, undeclared_gzip
 from ensemble_runtime.gateway.staged_inputs import StagedInputs
 
-INLINE_BYTES = PIECE_BYTES
+INLINE_BYTES = CHUNK_BYTES
 """JSON up to this size is decoded on the event loop, longer JSON in a thread."""
 
-ANSWER_SECONDS = 0.1
+_REJECT_MARGIN_SECONDS = 0.1
 """A request that waits for room is refused so long before its timeout."""
 
-_logger = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 class Arrival:
@@ -62,10 +68,10 @@ class Arrival:
 
     def __init__(
         self,
-        inference: Inference,
+        inference: InferenceService,
         length: int | None,
         json_bytes: int | None,
-        client: Client | None = None,
+        client: ApiClient | None = None,
         trace_headers: Mapping[str, str] | None = None,
     ) -> None:
         """Begin a request.
@@ -81,9 +87,9 @@ class Arrival:
         self._length = length
         self._json_bytes = json_bytes
         self._streams = json_bytes is not None and 0 < json_bytes <= INLINE_BYTES
-        self._body: bytearray | LongBody = bytearray()
+        self._body: bytearray | LargeBodyBuffer = bytearray()
         self._request: InferRequest | None = None
-        self._template: Template | None = None
+        self._template: ResponseTemplate | None = None
         self._lease: Lease | None = None
         self._staged: StagedInputs | None = None
         self._putting = False
@@ -91,7 +97,7 @@ class Arrival:
         self._views: list[memoryview] = []
         self._at = 0
         self._commas = 0
-        self._refusal: RefusedError | None = None
+        self._refusal: RequestError | None = None
         self._over = False
         self._pending: bytearray | None = None
         self.waits = False
@@ -102,10 +108,10 @@ class Arrival:
         if client is not None:
             client.begin()
             if client.crowded:
-                self._refuse(too_many(client.name, client.in_flight - 1))
+                self._refuse(too_many_requests(client.name, client.in_flight - 1))
         if json_bytes is not None and (json_bytes < 0 or (length is not None and json_bytes > length)):
             self._refuse(
-                invalid("Inference-Header-Content-Length: expected the JSON's bytes, at most the body's length")
+                bad_request("Inference-Header-Content-Length: expected the JSON's bytes, at most the body's length")
             )
 
     @property
@@ -142,11 +148,11 @@ class Arrival:
                 self._open(data)
             else:
                 self._gather(data)
-        except RefusedError as error:
+        except RequestError as error:
             self._refuse(error)
         except Exception:
-            _logger.exception("a request's body could not be taken")
-            self._refuse(internal())
+            logger.exception("a request's body could not be taken")
+            self._refuse(internal_error())
 
     @property
     def unkept(self) -> int:
@@ -163,13 +169,13 @@ class Arrival:
                 size = len(self._body) + len(pending)
                 if size > self._inference.max_body:
                     self._inference.gathering.free(self, len(pending))
-                    raise too_large(self._inference.max_body)
+                    raise payload_too_large(self._inference.max_body)
                 self._keep(pending, size)
             else:
                 assert self._request is not None
                 self._hold(self._request, room)
                 self._fill(memoryview(pending))
-        except RefusedError as error:
+        except RequestError as error:
             self._refuse(error)
         if self.on_room is not None:
             self.on_room()
@@ -191,12 +197,12 @@ class Arrival:
             self._body.extend(data[:lacking])
             if len(self._body) < size:
                 return
-            json, data = bytes(view_of(self._body)), data[lacking:]
+            json, data = bytes(view_body(self._body)), data[lacking:]
         request, self._template = self._inference.request(json)
         if self._length is not None:
             request.check_size(self._length - size)
         elif size + request.binary_bytes > self._inference.max_body:
-            raise too_large(self._inference.max_body)
+            raise payload_too_large(self._inference.max_body)
         self._begin(request)
         if data:
             if self._lease is not None:
@@ -235,7 +241,7 @@ class Arrival:
         while data:
             room = self.room()
             if room is None:
-                raise invalid("the body has more bytes than its inputs' binary_data_size add up to")
+                raise bad_request("the body has more bytes than its inputs' binary_data_size add up to")
             count = min(len(room), len(data))
             room[:count] = data[:count]
             data = data[count:]
@@ -244,9 +250,9 @@ class Arrival:
     def _gather(self, data: memoryview | bytes) -> None:
         size = len(self._body) + len(data)
         if size > self._inference.max_body:
-            raise too_large(self._inference.max_body)
+            raise payload_too_large(self._inference.max_body)
         if size > INLINE_BYTES and self._json_bytes is None:
-            self._commas += commas(data)
+            self._commas += count_commas(data)
             self._inference.parser.check_commas(self._commas)
         if self._inference.gathering.take(self, len(data), small=size <= INLINE_BYTES):
             self._keep(data, size)
@@ -256,32 +262,32 @@ class Arrival:
 
     def _keep(self, data: memoryview | bytes | bytearray, size: int) -> None:
         """Add to a body, which has so many bytes then."""
-        if size > LONG_BYTES and isinstance(self._body, bytearray):
-            self._body = LongBody(self._body, self._length or self._inference.max_body)
+        if size > LARGE_BODY_BYTES and isinstance(self._body, bytearray):
+            self._body = LargeBodyBuffer(self._body, self._length or self._inference.max_body)
         self._body.extend(data)
 
     def _until(self, seconds: float) -> int:
         """When a request that waits is refused, which has so many seconds from its start."""
-        return self._started + int((seconds - ANSWER_SECONDS) * 1e9)
+        return self._started + int((seconds - _REJECT_MARGIN_SECONDS) * 1e9)
 
     def _complete(self) -> None:
         if self._lease is None and not self.waits:
             if self._streams:
-                raise invalid("the body ends before its JSON, by Inference-Header-Content-Length, does")
+                raise bad_request("the body ends before its JSON, by Inference-Header-Content-Length, does")
             if self._request is None:
                 self._decode()
             if self._refusal is not None:
                 return
             assert self._request is not None
             self._inference.hinted(self._request)
-            rest = view_of(self._body)[self._json_end() :]
+            rest = view_body(self._body)[self._json_end() :]
             self._request.check_size(len(rest))
             self._begin(self._request)
             self.feed(rest)
         if self.waits or self._refusal is not None:
             return
         if self.room() is not None:
-            raise invalid("the body has fewer bytes than its inputs' binary_data_size add up to")
+            raise bad_request("the body has fewer bytes than its inputs' binary_data_size add up to")
 
     def _is_long(self) -> bool:
         """Whether it would hold up others to decode the body."""
@@ -290,22 +296,22 @@ class Arrival:
 
     def _decode(self) -> None:
         """Parse a gathered body; touches nothing but this exchange, so that a thread may do it."""
-        body, parser = view_of(self._body), self._inference.parser
+        body, parser = view_body(self._body), self._inference.parser
         try:
             self._request = (
                 parser.parse_raw(len(body)) if self._json_bytes == 0 else parser.parse(body[: self._json_end()])
             )
-        except RefusedError as error:
-            unsaid = self._json_bytes == 0 and in_gzip(body)
+        except RequestError as error:
+            unsaid = self._json_bytes == 0 and is_gzip(body)
             self._refusal = (undeclared_gzip() if unsaid else error).alone()
         except Exception:
-            _logger.exception("a request's body could not be decoded")
-            self._refusal = internal()
+            logger.exception("a request's body could not be decoded")
+            self._refusal = internal_error()
 
     def _json_end(self) -> int:
         return len(self._body) if self._json_bytes is None else self._json_bytes
 
-    def _refuse(self, error: RefusedError) -> None:
+    def _refuse(self, error: RequestError) -> None:
         """Free the rows; the rest of the body is read and ignored."""
         self._refusal = error.alone()
         self._forget_body()
@@ -315,7 +321,7 @@ class Arrival:
         held, self._body = [self._body], bytearray()
         if not self._streams and held[0]:
             self._inference.gathering.free(self, len(held[0]))
-        if isinstance(held[0], LongBody):  # a thread drops the last reference: to unmap tens of MiB takes long
+        if isinstance(held[0], LargeBodyBuffer):  # a thread drops the last reference: to unmap tens of MiB takes long
             asyncio.get_running_loop().run_in_executor(None, held.clear)
         self._view, self._views = None, []
 

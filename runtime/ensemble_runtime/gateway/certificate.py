@@ -8,12 +8,12 @@ from pathlib import Path
 
 from ensemble_runtime.config import Tls
 from ensemble_runtime.errors import ManifestError
-from ensemble_runtime.gateway.changed_files import ChangedFiles
+from ensemble_runtime.gateway.changed_files import FileWatcher
 
-_logger = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
-class Certificate:
+class ServerCertificate:
     """A certificate with its key, as files."""
 
     def __init__(self, tls: Tls) -> None:
@@ -25,7 +25,7 @@ class Certificate:
         if tls.certificate_file is None or tls.key_file is None:
             raise ManifestError("serving.tls: expected certificateFile and keyFile; Secrets are only for a cluster")
         self._certificate, self._key = tls.certificate_file, tls.key_file
-        self._files = ChangedFiles([self._certificate, self._key])
+        self._files = FileWatcher([self._certificate, self._key])
         self.https = self._loaded("http/1.1")
         """It stays the same one when the files are renewed."""
         self.grpc = self._loaded("h2")
@@ -40,12 +40,12 @@ class Certificate:
         try:
             self._loaded("http/1.1")
         except ManifestError as error:
-            _logger.error("the certificate stays as it was: %s", error)
+            logger.error("the certificate stays as it was: %s", error)
             return False
         for context in (self.https, self.grpc):
             context.load_cert_chain(self._certificate, self._key, password="")
         self.pem = self._read()
-        _logger.info("the certificate was renewed")
+        logger.info("the certificate was renewed")
         return True
 
     def _read(self) -> tuple[bytes, bytes]:

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 
-class ChangedFiles:
+class FileWatcher:
     """What some files, and those in some folders, looked like last. Names that begin with a dot do not count."""
 
     def __init__(self, paths: Iterable[str]) -> None:
@@ -20,17 +20,17 @@ class ChangedFiles:
         return before != self._seen
 
     def _look(self) -> frozenset[tuple[str, int, int, int]]:
-        return frozenset(_state(file) for path in self._paths for file in files_of(path))
+        return frozenset(_stat_file(file) for path in self._paths for file in list_files(path))
 
 
-def files_of(path: Path) -> list[Path]:
+def list_files(path: Path) -> list[Path]:
     """A file itself, or what is in a folder."""
     if not path.is_dir():
         return [path]
     return sorted(file for file in path.iterdir() if not file.name.startswith(".") and file.is_file())
 
 
-def _state(file: Path) -> tuple[str, int, int, int]:
+def _stat_file(file: Path) -> tuple[str, int, int, int]:
     try:
         found = file.stat()
     except OSError:  # between two versions

@@ -11,18 +11,18 @@ from pathlib import Path
 
 from ensemble_runtime.config import ApiKeys
 from ensemble_runtime.errors import ManifestError
-from ensemble_runtime.gateway.changed_files import ChangedFiles, files_of
-from ensemble_runtime.gateway.refusal import unknown_client
+from ensemble_runtime.gateway.changed_files import FileWatcher, list_files
+from ensemble_runtime.gateway.refusal import unauthorized
 from ensemble_runtime.shm.gateway_tables import ClientTable, SharedCounters
 
-_NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")
-_KEY = re.compile(r"[\x21-\x7e]{8,4096}")
-_SCHEME = b"bearer "
+_NAME_PATTERN = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")
+_KEY_PATTERN = re.compile(r"[\x21-\x7e]{8,4096}")
+_BEARER_PREFIX = b"bearer "
 
-_logger = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
-class Client:
+class ApiClient:
     """One client: what it has asked for, and what it still waits for, at all gateways together."""
 
     __slots__ = ("_in_flight", "_line", "_requests", "most", "name")
@@ -62,7 +62,7 @@ class Client:
         self._in_flight.own[self._line] -= 1
 
 
-class Clients:
+class ApiKeyStore:
     """All clients by their keys. Of a key only its digest is kept: looking one up tells nothing of the others."""
 
     def __init__(self, keys: ApiKeys, lines: ClientTable | None = None, gateway: int = 0) -> None:
@@ -74,28 +74,28 @@ class Clients:
         if keys.file is None:
             raise ManifestError("serving.apiKeys: expected a file; Secrets are only for a cluster")
         self._path = Path(keys.file)
-        self._new = partial(Client, most=keys.max_requests, lines=lines, gateway=gateway)
-        self._files = ChangedFiles([keys.file])
-        self.by_name: dict[str, Client] = {}
-        self._by_digest: dict[bytes, Client] = {}
+        self._new = partial(ApiClient, most=keys.max_requests, lines=lines, gateway=gateway)
+        self._files = FileWatcher([keys.file])
+        self.by_name: dict[str, ApiClient] = {}
+        self._by_digest: dict[bytes, ApiClient] = {}
         self._take(read_keys(self._path))
 
-    def known(self, authorization: bytes | None) -> Client:
+    def known(self, authorization: bytes | None) -> ApiClient:
         """The client that an Authorization header is of.
 
         Raises:
             RefusedError: It is nobody's, or there is none.
         """
         if (client := self.find(authorization)) is None:
-            raise unknown_client(sent=authorization is not None)
+            raise unauthorized(sent=authorization is not None)
         return client
 
-    def find(self, authorization: bytes | None) -> Client | None:
+    def find(self, authorization: bytes | None) -> ApiClient | None:
         """The client that an Authorization header is of, if it is anybody's."""
         given = authorization or b""
-        if given[: len(_SCHEME)].lower() != _SCHEME:
+        if given[: len(_BEARER_PREFIX)].lower() != _BEARER_PREFIX:
             return None
-        return self._by_digest.get(_digest(given[len(_SCHEME) :].strip()))
+        return self._by_digest.get(_hash_key(given[len(_BEARER_PREFIX) :].strip()))
 
     def refresh(self) -> bool:
         """Read the keys again if they have changed; whether they have. Keys that cannot be read change nothing."""
@@ -104,15 +104,15 @@ class Clients:
         try:
             keys = read_keys(self._path)
         except ManifestError as error:
-            _logger.error("the keys stay as they were: %s", error)
+            logger.error("the keys stay as they were: %s", error)
             return False
         self._take(keys)
-        _logger.info("%d clients have keys", len(keys))
+        logger.info("%d clients have keys", len(keys))
         return True
 
     def _take(self, keys: Mapping[str, str]) -> None:
         self.by_name = {name: self.by_name.get(name) or self._new(name) for name in keys}
-        self._by_digest = {_digest(key.encode()): self.by_name[name] for name, key in keys.items()}
+        self._by_digest = {_hash_key(key.encode()): self.by_name[name] for name, key in keys.items()}
 
 
 def read_keys(path: Path) -> dict[str, str]:
@@ -123,18 +123,18 @@ def read_keys(path: Path) -> dict[str, str]:
     """
     try:
         if path.is_dir():
-            entries = [(file.name, file.read_text("utf-8-sig").strip(), file.name) for file in files_of(path)]
+            entries = [(file.name, file.read_text("utf-8-sig").strip(), file.name) for file in list_files(path)]
         else:
-            entries = _lines(path.read_text("utf-8-sig"))
+            entries = _parse_key_lines(path.read_text("utf-8-sig"))
     except (OSError, UnicodeDecodeError) as error:
         raise ManifestError(f"serving.apiKeys: cannot read keys from {path}: {type(error).__name__}") from None
     found: dict[str, str] = {}
     for name, key, where in entries:
-        if not _NAME.fullmatch(name):
+        if not _NAME_PATTERN.fullmatch(name):
             raise ManifestError(
                 f"serving.apiKeys: {path}, {where}: expected NAME=KEY, a name of letters, digits, . _ -"
             )
-        if not _KEY.fullmatch(key):
+        if not _KEY_PATTERN.fullmatch(key):
             raise ManifestError(f"serving.apiKeys: {path}, {where}: expected a key of at least 8 characters, no spaces")
         if name in found or key in found.values():
             raise ManifestError(f"serving.apiKeys: {path}, {where}: this name or key is there twice")
@@ -144,7 +144,7 @@ def read_keys(path: Path) -> dict[str, str]:
     return found
 
 
-def _lines(text: str) -> list[tuple[str, str, str]]:
+def _parse_key_lines(text: str) -> list[tuple[str, str, str]]:
     """Name, key and place of each line that is neither empty nor a comment; quotes around a key are not part of it."""
     found = []
     for number, line in enumerate(text.splitlines(), 1):
@@ -156,5 +156,5 @@ def _lines(text: str) -> list[tuple[str, str, str]]:
     return found
 
 
-def _digest(key: bytes) -> bytes:
+def _hash_key(key: bytes) -> bytes:
     return sha256(key).digest()

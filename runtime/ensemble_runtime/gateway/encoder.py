@@ -12,21 +12,21 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import Predictions, Rule, RuntimeConfig
 from ensemble_runtime.dispatch.port import COMPLETE, Lease, Outcome, Verdict
-from ensemble_runtime.gateway.answers import Answer, failed, response_head
-from ensemble_runtime.gateway.classification import highest
-from ensemble_runtime.gateway.long_answers import PIECE, LongArrays
-from ensemble_runtime.gateway.long_body import LONG_BYTES
-from ensemble_runtime.gateway.metadata import class_names
-from ensemble_runtime.gateway.protocol import InferRequest, OutputChoice
-from ensemble_runtime.gateway.refusal import no_geometric_mean, no_number
-from ensemble_runtime.gateway.shared_regions import Place, SharedRegions
+from ensemble_runtime.gateway.answers import Response, outcome_error, serialize_headers
+from ensemble_runtime.gateway.classification import top_classes
+from ensemble_runtime.gateway.long_answers import CHUNK_ELEMENTS, ChunkedArrayWriter
+from ensemble_runtime.gateway.long_body import LARGE_BODY_BYTES
+from ensemble_runtime.gateway.metadata import encode_class_names
+from ensemble_runtime.gateway.protocol import InferRequest, RequestedOutput
+from ensemble_runtime.gateway.refusal import geometric_mean_undefined, non_finite_output
+from ensemble_runtime.gateway.shared_regions import RegionSlice, SharedMemoryRegistry
 from ensemble_runtime.wire_elements import ENCODED_TYPES, encode_elements, encode_texts, to_json_elements
 
 _FLOAT32 = np.dtype("<f4")
 
 
 @dataclass(frozen=True, slots=True)
-class Template:
+class ResponseTemplate:
     """The complete answer of a request but for its tensors, where these are all binary and of known size."""
 
     head: bytes
@@ -35,32 +35,32 @@ class Template:
     """(output, bytes) in order."""
     long: bool
     """Whether a thread is to copy the tensors."""
-    others: dict[int, Template] = field(default_factory=dict)
+    others: dict[int, ResponseTemplate] = field(default_factory=dict)
     """For answers that say more, by the id of their outcome; the outcomes of a cascade are few, and stay."""
 
-    def fill(self, lease: Lease) -> Answer | None:
+    def fill(self, lease: Lease) -> Response | None:
         """The answer with the lease's outputs; None if these are not as expected."""
         parts: list[bytes | memoryview] = [self.json]
         for index, size in self.sizes:
-            tensor = copied(lease.output(index)) if self.long else lease.output(index).tobytes()
+            tensor = _copy_tensor(lease.output(index)) if self.long else lease.output(index).tobytes()
             if len(tensor) != size:
                 return None
             parts.append(tensor)
-        return Answer(200, parts, len(self.json), head=self.head)
+        return Response(200, parts, len(self.json), head=self.head)
 
 
-class Encoder:
+class ResponseEncoder:
     """Turns outcomes into answers, for one ensemble."""
 
     coded = ENCODED_TYPES
     """Types whose bytes in an answer are not as the arena has them."""
 
-    def __init__(self, config: RuntimeConfig, regions: SharedRegions | None = None) -> None:
+    def __init__(self, config: RuntimeConfig, regions: SharedMemoryRegistry | None = None) -> None:
         """`regions` is where outputs go that clients want in shared memory."""
         self._regions = regions
         self._model = {"model_name": config.name, "model_version": config.version}
         self._specs = config.outputs
-        self._classes = tuple(class_names(spec) for spec in config.outputs)
+        self._classes = tuple(encode_class_names(spec) for spec in config.outputs)
         self._types = tuple(np.dtype(spec.numpy) for spec in config.outputs)
         self._members = tuple(member.name for member in config.members if not member.shadow)
         rule, plain = config.combination.rule, config.combination.predictions is Predictions.VALUES
@@ -68,11 +68,11 @@ class Encoder:
         self._geometric = {i for i, own in numbers if own is Rule.GEOMETRIC_MEAN}
         """Outputs that negative numbers have no value for."""
 
-    def template(self, request: InferRequest) -> Template | None:
+    def template(self, request: InferRequest) -> ResponseTemplate | None:
         """Prepare the complete answer, if all but the tensors follows from the request alone."""
         return self._prepared(request, COMPLETE)
 
-    def _prepared(self, request: InferRequest, outcome: Outcome) -> Template | None:
+    def _prepared(self, request: InferRequest, outcome: Outcome) -> ResponseTemplate | None:
         choices = request.outputs
         if any(
             self._specs[c.index].datatype in self.coded
@@ -92,12 +92,12 @@ class Encoder:
             entry, size = self._binary_entry(choice, shape, self._types[choice.index])
             entries.append(entry)
             sizes.append((choice.index, size))
-        document = self._json(request, _hint(request) | self._parameters(outcome), entries)
+        document = self._json(request, _hint_parameters(request) | self._parameters(outcome), entries)
         size = sum(size for _, size in sizes)
-        head = response_head(Answer(200, (), len(document)), len(document) + size, True)
-        return Template(head, document, tuple(sizes), size > LONG_BYTES)
+        head = serialize_headers(Response(200, (), len(document)), len(document) + size, True)
+        return ResponseTemplate(head, document, tuple(sizes), size > LARGE_BODY_BYTES)
 
-    def of_cascade(self, template: Template, request: InferRequest, outcome: Outcome) -> Template:
+    def of_cascade(self, template: ResponseTemplate, request: InferRequest, outcome: Outcome) -> ResponseTemplate:
         """The template that also says who was asked."""
         known = template.others.get(id(outcome))
         if known is None:
@@ -106,14 +106,14 @@ class Encoder:
             template.others[id(outcome)] = known
         return known
 
-    def encode(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Answer:
+    def encode(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
         """The answer of a request; copies out of the arena.
 
         Raises:
             RefusedError: the outcome holds no answer, or the rule has none.
         """
         if not outcome.answered:
-            raise failed(outcome)
+            raise outcome_error(outcome)
         return self._encoded(request, outcome, lease)
 
     def takes_long(self, request: InferRequest, lease: Lease) -> bool:
@@ -122,12 +122,12 @@ class Encoder:
         read = [choice for choice in request.outputs if choice.highest or not choice.binary]
         numbers = sum(request.rows if choice.signal else outputs[choice.index].size for choice in read)
         size = sum(outputs[choice.index].nbytes for choice in request.outputs if not choice.signal)
-        return numbers > PIECE or size > LONG_BYTES
+        return numbers > CHUNK_ELEMENTS or size > LARGE_BODY_BYTES
 
-    def _encoded(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Answer:
+    def _encoded(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
         entries: list[dict[str, Any]] = []
         tensors: list[bytes | memoryview] = []
-        long = LongArrays()
+        long = ChunkedArrayWriter()
         for choice in request.outputs:
             if choice.member in outcome.missing:
                 continue
@@ -145,27 +145,27 @@ class Encoder:
                 entry = self._entry(choice, array.shape, len(tensors[-1]))
             elif choice.binary:
                 entry, _ = self._binary_entry(choice, array.shape, array.dtype)
-                tensors.append(copied(array) if array.nbytes > LONG_BYTES else array.tobytes())
+                tensors.append(_copy_tensor(array) if array.nbytes > LARGE_BODY_BYTES else array.tobytes())
             else:
                 written = long.data(array.ravel(), to_json_elements if coded else lambda numbers: numbers)
                 entry = self._entry(choice, array.shape) | {"data": written}
             entries.append(entry)
-        document = self._json(request, _hint(request) | self._parameters(outcome), entries)
+        document = self._json(request, _hint_parameters(request) | self._parameters(outcome), entries)
         if long.has_null or b"null" in document:
             self._check_numbers([c for c in request.outputs if c.member not in outcome.missing], lease)
         parts = long.parts(document)
-        return Answer(200, (*parts, *tensors), sum(map(len, parts)) if tensors else None)
+        return Response(200, (*parts, *tensors), sum(map(len, parts)) if tensors else None)
 
-    def _check_numbers(self, choices: Iterable[OutputChoice], lease: Lease) -> None:
+    def _check_numbers(self, choices: Iterable[RequestedOutput], lease: Lease) -> None:
         """Refuse JSON with null in place of a number, which a model may answer to a row that lacks some."""
         for choice in choices:
             if choice.binary or choice.highest or choice.place or choice.signal:  # there may be no such signal
                 continue
             values = self._values(choice, lease)
             if values.dtype.kind == "f" and not (there := np.isfinite(values)).all():
-                raise no_number(choice.name, int(np.argmin(there.reshape(len(there), -1).all(1))))
+                raise non_finite_output(choice.name, int(np.argmin(there.reshape(len(there), -1).all(1))))
 
-    def _values(self, choice: OutputChoice, lease: Lease) -> NDArray[Any]:
+    def _values(self, choice: RequestedOutput, lease: Lease) -> NDArray[Any]:
         if choice.signal is not None:
             return np.ascontiguousarray(lease.disagreement()[choice.signal], _FLOAT32)
         if choice.member is not None:
@@ -173,10 +173,10 @@ class Encoder:
         else:
             values = lease.output(choice.index)
             if choice.index in self._geometric and np.isnan(values).any():
-                raise no_geometric_mean(choice.name)
+                raise geometric_mean_undefined(choice.name)
         return np.ascontiguousarray(values, self._types[choice.index])
 
-    def _placed(self, choice: OutputChoice, place: Place, array: NDArray[Any], size: int) -> dict[str, Any]:
+    def _placed(self, choice: RequestedOutput, place: RegionSlice, array: NDArray[Any], size: int) -> dict[str, Any]:
         entry = self._entry(choice, array.shape)
         entry["parameters"] = entry.get("parameters", {}) | {
             "shared_memory_region": place.region,
@@ -185,16 +185,16 @@ class Encoder:
         }
         return entry
 
-    def _classified(self, choice: OutputChoice, values: NDArray[Any]) -> tuple[dict[str, Any], bytes]:
+    def _classified(self, choice: RequestedOutput, values: NDArray[Any]) -> tuple[dict[str, Any], bytes]:
         names = self._specs[choice.index].classes or ()
-        texts = highest(values, choice.highest, names if values[0].size == len(names) else ())
+        texts = top_classes(values, choice.highest, names if values[0].size == len(names) else ())
         entry = {"name": choice.name, "shape": (len(texts), len(texts[0])), "datatype": "BYTES"}
         if not choice.binary:
             return entry | {"data": [text for row in texts for text in row]}, b""
         tensor = encode_texts(text.encode() for row in texts for text in row)
         return entry | {"parameters": {"binary_data_size": len(tensor)}}, tensor
 
-    def _entry(self, choice: OutputChoice, shape: tuple[int, ...], size: int | None = None) -> dict[str, Any]:
+    def _entry(self, choice: RequestedOutput, shape: tuple[int, ...], size: int | None = None) -> dict[str, Any]:
         datatype = "FP32" if choice.signal is not None else self._specs[choice.index].datatype.value
         entry: dict[str, Any] = {"name": choice.name, "shape": shape, "datatype": datatype}
         if choice.classes or size is not None:
@@ -204,7 +204,7 @@ class Encoder:
         return entry
 
     def _binary_entry(
-        self, choice: OutputChoice, shape: tuple[int, ...], dtype: np.dtype[Any]
+        self, choice: RequestedOutput, shape: tuple[int, ...], dtype: np.dtype[Any]
     ) -> tuple[dict[str, Any], int]:
         size = dtype.itemsize
         for dim in shape:
@@ -231,12 +231,12 @@ class Encoder:
         return orjson.dumps(document, option=orjson.OPT_SERIALIZE_NUMPY)
 
 
-def copied(array: NDArray[Any]) -> memoryview:
+def _copy_tensor(array: NDArray[Any]) -> memoryview:
     """The bytes of a tensor. Other threads run meanwhile, which `tobytes` does not let them."""
     copy = np.empty(array.shape, array.dtype)
     np.copyto(copy, array)
     return copy.data.cast("B")
 
 
-def _hint(request: InferRequest) -> dict[str, Any]:
+def _hint_parameters(request: InferRequest) -> dict[str, Any]:
     return {} if request.hint is None else {"hint": request.hint}

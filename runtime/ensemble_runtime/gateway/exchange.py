@@ -10,21 +10,21 @@ from functools import partial
 from time import perf_counter_ns
 
 from ensemble_runtime.dispatch.port import COMPLETE, Lease, Outcome, Verdict
-from ensemble_runtime.gateway.answers import Answer, refused
+from ensemble_runtime.gateway.answers import Response, error_response
 from ensemble_runtime.gateway.arrival import Arrival
-from ensemble_runtime.gateway.refusal import Reason, RefusedError, internal
+from ensemble_runtime.gateway.refusal import FailureReason, RequestError, internal_error
 from ensemble_runtime.gateway.staged_inputs import StagedInputs
 
-_GONE = 499
+_CLIENT_CLOSED_STATUS = 499
 """Status of a request whose client does not wait for an answer."""
 
-_NOTICEABLE_NS = 1_000_000
+_MIN_AGE_NS = 1_000_000
 """The pipeline checks deadlines no more often: the time of a faster body is not counted."""
 
-_logger = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
-class Exchange(Arrival):
+class InferenceCall(Arrival):
     """One inference request, from the first byte of its body to its answer.
 
     Where the arena has no room for it, it `waits`: the lane stops reading until `on_room` is called.
@@ -35,10 +35,10 @@ class Exchange(Arrival):
 
     __slots__ = ("_done", "_submitted")
 
-    _done: Callable[[Answer], None]
+    _done: Callable[[Response], None]
     _submitted: int
 
-    def conclude(self, done: Callable[[Answer], None]) -> None:
+    def conclude(self, done: Callable[[Response], None]) -> None:
         """The body is complete: send it on, once a thread has decoded what would hold up the event loop."""
         if self._request is not None or not self._is_long():
             self._submit(done)
@@ -46,7 +46,7 @@ class Exchange(Arrival):
         decoding = asyncio.get_running_loop().run_in_executor(None, self._decode)
         decoding.add_done_callback(lambda _: None if self._over else self._submit(done))
 
-    def _submit(self, done: Callable[[Answer], None]) -> None:
+    def _submit(self, done: Callable[[Response], None]) -> None:
         """The body is complete: send the request to the members. `done` gets the answer, possibly at once."""
         try:
             if self._refusal is None:
@@ -67,21 +67,21 @@ class Exchange(Arrival):
                     self._forget_body()
                 self._submitted = perf_counter_ns()
                 options, age = self._request.options, self._submitted - self._started
-                if age > _NOTICEABLE_NS:
+                if age > _MIN_AGE_NS:
                     options = replace(options, age=age / 1e9)
                 if self._trace is not None:
                     options = replace(options, trace=self._trace)
                 self._inference.pipeline.submit(self._lease, options, self._finish)
                 return
-        except RefusedError as error:
+        except RequestError as error:
             self._refuse(error)
         except Exception:
-            _logger.exception("a request could not be submitted")
-            self._refuse(internal())
+            logger.exception("a request could not be submitted")
+            self._refuse(internal_error())
         self._done = done
         self._settle_refusal()
 
-    def _put(self, staged: StagedInputs, done: Callable[[Answer], None]) -> None:
+    def _put(self, staged: StagedInputs, done: Callable[[Response], None]) -> None:
         """A thread writes into the rows, which stay this request's until that is over."""
 
         def go_on(putting: asyncio.Future[None]) -> None:
@@ -91,19 +91,19 @@ class Exchange(Arrival):
                 self._give_up_lease()
                 return
             if error is not None:
-                if not isinstance(error, RefusedError):
-                    _logger.error("a request's inputs could not be written", exc_info=error)
-                    error = internal()
+                if not isinstance(error, RequestError):
+                    logger.error("a request's inputs could not be written", exc_info=error)
+                    error = internal_error()
                 self._refuse(error)
             self._submit(done)
 
         self._putting = True
         asyncio.get_running_loop().run_in_executor(None, staged.put).add_done_callback(go_on)
 
-    def cancel(self, reason: Reason = Reason.CANCELED) -> None:
+    def cancel(self, reason: FailureReason = FailureReason.CANCELED) -> None:
         """The client has disconnected or was too slow: free its rows. Does nothing once the answer is sent."""
         if not self._over:
-            self._end(_GONE)
+            self._end(_CLIENT_CLOSED_STATUS)
             self._forget_body()
             self._give_up_lease()
             self._inference.counters.failure(reason, self._started)
@@ -131,7 +131,7 @@ class Exchange(Arrival):
         else:
             self._deliver(inference.answer(request, template, outcome, lease), outcome, lease, finished)
 
-    def _deliver(self, answer: Answer | RefusedError, outcome: Outcome, lease: Lease, finished: int) -> None:
+    def _deliver(self, answer: Response | RequestError, outcome: Outcome, lease: Lease, finished: int) -> None:
         inference, counters, request = self._inference, self._inference.counters, self._request
         inference.pipeline.release(lease)
         if inference.queue.entries:
@@ -140,7 +140,7 @@ class Exchange(Arrival):
             return
         if outcome.missing:
             counters.lacked(outcome.missing)
-        if isinstance(answer, RefusedError):
+        if isinstance(answer, RequestError):
             self._refusal = answer.alone()
             self._settle_refusal()
             return
@@ -152,9 +152,9 @@ class Exchange(Arrival):
 
     def _settle_refusal(self) -> None:
         self._forget_body()
-        error = self._refusal or internal()
+        error = self._refusal or internal_error()
         self._inference.failed(error, self._started)
-        self._settle(refused(error))
+        self._settle(error_response(error))
 
     def _end(self, status: int) -> None:
         self._over = True
@@ -164,6 +164,6 @@ class Exchange(Arrival):
             self._client.end()
             self._client = None
 
-    def _settle(self, answer: Answer) -> None:
+    def _settle(self, answer: Response) -> None:
         self._end(answer.status)
         self._done(answer)

@@ -14,19 +14,19 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from ensemble_runtime.dispatch.port import CascadeStatus, CellStatus, Health, Pipeline
-from ensemble_runtime.gateway.clients import Client
-from ensemble_runtime.gateway.metrics import BOUNDS_SECONDS, Counters
+from ensemble_runtime.gateway.clients import ApiClient
+from ensemble_runtime.gateway.metrics import LATENCY_BOUNDS_SECONDS, RequestCounters
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
-_TICKS = os.sysconf("SC_CLK_TCK")
-_PAGE = os.sysconf("SC_PAGE_SIZE")
+_CLOCK_TICKS = os.sysconf("SC_CLK_TCK")
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 class EnsembleCollector(Collector):
     """Reads the counters and the pipeline's health at each scrape."""
 
-    def __init__(self, pipeline: Pipeline[Any], counters: Counters, clients: Collection[Client] = ()) -> None:
+    def __init__(self, pipeline: Pipeline[Any], counters: RequestCounters, clients: Collection[ApiClient] = ()) -> None:
         self._pipeline = pipeline
         self._counters = counters
         self._clients = clients
@@ -71,7 +71,7 @@ class EnsembleCollector(Collector):
             yield pending
 
     def _latency(self) -> Metric:
-        bounds = [*(repr(bound) for bound in BOUNDS_SECONDS), "+Inf"]
+        bounds = [*(repr(bound) for bound in LATENCY_BOUNDS_SECONDS), "+Inf"]
         histogram = HistogramMetricFamily(
             "ensemble_inference_request_seconds", "Latency of successful requests.", labels=list(self._model)
         )
@@ -188,7 +188,7 @@ class EnsembleCollector(Collector):
         for cell in health.cells:
             roles.setdefault(cell.pid, []).append(f"{cell.member}@{cell.device}")
         for pid, names in roles.items():
-            if usage := process_usage(pid):
+            if usage := read_process_usage(pid):
                 memory.add_metric([",".join(names), str(pid)], usage[0])
                 cpu.add_metric([",".join(names), str(pid)], usage[1])
         yield memory
@@ -211,20 +211,20 @@ class EnsembleCollector(Collector):
         return family
 
 
-def exposition(pipeline: Pipeline[Any], counters: Counters, clients: Collection[Client] = ()) -> bytes:
+def render_metrics(pipeline: Pipeline[Any], counters: RequestCounters, clients: Collection[ApiClient] = ()) -> bytes:
     """The page that Prometheus reads."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(EnsembleCollector(pipeline, counters, clients))
     return generate_latest(registry)
 
 
-def process_usage(pid: int) -> tuple[int, float] | None:
+def read_process_usage(pid: int) -> tuple[int, float] | None:
     """Resident bytes and CPU seconds of a process, from /proc (see proc(5)); None if it is gone."""
     folder = Path("/proc") / str(pid)
     try:
-        resident = int((folder / "statm").read_text().split()[1]) * _PAGE
+        resident = int((folder / "statm").read_text().split()[1]) * _PAGE_BYTES
         # The command, in parentheses, may hold anything; user and system time are the 12th and 13th fields after it.
         fields = (folder / "stat").read_text().rpartition(")")[2].split()
     except (OSError, IndexError, ValueError):
         return None
-    return resident, (int(fields[11]) + int(fields[12])) / _TICKS
+    return resident, (int(fields[11]) + int(fields[12])) / _CLOCK_TICKS

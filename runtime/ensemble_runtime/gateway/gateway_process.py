@@ -14,15 +14,15 @@ import uvloop
 from ensemble_runtime.config import Serving
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.port import Pipeline
-from ensemble_runtime.gateway.certificate import Certificate
-from ensemble_runtime.gateway.clients import Clients
+from ensemble_runtime.gateway.certificate import ServerCertificate
+from ensemble_runtime.gateway.clients import ApiKeyStore
 from ensemble_runtime.gateway.http.server import serve
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.shm.gateway_tables import SharedCounters
 from ensemble_runtime.supervise.listeners import Listeners
 
-_SWITCH_SECONDS = 1e-4
+_GIL_SWITCH_SECONDS = 1e-4
 """After which the event loop asks a thread for the interpreter, at each step of a request.
 
 It has to ask within the half millisecond after which numpy releases the lock for a moment, in a thread that reads long
@@ -30,7 +30,7 @@ JSON: that wakes the event loop, which comes too late each time, and begins to w
 """
 
 
-def check_files(serving: Serving) -> None:
+def validate_serving_files(serving: Serving) -> None:
     """Find out now that certificate or keys cannot be read, and not in a process that is started again and again.
 
     Raises:
@@ -38,9 +38,9 @@ def check_files(serving: Serving) -> None:
         ModuleNotFoundError: The packages for tracing are not installed.
     """
     if serving.tls is not None:
-        Certificate(serving.tls)
+        ServerCertificate(serving.tls)
     if serving.api_keys is not None:
-        Clients(serving.api_keys)
+        ApiKeyStore(serving.api_keys)
     if serving.tracing is not None:
         import_module("opentelemetry.exporter.otlp.proto.http")
 
@@ -65,14 +65,14 @@ def serve_until_stopped(arena: Arena, doorbells: Doorbells, listeners: Listeners
             from ensemble_runtime.dispatch.cascade import CascadePipeline  # here: most ensembles ask all their members
 
             pipeline = CascadePipeline(pipeline, loop, counts=SharedCounters(arena.gateway_tables.cascade, gateway))
-        await serve(pipeline, listeners, stop, leaving, arena.gateway_tables, gateway, loaded=_collect_no_more)
+        await serve(pipeline, listeners, stop, leaving, arena.gateway_tables, gateway, loaded=_freeze_gc)
 
-    sys.setswitchinterval(_SWITCH_SECONDS)
+    sys.setswitchinterval(_GIL_SWITCH_SECONDS)
     uvloop.run(main())
     return 0
 
 
-def _collect_no_more() -> None:
+def _freeze_gc() -> None:
     """Leave what is there to stay out of garbage collection: to go through it keeps every request waiting for 50 ms."""
     gc.collect()
     gc.freeze()

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from ensemble_runtime.gateway.queueing import RoomQueue, Waiting
+from ensemble_runtime.gateway.queueing import AdmissionQueue, QueuedRequest
 
 
-class Body(Waiting, Protocol):
+class BufferedRequest(QueuedRequest, Protocol):
     """A body that is on its way."""
 
     @property
@@ -18,30 +18,30 @@ class Body(Waiting, Protocol):
         """How many bytes have come for which there was no memory."""
 
 
-class Gathering:
+class BodyMemoryBudget:
     """What all bodies take together."""
 
     def __init__(self, most: int) -> None:
         """`most` is in bytes."""
         self._most = most
         self._taken = 0
-        self._first: Body | None = None
+        self._first: BufferedRequest | None = None
         """The one that goes on although the memory is full."""
-        self._queue = RoomQueue()
+        self._queue = AdmissionQueue()
 
-    def take(self, body: Body, size: int, *, small: bool = False) -> bool:
+    def take(self, body: BufferedRequest, size: int, *, small: bool = False) -> bool:
         """Take memory for so many bytes more, if there is some; a small body never waits for large ones."""
         if not small and self._taken + size > self._most and body is not self._first:
             return False
         self._taken += size
         return True
 
-    def wait(self, body: Body, until: int) -> None:
-        """Admit it once there is memory for what has come; else turn it away at `until`, as `RoomQueue` does."""
+    def wait(self, body: BufferedRequest, until: int) -> None:
+        """Admit it once there is memory for what has come; else turn it away at `until`, as `AdmissionQueue` does."""
         self._queue.enter(body, 0, until, lambda: self._find(body))
         self._queue.admit()
 
-    def free(self, body: Body, size: int) -> None:
+    def free(self, body: BufferedRequest, size: int) -> None:
         """A body is read, or needed no more."""
         self._taken -= size
         if self._first is body:
@@ -49,7 +49,7 @@ class Gathering:
         if self._queue.entries:
             self._queue.admit()
 
-    def _find(self, body: Body) -> int | None:
+    def _find(self, body: BufferedRequest) -> int | None:
         if self._first is None and self._taken + body.unkept > self._most:
             self._first = body
         return body.unkept if self.take(body, body.unkept) else None

@@ -12,12 +12,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.gateway.long_json import Numbers
+from ensemble_runtime.gateway.long_json import DeferredArray
 from ensemble_runtime.member_config import TEXT_BYTES
 from ensemble_runtime.wire_elements import encode_texts, round_to_bf16, validate_texts
 
 
-def from_json(data: object, datatype: Datatype, count: int, most_bytes: int = TEXT_BYTES) -> NDArray[Any]:
+def decode_tensor(data: object, datatype: Datatype, count: int, most_bytes: int = TEXT_BYTES) -> NDArray[Any]:
     """Convert the `data` of one tensor.
 
     Args:
@@ -32,18 +32,18 @@ def from_json(data: object, datatype: Datatype, count: int, most_bytes: int = TE
     Raises:
         ValueError: the message says what was expected.
     """
-    if isinstance(data, Numbers):
-        return data.convert(datatype.numpy, count, lambda values: _converted(values, datatype, most_bytes))
+    if isinstance(data, DeferredArray):
+        return data.convert(datatype.numpy, count, lambda values: _convert_values(values, datatype, most_bytes))
     values = _flatten(data)
     if len(values) != count:
         raise ValueError(f"expected {count} elements, as the shape says, got {len(values)}")
-    return _converted(values, datatype, most_bytes)
+    return _convert_values(values, datatype, most_bytes)
 
 
-def _converted(values: list[Any], datatype: Datatype, most_bytes: int) -> NDArray[Any]:
+def _convert_values(values: list[Any], datatype: Datatype, most_bytes: int) -> NDArray[Any]:
     _check_types(values, datatype)
     if datatype.fractions:
-        return _floats(values, datatype)
+        return _convert_floats(values, datatype)
     if datatype is Datatype.BYTES:
         return np.frombuffer(encode_texts(validate_texts([value.encode() for value in values], most_bytes)), np.uint8)
     if datatype is not Datatype.BOOL:
@@ -82,7 +82,7 @@ def _check_types(values: list[Any], datatype: Datatype) -> None:
         raise ValueError(f"expected {words} for {datatype}, found {listed}")
 
 
-def _floats(values: list[Any], datatype: Datatype) -> NDArray[Any]:
+def _convert_floats(values: list[Any], datatype: Datatype) -> NDArray[Any]:
     with np.errstate(over="raise"):
         try:
             # An array of Python's numbers makes NaN of None, as clients write a number that is missing.

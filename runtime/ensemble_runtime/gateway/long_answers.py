@@ -13,14 +13,14 @@ import orjson
 
 from ensemble_runtime.wire_elements import Array
 
-PIECE = 16_384
+CHUNK_ELEMENTS = 16_384
 """Numbers or texts that are written at once, in a millisecond or two."""
 
-_MARK = token_hex(16).encode()
+_ARRAY_PLACEHOLDER = token_hex(16).encode()
 """Marks the place of an array that is written apart; no client and no model can write it."""
 
 
-class LongArrays:
+class ChunkedArrayWriter:
     """Those of one answer."""
 
     def __init__(self) -> None:
@@ -35,26 +35,26 @@ class LongArrays:
             values: All of them, flat.
             readable: Makes of them what `orjson` can write.
         """
-        if values.size <= PIECE:
+        if values.size <= CHUNK_ELEMENTS:
             return readable(values)
         parts = []
-        for at in range(0, values.size, PIECE):
-            text = orjson.dumps(readable(values[at : at + PIECE]), option=orjson.OPT_SERIALIZE_NUMPY)
+        for at in range(0, values.size, CHUNK_ELEMENTS):
+            text = orjson.dumps(readable(values[at : at + CHUNK_ELEMENTS]), option=orjson.OPT_SERIALIZE_NUMPY)
             self.has_null |= b"null" in text
             parts.append(memoryview(b"%b%b" % (b"," if at else b"[", text[1:-1])))
         self._texts.append([*parts, memoryview(b"]")])
-        return orjson.Fragment(_MARK)
+        return orjson.Fragment(_ARRAY_PLACEHOLDER)
 
     def parts(self, document: bytes) -> Sequence[bytes | memoryview]:
         """The document in parts, with the arrays in their places."""
-        first, *others = document.split(_MARK)
+        first, *others = document.split(_ARRAY_PLACEHOLDER)
         found: list[bytes | memoryview] = [first]
         for text, after in zip(self._texts, others, strict=True):
             found += [*text, after]
         return found
 
 
-def joined(parts: Sequence[bytes | memoryview]) -> memoryview:
+def join_buffers(parts: Sequence[bytes | memoryview]) -> memoryview:
     """All of them in a row. Other threads run meanwhile, which `bytes` does not let them."""
     whole, at = np.empty(sum(map(len, parts)), np.uint8), 0
     for part in parts:

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from mmap import MAP_ANONYMOUS, MAP_PRIVATE, mmap
 
-LONG_BYTES = 1 << 20
+LARGE_BODY_BYTES = 1 << 20
 """Shorter ones are copied in no time."""
 
 
-class LongBody:
+class LargeBodyBuffer:
     """Grows up to a size that is known from the start; only what is filled takes memory."""
 
     __slots__ = ("_memory", "_size")
@@ -35,6 +35,6 @@ class LongBody:
         return memoryview(self._memory)[: self._size]
 
 
-def view_of(body: bytearray | LongBody) -> memoryview:
+def view_body(body: bytearray | LargeBodyBuffer) -> memoryview:
     """A body of any length."""
     return memoryview(body) if isinstance(body, bytearray) else body.view()

@@ -18,30 +18,30 @@ import numpy as np
 import orjson
 from numpy.typing import NDArray
 
-PIECE_BYTES = 65_536
+CHUNK_BYTES = 65_536
 """JSON up to this size is parsed at once, numbers of longer JSON in pieces of about this size."""
-_ELEMENT_BYTES = 65_536
+_MAX_ELEMENT_BYTES = 65_536
 """No number has more, with the brackets beside it."""
-_OVERLAP = 256
+_OVERLAP_BYTES = 256
 """A key may lie across the border of two pieces, with white space before its colon."""
-MOST_OTHER_BYTES = 1 << 20
+MAX_METADATA_BYTES = 1 << 20
 """Of a request's JSON without the numbers of its inputs."""
-MOST_ARRAYS = 1000
+MAX_ARRAYS = 1000
 """More than models have inputs."""
 
-_DATA = re.compile(rb'"data"\s*:\s*(?=\[)')
+_DATA_KEY = re.compile(rb'"data"\s*:\s*(?=\[)')
 """In valid JSON this is a key: within a string its quotes would be escaped."""
-_BEYOND = re.compile(rb'["{}]')
+_NON_NUMERIC = re.compile(rb'["{}]')
 """What no array of numbers has in it."""
-_MARK = f"numbers {token_hex(16)} "
+_PLACEHOLDER = f"numbers {token_hex(16)} "
 """Marks the place of an array that was set aside; no client can write it."""
-_AFTER = b" \t\r\n,"
-_BRACKETS = bytes.maketrans(b"[]", b"  ")
-_SOME_BRACKETS = re.compile(rb"[\[\]]+")
+_TRAILING_BYTES = b" \t\r\n,"
+_BRACKETS_TO_SPACES = bytes.maketrans(b"[]", b"  ")
+_BRACKET_RUN = re.compile(rb"[\[\]]+")
 _NOT_STRUCTURE = bytes(set(range(256)) - set(b"[],"))
 
 
-class Numbers:
+class DeferredArray:
     """The text of an array of numbers, flat or nested."""
 
     def __init__(self, text: memoryview) -> None:
@@ -59,11 +59,11 @@ class Numbers:
         Raises:
             ValueError: the message says what was expected.
         """
-        numbers, filled, nesting = np.empty(count, dtype), 0, _Nesting()
-        for piece in _pieces(self._text):
+        numbers, filled, nesting = np.empty(count, dtype), 0, _NestingValidator()
+        for piece in _split_at_commas(self._text):
             try:
                 # Python's own JSON has NaN; there are no strings here that could hold it.
-                values = orjson.loads(b"[%b]" % piece.translate(_BRACKETS).replace(b"NaN", b"null"))
+                values = orjson.loads(b"[%b]" % piece.translate(_BRACKETS_TO_SPACES).replace(b"NaN", b"null"))
             except orjson.JSONDecodeError:
                 raise ValueError("expected an array of elements, flat or nested") from None
             if filled + len(values) > count:
@@ -78,7 +78,7 @@ class Numbers:
         return numbers
 
 
-class _Nesting:
+class _NestingValidator:
     """Checks that arrays of one depth all have the same length, given only brackets and commas."""
 
     def __init__(self) -> None:
@@ -92,7 +92,7 @@ class _Nesting:
     def take(self, structure: bytes) -> None:
         """The structure of the next elements, which are at least one; most have no brackets beside them."""
         begin, brackets = self._at, 0
-        for found in _SOME_BRACKETS.finditer(structure):
+        for found in _BRACKET_RUN.finditer(structure):
             self._pass(begin + found.start() - brackets)
             self._take_one(found[0])
             brackets += len(found[0])
@@ -137,25 +137,25 @@ class _Nesting:
             raise ValueError("expected nested arrays of equal length")
 
 
-def commas(text: bytes | memoryview) -> int:
+def count_commas(text: bytes | memoryview) -> int:
     """How many there are, at a small part of what it takes to parse the numbers between them."""
     return int(np.count_nonzero(np.frombuffer(text, np.uint8) == ord(",")))
 
 
-def read(raw: bytes | bytearray | memoryview) -> Any:
-    """Parse JSON; in long JSON arrays under the key `data` become `Numbers`.
+def load_json(raw: bytes | bytearray | memoryview) -> Any:
+    """Parse JSON; in long JSON arrays under the key `data` become `DeferredArray`.
 
     Raises:
         orjson.JSONDecodeError: it is not valid.
         ValueError: too much of it is not numbers.
     """
-    if len(raw) <= PIECE_BYTES:
-        return _parsed(raw)
-    parts, arrays = _set_aside(memoryview(raw))
-    return _restored(_parsed(b"".join(parts)), arrays)
+    if len(raw) <= CHUNK_BYTES:
+        return _loads(raw)
+    parts, arrays = _extract_arrays(memoryview(raw))
+    return _restore_arrays(_loads(b"".join(parts)), arrays)
 
 
-def _parsed(text: bytes | bytearray | memoryview) -> Any:
+def _loads(text: bytes | bytearray | memoryview) -> Any:
     """Short JSON; NaN is a number in it, as Python's own and many clients' libraries write it."""
     try:
         return orjson.loads(text)
@@ -166,74 +166,74 @@ def _parsed(text: bytes | bytearray | memoryview) -> Any:
         raise
 
 
-def _set_aside(view: memoryview) -> tuple[list[bytes | memoryview], list[Numbers]]:
+def _extract_arrays(view: memoryview) -> tuple[list[bytes | memoryview], list[DeferredArray]]:
     """The JSON in parts, with marks in the place of arrays of numbers, and these."""
     parts: list[bytes | memoryview] = []
-    arrays: list[Numbers] = []
+    arrays: list[DeferredArray] = []
     kept = at = others = 0
     while True:
-        if others + min(at, len(view)) - kept > MOST_OTHER_BYTES:
+        if others + min(at, len(view)) - kept > MAX_METADATA_BYTES:
             raise ValueError(
-                f"more than {MOST_OTHER_BYTES} bytes of it are not the numbers of an input; send long texts as binary "
+                f"more than {MAX_METADATA_BYTES} bytes of it are not the numbers of an input; send long texts as binary "
                 "tensors, or in several requests"
             )
-        if len(arrays) > MOST_ARRAYS:
-            raise ValueError(f"expected the numbers of {MOST_ARRAYS} inputs at the most")
+        if len(arrays) > MAX_ARRAYS:
+            raise ValueError(f"expected the numbers of {MAX_ARRAYS} inputs at the most")
         if at >= len(view):
             return [*parts, view[kept:]], arrays
-        found = _DATA.search(view, at, at + PIECE_BYTES + _OVERLAP)
+        found = _DATA_KEY.search(view, at, at + CHUNK_BYTES + _OVERLAP_BYTES)
         if found is None:
-            at += PIECE_BYTES
+            at += CHUNK_BYTES
             continue
         begin = found.end()
-        end = _end(view, begin)
+        end = _find_array_end(view, begin)
         at = max(begin, end)
         if end > begin:
-            parts += [view[kept:begin], orjson.dumps(f"{_MARK}{len(arrays)}")]
+            parts += [view[kept:begin], orjson.dumps(f"{_PLACEHOLDER}{len(arrays)}")]
             others += len(parts[-2]) + len(parts[-1])
-            arrays.append(Numbers(view[begin:end]))
+            arrays.append(DeferredArray(view[begin:end]))
             kept = end
 
 
-def _end(view: memoryview, begin: int) -> int:
+def _find_array_end(view: memoryview, begin: int) -> int:
     """Where an array of numbers ends that begins here; `begin` if it is none."""
     at = begin
-    while at < len(view) and (found := _BEYOND.search(view, at, at + PIECE_BYTES)) is None:
-        at += PIECE_BYTES
+    while at < len(view) and (found := _NON_NUMERIC.search(view, at, at + CHUNK_BYTES)) is None:
+        at += CHUNK_BYTES
     stop = found.start() if at < len(view) and found else len(view)
-    tail = bytes(view[max(begin, stop - 4096) : stop]).rstrip(_AFTER)
+    tail = bytes(view[max(begin, stop - 4096) : stop]).rstrip(_TRAILING_BYTES)
     end = stop - (min(stop - begin, 4096) - len(tail))
-    pieces = (bytes(view[at : min(at + PIECE_BYTES, end)]) for at in range(begin, end, PIECE_BYTES))
+    pieces = (bytes(view[at : min(at + CHUNK_BYTES, end)]) for at in range(begin, end, CHUNK_BYTES))
     whole = tail.endswith(b"]") and sum(piece.count(b"[") - piece.count(b"]") for piece in pieces) == 0
     return end if whole else begin
 
 
-def _restored(document: Any, arrays: list[Numbers]) -> Any:
+def _restore_arrays(document: Any, arrays: list[DeferredArray]) -> Any:
     """The document with the arrays in their places; one level after the other, as nested as JSON may be."""
     waiting = [document]
     while waiting:
         node = waiting.pop()
         for key, value in node.items() if isinstance(node, dict) else enumerate(node) if isinstance(node, list) else ():
-            if isinstance(value, str) and value.startswith(_MARK):
-                node[key] = arrays[int(value.removeprefix(_MARK))]
+            if isinstance(value, str) and value.startswith(_PLACEHOLDER):
+                node[key] = arrays[int(value.removeprefix(_PLACEHOLDER))]
             elif isinstance(value, (dict, list)):
                 waiting.append(value)
     return document
 
 
-def _pieces(text: memoryview) -> Iterator[bytes]:
-    """The text cut at commas into pieces of about `PIECE_BYTES`."""
+def _split_at_commas(text: memoryview) -> Iterator[bytes]:
+    """The text cut at commas into pieces of about `CHUNK_BYTES`."""
     at = 0
     while at < len(text):
-        end = at + PIECE_BYTES
+        end = at + CHUNK_BYTES
         while end < len(text):
-            window = bytes(text[end : end + PIECE_BYTES])
+            window = bytes(text[end : end + CHUNK_BYTES])
             comma = window.find(b",")
             if comma >= 0:
                 end += comma
                 break
             end += len(window)
-            if end < len(text) and end - at > _ELEMENT_BYTES:
+            if end < len(text) and end - at > _MAX_ELEMENT_BYTES:
                 raise ValueError("expected an array of elements, flat or nested, none of them as long as this")
         yield bytes(text[at:end])
         at = end + 1

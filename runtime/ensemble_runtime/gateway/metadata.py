@@ -10,11 +10,11 @@ import orjson
 from ensemble_runtime.combination import members_per_row
 from ensemble_runtime.config import DeviceKind, RuntimeConfig, TensorSpec
 from ensemble_runtime.dispatch.port import Health
-from ensemble_runtime.gateway.metrics import Counters
+from ensemble_runtime.gateway.metrics import RequestCounters
 
 EXTENSIONS = ("binary_tensor_data", "classification", "model_configuration", "model_repository", "statistics")
 
-_KINDS = {DeviceKind.GPU: "KIND_GPU", DeviceKind.CPU: "KIND_CPU", DeviceKind.SIMULATED: "KIND_CPU"}
+_INSTANCE_KINDS = {DeviceKind.GPU: "KIND_GPU", DeviceKind.CPU: "KIND_CPU", DeviceKind.SIMULATED: "KIND_CPU"}
 
 
 def server_metadata(config: RuntimeConfig) -> dict[str, Any]:
@@ -29,12 +29,12 @@ def model_metadata(config: RuntimeConfig) -> dict[str, Any]:
         "name": config.name,
         "versions": [config.version],
         "platform": "ensemble",
-        "inputs": [_tensor(spec) for spec in config.inputs],
-        "outputs": [_tensor(spec) for spec in config.outputs],
+        "inputs": [_tensor_metadata(spec) for spec in config.inputs],
+        "outputs": [_tensor_metadata(spec) for spec in config.outputs],
     }
 
 
-def devices(config: RuntimeConfig) -> list[dict[str, Any]]:
+def device_list(config: RuntimeConfig) -> list[dict[str, Any]]:
     """The devices that this runtime has, with what was found for slots; cores are empty where it shares them."""
     return [
         {
@@ -51,7 +51,7 @@ def devices(config: RuntimeConfig) -> list[dict[str, Any]]:
 
 def model_config(config: RuntimeConfig, max_rows: int) -> dict[str, Any]:
     """`GET /v2/models/{name}/config`, in the words of Triton's model configuration; dims are without the batch."""
-    kinds = {device.name: _KINDS[device.kind] for device in config.devices}
+    kinds = {device.name: _INSTANCE_KINDS[device.kind] for device in config.devices}
     kinds |= {remote.name: "KIND_MODEL" for remote in config.remotes}
     cells = dict.fromkeys((cell.member, cell.device) for cell in config.cells)
     facts = {
@@ -61,7 +61,7 @@ def model_config(config: RuntimeConfig, max_rows: int) -> dict[str, Any]:
     } | {f"max_length.{spec.name}": str(spec.max_length) for spec in config.inputs if not spec.fixed}
     facts |= {f"max_bytes.{spec.name}": str(spec.itemsize) for spec in config.inputs if spec.text}
     facts |= {f"examples.{spec.name}": orjson.dumps(spec.examples).decode() for spec in config.inputs if spec.examples}
-    facts |= {f"classes.{spec.name}": class_names(spec) for spec in config.outputs if spec.classes}
+    facts |= {f"classes.{spec.name}": encode_class_names(spec) for spec in config.outputs if spec.classes}
     if config.predicted_rows_per_second is not None:  # the plan's promise, for those who measure
         facts["predicted_rows_per_second"] = f"{config.predicted_rows_per_second:.9g}"
     if (cascade := config.combination.cascade) is not None and cascade.reached:
@@ -87,7 +87,7 @@ def repository_index(config: RuntimeConfig, health: Health, only_ready: bool) ->
     return [{"name": config.name, "version": config.version, "state": state, "reason": health.reason}]
 
 
-def statistics(config: RuntimeConfig, counters: Counters, health: Health) -> dict[str, Any]:
+def model_statistics(config: RuntimeConfig, counters: RequestCounters, health: Health) -> dict[str, Any]:
     """`GET /v2/models/stats`, in Triton's shape.
 
     Of the ensemble, an execution is a request; `compute_input` is the body's way into the arena, `compute_infer` the
@@ -140,12 +140,12 @@ def statistics(config: RuntimeConfig, counters: Counters, health: Health) -> dic
     return {"model_stats": [ensemble]}
 
 
-def class_names(spec: TensorSpec) -> str:
+def encode_class_names(spec: TensorSpec) -> str:
     """The classes of an output as JSON in a string: parameters of the protocol hold no lists."""
     return orjson.dumps(spec.classes).decode()
 
 
-def _tensor(spec: TensorSpec) -> dict[str, Any]:
+def _tensor_metadata(spec: TensorSpec) -> dict[str, Any]:
     return {"name": spec.name, "datatype": spec.datatype.value, "shape": [-1, *spec.shape]}
 
 

@@ -6,24 +6,24 @@ from bisect import bisect_left
 from collections.abc import Iterable
 from time import perf_counter_ns, time
 
-from ensemble_runtime.gateway.refusal import Reason
+from ensemble_runtime.gateway.refusal import FailureReason
 from ensemble_runtime.shm.gateway_tables import REQUEST_WORDS, SharedCounters
 
-BOUNDS_SECONDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
+LATENCY_BOUNDS_SECONDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
 """Upper bounds of the latency histogram's buckets, all but the last, which has none."""
 
-_BOUNDS_NS = tuple(round(bound * 1e9) for bound in BOUNDS_SECONDS)
+_BOUNDS_NS = tuple(round(bound * 1e9) for bound in LATENCY_BOUNDS_SECONDS)
 
 # Where things are counted: successful requests by their time, from `_BUCKETS` on, failures by their reason, and the
 # requests that a member was missing from.
 _ROWS, _PARTIAL, _RECEIVE, _PIPELINE, _ENCODE, _FAILED_NS, _LAST, _COMBINATION, _BUCKETS = range(9)
-_FAILED = _BUCKETS + len(BOUNDS_SECONDS) + 1
-_REASONS = {reason: _FAILED + place for place, reason in enumerate(Reason)}
+_FAILED = _BUCKETS + len(LATENCY_BOUNDS_SECONDS) + 1
+_REASONS = {reason: _FAILED + place for place, reason in enumerate(FailureReason)}
 _MISSING = REQUEST_WORDS
-assert _FAILED + len(Reason) <= _MISSING
+assert _FAILED + len(FailureReason) <= _MISSING
 
 
-class Counters:
+class RequestCounters:
     """Requests since the runtime started, at all of its gateways. Durations are in nanoseconds."""
 
     __slots__ = ("_own", "_places", "_tally", "_total")
@@ -49,7 +49,7 @@ class Counters:
         """One of those has an answer without all members."""
         self._own[_PARTIAL] += 1
 
-    def failure(self, reason: Reason, started: int) -> None:
+    def failure(self, reason: FailureReason, started: int) -> None:
         """Count a request that ends now without a prediction."""
         now, own = perf_counter_ns(), self._own
         own[_REASONS[reason]] += 1
@@ -78,7 +78,7 @@ class Counters:
 
     @property
     def buckets(self) -> list[int]:
-        """Them by their time; bounds as in `BOUNDS_SECONDS`."""
+        """Them by their time; bounds as in `LATENCY_BOUNDS_SECONDS`."""
         return [self._total(place) for place in range(_BUCKETS, _FAILED)]
 
     @property
@@ -102,7 +102,7 @@ class Counters:
         return self.receive_ns + self.pipeline_ns + self.encode_ns
 
     @property
-    def failed(self) -> dict[Reason, int]:
+    def failed(self) -> dict[FailureReason, int]:
         """Requests without a prediction, by reason."""
         return {reason: self._total(place) for reason, place in _REASONS.items()}
 

@@ -9,7 +9,7 @@ from ensemble_runtime.config import Datatype, RuntimeConfig, TensorSpec
 
 Document = dict[str, Any]
 
-_PLACES: dict[str, tuple[str, str]] = {
+_GET_ENDPOINTS: dict[str, tuple[str, str]] = {
     "/v2": ("Server", "name, version and extensions of the server"),
     "/v2/health/live": ("Health", "whether the server runs"),
     "/v2/health/ready": ("Health", "whether every member can answer"),
@@ -20,18 +20,18 @@ _PLACES: dict[str, tuple[str, str]] = {
     "/v2/models/{model}/stats": ("Ensemble", "statistics in Triton's format"),
     "/v2/ensemble/devices": ("Ensemble", "the devices that members run on"),
 }
-_EXAMPLE_VALUES = 64
+_MAX_EXAMPLE_VALUES = 64
 """Most of a request that is shown."""
 
 
-def openapi(config: RuntimeConfig) -> Document:
+def openapi_document(config: RuntimeConfig) -> Document:
     """The document, in OpenAPI 3.1, with this ensemble's tensors."""
     paths: Document = {
         path.format(model=config.name): {"get": _operation(tag, f"Tells {summary}.")}
-        for path, (tag, summary) in _PLACES.items()
+        for path, (tag, summary) in _GET_ENDPOINTS.items()
     }
-    infer = _operation("Inference", "Predicts some rows.") | {"requestBody": _body(config)}
-    infer["responses"]["200"] = _answer("The prediction.", {"$ref": "#/components/schemas/Answer"})
+    infer = _operation("Inference", "Predicts some rows.") | {"requestBody": _request_body(config)}
+    infer["responses"]["200"] = _response_object("The prediction.", {"$ref": "#/components/schemas/Answer"})
     paths[f"/v2/models/{config.name}/infer"] = {"post": infer}
     document: Document = {
         "openapi": "3.1.0",
@@ -46,24 +46,28 @@ def openapi(config: RuntimeConfig) -> Document:
 
 
 def _operation(tag: str, summary: str) -> Document:
-    refusal = _answer("What is wrong.", {"$ref": "#/components/schemas/Error"})
-    return {"tags": [tag], "summary": summary, "responses": {"200": _answer("The answer.", {}), "default": refusal}}
+    refusal = _response_object("What is wrong.", {"$ref": "#/components/schemas/Error"})
+    return {
+        "tags": [tag],
+        "summary": summary,
+        "responses": {"200": _response_object("The answer.", {}), "default": refusal},
+    }
 
 
-def _answer(description: str, schema: Document) -> Document:
+def _response_object(description: str, schema: Document) -> Document:
     return {"description": description, "content": {"application/json": {"schema": schema}}}
 
 
-def _body(config: RuntimeConfig) -> Document:
+def _request_body(config: RuntimeConfig) -> Document:
     content: Document = {"schema": {"$ref": "#/components/schemas/Request"}}
     rows = [(spec, [1, *(1 if size == -1 else size for size in spec.shape)]) for spec in config.inputs]
-    if all(_count(shape) <= _EXAMPLE_VALUES for _, shape in rows):
+    if all(_count(shape) <= _MAX_EXAMPLE_VALUES for _, shape in rows):
         zeros = [
             {
                 "name": spec.name,
                 "datatype": spec.datatype.value,
                 "shape": shape,
-                "data": _example(spec, _count(shape)),
+                "data": _example_data(spec, _count(shape)),
             }
             for spec, shape in rows
         ]
@@ -71,7 +75,7 @@ def _body(config: RuntimeConfig) -> Document:
     return {"required": True, "content": {"application/json": content}}
 
 
-def _example(spec: TensorSpec, count: int) -> list[Any]:
+def _example_data(spec: TensorSpec, count: int) -> list[Any]:
     return spec.texts(count) if spec.text else [False if spec.datatype is Datatype.BOOL else 0] * count
 
 
@@ -84,7 +88,11 @@ def _count(shape: list[int]) -> int:
 
 def _schemas(config: RuntimeConfig) -> Document:
     parameters = {"type": "object", "description": "See docs/requests.md."}
-    inputs = {"type": "array", "minItems": len(config.inputs), "items": {"oneOf": [_tensor(i) for i in config.inputs]}}
+    inputs = {
+        "type": "array",
+        "minItems": len(config.inputs),
+        "items": {"oneOf": [_tensor_schema(i) for i in config.inputs]},
+    }
     chosen = {
         "type": "object",
         "required": ["name"],
@@ -109,21 +117,24 @@ def _schemas(config: RuntimeConfig) -> Document:
                 "model_version": {"type": "string"},
                 "id": {"type": "string"},
                 "parameters": parameters,
-                "outputs": {"type": "array", "items": {"anyOf": [*(_tensor(o) for o in config.outputs), _other()]}},
+                "outputs": {
+                    "type": "array",
+                    "items": {"anyOf": [*(_tensor_schema(o) for o in config.outputs), _extra_output_schema()]},
+                },
             },
         },
         "Error": {"type": "object", "required": ["error"], "properties": {"error": {"type": "string"}}},
     }
 
 
-def _tensor(spec: TensorSpec) -> Document:
+def _tensor_schema(spec: TensorSpec) -> Document:
     sizes = [
         {"type": "integer", "minimum": 1},
         *({"const": s} if s > 0 else {"maximum": spec.max_length} for s in spec.shape),
     ]
     whole = "number" if spec.datatype.fractions else "integer"
     kind = {Datatype.BOOL: "boolean", Datatype.BYTES: "string"}.get(spec.datatype, whole)
-    return _described(
+    return _tensor_object(
         {"const": spec.name},
         {"const": spec.datatype.value},
         {"type": "array", "prefixItems": sizes, "minItems": len(sizes), "maxItems": len(sizes)},
@@ -131,11 +142,11 @@ def _tensor(spec: TensorSpec) -> Document:
     )
 
 
-def _other() -> Document:
+def _extra_output_schema() -> Document:
     """Outputs that are asked for: of single members, signals of disagreement, classes."""
-    return _described({"type": "string"}, {"type": "string"}, {"type": "array"}, {"type": "array"})
+    return _tensor_object({"type": "string"}, {"type": "string"}, {"type": "array"}, {"type": "array"})
 
 
-def _described(name: Document, datatype: Document, shape: Document, data: Document) -> Document:
+def _tensor_object(name: Document, datatype: Document, shape: Document, data: Document) -> Document:
     properties = {"name": name, "datatype": datatype, "shape": shape, "data": data}
     return {"type": "object", "required": ["name", "datatype", "shape", "data"], "properties": properties}

@@ -7,7 +7,7 @@ from typing import Generic, TypeVar
 V = TypeVar("V")
 
 
-class Memo(Generic[V]):
+class ParseCache(Generic[V]):
     """Values by the exact bytes they were made from; beyond its bounds it forgets the oldest.
 
     Clients on keep-alive connections repeat their heads, and often their JSON headers, to the byte: looking them up

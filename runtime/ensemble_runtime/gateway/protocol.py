@@ -15,12 +15,12 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import Rule, RuntimeConfig, TensorSpec
 from ensemble_runtime.dispatch.port import RequestOptions
-from ensemble_runtime.gateway.json_tensors import from_json
-from ensemble_runtime.gateway.long_json import MOST_OTHER_BYTES
-from ensemble_runtime.gateway.misspelt import misspelt
-from ensemble_runtime.gateway.refusal import invalid, too_large
+from ensemble_runtime.gateway.json_tensors import decode_tensor
+from ensemble_runtime.gateway.long_json import MAX_METADATA_BYTES
+from ensemble_runtime.gateway.misspelt import suggest_parameters
+from ensemble_runtime.gateway.refusal import bad_request, payload_too_large
 from ensemble_runtime.gateway.request_json import read_json
-from ensemble_runtime.gateway.shared_regions import Place
+from ensemble_runtime.gateway.shared_regions import RegionSlice
 from ensemble_runtime.wire_elements import ENCODED_TYPES, encoded_size_bounds
 
 SIGNALS = ("variance", "predictive_entropy", "mutual_information", "vote_margin")
@@ -30,7 +30,7 @@ _HOUR_US = 3_600_000_000
 
 
 @dataclass(frozen=True, slots=True)
-class OutputChoice:
+class RequestedOutput:
     """One tensor of the answer: a combined output, a member's own, or a signal of disagreement."""
 
     name: str
@@ -41,7 +41,7 @@ class OutputChoice:
     signal: str | None = None
     classes: bool = False
     """Whether the names of its classes are told."""
-    place: Place | None = None
+    place: RegionSlice | None = None
     """Where in shared memory it goes, rather than into the answer."""
     highest: int = 0
     """So many of each row's values are told as classes, by Triton's extension; 0: all of them as numbers."""
@@ -62,10 +62,10 @@ class InferRequest:
     binary_bytes: int
     """How many bytes follow the JSON."""
     options: RequestOptions
-    outputs: tuple[OutputChoice, ...]
+    outputs: tuple[RequestedOutput, ...]
     hint: str | None = None
     """Hints for the client, e.g. about a misspelled parameter."""
-    places: tuple[tuple[int, Place], ...] = ()
+    places: tuple[tuple[int, RegionSlice], ...] = ()
     """Inputs that are in shared memory."""
     coded: tuple[tuple[int, int], ...] = ()
     """Inputs whose bytes are not as the arena has them, and how many these are."""
@@ -75,7 +75,7 @@ class InferRequest:
     def check_size(self, rest: int) -> None:
         """Refuse a body with another number of bytes behind the JSON than its inputs take."""
         if rest != self.binary_bytes:
-            raise invalid(
+            raise bad_request(
                 f"the inputs' binary_data_size add up to {self.binary_bytes} bytes, but {rest} follow the JSON; "
                 "check Inference-Header-Content-Length and Content-Length"
             )
@@ -103,8 +103,8 @@ class RequestParser:
 
     def check_commas(self, found: int) -> None:
         """Refuse long JSON that has more of them than any request, before all of it is there."""
-        if found > self._most_numbers + MOST_OTHER_BYTES:
-            raise invalid(
+        if found > self._most_numbers + MAX_METADATA_BYTES:
+            raise bad_request(
                 f"inputs: more than the {self._most_numbers} numbers that {self._max_rows} rows have; a request may "
                 "have so many, send several requests"
             )
@@ -115,11 +115,11 @@ class RequestParser:
         Raises:
             RefusedError: 400 with the field, what was expected and what to do.
         """
-        document = _object(read_json(raw), "the request")
-        parameters = _parameters(document, "parameters")
+        document = _require_object(read_json(raw), "the request")
+        parameters = _get_parameters(document, "parameters")
         request_id = document.get("id")
         if request_id is not None and not isinstance(request_id, str):
-            raise invalid(f"id: expected a string, got {_kind(request_id)}")
+            raise bad_request(f"id: expected a string, got {_describe_type(request_id)}")
         request = self._parse_inputs(document)
         outputs = self._parse_outputs(document, parameters)
         options = self._parse_options(parameters)
@@ -127,7 +127,7 @@ class RequestParser:
             options = replace(options, disagreement=True)
         if any(choice.member for choice in outputs):
             options = replace(options, individually=True)
-        hint = misspelt(parameters, document.get("outputs") or ())
+        hint = suggest_parameters(parameters, document.get("outputs") or ())
         return replace(request, id=request_id, options=options, outputs=outputs, hint=hint)
 
     def parse_raw(self, size: int) -> InferRequest:
@@ -137,15 +137,15 @@ class RequestParser:
             RefusedError: 400 if the ensemble or the size does not allow it.
         """
         if len(self._specs) != 1:
-            raise invalid(
+            raise bad_request(
                 f"Inference-Header-Content-Length: 0 needs a model with one input, this has {len(self._specs)}"
             )
         spec = self._specs[0]
-        outputs = tuple(OutputChoice(name, True, i) for name, i in self._outputs.items())
+        outputs = tuple(RequestedOutput(name, True, i) for name, i in self._outputs.items())
         coded = ((0, size),) if spec.datatype in self.coded else ()
         if spec.text:
             if not all(dim in (1, -1) for dim in spec.shape):
-                raise invalid("Inference-Header-Content-Length: 0 needs an input of one text a row")
+                raise bad_request("Inference-Header-Content-Length: 0 needs an input of one text a row")
             shape = (1,) * len(spec.shape)
             return InferRequest(
                 None, 1, (shape,), (), (0,), size, RequestOptions(), outputs, coded=coded, lone_text=True
@@ -154,7 +154,7 @@ class RequestParser:
         variable = spec.shape.count(-1)
         length, rest = divmod(size, known)
         if variable > 1 or rest or (variable == 0 and length != 1) or not 1 <= length <= spec.max_length:
-            raise invalid(
+            raise bad_request(
                 f"the body has {size} bytes; expected one row of input '{spec.name}', shape {list(spec.shape)} "
                 f"{spec.datatype}, with at most one variable dimension of 1 to {spec.max_length}"
             )
@@ -164,27 +164,27 @@ class RequestParser:
     def _parse_inputs(self, document: dict[str, Any]) -> InferRequest:
         tensors = document.get("inputs")
         if not isinstance(tensors, list):
-            raise invalid(f"inputs: expected an array of tensors, got {_kind(tensors)}")
+            raise bad_request(f"inputs: expected an array of tensors, got {_describe_type(tensors)}")
         rows = 0
         shapes: dict[int, tuple[int, ...]] = {}
         arrays: list[tuple[int, NDArray[Any]]] = []
-        places: list[tuple[int, Place]] = []
+        places: list[tuple[int, RegionSlice]] = []
         binary: list[int] = []
         coded: list[tuple[int, int]] = []
         binary_bytes = 0
         for position, item in enumerate(tensors):
             where = f"inputs[{position}]"
-            tensor = _object(item, where)
-            index = _known(tensor.get("name"), self._inputs, f"{where}.name")
+            tensor = _require_object(item, where)
+            index = _lookup_name(tensor.get("name"), self._inputs, f"{where}.name")
             if index in shapes:
-                raise invalid(f"{where}.name: input '{tensor['name']}' is given twice")
+                raise bad_request(f"{where}.name: input '{tensor['name']}' is given twice")
             spec = self._specs[index]
             shape = self._shape(tensor, spec, where)
             if shapes and shape[0] != rows:
-                raise invalid(f"{where}.shape: expected {rows} rows as in the inputs before, got {shape[0]}")
+                raise bad_request(f"{where}.shape: expected {rows} rows as in the inputs before, got {shape[0]}")
             rows, shapes[index] = shape[0], shape[1:]
-            parameters = _parameters(tensor, f"{where}.parameters")
-            if (place := _place(parameters, f"{where}.parameters")) is not None:
+            parameters = _get_parameters(tensor, f"{where}.parameters")
+            if (place := _parse_region_slice(parameters, f"{where}.parameters")) is not None:
                 size = self._binary_size(place.size, spec, shape, tensor, where, "shared_memory_byte_size")
                 places.append((index, place))
             elif (stated := parameters.get("binary_data_size")) is not None:
@@ -192,15 +192,15 @@ class RequestParser:
                 binary.append(index)
                 binary_bytes += size
             else:
-                arrays.append((index, _array(tensor, spec, prod(shape), where)))
+                arrays.append((index, _parse_data(tensor, spec, prod(shape), where)))
                 size = arrays[-1][1].nbytes if spec.text else 0
             if size and spec.datatype in self.coded:
                 coded.append((index, size))
         if missing := [name for name, index in self._inputs.items() if index not in shapes]:
-            raise invalid(f"inputs: missing {', '.join(missing)}")
+            raise bad_request(f"inputs: missing {', '.join(missing)}")
         ordered = tuple(shapes[i] for i in range(len(self._specs)))
         if sum(place.size for _, place in places) > self._most_bytes:
-            raise too_large(self._most_bytes)
+            raise payload_too_large(self._most_bytes)
         found = InferRequest(None, rows, ordered, tuple(arrays), tuple(binary), binary_bytes, RequestOptions(), ())
         return replace(found, places=tuple(places), coded=tuple(coded)) if places or coded else found
 
@@ -215,172 +215,182 @@ class RequestParser:
         )
         if type(size) is not int or not least <= size <= most:
             expected = f"{least} bytes" if least == most else f"{least} to {most} bytes, lengths included,"
-            raise invalid(
+            raise bad_request(
                 f"{where}.parameters.{name}: expected {expected} for shape {list(shape)} {spec.datatype}, "
-                f"got {_show(size)}" + (f"; `maxBytes` in the manifest is {spec.itemsize}" if spec.text else "")
+                f"got {_format_value(size)}" + (f"; `maxBytes` in the manifest is {spec.itemsize}" if spec.text else "")
             )
         if "data" in tensor:
-            raise invalid(f"{where}: expected either `data` or `parameters.{name}`, got both")
+            raise bad_request(f"{where}: expected either `data` or `parameters.{name}`, got both")
         return size
 
     def _shape(self, tensor: dict[str, Any], spec: TensorSpec, where: str) -> tuple[int, ...]:
         if (datatype := tensor.get("datatype")) != spec.datatype.value:
-            raise invalid(f"{where}.datatype: expected {spec.datatype} for input '{spec.name}', got {_show(datatype)}")
+            raise bad_request(
+                f"{where}.datatype: expected {spec.datatype} for input '{spec.name}', got {_format_value(datatype)}"
+            )
         shape = tensor.get("shape")
         if not isinstance(shape, list) or any(type(dim) is not int or dim < 1 for dim in shape):
-            raise invalid(f"{where}.shape: expected an array of positive integers, the batch first, got {_show(shape)}")
+            raise bad_request(
+                f"{where}.shape: expected an array of positive integers, the batch first, got {_format_value(shape)}"
+            )
         if len(shape) != len(spec.shape) + 1 or any(
             got > spec.max_length if dim == -1 else got != dim for got, dim in zip(shape[1:], spec.shape, strict=True)
         ):
             expected = ", ".join(["batch", *(f"1..{spec.max_length}" if dim == -1 else str(dim) for dim in spec.shape)])
             bound = "" if spec.fixed else "; `maxLength` in the manifest is the upper bound"
-            raise invalid(f"{where}.shape: expected [{expected}] for input '{spec.name}', got {_show(shape)}{bound}")
+            raise bad_request(
+                f"{where}.shape: expected [{expected}] for input '{spec.name}', got {_format_value(shape)}{bound}"
+            )
         if shape[0] > self._max_rows:
-            raise invalid(
+            raise bad_request(
                 f"{where}.shape: at most {self._max_rows} rows a request, got {shape[0]}; send several requests"
             )
         return tuple(shape)
 
-    def _parse_outputs(self, document: dict[str, Any], parameters: dict[str, Any]) -> tuple[OutputChoice, ...]:
-        all_binary = _flag(parameters, "binary_data_output")
+    def _parse_outputs(self, document: dict[str, Any], parameters: dict[str, Any]) -> tuple[RequestedOutput, ...]:
+        all_binary = _get_flag(parameters, "binary_data_output")
         asked = document.get("outputs")
         if asked is not None and not isinstance(asked, list):
-            raise invalid(f"outputs: expected an array of outputs, got {_kind(asked)}")
+            raise bad_request(f"outputs: expected an array of outputs, got {_describe_type(asked)}")
         if asked and len(asked) > (most := len(self._outputs) * (1 + len(self._members)) + len(SIGNALS)):
-            raise invalid(f"outputs: there are {most} at most, members' own included, got {len(asked)}")
+            raise bad_request(f"outputs: there are {most} at most, members' own included, got {len(asked)}")
         if asked:
             choices = [self._output(item, all_binary, f"outputs[{i}]") for i, item in enumerate(asked)]
         else:
-            choices = [OutputChoice(name, all_binary, i) for name, i in self._outputs.items()]
-        if _flag(parameters, "return_members"):
+            choices = [RequestedOutput(name, all_binary, i) for name, i in self._outputs.items()]
+        if _get_flag(parameters, "return_members"):
             combined = [choice for choice in choices if choice.member is None and choice.signal is None]
             choices += [
                 replace(choice, name=f"{choice.name}@{member}", member=member, place=None)
                 for choice in combined
                 for member in self._members
             ]
-        if _flag(parameters, "disagreement"):
-            choices += [OutputChoice(f"disagreement.{signal}", all_binary, signal=signal) for signal in SIGNALS]
-        if self._classes and _flag(parameters, "classes"):
+        if _get_flag(parameters, "disagreement"):
+            choices += [RequestedOutput(f"disagreement.{signal}", all_binary, signal=signal) for signal in SIGNALS]
+        if self._classes and _get_flag(parameters, "classes"):
             choices = [replace(c, classes=c.signal is None and c.index in self._classes) for c in choices]
         return tuple({choice.name: choice for choice in choices}.values())
 
-    def _output(self, item: object, all_binary: bool, where: str) -> OutputChoice:
-        document = _object(item, where)
-        parameters = _parameters(document, f"{where}.parameters")
-        place = _place(parameters, f"{where}.parameters")
-        highest = _integer(parameters, "classification", 1, 2**31 - 1, f"{where}.parameters") or 0
-        binary = _flag(parameters, "binary_data", all_binary, f"{where}.parameters")
+    def _output(self, item: object, all_binary: bool, where: str) -> RequestedOutput:
+        document = _require_object(item, where)
+        parameters = _get_parameters(document, f"{where}.parameters")
+        place = _parse_region_slice(parameters, f"{where}.parameters")
+        highest = _get_integer(parameters, "classification", 1, 2**31 - 1, f"{where}.parameters") or 0
+        binary = _get_flag(parameters, "binary_data", all_binary, f"{where}.parameters")
         name = document.get("name")
         if not isinstance(name, str):
-            raise invalid(f"{where}.name: expected the name of an output, got {_show(name)}")
+            raise bad_request(f"{where}.name: expected the name of an output, got {_format_value(name)}")
         if highest and name.partition("@")[0] in self._texts:
-            raise invalid(f"{where}.parameters.classification: '{name}' is text already; leave it out")
+            raise bad_request(f"{where}.parameters.classification: '{name}' is text already; leave it out")
         if place and highest:
-            raise invalid(f"{where}.parameters.classification: classes do not go into shared memory")
+            raise bad_request(f"{where}.parameters.classification: classes do not go into shared memory")
         if name in self._outputs:
-            return OutputChoice(name, binary, self._outputs[name], place=place, highest=highest)
+            return RequestedOutput(name, binary, self._outputs[name], place=place, highest=highest)
         output, _, member = name.rpartition("@")
         if output in self._outputs and member in self._members:
-            return OutputChoice(name, binary, self._outputs[output], member, place=place, highest=highest)
+            return RequestedOutput(name, binary, self._outputs[output], member, place=place, highest=highest)
         prefix, _, signal = name.partition(".")
         if prefix == "disagreement" and signal in SIGNALS:
-            return OutputChoice(name, binary, signal=signal)
+            return RequestedOutput(name, binary, signal=signal)
         known = ", ".join(self._outputs)
-        raise invalid(
-            f"{where}.name: no output is named {_show(name)}; expected one of {known}, "
+        raise bad_request(
+            f"{where}.name: no output is named {_format_value(name)}; expected one of {known}, "
             f"<output>@<member> with a member of {', '.join(self._members)}, or disagreement.<{'|'.join(SIGNALS)}>"
         )
 
     def _parse_options(self, parameters: dict[str, Any]) -> RequestOptions:
-        timeout = _number(parameters, "timeout", "microseconds", _HOUR_US) if parameters.get("timeout") != 0 else None
-        deadline = _number(parameters, "deadline", "milliseconds", _HOUR_US / 1e3)
-        members = _integer(parameters, "min_members", 1, len(self._members))
+        timeout = (
+            _get_number(parameters, "timeout", "microseconds", _HOUR_US) if parameters.get("timeout") != 0 else None
+        )
+        deadline = _get_number(parameters, "deadline", "milliseconds", _HOUR_US / 1e3)
+        members = _get_integer(parameters, "min_members", 1, len(self._members))
         if self._stacking and (members or deadline):
-            raise invalid("parameters: rule Stacking needs every member; leave out min_members and deadline")
+            raise bad_request("parameters: rule Stacking needs every member; leave out min_members and deadline")
         if self._quorum is None and (members is None) != (deadline is None):
             lacking = "deadline (milliseconds)" if deadline is None else "min_members"
-            raise invalid(f"parameters: a quorum needs min_members and deadline; add {lacking}")
+            raise bad_request(f"parameters: a quorum needs min_members and deadline; add {lacking}")
         return RequestOptions(
-            priority=_integer(parameters, "priority", 0, 2**31 - 1) or 0,
+            priority=_get_integer(parameters, "priority", 0, 2**31 - 1) or 0,
             # A client may ask for less than the server's limit, not for more.
             timeout=None if timeout is None else min(timeout / 1e6, self._timeout),
             min_members=members,
             deadline=None if deadline is None else deadline / 1e3,
-            disagreement=_flag(parameters, "disagreement"),
-            cascade=_flag(parameters, "cascade", True),
+            disagreement=_get_flag(parameters, "disagreement"),
+            cascade=_get_flag(parameters, "cascade", True),
         )
 
 
-def _array(tensor: dict[str, Any], spec: TensorSpec, count: int, where: str) -> NDArray[Any]:
+def _parse_data(tensor: dict[str, Any], spec: TensorSpec, count: int, where: str) -> NDArray[Any]:
     if "data" not in tensor:
-        raise invalid(f"{where}: expected `data`, or `parameters.binary_data_size` with the bytes after the JSON")
+        raise bad_request(f"{where}: expected `data`, or `parameters.binary_data_size` with the bytes after the JSON")
     try:
-        return from_json(tensor["data"], spec.datatype, count, spec.itemsize)
+        return decode_tensor(tensor["data"], spec.datatype, count, spec.itemsize)
     except ValueError as error:
-        raise invalid(f"{where}.data: {error}") from None
+        raise bad_request(f"{where}.data: {error}") from None
 
 
-def _place(parameters: dict[str, Any], where: str) -> Place | None:
+def _parse_region_slice(parameters: dict[str, Any], where: str) -> RegionSlice | None:
     """Where in shared memory a tensor is, or goes."""
     if (region := parameters.get("shared_memory_region")) is None:
         return None
     if not isinstance(region, str):
-        raise invalid(f"{where}.shared_memory_region: expected a name, got {_kind(region)}")
-    size = _integer(parameters, "shared_memory_byte_size", 1, 2**62, where)
+        raise bad_request(f"{where}.shared_memory_region: expected a name, got {_describe_type(region)}")
+    size = _get_integer(parameters, "shared_memory_byte_size", 1, 2**62, where)
     if size is None:
-        raise invalid(f"{where}.shared_memory_byte_size: missing")
-    return Place(region, _integer(parameters, "shared_memory_offset", 0, 2**62, where) or 0, size)
+        raise bad_request(f"{where}.shared_memory_byte_size: missing")
+    return RegionSlice(region, _get_integer(parameters, "shared_memory_offset", 0, 2**62, where) or 0, size)
 
 
-def _object(value: object, where: str) -> dict[str, Any]:
+def _require_object(value: object, where: str) -> dict[str, Any]:
     if not isinstance(value, dict):
-        raise invalid(f"{where}: expected a JSON object, got {_kind(value)}")
+        raise bad_request(f"{where}: expected a JSON object, got {_describe_type(value)}")
     return value
 
 
-def _parameters(document: dict[str, Any], where: str) -> dict[str, Any]:
+def _get_parameters(document: dict[str, Any], where: str) -> dict[str, Any]:
     value = document.get("parameters")
-    return {} if value is None else _object(value, where)
+    return {} if value is None else _require_object(value, where)
 
 
-def _known(name: object, names: dict[str, int], where: str) -> int:
+def _lookup_name(name: object, names: dict[str, int], where: str) -> int:
     if not isinstance(name, str) or name not in names:
-        raise invalid(f"{where}: expected one of {', '.join(names)}, got {_show(name)}")
+        raise bad_request(f"{where}: expected one of {', '.join(names)}, got {_format_value(name)}")
     return names[name]
 
 
-def _flag(parameters: dict[str, Any], name: str, default: bool = False, where: str = "parameters") -> bool:
+def _get_flag(parameters: dict[str, Any], name: str, default: bool = False, where: str = "parameters") -> bool:
     value = parameters.get(name, default)
     if not isinstance(value, bool):
-        raise invalid(f"{where}.{name}: expected true or false, got {_show(value)}")
+        raise bad_request(f"{where}.{name}: expected true or false, got {_format_value(value)}")
     return value
 
 
-def _integer(parameters: dict[str, Any], name: str, least: int, most: int, where: str = "parameters") -> int | None:
+def _get_integer(parameters: dict[str, Any], name: str, least: int, most: int, where: str = "parameters") -> int | None:
     value = parameters.get(name)
     if value is None:
         return None
     if type(value) is not int or not least <= value <= most:
-        raise invalid(f"{where}.{name}: expected an integer from {least} to {most}, got {_show(value)}")
+        raise bad_request(f"{where}.{name}: expected an integer from {least} to {most}, got {_format_value(value)}")
     return value
 
 
-def _number(parameters: dict[str, Any], name: str, unit: str, most: float) -> float | None:
+def _get_number(parameters: dict[str, Any], name: str, unit: str, most: float) -> float | None:
     value = parameters.get(name)
     if value is None:
         return None
     if type(value) not in (int, float) or not 0 < value <= most:
-        raise invalid(f"parameters.{name}: expected {unit}, above 0 and at most {most:g}, got {_show(value)}")
+        raise bad_request(
+            f"parameters.{name}: expected {unit}, above 0 and at most {most:g}, got {_format_value(value)}"
+        )
     return float(value)
 
 
-def _kind(value: object) -> str:
+def _describe_type(value: object) -> str:
     names = {dict: "an object", list: "an array", str: "a string", bool: "a boolean", type(None): "nothing"}
     return names.get(type(value), "a number")
 
 
-def _show(value: object) -> str:
+def _format_value(value: object) -> str:
     """A value of the client's for a message, cut short."""
     text = "nothing" if value is None else repr(value)
     return text if len(text) <= 80 else f"{text[:77]}..."

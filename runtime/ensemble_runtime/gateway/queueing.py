@@ -13,12 +13,12 @@ from dataclasses import dataclass, field
 from time import perf_counter_ns
 from typing import Any, Protocol
 
-_MOST_PASSES = 32
-_LOOK_SECONDS = 0.01
+_MAX_OVERTAKES = 32
+_POLL_SECONDS = 0.01
 """Rows also become free without the gateway's doing, as when a process that held some has reported."""
 
 
-class Waiting(Protocol):
+class QueuedRequest(Protocol):
     """A request as the queue sees it."""
 
     @property
@@ -33,26 +33,26 @@ class Waiting(Protocol):
 
 
 @dataclass(order=True, slots=True)
-class _Entry:
+class _QueueEntry:
     rank: float
     number: int
     until: int = field(compare=False)
-    request: Waiting = field(compare=False)
+    request: QueuedRequest = field(compare=False)
     find: Callable[[], Any] = field(compare=False)
     passed: int = field(default=0, compare=False)
 
 
-class RoomQueue:
+class AdmissionQueue:
     """The queue, in the order in which requests get room."""
 
     def __init__(self) -> None:
-        self.entries: list[_Entry] = []
+        self.entries: list[_QueueEntry] = []
         """The requests that wait; every request checks whether it is empty."""
         self._number = 0
         self._admitting = False
         self._timer: asyncio.TimerHandle | None = None
 
-    def enter(self, request: Waiting, priority: int, until: int, find: Callable[[], Any]) -> None:
+    def enter(self, request: QueuedRequest, priority: int, until: int, find: Callable[[], Any]) -> None:
         """Add a request.
 
         Args:
@@ -62,9 +62,9 @@ class RoomQueue:
             find: Allocates room; None if there is none.
         """
         self._number += 1
-        insort(self.entries, _Entry(priority or float("inf"), self._number, until, request, find))
+        insort(self.entries, _QueueEntry(priority or float("inf"), self._number, until, request, find))
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(_LOOK_SECONDS, self._look)
+            self._timer = asyncio.get_running_loop().call_later(_POLL_SECONDS, self._look)
 
     def admit(self) -> None:
         """Some room may have become free."""
@@ -78,7 +78,7 @@ class RoomQueue:
             self._admitting = False
 
     def _admit_one(self) -> bool:
-        passed: list[_Entry] = []
+        passed: list[_QueueEntry] = []
         for entry in self.entries:
             lease = None if entry.request.over else entry.find()
             if lease is not None or entry.request.over:
@@ -88,7 +88,7 @@ class RoomQueue:
                         other.passed += 1
                     entry.request.admit(lease)
                 return True
-            if entry.passed >= _MOST_PASSES or len(passed) >= _MOST_PASSES:
+            if entry.passed >= _MAX_OVERTAKES or len(passed) >= _MAX_OVERTAKES:
                 return False
             passed.append(entry)
         return False
@@ -103,4 +103,4 @@ class RoomQueue:
                 entry.request.turn_away()
         self.admit()
         if self.entries and self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(_LOOK_SECONDS, self._look)
+            self._timer = asyncio.get_running_loop().call_later(_POLL_SECONDS, self._look)

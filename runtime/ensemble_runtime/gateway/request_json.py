@@ -5,30 +5,30 @@ from __future__ import annotations
 import orjson
 
 from ensemble_runtime.gateway import long_json
-from ensemble_runtime.gateway.refusal import RefusedError, invalid
+from ensemble_runtime.gateway.refusal import RequestError, bad_request
 
 
-def in_gzip(raw: bytes | bytearray | memoryview) -> bool:
+def is_gzip(raw: bytes | bytearray | memoryview) -> bool:
     """Whether a body begins as gzip does."""
     return bytes(raw[:2]) == b"\x1f\x8b"
 
 
-def undeclared_gzip() -> RefusedError:
+def undeclared_gzip() -> RequestError:
     """It is in gzip, and no header says so: 400."""
-    return invalid("the request is in gzip; say so in the header `Content-Encoding: gzip`")
+    return bad_request("the request is in gzip; say so in the header `Content-Encoding: gzip`")
 
 
 def read_json(raw: bytes | bytearray | memoryview) -> object:
     """The document.
 
     Raises:
-        RefusedError: It is none.
+        RequestError: It is none.
     """
     try:
-        return long_json.read(raw)
+        return long_json.load_json(raw)
     except orjson.JSONDecodeError as error:
-        if in_gzip(raw):
+        if is_gzip(raw):
             raise undeclared_gzip() from None
-        raise invalid(f"the request is not valid JSON: {error}") from None
+        raise bad_request(f"the request is not valid JSON: {error}") from None
     except ValueError as error:
-        raise invalid(f"the request: {error}") from None
+        raise bad_request(f"the request: {error}") from None

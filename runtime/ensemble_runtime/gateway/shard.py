@@ -17,21 +17,21 @@ from ensemble_runtime.combine.rules import partial_accumulator
 from ensemble_runtime.config import Combination, RuntimeConfig, Shard
 from ensemble_runtime.dispatch.port import Lease, Outcome, Pipeline, RequestOptions
 from ensemble_runtime.folds import expand_fused_groups
-from ensemble_runtime.gateway.answers import Answer
-from ensemble_runtime.gateway.encoder import Encoder, Template
-from ensemble_runtime.gateway.inference import Inference
+from ensemble_runtime.gateway.answers import Response
+from ensemble_runtime.gateway.encoder import ResponseEncoder, ResponseTemplate
+from ensemble_runtime.gateway.inference import InferenceService
 from ensemble_runtime.gateway.protocol import InferRequest, RequestParser
-from ensemble_runtime.gateway.refusal import invalid
+from ensemble_runtime.gateway.refusal import bad_request
 from ensemble_runtime.shm.gateway_tables import GatewayTables
 from ensemble_runtime.sizes import row_stride
 from ensemble_runtime.span import SUMS
 from ensemble_runtime.workers.remote.wire import PARTIAL_SUM_FIELD, PartialSumSpec, read_authorization
 
-_JSON_BYTES = 65_536
+_MAX_JSON_BYTES = 65_536
 """What the JSON of a question may take besides its tensors."""
 
 
-class ShardInference(Inference):
+class ShardService(InferenceService):
     """Requests of the head, which comes with the ensemble's token."""
 
     def __init__(
@@ -43,7 +43,7 @@ class ShardInference(Inference):
         self.encoder = ShardEncoder(self.config)
         self.parser = ShardParser(self.config, pipeline.max_rows)
         # A head hands over batches, which no client's limit is meant for: what fits into the arena may come.
-        self.max_body = pipeline.max_rows * sum(map(row_stride, self.config.inputs)) + _JSON_BYTES
+        self.max_body = pipeline.max_rows * sum(map(row_stride, self.config.inputs)) + _MAX_JSON_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,9 +66,11 @@ class ShardParser(RequestParser):
     def parse(self, raw: bytes | bytearray | memoryview) -> InferRequest:
         """See `RequestParser.parse`."""
         request = super().parse(raw)
-        partial = _partial(orjson.loads(raw).get(PARTIAL_SUM_FIELD), self._members)
+        partial = _parse_partial(orjson.loads(raw).get(PARTIAL_SUM_FIELD), self._members)
         if partial is None and any(choice.member is None for choice in request.outputs):
-            raise invalid(f"outputs: expected <output>@<member>, or `{PARTIAL_SUM_FIELD}`, which says how to combine")
+            raise bad_request(
+                f"outputs: expected <output>@<member>, or `{PARTIAL_SUM_FIELD}`, which says how to combine"
+            )
         summed = partial.shares if partial else ()
         named = (*(choice.member for choice in request.outputs if choice.member), *summed)
         asked = expand_fused_groups(self._config, named)
@@ -77,19 +79,19 @@ class ShardParser(RequestParser):
 
     def parse_raw(self, size: int) -> InferRequest:
         """See `RequestParser.parse_raw`; refused, since a head always names the members."""
-        raise invalid("Inference-Header-Content-Length: a shard needs the JSON that says which members are asked")
+        raise bad_request("Inference-Header-Content-Length: a shard needs the JSON that says which members are asked")
 
 
-class ShardEncoder(Encoder):
+class ShardEncoder(ResponseEncoder):
     """Encodes the rows that there are, as the arena has them, and the reasons for missing ones."""
 
     coded = frozenset()
 
-    def template(self, request: InferRequest) -> Template | None:
+    def template(self, request: InferRequest) -> ResponseTemplate | None:
         """See `Encoder.template`: whose outputs there are is known at the end."""
         return None
 
-    def encode(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Answer:
+    def encode(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
         """See `Encoder.encode`; a request without any answer is encoded as well."""
         assert isinstance(request, ShardRequest)
         shares = request.partial.shares if request.partial else {}
@@ -124,15 +126,15 @@ class _PartialSums:
         return total
 
 
-def _partial(document: object, members: Sequence[str]) -> PartialSumSpec | None:
+def _parse_partial(document: object, members: Sequence[str]) -> PartialSumSpec | None:
     if document is None:
         return None
     try:
         partial = PartialSumSpec.model_validate(document)
     except ValidationError as error:
-        raise invalid(f"{PARTIAL_SUM_FIELD}: {error.errors()[0]['msg']}") from None
+        raise bad_request(f"{PARTIAL_SUM_FIELD}: {error.errors()[0]['msg']}") from None
     if partial.rule not in SUMS:
-        raise invalid(f"{PARTIAL_SUM_FIELD}.rule: {partial.rule} needs each member's rows")
+        raise bad_request(f"{PARTIAL_SUM_FIELD}.rule: {partial.rule} needs each member's rows")
     if not partial.shares or not set(partial.shares) <= set(members):
-        raise invalid(f"{PARTIAL_SUM_FIELD}.shares: expected members of {', '.join(members)}")
+        raise bad_request(f"{PARTIAL_SUM_FIELD}.shares: expected members of {', '.join(members)}")
     return partial

@@ -15,17 +15,17 @@ from typing import Any
 
 import orjson
 
-from ensemble_runtime.gateway.refusal import invalid
+from ensemble_runtime.gateway.refusal import bad_request
 from ensemble_runtime.shm.gateway_tables import RegionRegistry
 
-_FOLDER = "/dev/shm"  # noqa: S108  # where shm_open(3) has its objects
-_KEY = re.compile(r"/?(?!\.{1,2}$)[^/\0]{1,255}")
-_MOST = 1024
+_SHM_DIRECTORY = "/dev/shm"  # noqa: S108  # where shm_open(3) has its objects
+_KEY_PATTERN = re.compile(r"/?(?!\.{1,2}$)[^/\0]{1,255}")
+_MAX_REGIONS = 1024
 """Regions at a time."""
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class RegionSlice:
     """Where a tensor is: some bytes of a region."""
 
     region: str
@@ -53,7 +53,7 @@ class _OpenFile:
         os.close(self.number)
 
 
-class SharedRegions:
+class SharedMemoryRegistry:
     """The regions that clients have registered.
 
     They are read and written as files, not mapped: whoever cuts one short gets a refusal, and ends no process.
@@ -75,21 +75,21 @@ class SharedRegions:
             RefusedError: There is none, or it is smaller, or the name is taken.
         """
         if not self._enabled:
-            raise invalid("shared memory is switched off: serving.sharedMemory in the manifest")
+            raise bad_request("shared memory is switched off: serving.sharedMemory in the manifest")
         with self._changing():
             self._take_up(name, key, offset, byte_size)
 
     def _take_up(self, name: str, key: str, offset: int, byte_size: int) -> None:
         if name in self._regions:
-            raise invalid(f"region '{name}' is registered already; unregister it first")
-        if len(self._regions) >= _MOST:
-            raise invalid(f"{_MOST} regions are registered, the most that may be")
-        if not _KEY.fullmatch(key):
-            raise invalid(f"key: expected the name of a shared memory object, got '{key[:80]}'")
-        file = _opened(key)
+            raise bad_request(f"region '{name}' is registered already; unregister it first")
+        if len(self._regions) >= _MAX_REGIONS:
+            raise bad_request(f"{_MAX_REGIONS} regions are registered, the most that may be")
+        if not _KEY_PATTERN.fullmatch(key):
+            raise bad_request(f"key: expected the name of a shared memory object, got '{key[:80]}'")
+        file = _open_object(key)
         there = os.fstat(file.number)
         if not stat.S_ISREG(there.st_mode) or there.st_size < offset + byte_size:
-            raise invalid(f"'{key[:80]}' has {there.st_size} bytes, expected at least {offset + byte_size}")
+            raise bad_request(f"'{key[:80]}' has {there.st_size} bytes, expected at least {offset + byte_size}")
         self._regions[name] = _Region(name, key, offset, byte_size, there.st_ino)
         self._files[name] = file
 
@@ -110,7 +110,7 @@ class SharedRegions:
         found = [self._known(name)] if name else self._regions.values()
         return [{"name": r.name, "key": r.key, "offset": r.offset, "byte_size": r.byte_size} for r in found]
 
-    def read(self, place: Place, into: memoryview) -> None:
+    def read(self, place: RegionSlice, into: memoryview) -> None:
         """Copy a tensor out of its region.
 
         Raises:
@@ -118,9 +118,9 @@ class SharedRegions:
         """
         file, at = self._inside(place)
         if os.preadv(file.number, [into], at) != len(into):
-            raise invalid(f"region '{place.region}' has become smaller")
+            raise bad_request(f"region '{place.region}' has become smaller")
 
-    def write(self, place: Place, data: memoryview) -> None:
+    def write(self, place: RegionSlice, data: memoryview) -> None:
         """Copy a tensor into its region.
 
         Raises:
@@ -128,31 +128,33 @@ class SharedRegions:
         """
         file, at = self._inside(place)
         if len(data) > place.size:
-            raise invalid(f"region '{place.region}': {place.size} bytes are too few for an output of {len(data)}")
+            raise bad_request(f"region '{place.region}': {place.size} bytes are too few for an output of {len(data)}")
         if os.fstat(file.number).st_size < at + len(data):  # a write would enlarge it
-            raise invalid(f"region '{place.region}' has become smaller")
+            raise bad_request(f"region '{place.region}' has become smaller")
         os.pwrite(file.number, data, at)
 
     def _known(self, name: str) -> _Region:
         if (region := self._regions.get(name)) is None:
-            raise invalid(f"no region '{name[:80]}' is registered")
+            raise bad_request(f"no region '{name[:80]}' is registered")
         return region
 
-    def _inside(self, place: Place) -> tuple[_OpenFile, int]:
+    def _inside(self, place: RegionSlice) -> tuple[_OpenFile, int]:
         """The file of a tensor, and where it begins there."""
         self._catch_up()
         region = self._known(place.region)
         if place.offset + place.size > region.byte_size:
-            raise invalid(
+            raise bad_request(
                 f"region '{place.region}' has {region.byte_size} bytes, asked for {place.offset + place.size}"
             )
         return self._file(region), region.offset + place.offset
 
     def _file(self, region: _Region) -> _OpenFile:
         if (file := self._files.get(region.name)) is None:
-            file = _opened(region.key)
+            file = _open_object(region.key)
             if os.fstat(file.number).st_ino != region.inode:
-                raise invalid(f"region '{region.name}': '{region.key[:80]}' is another object now; register it again")
+                raise bad_request(
+                    f"region '{region.name}': '{region.key[:80]}' is another object now; register it again"
+                )
             self._files[region.name] = file
         return file
 
@@ -175,7 +177,7 @@ class SharedRegions:
                 for name in self._regions.keys() - before.keys():
                     self._files.pop(name, None)
                 self._regions = before
-                raise invalid("the names of all registered regions are too long together; unregister some")
+                raise bad_request("the names of all registered regions are too long together; unregister some")
             self._board.write(document)
             self._edition = self._board.edition
 
@@ -197,9 +199,9 @@ class SharedRegions:
         self._edition = edition  # at last: threads look for regions, too
 
 
-def _opened(key: str) -> _OpenFile:
+def _open_object(key: str) -> _OpenFile:
     flags = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK
     try:
-        return _OpenFile(os.open(f"{_FOLDER}/{key.removeprefix('/')}", flags))
+        return _OpenFile(os.open(f"{_SHM_DIRECTORY}/{key.removeprefix('/')}", flags))
     except OSError as error:
-        raise invalid(f"the shared memory object '{key[:80]}' cannot be opened: {error.strerror}") from None
+        raise bad_request(f"the shared memory object '{key[:80]}' cannot be opened: {error.strerror}") from None

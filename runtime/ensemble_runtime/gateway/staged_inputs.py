@@ -11,13 +11,13 @@ import numpy as np
 
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.dispatch.port import Lease
-from ensemble_runtime.gateway.long_json import PIECE_BYTES
+from ensemble_runtime.gateway.long_json import CHUNK_BYTES
 from ensemble_runtime.gateway.protocol import InferRequest
-from ensemble_runtime.gateway.refusal import invalid
-from ensemble_runtime.gateway.shared_regions import SharedRegions
+from ensemble_runtime.gateway.refusal import bad_request
+from ensemble_runtime.gateway.shared_regions import SharedMemoryRegistry
 from ensemble_runtime.wire_elements import decode_texts_into, from_bf16, validate_texts
 
-_COPIED_BYTES = 1 << 22
+_INLINE_COPY_BYTES = 1 << 22
 """Written in about a millisecond."""
 
 
@@ -25,7 +25,7 @@ class StagedInputs:
     """Those of one request, and the rows that they are for."""
 
     def __init__(
-        self, specs: Sequence[TensorSpec], request: InferRequest, lease: Lease, regions: SharedRegions
+        self, specs: Sequence[TensorSpec], request: InferRequest, lease: Lease, regions: SharedMemoryRegistry
     ) -> None:
         self._specs, self._request, self._lease, self._regions = specs, request, lease, regions
         self._coded: Mapping[int, bytearray] = {index: bytearray(size) for index, size in request.coded}
@@ -39,7 +39,7 @@ class StagedInputs:
     def long(self) -> bool:
         """Whether `put` would hold up others for more than a millisecond or two."""
         coded, rows = self._coded.values(), map(self._lease.input, range(len(self._specs)))
-        return sum(map(len, coded)) > PIECE_BYTES or sum(map(len, rows)) > _COPIED_BYTES
+        return sum(map(len, coded)) > CHUNK_BYTES or sum(map(len, rows)) > _INLINE_COPY_BYTES
 
     def room(self, index: int) -> memoryview:
         """Where the bytes of an input go; those of the others go into the arena."""
@@ -59,10 +59,10 @@ class StagedInputs:
             try:
                 self._convert(index, raw)
             except ValueError as error:
-                raise invalid(f"inputs: '{self._specs[index].name}': {error}") from None
+                raise bad_request(f"inputs: '{self._specs[index].name}': {error}") from None
         for index, spec in enumerate(self._specs):
             if spec.datatype is Datatype.BOOL and self._highest(index) > 1:
-                raise invalid(f"inputs: the bytes of BOOL input '{spec.name}' must be 0 or 1")
+                raise bad_request(f"inputs: the bytes of BOOL input '{spec.name}' must be 0 or 1")
 
     def _convert(self, index: int, raw: bytearray) -> None:
         spec = self._specs[index]

@@ -10,11 +10,17 @@ from typing import Protocol
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.dispatch.port import MemberBatch
 from ensemble_runtime.gateway.protocol import InferRequest
-from ensemble_runtime.gateway.refusal import RefusedError
-from ensemble_runtime.trace_context import TraceContext, new_span_id, new_trace_id, of_batch, of_request
+from ensemble_runtime.gateway.refusal import RequestError
+from ensemble_runtime.trace_context import (
+    TraceContext,
+    extract_batch_contexts,
+    extract_request_context,
+    new_span_id,
+    new_trace_id,
+)
 
 
-class Collector(Protocol):
+class TraceExporter(Protocol):
     """Where traces of finished requests go; never waits."""
 
     def put(self, trace: RequestTrace) -> None:
@@ -27,7 +33,7 @@ class Collector(Protocol):
 class Tracer:
     """Finds the requests that belong to a trace, and begins one for some of the others."""
 
-    def __init__(self, config: RuntimeConfig, collector: Collector | None) -> None:
+    def __init__(self, config: RuntimeConfig, collector: TraceExporter | None) -> None:
         """`collector`: None where contexts only go through to shards."""
         tracing = config.serving.tracing
         self._share = tracing.share if tracing is not None else 0.0
@@ -37,9 +43,9 @@ class Tracer:
     def begin(self, headers: Mapping[str, str] | None) -> RequestTrace | None:
         """The trace of a request with these headers, their names in lower case; None if it has none."""
         if self._is_shard:
-            parents = of_batch(headers) if headers else ()
+            parents = extract_batch_contexts(headers) if headers else ()
             return RequestTrace(parents[0], parents, self._collector) if parents and self._collector else None
-        parent = of_request(headers) if headers else None
+        parent = extract_request_context(headers) if headers else None
         if parent is None:
             if self._collector is None or random.random() >= self._share:
                 return None
@@ -87,7 +93,7 @@ class RequestTrace:
         "status",
     )
 
-    def __init__(self, context: TraceContext, parents: Sequence[TraceContext], collector: Collector | None) -> None:
+    def __init__(self, context: TraceContext, parents: Sequence[TraceContext], collector: TraceExporter | None) -> None:
         self.context = context
         self.parents = parents
         self.followed = collector is not None
@@ -118,7 +124,7 @@ class RequestTrace:
         self.batches = batches
         self._hand_over()
 
-    def end(self, status: int, request: InferRequest | None, refusal: RefusedError | None) -> None:
+    def end(self, status: int, request: InferRequest | None, refusal: RequestError | None) -> None:
         """The request has been answered, or given up; it may have been refused before it was understood."""
         self.ended, self.status = monotonic_ns(), status
         self.rows = 0 if request is None else request.rows

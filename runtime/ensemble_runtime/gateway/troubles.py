@@ -11,7 +11,7 @@ from ensemble_runtime.shm.gateway_tables import MAX_RECENT_ERRORS, ErrorRecord
 
 
 @dataclass(frozen=True, slots=True)
-class Trouble:
+class RecentError:
     """One of them."""
 
     at: int
@@ -20,7 +20,7 @@ class Trouble:
     message: str
 
 
-class Troubles:
+class RecentErrors:
     """Those of all gateways, each of which notes its own."""
 
     def __init__(self, lines: Sequence[Sequence[ErrorRecord]], gateway: int) -> None:
@@ -32,7 +32,7 @@ class Troubles:
         """One has failed now."""
         next(self._next).set(time_ns(), status, message)
 
-    def latest(self) -> list[Trouble]:
+    def latest(self) -> list[RecentError]:
         """The latest, in the order in which they came."""
-        found = [Trouble(*line.get()) for line in chain(*self._lines)]
+        found = [RecentError(*line.get()) for line in chain(*self._lines)]
         return sorted((trouble for trouble in found if trouble.at), key=lambda trouble: trouble.at)[-MAX_RECENT_ERRORS:]

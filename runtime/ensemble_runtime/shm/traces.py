@@ -12,7 +12,12 @@ from ensemble_runtime.shm.codes import PROPAGATES_TRACE
 from ensemble_runtime.shm.request_table import RequestTable
 from ensemble_runtime.shm.rings import BumpAllocator, SharedText
 from ensemble_runtime.sizes import CONTEXT_BYTES, TIMED_WORDS
-from ensemble_runtime.trace_context import BATCH, MOST_OF_A_BATCH, PARENT, STATE
+from ensemble_runtime.trace_context import (
+    BATCH_TRACES_HEADER,
+    MAX_TRACES_PER_BATCH,
+    TRACEPARENT_HEADER,
+    TRACESTATE_HEADER,
+)
 
 # Words of a member's entry, at its first row: when its cell took it, when the device began the batch and had it done
 # (CLOCK_MONOTONIC nanoseconds, 0: not yet), and the cell's index, with the batch's rows in the lower half.
@@ -50,10 +55,10 @@ class TraceTable:
         if not found:
             return b""
         parent, state = max(found, key=lambda context: context[0].endswith("1"))
-        lines = [f"{PARENT}: {parent}", f"{STATE}: {state}" if state else ""]
+        lines = [f"{TRACEPARENT_HEADER}: {parent}", f"{TRACESTATE_HEADER}: {state}" if state else ""]
         if self._tells:
             sampled = [parent for parent, _ in found if parent.endswith("1")]
-            lines.append(f"{BATCH}: {','.join(sampled[:MOST_OF_A_BATCH])}" if sampled else "")
+            lines.append(f"{BATCH_TRACES_HEADER}: {','.join(sampled[:MAX_TRACES_PER_BATCH])}" if sampled else "")
         return "".join(f"\r\n{line}" for line in lines if line).encode("ascii")
 
     def _context(self, slot: int) -> SharedText:

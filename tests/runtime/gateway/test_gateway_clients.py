@@ -18,17 +18,17 @@ import pytest
 import uvloop
 from aiohttp import web
 
-from ensemble_runtime.gateway.answers import Answer
-from ensemble_runtime.gateway.exchange import Exchange
+from ensemble_runtime.gateway.answers import Response
+from ensemble_runtime.gateway.exchange import InferenceCall
 from ensemble_runtime.gateway.http.app import build_app
-from ensemble_runtime.gateway.http.fastlane import HEAD_SECONDS, STALL_SECONDS, FastLane
-from ensemble_runtime.gateway.http.heads import HeadReader
-from ensemble_runtime.gateway.http.lane_context import CROWDED_IDLE_SECONDS, IDLE_SECONDS, LaneContext
-from ensemble_runtime.gateway.http.request_handler import JsonRequestHandler
-from ensemble_runtime.gateway.http.server import CONNECTIONS, sweep
-from ensemble_runtime.gateway.inference import Inference
-from ensemble_runtime.gateway.long_body import LONG_BYTES
-from ensemble_runtime.gateway.long_json import MOST_OTHER_BYTES
+from ensemble_runtime.gateway.http.fastlane import HEADER_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS, FastLaneConnection
+from ensemble_runtime.gateway.http.heads import HeaderParser
+from ensemble_runtime.gateway.http.lane_context import BUSY_IDLE_SECONDS, IDLE_SECONDS, FastLaneServer
+from ensemble_runtime.gateway.http.request_handler import AiohttpConnection
+from ensemble_runtime.gateway.http.server import MAX_CONNECTIONS, sweep_connections
+from ensemble_runtime.gateway.inference import InferenceService
+from ensemble_runtime.gateway.long_body import LARGE_BODY_BYTES
+from ensemble_runtime.gateway.long_json import MAX_METADATA_BYTES
 
 TENSOR = {"name": "x", "shape": [1, 4], "datatype": "FP32"}
 
@@ -182,15 +182,15 @@ def test_what_a_body_takes_is_part_of_the_requests_time(served: Any, lane: str) 
 def test_bodies_that_are_gathered_are_bounded_together(start: Any) -> None:
     """Four are as large as all may be; the fifth waits, and small ones do not."""
     served = start(serving={"maxBodyMib": 1})
-    inference = Inference(served.pipeline)
+    inference = InferenceService(served.pipeline)
     most = memoryview(bytes((1 << 20) - 1))
 
     async def scenario() -> None:
-        bodies = [Exchange(inference, 1 << 20, None) for _ in range(6)]
+        bodies = [InferenceCall(inference, 1 << 20, None) for _ in range(6)]
         for exchange in bodies:
             exchange.feed(most)
         assert [exchange.waits for exchange in bodies] == [False] * 5 + [True]  # one goes on all the same
-        small = Exchange(inference, None, None)
+        small = InferenceCall(inference, None, None)
         small.feed(json.dumps({"inputs": [TENSOR | {"data": [0] * 4}]}).encode())
         assert not small.waits and (await concluded(small)).status == 200
         assert (await concluded(bodies[0])).status == 400
@@ -206,12 +206,12 @@ def test_bodies_that_are_gathered_are_bounded_together(start: Any) -> None:
 
 @pytest.mark.parametrize("item", [b"1,", b"[],"])
 def test_more_numbers_than_rows_have_are_refused_before_all_is_there(served: Any, item: bytes) -> None:
-    inference = Inference(served.pipeline)
+    inference = InferenceService(served.pipeline)
 
-    async def scenario() -> Answer:
-        exchange = Exchange(inference, None, None)
+    async def scenario() -> Response:
+        exchange = InferenceCall(inference, None, None)
         exchange.feed(b'{"inputs": [{"name": "x", "shape": [1, 4], "datatype": "FP32", "data": [')
-        for _ in range(MOST_OTHER_BYTES >> 16):
+        for _ in range(MAX_METADATA_BYTES >> 16):
             exchange.feed(item * (1 << 16))
             assert not exchange.refused
         exchange.feed(item * (1 << 17))
@@ -225,11 +225,11 @@ def test_more_numbers_than_rows_have_are_refused_before_all_is_there(served: Any
 
 def test_what_is_wrong_with_a_long_body_does_not_keep_it(served: Any) -> None:
     """An error knows the frames that it has passed, and they know the body: it would stay until the collector comes."""
-    inference = Inference(served.pipeline)
+    inference = InferenceService(served.pipeline)
 
     async def scenario() -> None:
-        exchange = Exchange(inference, None, None)
-        for _ in range(3 * LONG_BYTES >> 16):
+        exchange = InferenceCall(inference, None, None)
+        for _ in range(3 * LARGE_BODY_BYTES >> 16):
             exchange.feed(b"[],[],[]" * (1 << 13))
         assert kept() == before + 1 and (await concluded(exchange)).status == 400
 
@@ -267,7 +267,7 @@ def test_large_json_of_many_clients_is_answered_one_after_the_other(start: Any, 
         assert [*pool.map(ask, range(16))] == [200] * 16
 
 
-async def concluded(exchange: Exchange) -> Answer:
+async def concluded(exchange: InferenceCall) -> Response:
     """What a request whose body is complete is answered."""
     answered = asyncio.get_running_loop().create_future()
     exchange.conclude(answered.set_result)
@@ -320,31 +320,31 @@ Pass = Callable[[int], Awaitable[None]]
 def on_a_clock(
     served: Any,
     scenario: Callable[[Pass, Callable[[], int], asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]],
-    most: int = CONNECTIONS,
+    most: int = MAX_CONNECTIONS,
 ) -> None:
     """Run a scenario with a clock, a count of the open connections, and one of them; both lanes are there."""
 
     async def main() -> None:
         loop = asyncio.get_running_loop()
-        inference = Inference(served.pipeline)
+        inference = InferenceService(served.pipeline)
         runner = web.AppRunner(build_app(inference), handler_cancellation=True)
         await runner.setup()
         manager = runner.server
         assert manager is not None
-        entrance = LaneContext(
+        entrance = FastLaneServer(
             inference,
-            HeadReader([served.path], 1 << 26),
-            lambda: JsonRequestHandler(manager, loop=loop),
+            HeaderParser([served.path], 1 << 26),
+            lambda: AiohttpConnection(manager, loop=loop),
             lambda: False,
             asyncio.Event(),
         )
-        server = await loop.create_server(lambda: FastLane(entrance), "127.0.0.1", 0)
+        server = await loop.create_server(lambda: FastLaneConnection(entrance), "127.0.0.1", 0)
         reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname(), limit=1024)
 
         async def pass_seconds(seconds: int) -> None:
             await asyncio.sleep(0.05)
             for _ in range(seconds):
-                sweep(entrance, manager, most)
+                sweep_connections(entrance, manager, most)
             await asyncio.sleep(0.05)
 
         async with asyncio.timeout(20):
@@ -357,7 +357,7 @@ def on_a_clock(
         runner.run(main())
 
 
-@pytest.mark.parametrize(("most", "patience"), [(CONNECTIONS, IDLE_SECONDS), (1, CROWDED_IDLE_SECONDS)])
+@pytest.mark.parametrize(("most", "patience"), [(MAX_CONNECTIONS, IDLE_SECONDS), (1, BUSY_IDLE_SECONDS)])
 def test_an_idle_connection_is_closed_in_time(served: Any, lane: str, most: int, patience: float) -> None:
     async def scenario(
         pass_seconds: Pass, connections: Callable[[], int], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -389,7 +389,7 @@ def test_an_unfinished_head_is_408_in_time(served: Any, line: str, again: bool) 
             await reader.readexactly(int(answer.lower().partition(b"content-length: ")[2].split()[0]))
         await pass_seconds(30)
         writer.write(head[:40])
-        await pass_seconds(int(HEAD_SECONDS))
+        await pass_seconds(int(HEADER_TIMEOUT_SECONDS))
         writer.write(head[40:])
         await pass_seconds(0)
         assert connections()
@@ -435,7 +435,7 @@ def test_a_client_that_never_reads_is_cut_off(start: Any, lane: str, stays: bool
         writer.write(served.head(body, lane, Inference_Header_Content_Length=len(header), **keep) + body)
         await writer.drain()
         assert await asyncio.to_thread(lambda: holding(served, 1) and holding(served, 0))
-        await pass_seconds(int(STALL_SECONDS))
+        await pass_seconds(int(WRITE_TIMEOUT_SECONDS))
         assert connections()
         await pass_seconds(1)
         assert not connections()

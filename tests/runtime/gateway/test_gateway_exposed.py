@@ -27,7 +27,7 @@ KEY, OTHER = "correct-horse-1", "battery-staple-2"
 
 @pytest.fixture(autouse=True)
 def often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "FRESH_SECONDS", 0.02)
+    monkeypatch.setattr(server, "RELOAD_SECONDS", 0.02)
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from tritonclient.utils import InferenceServerException
 from beds.certificates import certificate
 from beds.processes import free_ports
 from ensemble_runtime.gateway import inference
-from ensemble_runtime.gateway.gathering import Gathering
+from ensemble_runtime.gateway.gathering import BodyMemoryBudget
 
 CLIENTS, COLUMNS, ROWS = 12, 1 << 18, 6
 MOST = 4 * 8 << 20
@@ -30,7 +30,7 @@ def taken(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """What bodies have taken together, each time that one took more."""
     found = [0]
 
-    class Watched(Gathering):
+    class Watched(BodyMemoryBudget):
         def take(self, body: Any, size: int, *, small: bool = False) -> bool:
             got = super().take(body, size, small=small)
             found.append(self._taken)
@@ -40,7 +40,7 @@ def taken(monkeypatch: pytest.MonkeyPatch) -> list[int]:
             super().free(body, size)
             found.append(self._taken)
 
-    monkeypatch.setattr(inference, "Gathering", Watched)
+    monkeypatch.setattr(inference, "BodyMemoryBudget", Watched)
     return found
 
 

@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from ensemble_runtime.gateway.http import server
-from ensemble_runtime.gateway.http.lane_context import MOST_LINGERING
+from ensemble_runtime.gateway.http.lane_context import MAX_LINGERING
 
 TENSOR = {"name": "x", "shape": [1, 4], "datatype": "FP32"}
 
@@ -60,7 +60,7 @@ def test_stopping_does_not_wait_longer_than_it_may(start: Any, lane: str) -> Non
 
 def test_however_many_are_too_many_each_is_told_so(start: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Those that stay although they were refused take up files, of which there may be few more."""
-    monkeypatch.setattr(server, "CONNECTIONS", 1)
+    monkeypatch.setattr(server, "MAX_CONNECTIONS", 1)
     served = start()
 
     def taken() -> int:
@@ -70,16 +70,16 @@ def test_however_many_are_too_many_each_is_told_so(start: Any, monkeypatch: pyte
         first = stack.enter_context(served.wire())
         first.say(served.head(body()) + body())
         assert first.hear() is not None
-        for _ in range(3 * MOST_LINGERING):
+        for _ in range(3 * MAX_LINGERING):
             refused = stack.enter_context(served.wire())
             refused.say(served.head(body()) + body())
             response = refused.hear()
             assert response is not None and response.status == 503
-        assert taken() <= 1 + MOST_LINGERING
+        assert taken() <= 1 + MAX_LINGERING
 
 
 def test_a_connection_too_many_is_told_so(start: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "CONNECTIONS", 3)
+    monkeypatch.setattr(server, "MAX_CONNECTIONS", 3)
     served = start()
     with served.wire() as fast, served.wire() as other, served.wire() as third:
         fast.say(served.head(body()) + body())

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from ensemble_runtime.gateway.encoder import Encoder
+from ensemble_runtime.gateway.encoder import ResponseEncoder
 
 PATIENCE = 20.0
 ROWS, COLUMNS = 8, 4096
@@ -23,14 +23,14 @@ class Pen:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.taken, self.free = threading.Event(), threading.Event()
-        encode: Callable[..., Any] = Encoder.encode
+        encode: Callable[..., Any] = ResponseEncoder.encode
 
         def held(*arguments: Any) -> Any:
             self.taken.set()
             assert self.free.wait(PATIENCE)
             return encode(*arguments)
 
-        monkeypatch.setattr(Encoder, "encode", held)
+        monkeypatch.setattr(ResponseEncoder, "encode", held)
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.gateway import staged_inputs
-from ensemble_runtime.gateway.exchange import Exchange
+from ensemble_runtime.gateway.exchange import InferenceCall
 from ensemble_runtime.gateway.staged_inputs import StagedInputs
 
 PATIENCE = 20.0
@@ -30,7 +30,7 @@ class Writer:
             assert self.free.wait(PATIENCE)
             put(staged)
 
-        monkeypatch.setattr(staged_inputs, "_COPIED_BYTES", 0)
+        monkeypatch.setattr(staged_inputs, "_INLINE_COPY_BYTES", 0)
         monkeypatch.setattr(StagedInputs, "put", held)
 
 
@@ -54,8 +54,8 @@ def test_who_leaves_meanwhile_gives_the_rows_back_once_nobody_writes_there(
     served: Any, lane: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     writer, gone, body = Writer(monkeypatch), threading.Event(), json.dumps(DOCUMENT).encode()
-    cancel = Exchange.cancel
-    monkeypatch.setattr(Exchange, "cancel", lambda *arguments: (cancel(*arguments), gone.set()))
+    cancel = InferenceCall.cancel
+    monkeypatch.setattr(InferenceCall, "cancel", lambda *arguments: (cancel(*arguments), gone.set()))
     with served.wire() as wire:
         wire.say(served.head(body, lane) + body)
         assert writer.taken.wait(PATIENCE)

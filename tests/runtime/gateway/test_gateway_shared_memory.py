@@ -16,8 +16,8 @@ import tritonclient.utils.shared_memory as shared
 from tritonclient.utils import InferenceServerException
 
 from beds.processes import free_ports
-from ensemble_runtime.gateway.refusal import RefusedError
-from ensemble_runtime.gateway.shared_regions import Place, SharedRegions
+from ensemble_runtime.gateway.refusal import RequestError
+from ensemble_runtime.gateway.shared_regions import RegionSlice, SharedMemoryRegistry
 
 Start = Callable[..., Any]
 ROWS = np.arange(8, dtype=np.float32).reshape(2, 4)
@@ -85,20 +85,20 @@ def test_it_is_off_unless_the_manifest_says_so(start: Start, region: Any) -> Non
 
 
 def test_a_region_that_is_cut_short_ends_no_process(region: Any) -> None:
-    regions = SharedRegions(enabled=True)
+    regions = SharedMemoryRegistry(enabled=True)
     regions.register("ours", KEY, 0, 128)
     os.truncate(f"/dev/shm{KEY}", 16)
-    with pytest.raises(RefusedError, match="has become smaller"):
-        regions.read(Place("ours", 0, 32), memoryview(bytearray(32)))
-    with pytest.raises(RefusedError, match="has become smaller"):
-        regions.write(Place("ours", 0, 32), memoryview(bytes(32)))
+    with pytest.raises(RequestError, match="has become smaller"):
+        regions.read(RegionSlice("ours", 0, 32), memoryview(bytearray(32)))
+    with pytest.raises(RequestError, match="has become smaller"):
+        regions.write(RegionSlice("ours", 0, 32), memoryview(bytes(32)))
     regions.unregister()
 
 
 @pytest.mark.parametrize("key", ["", "/", ".", "..", "/..", "../shm/x", "/a/b", "a\0b", "x" * 300])
 def test_only_shared_memory_objects_can_be_registered(key: str) -> None:
-    with pytest.raises(RefusedError, match="expected the name of a shared memory object"):
-        SharedRegions(enabled=True).register("r", key, 0, 1)
+    with pytest.raises(RequestError, match="expected the name of a shared memory object"):
+        SharedMemoryRegistry(enabled=True).register("r", key, 0, 1)
 
 
 def test_neither_links_nor_folders_are_followed(tmp_path: Path) -> None:
@@ -108,8 +108,8 @@ def test_neither_links_nor_folders_are_followed(tmp_path: Path) -> None:
     folder.mkdir()
     try:
         for key in (link.name, folder.name):
-            with pytest.raises(RefusedError, match="cannot be opened"):
-                SharedRegions(enabled=True).register("r", key, 0, 1)
+            with pytest.raises(RequestError, match="cannot be opened"):
+                SharedMemoryRegistry(enabled=True).register("r", key, 0, 1)
     finally:
         link.unlink()
         folder.rmdir()

@@ -13,7 +13,7 @@ from browser import Browser
 from PIL import Image
 
 from ensemble_runtime.dispatch.port import CascadeStatus
-from ensemble_runtime.gateway.page import page
+from ensemble_runtime.gateway.page import load_page
 
 Start = Callable[..., Any]
 HTML = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
@@ -174,7 +174,7 @@ def test_it_can_be_switched_off(start: Start) -> None:
 
 def test_it_is_small_and_legible() -> None:
     """Contrast as WCAG 2.1 has it, of all that is text."""
-    body, _ = page()
+    body, _ = load_page()
     assert len(body) < 100_000
 
     def luminance(colour: str) -> float:

@@ -9,7 +9,7 @@ from stepped_pipeline import arena_of, make_config
 from ensemble_runtime.dispatch.leases import RowLease, TensorViews
 from ensemble_runtime.dispatch.outcomes import OutcomeReader
 from ensemble_runtime.dispatch.port import Outcome, Verdict
-from ensemble_runtime.gateway.answers import failed
+from ensemble_runtime.gateway.answers import outcome_error
 from ensemble_runtime.shm.arena import SERVICES
 from ensemble_runtime.shm.codes import ARRIVED, TIMED_OUT
 
@@ -21,7 +21,7 @@ def test_members_are_not_blamed_while_no_combiner_runs() -> None:
         arena.status[0, :2] = ARRIVED
         arena.service_pids[SERVICES.index("combiner")] = os.getpid()
         late = OutcomeReader(arena).of(lease, TIMED_OUT)
-        assert late == Outcome(Verdict.TIMED_OUT, {"b": "did not answer in time"}) and failed(late).status == 504
+        assert late == Outcome(Verdict.TIMED_OUT, {"b": "did not answer in time"}) and outcome_error(late).status == 504
         arena.service_pids[SERVICES.index("combiner")] = 0
-        refusal = failed(OutcomeReader(arena).of(lease, TIMED_OUT))
+        refusal = outcome_error(OutcomeReader(arena).of(lease, TIMED_OUT))
         assert (refusal.status, refusal.retry_after) == (503, 1.0) and "combination process" in refusal.message

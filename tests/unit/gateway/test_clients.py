@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from ensemble_runtime.config import ApiKeys
 from ensemble_runtime.errors import ManifestError
-from ensemble_runtime.gateway.clients import Clients, read_keys
+from ensemble_runtime.gateway.clients import ApiKeyStore, read_keys
 
 names = st.from_regex(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,20}[A-Za-z0-9])?", fullmatch=True)
 secrets = st.from_regex(r"[!#-&(-<>-~][!-~]{6,60}[!#-&(-~]", fullmatch=True)  # neither ends in a quote
@@ -76,7 +76,7 @@ def test_a_fault_is_told_with_its_line_and_without_the_key(tmp_path: Path, text,
 
 def test_only_whole_keys_open(tmp_path: Path) -> None:
     (tmp_path / "keys").write_text("alice=abcdefgh")
-    known = Clients(ApiKeys(file=str(tmp_path / "keys")))
+    known = ApiKeyStore(ApiKeys(file=str(tmp_path / "keys")))
     assert known.find(b"Bearer abcdefgh") is known.by_name["alice"]
     for header in (
         None,

@@ -8,15 +8,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_runtime.gateway.http.heads import HEAD_BYTES, Head, HeadReader, parse_length, preferred_coding
-from ensemble_runtime.gateway.parse_cache import Memo
+from ensemble_runtime.gateway.http.heads import (
+    MAX_HEADER_BYTES,
+    HeaderParser,
+    RequestHeaders,
+    negotiate_encoding,
+    parse_length,
+)
+from ensemble_runtime.gateway.parse_cache import ParseCache
 
 TARGETS = ("/v2/models/digits/infer", "/v2/models/digits/versions/3/infer")
 
 
 @pytest.fixture
-def reader() -> HeadReader:
-    return HeadReader(TARGETS, max_body=1000)
+def reader() -> HeaderParser:
+    return HeaderParser(TARGETS, max_body=1000)
 
 
 def head(*fields: str, line: str = f"POST {TARGETS[0]} HTTP/1.1", length: str | None = "10") -> bytes:
@@ -26,16 +32,16 @@ def head(*fields: str, line: str = f"POST {TARGETS[0]} HTTP/1.1", length: str | 
     return "\r\n".join([*lines, "", ""]).encode()
 
 
-def test_a_plain_head_is_read(reader: HeadReader) -> None:
-    assert reader.read(head()) == Head(10, None, True, None)
+def test_a_plain_head_is_read(reader: HeaderParser) -> None:
+    assert reader.read(head()) == RequestHeaders(10, None, True, None)
     full = head(
         "INFERENCE-header-Content-LENGTH: 7", "connection: close", "Accept-Encoding: br, gzip",
         line=f"POST {TARGETS[1]} HTTP/1.1",
     )  # fmt: skip
-    assert reader.read(full) == Head(10, 7, False, "gzip")
+    assert reader.read(full) == RequestHeaders(10, 7, False, "gzip")
 
 
-def test_a_head_is_remembered_by_its_bytes(reader: HeadReader) -> None:
+def test_a_head_is_remembered_by_its_bytes(reader: HeaderParser) -> None:
     raw = head()
     assert reader.known(raw) is None
     first = reader.read(raw)
@@ -46,7 +52,7 @@ def test_a_head_is_remembered_by_its_bytes(reader: HeadReader) -> None:
 TRACE = {"traceparent": "00-" + "1" * 32 + "-" + "2" * 16 + "-01", "tracestate": "a=1"}
 
 
-def test_a_head_is_remembered_without_its_trace(reader: HeadReader) -> None:
+def test_a_head_is_remembered_without_its_trace(reader: HeaderParser) -> None:
     plain = reader.read(head("X: 1"))
     assert plain is not None and plain.trace is None
     for number in range(3):
@@ -56,7 +62,7 @@ def test_a_head_is_remembered_without_its_trace(reader: HeadReader) -> None:
     assert len(reader._memo) == 1
 
 
-def test_repeated_lines_of_a_trace_are_one_list(reader: HeadReader) -> None:
+def test_repeated_lines_of_a_trace_are_one_list(reader: HeaderParser) -> None:
     found = reader.read(head("tracestate: a=1", "tracestate: b=2"))
     assert found is not None and found.trace == {"tracestate": "a=1,b=2"}
 
@@ -65,7 +71,7 @@ def test_repeated_lines_of_a_trace_are_one_list(reader: HeadReader) -> None:
     st.lists(st.sampled_from([*(f"{k}: {v}" for k, v in TRACE.items()), "X: 1", " folded", "\t", "X\x00", "a\nb: 1"]))
 )
 def test_a_trace_makes_no_head_plain_that_is_none_without_it(fields: list[str]) -> None:
-    reader = HeadReader(TARGETS, 1000)
+    reader = HeaderParser(TARGETS, 1000)
     traced = reader.read(head("Y: 1", *fields))
     others = [field for field in fields if not field.startswith("trace")]
     assert traced is None or reader.read(head("Y: 1", *others)) == replace(traced, trace=None)
@@ -103,18 +109,18 @@ def test_a_trace_makes_no_head_plain_that_is_none_without_it(fields: list[str]) 
         head("X : 1"),
         head("X: a\x00b"),
         head("X: 1\r\n folded: 2"),
-        head("X: " + "a" * HEAD_BYTES),
+        head("X: " + "a" * MAX_HEADER_BYTES),
         b"\x00" * 40 + b"\r\n\r\n",
     ],
 )
-def test_anything_else_is_left_to_aiohttp(reader: HeadReader, raw: bytes) -> None:
+def test_anything_else_is_left_to_aiohttp(reader: HeaderParser, raw: bytes) -> None:
     assert reader.read(raw) is None
     assert reader.known(raw) is None
 
 
 @given(st.binary(max_size=200))
 def test_random_heads_are_left_to_aiohttp(noise: bytes) -> None:
-    assert HeadReader(TARGETS, 1000).read(noise + b"\r\n\r\n") is None
+    assert HeaderParser(TARGETS, 1000).read(noise + b"\r\n\r\n") is None
 
 
 @pytest.mark.parametrize(
@@ -140,12 +146,12 @@ def test_a_length_is_a_number_or_minus_one(text: str, value: int) -> None:
     ],
 )
 def test_the_preferred_coding_is_the_clients(accepted: str, coding: str | None) -> None:
-    assert preferred_coding(accepted) == coding
+    assert negotiate_encoding(accepted) == coding
 
 
 @given(st.lists(st.binary(max_size=12), max_size=60))
 def test_a_memo_is_bounded_and_never_wrong(keys: list[bytes]) -> None:
-    memo = Memo[bytes](most=5, entry_bytes=8)
+    memo = ParseCache[bytes](most=5, entry_bytes=8)
     for key in keys:
         memo.put(key, key)
         assert len(memo) <= 5

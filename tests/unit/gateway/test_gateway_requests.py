@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.gateway.protocol import SIGNALS, RequestParser
-from ensemble_runtime.gateway.refusal import RefusedError
+from ensemble_runtime.gateway.refusal import RequestError
 
 Configure = Callable[..., RuntimeConfig]
 
@@ -31,7 +31,7 @@ def parse(parser: RequestParser, document: object) -> Any:
 
 
 def refusal(parser: RequestParser, document: object) -> str:
-    with pytest.raises(RefusedError) as caught:
+    with pytest.raises(RequestError) as caught:
         parse(parser, document)
     assert caught.value.status == 400
     return caught.value.message
@@ -118,7 +118,7 @@ def test_a_wrong_request_is_named(parser: RequestParser, document: object, messa
 
 def test_json_that_is_none_is_refused(parser: RequestParser) -> None:
     for raw in (b"", b"{", b"\xff", b"[" * 5000, b"NaN" + b"[" * 5000):
-        with pytest.raises(RefusedError, match="not valid JSON"):
+        with pytest.raises(RequestError, match="not valid JSON"):
             parser.parse(raw)
 
 
@@ -206,7 +206,7 @@ def test_a_raw_request_is_one_row_with_at_most_one_variable_dimension(configure:
     assert variable.parse_raw(24).shapes == ((3, 2),)
     assert all(choice.binary for choice in variable.parse_raw(24).outputs)
     for parser, size in ((fixed, 16), (fixed, 7), (fixed, 0), (variable, 32), (variable, 12), (variable, 0)):
-        with pytest.raises(RefusedError, match="expected one row of input 'x'"):
+        with pytest.raises(RequestError, match="expected one row of input 'x'"):
             parser.parse_raw(size)
 
 
@@ -238,7 +238,7 @@ def test_nothing_but_a_refusal_comes_of_a_mangled_request(parser: RequestParser,
         return
     try:
         request = parser.parse(raw)
-    except RefusedError as error:
+    except RequestError as error:
         assert error.status == 400 and error.message
     else:
         assert 1 <= request.rows <= 8
@@ -264,7 +264,7 @@ def test_nan_as_pythons_json_writes_it_is_taken(parser: RequestParser) -> None:
     request = parser.parse(json.dumps({"inputs": [X | {"data": [1.5, math.nan]}]}).encode())
     ((_, values),) = request.arrays
     assert values[0] == 1.5 and math.isnan(values[1])
-    with pytest.raises(RefusedError, match="not valid JSON"):
+    with pytest.raises(RequestError, match="not valid JSON"):
         parser.parse(b'{"inputs": [NaN}')
 
 

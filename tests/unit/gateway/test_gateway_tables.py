@@ -10,11 +10,11 @@ import pytest
 from stepped_pipeline import arena_of, make_config
 
 from ensemble_runtime.config import ApiKeys
-from ensemble_runtime.gateway.clients import Client, Clients
-from ensemble_runtime.gateway.metrics import Counters
-from ensemble_runtime.gateway.refusal import Reason, RefusedError
-from ensemble_runtime.gateway.shared_regions import Place, SharedRegions
-from ensemble_runtime.gateway.troubles import Troubles
+from ensemble_runtime.gateway.clients import ApiClient, ApiKeyStore
+from ensemble_runtime.gateway.metrics import RequestCounters
+from ensemble_runtime.gateway.refusal import FailureReason, RequestError
+from ensemble_runtime.gateway.shared_regions import RegionSlice, SharedMemoryRegistry
+from ensemble_runtime.gateway.troubles import RecentErrors
 from ensemble_runtime.shm.gateway_tables import GatewayTables, SharedCounters
 
 GATEWAYS = 0, 1
@@ -29,11 +29,11 @@ def tables() -> Iterator[GatewayTables]:
 
 
 @pytest.fixture
-def regions(tables: GatewayTables) -> Iterator[list[SharedRegions]]:
+def regions(tables: GatewayTables) -> Iterator[list[SharedMemoryRegistry]]:
     """Those of each gateway, and 8 bytes of shared memory."""
     file = Path("/dev/shm") / KEY
     file.write_bytes(b"12345678")
-    found = [SharedRegions(True, tables.regions) for _ in GATEWAYS]
+    found = [SharedMemoryRegistry(True, tables.regions) for _ in GATEWAYS]
     yield found
     found[0].unregister()
     found[1].status()
@@ -41,13 +41,13 @@ def regions(tables: GatewayTables) -> Iterator[list[SharedRegions]]:
 
 
 def test_counts_add_up(tables: GatewayTables) -> None:
-    counters = [Counters("abc", SharedCounters(tables.requests, gateway)) for gateway in GATEWAYS]
+    counters = [RequestCounters("abc", SharedCounters(tables.requests, gateway)) for gateway in GATEWAYS]
     for rows, one in zip((2, 3), counters, strict=True):
         one.success(rows, 0, 0, 0)
-        one.failure(Reason.REJECTED, 0)
+        one.failure(FailureReason.REJECTED, 0)
         one.lacked("b")
     for one in counters:
-        assert (one.succeeded, one.rows, one.failed[Reason.REJECTED]) == (2, 5, 2)
+        assert (one.succeeded, one.rows, one.failed[FailureReason.REJECTED]) == (2, 5, 2)
         assert one.missing == {"a": 0, "b": 2, "c": 0}
         assert one.last_inference_ms() == counters[0].last_inference_ms() > 0
 
@@ -55,9 +55,9 @@ def test_counts_add_up(tables: GatewayTables) -> None:
 def test_a_clients_limit_is_one_over_all(tables: GatewayTables, tmp_path: Path) -> None:
     (tmp_path / "keys").write_text("ann=secret-of-ann\nbob=secret-of-bob\n")
     keys = ApiKeys(file=str(tmp_path / "keys"), max_requests=2)
-    first, second = (Clients(keys, tables.clients, gateway).by_name for gateway in GATEWAYS)
+    first, second = (ApiKeyStore(keys, tables.clients, gateway).by_name for gateway in GATEWAYS)
 
-    def crowded(*clients: Client) -> list[bool]:
+    def crowded(*clients: ApiClient) -> list[bool]:
         return [client.crowded for client in clients]
 
     for gateway in (first, second, second):
@@ -70,45 +70,45 @@ def test_a_clients_limit_is_one_over_all(tables: GatewayTables, tmp_path: Path) 
     assert (first["ann"].requests, first["ann"].in_flight) == (3, 0), "nobody waits at a gateway that has died"
 
 
-def test_a_region_is_known_to_all_whoever_hears_of_it(regions: list[SharedRegions]) -> None:
+def test_a_region_is_known_to_all_whoever_hears_of_it(regions: list[SharedMemoryRegistry]) -> None:
     first, second = regions
     first.register("ours", KEY, 2, 6)
     read = bytearray(3)
-    second.read(Place("ours", 1, 3), memoryview(read))
+    second.read(RegionSlice("ours", 1, 3), memoryview(read))
     assert read == b"456"
-    with pytest.raises(RefusedError, match="registered already"):
+    with pytest.raises(RequestError, match="registered already"):
         second.register("ours", KEY, 0, 1)
-    second.write(Place("ours", 0, 2), memoryview(b"xy"))
-    first.read(Place("ours", 0, 3), memoryview(read))
+    second.write(RegionSlice("ours", 0, 2), memoryview(b"xy"))
+    first.read(RegionSlice("ours", 0, 3), memoryview(read))
     assert read == b"xy5"
     second.unregister("ours")
-    with pytest.raises(RefusedError, match="no region 'ours' is registered"):
-        first.read(Place("ours", 0, 3), memoryview(read))
+    with pytest.raises(RequestError, match="no region 'ours' is registered"):
+        first.read(RegionSlice("ours", 0, 3), memoryview(read))
 
 
-def test_another_object_of_the_same_name_is_not_taken_for_the_region(regions: list[SharedRegions]) -> None:
+def test_another_object_of_the_same_name_is_not_taken_for_the_region(regions: list[SharedMemoryRegistry]) -> None:
     first, second = regions
     first.register("ours", KEY, 0, 8)
     file = Path("/dev/shm") / KEY
     file.rename(file.with_suffix(".old"))
     file.write_bytes(bytes(8))
     file.with_suffix(".old").unlink()
-    with pytest.raises(RefusedError, match="is another object now"):
-        second.read(Place("ours", 0, 1), memoryview(bytearray(1)))
+    with pytest.raises(RequestError, match="is another object now"):
+        second.read(RegionSlice("ours", 0, 1), memoryview(bytearray(1)))
 
 
-def test_what_has_no_room_changes_nothing(regions: list[SharedRegions]) -> None:
+def test_what_has_no_room_changes_nothing(regions: list[SharedMemoryRegistry]) -> None:
     first, second = regions
     first.register("ours", KEY, 0, 8)
-    with pytest.raises(RefusedError, match="too long together"):
+    with pytest.raises(RequestError, match="too long together"):
         second.register("x" * 2**20, KEY, 0, 8)
     assert [one["name"] for one in (*first.status(), *second.status())] == ["ours", "ours"]
 
 
 def test_the_latest_troubles_are_told_in_their_order_also_by_a_successor(tables: GatewayTables) -> None:
-    first, second = (Troubles(tables.troubles, gateway) for gateway in GATEWAYS)
+    first, second = (RecentErrors(tables.troubles, gateway) for gateway in GATEWAYS)
     for number in range(14):
         (first if number % 3 else second).note(500, str(number))
-    successor = Troubles(tables.troubles, 0)
+    successor = RecentErrors(tables.troubles, 0)
     successor.note(503, "14")
     assert [trouble.message for trouble in second.latest()] == [str(number) for number in range(5, 15)]

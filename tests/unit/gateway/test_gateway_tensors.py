@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as npst
 
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.gateway.json_tensors import from_json
+from ensemble_runtime.gateway.json_tensors import decode_tensor
 from ensemble_runtime.wire_elements import encode_elements, from_bf16
 
 
@@ -37,10 +37,10 @@ def test_every_value_of_every_type_survives_json(data: st.DataObject, datatype: 
     said = array.ravel() if flat else array
     if datatype is Datatype.BYTES:
         heard = orjson.loads(orjson.dumps(np.char.decode(said, "utf-8").tolist()))
-        assert from_json(heard, datatype, array.size, 64).tobytes() == encode_elements(array)
+        assert decode_tensor(heard, datatype, array.size, 64).tobytes() == encode_elements(array)
         return
     heard = orjson.loads(orjson.dumps(said.tolist()))
-    result = from_json(heard, datatype, array.size)
+    result = decode_tensor(heard, datatype, array.size)
     assert result.dtype == array.dtype
     np.testing.assert_array_equal(result, array.ravel())
 
@@ -48,10 +48,10 @@ def test_every_value_of_every_type_survives_json(data: st.DataObject, datatype: 
 @pytest.mark.parametrize("datatype", [d for d in Datatype if d.value.startswith(("INT", "UINT"))])
 def test_integers_beyond_their_type_are_refused_and_its_bounds_are_not(datatype: Datatype) -> None:
     bounds = np.iinfo(datatype.numpy)
-    assert from_json([int(bounds.min), int(bounds.max)], datatype, 2).tolist() == [bounds.min, bounds.max]
+    assert decode_tensor([int(bounds.min), int(bounds.max)], datatype, 2).tolist() == [bounds.min, bounds.max]
     for wrong in (int(bounds.min) - 1, int(bounds.max) + 1):
         with pytest.raises(ValueError, match=f"expected {datatype} values"):
-            from_json([wrong], datatype, 1)
+            decode_tensor([wrong], datatype, 1)
 
 
 @pytest.mark.parametrize(
@@ -82,9 +82,9 @@ def test_integers_beyond_their_type_are_refused_and_its_bounds_are_not(datatype:
 def test_what_numpy_would_guess_is_refused(values: object, datatype: str, expected: str) -> None:
     count = len(values) if isinstance(values, list) and values != [1, 2] and values else 1
     with pytest.raises(ValueError, match=expected.replace("+", r"\+")):
-        from_json(values, Datatype(datatype), count)
+        decode_tensor(values, Datatype(datatype), count)
 
 
 def test_a_missing_number_is_nan() -> None:
-    found = from_json([[1, None], [None, 2.5]], Datatype.FP32, 4)
+    found = decode_tensor([[1, None], [None, 2.5]], Datatype.FP32, 4)
     assert np.array_equal(found, np.array([1, np.nan, np.nan, 2.5], np.float32), equal_nan=True)

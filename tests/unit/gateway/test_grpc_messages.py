@@ -14,20 +14,20 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from ensemble_runtime.gateway.answers import Answer
+from ensemble_runtime.gateway.answers import Response
 from ensemble_runtime.gateway.grpc import framing
 from ensemble_runtime.gateway.grpc.conversion import to_body, to_response
 from ensemble_runtime.gateway.grpc.framing import Messages, Packed, framed
 from ensemble_runtime.gateway.grpc.known_messages import KnownAnswers, KnownRequests
 from ensemble_runtime.gateway.grpc.long_messages import parted
-from ensemble_runtime.gateway.grpc.messages import message
+from ensemble_runtime.gateway.grpc.messages import message_class
 from ensemble_runtime.gateway.grpc.nghttp2 import BrokenError, Session, fields
-from ensemble_runtime.gateway.refusal import RefusedError
+from ensemble_runtime.gateway.refusal import RequestError
 
 MOST = 1000
 GROUP = 3
 """A wire type of protobuf."""
-REQUEST = message("inference.ModelInferRequest")
+REQUEST = message_class("inference.ModelInferRequest")
 CODERS = {b"gzip": gzip.compress, b"deflate": zlib.compress}
 
 
@@ -45,7 +45,7 @@ def test_messages_are_found_in_any_pieces(sent: list[bytes], cuts: list[int], co
     messages = Messages(MOST, coding)
     pieces = [data[begin:end] for begin, end in pairwise(places)]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(framing, "LONG_BYTES", long)
+        patch.setattr(framing, "LARGE_BODY_BYTES", long)
         found = [message for piece in pieces for message in messages.feed(piece)]
         assert [message.whole() if isinstance(message, Packed) else message for message in found] == sent
 
@@ -63,7 +63,7 @@ def test_messages_are_found_in_any_pieces(sent: list[bytes], cuts: list[int], co
     ids=["large", "large-head", "large-inside", "cut", "garbled", "unknown"],
 )
 def test_what_cannot_be_read_is_refused(data: bytes, coding: bytes, status: int) -> None:
-    with pytest.raises(RefusedError) as refusal:
+    with pytest.raises(RequestError) as refusal:
         Messages(MOST, coding).feed(data)
     assert refusal.value.status == status
 
@@ -74,7 +74,7 @@ def test_what_cannot_be_read_is_refused(data: bytes, coding: bytes, status: int)
     ids=["large", "cut", "garbled"],
 )
 def test_the_same_of_long_ones(data: bytes, status: int) -> None:
-    with pytest.raises(RefusedError) as refusal:
+    with pytest.raises(RequestError) as refusal:
         Packed(data, 31, MOST).whole()
     assert refusal.value.status == status
 
@@ -83,7 +83,7 @@ def test_the_same_of_long_ones(data: bytes, status: int) -> None:
 def test_any_bytes_are_messages_or_refused(data: bytes) -> None:
     try:
         found = Messages(MOST, b"gzip").feed(data)
-    except RefusedError:
+    except RequestError:
         return
     assert all(len(each) <= MOST for each in found)
 
@@ -123,7 +123,7 @@ def test_a_long_request_is_taken_apart_as_it_is_parsed(data: bytes, cut: int) ->
     raw = data[:-cut] if cut < len(data) else data
     try:
         rest, tensors = parted(memoryview(raw))
-    except RefusedError:
+    except RequestError:
         with suppress(DecodeError):  # or it has a group, which no client writes
             assert GROUP in {field.wire_type for field in UnknownFieldSet(REQUEST.FromString(raw))}
         return
@@ -155,12 +155,12 @@ def test_known_answers_are_what_written_ones_are(sent: list[tuple[list[bytes], s
             for t in tensors
         ]
         json = orjson.dumps({"model_name": "m", "model_version": "1", "outputs": outputs})
-        answer = Answer(200, (json, *tensors), len(json))
+        answer = Response(200, (json, *tensors), len(json))
         (raw,) = Messages(MOST, b"").feed(known.write(answer, request_id))
-        found = message("inference.ModelInferResponse").FromString(raw)
+        found = message_class("inference.ModelInferResponse").FromString(raw)
         assert found == to_response(answer, request_id)
         assert list(found.raw_output_contents) == tensors
-        long = Answer(200, (json, *map(memoryview, tensors)), len(json))
+        long = Response(200, (json, *map(memoryview, tensors)), len(json))
         assert bytes(known.write(long, request_id)) == framed(raw)
 
 

@@ -11,23 +11,23 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ensemble_runtime.gateway import long_answers
-from ensemble_runtime.gateway.long_answers import LongArrays, joined
+from ensemble_runtime.gateway.long_answers import ChunkedArrayWriter, join_buffers
 
 
 @pytest.fixture(autouse=True, scope="module")
 def short_pieces() -> Any:
     """So that a few numbers take several."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(long_answers, "PIECE", 3)
+        patch.setattr(long_answers, "CHUNK_ELEMENTS", 3)
         yield
 
 
 @given(st.lists(st.lists(st.integers(-9, 9) | st.just(np.nan), max_size=12), max_size=4))
 def test_any_arrays_stand_in_their_places(arrays: list[list[float]]) -> None:
-    long = LongArrays()
+    long = ChunkedArrayWriter()
     document = [{"name": f"y{i}", "data": long.data(np.array(a, "<f4"), np.array)} for i, a in enumerate(arrays)]
     parts = long.parts(orjson.dumps(document, option=orjson.OPT_SERIALIZE_NUMPY))
     plain = [[None if np.isnan(value) else value for value in array] for array in arrays]
     expected = [{"name": f"y{i}", "data": array} for i, array in enumerate(plain)]
-    assert orjson.loads(joined(parts)) == orjson.loads(b"".join(parts)) == expected
+    assert orjson.loads(join_buffers(parts)) == orjson.loads(b"".join(parts)) == expected
     assert long.has_null == any(len(array) > 3 and None in array for array in plain)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ensemble_runtime.dispatch.port import MemberBatch
-from ensemble_runtime.gateway.member_times import member_times
+from ensemble_runtime.gateway.member_times import build_member_spans
 from ensemble_runtime.gateway.tracing import RequestTrace
 from ensemble_runtime.trace_context import TraceContext
 
@@ -22,14 +22,14 @@ def trace(*batches: MemberBatch, **missing: str) -> RequestTrace:
 
 
 def test_where_the_time_went() -> None:
-    (found,) = member_times(trace(batch("a", 4, 6, 11)))
+    (found,) = build_member_spans(trace(batch("a", 4, 6, 11)))
     assert (found.member, found.began, found.ended, found.error) == ("a", MS, 11 * MS, None)
     parts = [found.attributes[f"ensemble.{part}_ms"] for part in ("queue", "batch", "device")]
     assert parts == [3, 2, 5]
 
 
 def test_several_batches_add_up() -> None:
-    (found,) = member_times(trace(batch("a", 9, 10, 12, "gpu-1", 3), batch("a", 4, 6, 11)))
+    (found,) = build_member_spans(trace(batch("a", 9, 10, 12, "gpu-1", 3), batch("a", 4, 6, 11)))
     assert found.ended == 12 * MS
     assert found.attributes == {
         "ensemble.cell": "a@gpu-1, a@gpu-0",
@@ -44,9 +44,9 @@ def test_several_batches_add_up() -> None:
 
 
 def test_a_member_that_is_late_ends_when_it_was_done() -> None:
-    late, absent = member_times(trace(batch("b", 2, 2, 250), a="did not answer in time", b="did not answer in time"))[
-        ::-1
-    ]
+    late, absent = build_member_spans(
+        trace(batch("b", 2, 2, 250), a="did not answer in time", b="did not answer in time")
+    )[::-1]
     assert (late.member, late.ended, late.error) == ("b", 250 * MS, "did not answer in time")
     assert (absent.member, absent.ended, absent.attributes) == ("a", 100 * MS, {})  # no cell has taken it
 
@@ -54,10 +54,10 @@ def test_a_member_that_is_late_ends_when_it_was_done() -> None:
 def test_members_of_later_stages_begin_when_they_are_asked() -> None:
     found = trace(batch("a", 2, 2, 3), batch("b", 6, 6, 7))
     found.sendings = [(MS, ("a",)), (5 * MS, ("b",))]
-    assert [(times.member, times.began) for times in member_times(found)] == [("a", MS), ("b", 5 * MS)]
+    assert [(times.member, times.began) for times in build_member_spans(found)] == [("a", MS), ("b", 5 * MS)]
 
 
 def test_a_request_that_no_member_was_asked_has_none() -> None:
     found = trace()
     found.sendings = []
-    assert member_times(found) == []
+    assert build_member_spans(found) == []

@@ -10,7 +10,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_runtime.gateway.queueing import RoomQueue
+from ensemble_runtime.gateway.queueing import AdmissionQueue
 
 LATE = 2**62
 
@@ -39,7 +39,7 @@ def test_the_urgent_come_first_and_the_default_last() -> None:
     heard: list[str] = []
 
     def play() -> None:
-        queue, room = RoomQueue(), [False]
+        queue, room = AdmissionQueue(), [False]
         for priority in (0, 100, 1, 0, 7, 1):
             name = f"{priority}{'b' if f'{priority}a' in names else 'a'}"
             names.append(name)
@@ -61,7 +61,7 @@ def test_a_large_one_is_served_though_small_ones_never_end(sizes: list[int], see
     heard: list[str] = []
 
     def play() -> None:
-        queue, free, held = RoomQueue(), [0], [1] * 8
+        queue, free, held = AdmissionQueue(), [0], [1] * 8
 
         def find(size: int) -> bool | None:
             if free[0] < size:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from ensemble_runtime.gateway.http.heads import HeadReader
+from ensemble_runtime.gateway.http.heads import HeaderParser
 from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
 
-READER = HeadReader((SHARD_INFER_PATH,), 1000, b"Bearer word")
+READER = HeaderParser((SHARD_INFER_PATH,), 1000, b"Bearer word")
 
 
 def head(*authorizations: str, target: str = SHARD_INFER_PATH) -> bytes:

@@ -145,7 +145,7 @@ def _resolved(node: dict[str, Any], defs: dict[str, Any]) -> dict[str, Any]:
 def _endpoints() -> Iterator[Line]:
     from ensemble_runtime.config import Serving
     from ensemble_runtime.gateway.http.app import build_app
-    from ensemble_runtime.gateway.misspelt import OF_REQUESTS
+    from ensemble_runtime.gateway.misspelt import REQUEST_PARAMETERS
     from ensemble_runtime.gateway.protocol import SIGNALS
 
     for role, shard in (("route", None), ("route of a shard", object())):
@@ -155,7 +155,7 @@ def _endpoints() -> Iterator[Line]:
         for route in build_app(inference).router.routes():
             assert route.resource is not None
             yield role, f"{route.method} {route.resource.canonical}", {}
-    for parameter in sorted(OF_REQUESTS):
+    for parameter in sorted(REQUEST_PARAMETERS):
         yield "parameter", parameter, {}
     for signal in SIGNALS:
         yield "output", f"disagreement.{signal}", {}
@@ -166,14 +166,14 @@ def _metrics() -> Iterator[Line]:
     from ensemble_operator.controller.operator_metrics import Metrics
     from ensemble_runtime.dispatch.port import Agreement, CellStatus, Health, RemoteStatus
     from ensemble_runtime.gateway.exposition import EnsembleCollector
-    from ensemble_runtime.gateway.metrics import Counters
+    from ensemble_runtime.gateway.metrics import RequestCounters
 
     cell = CellStatus("device", "member", 1, "Ready", os.getpid(), 0, 0, 0, 0.0, 0, "")
     remote, shadow = RemoteStatus("remote", "", 0, 0, 0, 0, 0), Agreement("shadow", 0, 0.0, 0.0)
     health = Health(True, "", (cell,), {}, {"member": 0}, (remote,), (shadow,))
     config = SimpleNamespace(name="", version="")
     pipeline: Any = SimpleNamespace(config=config, in_flight=0, health=lambda: health)
-    counters = Counters(["member"])
+    counters = RequestCounters(["member"])
     counters.lacked(["member"])
     operator = Metrics()
     operator.request("GET", "pods", 200)

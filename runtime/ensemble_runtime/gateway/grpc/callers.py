@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypeAlias
 
-from ensemble_runtime.gateway.clients import Client
-from ensemble_runtime.gateway.inference import Inference
+from ensemble_runtime.gateway.clients import ApiClient
+from ensemble_runtime.gateway.inference import InferenceService
 from ensemble_runtime.trace_context import TRACE_HEADERS
 
 Context: TypeAlias = Any
 """A `grpc.aio.ServicerContext`; the package has no types."""
 
 
-def client_of(inference: Inference, context: Context) -> Client | None:
+def client_of(inference: InferenceService, context: Context) -> ApiClient | None:
     """Who asks, where clients have keys.
 
     Raises:
@@ -26,7 +26,7 @@ def client_of(inference: Inference, context: Context) -> Client | None:
     return clients.known(given.encode() if isinstance(given, str) else given)
 
 
-def trace_of(inference: Inference, context: Context) -> Mapping[str, str] | None:
+def trace_of(inference: InferenceService, context: Context) -> Mapping[str, str] | None:
     """What `trace_context` reads, where somebody wants to hear of it."""
     if inference.tracer is None:
         return None

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any, NoReturn, TypeAlias
 from urllib.parse import quote
 
-from ensemble_runtime.gateway.exchange import Exchange
+from ensemble_runtime.gateway.exchange import InferenceCall
 from ensemble_runtime.gateway.grpc.framing import Message, Messages, Packed
 from ensemble_runtime.gateway.grpc.long_messages import Feeding
 from ensemble_runtime.gateway.grpc.nghttp2 import Head
@@ -38,7 +38,7 @@ class Call:
         self.messages: Messages | None = None
         """Needed once one does not come as a whole."""
         self.begun = False
-        self.work: asyncio.Task[None] | Exchange | Feeding | None = None
+        self.work: asyncio.Task[None] | InferenceCall | Feeding | None = None
         """Of an inference, it has no task."""
         self.requests: Requests | None = None
         """Of a stream."""

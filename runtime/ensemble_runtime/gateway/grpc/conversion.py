@@ -10,9 +10,9 @@ import orjson
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.gateway.answers import Answer
-from ensemble_runtime.gateway.grpc.messages import message
-from ensemble_runtime.gateway.refusal import invalid
+from ensemble_runtime.gateway.answers import Response
+from ensemble_runtime.gateway.grpc.messages import message_class
+from ensemble_runtime.gateway.refusal import bad_request
 from ensemble_runtime.wire_elements import encode_texts
 
 _CONTENTS = {
@@ -29,8 +29,8 @@ _CONTENTS = {
 
 _PIECE = 16_384
 _SHARED = "shared_memory_region"
-_Response = message("inference.ModelInferResponse")
-_Parameter = message("inference.InferParameter")
+_Response = message_class("inference.ModelInferResponse")
+_Parameter = message_class("inference.InferParameter")
 
 
 def to_body(request: Any, apart: Sequence[memoryview] = ()) -> tuple[bytes, list[bytes]]:
@@ -43,7 +43,7 @@ def to_body(request: Any, apart: Sequence[memoryview] = ()) -> tuple[bytes, list
     """
     raw, sent = apart or request.raw_input_contents, [t for t in request.inputs if _SHARED not in t.parameters]
     if raw and len(raw) != len(sent):
-        raise invalid(f"raw_input_contents: got {len(raw)}, expected one for each of {len(sent)} inputs")
+        raise bad_request(f"raw_input_contents: got {len(raw)}, expected one for each of {len(sent)} inputs")
     tensors = list(raw) if raw else [_packed(tensor) for tensor in sent]
     sizes = iter(tensors)
     document: dict[str, Any] = {
@@ -64,7 +64,7 @@ def to_body(request: Any, apart: Sequence[memoryview] = ()) -> tuple[bytes, list
     return orjson.dumps(document), tensors
 
 
-def to_response(answer: Answer, request_id: str) -> Any:
+def to_response(answer: Response, request_id: str) -> Any:
     """A `ModelInferResponse` of an answer with a prediction."""
     json, *tensors = answer.parts
     document, raw = orjson.loads(json), map(bytes, tensors)
@@ -84,17 +84,17 @@ def _packed(tensor: Any) -> bytes:
     try:
         datatype = Datatype(tensor.datatype)
     except ValueError:
-        raise invalid(f"inputs: '{tensor.name[:80]}' has the unknown datatype '{tensor.datatype[:80]}'") from None
+        raise bad_request(f"inputs: '{tensor.name[:80]}' has the unknown datatype '{tensor.datatype[:80]}'") from None
     place = _CONTENTS.get(datatype)
     if place is None:
-        raise invalid(f"inputs: {datatype} values of '{tensor.name[:80]}' are sent in raw_input_contents alone")
+        raise bad_request(f"inputs: {datatype} values of '{tensor.name[:80]}' are sent in raw_input_contents alone")
     values, dtype = getattr(tensor.contents, place), np.dtype(datatype.numpy)
     if datatype is Datatype.BYTES:
         return encode_texts(values)
     array = _array(values, np.int64 if place == "int_contents" else np.uint64 if place == "uint_contents" else dtype)
     cast = array.astype(dtype)
     if (cast != array).any() and dtype.kind in "iu":
-        raise invalid(f"inputs: '{tensor.name[:80]}' holds a number that is no {datatype}")
+        raise bad_request(f"inputs: '{tensor.name[:80]}' holds a number that is no {datatype}")
     return cast.tobytes()
 
 

@@ -10,20 +10,20 @@ from typing import Any, TypeAlias
 import orjson
 from google.protobuf.message import DecodeError
 
-from ensemble_runtime.gateway.answers import Answer
-from ensemble_runtime.gateway.exchange import Exchange
+from ensemble_runtime.gateway.answers import Response
+from ensemble_runtime.gateway.exchange import InferenceCall
 from ensemble_runtime.gateway.grpc.callers import Context, client_of, trace_of
 from ensemble_runtime.gateway.grpc.known_messages import Body, KnownAnswers, KnownRequests
 from ensemble_runtime.gateway.grpc.long_messages import Feeding
-from ensemble_runtime.gateway.grpc.messages import INFERENCE, message
+from ensemble_runtime.gateway.grpc.messages import INFERENCE_SERVICE, message_class
 from ensemble_runtime.gateway.grpc.room import Room
-from ensemble_runtime.gateway.inference import Inference
-from ensemble_runtime.gateway.refusal import Reason, RefusedError, invalid
+from ensemble_runtime.gateway.inference import InferenceService
+from ensemble_runtime.gateway.refusal import FailureReason, RequestError, bad_request
 
-Done: TypeAlias = Callable[[bytes | memoryview | RefusedError], None]
+Done: TypeAlias = Callable[[bytes | memoryview | RequestError], None]
 """Gets a framed message, or why there is none."""
 
-PATH = f"/{INFERENCE}/ModelInfer".encode()
+PATH = f"/{INFERENCE_SERVICE}/ModelInfer".encode()
 
 _REQUEST = "inference.ModelInferRequest"
 
@@ -31,7 +31,7 @@ _REQUEST = "inference.ModelInferRequest"
 class DirectInference:
     """Serves one call after the other, any number at a time."""
 
-    def __init__(self, inference: Inference) -> None:
+    def __init__(self, inference: InferenceService) -> None:
         self._inference = inference
         self.room = partial(Room, inference)
         """Memory for a long message."""
@@ -42,7 +42,7 @@ class DirectInference:
         """A long request, for `begin`: a thread reads it, since numbers that came one by one take a while.
 
         Raises:
-            RefusedError: it is none, or of nobody who may ask.
+            RequestError: it is none, or of nobody who may ask.
         """
         client_of(self._inference, context)
         return self._requests.read(raw)
@@ -52,7 +52,7 @@ class DirectInference:
         request: bytes | memoryview | Body,
         context: Context,
         done: Done,
-    ) -> Exchange | Feeding | None:
+    ) -> InferenceCall | Feeding | None:
         """Answer a request, perhaps at once, by a framed message or a refusal.
 
         Returns:
@@ -62,10 +62,10 @@ class DirectInference:
         try:
             client, trace = client_of(inference, context), trace_of(inference, context)
             json, tensors, request_id = request if isinstance(request, Body) else self._requests.read(request)
-        except RefusedError as error:
+        except RequestError as error:
             done(error)
             return None
-        exchange = Exchange(inference, len(json) + sum(map(len, tensors)), len(json), client, trace)
+        exchange = InferenceCall(inference, len(json) + sum(map(len, tensors)), len(json), client, trace)
         if isinstance(request, Body):
             return Feeding(exchange, (json, *tensors), partial(self._answered, done, request_id))
         exchange.feed(json)
@@ -74,7 +74,7 @@ class DirectInference:
         exchange.conclude(partial(self._answered, done, request_id))
         return exchange
 
-    def _answered(self, done: Done, request_id: str, answer: Answer) -> None:
+    def _answered(self, done: Done, request_id: str, answer: Response) -> None:
         if answer.long:
             writing = asyncio.get_running_loop().run_in_executor(None, self._answers.write, answer, request_id)
             writing.add_done_callback(lambda written: done(written.result()))
@@ -91,15 +91,15 @@ def parsed(name: str, raw: bytes | memoryview) -> Any:
     """A message.
 
     Raises:
-        RefusedError: it is none of this name.
+        RequestError: it is none of this name.
     """
     try:
-        return message(name).FromString(raw)
+        return message_class(name).FromString(raw)
     except DecodeError as error:
-        raise invalid(f"the request is no {name}: {error}") from None
+        raise bad_request(f"the request is no {name}: {error}") from None
 
 
-def refusal_of(answer: Answer) -> RefusedError:
+def refusal_of(answer: Response) -> RequestError:
     """Why a request got no prediction."""
     told = orjson.loads(answer.body)["error"]
-    return RefusedError(answer.status, told, Reason.INVALID, answer.retry_after)
+    return RequestError(answer.status, told, FailureReason.INVALID, answer.retry_after)

@@ -24,8 +24,8 @@ from ensemble_runtime.gateway.grpc.codes import CODES
 from ensemble_runtime.gateway.grpc.direct_inference import PATH, DirectInference
 from ensemble_runtime.gateway.grpc.framing import CODINGS, Message, Messages, Packed, framed, whole
 from ensemble_runtime.gateway.grpc.nghttp2 import BrokenError, Head, Heard, Session, fields
-from ensemble_runtime.gateway.long_body import LONG_BYTES
-from ensemble_runtime.gateway.refusal import RefusedError
+from ensemble_runtime.gateway.long_body import LARGE_BODY_BYTES
+from ensemble_runtime.gateway.refusal import RequestError
 
 CONNECTIONS = 4096
 _HELD_BYTES = 1 << 20
@@ -199,7 +199,7 @@ class _Connection(asyncio.Protocol):
                 return
         try:
             messages = self._messages(call, heard.data) if heard.data else ()
-        except RefusedError as error:
+        except RequestError as error:
             self._refuse(heard.stream, CODES.get(error.status, grpc.StatusCode.INTERNAL), error.message)
             return
         if heard.data and not heard.ended:
@@ -264,7 +264,7 @@ class _Connection(asyncio.Protocol):
 
     def _infer(self, stream: int, call: Call, request: Message) -> None:
         """Ask for a prediction; the answer may be there at once."""
-        if isinstance(request, Packed) or len(request) > LONG_BYTES:
+        if isinstance(request, Packed) or len(request) > LARGE_BODY_BYTES:
             call.work = self._loop.create_task(self._infer_long(stream, call, request))
             return
         call.work = self._server.inference.begin(request, call, partial(self._answered, stream))
@@ -275,7 +275,7 @@ class _Connection(asyncio.Protocol):
             raw = await self._unpacked(call, request) if isinstance(request, Packed) else request
             body = await asyncio.to_thread(inference.read, raw, call)
             call.work = inference.begin(body, call, partial(self._answered, stream))
-        except RefusedError as error:
+        except RequestError as error:
             self._answered(stream, error)
 
     async def _unpacked(self, call: Call, request: Packed) -> memoryview:
@@ -289,8 +289,8 @@ class _Connection(asyncio.Protocol):
             await ready
         return await asyncio.to_thread(request.whole)
 
-    def _answered(self, stream: int, answer: bytes | memoryview | RefusedError) -> None:
-        if isinstance(answer, RefusedError):
+    def _answered(self, stream: int, answer: bytes | memoryview | RequestError) -> None:
+        if isinstance(answer, RequestError):
             wait = () if answer.retry_after is None else (("retry-after", str(ceil(answer.retry_after))),)
             self._refuse(stream, CODES.get(answer.status, grpc.StatusCode.INTERNAL), answer.message, wait)
         else:
@@ -317,7 +317,7 @@ class _Connection(asyncio.Protocol):
                 await self._send(stream, call, framed(method.response_serializer(each)))
         except AbortedError as error:
             status = error.trailers
-        except RefusedError as error:
+        except RequestError as error:
             status = trailers(CODES.get(error.status, grpc.StatusCode.INTERNAL), error.message, ())
         except asyncio.CancelledError:
             raise

@@ -6,8 +6,8 @@ import zlib
 from struct import Struct
 from typing import Any, TypeAlias
 
-from ensemble_runtime.gateway.long_body import LONG_BYTES, LongBody
-from ensemble_runtime.gateway.refusal import Reason, RefusedError, invalid
+from ensemble_runtime.gateway.long_body import LARGE_BODY_BYTES, LargeBodyBuffer
+from ensemble_runtime.gateway.refusal import FailureReason, RequestError, bad_request
 
 _HEAD = Struct(">BI")
 FRAME_BYTES = _HEAD.size
@@ -38,7 +38,7 @@ class Messages:
         self._most = most
         self._coding = coding
         self._data = bytearray()
-        self._long: LongBody | None = None
+        self._long: LargeBodyBuffer | None = None
         self._lacking = 0
         """How many bytes of the long one are still to come."""
         self._compressed = False
@@ -52,7 +52,7 @@ class Messages:
         """The messages that are complete with these bytes; long ones in memory of their own.
 
         Raises:
-            RefusedError: one is too large, or cannot be decompressed.
+            RequestError: one is too large, or cannot be decompressed.
         """
         found: list[Message] = []
         if self._long is not None:
@@ -66,8 +66,8 @@ class Messages:
                 raise _too_large(self._most)
             end = _HEAD.size + size
             if len(self._data) < end:
-                if size > LONG_BYTES:
-                    self._long, self._compressed = LongBody(self._data[_HEAD.size :], size), bool(compressed)
+                if size > LARGE_BODY_BYTES:
+                    self._long, self._compressed = LargeBodyBuffer(self._data[_HEAD.size :], size), bool(compressed)
                     self._lacking = end - len(self._data)
                     self._data.clear()
                 break
@@ -76,7 +76,7 @@ class Messages:
             found.append(self._decompressed(message) if compressed else message)
         return found
 
-    def _go_on(self, long: LongBody, data: bytes) -> tuple[list[Message], bytes]:
+    def _go_on(self, long: LargeBodyBuffer, data: bytes) -> tuple[list[Message], bytes]:
         """Add to a long message; returns it, if that was all, and what follows it."""
         here = data[: self._lacking]
         long.extend(here)
@@ -88,9 +88,9 @@ class Messages:
 
     def _decompressed(self, message: bytes | memoryview) -> Message:
         if self._coding not in _CODINGS:
-            raise RefusedError(415, f"grpc-encoding: expected one of {CODINGS.decode()}", Reason.INVALID)
+            raise RequestError(415, f"grpc-encoding: expected one of {CODINGS.decode()}", FailureReason.INVALID)
         packed = Packed(message, _CODINGS[self._coding], self._most)
-        found = None if len(message) > LONG_BYTES else packed.short()
+        found = None if len(message) > LARGE_BODY_BYTES else packed.short()
         return packed if found is None else found
 
 
@@ -111,7 +111,7 @@ class Packed:
     def short(self) -> bytes | None:
         """The message, if it is short."""
         inflater = zlib.decompressobj(self._window)
-        found = _inflated(inflater, self._data, min(LONG_BYTES, self._most + 1))
+        found = _inflated(inflater, self._data, min(LARGE_BODY_BYTES, self._most + 1))
         if len(found) > self._most:
             raise _too_large(self._most)
         if inflater.eof:
@@ -124,9 +124,9 @@ class Packed:
         """The message. A few bytes may unpack to millions, and take a while: this is for a thread.
 
         Raises:
-            RefusedError: it is too large, or cannot be decompressed.
+            RequestError: it is too large, or cannot be decompressed.
         """
-        inflater, found = zlib.decompressobj(self._window), LongBody(b"", self._most)
+        inflater, found = zlib.decompressobj(self._window), LargeBodyBuffer(b"", self._most)
         for at in range(0, len(self._data), _PIECE_BYTES):
             data: bytes | memoryview = self._data[at : at + _PIECE_BYTES]
             while data:
@@ -149,12 +149,12 @@ def _inflated(inflater: Any, data: bytes | memoryview, most: int) -> bytes:
         found: bytes = inflater.decompress(data, most)
         return found
     except zlib.error as error:
-        raise invalid(f"a message cannot be decompressed: {error}") from None
+        raise bad_request(f"a message cannot be decompressed: {error}") from None
 
 
-def _cut() -> RefusedError:
-    return invalid("a message cannot be decompressed: it ends too soon")
+def _cut() -> RequestError:
+    return bad_request("a message cannot be decompressed: it ends too soon")
 
 
-def _too_large(most: int) -> RefusedError:
-    return RefusedError(413, f"a message is larger than {most} bytes", Reason.INVALID)
+def _too_large(most: int) -> RequestError:
+    return RequestError(413, f"a message is larger than {most} bytes", FailureReason.INVALID)

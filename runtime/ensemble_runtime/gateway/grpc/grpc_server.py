@@ -12,13 +12,13 @@ from grpc_reflection.v1alpha import reflection
 from grpc_reflection.v1alpha.reflection_pb2_grpc import add_ServerReflectionServicer_to_server
 
 from ensemble_runtime.gateway.accepting import Peers
-from ensemble_runtime.gateway.certificate import Certificate
+from ensemble_runtime.gateway.certificate import ServerCertificate
 from ensemble_runtime.gateway.grpc.direct_inference import DirectInference
 from ensemble_runtime.gateway.grpc.fastlane import FastServer
 from ensemble_runtime.gateway.grpc.inference_service import handlers
-from ensemble_runtime.gateway.grpc.messages import HEALTH, INFERENCE, POOL
+from ensemble_runtime.gateway.grpc.messages import HEALTH_SERVICE, INFERENCE_SERVICE, POOL
 from ensemble_runtime.gateway.grpc.nghttp2 import library
-from ensemble_runtime.gateway.inference import Inference
+from ensemble_runtime.gateway.inference import InferenceService
 from ensemble_runtime.supervise.listeners import Listeners
 
 Stop: TypeAlias = Callable[[float], Awaitable[object]]
@@ -29,7 +29,9 @@ _MESSAGE_BYTES = 1 << 20
 _logger = logging.getLogger(__name__)
 
 
-async def start(inference: Inference, listeners: Listeners, peers: Peers, certificate: Certificate | None) -> Stop:
+async def start(
+    inference: InferenceService, listeners: Listeners, peers: Peers, certificate: ServerCertificate | None
+) -> Stop:
     """Serve gRPC on `serving.grpcPort` of the address that HTTP has; returns what ends it within so many seconds."""
     listen, port = inference.config.listen, inference.config.serving.grpc_port or 0
     host, fast = listen.host, _has_library()
@@ -50,8 +52,10 @@ def _has_library() -> bool:
     return True
 
 
-async def _start_fast(inference: Inference, sock: socket.socket, peers: Peers, certificate: Certificate | None) -> Stop:
-    reflected = reflection.aio.ReflectionServicer((INFERENCE, HEALTH, reflection.SERVICE_NAME), POOL)
+async def _start_fast(
+    inference: InferenceService, sock: socket.socket, peers: Peers, certificate: ServerCertificate | None
+) -> Stop:
+    reflected = reflection.aio.ReflectionServicer((INFERENCE_SERVICE, HEALTH_SERVICE, reflection.SERVICE_NAME), POOL)
     found = [*handlers(inference)]
     add_ServerReflectionServicer_to_server(reflected, _Registrar(found))
     server = FastServer(found, DirectInference(inference), inference.max_body + _MESSAGE_BYTES)
@@ -69,7 +73,9 @@ class _Registrar:
         """The same ones."""
 
 
-async def _start_grpcio(inference: Inference, certificate: Certificate | None, address: str, *, shared: bool) -> Stop:
+async def _start_grpcio(
+    inference: InferenceService, certificate: ServerCertificate | None, address: str, *, shared: bool
+) -> Stop:
     """Where there is no libnghttp2."""
     options = (
         ("grpc.max_receive_message_length", inference.max_body + _MESSAGE_BYTES),
@@ -78,7 +84,7 @@ async def _start_grpcio(inference: Inference, certificate: Certificate | None, a
     )
     server = grpc.aio.server(options=options)
     server.add_generic_rpc_handlers(handlers(inference))
-    reflection.enable_server_reflection((INFERENCE, HEALTH, reflection.SERVICE_NAME), server, POOL)
+    reflection.enable_server_reflection((INFERENCE_SERVICE, HEALTH_SERVICE, reflection.SERVICE_NAME), server, POOL)
     if certificate is None:
         server.add_insecure_port(address)
     else:
@@ -88,7 +94,7 @@ async def _start_grpcio(inference: Inference, certificate: Certificate | None, a
     return stop
 
 
-def _credentials(certificate: Certificate) -> grpc.ServerCredentials:
+def _credentials(certificate: ServerCertificate) -> grpc.ServerCredentials:
     """They are asked for at each connection, and so follow a renewed certificate."""
     served = certificate.pem
 

@@ -12,16 +12,21 @@ import grpc
 from google.protobuf.json_format import ParseDict
 
 from ensemble_runtime.gateway import metadata as documents
-from ensemble_runtime.gateway.answers import Answer
-from ensemble_runtime.gateway.clients import Client
-from ensemble_runtime.gateway.exchange import Exchange
+from ensemble_runtime.gateway.answers import Response
+from ensemble_runtime.gateway.clients import ApiClient
+from ensemble_runtime.gateway.exchange import InferenceCall
 from ensemble_runtime.gateway.grpc.callers import Context, client_of, trace_of
 from ensemble_runtime.gateway.grpc.codes import CODES
 from ensemble_runtime.gateway.grpc.conversion import to_body, to_response
 from ensemble_runtime.gateway.grpc.direct_inference import parsed, refusal_of
-from ensemble_runtime.gateway.grpc.messages import HEALTH, INFERENCE, SERVING_STATUS, message
-from ensemble_runtime.gateway.inference import Inference
-from ensemble_runtime.gateway.refusal import Reason, RefusedError, as_started, stays
+from ensemble_runtime.gateway.grpc.messages import HEALTH_SERVICE, INFERENCE_SERVICE, SERVING_STATUS, message_class
+from ensemble_runtime.gateway.inference import InferenceService
+from ensemble_runtime.gateway.refusal import (
+    FailureReason,
+    RequestError,
+    load_parameters_unsupported,
+    unload_unsupported,
+)
 
 _AT_ONCE = 64
 """Requests of one stream that are computed at a time."""
@@ -29,7 +34,7 @@ _LOOKS_SECONDS = 1.0
 _SERVING, _NOT_SERVING = SERVING_STATUS.index("SERVING"), SERVING_STATUS.index("NOT_SERVING")
 
 
-def handlers(inference: Inference) -> tuple[grpc.GenericRpcHandler, ...]:
+def handlers(inference: InferenceService) -> tuple[grpc.GenericRpcHandler, ...]:
     """The handlers of both services."""
     service = _Service(inference)
     unary = {
@@ -58,12 +63,12 @@ def handlers(inference: Inference) -> tuple[grpc.GenericRpcHandler, ...]:
     health = {
         "Check": _unary(check, service.check),
         "Watch": grpc.unary_stream_rpc_method_handler(
-            service.watch, request_deserializer=message(check).FromString, response_serializer=_serialised
+            service.watch, request_deserializer=message_class(check).FromString, response_serializer=_serialised
         ),
     }
     return (
-        grpc.method_handlers_generic_handler(INFERENCE, found),
-        grpc.method_handlers_generic_handler(HEALTH, health),
+        grpc.method_handlers_generic_handler(INFERENCE_SERVICE, found),
+        grpc.method_handlers_generic_handler(HEALTH_SERVICE, health),
     )
 
 
@@ -73,13 +78,13 @@ def _unary(request: str, handler: Callable[[Any, Context], Awaitable[Any]]) -> A
     async def guarded(raw: bytes, context: Context) -> Any:
         try:
             return await handler(parsed(request, raw), context)
-        except RefusedError as error:
+        except RequestError as error:
             await _abort(context, error)
 
     return grpc.unary_unary_rpc_method_handler(guarded, response_serializer=_serialised)
 
 
-async def _abort(context: Context, error: RefusedError) -> None:
+async def _abort(context: Context, error: RequestError) -> None:
     wait = () if error.retry_after is None else (("retry-after", str(ceil(error.retry_after))),)
     await context.abort(CODES.get(error.status, grpc.StatusCode.INTERNAL), error.message, wait)
 
@@ -90,74 +95,74 @@ def _serialised(answer: Any) -> bytes:
 
 
 class _Service:
-    def __init__(self, inference: Inference) -> None:
+    def __init__(self, inference: InferenceService) -> None:
         self._inference = inference
         self._config = inference.config
 
     async def live(self, request: Any, context: Context) -> Any:
-        return message("inference.ServerLiveResponse")(live=True)
+        return message_class("inference.ServerLiveResponse")(live=True)
 
     async def ready(self, request: Any, context: Context) -> Any:
-        return message("inference.ServerReadyResponse")(ready=self._inference.pipeline.health().ready)
+        return message_class("inference.ServerReadyResponse")(ready=self._inference.pipeline.health().ready)
 
     async def model_ready(self, request: Any, context: Context) -> Any:
         self._check(request.name, request.version)
-        return message("inference.ModelReadyResponse")(ready=self._inference.pipeline.health().ready)
+        return message_class("inference.ModelReadyResponse")(ready=self._inference.pipeline.health().ready)
 
     async def server_metadata(self, request: Any, context: Context) -> Any:
         client_of(self._inference, context)
-        return message("inference.ServerMetadataResponse")(**documents.server_metadata(self._config))
+        return message_class("inference.ServerMetadataResponse")(**documents.server_metadata(self._config))
 
     async def model_metadata(self, request: Any, context: Context) -> Any:
         client_of(self._inference, context)
         self._check(request.name, request.version)
-        return message("inference.ModelMetadataResponse")(**documents.model_metadata(self._config))
+        return message_class("inference.ModelMetadataResponse")(**documents.model_metadata(self._config))
 
     async def index(self, request: Any, context: Context) -> Any:
         client_of(self._inference, context)
         models = documents.repository_index(self._config, self._inference.pipeline.health(), request.ready)
-        return message("inference.RepositoryIndexResponse")(models=models)
+        return message_class("inference.RepositoryIndexResponse")(models=models)
 
     async def model_config(self, request: Any, context: Context) -> Any:
         client_of(self._inference, context)
         self._check(request.name, request.version)
         config = documents.model_config(self._config, self._inference.pipeline.max_rows)
-        return ParseDict({"config": config}, message("inference.ModelConfigResponse")())
+        return ParseDict({"config": config}, message_class("inference.ModelConfigResponse")())
 
     async def statistics(self, request: Any, context: Context) -> Any:
         client_of(self._inference, context)
         if request.name:
             self._check(request.name, request.version)
-        told = documents.statistics(self._config, self._inference.counters, self._inference.pipeline.health())
+        told = documents.model_statistics(self._config, self._inference.counters, self._inference.pipeline.health())
         # Over HTTP there is more in it than Triton's message has places for.
-        return ParseDict(told, message("inference.ModelStatisticsResponse")(), ignore_unknown_fields=True)
+        return ParseDict(told, message_class("inference.ModelStatisticsResponse")(), ignore_unknown_fields=True)
 
     async def load(self, request: Any, context: Context) -> Any:
         client_of(self._inference, context)
         self._check(request.model_name, "")
         if request.parameters:
-            raise as_started(self._config.name)
-        return message("inference.RepositoryModelLoadResponse")()
+            raise load_parameters_unsupported(self._config.name)
+        return message_class("inference.RepositoryModelLoadResponse")()
 
     async def unload(self, request: Any, context: Context) -> Any:
         client_of(self._inference, context)
         self._check(request.model_name, "")
-        raise stays(self._config.name)
+        raise unload_unsupported(self._config.name)
 
     async def regions(self, request: Any, context: Context) -> Any:
         client_of(self._inference, context)
         found = {region["name"]: region for region in self._inference.regions.status(request.name)}
-        return message("inference.SystemSharedMemoryStatusResponse")(regions=found)
+        return message_class("inference.SystemSharedMemoryStatusResponse")(regions=found)
 
     async def register(self, request: Any, context: Context) -> Any:
         client_of(self._inference, context)
         self._inference.regions.register(request.name, request.key, request.offset, request.byte_size)
-        return message("inference.SystemSharedMemoryRegisterResponse")()
+        return message_class("inference.SystemSharedMemoryRegisterResponse")()
 
     async def unregister(self, request: Any, context: Context) -> Any:
         client_of(self._inference, context)
         self._inference.regions.unregister(request.name)
-        return message("inference.SystemSharedMemoryUnregisterResponse")()
+        return message_class("inference.SystemSharedMemoryUnregisterResponse")()
 
     async def infer(self, request: Any, context: Context) -> Any:
         return await self._predicted(request, client_of(self._inference, context), trace_of(self._inference, context))
@@ -166,7 +171,7 @@ class _Service:
         """Answers in the order of the requests, several of which are computed at a time."""
         try:
             client, trace = client_of(self._inference, context), trace_of(self._inference, context)
-        except RefusedError as error:
+        except RequestError as error:
             await _abort(context, error)
         started: asyncio.Queue[asyncio.Task[Any] | None] = asyncio.Queue(_AT_ONCE)
         tasks: set[asyncio.Task[Any]] = set()
@@ -186,15 +191,15 @@ class _Service:
             while (task := await started.get()) is not None:
                 yield await task
             await reader  # it knows of a message that is none
-        except RefusedError as error:
+        except RequestError as error:
             await _abort(context, error)
         finally:
             for task in (reader, *tasks):
                 task.cancel()
 
     async def check(self, request: Any, context: Context) -> Any:
-        if request.service not in ("", INFERENCE, HEALTH, self._config.name):
-            raise RefusedError(404, f"unknown service '{request.service[:80]}'", Reason.INVALID)
+        if request.service not in ("", INFERENCE_SERVICE, HEALTH_SERVICE, self._config.name):
+            raise RequestError(404, f"unknown service '{request.service[:80]}'", FailureReason.INVALID)
         return self._health()
 
     async def watch(self, request: Any, context: Context) -> AsyncIterator[Any]:
@@ -208,20 +213,20 @@ class _Service:
 
     def _health(self) -> Any:
         ready = self._inference.pipeline.health().ready
-        return message("grpc.health.v1.HealthCheckResponse")(status=_SERVING if ready else _NOT_SERVING)
+        return message_class("grpc.health.v1.HealthCheckResponse")(status=_SERVING if ready else _NOT_SERVING)
 
     def _check(self, name: str, version: str) -> None:
         self._inference.check_model(name, version or None)
 
-    async def _streamed(self, request: Any, client: Client | None, trace: Mapping[str, str] | None) -> Any:
+    async def _streamed(self, request: Any, client: ApiClient | None, trace: Mapping[str, str] | None) -> Any:
         """What a stream tells of one request: an error is a message there, and the stream goes on."""
-        streamed = message("inference.ModelStreamInferResponse")
+        streamed = message_class("inference.ModelStreamInferResponse")
         try:
             return streamed(infer_response=await self._predicted(request, client, trace))
-        except RefusedError as error:
+        except RequestError as error:
             return streamed(error_message=error.message)
 
-    async def _predicted(self, request: Any, client: Client | None, trace: Mapping[str, str] | None) -> Any:
+    async def _predicted(self, request: Any, client: ApiClient | None, trace: Mapping[str, str] | None) -> Any:
         self._check(request.model_name, request.model_version)
         json, tensors = to_body(request)
         answer = await self._exchanged(json, tensors, client, trace)
@@ -230,10 +235,10 @@ class _Service:
         return to_response(answer, request.id)
 
     async def _exchanged(
-        self, json: bytes, tensors: list[bytes], client: Client | None, trace: Mapping[str, str] | None
-    ) -> Answer:
-        exchange = Exchange(self._inference, len(json) + sum(map(len, tensors)), len(json), client, trace)
-        answered: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
+        self, json: bytes, tensors: list[bytes], client: ApiClient | None, trace: Mapping[str, str] | None
+    ) -> Response:
+        exchange = InferenceCall(self._inference, len(json) + sum(map(len, tensors)), len(json), client, trace)
+        answered: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
         try:
             for part in (json, *tensors):
                 exchange.feed(memoryview(part))

@@ -6,18 +6,18 @@ from collections.abc import Callable, Sequence
 from itertools import chain
 from typing import Any, NamedTuple, cast
 
-from ensemble_runtime.gateway.answers import Answer
+from ensemble_runtime.gateway.answers import Response
 from ensemble_runtime.gateway.grpc.conversion import to_body, to_response
 from ensemble_runtime.gateway.grpc.framing import framed
 from ensemble_runtime.gateway.grpc.long_messages import parted
-from ensemble_runtime.gateway.grpc.messages import message
-from ensemble_runtime.gateway.long_answers import joined
-from ensemble_runtime.gateway.parse_cache import Memo
+from ensemble_runtime.gateway.grpc.messages import message_class
+from ensemble_runtime.gateway.long_answers import join_buffers
+from ensemble_runtime.gateway.parse_cache import ParseCache
 
 _MOST = 1024
 _HEAD_BYTES = 4096
 
-_Request, _Response = message("inference.ModelInferRequest"), message("inference.ModelInferResponse")
+_Request, _Response = message_class("inference.ModelInferRequest"), message_class("inference.ModelInferResponse")
 _TENSOR = _Response(raw_output_contents=[b""]).SerializeToString()[:-1]
 """Tag of a raw tensor, which its length follows."""
 
@@ -91,10 +91,10 @@ class KnownAnswers:
     """Writes answers with a prediction."""
 
     def __init__(self) -> None:
-        self._memo = Memo[Sequence[bytes]](most=_MOST, entry_bytes=_HEAD_BYTES)
+        self._memo = ParseCache[Sequence[bytes]](most=_MOST, entry_bytes=_HEAD_BYTES)
         """By their JSON, what stands before each tensor."""
 
-    def write(self, answer: Answer, request_id: str) -> bytes | memoryview:
+    def write(self, answer: Response, request_id: str) -> bytes | memoryview:
         """A serialised `ModelInferResponse`, framed; a long one is for a thread to write."""
         parts = answer.parts
         json = cast(bytes, parts[0])
@@ -108,13 +108,13 @@ class KnownAnswers:
         if len(fronts) == 1 and not answer.long:  # mostly
             return fronts[0] + parts[1]
         whole = list(chain.from_iterable(zip(fronts, parts[1:], strict=True)))
-        return joined(whole) if answer.long else b"".join(whole)
+        return join_buffers(whole) if answer.long else b"".join(whole)
 
 
-def _fronts(answer: Answer, request_id: str) -> Sequence[bytes]:
+def _fronts(answer: Response, request_id: str) -> Sequence[bytes]:
     """What stands before each tensor, found without a copy of these; nothing where some are in shared memory."""
     json, *tensors = answer.parts
-    response = to_response(Answer(200, (json, *[b""] * len(tensors))), request_id)
+    response = to_response(Response(200, (json, *[b""] * len(tensors))), request_id)
     if not tensors or len(response.raw_output_contents) != len(tensors):
         return ()
     del response.raw_output_contents[:]

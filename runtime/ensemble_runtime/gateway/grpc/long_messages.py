@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from ensemble_runtime.gateway.answers import Answer
-from ensemble_runtime.gateway.exchange import Exchange
-from ensemble_runtime.gateway.refusal import invalid
+from ensemble_runtime.gateway.answers import Response
+from ensemble_runtime.gateway.exchange import InferenceCall
+from ensemble_runtime.gateway.refusal import bad_request
 
 _TENSOR = 7 << 3 | 2
 """Tag of `ModelInferRequest.raw_input_contents`."""
@@ -33,7 +33,7 @@ def parted(raw: memoryview) -> tuple[bytes, list[memoryview]]:
         size, at = _number(raw, at) if kind in (0, 2) else ({1: 8, 5: 4}.get(kind, len(raw)), at)
         end = at + size if kind else at
         if not tag >> 3 or end > len(raw) or len(others) + len(tensors) >= _MOST_FIELDS:
-            raise invalid("the request is no inference.ModelInferRequest")
+            raise bad_request("the request is no inference.ModelInferRequest")
         if tag == _TENSOR:
             tensors.append(raw[at:end])
         else:
@@ -49,13 +49,15 @@ def _number(raw: memoryview, at: int) -> tuple[int, int]:
         value |= (byte & 0x7F) << 7 * place
         if byte < 0x80:
             return value, at + place + 1
-    raise invalid("the request is no inference.ModelInferRequest")
+    raise bad_request("the request is no inference.ModelInferRequest")
 
 
 class Feeding:
     """Gives an exchange a long body in pieces, each in a turn of its own, once there is room for it."""
 
-    def __init__(self, exchange: Exchange, parts: Sequence[bytes | memoryview], done: Callable[[Answer], None]) -> None:
+    def __init__(
+        self, exchange: InferenceCall, parts: Sequence[bytes | memoryview], done: Callable[[Response], None]
+    ) -> None:
         """`done` gets the answer."""
         self._exchange = exchange
         views = [memoryview(part) for part in parts]

@@ -12,8 +12,8 @@ from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
 
-INFERENCE = "inference.GRPCInferenceService"
-HEALTH = "grpc.health.v1.Health"
+INFERENCE_SERVICE = "inference.GRPCInferenceService"
+HEALTH_SERVICE = "grpc.health.v1.Health"
 
 _MODEL = ("string name", "string version")
 _TENSOR = ("string name", "string datatype", "repeated int64 shape")
@@ -203,7 +203,7 @@ def _add_field(package: str, message: DescriptorProto, number: int, text: str) -
 
 def _described() -> tuple[FileDescriptorProto, FileDescriptorProto]:
     inference = _file("inference", _INFERENCE_MESSAGES, _INFERENCE_ENUMS)
-    service = inference.service.add(name=INFERENCE.rpartition(".")[2])
+    service = inference.service.add(name=INFERENCE_SERVICE.rpartition(".")[2])
     for name in _INFERENCE_METHODS:
         streams = name == "ModelStreamInfer"
         request = "ModelInferRequest" if streams else f"{name}Request"
@@ -230,6 +230,6 @@ for _one in _described():
     POOL.AddSerializedFile(_one.SerializeToString())
 
 
-def message(name: str) -> Any:
+def message_class(name: str) -> Any:
     """The class of a message, by its full name."""
     return GetMessageClass(POOL.FindMessageTypeByName(name))

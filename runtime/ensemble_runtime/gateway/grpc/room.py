@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from time import perf_counter_ns
 
-from ensemble_runtime.gateway.arrival import ANSWER_SECONDS
-from ensemble_runtime.gateway.inference import Inference
-from ensemble_runtime.gateway.refusal import RefusedError
+from ensemble_runtime.gateway.arrival import _REJECT_MARGIN_SECONDS
+from ensemble_runtime.gateway.inference import InferenceService
+from ensemble_runtime.gateway.refusal import RequestError
 
 
 class Room:
@@ -16,7 +16,7 @@ class Room:
     __slots__ = ("_go_on", "_inference", "_refuse", "over", "taken", "unkept")
 
     def __init__(
-        self, inference: Inference, size: int, go_on: Callable[[], None], refuse: Callable[[RefusedError], None]
+        self, inference: InferenceService, size: int, go_on: Callable[[], None], refuse: Callable[[RequestError], None]
     ) -> None:
         """Take so many bytes, or wait: `go_on` is called once they are there, `refuse` if that takes too long."""
         self._inference, self._go_on, self._refuse = inference, go_on, refuse
@@ -24,7 +24,7 @@ class Room:
         self.over = False
         self.taken = inference.gathering.take(self, size)
         if not self.taken:
-            seconds = inference.receive_seconds - ANSWER_SECONDS
+            seconds = inference.receive_seconds - _REJECT_MARGIN_SECONDS
             inference.gathering.wait(self, perf_counter_ns() + int(seconds * 1e9))
 
     def admit(self, _: int) -> None:

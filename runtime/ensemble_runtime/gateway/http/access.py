@@ -8,14 +8,14 @@ from typing import TypeAlias
 from aiohttp import web
 from aiohttp.typedefs import Middleware
 
-from ensemble_runtime.gateway.clients import Client, Clients
+from ensemble_runtime.gateway.clients import ApiClient, ApiKeyStore
 
 Handler: TypeAlias = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
-CLIENT = web.RequestKey("client", Client)
+CLIENT = web.RequestKey("client", ApiClient)
 """Of a request: whose key it has."""
 
-_OPEN = frozenset(
+_PUBLIC_ROUTES = frozenset(
     (
         "/",
         "/v2/health/live",
@@ -28,16 +28,16 @@ _OPEN = frozenset(
 
 _REQUEST_HEADERS = "Authorization, Content-Type, Content-Encoding, Inference-Header-Content-Length"
 _RESPONSE_HEADERS = "Inference-Header-Content-Length, Retry-After"
-_REMEMBERED_SECONDS = 600
+_PREFLIGHT_MAX_AGE_SECONDS = 600
 
 
-def of_clients(clients: Clients) -> Middleware:
+def api_key_middleware(clients: ApiKeyStore) -> Middleware:
     """A middleware that refuses requests without a key."""
 
     @web.middleware
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
         resource = request.match_info.route.resource
-        if resource is None or resource.canonical not in _OPEN:
+        if resource is None or resource.canonical not in _PUBLIC_ROUTES:
             given = request.headers.get("Authorization")
             request[CLIENT] = clients.known(None if given is None else given.encode("utf-8", "replace"))
         return await handler(request)
@@ -45,7 +45,7 @@ def of_clients(clients: Clients) -> Middleware:
     return check
 
 
-def from_pages(origins: Collection[str]) -> Middleware:
+def cors_middleware(origins: Collection[str]) -> Middleware:
     """A middleware that lets browsers pass on answers to pages of these origins; `*`: of all."""
 
     @web.middleware
@@ -60,7 +60,7 @@ def from_pages(origins: Collection[str]) -> Middleware:
         if asks:
             response.headers["Access-Control-Allow-Methods"] = "GET, HEAD, POST"
             response.headers["Access-Control-Allow-Headers"] = _REQUEST_HEADERS
-            response.headers["Access-Control-Max-Age"] = str(_REMEMBERED_SECONDS)
+            response.headers["Access-Control-Max-Age"] = str(_PREFLIGHT_MAX_AGE_SECONDS)
         else:
             response.headers["Access-Control-Expose-Headers"] = _RESPONSE_HEADERS
         return response

@@ -10,7 +10,7 @@ import asyncio
 from socket import IPPROTO_TCP, TCP_QUICKACK
 
 
-def acknowledge(transport: asyncio.Transport) -> None:
+def send_quick_ack(transport: asyncio.Transport) -> None:
     """The rest of a request is on its way. The kernel forgets this with the next answer."""
     if not transport.is_closing():
         transport.get_extra_info("socket").setsockopt(IPPROTO_TCP, TCP_QUICKACK, 1)

@@ -7,15 +7,15 @@ from collections.abc import Awaitable, Callable
 
 from aiohttp import ClientError, web
 
-from ensemble_runtime.gateway.http.codings import Unpacker
+from ensemble_runtime.gateway.http.codings import BodyDecompressor
 from ensemble_runtime.gateway.http.rules import send_continue
-from ensemble_runtime.gateway.refusal import invalid, too_slow
+from ensemble_runtime.gateway.refusal import bad_request, request_timeout
 
-_TURN_BYTES = 2**18
+_YIELD_BYTES = 2**18
 """Of a body that are taken in one turn of the event loop."""
 
 
-async def receive(
+async def read_body(
     request: web.Request,
     seconds: float,
     take: Callable[[bytes], bool],
@@ -32,7 +32,7 @@ async def receive(
     Raises:
         RefusedError: 408 if that takes too long, 400 or 415 if the body is not what its head says.
     """
-    unpacker = Unpacker.of(request)
+    unpacker = BodyDecompressor.of(request)
     taken = 0
     await send_continue(request)
     try:
@@ -42,13 +42,13 @@ async def receive(
                     if not take(part) or (wait is not None and not await wait()):
                         return
                     taken += len(part)
-                    if taken > _TURN_BYTES:
+                    if taken > _YIELD_BYTES:
                         taken = 0
                         await asyncio.sleep(0)  # a few bytes may unpack to millions, and others wait
         if unpacker:
             unpacker.end()
     except TimeoutError:
-        raise too_slow(seconds) from None
+        raise request_timeout(seconds) from None
     except (web.RequestPayloadError, ClientError, ValueError) as error:
         detail = str(error).rpartition("\n")[2].strip()  # aiohttp has a line with the status before it
-        raise invalid(f"the body cannot be read: {detail}") from None
+        raise bad_request(f"the body cannot be read: {detail}") from None

@@ -13,13 +13,13 @@ from typing import Any
 from aiohttp import web
 
 from ensemble_runtime.gateway.arrival import INLINE_BYTES
-from ensemble_runtime.gateway.refusal import Reason, RefusedError, invalid
+from ensemble_runtime.gateway.refusal import FailureReason, RequestError, bad_request
 
 _FORMATS = {"gzip": 16 + zlib.MAX_WBITS, "deflate": zlib.MAX_WBITS}
-_HEADLESS = -zlib.MAX_WBITS
+_RAW_DEFLATE_WBITS = -zlib.MAX_WBITS
 
 
-class Unpacker:
+class BodyDecompressor:
     """Decompresses one body."""
 
     def __init__(self, coding: str) -> None:
@@ -28,25 +28,27 @@ class Unpacker:
         self._inflater: Any = None
 
     @staticmethod
-    def of(request: web.BaseRequest) -> Unpacker | None:
+    def of(request: web.BaseRequest) -> BodyDecompressor | None:
         """What a request's body needs, if anything.
 
         Raises:
-            RefusedError: 415 for an unknown coding.
+            RequestError: 415 for an unknown coding.
         """
         stated = request.headers.get("Content-Encoding", "identity").strip().lower()
         if stated in ("", "identity"):
             return None
         coding = stated.removeprefix("x-")  # once these were only tried out (RFC 9110, 8.4.1.3)
         if coding not in _FORMATS:
-            raise RefusedError(415, f"Content-Encoding: expected gzip or deflate, got '{stated[:80]}'", Reason.INVALID)
-        return Unpacker(coding)
+            raise RequestError(
+                415, f"Content-Encoding: expected gzip or deflate, got '{stated[:80]}'", FailureReason.INVALID
+            )
+        return BodyDecompressor(coding)
 
     def pieces(self, chunk: bytes) -> Iterator[bytes]:
         """What a part of the body holds.
 
         Raises:
-            RefusedError: 400 if it is no such thing.
+            RequestError: 400 if it is no such thing.
         """
         while chunk:
             if self._inflater is None or self._inflater.eof:  # gzip may have several members (RFC 1952, 2.2)
@@ -54,7 +56,7 @@ class Unpacker:
             try:
                 piece = self._inflater.decompress(chunk, INLINE_BYTES)
             except zlib.error:
-                raise invalid(f"the body cannot be read: it is not in {self._coding}, or damaged") from None
+                raise bad_request(f"the body cannot be read: it is not in {self._coding}, or damaged") from None
             if piece:
                 yield piece
             chunk = self._inflater.unconsumed_tail or self._inflater.unused_data
@@ -63,11 +65,11 @@ class Unpacker:
         """The body is over.
 
         Raises:
-            RefusedError: 400 if something is missing.
+            RequestError: 400 if something is missing.
         """
         if self._inflater is not None and not self._inflater.eof:
-            raise invalid(f"the body cannot be read: its {self._coding} is cut short")
+            raise bad_request(f"the body cannot be read: its {self._coding} is cut short")
 
     def _format(self, chunk: bytes) -> int:
         # Some clients leave out the header that RFC 9110, 8.4.1.2, has around deflate.
-        return _HEADLESS if self._coding == "deflate" and chunk[0] & 0xF != 8 else _FORMATS[self._coding]
+        return _RAW_DEFLATE_WBITS if self._coding == "deflate" and chunk[0] & 0xF != 8 else _FORMATS[self._coding]

@@ -10,36 +10,36 @@ from __future__ import annotations
 import asyncio
 from typing import cast
 
-from ensemble_runtime.gateway.answers import Answer, refused
+from ensemble_runtime.gateway.answers import Response, error_response
 from ensemble_runtime.gateway.arrival import INLINE_BYTES
-from ensemble_runtime.gateway.exchange import Exchange
+from ensemble_runtime.gateway.exchange import InferenceCall
 from ensemble_runtime.gateway.http import half_closed
-from ensemble_runtime.gateway.http.acknowledging import acknowledge
-from ensemble_runtime.gateway.http.heads import HEAD_BYTES, Head, may_be_plain
-from ensemble_runtime.gateway.http.lane_context import LaneContext
-from ensemble_runtime.gateway.refusal import Reason, RefusedError, busy, internal, too_slow
+from ensemble_runtime.gateway.http.acknowledging import send_quick_ack
+from ensemble_runtime.gateway.http.heads import MAX_HEADER_BYTES, RequestHeaders, can_match_fast_lane
+from ensemble_runtime.gateway.http.lane_context import FastLaneServer
+from ensemble_runtime.gateway.refusal import FailureReason, RequestError, internal_error, request_timeout, unavailable
 
-HELD_BYTES = 65_536
+MAX_PIPELINED_BYTES = 65_536
 """A connection's bytes that wait for an answer to go out first; beyond, it is not read from."""
 
 LINGER_SECONDS = 2.0
 """Seconds for which the body of a refused client is read and dropped, so that it sees the answer and no broken pipe."""
-HEAD_SECONDS = 10.0
-STALL_SECONDS = 60.0
+HEADER_TIMEOUT_SECONDS = 10.0
+WRITE_TIMEOUT_SECONDS = 60.0
 """A client that does not read its answer for longer is cut off."""
 
-_TURN_BYTES = 1 << 20
+_YIELD_BYTES = 1 << 20
 """Of a body outside the arena that are taken before others are heard."""
 
-_END = b"\r\n\r\n"
+_HEADER_END = b"\r\n\r\n"
 
 
 # What a connection waits for: a head, the rest of a body, the pipeline's answer, the client to read that answer, or the
 # client to hear that it was refused.
-_HEAD, _BODY, _ANSWER, _CLIENT, _REFUSED = range(5)
+_HEADERS, _BODY, _INFERENCE, _WRITING, _LINGERING = range(5)
 
 
-class FastLane(asyncio.BufferedProtocol):
+class FastLaneConnection(asyncio.BufferedProtocol):
     """One connection."""
 
     __slots__ = (
@@ -61,12 +61,12 @@ class FastLane(asyncio.BufferedProtocol):
     )
 
     _transport: asyncio.Transport
-    _exchange: Exchange
-    _head: Head
+    _exchange: InferenceCall
+    _head: RequestHeaders
 
-    def __init__(self, entrance: LaneContext) -> None:
+    def __init__(self, entrance: FastLaneServer) -> None:
         self._entrance = entrance
-        self._state = _HEAD
+        self._state = _HEADERS
         self._held = bytearray()
         self._missing = 0
         self._taken = 0
@@ -85,7 +85,7 @@ class FastLane(asyncio.BufferedProtocol):
         self._file = self._entrance.writes.file(self._transport)
         if self._entrance.crowded():
             self._entrance.turn_away(self)
-            self._refuse(busy("too many connections"))
+            self._refuse(unavailable("too many connections"))
         else:
             self._entrance.connections.add(self)
 
@@ -100,31 +100,31 @@ class FastLane(asyncio.BufferedProtocol):
     def buffer_updated(self, count: int) -> None:
         """So many bytes came."""
         entrance = self._entrance
-        if self._state == _REFUSED:
+        if self._state == _LINGERING:
             return
         if self._direct:
             self._exchange.filled(count)
             self._missing -= count
             if not self._missing:
                 self._submit()
-        elif self._held or self._state >= _ANSWER:
+        elif self._held or self._state >= _INFERENCE:
             self._hold(entrance.scratch_view[:count])
             self._resume()
         else:
-            if self._state == _HEAD:
+            if self._state == _HEADERS:
                 self._since = entrance.tick
             self._advance(entrance.scratch, entrance.scratch_view[:count])
             self._taken += count
-            if self._taken > _TURN_BYTES:
+            if self._taken > _YIELD_BYTES:
                 self._let_others_in()
 
     def eof_received(self) -> bool:
         """The client sends no more; whether it may wait for an answer. If not, the transport closes."""
         self._entrance.writes.flush()
-        if self._state not in (_ANSWER, _CLIENT) or not half_closed.may_wait(self._transport):
+        if self._state not in (_INFERENCE, _WRITING) or not half_closed.supports_half_close(self._transport):
             return False
         self._ended = True
-        half_closed.watch(self._transport, lambda: True if self._state == _ANSWER else None)
+        half_closed.watch_half_closed(self._transport, lambda: True if self._state == _INFERENCE else None)
         return True
 
     def pause_writing(self) -> None:
@@ -134,15 +134,15 @@ class FastLane(asyncio.BufferedProtocol):
     def resume_writing(self) -> None:
         """The send buffer has drained."""
         self._stalled = False
-        if self._state == _CLIENT and not self._transport.is_closing():
+        if self._state == _WRITING and not self._transport.is_closing():
             self._next()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """The client is gone: what it asked for is cancelled."""
         self._entrance.leave(self)
-        if self._state in (_BODY, _ANSWER):
+        if self._state in (_BODY, _INFERENCE):
             self._exchange.cancel()
-        self._state = _CLIENT
+        self._state = _WRITING
         self._held.clear()
 
     # Called by the listener.
@@ -153,21 +153,21 @@ class FastLane(asyncio.BufferedProtocol):
         if self._state == _BODY:
             limit = self._entrance.inference.receive_seconds
             if waited > limit:
-                self._exchange.cancel(Reason.INVALID)
-                self._refuse(too_slow(limit))
-        elif self._state == _HEAD:
-            if self._held and waited > HEAD_SECONDS:
-                self._refuse(too_slow(HEAD_SECONDS), sending=False)
+                self._exchange.cancel(FailureReason.INVALID)
+                self._refuse(request_timeout(limit))
+        elif self._state == _HEADERS:
+            if self._held and waited > HEADER_TIMEOUT_SECONDS:
+                self._refuse(request_timeout(HEADER_TIMEOUT_SECONDS), sending=False)
             elif waited > self._entrance.idle_seconds:
                 self._transport.close()
-        elif self._state == _CLIENT and waited > STALL_SECONDS:
+        elif self._state == _WRITING and waited > WRITE_TIMEOUT_SECONDS:
             self._transport.abort()
-        elif self._state == _REFUSED and waited > LINGER_SECONDS:
+        elif self._state == _LINGERING and waited > LINGER_SECONDS:
             self._transport.close()
 
     def drain(self) -> None:
         """Close now if idle."""
-        if self._state == _REFUSED or (self._state == _HEAD and not self._held):
+        if self._state == _LINGERING or (self._state == _HEADERS and not self._held):
             self._transport.close()
 
     def abort(self) -> None:
@@ -190,10 +190,10 @@ class FastLane(asyncio.BufferedProtocol):
                     self._submit()
                 elif self._exchange.waits:
                     self._wait()
-            elif self._state == _HEAD:
-                cut = buffer.find(_END, at, end) + len(_END)
-                if cut < len(_END):
-                    if end - at > HEAD_BYTES or not may_be_plain(view[at:end]):
+            elif self._state == _HEADERS:
+                cut = buffer.find(_HEADER_END, at, end) + len(_HEADER_END)
+                if cut < len(_HEADER_END):
+                    if end - at > MAX_HEADER_BYTES or not can_match_fast_lane(view[at:end]):
                         self._hand_over(bytes(view[at:end]))
                         return
                     break
@@ -208,19 +208,19 @@ class FastLane(asyncio.BufferedProtocol):
             else:
                 break
         self._advancing = False
-        if self._ended and self._state < _ANSWER:  # whatever was whole is answered
+        if self._ended and self._state < _INFERENCE:  # whatever was whole is answered
             self._entrance.writes.flush()
             self._transport.close()
             return
         if at < end:
             self._hold(view[at:end])
-        if self._state < _ANSWER and (self._held or self._state == _BODY):
-            acknowledge(self._transport)
+        if self._state < _INFERENCE and (self._held or self._state == _BODY):
+            send_quick_ack(self._transport)
 
-    def _begin(self, head: Head) -> None:
+    def _begin(self, head: RequestHeaders) -> None:
         self._head = head
         self._missing = head.length
-        self._exchange = Exchange(self._entrance.inference, head.length, head.json_bytes, head.client, head.trace)
+        self._exchange = InferenceCall(self._entrance.inference, head.length, head.json_bytes, head.client, head.trace)
         self._state = _BODY
         self._since = self._entrance.tick
 
@@ -249,35 +249,35 @@ class FastLane(asyncio.BufferedProtocol):
         if self._exchange.refused:  # the rest of its body is not needed
             self._exchange.conclude(self._last)
 
-    def _last(self, answer: Answer) -> None:
+    def _last(self, answer: Response) -> None:
         """Send the last answer while the client may still be sending; the connection closes soon after."""
-        self._state = _REFUSED
+        self._state = _LINGERING
         self._since = self._entrance.tick
         self._entrance.writes.write(self._transport, None, answer.response(keep_alive=False))
         if self._transport.can_write_eof():  # TLS has no such thing
             self._transport.write_eof()
 
     def _submit(self) -> None:
-        self._state = _ANSWER
+        self._state = _INFERENCE
         self._exchange.conclude(self._answer)
 
-    def _answer(self, answer: Answer) -> None:
+    def _answer(self, answer: Response) -> None:
         coding = self._head.coding
         if coding is not None and answer.worth(coding):
             self._compress(answer, coding)
         else:
             self._write(answer)
 
-    def _compress(self, answer: Answer, coding: str) -> None:
+    def _compress(self, answer: Response, coding: str) -> None:
         if answer.size <= INLINE_BYTES:
             self._write(answer.compressed(coding))
             return
         compressing = asyncio.get_running_loop().run_in_executor(None, answer.compressed, coding)
         compressing.add_done_callback(
-            lambda done: self._write(refused(internal()) if done.exception() else done.result())
+            lambda done: self._write(error_response(internal_error()) if done.exception() else done.result())
         )
 
-    def _write(self, answer: Answer) -> None:
+    def _write(self, answer: Response) -> None:
         transport = self._transport
         if transport.is_closing():
             return
@@ -288,7 +288,7 @@ class FastLane(asyncio.BufferedProtocol):
         else:
             self._entrance.writes.write(transport, self._file if keep_alive else None, answer.response(keep_alive))
         self._since = self._entrance.tick
-        self._state = _CLIENT
+        self._state = _WRITING
         if not keep_alive:
             transport.close()
         elif not self._stalled:
@@ -296,7 +296,7 @@ class FastLane(asyncio.BufferedProtocol):
 
     def _next(self) -> None:
         """The answer is sent: read the next request."""
-        self._state = _HEAD
+        self._state = _HEADERS
         self._since = self._entrance.tick
         if self._entrance.draining:
             self._transport.close()
@@ -309,14 +309,14 @@ class FastLane(asyncio.BufferedProtocol):
 
     def _resume(self) -> None:
         """Process the bytes that were held back."""
-        if (self._held or self._ended) and self._state < _ANSWER:
+        if (self._held or self._ended) and self._state < _INFERENCE:
             data = bytes(self._held)
             self._held.clear()
             self._advance(data, memoryview(data))
 
     def _hold(self, data: memoryview) -> None:
         self._held += data
-        if len(self._held) > HELD_BYTES and self._state >= _ANSWER:
+        if len(self._held) > MAX_PIPELINED_BYTES and self._state >= _INFERENCE:
             self._paused = True
             self._transport.pause_reading()
 
@@ -335,8 +335,8 @@ class FastLane(asyncio.BufferedProtocol):
         if self._ended and not protocol.eof_received():
             transport.close()
 
-    def _refuse(self, error: RefusedError, *, sending: bool = True) -> None:
+    def _refuse(self, error: RequestError, *, sending: bool = True) -> None:
         """Answer outside any request, and close; a client that may be sending gets a moment to read."""
-        self._last(refused(error))
+        self._last(error_response(error))
         if not sending:
             self._transport.close()

@@ -10,19 +10,19 @@ import asyncio
 from collections.abc import Callable
 from socket import SO_ERROR, SOL_SOCKET
 
-_LOOK_SECONDS = 0.05
+_POLL_SECONDS = 0.05
 """An answer that is there sooner needs no such question."""
-_PATIENCE_SECONDS = 1.0
+_HTTP_1_0_GRACE_SECONDS = 1.0
 """A client of HTTP/1.0 is taken for gone after this time."""
-_INTERIM = b"HTTP/1.1 100 Continue\r\n\r\n"
+_INTERIM_RESPONSE = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
-def may_wait(transport: asyncio.Transport) -> bool:
+def supports_half_close(transport: asyncio.Transport) -> bool:
     """Whether a client that sends no more can still read; TLS ends both ways at once."""
     return transport.can_write_eof()
 
 
-def watch(transport: asyncio.Transport, asked: Callable[[], bool | None]) -> None:
+def watch_half_closed(transport: asyncio.Transport, asked: Callable[[], bool | None]) -> None:
     """Cut a connection off once its client turns out to have left.
 
     Args:
@@ -30,7 +30,7 @@ def watch(transport: asyncio.Transport, asked: Callable[[], bool | None]) -> Non
         asked: Whether the request that is being answered came by HTTP/1.1; None: of its answer something is written.
     """
     loop = asyncio.get_running_loop()
-    patient_until, told = loop.time() + _PATIENCE_SECONDS, False
+    patient_until, told = loop.time() + _HTTP_1_0_GRACE_SECONDS, False
 
     def look() -> None:
         nonlocal told
@@ -44,7 +44,7 @@ def watch(transport: asyncio.Transport, asked: Callable[[], bool | None]) -> Non
             return
         if modern and not told:
             told = True
-            transport.write(_INTERIM)
-        loop.call_later(_LOOK_SECONDS, look)
+            transport.write(_INTERIM_RESPONSE)
+        loop.call_later(_POLL_SECONDS, look)
 
-    loop.call_later(_LOOK_SECONDS, look)
+    loop.call_later(_POLL_SECONDS, look)

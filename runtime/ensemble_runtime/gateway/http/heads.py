@@ -10,24 +10,24 @@ from hmac import compare_digest
 import httptools
 from multidict import CIMultiDictProxy
 
-from ensemble_runtime.gateway.clients import Client, Clients
-from ensemble_runtime.gateway.http.rules import HOST
-from ensemble_runtime.gateway.parse_cache import Memo
+from ensemble_runtime.gateway.clients import ApiClient, ApiKeyStore
+from ensemble_runtime.gateway.http.rules import _HOST_PATTERN
+from ensemble_runtime.gateway.parse_cache import ParseCache
 from ensemble_runtime.trace_context import TRACE_HEADERS
 
-HEAD_BYTES = 16_384
+MAX_HEADER_BYTES = 16_384
 """Longest head that the fast lane waits for; aiohttp refuses longer ones."""
 
 _TRACE_LINE = re.compile(rb"\r\n(" + "|".join(TRACE_HEADERS).encode() + rb"):([ -~\t]*)(?=\r\n[^ \t])", re.IGNORECASE)
 """One that goes on in the next line is left to the parser."""
 
-_PREFIX = b"POST /v2/"
-_CODINGS = ("gzip", "deflate")
-_NOT_PLAIN = frozenset((b"transfer-encoding", b"content-encoding", b"expect", b"upgrade", b"trailer", b"te"))
+_REQUEST_LINE_PREFIX = b"POST /v2/"
+_ENCODINGS = ("gzip", "deflate")
+_FALLBACK_HEADERS = frozenset((b"transfer-encoding", b"content-encoding", b"expect", b"upgrade", b"trailer", b"te"))
 
 
 @dataclass(frozen=True, slots=True)
-class Head:
+class RequestHeaders:
     """What the fast lane needs to know of a plain infer request."""
 
     length: int
@@ -37,13 +37,13 @@ class Head:
     keep_alive: bool
     coding: str | None
     """The content coding that the client would like the answer in."""
-    client: Client | None = None
+    client: ApiClient | None = None
     """Who asks, where clients have keys."""
     trace: Mapping[str, str] | None = None
     """Headers of W3C Trace Context."""
 
 
-class HeadReader:
+class HeaderParser:
     """Parses heads strictly and caches them by their exact bytes."""
 
     def __init__(
@@ -51,7 +51,7 @@ class HeadReader:
         targets: Iterable[str],
         max_body: int,
         authorization: bytes | None = None,
-        clients: Clients | None = None,
+        clients: ApiKeyStore | None = None,
         *,
         from_pages: bool = True,
     ) -> None:
@@ -66,27 +66,27 @@ class HeadReader:
         """
         self._authorization = authorization
         self._clients = clients
-        self._not_plain = _NOT_PLAIN if from_pages else _NOT_PLAIN | {b"origin"}
+        self._not_plain = _FALLBACK_HEADERS if from_pages else _FALLBACK_HEADERS | {b"origin"}
         self._targets = frozenset(target.encode() for target in targets)
         self._max_body = max_body
-        self._memo = Memo[Head](most=4096, entry_bytes=2048)
+        self._memo = ParseCache[RequestHeaders](most=4096, entry_bytes=2048)
         self.known = self._memo.get
 
-    def read(self, raw: bytes) -> Head | None:
+    def read(self, raw: bytes) -> RequestHeaders | None:
         """Parse a head, up to and with its empty line; None if it is not plain and aiohttp must serve it."""
-        if len(raw) > HEAD_BYTES:
+        if len(raw) > MAX_HEADER_BYTES:
             return None
         # They differ from request to request: without them the rest may be a head that is known.
         if traced := _TRACE_LINE.findall(raw):
             rest = _TRACE_LINE.sub(b"", raw)
             head = self.known(rest) or self._read(rest)
-            return head and Head(
-                head.length, head.json_bytes, head.keep_alive, head.coding, head.client, _joined(traced)
+            return head and RequestHeaders(
+                head.length, head.json_bytes, head.keep_alive, head.coding, head.client, _merge_headers(traced)
             )
         return self._read(raw)
 
-    def _read(self, raw: bytes) -> Head | None:
-        fields = _Fields()
+    def _read(self, raw: bytes) -> RequestHeaders | None:
+        fields = _HeaderCollector()
         parser = httptools.HttpRequestParser(fields)
         try:
             parser.feed_data(raw)
@@ -95,7 +95,9 @@ class HeadReader:
         if not fields.complete or fields.body or fields.url not in self._targets:
             return None
         hosts = fields.all(b"host")
-        if len(hosts) != 1 or not HOST.fullmatch(hosts[0].decode("latin-1")):  # refused there, by RFC 9112, 3.2
+        if len(hosts) != 1 or not _HOST_PATTERN.fullmatch(
+            hosts[0].decode("latin-1")
+        ):  # refused there, by RFC 9112, 3.2
             return None
         if parser.get_method() != b"POST" or parser.get_http_version() != "1.1" or fields.names & self._not_plain:
             return None
@@ -110,11 +112,11 @@ class HeadReader:
         if self._clients is not None and (client := self._clients.find(fields.one(b"authorization"))) is None:
             return None
         json_bytes = fields.one(b"inference-header-content-length")
-        head = Head(
+        head = RequestHeaders(
             length=int(length),
             json_bytes=None if json_bytes is None else parse_length(json_bytes.decode("latin-1")),
             keep_alive=parser.should_keep_alive(),
-            coding=preferred_coding(b",".join(fields.all(b"accept-encoding")).decode("latin-1")),
+            coding=negotiate_encoding(b",".join(fields.all(b"accept-encoding")).decode("latin-1")),
             client=client,
         )
         self._memo.put(raw, head)
@@ -125,12 +127,12 @@ class HeadReader:
         self._memo.clear()
 
 
-def may_be_plain(view: memoryview) -> bool:
+def can_match_fast_lane(view: memoryview) -> bool:
     """Whether the beginning of a head can become one that the fast lane serves; one with bare line feeds has ended."""
-    return _PREFIX.startswith(bytes(view[: len(_PREFIX)])) and b"\n\n" not in bytes(view)
+    return _REQUEST_LINE_PREFIX.startswith(bytes(view[: len(_REQUEST_LINE_PREFIX)])) and b"\n\n" not in bytes(view)
 
 
-class _Fields:
+class _HeaderCollector:
     """Collects what httptools reports."""
 
     def __init__(self) -> None:
@@ -166,13 +168,15 @@ class _Fields:
         return values[0].strip() if values else None
 
 
-def trace_headers(headers: CIMultiDictProxy[str]) -> Mapping[str, str] | None:
+def extract_trace_headers(headers: CIMultiDictProxy[str]) -> Mapping[str, str] | None:
     """The same of a request that aiohttp has parsed."""
     found = [(name, value) for name in TRACE_HEADERS for value in headers.getall(name, ())]
-    return _joined([(name.encode(), value.encode("utf-8", "replace")) for name, value in found]) if found else None
+    return (
+        _merge_headers([(name.encode(), value.encode("utf-8", "replace")) for name, value in found]) if found else None
+    )
 
 
-def _joined(found: Iterable[tuple[bytes, bytes]]) -> Mapping[str, str]:
+def _merge_headers(found: Iterable[tuple[bytes, bytes]]) -> Mapping[str, str]:
     """Values by name in lower case; repeated ones are one list."""
     values: dict[str, str] = {}
     for raw, value in found:
@@ -186,7 +190,7 @@ def parse_length(text: str) -> int:
     return int(text) if text.isascii() and text.isdigit() and len(text) <= 18 else -1
 
 
-def preferred_coding(accepted: str) -> str | None:
+def negotiate_encoding(accepted: str) -> str | None:
     """Choose gzip or deflate by an Accept-Encoding header (RFC 9110, 12.5.3); None: no coding."""
     weights: dict[str, float] = {}
     for item in accepted.split(","):
@@ -198,5 +202,5 @@ def preferred_coding(accepted: str) -> str | None:
         except ValueError:
             weights[coding] = 0.0
     others = weights.get("*", 0.0)
-    best = max(_CODINGS, key=lambda coding: weights.get(coding, others))
+    best = max(_ENCODINGS, key=lambda coding: weights.get(coding, others))
     return best if weights.get(best, others) > weights.get("identity", others) else None

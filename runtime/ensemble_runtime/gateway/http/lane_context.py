@@ -7,25 +7,25 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from ensemble_runtime.gateway.http.heads import HeadReader
+from ensemble_runtime.gateway.http.heads import HeaderParser
 from ensemble_runtime.gateway.http.joint_writes import JointWrites
-from ensemble_runtime.gateway.inference import Inference
+from ensemble_runtime.gateway.inference import InferenceService
 
 if TYPE_CHECKING:
-    from ensemble_runtime.gateway.http.fastlane import FastLane
+    from ensemble_runtime.gateway.http.fastlane import FastLaneConnection
 
 SCRATCH_BYTES = 262_144
-FIRST_BYTES = 8_192
+FIRST_READ_BYTES = 8_192
 """Read at once where a request is to begin: a small one whole, of a large one little that has to be copied."""
-MOST_LINGERING = 32
+MAX_LINGERING = 32
 """Connections beyond the limit that have time to read so, at any moment: each takes one of the files that are left."""
 IDLE_SECONDS = 3600.0 + 30.0
 """Load balancers keep connections for up to an hour; a request that they send while the server closes one is lost."""
-CROWDED_IDLE_SECONDS = 75.0
+BUSY_IDLE_SECONDS = 75.0
 """The same where half of the connections that there may be are open."""
 
 
-class LaneContext:
+class FastLaneServer:
     """What the connections of one event loop share.
 
     Attributes:
@@ -46,8 +46,8 @@ class LaneContext:
 
     def __init__(
         self,
-        inference: Inference,
-        heads: HeadReader,
+        inference: InferenceService,
+        heads: HeaderParser,
         hand_over: Callable[[], asyncio.Protocol],
         crowded: Callable[[], bool],
         leaving: asyncio.Event,
@@ -56,11 +56,11 @@ class LaneContext:
         self.heads = heads
         self.hand_over = hand_over
         self.crowded = crowded
-        self.connections: set[FastLane] = set()
-        self.turned_away: dict[FastLane, None] = {}
+        self.connections: set[FastLaneConnection] = set()
+        self.turned_away: dict[FastLaneConnection, None] = {}
         self.scratch = bytearray(SCRATCH_BYTES)
         self.scratch_view = memoryview(self.scratch)
-        self.first_view = self.scratch_view[:FIRST_BYTES]
+        self.first_view = self.scratch_view[:FIRST_READ_BYTES]
         self.writes = JointWrites(asyncio.get_running_loop())
         self.tick = 0
         self.idle_seconds = IDLE_SECONDS
@@ -68,15 +68,15 @@ class LaneContext:
         self.draining = False
         self.empty = asyncio.Event()
 
-    def turn_away(self, connection: FastLane) -> None:
+    def turn_away(self, connection: FastLaneConnection) -> None:
         """There are too many connections for this one."""
-        if len(self.turned_away) >= MOST_LINGERING:
+        if len(self.turned_away) >= MAX_LINGERING:
             oldest = next(iter(self.turned_away))
             oldest.drain()
             self.leave(oldest)
         self.turned_away[connection] = None
 
-    def leave(self, connection: FastLane) -> None:
+    def leave(self, connection: FastLaneConnection) -> None:
         """This connection is not in the fast lane any more."""
         self.connections.discard(connection)
         self.turned_away.pop(connection, None)

@@ -8,20 +8,20 @@ from typing import Any, cast
 
 from aiohttp import HttpVersion11, StreamReader, web
 
-from ensemble_runtime.gateway.answers import Answer, refused
+from ensemble_runtime.gateway.answers import Response, error_response
 from ensemble_runtime.gateway.http import half_closed
-from ensemble_runtime.gateway.http.acknowledging import acknowledge
-from ensemble_runtime.gateway.http.fastlane import HEAD_SECONDS, STALL_SECONDS
-from ensemble_runtime.gateway.http.rules import answer_in_1_1, unknown_version
-from ensemble_runtime.gateway.refusal import Reason, RefusedError, internal, too_slow
+from ensemble_runtime.gateway.http.acknowledging import send_quick_ack
+from ensemble_runtime.gateway.http.fastlane import HEADER_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS
+from ensemble_runtime.gateway.http.rules import force_http_1_1, unsupported_version
+from ensemble_runtime.gateway.refusal import FailureReason, RequestError, internal_error, request_timeout
 
-_OTHER_VERSIONS = ("Invalid HTTP version", "PRI/Upgrade")
+_VERSION_ERRORS = ("Invalid HTTP version", "PRI/Upgrade")
 """What aiohttp's parser says of HTTP/1.2, of HTTP/3.0, and of the first bytes of HTTP/2."""
 
-_logger = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
-class JsonRequestHandler(web.RequestHandler):
+class AiohttpConnection(web.RequestHandler):
     """aiohttp's connection, with the fast lane's limits, and its own refusals (a malformed head, above all) in JSON."""
 
     __slots__ = ("_begun", "_ended", "_last_body", "_link", "_stalled", "_waited")
@@ -54,17 +54,17 @@ class JsonRequestHandler(web.RequestHandler):
             if not self._stalled:
                 self._waited = 0
         if self._begun or not (self._last_body is None or self._last_body.is_eof()):
-            acknowledge(self._link)
+            send_quick_ack(self._link)
 
     def eof_received(self) -> bool:  # type: ignore[override]
         """The client sends no more; whether it may wait for an answer. If not, the transport closes."""
         idle = self._waiter is not None and not self._messages
         whole = self._last_body is not None and self._last_body.is_eof()
-        if idle or not whole or not half_closed.may_wait(self._link):
+        if idle or not whole or not half_closed.supports_half_close(self._link):
             return False
         self._ended = True
         self._close_behind_last()
-        half_closed.watch(self._link, self._asked_by_1_1)
+        half_closed.watch_half_closed(self._link, self._asked_by_1_1)
         return True
 
     def _close_behind_last(self) -> None:
@@ -97,12 +97,12 @@ class JsonRequestHandler(web.RequestHandler):
         """Call once a second: ends what has taken too long, but for the body, whose reader looks at the clock."""
         self._waited += 1
         if self._stalled or self._link.is_closing():
-            if self._waited > STALL_SECONDS:
+            if self._waited > WRITE_TIMEOUT_SECONDS:
                 self._link.abort()
         elif self._waiter is None:
             self._waited = 0
-        elif self._begun and self._waited > HEAD_SECONDS:
-            self._link.write(refused(too_slow(HEAD_SECONDS)).response(keep_alive=False))
+        elif self._begun and self._waited > HEADER_TIMEOUT_SECONDS:
+            self._link.write(error_response(request_timeout(HEADER_TIMEOUT_SECONDS)).response(keep_alive=False))
             self.force_close()
         elif self._waited > idle_seconds:
             self.force_close()
@@ -122,21 +122,21 @@ class JsonRequestHandler(web.RequestHandler):
         """Respond to a malformed head, or to an internal error, and close the connection."""
         if request.writer.output_size > 0:
             raise ConnectionError("the response has begun; it cannot be replaced by an error")
-        answer_in_1_1(request)
+        force_http_1_1(request)
         reason = " ".join((message or "bad request").split("\n\n")[0].split()).rstrip(":")  # what follows is the head
         if status >= 500:
-            _logger.error("a request failed", exc_info=exc)
-            error = internal()
-        elif any(text in reason for text in _OTHER_VERSIONS):
-            error = unknown_version()
+            logger.error("a request failed", exc_info=exc)
+            error = internal_error()
+        elif any(text in reason for text in _VERSION_ERRORS):
+            error = unsupported_version()
         else:
-            error = RefusedError(status, f"malformed HTTP: {reason}", Reason.INVALID)
-        response = response_of(refused(error))
+            error = RequestError(status, f"malformed HTTP: {reason}", FailureReason.INVALID)
+        response = to_aiohttp_response(error_response(error))
         response.force_close()
         return response
 
 
-def response_of(answer: Answer) -> web.Response:
+def to_aiohttp_response(answer: Response) -> web.Response:
     """An answer as aiohttp sends it."""
     body = answer.parts[0] if len(answer.parts) == 1 else answer.body
     return web.Response(body=body, status=answer.status, headers=answer.headers())

@@ -6,39 +6,39 @@ import re
 
 from aiohttp import HttpVersion10, HttpVersion11, web
 
-from ensemble_runtime.gateway.refusal import Reason, RefusedError, invalid
+from ensemble_runtime.gateway.refusal import FailureReason, RequestError, bad_request
 
-HOST = re.compile(r"[\w.~%!$&'()*+,;=:\[\]-]*", re.ASCII)
+_HOST_PATTERN = re.compile(r"[\w.~%!$&'()*+,;=:\[\]-]*", re.ASCII)
 """What the header may say: a name or an address, and a port (RFC 9110, 7.2); it may be empty."""
 
 _VERSIONS = (HttpVersion10, HttpVersion11)
 _CONTINUE = "100-continue"
 
 
-def check_head(request: web.BaseRequest) -> None:
+def validate_headers(request: web.BaseRequest) -> None:
     """Refuse a request whose head aiohttp understands otherwise than it is meant.
 
     Raises:
-        RefusedError: 505, 501, 417 or 400.
+        RequestError: 505, 501, 417 or 400.
     """
     if request.version not in _VERSIONS:
-        answer_in_1_1(request)
-        raise unknown_version()
+        force_http_1_1(request)
+        raise unsupported_version()
     if request.version >= HttpVersion11 and request.headers.get("Expect", _CONTINUE).lower() != _CONTINUE:
-        raise RefusedError(417, f"Expect: only {_CONTINUE} is understood", Reason.INVALID)
+        raise RequestError(417, f"Expect: only {_CONTINUE} is understood", FailureReason.INVALID)
     coding = request.headers.get("Transfer-Encoding", "chunked").strip().lower()
     if coding != "chunked":
-        raise RefusedError(501, f"Transfer-Encoding: expected chunked, got '{coding[:80]}'", Reason.INVALID)
-    if not HOST.fullmatch(host := request.headers.get("Host", "")):
-        raise invalid(f"Host: expected a name or an address, got '{host[:80]}'")
+        raise RequestError(501, f"Transfer-Encoding: expected chunked, got '{coding[:80]}'", FailureReason.INVALID)
+    if not _HOST_PATTERN.fullmatch(host := request.headers.get("Host", "")):
+        raise bad_request(f"Host: expected a name or an address, got '{host[:80]}'")
 
 
-def unknown_version() -> RefusedError:
+def unsupported_version() -> RequestError:
     """The request is in another version of HTTP: 505."""
-    return RefusedError(505, "expected HTTP/1.1; HTTP/2 is spoken on the port for gRPC alone", Reason.INVALID)
+    return RequestError(505, "expected HTTP/1.1; HTTP/2 is spoken on the port for gRPC alone", FailureReason.INVALID)
 
 
-def answer_in_1_1(request: web.BaseRequest) -> None:
+def force_http_1_1(request: web.BaseRequest) -> None:
     """Where aiohttp would answer in the version that it has read, or in 1.0 if it could read none."""
     request._cache["version"] = HttpVersion11
 

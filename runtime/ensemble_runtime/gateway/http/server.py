@@ -16,33 +16,33 @@ from aiohttp import web
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.dispatch.port import Pipeline
 from ensemble_runtime.gateway.accepting import Peers, accept
-from ensemble_runtime.gateway.answers import tick
-from ensemble_runtime.gateway.certificate import Certificate
+from ensemble_runtime.gateway.answers import refresh_date_header
+from ensemble_runtime.gateway.certificate import ServerCertificate
 from ensemble_runtime.gateway.http.app import build_app, build_metrics_app
-from ensemble_runtime.gateway.http.fastlane import FastLane
-from ensemble_runtime.gateway.http.heads import HeadReader
-from ensemble_runtime.gateway.http.lane_context import CROWDED_IDLE_SECONDS, IDLE_SECONDS, LaneContext
-from ensemble_runtime.gateway.http.request_handler import JsonRequestHandler
-from ensemble_runtime.gateway.inference import Inference
-from ensemble_runtime.gateway.shard import ShardInference
+from ensemble_runtime.gateway.http.fastlane import FastLaneConnection
+from ensemble_runtime.gateway.http.heads import HeaderParser
+from ensemble_runtime.gateway.http.lane_context import BUSY_IDLE_SECONDS, IDLE_SECONDS, FastLaneServer
+from ensemble_runtime.gateway.http.request_handler import AiohttpConnection
+from ensemble_runtime.gateway.inference import InferenceService
+from ensemble_runtime.gateway.shard import ShardService
 from ensemble_runtime.gateway.tracing import Tracer
 from ensemble_runtime.shm.gateway_tables import GatewayTables
 from ensemble_runtime.supervise.listeners import Listeners
 from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
 
-CONNECTIONS = 4096
+MAX_CONNECTIONS = 4096
 """At most; fewer where the process may not open as many files."""
 _SPARE_FILES = 64
-_SETTINGS: dict[str, Any] = {"access_log": None, "auto_decompress": False}
+_AIOHTTP_SETTINGS: dict[str, Any] = {"access_log": None, "auto_decompress": False}
 """Of aiohttp's connections; see `codings`."""
-_LAST_SPANS_SECONDS = 1.0
-FRESH_SECONDS = 5
+_SPAN_FLUSH_SECONDS = 1.0
+RELOAD_SECONDS = 5
 """So often, keys and certificate are looked at."""
 
-Stop = Callable[[float], Awaitable[object]]
+StopServer = Callable[[float], Awaitable[object]]
 """Ends a server beside this one, within so many seconds."""
 
-_logger = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 async def serve(
@@ -71,12 +71,12 @@ async def serve(
     config = pipeline.config
     tables = tables or GatewayTables.alone(config)
     inference = (
-        Inference(pipeline, tables, gateway)
+        InferenceService(pipeline, tables, gateway)
         if config.shard is None
-        else ShardInference(pipeline, config.shard, tables, gateway)
+        else ShardService(pipeline, config.shard, tables, gateway)
     )
-    inference.tracer = _tracer(config)
-    certificate = Certificate(config.serving.tls) if config.serving.tls is not None else None
+    inference.tracer = _create_tracer(config)
+    certificate = ServerCertificate(config.serving.tls) if config.serving.tls is not None else None
     drain_seconds = config.serving.drain_ms / 1e3
     app = build_app(inference)
 
@@ -92,9 +92,9 @@ async def serve(
     assert manager is not None
 
     def hand_over() -> asyncio.Protocol:
-        return JsonRequestHandler(manager, loop=loop, **_SETTINGS)
+        return AiohttpConnection(manager, loop=loop, **_AIOHTTP_SETTINGS)
 
-    most = _most_connections()
+    most = _compute_connection_limit()
 
     def crowded() -> bool:
         return len(entrance.connections) + len(manager.connections) >= most
@@ -106,23 +106,23 @@ async def serve(
         else (SHARD_INFER_PATH,)
     )
     alone = not config.serving.allowed_origins
-    heads = HeadReader(targets, inference.max_body, inference.authorization, inference.clients, from_pages=alone)
-    entrance = LaneContext(inference, heads, hand_over, crowded, leaving)
+    heads = HeaderParser(targets, inference.max_body, inference.authorization, inference.clients, from_pages=alone)
+    entrance = FastLaneServer(inference, heads, hand_over, crowded, leaving)
     # First: whoever is told that the server is ready may ask in any way.
     context = certificate.https if certificate is not None else None
     beside = [
         *await _start_grpc(inference, listeners, Peers(gateway, tables.connections["grpc"]), certificate),
-        *await _start_ports(inference, listeners, context),
+        *await _start_extra_ports(inference, listeners, context),
     ]
     if loaded is not None:
         loaded()
     server = await accept(
-        lambda: FastLane(entrance), listeners.main, Peers(gateway, tables.connections["http"]), context
+        lambda: FastLaneConnection(entrance), listeners.main, Peers(gateway, tables.connections["http"]), context
     )
-    tick()
-    sweeper = asyncio.create_task(_sweep(entrance, manager, most, inference.beat))
-    refresher = asyncio.create_task(_refresh(inference, certificate, heads))
-    _logger.info("gateway of '%s' serves on %s", config.name, listeners.main.getsockname())
+    refresh_date_header()
+    sweeper = asyncio.create_task(_sweep_periodically(entrance, manager, most, inference.beat))
+    refresher = asyncio.create_task(_reload_credentials(inference, certificate, heads))
+    logger.info("gateway of '%s' serves on %s", config.name, listeners.main.getsockname())
     try:
         await stop.wait()
     finally:
@@ -133,21 +133,21 @@ async def serve(
         sweeper.cancel()
         refresher.cancel()
         if inference.tracer is not None:
-            await asyncio.to_thread(inference.tracer.stop, _LAST_SPANS_SECONDS)
+            await asyncio.to_thread(inference.tracer.stop, _SPAN_FLUSH_SECONDS)
 
 
-def _tracer(config: RuntimeConfig) -> Tracer | None:
+def _create_tracer(config: RuntimeConfig) -> Tracer | None:
     """What follows requests, where a collector or shards are to hear of it; what spans need is imported only then."""
     if config.serving.tracing is None:
         return Tracer(config, None) if config.remotes else None
-    from ensemble_runtime.gateway.span_export import SpanExport
+    from ensemble_runtime.gateway.span_export import OtlpExporter
 
-    return Tracer(config, SpanExport(config, config.serving.tracing))
+    return Tracer(config, OtlpExporter(config, config.serving.tracing))
 
 
 async def _start_grpc(
-    inference: Inference, listeners: Listeners, peers: Peers, certificate: Certificate | None
-) -> list[Stop]:
+    inference: InferenceService, listeners: Listeners, peers: Peers, certificate: ServerCertificate | None
+) -> list[StopServer]:
     """The server for gRPC, if there is to be one; what it needs is imported only then."""
     if not inference.config.serving.grpc_port or inference.config.shard is not None:
         return []
@@ -156,7 +156,9 @@ async def _start_grpc(
     return [await start(inference, listeners, peers, certificate)]
 
 
-async def _start_ports(inference: Inference, listeners: Listeners, context: ssl.SSLContext | None) -> list[Stop]:
+async def _start_extra_ports(
+    inference: InferenceService, listeners: Listeners, context: ssl.SSLContext | None
+) -> list[StopServer]:
     """The ports for metrics and for people, where they have their own."""
     config = inference.config
     apps: list[tuple[socket.socket, web.Application, ssl.SSLContext | None]] = []
@@ -164,48 +166,52 @@ async def _start_ports(inference: Inference, listeners: Listeners, context: ssl.
         apps.append((listeners.at("metricsPort", config.listen, port), build_metrics_app(inference), None))
     if (port := config.serving.page_port) is not None and config.shard is None:
         apps.append((listeners.at("pagePort", config.listen, port), build_app(inference, for_people=True), context))
-    return [await _start(app, sock, encrypted) for sock, app, encrypted in apps]
+    return [await _start_site(app, sock, encrypted) for sock, app, encrypted in apps]
 
 
-async def _start(app: web.Application, sock: socket.socket, context: ssl.SSLContext | None) -> Stop:
-    runner = web.AppRunner(app, handler_cancellation=True, **_SETTINGS)
+async def _start_site(app: web.Application, sock: socket.socket, context: ssl.SSLContext | None) -> StopServer:
+    runner = web.AppRunner(app, handler_cancellation=True, **_AIOHTTP_SETTINGS)
     await runner.setup()
     await web.SockSite(runner, sock, ssl_context=context).start()
     return lambda _: runner.cleanup()
 
 
-async def _refresh(inference: Inference, certificate: Certificate | None, heads: HeadReader) -> None:
+async def _reload_credentials(
+    inference: InferenceService, certificate: ServerCertificate | None, heads: HeaderParser
+) -> None:
     """Take up renewed keys and certificates."""
     while inference.clients is not None or certificate is not None:
-        await asyncio.sleep(FRESH_SECONDS)
+        await asyncio.sleep(RELOAD_SECONDS)
         try:
             if certificate is not None:
                 certificate.refresh()
             if inference.clients is not None and inference.clients.refresh():
                 heads.forget()
         except OSError as error:  # replaced while they were read: the next look sees that
-            _logger.warning("certificate or keys cannot be read now: %s", error)
+            logger.warning("certificate or keys cannot be read now: %s", error)
 
 
-def _most_connections() -> int:
+def _compute_connection_limit() -> int:
     files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     opened = len(list(Path("/proc/self/fd").iterdir()))
-    return max(1, min(CONNECTIONS, files - opened - _SPARE_FILES))
+    return max(1, min(MAX_CONNECTIONS, files - opened - _SPARE_FILES))
 
 
-async def _sweep(entrance: LaneContext, manager: web.Server, most: int, beat: Callable[[], None]) -> None:
+async def _sweep_periodically(
+    entrance: FastLaneServer, manager: web.Server, most: int, beat: Callable[[], None]
+) -> None:
     while True:
         beat()
         await asyncio.sleep(1)
-        sweep(entrance, manager, most)
+        sweep_connections(entrance, manager, most)
 
 
-def sweep(entrance: LaneContext, manager: web.Server, most: int) -> None:
+def sweep_connections(entrance: FastLaneServer, manager: web.Server, most: int) -> None:
     """A second has passed, in both lanes, which have `most` connections at the most."""
-    tick()
+    refresh_date_header()
     crowded = len(entrance.connections) + len(manager.connections) > most / 2
-    entrance.idle_seconds = CROWDED_IDLE_SECONDS if crowded else IDLE_SECONDS
+    entrance.idle_seconds = BUSY_IDLE_SECONDS if crowded else IDLE_SECONDS
     entrance.sweep()
     for connection in manager.connections:
-        assert isinstance(connection, JsonRequestHandler)
+        assert isinstance(connection, AiohttpConnection)
         connection.sweep(entrance.idle_seconds)

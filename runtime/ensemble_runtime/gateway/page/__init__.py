@@ -10,11 +10,11 @@ from importlib.resources import files
 
 
 @cache
-def page() -> tuple[bytes, str]:
+def load_page() -> tuple[bytes, str]:
     """The page, and the Content-Security-Policy that lets it run nothing but its own script."""
     text = files(__name__).joinpath("page.html").read_text(encoding="utf-8")
     sources = {
-        kind: " ".join(f"'sha256-{_digest(part)}'" for part in re.findall(rf"<{tag}>(.*?)</{tag}>", text, re.DOTALL))
+        kind: " ".join(f"'sha256-{_csp_hash(part)}'" for part in re.findall(rf"<{tag}>(.*?)</{tag}>", text, re.DOTALL))
         for kind, tag in (("script-src", "script"), ("style-src", "style"))
     }
     rules = "; ".join(f"{kind} {allowed}" for kind, allowed in sources.items())
@@ -22,5 +22,5 @@ def page() -> tuple[bytes, str]:
     return text.encode(), policy
 
 
-def _digest(text: str) -> str:
+def _csp_hash(text: str) -> str:
     return b64encode(sha256(text.encode()).digest()).decode()

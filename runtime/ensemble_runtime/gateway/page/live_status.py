@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from ensemble_runtime.dispatch.port import CascadeStatus, Health
-from ensemble_runtime.gateway.inference import Inference
-from ensemble_runtime.gateway.metrics import BOUNDS_SECONDS
+from ensemble_runtime.gateway.inference import InferenceService
+from ensemble_runtime.gateway.metrics import LATENCY_BOUNDS_SECONDS
 
 
-def status(inference: Inference, health: Health) -> dict[str, Any]:
+def build_status(inference: InferenceService, health: Health) -> dict[str, Any]:
     """Counters since the start, the state of each cell, and what failed last."""
     counters, config = inference.counters, inference.config
-    bounds = [*BOUNDS_SECONDS, None]
+    bounds = [*LATENCY_BOUNDS_SECONDS, None]
     return {
         "model": config.name,
         "ready": health.ready,
@@ -27,7 +27,7 @@ def status(inference: Inference, health: Health) -> dict[str, Any]:
             for one in health.members
             if one.rows
         },
-        "cascade": _cascade(health.cascade),
+        "cascade": _cascade_status(health.cascade),
         "missing": {member: count for member, count in counters.missing.items() if count},
         "queues": {member: rows for member, rows in health.queue_rows.items() if rows},
         "cells": [
@@ -41,7 +41,7 @@ def status(inference: Inference, health: Health) -> dict[str, Any]:
     }
 
 
-def _cascade(cascade: CascadeStatus | None) -> dict[str, Any] | None:
+def _cascade_status(cascade: CascadeStatus | None) -> dict[str, Any] | None:
     if cascade is None:
         return None
     stages = zip(cascade.stages, cascade.reached, strict=True)
