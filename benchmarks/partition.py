@@ -26,8 +26,8 @@ from recurrent_models import Recurrent, stacks
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Partition, PartitionObjective, TensorSpec
 from ensemble_runtime.members.model import Model
 from ensemble_runtime.members.onnx_model import OnnxModel
-from ensemble_runtime.partition.partitioned_model import PartitionedModel, split
-from ensemble_runtime.partition.trial import load_shared
+from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_split
+from ensemble_runtime.partition.trial import load_multithreaded
 
 SHARE, LOSS = 0.8, 1.02
 STARTS = 3
@@ -125,10 +125,10 @@ def _times(path: Path, recurrent: Recurrent, x: np.ndarray, effort: Effort) -> t
     os.sched_setaffinity(0, {first})
     one = OnnxModel(wanted, path, (x_spec,), (y_spec,), _device(first))
     devices = _device(first), _device(second)
-    both = split(wanted, path, (x_spec,), (y_spec,), devices, recurrent.rows)
+    both = load_split(wanted, path, (x_spec,), (y_spec,), devices, recurrent.rows)
     expected = one.predict([x])[0]
     np.testing.assert_allclose(both.predict([x])[0], expected, rtol=1e-4, atol=1e-5)
-    threads = load_shared(wanted, path, (x_spec,), (y_spec,), devices)
+    threads = load_multithreaded(wanted, path, (x_spec,), (y_spec,), devices)
     copy = OnnxModel(wanted, path, (x_spec,), (y_spec,), devices[1])
     sides: dict[str, Callable[[], float]] = {
         "one core": lambda: _seconds(lambda: one.predict([x]), effort.seconds),

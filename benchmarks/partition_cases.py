@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import random
 
-from ensemble_runtime.partition.schedule.scheduling_problem import Flow, Instance, Link, Task
+from ensemble_runtime.partition.schedule.scheduling_problem import Flow, Link, SchedulingProblem, Task
 
 
 def stacked(
     layers: int, chunks: int, *, speed: float = 1.0, latency: float = 0.0001, home: int | None = None
-) -> Instance:
+) -> SchedulingProblem:
     """A recurrent stack: chunk t of layer l needs chunk t - 1 of its layer and chunk t of the layer below.
 
     Args:
@@ -29,10 +29,10 @@ def stacked(
             flows.append(Flow(f"out{layer}.{chunk}", 4000, index, tuple(following + above), not above))
     flows.append(Flow("x", 4000, None, tuple(range(chunks))))
     weights = {f"weights{layer}": 1_000_000 for layer in range(layers)}
-    return Instance(tuple(tasks), tuple(flows), weights, (Link(latency, 1e-10), Link(latency, 1e-10)), home)
+    return SchedulingProblem(tuple(tasks), tuple(flows), weights, (Link(latency, 1e-10), Link(latency, 1e-10)), home)
 
 
-def random_graph(seed: int, count: int) -> Instance:
+def random_graph(seed: int, count: int) -> SchedulingProblem:
     """A random graph: layered, loose, gridlike or nearly without edges; equal or very different devices."""
     random_ = random.Random(seed)
     density = random_.choice([0.05, 0.15, 0.3])
@@ -55,4 +55,4 @@ def random_graph(seed: int, count: int) -> Instance:
     latency = random_.choice([0.0, 0.05, 0.3, 1.0])
     links = Link(latency, latency / 2000), Link(latency, latency / 3000)
     weights = {f"w{i}": random_.randrange(100, 10_000) for i in range(groups)}
-    return Instance(tuple(tasks), tuple(flows), weights, links, random_.choice([None, 1]))
+    return SchedulingProblem(tuple(tasks), tuple(flows), weights, links, random_.choice([None, 1]))

@@ -28,13 +28,13 @@ from ensemble_runtime.config import (
     PartitionObjective,
     TensorSpec,
 )
-from ensemble_runtime.devices.binding import bind, leave_cores
+from ensemble_runtime.devices.binding import bind, release_cores
 from ensemble_runtime.devices.local import discover
-from ensemble_runtime.devices.nvidia import find
+from ensemble_runtime.devices.nvidia import find_gpu
 from ensemble_runtime.members.onnx_model import OnnxModel
-from ensemble_runtime.partition.execute.executor import Executor
-from ensemble_runtime.partition.graph.operator_graph import parse
-from ensemble_runtime.partition.planning import Choice, CostModel, choose, ways
+from ensemble_runtime.partition.execute.executor import PartitionExecutor
+from ensemble_runtime.partition.graph.operator_graph import parse_graph
+from ensemble_runtime.partition.planning import Candidate, CostModel, choose_plan, measure_variants
 from ensemble_runtime.partition.schedule.local_search import NoScheduleError
 from ensemble_runtime.partition.schedule.scheduling_problem import SCARCE
 
@@ -74,7 +74,7 @@ def partition_gpu(effort: Effort) -> Report:
         raise RuntimeError("needs a GPU, and a core besides")
     devices = gpus[0], _core(cores()[-1])
     bind(gpus[0])
-    leave_cores(*devices)
+    release_cores(*devices)
     rows = [_row(model, devices, effort) for model in (*models(), *_large())]
     errors, saved = [abs(error) for row in rows for error in row.errors], [row.saved for row in rows]
     met = sum(share >= SAVED for share in saved)
@@ -115,11 +115,11 @@ def _row(recurrent: Recurrent, devices: Devices, effort: Effort) -> Row:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "model.onnx"
         onnx.save(recurrent.build(), str(path))
-        graph = parse(onnx.load(path), {"x": recurrent.shape})
+        graph = parse_graph(onnx.load(path), {"x": recurrent.shape})
         there, here = (_whole(path, recurrent, device, effort) for device in devices)
     costs = CostModel(devices)
-    measured = ways(graph, costs)
-    quick = choose(measured, Partition(objective=PartitionObjective.LATENCY), costs, chart=False)
+    measured = measure_variants(graph, costs)
+    quick = choose_plan(measured, Partition(objective=PartitionObjective.LATENCY), costs, chart=False)
     everything = quick.baselines[SCARCE]
     assert everything is not None, "a GPU computes all of these"
     ran = _executed(quick.choice, devices, effort)
@@ -136,7 +136,7 @@ def _row(recurrent: Recurrent, devices: Devices, effort: Effort) -> Row:
     counted = everything.schedule.scarce_bytes
     try:
         wanted = Partition(objective=PartitionObjective.MEMORY, latency_ms=1e3 * SLACK * there.seconds)
-        small = choose(measured, wanted, costs, chart=False).choice
+        small = choose_plan(measured, wanted, costs, chart=False).choice
     except NoScheduleError:
         return Row([*cells, "nothing", "", "", f"{counted / MIB:.1f}", f"{there.gpu_bytes / MIB:.0f}"], errors, 0.0)
     ran = _executed(small, devices, effort)
@@ -167,16 +167,16 @@ def _whole(path: Path, recurrent: Recurrent, device: Device, effort: Effort) -> 
         os.sched_setaffinity(0, before)
 
 
-def _executed(choice: Choice, devices: Devices, effort: Effort) -> Ran:
+def _executed(choice: Candidate, devices: Devices, effort: Effort) -> Ran:
     graph, free, rng = choice.opened.graph, _free(devices[0]), np.random.default_rng(0)
     tensors = [graph.tensors[name] for name in graph.inputs]
     given = [rng.normal(size=x.shape).astype(x.datatype) for x in tensors]
-    with closing(Executor(graph, choice.placement, devices)) as executor:
+    with closing(PartitionExecutor(graph, choice.placement, devices)) as executor:
         return Ran(_seconds(lambda: executor.compute(given), effort), free - _free(devices[0]))
 
 
 def _free(device: Device) -> int:
-    return find(str(device.uuid)).free_bytes if device.kind is DeviceKind.GPU else 0
+    return find_gpu(str(device.uuid)).free_bytes if device.kind is DeviceKind.GPU else 0
 
 
 def _seconds(batch: Callable[[], object], effort: Effort) -> float:

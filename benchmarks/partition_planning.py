@@ -18,18 +18,24 @@ from partition_cases import random_graph, stacked
 from recurrent_models import Recurrent, models
 
 from ensemble_runtime.config import Device, DeviceKind, Partition, PartitionObjective
-from ensemble_runtime.partition.execute.executor import Executor
-from ensemble_runtime.partition.graph.operator_graph import Graph, parse
-from ensemble_runtime.partition.planning import Choice, CostModel, plan, ways_to_open
+from ensemble_runtime.partition.execute.executor import PartitionExecutor
+from ensemble_runtime.partition.graph.operator_graph import Graph, parse_graph
+from ensemble_runtime.partition.planning import Candidate, CostModel, chunk_lengths, plan_partition
 from ensemble_runtime.partition.schedule.branch_and_bound import (
-    CLOSE,
     MAX_TASKS,
-    fewest_bytes,
+    PLANNING_TOLERANCE,
+    minimize_bytes_refined,
     prove_bytes,
     prove_makespan,
 )
-from ensemble_runtime.partition.schedule.local_search import NoScheduleError, least_bytes, least_makespan
-from ensemble_runtime.partition.schedule.scheduling_problem import SCARCE, Instance, Schedule, SimulatedGpu, Task
+from ensemble_runtime.partition.schedule.local_search import NoScheduleError, minimize_bytes, minimize_makespan
+from ensemble_runtime.partition.schedule.scheduling_problem import (
+    SCARCE,
+    Schedule,
+    SchedulingProblem,
+    SimulatedGpu,
+    Task,
+)
 
 ERROR, OFF, PLANNING, GAP = 0.15, 0.675, 5.0, 0.05
 SLACK = 1.5
@@ -48,7 +54,7 @@ def planning(effort: Effort) -> Report:
     errors, saved = [], []
     for model in models():
         progress(model.name)
-        graph = parse(model.build(), {"x": model.shape})
+        graph = parse_graph(model.build(), {"x": model.shape})
         predicted, measured = _times(model, graph, effort)
         errors.append(abs(predicted / measured - 1))
         off = _off(graph)
@@ -103,7 +109,7 @@ def _times(model: Recurrent, graph: Graph, effort: Effort) -> tuple[float, float
     predicted, measured = [], []
     try:
         for _ in range(effort.rounds):
-            choice = plan(graph, Partition(objective=LATENCY), CostModel((first, second)), chart=False).choice
+            choice = plan_partition(graph, Partition(objective=LATENCY), CostModel((first, second)), chart=False).choice
             predicted.append(choice.schedule.makespan)
             os.sched_setaffinity(0, first.cores)
             measured.append(_measured(choice, (first, second), rows, effort.seconds))
@@ -113,8 +119,8 @@ def _times(model: Recurrent, graph: Graph, effort: Effort) -> tuple[float, float
     return median(predicted), median(measured)
 
 
-def _measured(choice: Choice, devices: tuple[Device, Device], rows: list[np.ndarray], seconds: float) -> float:
-    executor = Executor(choice.opened.graph, choice.placement, devices)
+def _measured(choice: Candidate, devices: tuple[Device, Device], rows: list[np.ndarray], seconds: float) -> float:
+    executor = PartitionExecutor(choice.opened.graph, choice.placement, devices)
     try:
         for _ in range(3):
             executor.compute(rows)
@@ -134,7 +140,7 @@ def _off(graph: Graph) -> list[float]:
     gpu = Device(name="gpu", kind=DeviceKind.SIMULATED, type="gpu", memory_bytes=2**34)
     cpu = Device(name="cpu0", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=2**30, cores=cores()[:1])
     costs = CostModel((gpu, cpu), SimulatedGpu(speedup=1.0))
-    as_fast = [costs.of(graph, steps).busy for steps in ways_to_open(graph)]
+    as_fast = [costs.of(graph, steps).busy for steps in chunk_lengths(graph)]
     found = []
     for speedup in SPEEDUPS:
         ways = [_sped_up(way, speedup) for way in as_fast]
@@ -144,12 +150,12 @@ def _off(graph: Graph) -> list[float]:
         left = [alone.scarce_bytes]
         for way in ways:
             with suppress(NoScheduleError):
-                left.append(fewest_bytes(way, SLACK * alone.makespan).scarce_bytes)
+                left.append(minimize_bytes_refined(way, SLACK * alone.makespan).scarce_bytes)
         found.append(1 - min(left) / alone.scarce_bytes)
     return found
 
 
-def _sped_up(way: Instance, speedup: float) -> Instance:
+def _sped_up(way: SchedulingProblem, speedup: float) -> SchedulingProblem:
     """A GPU that was as fast as the core, but for its launches, so many times faster."""
 
     def faster(task: Task) -> Task:
@@ -165,10 +171,10 @@ def _large() -> list[tuple[str, float]]:
     problem = stacked(20, 100, speed=3.0)
     found = []
     start = time.process_time()
-    quick = least_makespan(problem)
+    quick = minimize_makespan(problem)
     found.append(("2,000 operators, Latency", time.process_time() - start))
     start = time.process_time()
-    least_bytes(problem, 1.5 * quick.makespan)
+    minimize_bytes(problem, 1.5 * quick.makespan)
     found.append(("2,000 operators, Memory", time.process_time() - start))
     return found
 
@@ -180,16 +186,16 @@ def _gaps() -> list[list[str]]:
         progress(f"random graphs of {count} groups")
         for seed in range(GRAPHS):
             problem = random_graph(seed, count)
-            quick = least_makespan(problem)
+            quick = minimize_makespan(problem)
             limit = MEMORY_SLACK * quick.makespan
-            quickest = prove_makespan(problem, tolerance=CLOSE)
-            smallest = prove_bytes(problem, limit, tolerance=CLOSE)
+            quickest = prove_makespan(problem, tolerance=PLANNING_TOLERANCE)
+            smallest = prove_bytes(problem, limit, tolerance=PLANNING_TOLERANCE)
             assert quickest is not None and smallest is not None, "small enough"
             unproven += (not quickest.complete) + (not smallest.complete)
             if quickest.complete:
                 latency.append(quick.makespan / quickest.schedule.makespan - 1)
             if smallest.complete and smallest.bound:  # where it is 0, nothing is on the first device
-                memory.append(fewest_bytes(problem, limit).scarce_bytes / smallest.bound - 1)
+                memory.append(minimize_bytes_refined(problem, limit).scarce_bytes / smallest.bound - 1)
     told = f"{GRAPHS} graphs of each size up to {MAX_TASKS} groups"
     return [
         [f"gap of {name}, {told}", "", f"proven: {len(found)}", f"{max(found):.1%}", _within(max(found)), "", "", ""]

@@ -139,7 +139,7 @@ def _serve(options: argparse.Namespace) -> int:
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     config = _read_document(options.document, RuntimeConfig)
     validate_serving_files(config.serving)
-    config = config.model_copy(update={"devices": slots.bound(config.devices, slots.needed(config))})
+    config = config.model_copy(update={"devices": slots.resolve_slots(config.devices, slots.required_memory(config))})
     try:
         return supervisor.run(config, options.cache, serve_until_stopped)
     except ModelNotCachedError as error:
@@ -204,7 +204,7 @@ def _profile(options: argparse.Namespace) -> int:
 
     request = _read_document(options.document, ProfileRequest)
     nothing = {device.name: 0 for device in request.devices}  # what they need is to be found out
-    request = request.model_copy(update={"devices": slots.bound(request.devices, nothing)})
+    request = request.model_copy(update={"devices": slots.resolve_slots(request.devices, nothing)})
     measured: dict[tuple[object, ...], dict[str, Any]] = {}
     for record in profile(request, options.cache):
         _emit(record)
@@ -221,7 +221,7 @@ def _check(options: argparse.Namespace) -> int:
     from ensemble_runtime.measure.checking import CheckRequest, check
 
     request = _read_document(options.document, CheckRequest)
-    (device,) = slots.bound((request.device,))
+    (device,) = slots.resolve_slots((request.device,))
     for record in check(request.model_copy(update={"device": device}), options.cache):
         _emit(record)
     return 0
@@ -233,7 +233,7 @@ def _lengths(options: argparse.Namespace) -> int:
     from ensemble_runtime.members.lengths import LengthsRequest, measure_lengths
 
     request = _read_document(options.document, LengthsRequest)
-    (device,) = slots.bound((request.device,))
+    (device,) = slots.resolve_slots((request.device,))
     for record in measure_lengths(request.model_copy(update={"device": device}), options.cache):
         _emit(record)
     return 0
@@ -251,11 +251,11 @@ def _interference(options: argparse.Namespace) -> int:
 def _partition(options: argparse.Namespace) -> int:
     os.environ["OPENBLAS_NUM_THREADS"] = "1"  # before numpy is imported, as in `_serve`
     from ensemble_runtime.devices import slots
-    from ensemble_runtime.partition.report import POINT, PartitionRequest, partition
+    from ensemble_runtime.partition.report import PROFILE_KEYS, PartitionRequest, report_partitions
 
     request = _read_document(options.document, PartitionRequest)
     if request.simulated is None:
-        first, second = slots.bound(request.devices, {device.name: 0 for device in request.devices})
+        first, second = slots.resolve_slots(request.devices, {device.name: 0 for device in request.devices})
         request = request.model_copy(update={"devices": (first, second)})
     measured: list[dict[str, Any]] = []
 
@@ -263,9 +263,9 @@ def _partition(options: argparse.Namespace) -> int:
         if request.chart:  # a person waits
             _emit({"measured": done, "of": of})
 
-    for record in partition(request, options.cache, tell):
+    for record in report_partitions(request, options.cache, tell):
         _emit(record)
-        measured.append({name: record[name] for name in POINT})
+        measured.append({name: record[name] for name in PROFILE_KEYS})
         report.write_message(report.pack(measured), options.termination_message)
     return 0
 

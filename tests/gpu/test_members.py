@@ -107,7 +107,7 @@ def test_lack_of_memory_is_told_as_such(gpu: Device, case: Callable[..., Any]) -
 
 def test_a_gpu_that_is_not_there_is_told_with_those_that_are(gpu: Device) -> None:
     with pytest.raises(DeviceUnavailableError, match=str(gpu.uuid)):
-        nvidia.find("GPU-00000000-0000-0000-0000-000000000000")
+        nvidia.find_gpu("GPU-00000000-0000-0000-0000-000000000000")
 
 
 def test_a_member_is_profiled(gpu: Device, case: Callable[..., Any], tmp_path: Path) -> None:

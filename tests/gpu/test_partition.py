@@ -17,13 +17,13 @@ from spreading import BUILDS, backend_cases, batches, spread, with_weights
 from ensemble_runtime.config import Device, PartitionObjective
 from ensemble_runtime.errors import OutOfMemoryError
 from ensemble_runtime.members.onnx_model import OnnxModel
-from ensemble_runtime.partition.execute.executor import Executor
-from ensemble_runtime.partition.graph.operator_graph import Placement, parse
-from ensemble_runtime.partition.measure import links, measured
-from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_partitioned, split
-from ensemble_runtime.partition.rewrite.alternation import alternating
-from ensemble_runtime.partition.rewrite.recurrent import unfusable, unfused
-from ensemble_runtime.partition.trial import Proposal, mismatch, reference_batches, tolerated
+from ensemble_runtime.partition.execute.executor import PartitionExecutor
+from ensemble_runtime.partition.graph.operator_graph import Placement, parse_graph
+from ensemble_runtime.partition.measure import measure_links, measure_operators
+from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_partitioned, load_split
+from ensemble_runtime.partition.rewrite.alternation import alternate_layers
+from ensemble_runtime.partition.rewrite.recurrent import split_recurrent, splittable_operators
+from ensemble_runtime.partition.trial import Proposal, mismatch, output_tolerance, reference_batches
 
 MEMORY = PartitionObjective.MEMORY
 Whole = Callable[[onnx.ModelProto], onnxruntime.InferenceSession]
@@ -42,11 +42,11 @@ def test_every_batch_is_computed_on_its_own_rows(
 ) -> None:
     model = BUILDS[build](recurrent_models, kind)
     features = 9 if build == "odd" else 24
-    graph = parse(model, {"x": (3, 12, features)})
-    changed = unfused(graph, dict.fromkeys(unfusable(graph), steps))
+    graph = parse_graph(model, {"x": (3, 12, features)})
+    changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), steps))
     alone = whole(model)
     for seed in range(2):
-        with closing(Executor(changed, spread(changed, seed), devices)) as both:
+        with closing(PartitionExecutor(changed, spread(changed, seed), devices)) as both:
             for x in batches(8, (3, 3, 1), 12, features):
                 (found,) = both.compute([x])
                 np.testing.assert_allclose(found, alone.run(None, {"x": x})[0], rtol=1e-5, atol=1e-5)
@@ -77,9 +77,9 @@ def test_lengths_are_read_on_the_host(devices: tuple[Device, Device], whole: Who
             opset_imports=[helper.make_opsetid("", 17)],
             ir_version=8,
         )
-        graph = parse(model, {"x": (5, 3, 4), "given": (3,)})
+        graph = parse_graph(model, {"x": (5, 3, 4), "given": (3,)})
         placement = Placement({"lengths": lengths_from, "lstm": 0, "again": 1})
-        with closing(Executor(graph, placement, devices)) as both:
+        with closing(PartitionExecutor(graph, placement, devices)) as both:
             for i, x in enumerate(batches(4, (3,), 5, 4)):
                 feeds = {"x": x.transpose(1, 0, 2), "given": np.array([5, 1 + i, -2], np.int32)}
                 found = both.compute([feeds[name] for name in graph.inputs])
@@ -93,22 +93,22 @@ def test_lengths_are_read_on_the_host(devices: tuple[Device, Device], whole: Who
 def test_backend_case(devices: tuple[Device, Device], case: Any, first: int, steps: int) -> None:
     for inputs, outputs in case.data_sets:
         model, feeds = with_weights(case.model, inputs)
-        graph = parse(model, {name: value.shape for name, value in feeds.items()})
-        changed = unfused(graph, dict.fromkeys(unfusable(graph), steps))
+        graph = parse_graph(model, {name: value.shape for name, value in feeds.items()})
+        changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), steps))
         device = {x.name: (first + i) % 2 for i, x in enumerate(changed.operators)}
-        with closing(Executor(changed, Placement(device), devices)) as both:
+        with closing(PartitionExecutor(changed, Placement(device), devices)) as both:
             found = both.compute([feeds[name] for name in changed.inputs])
         for expected, answer in zip(outputs, found, strict=True):
             np.testing.assert_allclose(answer, expected, rtol=max(case.rtol, 1e-4), atol=max(case.atol, 1e-5))
 
 
 def test_both_devices_are_measured(recurrent_models: ModuleType, devices: tuple[Device, Device]) -> None:
-    graph = parse(recurrent_models.stacked("LSTM", 24, 2, 12), {"x": (2, 12, 24)})
-    changed = unfused(graph, dict.fromkeys(unfusable(graph), 6))
-    there, here = measured(changed, devices)
+    graph = parse_graph(recurrent_models.stacked("LSTM", 24, 2, 12), {"x": (2, 12, 24)})
+    changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), 6))
+    there, here = measure_operators(changed, devices)
     assert set(there.alone) == set(here.alone) == {x.name for x in changed.operators}
     assert 1e-6 < sum(there.alone.values()) < 1
-    to_cores, to_gpu = links(devices)
+    to_cores, to_gpu = measure_links(devices)
     assert 0 < to_cores.latency < 0.01 and 0 < to_gpu.latency < 0.01
 
 
@@ -117,7 +117,7 @@ def test_a_member_is_measured_planned_and_split(
     case: Callable[..., Any], devices: tuple[Device, Device], objective: PartitionObjective
 ) -> None:
     member, path, inputs, outputs = case(objective=objective, latency_ms=60_000 if objective is MEMORY else None)
-    model = split(member, path, inputs, outputs, devices, 4)
+    model = load_split(member, path, inputs, outputs, devices, 4)
     if objective is MEMORY:
         assert isinstance(model, PartitionedModel)
         assert model.held_bytes[0] == 0, "within a minute everything can be left to the core"
@@ -132,11 +132,11 @@ def test_layers_in_turn_agree_with_the_whole_model(
     case: Callable[..., Any], recurrent_models: ModuleType, devices: tuple[Device, Device]
 ) -> None:
     member, path, inputs, outputs = case(hidden=256, layers=4, steps=32)
-    graph = parse(onnx.load(path), {"x": (4, *inputs[0].shape)})
-    changed = unfused(graph, dict.fromkeys(unfusable(graph), 8))
+    graph = parse_graph(onnx.load(path), {"x": (4, *inputs[0].shape)})
+    changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), 8))
     alone = OnnxModel(member, path, inputs, outputs, devices[0])
-    with closing(PartitionedModel(alone, Proposal(changed, alternating(changed), 8), outputs, devices)) as model:
-        why = mismatch(model, reference_batches(alone, inputs, 4), tolerated(member.precision, devices))
+    with closing(PartitionedModel(alone, Proposal(changed, alternate_layers(changed), 8), outputs, devices)) as model:
+        why = mismatch(model, reference_batches(alone, inputs, 4), output_tolerance(member.precision, devices))
         assert why is None
         assert all(model.held_bytes)
 
@@ -161,6 +161,6 @@ def test_lack_of_memory_on_the_gpu_is_told_as_such(
 ) -> None:
     gpu, core = devices
     small = gpu.model_copy(update={"memory_bytes": 2**20})
-    graph = parse(recurrent_models.stacked("LSTM", 256, 2, 8), {"x": (2, 8, 256)})
+    graph = parse_graph(recurrent_models.stacked("LSTM", 256, 2, 8), {"x": (2, 8, 256)})
     with pytest.raises(OutOfMemoryError, match="memory"):
-        Executor(graph, Placement({x.name: 0 for x in graph.operators}), (small, core))
+        PartitionExecutor(graph, Placement({x.name: 0 for x in graph.operators}), (small, core))

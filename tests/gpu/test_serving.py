@@ -77,12 +77,12 @@ def test_a_member_serves_on_the_gpu_and_comes_back(serve: Serve, case: Callable[
     shape = made[2][0].shape
     whole = onnxruntime.InferenceSession(str(made[1]), providers=["CPUExecutionProvider"])
     part = gpu.model_copy(update={"memory_bytes": 8 * 2**30})
-    before = nvidia.find(str(gpu.uuid)).free_bytes
+    before = nvidia.find_gpu(str(gpu.uuid)).free_bytes
     server = serve(config(made, [part], [{"device": gpu.name, "member": "stack", "batchSize": 4}]))
     check(server, whole, shape)
-    assert before - nvidia.find(str(gpu.uuid)).free_bytes > 64 * 2**20
+    assert before - nvidia.find_gpu(str(gpu.uuid)).free_bytes > 64 * 2**20
     check_another_life(server, gpu, whole, shape)
-    server.until(lambda: before - nvidia.find(str(gpu.uuid)).free_bytes < 64 * 2**20)
+    server.until(lambda: before - nvidia.find_gpu(str(gpu.uuid)).free_bytes < 64 * 2**20)
 
 
 @pytest.mark.parametrize("objective", list(PartitionObjective))

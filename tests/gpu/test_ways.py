@@ -15,7 +15,7 @@ import pytest
 from over_gpu import FORMATS, LARGE, LARGEST, ROWS, SMALL, Member, check_batches, check_sharing, numbers
 
 from ensemble_runtime.config import IN_FLIGHT, Device
-from ensemble_runtime.devices.cuda import Cuda
+from ensemble_runtime.devices.cuda import CudaContext
 from ensemble_runtime.measure.on_gpu import GpuProfiler
 from ensemble_runtime.members.gpu.choice import select_executor
 from ensemble_runtime.members.gpu.memory import DeviceInputs
@@ -40,13 +40,13 @@ def test_each_batch_is_answered_from_its_own_rows(
     """Bytes cross as bytes, whatever the model computes in."""
     member = Member(tmp_path, suffix, width, gpu)
     adapter = member.adapter()
-    check_batches(member, adapter, member.way(adapter, DeviceInputs(Cuda(), [member.x]), graphs=graphs))
+    check_batches(member, adapter, member.way(adapter, DeviceInputs(CudaContext(), [member.x]), graphs=graphs))
 
 
 def test_members_of_all_formats_share_the_rows_that_are_there(gpu: Device, tmp_path: Path) -> None:
     pytest.importorskip("torch")
     members = [Member(tmp_path, suffix, LARGE, gpu) for suffix in FORMATS]
-    check_sharing(members, DeviceInputs(Cuda(), [members[0].x]), members[0].x)
+    check_sharing(members, DeviceInputs(CudaContext(), [members[0].x]), members[0].x)
 
 
 def test_members_compute_side_by_side_in_one_process(gpu: Device, tmp_path: Path) -> None:
@@ -54,7 +54,7 @@ def test_members_compute_side_by_side_in_one_process(gpu: Device, tmp_path: Path
     pytest.importorskip("torch")
     members = [Member(tmp_path, suffix, LARGE, gpu) for suffix in FORMATS]
     x = members[0].x
-    uploads, adapters = DeviceInputs(Cuda(), [x]), [member.adapter(x) for member in members]
+    uploads, adapters = DeviceInputs(CudaContext(), [x]), [member.adapter(x) for member in members]
 
     def way(cell: int) -> BatchExecutor:
         return select_executor(members[cell].member, members[cell].inputs, adapters[cell], LARGEST, uploads)

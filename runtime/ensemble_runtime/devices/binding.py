@@ -18,7 +18,7 @@ _TOPOLOGY = Path("/sys/devices/system/cpu")
 _THREAD_VARIABLES = ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS")
 
 
-def threads(device: Device) -> int:
+def thread_count(device: Device) -> int:
     """Threads that a model on this device computes with: as many as a core set has cores, one beside a GPU."""
     if device.kind is DeviceKind.CPU:
         return len(device.cores) or core_count(device.type)
@@ -36,7 +36,7 @@ def bind(device: Device) -> str:
         DeviceUnavailableError: the device is not on this machine, or it is too late to bind to it.
     """
     for variable in _THREAD_VARIABLES:
-        os.environ[variable] = str(threads(device))
+        os.environ[variable] = str(thread_count(device))
     match device.kind:
         case DeviceKind.GPU:
             return _bind_gpu(device)
@@ -46,7 +46,7 @@ def bind(device: Device) -> str:
             return f"simulated {device.type}"
 
 
-class Courtesy:
+class SchedBatchPolicy:
     """Whether this thread, when it wakes up, leaves its core to whoever is at work there."""
 
     def __init__(self) -> None:
@@ -65,7 +65,7 @@ class Courtesy:
                 os.sched_setscheduler(0, os.SCHED_BATCH if wanted else os.SCHED_OTHER, os.sched_param(0))
 
 
-def leave_cores(first: Device, second: Device) -> set[int]:
+def release_cores(first: Device, second: Device) -> set[int]:
     """Keep this thread, and those that it starts, off the cores of a partition's second device.
 
     A process that has a GPU is bound to no core, and spins while it waits for the other one: it must not do so where
@@ -78,7 +78,7 @@ def leave_cores(first: Device, second: Device) -> set[int]:
     before = os.sched_getaffinity(0)
     if first.kind is not DeviceKind.GPU:
         return set()
-    for near in (_hardware_threads(second.cores), set(second.cores)):
+    for near in (_with_smt_siblings(second.cores), set(second.cores)):
         left = before & near
         if left and left != before:
             os.sched_setaffinity(0, before - left)
@@ -86,7 +86,7 @@ def leave_cores(first: Device, second: Device) -> set[int]:
     return set()
 
 
-def _hardware_threads(cores: Iterable[int]) -> set[int]:
+def _with_smt_siblings(cores: Iterable[int]) -> set[int]:
     """Some cores with those that the kernel calls their siblings: threads of the same piece of hardware."""
     found = set(cores)
     for core in cores:
@@ -97,7 +97,7 @@ def _hardware_threads(cores: Iterable[int]) -> set[int]:
     return found
 
 
-def take_cores(cores: set[int]) -> None:
+def reclaim_cores(cores: set[int]) -> None:
     """Let all threads of this process run on these cores as well, as the second device does not need them."""
     for thread in Path("/proc/self/task").iterdir() if cores else ():
         with contextlib.suppress(ProcessLookupError):  # it has ended
@@ -114,7 +114,7 @@ def _bind_gpu(device: Device) -> str:
         raise DeviceUnavailableError(f"{device.name}: a GPU needs its `uuid` (GPU-... or MIG-...)")
     from ensemble_runtime.devices import nvidia  # imported here: a machine without GPUs needs no NVML bindings
 
-    gpu = nvidia.find(device.uuid)
+    gpu = nvidia.find_gpu(device.uuid)
     os.environ["CUDA_DEVICE_ORDER"] = "PCI_BUS_ID"
     os.environ["CUDA_VISIBLE_DEVICES"] = gpu.uuid
     return f"{gpu.uuid} {gpu.pci_bus_id}"
@@ -122,24 +122,24 @@ def _bind_gpu(device: Device) -> str:
 
 def _bind_cores(device: Device) -> str:
     if not device.cores:
-        return f"any {threads(device)} cores"
+        return f"any {thread_count(device)} cores"
     wanted = set(device.cores)
     try:
         os.sched_setaffinity(0, wanted)
     except OSError as error:
         raise DeviceUnavailableError(
-            f"{device.name}: cannot pin to cores {_listed(wanted)}: {error.strerror}; "
-            f"this process may use {_listed(os.sched_getaffinity(0))}"
+            f"{device.name}: cannot pin to cores {_format_cores(wanted)}: {error.strerror}; "
+            f"this process may use {_format_cores(os.sched_getaffinity(0))}"
         ) from error
     # The kernel drops cores that the cpuset forbids and reports success if any is left.
     if (bound := os.sched_getaffinity(0)) != wanted:
         raise DeviceUnavailableError(
-            f"{device.name}: cores {_listed(wanted - bound)} are not available; this process may use {_listed(bound)}"
+            f"{device.name}: cores {_format_cores(wanted - bound)} are not available; this process may use {_format_cores(bound)}"
         )
-    return f"cores {_listed(wanted)}"
+    return f"cores {_format_cores(wanted)}"
 
 
-def _listed(cores: set[int]) -> str:
+def _format_cores(cores: set[int]) -> str:
     return ",".join(map(str, sorted(cores)))
 
 
@@ -162,7 +162,7 @@ class DeviceThread:
         self._executor.shutdown(cancel_futures=True)
 
 
-def at_once(
+def measure_concurrently(
     threads: Sequence[DeviceThread], measures: Sequence[Callable[[int, Barrier], Any]], rounds: int
 ) -> list[Any]:
     """Have both devices measure at once, round by round."""

@@ -19,40 +19,40 @@ def available_memory(root: Path = Path("/")) -> int:
     Args:
         root: Where ``proc`` and ``sys`` are found.
     """
-    left = [_machine_available(root)]
-    for folder in _folders(root, "memory"):
+    left = [_host_available_memory(root)]
+    for folder in _cgroup_directories(root, "memory"):
         for limit, usage, cache in (
             ("memory.max", "memory.current", "inactive_file"),
             ("memory.high", "memory.current", "inactive_file"),  # beyond it the kernel slows processes down to a crawl
             ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
         ):
-            most, used = _number(folder / limit), _number(folder / usage)
+            most, used = _read_int(folder / limit), _read_int(folder / usage)
             if most is not None and used is not None:
                 # The kernel drops inactive file pages before it refuses memory.
-                left.append(max(0, most - used + _stat(folder / "memory.stat", cache)))
+                left.append(max(0, most - used + _read_stat(folder / "memory.stat", cache)))
     return min(left)
 
 
 def core_quota(root: Path = Path("/")) -> float:
     """Cores' worth of processor time that this process may use; infinite without a limit."""
     quota = math.inf
-    for folder in _folders(root, "cpu"):
-        if text := _text(folder / "cpu.max"):  # version 2: "200000 100000" or "max 100000"
+    for folder in _cgroup_directories(root, "cpu"):
+        if text := _read_text(folder / "cpu.max"):  # version 2: "200000 100000" or "max 100000"
             share, _, period = text.partition(" ")
         else:
-            share, period = _text(folder / "cpu.cfs_quota_us"), _text(folder / "cpu.cfs_period_us")
+            share, period = _read_text(folder / "cpu.cfs_quota_us"), _read_text(folder / "cpu.cfs_period_us")
         if share.isdigit() and period.isdigit() and int(period):
             quota = min(quota, int(share) / int(period))
     return quota
 
 
-def _folders(root: Path, controller: str) -> Iterator[Path]:
+def _cgroup_directories(root: Path, controller: str) -> Iterator[Path]:
     """The folders of this process's group and all above it, of one controller.
 
     A container may see its own group as the root of the mount while the path still tells the host's; folders that do
     not exist are left out, and the mount's root comes last in any case.
     """
-    for line in _text(root / _PROC).splitlines():
+    for line in _read_text(root / _PROC).splitlines():
         _, controllers, path = line.split(":", 2)
         if controllers and controller not in controllers.split(","):
             continue
@@ -61,27 +61,27 @@ def _folders(root: Path, controller: str) -> Iterator[Path]:
         yield from (place for place in (folder, *folder.parents) if place.is_relative_to(mount) and place.is_dir())
 
 
-def _machine_available(root: Path) -> int:
-    for line in _text(root / "proc/meminfo").splitlines():
+def _host_available_memory(root: Path) -> int:
+    for line in _read_text(root / "proc/meminfo").splitlines():
         if line.startswith("MemAvailable:"):
             return int(line.split()[1]) * 1024
     raise OSError("/proc/meminfo does not tell MemAvailable; Linux 3.14 or later is needed")
 
 
-def _stat(file: Path, key: str) -> int:
-    for line in _text(file).splitlines():
+def _read_stat(file: Path, key: str) -> int:
+    for line in _read_text(file).splitlines():
         name, _, value = line.partition(" ")
         if name == key:
             return int(value)
     return 0
 
 
-def _number(file: Path) -> int | None:
-    text = _text(file)
+def _read_int(file: Path) -> int | None:
+    text = _read_text(file)
     return int(text) if text.isdigit() else None
 
 
-def _text(file: Path) -> str:
+def _read_text(file: Path) -> str:
     try:
         return file.read_text().strip()
     except OSError:

@@ -21,7 +21,7 @@ LIBRARY = "libcuda.so.1"
 
 _OUT_OF_MEMORY, _NOT_READY = 2, 600
 _NON_BLOCKING, _PORTABLE = 1, 1
-_SLEEPS, _NO_TIMES = 1, 2
+_BLOCKING_SYNC, _DISABLE_TIMING = 1, 2
 
 
 _HANDLE, _ADDRESS, _SIZE, _FLAGS = c_void_p, c_uint64, c_size_t, c_uint
@@ -55,7 +55,7 @@ class CudaError(DeviceUnavailableError):
 
 
 @dataclass(frozen=True, slots=True)
-class Copy:
+class MemoryCopy:
     """Some bytes that cross between the device's memory and the host's."""
 
     there: int
@@ -65,7 +65,7 @@ class Copy:
     size: int
 
 
-class Cuda:
+class CudaContext:
     """The first visible GPU, by the calls that are needed of it; a thread has to `enter` before it uses anything."""
 
     def __init__(self) -> None:
@@ -122,7 +122,7 @@ class Stream:
     gone.
     """
 
-    def __init__(self, cuda: Cuda) -> None:
+    def __init__(self, cuda: CudaContext) -> None:
         """Make one that does not wait for the default stream, nor that for it."""
         handle = c_void_p()
         cuda.calls["cuStreamCreate"](byref(handle), _NON_BLOCKING)
@@ -139,11 +139,11 @@ class Stream:
         """Go on only once an event has passed that was recorded before."""
         self._after(self.handle, event.handle, 0)
 
-    def up(self, copy: Copy) -> None:
+    def up(self, copy: MemoryCopy) -> None:
         """Copy from the host."""
         self._up(copy.there, copy.here, copy.size, self.handle)
 
-    def down(self, copy: Copy) -> None:
+    def down(self, copy: MemoryCopy) -> None:
         """Copy to the host."""
         self._down(copy.here, copy.there, copy.size, self.handle)
 
@@ -163,17 +163,19 @@ class Stream:
 class Event:
     """A place in a stream, anew each time that it is recorded."""
 
-    def __init__(self, cuda: Cuda, *, timed: bool = False, sleeps: bool = False) -> None:
+    def __init__(self, cuda: CudaContext, *, timed: bool = False, sleeps: bool = False) -> None:
         """Make one; `sleeps`: a thread that waits for it blocks instead of spinning, and wakes up a little later."""
         handle = c_void_p()
-        cuda.calls["cuEventCreate"](byref(handle), (0 if timed else _NO_TIMES) | (_SLEEPS if sleeps else 0))
+        cuda.calls["cuEventCreate"](
+            byref(handle), (0 if timed else _DISABLE_TIMING) | (_BLOCKING_SYNC if sleeps else 0)
+        )
         assert handle.value is not None, "made"
         self.handle = handle.value
         self._record = cuda.calls["cuEventRecord"]
         self._query = cuda.calls["cuEventQuery"]
         self._wait = cuda.calls["cuEventSynchronize"]
         self._since = cuda.calls["cuEventElapsedTime"]
-        _when_gone(self, cuda, "cuEventDestroy_v2", self.handle)
+        _release_on_finalize(self, cuda, "cuEventDestroy_v2", self.handle)
 
     def record(self, stream: Stream) -> None:
         """Be the place behind all that the stream was given so far."""
@@ -194,10 +196,10 @@ class Event:
         return milliseconds.value / 1000
 
 
-class Block:
+class DeviceBuffer:
     """Some of the device's memory, undefined, until the object is gone."""
 
-    def __init__(self, cuda: Cuda, size: int) -> None:
+    def __init__(self, cuda: CudaContext, size: int) -> None:
         """Allocate.
 
         Raises:
@@ -207,26 +209,26 @@ class Block:
         cuda.calls["cuMemAlloc_v2"](byref(address), max(1, size))
         self.address = address.value
         self.size = size
-        _when_gone(self, cuda, "cuMemFree_v2", self.address)
+        _release_on_finalize(self, cuda, "cuMemFree_v2", self.address)
 
 
-class Pinned:
+class PinnedMemory:
     """Some of the host's memory that the device reads and writes by itself, until the object is gone.
 
     What is not pinned crosses all the same, but by way of a buffer of the driver's, and the calling thread blocks.
     """
 
-    def __init__(self, cuda: Cuda, address: int, size: int) -> None:
+    def __init__(self, cuda: CudaContext, address: int, size: int) -> None:
         """Pin whole pages, which must stay where they are.
 
         Raises:
             CudaError, OutOfMemoryError: the driver refuses.
         """
         cuda.calls["cuMemHostRegister_v2"](address, size, _PORTABLE)
-        _when_gone(self, cuda, "cuMemHostUnregister", address)
+        _release_on_finalize(self, cuda, "cuMemHostUnregister", address)
 
 
-def _when_gone(owner: object, cuda: Cuda, give_back: str, what: int) -> None:
+def _release_on_finalize(owner: object, cuda: CudaContext, give_back: str, what: int) -> None:
     def given_back() -> None:
         with suppress(CudaError, OutOfMemoryError):  # a device that has failed gives everything back with the process
             cuda.enter()  # whichever thread it is

@@ -13,7 +13,7 @@ from ensemble_runtime.errors import DeviceUnavailableError
 if TYPE_CHECKING:
     from ensemble_runtime.devices.nvidia import Gpu
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 GPU_RESERVE_BYTES = 512 * 2**20
 """Left free on each GPU: the driver's own needs and fragmentation. CUDA contexts count as part of the cells."""
@@ -43,31 +43,31 @@ def discover(
         raise DeviceUnavailableError(f"cores per device: {cores_per_device}, expected at least 1")
     available = cgroup.available_memory()
     main = available - min(cpu_reserve_bytes, available // 4)
-    found = _found()
+    found = _discover_gpus()
     integrated = sum(gpu.integrated for gpu in found)
     of_each = main // 2 // max(1, integrated)
     memory = [of_each if gpu.integrated else gpu.free_bytes - gpu_reserve_bytes for gpu in found]
     for gpu, size in zip(found, memory, strict=True):
         if size <= 0:
             free, kept = max(0, gpu.free_bytes) >> 20, gpu_reserve_bytes >> 20
-            log.warning("%s is left out: %d MiB of its memory are free, %d are kept back", gpu.uuid, free, kept)
+            logger.warning("%s is left out: %d MiB of its memory are free, %d are kept back", gpu.uuid, free, kept)
     gpus = (
         Device(name=f"gpu{i}", kind=DeviceKind.GPU, type=gpu.product, memory_bytes=size, uuid=gpu.uuid)
         for i, (gpu, size) in enumerate(zip(found, memory, strict=True))
         if size > 0
     )
-    return (*gpus, *_core_sets(cores_per_device, main - integrated * of_each))
+    return (*gpus, *_cpu_devices(cores_per_device, main - integrated * of_each))
 
 
-def _found() -> tuple[Gpu, ...]:
+def _discover_gpus() -> tuple[Gpu, ...]:
     try:
         from ensemble_runtime.devices import nvidia  # imported here: the bindings are optional
     except ImportError:
         return ()
-    return nvidia.free_gpus()
+    return nvidia.available_gpus()
 
 
-def _core_sets(size: int | None, memory: int) -> list[Device]:
+def _cpu_devices(size: int | None, memory: int) -> list[Device]:
     """All cores that fill a set, which share the memory."""
     cores = usable_cores()
     size = min(size or len(cores), len(cores))

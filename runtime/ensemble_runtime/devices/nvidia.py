@@ -13,7 +13,7 @@ from typing import Any
 import pynvml
 
 from ensemble_runtime.devices import cgroup
-from ensemble_runtime.devices.visible import VARIABLE, visible
+from ensemble_runtime.devices.visible import VISIBLE_DEVICES, parse_visible_devices
 from ensemble_runtime.document_base import device_type
 from ensemble_runtime.errors import DeviceUnavailableError
 
@@ -51,18 +51,18 @@ def gpus() -> tuple[Gpu, ...]:
     with _nvml() as present:
         if not present:
             return ()
-        cards = [_card(index) for index in range(pynvml.nvmlDeviceGetCount())]
+        cards = [_query_gpu(index) for index in range(pynvml.nvmlDeviceGetCount())]
     # Numbers of GPUs are places in this order, in which one that does not answer keeps its own.
     known = iter(sorted((card for card in cards if card), key=lambda card: card.pci_bus_id))
     ordered = [next(known) if card else None for card in cards]
     found = [gpu for card in ordered if card for gpu in card.parts]
-    if (wanted := os.environ.get(VARIABLE)) is None:
+    if (wanted := os.environ.get(VISIBLE_DEVICES)) is None:
         return tuple(found)
-    left = set(visible(wanted, [card.uuids if card else () for card in ordered]))
+    left = set(parse_visible_devices(wanted, [card.uuids if card else () for card in ordered]))
     return tuple(gpu for gpu in found if gpu.uuid in left)
 
 
-def free_gpus() -> tuple[Gpu, ...]:
+def available_gpus() -> tuple[Gpu, ...]:
     """Those of `gpus` that admit another process; the log names the others.
 
     Raises:
@@ -75,7 +75,7 @@ def free_gpus() -> tuple[Gpu, ...]:
     return tuple(gpu for gpu in found if not gpu.taken)
 
 
-def find(uuid: str) -> Gpu:
+def find_gpu(uuid: str) -> Gpu:
     """The device with this UUID.
 
     Raises:
@@ -86,16 +86,16 @@ def find(uuid: str) -> Gpu:
         if gpu.uuid == uuid:
             return gpu
     raise DeviceUnavailableError(
-        f"GPU {uuid} is not on this machine; found {named(found)}; plan again, or give the container this GPU"
+        f"GPU {uuid} is not on this machine; found {format_gpus(found)}; plan again, or give the container this GPU"
     )
 
 
-def named(found: Sequence[Gpu]) -> str:
+def format_gpus(found: Sequence[Gpu]) -> str:
     """GPUs for a message; where there is none, the variable that may be why."""
     if found:
         return ", ".join(f"{gpu.uuid} ({gpu.product})" for gpu in found)
-    wanted = os.environ.get(VARIABLE)
-    return "no GPU" if wanted is None else f"no GPU ({VARIABLE} is '{wanted}')"
+    wanted = os.environ.get(VISIBLE_DEVICES)
+    return "no GPU" if wanted is None else f"no GPU ({VISIBLE_DEVICES} is '{wanted}')"
 
 
 @contextmanager
@@ -128,7 +128,7 @@ class _PhysicalGpu:
     parts: tuple[Gpu, ...]
 
 
-def _card(index: int) -> _PhysicalGpu | None:
+def _query_gpu(index: int) -> _PhysicalGpu | None:
     """A GPU by NVML's number; None where it does not answer, or may not be used: that is its own concern."""
     try:
         handle = pynvml.nvmlDeviceGetHandleByIndex(index)
@@ -136,19 +136,19 @@ def _card(index: int) -> _PhysicalGpu | None:
         if mode == pynvml.NVML_COMPUTEMODE_PROHIBITED:
             logger.warning("GPU %d is left out: its compute mode is Prohibited", index)
             return None
-        bus, instances = _pci_bus_id(handle), _instances(handle)
+        bus, instances = _pci_bus_id(handle), _mig_instances(handle)
         parts = [handle] if instances is None else instances
-        uuids = [_text(pynvml.nvmlDeviceGetUUID(part)) for part in (handle, *(instances or ()))]
-        exclusive = mode in _EXCLUSIVE and not _MPS.exists()
-        return _PhysicalGpu(bus, tuple(uuids), tuple(_describe(part, bus, exclusive=exclusive) for part in parts))
-    except _OF_THE_DRIVER:
+        uuids = [_decode(pynvml.nvmlDeviceGetUUID(part)) for part in (handle, *(instances or ()))]
+        exclusive = mode in _EXCLUSIVE_MODES and not _MPS_CONTROL.exists()
+        return _PhysicalGpu(bus, tuple(uuids), tuple(_query_device(part, bus, exclusive=exclusive) for part in parts))
+    except _DRIVER_ERRORS:
         raise
     except pynvml.NVMLError as error:  # one that has fallen off the bus must not take the others along
         logger.warning("GPU %d is left out: %s", index, error)
         return None
 
 
-_OF_THE_DRIVER = (
+_DRIVER_ERRORS = (
     pynvml.NVMLError_Uninitialized,
     pynvml.NVMLError_DriverNotLoaded,
     pynvml.NVMLError_LibRmVersionMismatch,
@@ -156,8 +156,8 @@ _OF_THE_DRIVER = (
 """Errors that are no single GPU's."""
 
 
-_EXCLUSIVE = (pynvml.NVML_COMPUTEMODE_EXCLUSIVE_PROCESS, pynvml.NVML_COMPUTEMODE_EXCLUSIVE_THREAD)
-_MPS = Path(os.environ.get("CUDA_MPS_PIPE_DIRECTORY", "/tmp/nvidia-mps")) / "control"  # noqa: S108  # where MPS has it
+_EXCLUSIVE_MODES = (pynvml.NVML_COMPUTEMODE_EXCLUSIVE_PROCESS, pynvml.NVML_COMPUTEMODE_EXCLUSIVE_THREAD)
+_MPS_CONTROL = Path(os.environ.get("CUDA_MPS_PIPE_DIRECTORY", "/tmp/nvidia-mps")) / "control"  # noqa: S108  # where MPS has it
 """There while MPS runs: then its server is the one process, and serves all others."""
 
 
@@ -168,7 +168,7 @@ def _compute_mode(handle: Any) -> int:
         return int(pynvml.NVML_COMPUTEMODE_DEFAULT)
 
 
-def _instances(handle: Any) -> list[Any] | None:
+def _mig_instances(handle: Any) -> list[Any] | None:
     """The MIG instances of a GPU in MIG mode; None of any other."""
     try:
         current, _pending = pynvml.nvmlDeviceGetMigMode(handle)
@@ -185,11 +185,11 @@ def _instances(handle: Any) -> list[Any] | None:
     return instances
 
 
-def _describe(part: Any, bus: str, *, exclusive: bool) -> Gpu:
+def _query_device(part: Any, bus: str, *, exclusive: bool) -> Gpu:
     free = _free_bytes(part)
     return Gpu(
-        uuid=_text(pynvml.nvmlDeviceGetUUID(part)),
-        product=device_type(_text(pynvml.nvmlDeviceGetName(part))),
+        uuid=_decode(pynvml.nvmlDeviceGetUUID(part)),
+        product=device_type(_decode(pynvml.nvmlDeviceGetName(part))),
         pci_bus_id=bus,
         free_bytes=cgroup.available_memory() if free is None else free,
         integrated=free is None,
@@ -207,8 +207,8 @@ def _free_bytes(part: Any) -> int | None:
 
 
 def _pci_bus_id(handle: Any) -> str:
-    return _text(pynvml.nvmlDeviceGetPciInfo(handle).busId).upper()
+    return _decode(pynvml.nvmlDeviceGetPciInfo(handle).busId).upper()
 
 
-def _text(value: str | bytes) -> str:
+def _decode(value: str | bytes) -> str:
     return value.decode() if isinstance(value, bytes) else value

@@ -30,7 +30,7 @@ MIB = 2**20
 logger = logging.getLogger(__name__)
 
 
-def bound(devices: Sequence[Device], needs: Mapping[str, int] = MappingProxyType({})) -> tuple[Device, ...]:
+def resolve_slots(devices: Sequence[Device], needs: Mapping[str, int] = MappingProxyType({})) -> tuple[Device, ...]:
     """The devices with all slots filled; those that have an identity are checked and stay as they are.
 
     Args:
@@ -41,34 +41,34 @@ def bound(devices: Sequence[Device], needs: Mapping[str, int] = MappingProxyType
         DeviceUnavailableError: There are fewer devices than slots, or with less memory than was planned, or a planned
             GPU is not among those that this process has.
     """
-    filled = {d.name: d for d in (*_with_gpus(devices, needs), *_with_cores(devices))}
+    filled = {d.name: d for d in (*_assign_gpus(devices, needs), *_assign_cores(devices))}
     return tuple(filled.get(device.name, device) for device in devices)
 
 
-def needed(config: RuntimeConfig) -> dict[str, int]:
+def required_memory(config: RuntimeConfig) -> dict[str, int]:
     """What the cells of each device take of it, where the plan counts that for all of them."""
     planned: dict[str, list[int | None]] = {}
     for cell in config.cells:
         planned.setdefault(cell.device, []).append(cell.scarce_bytes)
-    return {name: sum(sizes) for name, found in planned.items() if len(sizes := _known(found)) == len(found)}
+    return {name: sum(sizes) for name, found in planned.items() if len(sizes := _without_none(found)) == len(found)}
 
 
-def _known(sizes: Iterable[int | None]) -> list[int]:
+def _without_none(sizes: Iterable[int | None]) -> list[int]:
     return [size for size in sizes if size is not None]
 
 
-def _with_gpus(devices: Sequence[Device], needs: Mapping[str, int]) -> list[Device]:
+def _assign_gpus(devices: Sequence[Device], needs: Mapping[str, int]) -> list[Device]:
     wanted = [device for device in devices if device.kind is DeviceKind.GPU]
     if not wanted:
         return []
-    found = _gpus()
+    found = _available_gpus()
     left = list(found)
     taken: dict[str, Gpu] = {}
     for device in sorted(wanted, key=lambda device: device.uuid is None):  # slots take what the others leave
-        gpu = _named(device, left) if device.uuid else _first_of_type(device, left)
+        gpu = _gpu_by_uuid(device, left) if device.uuid else _gpu_by_type(device, left)
         if gpu is None:
             planned = device.uuid or f"{len(wanted)} GPUs"
-            raise DeviceUnavailableError(f"{device.name}: planned {planned}, got {_named_all(found)}")
+            raise DeviceUnavailableError(f"{device.name}: planned {planned}, got {_format_gpus(found)}")
         if gpu.free_bytes < (need := needs.get(device.name, device.memory_bytes)):
             raise DeviceUnavailableError(
                 f"{device.name}: planned with {need // MIB} MiB of memory, "
@@ -76,34 +76,34 @@ def _with_gpus(devices: Sequence[Device], needs: Mapping[str, int]) -> list[Devi
             )
         left.remove(gpu)
         taken[device.name] = gpu
-    return [device.model_copy(update=_identity(taken[device.name])) for device in wanted]
+    return [device.model_copy(update=_identity_fields(taken[device.name])) for device in wanted]
 
 
-def _identity(gpu: Gpu) -> dict[str, object]:
+def _identity_fields(gpu: Gpu) -> dict[str, object]:
     return {"uuid": gpu.uuid, "pci_bus_id": gpu.pci_bus_id, "exclusive": gpu.exclusive}
 
 
-def _gpus() -> tuple[Gpu, ...]:
+def _available_gpus() -> tuple[Gpu, ...]:
     try:
         from ensemble_runtime.devices import nvidia  # imported here: a machine without GPUs needs no NVML bindings
     except ImportError:
         return ()
-    return nvidia.free_gpus()
+    return nvidia.available_gpus()
 
 
-def _named_all(found: Sequence[Gpu]) -> str:
+def _format_gpus(found: Sequence[Gpu]) -> str:
     try:
         from ensemble_runtime.devices import nvidia
     except ImportError:
         return "no GPU (the package nvidia-ml-py is not installed)"
-    return nvidia.named(found)
+    return nvidia.format_gpus(found)
 
 
-def _named(device: Device, gpus: Sequence[Gpu]) -> Gpu | None:
+def _gpu_by_uuid(device: Device, gpus: Sequence[Gpu]) -> Gpu | None:
     return next((gpu for gpu in gpus if gpu.uuid == device.uuid), None)
 
 
-def _first_of_type(device: Device, gpus: Sequence[Gpu]) -> Gpu | None:
+def _gpu_by_type(device: Device, gpus: Sequence[Gpu]) -> Gpu | None:
     alike = next((gpu for gpu in gpus if gpu.product == device.type), None)
     if alike is None and gpus:
         logger.warning(
@@ -113,28 +113,28 @@ def _first_of_type(device: Device, gpus: Sequence[Gpu]) -> Gpu | None:
     return alike or next(iter(gpus), None)
 
 
-def _with_cores(devices: Sequence[Device]) -> list[Device]:
+def _assign_cores(devices: Sequence[Device]) -> list[Device]:
     slots = [device for device in devices if device.kind is DeviceKind.CPU and not device.cores]
     if not slots:
         return []
     allowed, quota = sorted(os.sched_getaffinity(0)), cgroup.core_quota()
     wanted, have = sum(core_count(slot.type) for slot in slots), min(float(len(allowed)), quota)
     if wanted > have:
-        raise DeviceUnavailableError(f"{_names(slots)}: planned {wanted} cores, got {have:g}")
+        raise DeviceUnavailableError(f"{_format_names(slots)}: planned {wanted} cores, got {have:g}")
     promised, left = sum(slot.memory_bytes for slot in slots), cgroup.available_memory()
     if promised > left:
         raise DeviceUnavailableError(
-            f"{_names(slots)}: planned with {promised // MIB} MiB of memory, got {left // MIB} MiB"
+            f"{_format_names(slots)}: planned with {promised // MIB} MiB of memory, got {left // MIB} MiB"
         )
     if quota < len(allowed):
         return slots
     free = iter(allowed)
-    return [slot.model_copy(update={"cores": _next(free, core_count(slot.type))}) for slot in slots]
+    return [slot.model_copy(update={"cores": _take(free, core_count(slot.type))}) for slot in slots]
 
 
-def _next(cores: Iterator[int], count: int) -> tuple[int, ...]:
+def _take(cores: Iterator[int], count: int) -> tuple[int, ...]:
     return tuple(itertools.islice(cores, count))
 
 
-def _names(devices: Sequence[Device]) -> str:
+def _format_names(devices: Sequence[Device]) -> str:
     return ", ".join(device.name for device in devices)

@@ -9,12 +9,12 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-VARIABLE = "CUDA_VISIBLE_DEVICES"
-_PREFIXES = ("GPU-", "MIG-")
-_NUMBER = re.compile(r"\+?\d+")
+VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
+_UUID_PREFIXES = ("GPU-", "MIG-")
+_INDEX = re.compile(r"\+?\d+")
 
 
-def visible(wanted: str, gpus: Sequence[Sequence[str]]) -> list[str]:
+def parse_visible_devices(wanted: str, gpus: Sequence[Sequence[str]]) -> list[str]:
     """The UUIDs of the devices that are left, in the order of the list.
 
     Args:
@@ -24,8 +24,8 @@ def visible(wanted: str, gpus: Sequence[Sequence[str]]) -> list[str]:
     found: list[str] = []
     entries = [entry.strip() for entry in wanted.split(",")]
     for entry in entries:
-        named = _named(entry, gpus)
-        if not named or _kind(entry) != _kind(entries[0]):
+        named = _resolve_entry(entry, gpus)
+        if not named or _entry_kind(entry) != _entry_kind(entries[0]):
             break
         if set(named) & set(found):
             return []
@@ -33,25 +33,25 @@ def visible(wanted: str, gpus: Sequence[Sequence[str]]) -> list[str]:
     return found
 
 
-def _kind(entry: str) -> str:
+def _entry_kind(entry: str) -> str:
     """Numbers, UUIDs of GPUs and those of instances do not go together."""
-    return entry[:4] if entry.startswith(_PREFIXES) else ""
+    return entry[:4] if entry.startswith(_UUID_PREFIXES) else ""
 
 
-def _named(entry: str, gpus: Sequence[Sequence[str]]) -> list[str]:
+def _resolve_entry(entry: str, gpus: Sequence[Sequence[str]]) -> list[str]:
     """What an entry names: one GPU, which in MIG mode counts as its instances, or one instance."""
-    if number := _NUMBER.match(entry):  # CUDA takes what an entry begins with, too
+    if number := _INDEX.match(entry):  # CUDA takes what an entry begins with, too
         index = int(number[0])
-        return _whole(gpus[index]) if index < len(gpus) else []
-    if not entry.startswith(_PREFIXES):
+        return _usable_uuids(gpus[index]) if index < len(gpus) else []
+    if not entry.startswith(_UUID_PREFIXES):
         return []
     # The beginning of a UUID is enough, if it is that of one alone.
     matching = [(gpu, uuid) for gpu in gpus for uuid in gpu if uuid.startswith(entry)]
     if len(matching) != 1:
         return []
     (gpu, uuid) = matching[0]
-    return _whole(gpu) if uuid == gpu[0] else [uuid]
+    return _usable_uuids(gpu) if uuid == gpu[0] else [uuid]
 
 
-def _whole(gpu: Sequence[str]) -> list[str]:
+def _usable_uuids(gpu: Sequence[str]) -> list[str]:
     return list(gpu[1:] or gpu)

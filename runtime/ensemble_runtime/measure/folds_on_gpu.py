@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from ensemble_runtime.config import Device, Member, TensorSpec
-from ensemble_runtime.devices.cuda import Cuda
+from ensemble_runtime.devices.cuda import CudaContext
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.checks import warm_up
 from ensemble_runtime.members.fold.fold import FusionGroup
@@ -39,7 +39,7 @@ def measure_fused_on_gpu(
         members, models, in_one_call(FusionGroup(members, models, [path] * copies, inputs, outputs, device))
     )
     rows = SyntheticBatches(member.name, fold, inputs, outputs * copies, largest)
-    way = fold.way(inputs, rows.adapter, largest, DeviceInputs(Cuda(), rows.adapter.inputs))
+    way = fold.way(inputs, rows.adapter, largest, DeviceInputs(CudaContext(), rows.adapter.inputs))
     if isinstance(way, ConcurrentExecutor):
         raise ModelInvalidError(f"copies of member '{member.name}' are no quicker as one model")
 

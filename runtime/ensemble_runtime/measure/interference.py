@@ -23,7 +23,7 @@ from pydantic import Field
 
 from ensemble_runtime.config import BatchSize, Device, DeviceKind, Member, Name, Schema, TensorSpec
 from ensemble_runtime.devices.binding import bind
-from ensemble_runtime.devices.working_memory import keep_memory
+from ensemble_runtime.devices.working_memory import retain_freed_memory
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelInvalidError
 from ensemble_runtime.measure.member_processes import import_libraries, process_exit_error
 from ensemble_runtime.members.checks import classify_error, summarize_error
@@ -106,7 +106,7 @@ def _is_exclusive(device: Device) -> bool:
         return False
     from ensemble_runtime.devices import nvidia  # imported here: a machine without GPUs needs no NVML bindings
 
-    return nvidia.find(device.uuid).exclusive
+    return nvidia.find_gpu(device.uuid).exclusive
 
 
 def _measure_pair(request: PairsRequest, pair: list[Member], models: list[FetchedModel]) -> float:
@@ -191,7 +191,7 @@ def _member_process(
 
 def _load_batch_runner(request: PairsRequest, member: Member, found: FetchedModel) -> Callable[[], object]:
     """What computes a batch of the member as its cell does."""
-    keep_memory()
+    retain_freed_memory()
     bind(request.device)
     import_libraries(member)
     prepare = verified_prepare_path(found)

@@ -21,7 +21,7 @@ from typing import Any, Protocol, Self
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.devices.binding import bind
 from ensemble_runtime.devices.cgroup import available_memory
-from ensemble_runtime.devices.working_memory import keep_memory
+from ensemble_runtime.devices.working_memory import retain_freed_memory
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.members.checks import classify_error, summarize_error
 from ensemble_runtime.members.length_limit import check_length
@@ -193,7 +193,7 @@ def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copi
     die_with_spawner()
     name = subject.member.name
     try:
-        keep_memory()  # as in serving: a batch that faults its memory in again takes a fifth longer
+        retain_freed_memory()  # as in serving: a batch that faults its memory in again takes a fifth longer
         bind(device)
         import_libraries(subject.member)
         meter: _MemoryMeter = GpuMemoryMeter(device).begin() if device.kind is DeviceKind.GPU else _CpuMemoryMeter()
@@ -302,9 +302,9 @@ class GpuMemoryMeter:
 
     def begin(self) -> Self:
         """Make the context of this process, to know what it takes."""
-        from ensemble_runtime.devices.cuda import Cuda  # here: only a GPU needs its driver
+        from ensemble_runtime.devices.cuda import CudaContext  # here: only a GPU needs its driver
 
-        Cuda()
+        CudaContext()
         self._context = self.peak_bytes()
         return self
 
@@ -319,7 +319,7 @@ class GpuMemoryMeter:
     def _free_bytes(self) -> int:
         from ensemble_runtime.devices import nvidia  # here: the bindings are optional
 
-        return nvidia.find(self._uuid).free_bytes
+        return nvidia.find_gpu(self._uuid).free_bytes
 
 
 def read_process_memory(process: int | str = "self") -> dict[str, int]:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 import numpy as np
 
 from ensemble_runtime.config import IN_FLIGHT, Member
-from ensemble_runtime.devices.cuda import Cuda
+from ensemble_runtime.devices.cuda import CudaContext
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.members.checks import summarize_error
 from ensemble_runtime.members.gpu.choice import StreamModel, compilable, reopen_model
@@ -70,7 +70,7 @@ def _build_stream_model(member: Member, rows: SyntheticBatches) -> StreamModel |
     if not compilable(member, rows.adapter):
         return None
     try:
-        uploads = DeviceInputs(Cuda(), rows.adapter.inputs)
+        uploads = DeviceInputs(CudaContext(), rows.adapter.inputs)
     except EnsembleError as error:
         logger.warning("member '%s' is measured with copies that block: %s", member.name, error)
         return None

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.devices.cuda_errors import gpu_unavailable
+from ensemble_runtime.devices.cuda_errors import is_gpu_unavailable
 from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.made_up_texts import synthetic_texts
 from ensemble_runtime.members.model import Array, Model, dtype_of
@@ -235,7 +235,7 @@ def classify_error(error: BaseException, message: str) -> EnsembleError:
     """
     if is_out_of_memory(error):
         return OutOfMemoryError(message)
-    return (DeviceUnavailableError if gpu_unavailable(error) else ModelInvalidError)(message)
+    return (DeviceUnavailableError if is_gpu_unavailable(error) else ModelInvalidError)(message)
 
 
 def is_out_of_memory(error: BaseException) -> bool:

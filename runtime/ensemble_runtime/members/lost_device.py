@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.devices.cuda_errors import cuda_error
+from ensemble_runtime.devices.cuda_errors import find_cuda_error
 from ensemble_runtime.errors import DeviceUnavailableError, OutOfMemoryError
 from ensemble_runtime.members.checks import is_out_of_memory, warm_up
 from ensemble_runtime.members.model import Model
@@ -33,7 +33,7 @@ def check_device(
     Raises:
         DeviceUnavailableError: the process has lost its device, and has to end.
     """
-    if is_out_of_memory(error) or (cause := cuda_error(error)) is None:
+    if is_out_of_memory(error) or (cause := find_cuda_error(error)) is None:
         return
     try:
         warm_up(member, model, inputs, outputs, 1)

@@ -11,7 +11,7 @@ import numpy as np
 import onnxruntime
 
 from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
-from ensemble_runtime.devices.binding import threads
+from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
 from ensemble_runtime.members.batch_axis import (
     BatchAxis,
@@ -212,7 +212,7 @@ def run_options(graph: str) -> Any:
 def session_options(device: Device, *, spins: bool = False) -> Any:
     """How a session computes on a device."""
     chosen = onnxruntime.SessionOptions()
-    chosen.intra_op_num_threads = threads(device)
+    chosen.intra_op_num_threads = thread_count(device)
     chosen.inter_op_num_threads = 1
     chosen.execution_mode = onnxruntime.ExecutionMode.ORT_SEQUENTIAL
     # On cores all errors are raised as well, and some are expected: rows are tried until one is too long. On a GPU some

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelFormat, Precision, TensorSpec
-from ensemble_runtime.devices.binding import threads
+from ensemble_runtime.devices.binding import thread_count
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
 from ensemble_runtime.members.checks import (
     classify_error,
@@ -280,7 +280,7 @@ def load_torch(
             f"'{text}' is text, and torch has none; use ONNX, or let an ONNX graph that reads it come first: "
             "the member's `prepare`"
         )
-    torch.set_num_threads(threads(device))
+    torch.set_num_threads(thread_count(device))
     target = _torch_device(device)
     plain, signature = _load_module(member, path, inputs, target)
     tf32 = member.precision is not Precision.FP32_STRICT

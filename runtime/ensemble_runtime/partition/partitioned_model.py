@@ -13,33 +13,40 @@ from pathlib import Path
 import numpy as np
 
 from ensemble_runtime.config import Device, DeviceKind, Member, ModelFormat, Partition, PartitionObjective, TensorSpec
-from ensemble_runtime.devices.working_memory import lean
+from ensemble_runtime.devices.working_memory import eager_memory_release
 from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.members.checks import random_rows, summarize_error
 from ensemble_runtime.members.model import Array, Model, cast_output
 from ensemble_runtime.members.onnx_graph import read_graph_with_weights
 from ensemble_runtime.members.onnx_model import OnnxModel
-from ensemble_runtime.partition.execute.executor import Executor
-from ensemble_runtime.partition.graph.operator_graph import Graph, parse
-from ensemble_runtime.partition.planning import LOWER, CostModel, Variant, replan, ways, ways_to_open
-from ensemble_runtime.partition.rewrite.alternation import alternating
-from ensemble_runtime.partition.rewrite.recurrent import overlapping, unfused
+from ensemble_runtime.partition.execute.executor import PartitionExecutor
+from ensemble_runtime.partition.graph.operator_graph import Graph, parse_graph
+from ensemble_runtime.partition.planning import (
+    MAX_REPLANS,
+    CostModel,
+    GraphVariant,
+    chunk_lengths,
+    measure_variants,
+    replan,
+)
+from ensemble_runtime.partition.rewrite.alternation import alternate_layers
+from ensemble_runtime.partition.rewrite.recurrent import select_splits, split_recurrent
 from ensemble_runtime.partition.schedule.scheduling_problem import SCARCE
 from ensemble_runtime.partition.trial import (
     Proposal,
     ReferenceBatch,
-    both_on_cores,
-    load_shared,
+    are_pinned_cpus,
+    load_multithreaded,
     mismatch,
+    output_tolerance,
     reference_batches,
     time_models,
-    tolerated,
 )
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
-@lean()
+@eager_memory_release()
 def load_partitioned(
     member: Member,
     path: Path,
@@ -49,28 +56,28 @@ def load_partitioned(
     batch_size: int,
     booked: int | None = None,
 ) -> Model:
-    """Load a model on both devices, in the fastest way that was found: see `split` and `load_shared`.
+    """Load a model on both devices, in the fastest way that was found: see `load_split` and `load_multithreaded`.
 
-    Args and errors as of `split`.
+    Args and errors as of `load_split`.
     """
-    best = split(member, path, inputs, outputs, devices, batch_size, booked)
-    wanted = member.partition or _QUICKEST
+    best = load_split(member, path, inputs, outputs, devices, batch_size, booked)
+    wanted = member.partition or _MIN_LATENCY
     if wanted.objective is not PartitionObjective.LATENCY:
         return best
     rows = [random_rows(spec, batch_size, 1, np.random.default_rng(0)) for spec in inputs]
-    if both_on_cores(devices):
-        with _left_out(member, devices, "what both devices' threads compute"):
-            threads = load_shared(member, path, inputs, outputs, devices)
+    if are_pinned_cpus(devices):
+        with _skip_on_failure(member, devices, "what both devices' threads compute"):
+            threads = load_multithreaded(member, path, inputs, outputs, devices)
             best = _quicker(threads, best, rows)
             if best is threads:
-                log.info("member on both devices' threads", extra=_about(member, devices))
+                logger.info("member on both devices' threads", extra=_log_fields(member, devices))
     if wanted.latency_ms is not None and (took := 1000 * time_models([best], rows)[0]) > wanted.latency_ms:
         told = "a batch takes %.3g ms, latencyMs permits %.3g"
-        log.warning(told, took, wanted.latency_ms, extra=_about(member, devices))
+        logger.warning(told, took, wanted.latency_ms, extra=_log_fields(member, devices))
     return best
 
 
-def split(
+def load_split(
     member: Member,
     path: Path,
     inputs: tuple[TensorSpec, ...],
@@ -104,19 +111,19 @@ def split(
         )
     if not all(spec.fixed for spec in inputs):
         raise ModelInvalidError(f"member '{member.name}': inputs of variable length are not computed on two devices")
-    case = _Case(member, path, inputs, outputs, devices, batch_size)
+    case = _LoadRequest(member, path, inputs, outputs, devices, batch_size)
     try:
-        best = _best(case, booked)
+        best = _select_model(case, booked)
     except (ModelInvalidError, OutOfMemoryError) as error:
         raise type(error)(f"member '{member.name}': {error}") from error
     if isinstance(best, PartitionedModel):
         more = {"chunk_steps": best.steps, "weight_bytes": best.held_bytes}
-        log.info("member partitioned", extra=_about(member, devices) | more)
+        logger.info("member partitioned", extra=_log_fields(member, devices) | more)
     return best
 
 
 @dataclass(frozen=True)
-class _Case:
+class _LoadRequest:
     """What is loaded, and where."""
 
     member: Member
@@ -128,7 +135,7 @@ class _Case:
 
     @property
     def wanted(self) -> Partition:
-        return self.member.partition or _QUICKEST
+        return self.member.partition or _MIN_LATENCY
 
     @property
     def small(self) -> bool:
@@ -153,20 +160,24 @@ class _Case:
 
 
 InParts = Callable[[Proposal], "PartitionedModel | None"]
-"""Opens a proposal: see `_in_parts`."""
+"""Opens a proposal: see `_load_proposal`."""
 
 
-def _best(case: _Case, booked: int | None) -> Model:
+def _select_model(case: _LoadRequest, booked: int | None) -> Model:
     """What serves. No more copies of a model are held at a time than it takes: a GPU may have room for a part only."""
-    names, batches = _known(case)
-    in_parts = partial(_in_parts, case, names, batches)
-    proposals = _proposals(case, names, booked if case.small or case.on_gpu else None)
+    names, batches = _load_reference(case)
+    in_parts = partial(_load_proposal, case, names, batches)
+    proposals = _generate_proposals(case, names, booked if case.small or case.on_gpu else None)
     if case.small:
-        return _smallest(case, proposals, in_parts)
-    return _quickest_beside_gpu(case, proposals, in_parts) if case.on_gpu else _quickest(case, proposals, in_parts)
+        return _select_for_memory(case, proposals, in_parts)
+    return (
+        _select_for_gpu_latency(case, proposals, in_parts)
+        if case.on_gpu
+        else _select_for_cpu_latency(case, proposals, in_parts)
+    )
 
 
-def _smallest(case: _Case, proposals: Iterable[Proposal], in_parts: InParts) -> Model:
+def _select_for_memory(case: _LoadRequest, proposals: Iterable[Proposal], in_parts: InParts) -> Model:
     """The plan for the fewest bytes; with fewer yet if the first device lacks room for it.
 
     Raises:
@@ -186,7 +197,7 @@ def _smallest(case: _Case, proposals: Iterable[Proposal], in_parts: InParts) -> 
     return case.whole(case.devices[SCARCE])
 
 
-def _quickest_beside_gpu(case: _Case, proposals: Iterator[Proposal], in_parts: InParts) -> Model:
+def _select_for_gpu_latency(case: _LoadRequest, proposals: Iterator[Proposal], in_parts: InParts) -> Model:
     """The plan where it saves time or has to; at no time are two ways of computing on the GPU."""
     gpu, cores = case.devices
     proposal = next(proposals, None)
@@ -196,31 +207,33 @@ def _quickest_beside_gpu(case: _Case, proposals: Iterator[Proposal], in_parts: I
     return _in_parts_within(case, proposal, in_parts, alone) or case.whole(gpu if math.isfinite(alone) else cores)
 
 
-def _in_parts_within(case: _Case, proposal: Proposal, in_parts: InParts, alone: float) -> PartitionedModel | None:
+def _in_parts_within(
+    case: _LoadRequest, proposal: Proposal, in_parts: InParts, alone: float
+) -> PartitionedModel | None:
     """A proposal, if it takes less time than the whole model does alone."""
-    with _left_out(case.member, case.devices, "a partition"), ExitStack() as unused:
+    with _skip_on_failure(case.member, case.devices, "a partition"), ExitStack() as unused:
         model = in_parts(proposal)
         if model is not None:
             unused.callback(model.close)
-            if time_models([model], case.rows)[0] < _WORTH * alone:
+            if time_models([model], case.rows)[0] < _MAX_TIME_RATIO * alone:
                 unused.pop_all()
                 return model
     return None
 
 
-def _quickest(case: _Case, proposals: Iterable[Proposal], in_parts: InParts) -> Model:
+def _select_for_cpu_latency(case: _LoadRequest, proposals: Iterable[Proposal], in_parts: InParts) -> Model:
     """The quickest of the proposals and of the whole model on the first set of cores."""
     best: Model | None = None
     for proposal in proposals:
         best = best or case.whole(case.devices[SCARCE])
-        with _left_out(case.member, case.devices, "a partition"):
+        with _skip_on_failure(case.member, case.devices, "a partition"):
             model = in_parts(proposal)
             best = best if model is None else _quicker(model, best, case.rows)
     return best or case.whole(case.devices[SCARCE])
 
 
-def _in_parts(
-    case: _Case, names: Names, batches: Sequence[ReferenceBatch], proposal: Proposal
+def _load_proposal(
+    case: _LoadRequest, names: TensorNames, batches: Sequence[ReferenceBatch], proposal: Proposal
 ) -> PartitionedModel | None:
     """A model in parts; None, and nothing of it is left on a device, where it does not answer as the whole one.
 
@@ -231,7 +244,7 @@ def _in_parts(
     with ExitStack() as unused:
         model = PartitionedModel(names, proposal, case.outputs, case.devices)
         unused.callback(model.close)
-        why = mismatch(model, batches, tolerated(case.member.precision, case.devices))
+        why = mismatch(model, batches, output_tolerance(case.member.precision, case.devices))
         if why is None:
             unused.pop_all()
             return model
@@ -239,20 +252,20 @@ def _in_parts(
     return None
 
 
-def _seconds_alone(case: _Case) -> float:
+def _seconds_alone(case: _LoadRequest) -> float:
     """Of a batch of the whole model on the first device, closed then; infinite where it has no room, or fails."""
-    with _left_out(case.member, case.devices, "the whole model"):
+    with _skip_on_failure(case.member, case.devices, "the whole model"):
         return time_models([case.whole(case.devices[SCARCE])], case.rows)[0]
     return math.inf
 
 
-def _known(case: _Case) -> tuple[Names, tuple[ReferenceBatch, ...]]:
+def _load_reference(case: _LoadRequest) -> tuple[TensorNames, tuple[ReferenceBatch, ...]]:
     """Names of the whole model's tensors, and its answers: on cores, as a GPU may have no room for it."""
     try:
         whole = case.whole(case.devices[case.on_gpu])
     except ModelInvalidError:  # as an LSTM in half precision is on cores
         whole = case.whole(case.devices[SCARCE])
-    return Names(whole.input_names, whole.output_names), reference_batches(whole, case.inputs, case.batch_size)
+    return TensorNames(whole.input_names, whole.output_names), reference_batches(whole, case.inputs, case.batch_size)
 
 
 def _quicker(model: Model, best: Model, rows: Sequence[Array]) -> Model:
@@ -264,7 +277,7 @@ def _quicker(model: Model, best: Model, rows: Sequence[Array]) -> Model:
     loser = model
     try:
         seconds, so_far = time_models([model, best], rows)
-        if seconds < (so_far if isinstance(best, PartitionedModel) else _WORTH * so_far):
+        if seconds < (so_far if isinstance(best, PartitionedModel) else _MAX_TIME_RATIO * so_far):
             loser = best
     finally:
         if isinstance(loser, PartitionedModel):
@@ -273,7 +286,7 @@ def _quicker(model: Model, best: Model, rows: Sequence[Array]) -> Model:
 
 
 @contextmanager
-def _left_out(member: Member, devices: tuple[Device, Device], what: str) -> Iterator[None]:
+def _skip_on_failure(member: Member, devices: tuple[Device, Device], what: str) -> Iterator[None]:
     """Log a way of computing that fails, and go on with the others."""
     try:
         yield
@@ -281,16 +294,18 @@ def _left_out(member: Member, devices: tuple[Device, Device], what: str) -> Iter
         _warn(member, devices, f"{what} is left out: {error}")
 
 
-def _proposals(case: _Case, names: Names, booked: int | None) -> Iterator[Proposal]:
+def _generate_proposals(case: _LoadRequest, names: TensorNames, booked: int | None) -> Iterator[Proposal]:
     """The candidates: the plan, and for the least time also layers that alternate between two devices of one kind.
 
     The plan's operators are measured where they are placed, but not how they wait for each other. For the fewest bytes
     further plans follow, each with less room.
     """
     try:
-        graph, costs = _graph(case, names), CostModel(case.devices, booked=booked)
-        measured = ways(graph, costs)
-        yield from _plans(measured, case.wanted if case.small else _QUICKEST, costs, 1 + LOWER * case.small)
+        graph, costs = _read_graph(case, names), CostModel(case.devices, booked=booked)
+        measured = measure_variants(graph, costs)
+        yield from _planned_proposals(
+            measured, case.wanted if case.small else _MIN_LATENCY, costs, 1 + MAX_REPLANS * case.small
+        )
     except ModelInvalidError as error:
         if case.small:
             raise
@@ -298,20 +313,22 @@ def _proposals(case: _Case, names: Names, booked: int | None) -> Iterator[Propos
         return
     if case.small or case.on_gpu:
         return
-    for steps in ways_to_open(graph):
+    for steps in chunk_lengths(graph):
         with suppress(ModelInvalidError):  # which the plan has warned of
-            yield from _in_turn(graph, steps)
+            yield from _alternating_proposals(graph, steps)
 
 
-def _in_turn(graph: Graph, steps: int | None) -> Iterator[Proposal]:
+def _alternating_proposals(graph: Graph, steps: int | None) -> Iterator[Proposal]:
     """Layers that alternate between two devices."""
-    changed = graph if steps is None else unfused(graph, overlapping(graph, steps))
-    placement = alternating(changed)
+    changed = graph if steps is None else split_recurrent(graph, select_splits(graph, steps))
+    placement = alternate_layers(changed)
     if any(placement.device.values()):
         yield Proposal(changed, placement, steps)
 
 
-def _plans(measured: Sequence[Variant], wanted: Partition, costs: CostModel, times: int) -> Iterator[Proposal]:
+def _planned_proposals(
+    measured: Sequence[GraphVariant], wanted: Partition, costs: CostModel, times: int
+) -> Iterator[Proposal]:
     """The plan, and plans with less and less room."""
     for _ in range(times):
         choice = replan(measured, wanted, costs)
@@ -322,21 +339,21 @@ def _plans(measured: Sequence[Variant], wanted: Partition, costs: CostModel, tim
         costs.lower(choice)
 
 
-def _about(member: Member, devices: tuple[Device, Device]) -> dict[str, object]:
+def _log_fields(member: Member, devices: tuple[Device, Device]) -> dict[str, object]:
     return {"member": member.name, "devices": [device.name for device in devices]}
 
 
 def _warn(member: Member, devices: tuple[Device, Device], what: str) -> None:
-    log.warning(what, extra=_about(member, devices))
+    logger.warning(what, extra=_log_fields(member, devices))
 
 
-_WORTH = 0.95
+_MAX_TIME_RATIO = 0.95
 """Of the whole model's time; a partition that saves less may be slower in a while."""
-_QUICKEST = Partition(objective=PartitionObjective.LATENCY)
+_MIN_LATENCY = Partition(objective=PartitionObjective.LATENCY)
 
 
 @dataclass(frozen=True)
-class Names:
+class TensorNames:
     """What a model calls its inputs and outputs, in the manifest's order."""
 
     input_names: Sequence[str]
@@ -348,14 +365,14 @@ class PartitionedModel:
 
     def __init__(
         self,
-        names: Names | OnnxModel,
+        names: TensorNames | OnnxModel,
         proposal: Proposal,
         outputs: tuple[TensorSpec, ...],
         devices: tuple[Device, Device],
     ) -> None:
         """Open the sessions; see `load_partitioned`."""
         graph, self.steps = proposal.graph, proposal.steps
-        self._executor = Executor(graph, proposal.placement, devices)
+        self._executor = PartitionExecutor(graph, proposal.placement, devices)
         self._inputs = [names.input_names.index(name) for name in graph.inputs]
         self._outputs = [
             (graph.outputs.index(name), spec) for name, spec in zip(names.output_names, outputs, strict=True)
@@ -376,10 +393,10 @@ class PartitionedModel:
         return [cast_output(answers[i], spec) for i, spec in self._outputs]
 
 
-def _graph(case: _Case, names: Names) -> Graph:
+def _read_graph(case: _LoadRequest, names: TensorNames) -> Graph:
     try:
         model = read_graph_with_weights(case.path)
     except Exception as error:  # protobuf's errors have no common base
         raise ModelInvalidError(f"cannot be read: {summarize_error(error)}") from error
     shapes = zip(names.input_names, case.inputs, strict=True)
-    return parse(model, {name: (case.batch_size, *spec.shape) for name, spec in shapes})
+    return parse_graph(model, {name: (case.batch_size, *spec.shape) for name, spec in shapes})

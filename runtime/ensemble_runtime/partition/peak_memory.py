@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
-from ensemble_runtime.devices.binding import bind, leave_cores, take_cores
-from ensemble_runtime.devices.working_memory import keep_memory
+from ensemble_runtime.devices.binding import bind, reclaim_cores, release_cores
+from ensemble_runtime.devices.working_memory import retain_freed_memory
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.measure.member_processes import GpuMemoryMeter, import_libraries, read_process_memory
 from ensemble_runtime.members.checks import classify_error, summarize_error
@@ -25,11 +25,11 @@ from ensemble_runtime.members.rows import SyntheticBatches
 from ensemble_runtime.parent import die_with_spawner
 from ensemble_runtime.process_ends import crash_hint, describe_exit
 
-_LOOK_SECONDS = 0.02
+_POLL_SECONDS = 0.02
 _BATCHES = 4
-_SPARE = 8
+_HEADROOM_DIVISOR = 8
 """One part of so many is added: which way of computing wins a trial may be another one the next time."""
-_LOADS = 4
+_MAX_LOADS = 4
 """At most; the second one is the last, as a rule."""
 
 
@@ -58,7 +58,7 @@ class PeakMemory:
     """Of the first device if that is a GPU, the context of its process included."""
 
 
-def peak_memory_of(cell: PartitionedCell) -> PeakMemory:
+def measure_peak_memory(cell: PartitionedCell) -> PeakMemory:
     """Load a cell in a process of its own, compute some batches, and end it.
 
     What it takes of a GPU will be booked for it, and with more booked it may take more: measure its operators all at
@@ -68,48 +68,48 @@ def peak_memory_of(cell: PartitionedCell) -> PeakMemory:
         EnsembleError: It cannot be loaded, or not so; OutOfMemoryError where the process does not survive it.
     """
     most, booked = PeakMemory(0, 0), cell.booked
-    for _ in range(_LOADS):
+    for _ in range(_MAX_LOADS):
         booked = max(booked, most.gpu_bytes)
-        found = _loaded(replace(cell, booked=booked))
+        found = _measure_load(replace(cell, booked=booked))
         most = PeakMemory(max(most.main_bytes, found.main_bytes), max(most.gpu_bytes, found.gpu_bytes))
         if found.gpu_bytes <= booked:
             break
     return most
 
 
-def _loaded(cell: PartitionedCell) -> PeakMemory:
+def _measure_load(cell: PartitionedCell) -> PeakMemory:
     first = cell.devices[0]
     # This process has its own context by now. What the other one takes is seen from here: it closes sessions again.
     meter = GpuMemoryMeter(first) if first.kind is DeviceKind.GPU else None
     context: Any = multiprocessing.get_context("spawn")
     pipe, theirs = context.Pipe()
-    process = context.Process(target=_process, args=(theirs, cell), daemon=True)
+    process = context.Process(target=_load_and_predict, args=(theirs, cell), daemon=True)
     process.start()
     theirs.close()
     try:
-        before = _answer(pipe, process, cell)
-        most, gpu_bytes = _most(pipe, process.pid, meter)
-        _answer(pipe, process, cell)
+        before = _receive(pipe, process, cell)
+        most, gpu_bytes = _poll_peak(pipe, process.pid, meter)
+        _receive(pipe, process, cell)
         most -= before
-        return PeakMemory(most + most // _SPARE, gpu_bytes)
+        return PeakMemory(most + most // _HEADROOM_DIVISOR, gpu_bytes)
     finally:
         process.kill()
         process.join()
         pipe.close()
 
 
-def _most(pipe: Connection, process: int, meter: GpuMemoryMeter | None) -> tuple[int, int]:
+def _poll_peak(pipe: Connection, process: int, meter: GpuMemoryMeter | None) -> tuple[int, int]:
     """Bytes of main memory and of a GPU that are taken at once until there is an answer."""
     main_bytes = gpu_bytes = 0
     answered = False
     while not answered:
-        answered = pipe.poll(_LOOK_SECONDS)
-        main_bytes = max(main_bytes, _taken(process))
+        answered = pipe.poll(_POLL_SECONDS)
+        main_bytes = max(main_bytes, _peak_host_bytes(process))
         gpu_bytes = max(gpu_bytes, meter.peak_bytes() if meter else 0)
     return main_bytes, gpu_bytes
 
 
-def _answer(pipe: Connection, process: Any, cell: PartitionedCell) -> int:
+def _receive(pipe: Connection, process: Any, cell: PartitionedCell) -> int:
     try:
         answer = pipe.recv()
     except (EOFError, ConnectionResetError):
@@ -124,20 +124,20 @@ def _answer(pipe: Connection, process: Any, cell: PartitionedCell) -> int:
     return int(answer)
 
 
-def _taken(process: int) -> int:
+def _peak_host_bytes(process: int) -> int:
     """Bytes of main memory that a process and its children took at most since this was last asked."""
     anonymous = 0
     shared: dict[int, int] = {}
-    for one in (process, *_children(process)):
+    for one in (process, *_child_pids(process)):
         with contextlib.suppress(OSError, KeyError):  # a process that has ended takes nothing
             found = read_process_memory(one)
             anonymous += found["RssAnon"] + max(0, found["VmHWM"] - found["VmRSS"])
-            _forget_peak(one)
-            shared |= dict(_shared(Path(f"/proc/{one}/fd").iterdir()))
+            _reset_peak(one)
+            shared |= dict(_memfd_sizes(Path(f"/proc/{one}/fd").iterdir()))
     return anonymous + sum(shared.values())
 
 
-def _children(process: int) -> list[int]:
+def _child_pids(process: int) -> list[int]:
     """Those that are there, whichever of its threads has started them."""
     found: list[int] = []
     with contextlib.suppress(OSError):
@@ -146,12 +146,12 @@ def _children(process: int) -> list[int]:
     return found
 
 
-def _forget_peak(process: int) -> None:
+def _reset_peak(process: int) -> None:
     with contextlib.suppress(OSError):  # where it is forbidden, a peak counts from then on
         Path(f"/proc/{process}/clear_refs").write_text("5")
 
 
-def _shared(descriptors: Iterable[Path]) -> Iterable[tuple[int, int]]:
+def _memfd_sizes(descriptors: Iterable[Path]) -> Iterable[tuple[int, int]]:
     """Bytes of each piece of memory that has a descriptor."""
     for descriptor in descriptors:
         with contextlib.suppress(OSError):
@@ -160,14 +160,14 @@ def _shared(descriptors: Iterable[Path]) -> Iterable[tuple[int, int]]:
                 yield seen.st_ino, seen.st_blocks * 512
 
 
-def _process(pipe: Connection, cell: PartitionedCell) -> None:
+def _load_and_predict(pipe: Connection, cell: PartitionedCell) -> None:
     os.dup2(2, 1)  # what libraries print must not get between the records of the command
     die_with_spawner()
     name, first = cell.member.name, cell.devices[0]
     try:
-        keep_memory()  # as in serving
+        retain_freed_memory()  # as in serving
         bind(first)
-        left = leave_cores(first, cell.devices[1])
+        left = release_cores(first, cell.devices[1])
         import_libraries(cell.member)
         pipe.send(0 if first.kind is DeviceKind.GPU else read_process_memory(os.getpid())["RssAnon"])
         from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_partitioned
@@ -175,7 +175,7 @@ def _process(pipe: Connection, cell: PartitionedCell) -> None:
         specs = cell.inputs, cell.outputs
         model = load_partitioned(cell.member, cell.path, *specs, cell.devices, cell.batch_size, cell.booked)
         if not isinstance(model, PartitionedModel):
-            take_cores(left)
+            reclaim_cores(left)
         compute = SyntheticBatches(name, model, *specs, cell.batch_size).batch(cell.batch_size)
         for _ in range(_BATCHES):
             compute()

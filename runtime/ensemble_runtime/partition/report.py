@@ -26,24 +26,32 @@ from ensemble_runtime.config import (
     Schema,
     TensorSpec,
 )
-from ensemble_runtime.devices.binding import bind, leave_cores
-from ensemble_runtime.devices.working_memory import give_memory_back
+from ensemble_runtime.devices.binding import bind, release_cores
+from ensemble_runtime.devices.working_memory import release_memory_eagerly
 from ensemble_runtime.errors import ManifestError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.members.checks import summarize_error
 from ensemble_runtime.members.onnx_graph import read_graph_with_weights
 from ensemble_runtime.members.storage import fetch
 from ensemble_runtime.partition.execute.executor import PROCESS_BYTES
-from ensemble_runtime.partition.graph.operator_graph import Graph, Tensor, parse
-from ensemble_runtime.partition.peak_memory import PartitionedCell, PeakMemory, peak_memory_of
-from ensemble_runtime.partition.planning import LOWER, Choice, CostModel, Planned, Variant, choose, ways
+from ensemble_runtime.partition.graph.operator_graph import Graph, Tensor, parse_graph
+from ensemble_runtime.partition.peak_memory import PartitionedCell, PeakMemory, measure_peak_memory
+from ensemble_runtime.partition.planning import (
+    MAX_REPLANS,
+    Candidate,
+    CostModel,
+    GraphVariant,
+    PartitionPlan,
+    choose_plan,
+    measure_variants,
+)
 from ensemble_runtime.partition.schedule.local_search import NoScheduleError
 from ensemble_runtime.partition.schedule.scheduling_problem import SCARCE, Schedule, SimulatedGpu
-from ensemble_runtime.partition.trial import both_on_cores, time_executed, time_shared
+from ensemble_runtime.partition.trial import are_pinned_cpus, time_multithreaded, time_partitioned
 from ensemble_runtime.sizes import GPU_CELL_BYTES
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-POINT = ("digest", "deviceType", "precision", "batchSize", "seconds", "memoryBytes", "secondBytes")
+PROFILE_KEYS = ("digest", "deviceType", "precision", "batchSize", "seconds", "memoryBytes", "secondBytes")
 """What a profile keeps of a record."""
 MAX_BARS = 2000
 """Most operators in a chart; the placement has all of them."""
@@ -63,14 +71,14 @@ class PartitionRequest(Schema):
     )
 
 
-def partition(
+def report_partitions(
     request: PartitionRequest, cache: Path, tell: Callable[[int, int], None] = lambda *_: None
 ) -> Iterator[dict[str, Any]]:
     """Measure and schedule a model at each batch size; `tell` as in `planning.ways`.
 
     Yields:
         One record a batch size, in camelCase; see docs/partition.md. What a profile of the pair holds is in it as
-            `POINT` names it. Sizes from the first for which no schedule is as quick as it is to be are left out.
+            `PROFILE_KEYS` names it. Sizes from the first for which no schedule is as quick as it is to be are left out.
 
     Raises:
         EnsembleError: The model or a device cannot be used, or not even for the first size there is a schedule as
@@ -78,7 +86,7 @@ def partition(
     """
     if request.member.model.format is not ModelFormat.ONNX:
         raise ManifestError(f"member '{request.member.name}': only ONNX models can be partitioned")
-    give_memory_back()  # to the cell that is loaded beside this process
+    release_memory_eagerly()  # to the cell that is loaded beside this process
     wanted = request.member.partition or Partition(objective=PartitionObjective.LATENCY)
     found = fetch(request.member.model, cache)
     try:
@@ -90,7 +98,7 @@ def partition(
     before = 0
     if gpu is not None:
         bind(gpu)
-        leave_cores(gpu, request.devices[1])
+        release_cores(gpu, request.devices[1])
         before = _free_bytes(gpu)
     if request.devices[1].kind is not DeviceKind.CPU:
         raise ManifestError(f"{request.devices[1].name}: the second device has to be a set of cores")
@@ -98,51 +106,51 @@ def partition(
     if gpu is not None:  # by now the context of a process is there, as it will be beside a cell
         costs.room = min(costs.room, _free_bytes(gpu))
     for rows in request.batch_sizes:
-        graph = parse(model, _shapes(model, request, rows))
+        graph = parse_graph(model, _input_shapes(model, request, rows))
         try:
-            planned, ran, threads = _in_time(graph, wanted, costs, request, tell)
+            planned, ran, threads = _plan_with_retries(graph, wanted, costs, request, tell)
         except OutOfMemoryError as error:  # or there is no schedule as quick
             if rows == request.batch_sizes[0]:
                 raise
-            log.warning("%s rows: %s; larger batches are not measured", rows, error)
+            logger.warning("%s rows: %s; larger batches are not measured", rows, error)
             return
         # What is still taken when no session is left: the context, which every process has of its own.
         fixed = max(0, before - _free_bytes(gpu)) if gpu is not None else 0
-        answer = record(planned, wanted, request.devices, chart=request.chart)
+        answer = plan_record(planned, wanted, request.devices, chart=request.chart)
         if ran is not None:
             answer["measuredMs"] = 1000 * ran
         if threads is not None:
             answer["threadsMs"] = 1000 * threads
-        profiled = _profiled(request, fixed, _served(planned, wanted, ran, threads))
+        profiled = _profile_fields(request, fixed, _predict_serving(planned, wanted, ran, threads))
         if not request.chart and request.simulated is None:
-            cell = _cell(request, found.path, graph, rows, profiled["memoryBytes"])
-            profiled |= _with_what_is_held(profiled, peak_memory_of(cell), gpu is not None)
+            cell = _to_cell(request, found.path, graph, rows, profiled["memoryBytes"])
+            profiled |= _peak_memory_fields(profiled, measure_peak_memory(cell), gpu is not None)
         yield {"digest": found.sha256, "batchSize": rows, "fixedBytes": fixed, **profiled, **answer}
 
 
-def _cell(request: PartitionRequest, path: Path, graph: Graph, rows: int, booked: int) -> PartitionedCell:
+def _to_cell(request: PartitionRequest, path: Path, graph: Graph, rows: int, booked: int) -> PartitionedCell:
     """What the plan would make of a record. A request does not tell the outputs, and leaves inputs open."""
-    inputs, outputs = (tuple(_spec(graph.tensors[name]) for name in x) for x in (graph.inputs, graph.outputs))
+    inputs, outputs = (tuple(_to_spec(graph.tensors[name]) for name in x) for x in (graph.inputs, graph.outputs))
     return PartitionedCell(request.member, path, inputs, outputs, request.devices, rows, booked)
 
 
-def _spec(tensor: Tensor) -> TensorSpec:
+def _to_spec(tensor: Tensor) -> TensorSpec:
     datatype = next((x for x in Datatype if np.dtype(x.numpy) == tensor.datatype), None)
     if datatype is None or not tensor.shape:
         raise ModelInvalidError(f"'{tensor.name}' is {tensor.datatype} {list(tensor.shape)}, which no row can be")
     return TensorSpec(name=tensor.name, datatype=datatype, shape=tensor.shape[1:])
 
 
-def _with_what_is_held(planned: Mapping[str, Any], found: PeakMemory, on_gpu: bool) -> dict[str, int]:
+def _peak_memory_fields(planned: Mapping[str, Any], found: PeakMemory, on_gpu: bool) -> dict[str, int]:
     """The bytes of a record, of which a cell takes more while it loads: that is of the cores' memory."""
     first = max(planned["memoryBytes"], found.gpu_bytes)
     counted = first + GPU_CELL_BYTES if on_gpu else first
     return {"memoryBytes": first, "secondBytes": max(planned["secondBytes"], found.main_bytes - counted)}
 
 
-def _in_time(
+def _plan_with_retries(
     graph: Graph, wanted: Partition, costs: CostModel, request: PartitionRequest, tell: Callable[[int, int], None]
-) -> tuple[Planned, float | None, float | None]:
+) -> tuple[PartitionPlan, float | None, float | None]:
     """A plan that has room and keeps `latencyMs` also when it is run; the seconds that it takes, and those of threads.
 
     Raises:
@@ -150,55 +158,57 @@ def _in_time(
         OutOfMemoryError: Memory runs out, with less than was counted, too.
         EnsembleError: The graph cannot be measured.
     """
-    measured, costs, lacking = ways(graph, costs, tell), copy(costs), ""
-    for _ in range(1 + LOWER):
+    measured, costs, lacking = measure_variants(graph, costs, tell), copy(costs), ""
+    for _ in range(1 + MAX_REPLANS):
         try:
-            return _run_in_time(measured, wanted, costs, request)
+            return _plan_and_measure(measured, wanted, costs, request)
         except NoScheduleError:
             if not lacking:
                 raise
             break
         except OutOfMemoryError as error:
             lacking = str(error)
-            log.warning("planned again with less room: %s", lacking)
+            logger.warning("planned again with less room: %s", lacking)
     raise OutOfMemoryError(lacking)
 
 
-def _run_in_time(
-    measured: Sequence[Variant], wanted: Partition, costs: CostModel, request: PartitionRequest
-) -> tuple[Planned, float | None, float | None]:
+def _plan_and_measure(
+    measured: Sequence[GraphVariant], wanted: Partition, costs: CostModel, request: PartitionRequest
+) -> tuple[PartitionPlan, float | None, float | None]:
     """The same by the bytes that are counted; where memory runs out all the same there is less room from then on."""
     limit = math.inf if wanted.latency_ms is None else wanted.latency_ms / 1000
 
-    def run(planned: Planned) -> float | None:
+    def run(planned: PartitionPlan) -> float | None:
         choice = planned.choice
         if not choice.beside or request.simulated:
             return None
         try:
-            return time_executed(choice.opened.graph, choice.placement, request.devices)
+            return time_partitioned(choice.opened.graph, choice.placement, request.devices)
         except OutOfMemoryError:
             costs.lower(choice)
             raise
 
     if wanted.objective is PartitionObjective.LATENCY:
-        planned = choose(measured, Partition(objective=wanted.objective), costs, chart=request.chart)
+        planned = choose_plan(measured, Partition(objective=wanted.objective), costs, chart=request.chart)
         try:
             ran = run(planned)
         except ModelInvalidError as error:
             if (whole := planned.baselines[SCARCE]) is None:
                 raise
-            log.warning("a partition is left out: %s", error)
+            logger.warning("a partition is left out: %s", error)
             planned, ran = replace(planned, choice=whole), None
-        quick = not request.simulated and both_on_cores(request.devices)
-        threads = time_shared(measured[0].graph, request.devices) if quick else None
-        least = _served(planned, wanted, ran, threads)[0]
+        quick = not request.simulated and are_pinned_cpus(request.devices)
+        threads = time_multithreaded(measured[0].graph, request.devices) if quick else None
+        least = _predict_serving(planned, wanted, ran, threads)[0]
         if least > limit:
-            raise _too_slow(least, limit)
+            raise _latency_error(least, limit)
         return planned, ran, threads
     aim, least = limit, math.inf
-    for _ in range(1 + LOWER):
+    for _ in range(1 + MAX_REPLANS):
         try:
-            planned = choose(measured, wanted.model_copy(update={"latency_ms": 1000 * aim}), costs, chart=request.chart)
+            planned = choose_plan(
+                measured, wanted.model_copy(update={"latency_ms": 1000 * aim}), costs, chart=request.chart
+            )
         except NoScheduleError:
             if least is math.inf:
                 raise
@@ -207,17 +217,17 @@ def _run_in_time(
         if ran is None or ran <= limit:
             return planned, ran, None
         aim, least = limit * planned.choice.schedule.makespan / ran, min(least, ran)
-    raise _too_slow(least, limit)
+    raise _latency_error(least, limit)
 
 
-def _too_slow(seconds: float, limit: float) -> NoScheduleError:
+def _latency_error(seconds: float, limit: float) -> NoScheduleError:
     return NoScheduleError(
         f"a batch takes {seconds * 1000:.3g} ms when it is run, latencyMs permits {limit * 1000:.3g}"
     )
 
 
-def _served(
-    planned: Planned, wanted: Partition, ran: float | None, threads: float | None
+def _predict_serving(
+    planned: PartitionPlan, wanted: Partition, ran: float | None, threads: float | None
 ) -> tuple[float, Schedule, bool]:
     """What a cell will be by its trial: its seconds, its schedule, and whether it has a second process.
 
@@ -235,7 +245,7 @@ def _served(
     return min(found, key=lambda way: way[0])
 
 
-def _profiled(request: PartitionRequest, fixed: int, served: tuple[float, Schedule, bool]) -> dict[str, Any]:
+def _profile_fields(request: PartitionRequest, fixed: int, served: tuple[float, Schedule, bool]) -> dict[str, Any]:
     """What a cell costs on the pair by the plan, its second process included."""
     seconds, schedule, beside = served
     return {
@@ -250,10 +260,12 @@ def _profiled(request: PartitionRequest, fixed: int, served: tuple[float, Schedu
 def _free_bytes(gpu: Device) -> int:
     from ensemble_runtime.devices import nvidia  # here: the bindings are optional
 
-    return nvidia.find(str(gpu.uuid)).free_bytes
+    return nvidia.find_gpu(str(gpu.uuid)).free_bytes
 
 
-def record(planned: Planned, wanted: Partition, devices: tuple[Device, Device], *, chart: bool) -> dict[str, Any]:
+def plan_record(
+    planned: PartitionPlan, wanted: Partition, devices: tuple[Device, Device], *, chart: bool
+) -> dict[str, Any]:
     """What was found, as plain data."""
     choice = planned.choice
     placement = choice.placement
@@ -266,20 +278,20 @@ def record(planned: Planned, wanted: Partition, devices: tuple[Device, Device], 
             {"latencyUs": link.latency * 1e6, "secondsPerGib": link.seconds_per_byte * 2**30}
             for link in choice.schedule.instance.links
         ],
-        "choice": _point(choice)
+        "choice": _candidate_record(choice)
         | {
             "busyMs": [choice.schedule.busy(device) * 1000 for device in (0, 1)],
             "crossings": len(choice.schedule.transfers()),
             "operators": len(choice.opened.graph.operators),
             "groups": len(choice.opened.groups),
         },
-        "baselines": [None if base is None else _point(base) for base in planned.baselines],
+        "baselines": [None if base is None else _candidate_record(base) for base in planned.baselines],
         "placement": {"device": dict(placement.device), "order": list(placement.order)},
     }
     if chart:
-        found["curve"] = [_point(point) for point in planned.curve]
-        found["bars"] = _bars(choice)
-        found["transfers"] = _transfers(choice)
+        found["curve"] = [_candidate_record(point) for point in planned.curve]
+        found["bars"] = _task_records(choice)
+        found["transfers"] = _transfer_records(choice)
         if planned.proof is not None:
             memory = wanted.objective is PartitionObjective.MEMORY
             value = choice.schedule.scarce_bytes if memory else choice.schedule.makespan
@@ -288,7 +300,7 @@ def record(planned: Planned, wanted: Partition, devices: tuple[Device, Device], 
     return found
 
 
-def _point(choice: Choice) -> dict[str, Any]:
+def _candidate_record(choice: Candidate) -> dict[str, Any]:
     schedule = choice.schedule
     held = {
         name
@@ -306,7 +318,7 @@ def _point(choice: Choice) -> dict[str, Any]:
     }
 
 
-def _bars(choice: Choice) -> list[dict[str, Any]]:
+def _task_records(choice: Candidate) -> list[dict[str, Any]]:
     schedule = choice.schedule
     names = [task.name for task in schedule.instance.tasks]
     return [
@@ -320,7 +332,7 @@ def _bars(choice: Choice) -> list[dict[str, Any]]:
     ]
 
 
-def _transfers(choice: Choice) -> list[dict[str, Any]]:
+def _transfer_records(choice: Candidate) -> list[dict[str, Any]]:
     flows = choice.schedule.instance.flows
     return [
         {
@@ -334,7 +346,7 @@ def _transfers(choice: Choice) -> list[dict[str, Any]]:
     ]
 
 
-def _shapes(model: onnx.ModelProto, request: PartitionRequest, rows: int) -> Mapping[str, tuple[int, ...]]:
+def _input_shapes(model: onnx.ModelProto, request: PartitionRequest, rows: int) -> Mapping[str, tuple[int, ...]]:
     """The shape of each input, the rows included."""
     weights = {x.name for x in model.graph.initializer}
     inputs = [x for x in model.graph.input if x.name not in weights]

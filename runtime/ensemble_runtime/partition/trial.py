@@ -24,7 +24,7 @@ from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.members.checks import classify_error, is_out_of_memory, random_rows, summarize_error
 from ensemble_runtime.members.model import Array, Model
 from ensemble_runtime.members.onnx_model import OnnxModel, create_session, session_options
-from ensemble_runtime.partition.execute.executor import Executor
+from ensemble_runtime.partition.execute.executor import PartitionExecutor
 from ensemble_runtime.partition.graph.operator_graph import Graph, Placement
 from ensemble_runtime.partition.measure import random_inputs
 
@@ -60,17 +60,17 @@ def time_models(models: Sequence[Model], inputs: Sequence[Array]) -> list[float]
         return _medians([partial(model.predict, inputs) for model in models])
 
 
-def time_executed(graph: Graph, placement: Placement, devices: tuple[Device, Device]) -> float:
+def time_partitioned(graph: Graph, placement: Placement, devices: tuple[Device, Device]) -> float:
     """Seconds of a batch of a placed graph as it would be served, as `on_trial` has them.
 
     Raises:
-        EnsembleError: As of `Executor`; ModelInvalidError also where ONNX Runtime fails at it.
+        EnsembleError: As of `PartitionExecutor`; ModelInvalidError also where ONNX Runtime fails at it.
     """
     given = random_inputs(graph)
     inputs = [given[name] for name in graph.inputs]
     thread = DeviceThread(devices[0])
     try:
-        executor = thread.call(Executor, graph, placement, devices).result()
+        executor = thread.call(PartitionExecutor, graph, placement, devices).result()
         try:
             with _failures():
                 thread.call(executor.compute, inputs).result()
@@ -82,14 +82,14 @@ def time_executed(graph: Graph, placement: Placement, devices: tuple[Device, Dev
         thread.close()
 
 
-def time_shared(graph: Graph, devices: tuple[Device, Device]) -> float:
+def time_multithreaded(graph: Graph, devices: tuple[Device, Device]) -> float:
     """The same of the whole graph on ONNX Runtime's own threads, on two sets of cores (see `together`)."""
     given = random_inputs(graph)
-    model, both = graph.model.SerializeToString(), as_one_device(devices)
+    model, both = graph.model.SerializeToString(), merge_cpu_devices(devices)
     thread = DeviceThread(devices[0])
 
     def open_session() -> Any:
-        with threads_on(both):
+        with pin_new_threads(both):
             return create_session(model, both, session_options(both, spins=True))
 
     try:
@@ -195,7 +195,7 @@ def mismatch(parts: Model, batches: Sequence[ReferenceBatch], tolerance: float) 
     return None
 
 
-def tolerated(precision: Precision, devices: Sequence[Device]) -> float:
+def output_tolerance(precision: Precision, devices: Sequence[Device]) -> float:
     """By how much parts may differ from the whole, of an output's largest number."""
     exact = precision.full and all(device.kind is DeviceKind.CPU for device in devices)
     return _ROUNDING if exact else _COARSE
@@ -218,12 +218,12 @@ def _excess(found: Array, right: Array, tolerance: float) -> float | None:
 Devices = tuple[Device, Device]
 
 
-def both_on_cores(devices: Devices) -> bool:
+def are_pinned_cpus(devices: Devices) -> bool:
     """Whether both devices are cores of their own: threads that wait for each other must not wait for others."""
     return all(device.kind is DeviceKind.CPU and device.cores for device in devices)
 
 
-def as_one_device(devices: Devices) -> Device:
+def merge_cpu_devices(devices: Devices) -> Device:
     """The cores of both as one device."""
     first, second = devices
     cores = (*first.cores, *second.cores)
@@ -237,7 +237,7 @@ def as_one_device(devices: Devices) -> Device:
 
 
 @contextmanager
-def threads_on(device: Device) -> Iterator[None]:
+def pin_new_threads(device: Device) -> Iterator[None]:
     """Bind threads that are started meanwhile to all cores but the first, which is the caller's."""
     own = os.sched_getaffinity(0)
     os.sched_setaffinity(0, device.cores[1:])
@@ -247,7 +247,7 @@ def threads_on(device: Device) -> Iterator[None]:
         os.sched_setaffinity(0, own)
 
 
-def load_shared(
+def load_multithreaded(
     member: Member, path: Path, inputs: tuple[TensorSpec, ...], outputs: tuple[TensorSpec, ...], devices: Devices
 ) -> OnnxModel:
     """Load a model on both devices; see `members.loading.load`. The caller's thread is the first of them.
@@ -255,6 +255,6 @@ def load_shared(
     Raises:
         ModelInvalidError: As of `members.loading.load`.
     """
-    both = as_one_device(devices)
-    with threads_on(both):
+    both = merge_cpu_devices(devices)
+    with pin_new_threads(both):
         return OnnxModel(member, path, inputs, outputs, both, spins=True)

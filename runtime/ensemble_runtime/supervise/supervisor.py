@@ -20,7 +20,7 @@ from pathlib import Path
 
 from ensemble_runtime.combine.combination_process import run_combination
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
-from ensemble_runtime.devices.working_memory import keep_memory
+from ensemble_runtime.devices.working_memory import retain_freed_memory
 from ensemble_runtime.errors import StartupError
 from ensemble_runtime.members.storage import FetchedModel
 from ensemble_runtime.parent import adopt_orphans
@@ -86,7 +86,7 @@ def run(config: RuntimeConfig, cache: Path, gateway: GatewayMain) -> int:
     listeners = Listeners.of(config)
     models = fetch_models(config, cache)  # held until the end: a process that is replaced loads its model again
     arena = Arena.create(config)
-    keep_memory()
+    retain_freed_memory()
     supervisor = Supervisor(arena, models, listeners, gateway)
     try:
         return supervisor.run()

@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping, Sequence
 
 from ensemble_runtime.combine.fold_terms import fused_sum_terms
 from ensemble_runtime.config import Device, DeviceKind
-from ensemble_runtime.devices.binding import leave_cores, take_cores
-from ensemble_runtime.devices.working_memory import drop_freed_memory
+from ensemble_runtime.devices.binding import reclaim_cores, release_cores
+from ensemble_runtime.devices.working_memory import trim_heap
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.folds import summed_groups
 from ensemble_runtime.members.checks import warm_up
@@ -47,7 +47,7 @@ def create_instance(
     working = [cell for cell in cells if arena.geometry.computed[cell]]
     loaded = {cell: _load_cell(arena, cell, device, models) for cell in working}
     if device.kind is not DeviceKind.SIMULATED:
-        drop_freed_memory()
+        trim_heap()
     fixed = all(spec.fixed for spec in (*arena.config.inputs, *arena.config.outputs))
     adapters = {cell: _create_adapter(arena, cell, model) for cell, model in loaded.items()} if fixed else {}
     if max(arena.geometry.in_flight[cell] for cell in cells) == 1:
@@ -61,14 +61,14 @@ def create_instance(
 
 def _executor_factory(arena: Arena, adapters: Mapping[int, BatchAdapter]) -> Callable[[int], BatchExecutor]:
     """What finds the way of each cell's batches over the GPU."""
-    from ensemble_runtime.devices.cuda import Cuda  # here: only a GPU needs its driver
+    from ensemble_runtime.devices.cuda import CudaContext  # here: only a GPU needs its driver
     from ensemble_runtime.members.gpu.choice import select_executor
     from ensemble_runtime.members.gpu.fold import GpuFusedModel
     from ensemble_runtime.members.gpu.memory import DeviceInputs
 
     config = arena.config
     try:
-        uploads = DeviceInputs(Cuda(), next(iter(adapters.values())).inputs)
+        uploads = DeviceInputs(CudaContext(), next(iter(adapters.values())).inputs)
     except EnsembleError as error:
         log.warning("members copy their rows to the GPU themselves: %s", error)
         return lambda cell: SyncExecutor(adapters[cell])
@@ -126,11 +126,11 @@ def _load_member(arena: Arena, cell: int, device: Device, models: Mapping[str, F
         from ensemble_runtime.members.row_independence import ensure_row_independence
         from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_partitioned
 
-        left = leave_cores(device, second)
+        left = release_cores(device, second)
         booked = config.cells[cell].scarce_bytes
         model = load_partitioned(member, path, config.inputs, config.outputs, (device, second), batch_size, booked)
         if not isinstance(model, PartitionedModel):  # the whole one may serve on those cores
-            take_cores(left)
+            reclaim_cores(left)
         model = ensure_row_independence(member, model, config.inputs, device)
         model = add_postprocessing(combined, member, model, config.inputs, config.outputs)
     arena.state[cell] = WARMING

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from ensemble_runtime.devices.binding import Courtesy, bind
+from ensemble_runtime.devices.binding import SchedBatchPolicy, bind
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.members.storage import FetchedModel
 from ensemble_runtime.shm.arena import Arena
@@ -72,7 +72,7 @@ def _serve_sequentially(
     def waiting() -> bool:
         return any(worker.waiting() for worker in workers)
 
-    courtesy, lingering = Courtesy(), False
+    courtesy, lingering = SchedBatchPolicy(), False
     while True:
         # The member that is furthest behind goes first; see `device_turns`.
         worker = workers[0] if len(workers) == 1 else max(workers, key=Worker.behind)

@@ -22,8 +22,8 @@ from ensemble_runtime.members import trial_opening
 from ensemble_runtime.members.model import Model
 from ensemble_runtime.members.storage import fetch_member
 from ensemble_runtime.members.trial_opening import create_cpu_session, has_fp16_weights, run_in_child
-from ensemble_runtime.partition.graph.operator_graph import parse
-from ensemble_runtime.partition.trial import time_shared
+from ensemble_runtime.partition.graph.operator_graph import parse_graph
+from ensemble_runtime.partition.trial import time_multithreaded
 
 ALL = onnxruntime.GraphOptimizationLevel.ORT_ENABLE_ALL
 WEIGHTS = np.arange(12).reshape(4, 3)
@@ -148,6 +148,6 @@ def test_threads_that_share_a_model_open_it_with_the_same_care(monkeypatch: pyte
         pytest.skip("needs two cores")
     pair = [Device(name=f"cpu{i}", kind="CPU", type="cpu-1", memory_bytes=2**30, cores=(i,)) for i in cores[:2]]
     monkeypatch.setattr(trial_opening, "run_in_child", lambda _: -signal.SIGSEGV)
-    graph = parse(onnx.load_from_string(attention()), {"x": (2, 5, 4)})
+    graph = parse_graph(onnx.load_from_string(attention()), {"x": (2, 5, 4)})
     with pytest.raises(ModelInvalidError, match="killed by signal 11"):
-        time_shared(graph, (pair[0], pair[1]))
+        time_multithreaded(graph, (pair[0], pair[1]))

@@ -14,7 +14,7 @@ import onnxruntime
 from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_runtime.config import IN_FLIGHT, Device, RuntimeConfig
-from ensemble_runtime.devices.cuda import Cuda
+from ensemble_runtime.devices.cuda import CudaContext
 from ensemble_runtime.members.checks import warm_up
 from ensemble_runtime.members.fold import fold
 from ensemble_runtime.members.fold.folded import in_one_call
@@ -125,7 +125,7 @@ class Fold:
     def way(self) -> BatchExecutor:
         """The quickest."""
         first = self.members[0]
-        return self.model.way(first.inputs, self.adapter, LARGEST, DeviceInputs(Cuda(), [first.x]))
+        return self.model.way(first.inputs, self.adapter, LARGEST, DeviceInputs(CudaContext(), [first.x]))
 
     def check(self, rows: Rows) -> None:
         """Whether the answers of all members to these rows are there, and their mean; they are taken away."""

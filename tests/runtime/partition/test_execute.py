@@ -20,10 +20,10 @@ from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_runtime.config import Device
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.partition.execute.executor import Executor
-from ensemble_runtime.partition.graph.operator_graph import Graph, Placement, parse
-from ensemble_runtime.partition.graph.shapes import shapes_of
-from ensemble_runtime.partition.rewrite.recurrent import unfusable, unfused
+from ensemble_runtime.partition.execute.executor import PartitionExecutor
+from ensemble_runtime.partition.graph.operator_graph import Graph, Placement, parse_graph
+from ensemble_runtime.partition.graph.shapes import resolve_shapes
+from ensemble_runtime.partition.rewrite.recurrent import split_recurrent, splittable_operators
 
 Devices = tuple[Device, Device]
 Whole = Callable[[onnx.ModelProto], Any]
@@ -44,8 +44,8 @@ def spread(graph: Graph, seed: int) -> Placement:
 
 
 @contextmanager
-def executor(graph: Graph, placement: Placement, devices: Devices) -> Iterator[Executor]:
-    with closing(Executor(graph, placement, devices)) as found:
+def executor(graph: Graph, placement: Placement, devices: Devices) -> Iterator[PartitionExecutor]:
+    with closing(PartitionExecutor(graph, placement, devices)) as found:
         yield found
 
 
@@ -65,8 +65,8 @@ def test_recurrent_models(
     recurrent_models: ModuleType, whole: Whole, two_devices: Devices, kind: str, build: str, steps: int
 ) -> None:
     model = BUILDS[build](recurrent_models, kind)
-    graph = parse(model, {"x": (3, 12, 24)})
-    changed = unfused(graph, dict.fromkeys(unfusable(graph), steps))
+    graph = parse_graph(model, {"x": (3, 12, 24)})
+    changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), steps))
     alone = whole(model)
     for seed in range(2):
         with executor(changed, spread(changed, seed), two_devices) as both:
@@ -84,8 +84,8 @@ def test_silero_vad(whole: Whole, two_devices: Devices, seed: int) -> None:
     rng = np.random.default_rng(seed)
     shapes = {"input": (40, 576), "h": (1, 1, 128), "c": (1, 1, 128)}
     feeds = {name: rng.normal(size=shape, scale=0.1).astype(np.float32) for name, shape in shapes.items()}
-    graph = parse(model, shapes)
-    changed = unfused(graph, dict.fromkeys(unfusable(graph), 8))
+    graph = parse_graph(model, shapes)
+    changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), 8))
     assert sum(x.op_type == "LSTM" for x in changed.operators) == 5
     with executor(changed, spread(changed, seed), two_devices) as both:
         for expected, found in zip(
@@ -107,7 +107,7 @@ def test_silero_vad_with_branches(whole: Whole, two_devices: Devices, file: str,
         "state": np.zeros((2, 2, 128), np.float32),
         "sr": np.array(rate, np.int64),
     }
-    graph = parse(model, {name: feeds[name].shape for name in (x.name for x in model.graph.input)})
+    graph = parse_graph(model, {name: feeds[name].shape for name in (x.name for x in model.graph.input)})
     assert "If" in {x.op_type for x in graph.operators}
     for seed in range(4):
         with executor(graph, spread(graph, seed), two_devices) as both:
@@ -118,9 +118,9 @@ def test_silero_vad_with_branches(whole: Whole, two_devices: Devices, file: str,
 
 def test_chunks_of_a_layer_share_one_session(recurrent_models: ModuleType, two_devices: Devices) -> None:
     model = recurrent_models.stacked("LSTM", 64, 2, 12)
-    graph = parse(model, {"x": (1, 12, 64)})
-    changed = unfused(graph, dict.fromkeys(unfusable(graph), 2))
-    layers = {name: i for i, name in enumerate(unfusable(graph))}
+    graph = parse_graph(model, {"x": (1, 12, 64)})
+    changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), 2))
+    layers = {name: i for i, name in enumerate(splittable_operators(graph))}
     device = {x.name: layers.get(x.name.split("/")[0], 0) for x in changed.operators}
     with executor(changed, Placement(device), two_devices) as both:
         assert both.held_bytes[0] + both.held_bytes[1] <= sum(changed.weights.values())
@@ -128,7 +128,7 @@ def test_chunks_of_a_layer_share_one_session(recurrent_models: ModuleType, two_d
 
 def test_one_device_may_have_nothing_to_do(recurrent_models: ModuleType, whole: Whole, two_devices: Devices) -> None:
     model = recurrent_models.stacked("GRU", 8, 1, 4)
-    graph = parse(model, {"x": (2, 4, 8)})
+    graph = parse_graph(model, {"x": (2, 4, 8)})
     x = np.ones((2, 4, 8), np.float32)
     for device in (0, 1):
         with executor(graph, Placement({y.name: device for y in graph.operators}), two_devices) as both:
@@ -138,7 +138,7 @@ def test_one_device_may_have_nothing_to_do(recurrent_models: ModuleType, whole: 
 def test_no_thread_or_process_is_created_for_a_batch(recurrent_models: ModuleType, two_devices: Devices) -> None:
     """One process comes with the executor, and goes with it."""
     model = recurrent_models.stacked("LSTM", 8, 2, 8)
-    graph = parse(model, {"x": (2, 8, 8)})
+    graph = parse_graph(model, {"x": (2, 8, 8)})
     own = psutil.Process()
     before = {x.pid for x in own.children()}
     with executor(graph, spread(graph, 0), two_devices) as both:
@@ -157,7 +157,7 @@ def test_without_its_second_process_an_executor_ends_its_own(
 ) -> None:
     """What that held is lost: their parent has to restart both."""
     model = recurrent_models.stacked("LSTM", 8, 2, 8)
-    graph = parse(model, {"x": (2, 8, 8)})
+    graph = parse_graph(model, {"x": (2, 8, 8)})
     own = psutil.Process()
     before = {x.pid for x in own.children()}
     with executor(graph, spread(graph, 0), two_devices) as both:
@@ -189,7 +189,7 @@ _HOLDER = """
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from ensemble_runtime.config import Device
-from ensemble_runtime.partition.execute.executor import SecondDevice, SharedMemory
+from ensemble_runtime.partition.execute.executor import SecondProcessClient as SecondDevice, SharedMemory
 device = Device.model_validate_json(sys.argv[1])
 with ThreadPoolExecutor(1) as pool:
     second = pool.submit(SecondDevice, device).result()
@@ -218,7 +218,7 @@ def failing_model() -> onnx.ModelProto:
 
 @pytest.mark.parametrize("fails_on", [0, 1])
 def test_a_failure_ends_the_batch_and_not_the_executor(two_devices: Devices, fails_on: int) -> None:
-    graph = parse(failing_model(), {"i": (2,)})
+    graph = parse_graph(failing_model(), {"i": (2,)})
     other = 1 - fails_on
     device = {"look-up": fails_on, "left": other, "right": fails_on, "sum": other}
     with executor(graph, Placement(device), two_devices) as both:
@@ -242,15 +242,15 @@ def test_every_number_of_rows_is_bound_once_in_the_memory_of_a_full_batch(
     recurrent_models: ModuleType, whole: Whole, two_devices: Devices, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     model = recurrent_models.stacked("LSTM", 8, 2, 32)
-    graph = parse(model, {"x": (40, 32, 8)})
-    changed = unfused(graph, dict.fromkeys(unfusable(graph), 16))
+    graph = parse_graph(model, {"x": (40, 32, 8)})
+    changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), 16))
     bound: list[object] = []
 
     def counting(model: onnx.ModelProto, shapes: Any, large: Any) -> Any:
         bound.append(shapes)
-        return shapes_of(model, shapes, large)
+        return resolve_shapes(model, shapes, large)
 
-    monkeypatch.setattr("ensemble_runtime.partition.execute.executor.shapes_of", counting)
+    monkeypatch.setattr("ensemble_runtime.partition.execute.executor.resolve_shapes", counting)
     alone, rng = whole(model), np.random.default_rng(0)
     with executor(changed, spread(changed, 0), two_devices) as both:
         before = shared_bytes()
@@ -266,9 +266,9 @@ def test_every_number_of_rows_is_bound_once_in_the_memory_of_a_full_batch(
 def test_more_shapes_than_are_kept(
     recurrent_models: ModuleType, whole: Whole, two_devices: Devices, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ensemble_runtime.partition.execute.executor._MOST_PLANS", 3)
+    monkeypatch.setattr("ensemble_runtime.partition.execute.executor._MAX_CACHED_SHAPES", 3)
     model = recurrent_models.stacked("GRU", 8, 2, 8)
-    graph = parse(model, {"x": (4, 8, 8)})
+    graph = parse_graph(model, {"x": (4, 8, 8)})
     alone, rng = whole(model), np.random.default_rng(0)
     with executor(graph, spread(graph, 1), two_devices) as both:
         for rows in (1, 2, 3, 4, 1, 6, 2, 4, 5, 1):
@@ -277,8 +277,8 @@ def test_more_shapes_than_are_kept(
 
 
 def test_shapes_that_do_not_fit(recurrent_models: ModuleType, two_devices: Devices) -> None:
-    graph = parse(recurrent_models.stacked("LSTM", 8, 2, 6), {"x": (1, 6, 8)})
-    changed = unfused(graph, dict.fromkeys(unfusable(graph), 2))
+    graph = parse_graph(recurrent_models.stacked("LSTM", 8, 2, 6), {"x": (1, 6, 8)})
+    changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), 2))
     with executor(changed, spread(changed, 0), two_devices) as both:
         with pytest.raises(ModelInvalidError):
             both.compute([np.ones((1, 7, 8), np.float32)])
@@ -286,10 +286,10 @@ def test_shapes_that_do_not_fit(recurrent_models: ModuleType, two_devices: Devic
 
 
 def test_a_placement_must_know_all_operators(recurrent_models: ModuleType, two_devices: Devices) -> None:
-    graph = parse(recurrent_models.stacked("LSTM", 8, 1, 6), {"x": (1, 6, 8)})
+    graph = parse_graph(recurrent_models.stacked("LSTM", 8, 1, 6), {"x": (1, 6, 8)})
     with pytest.raises(ModelInvalidError, match="no device"):
-        Executor(graph, Placement({}), two_devices)
+        PartitionExecutor(graph, Placement({}), two_devices)
     everywhere = {x.name: 0 for x in graph.operators}
     backwards = tuple(x.name for x in reversed(graph.operators))
     with pytest.raises(ModelInvalidError, match="order"):
-        Executor(graph, Placement(everywhere, backwards), two_devices)
+        PartitionExecutor(graph, Placement(everywhere, backwards), two_devices)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import pytest
 
-from ensemble_runtime.partition.execute.second_process import LINE, FlagChannel, lines, next_batch
+from ensemble_runtime.partition.execute.second_process import CACHE_LINE, FlagChannel, flag_view, next_sequence
 
 TURNS = 50
 
@@ -19,10 +19,10 @@ class Two:
     """This process and a child that share some flags; the child computes something, and ends."""
 
     def __init__(self, child: Callable[[FlagChannel, memoryview], None], flags: int = 2) -> None:
-        shared = mmap.mmap(-1, flags * LINE)
-        self.flags = lines(shared, flags * LINE)
+        shared = mmap.mmap(-1, flags * CACHE_LINE)
+        self.flags = flag_view(shared, flags * CACHE_LINE)
         self.words = memoryview(shared).cast("I")
-        here, there = (memoryview(mmap.mmap(-1, LINE)).cast("I") for _ in range(2))
+        here, there = (memoryview(mmap.mmap(-1, CACHE_LINE)).cast("I") for _ in range(2))
         one, other = os.eventfd(0), os.eventfd(0)
         ours, theirs = socket.socketpair()
         self.pid = os.fork()
@@ -73,7 +73,7 @@ def test_a_gate_is_open_for_one_turn() -> None:
 def test_what_is_written_before_a_gate_opens_is_seen_behind_it() -> None:
     """Many words, each turn others, summed by the other process."""
 
-    found, first = LINE // 4 + 1, 2 * LINE // 4
+    found, first = CACHE_LINE // 4 + 1, 2 * CACHE_LINE // 4
 
     def other(channel: FlagChannel, flags: memoryview) -> None:
         assert isinstance(flags.obj, mmap.mmap)
@@ -89,7 +89,7 @@ def test_what_is_written_before_a_gate_opens_is_seen_behind_it() -> None:
             two.words[i] = turn
         two.channel.open(two.flags, 0, turn)
         two.channel.wait(two.flags, 1, turn)
-        assert two.words[found] == turn * 64 * LINE // 4
+        assert two.words[found] == turn * 64 * CACHE_LINE // 4
     two.end()
 
 
@@ -125,6 +125,6 @@ def test_a_gate_whose_opening_was_not_seen_at_once_is_passed() -> None:
 
 def test_turns_are_never_zero() -> None:
     """Which is what flags hold before they are first opened."""
-    assert next_batch(0) == 1
-    assert next_batch(1) == 2
-    assert next_batch(2**32 - 1) == 1
+    assert next_sequence(0) == 1
+    assert next_sequence(1) == 2
+    assert next_sequence(2**32 - 1) == 1

@@ -33,16 +33,16 @@ from ensemble_runtime.config import (
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.members.onnx_model import OnnxModel
 from ensemble_runtime.partition.execute import gpu_runs
-from ensemble_runtime.partition.execute.executor import Executor
+from ensemble_runtime.partition.execute.executor import PartitionExecutor
 from ensemble_runtime.partition.execute.program import Run
-from ensemble_runtime.partition.execute.sessions import call
-from ensemble_runtime.partition.execute.shared_tensors import Span, plan_transfers
-from ensemble_runtime.partition.graph.operator_graph import Placement, parse
-from ensemble_runtime.partition.measure import links, measured
-from ensemble_runtime.partition.partitioned_model import PartitionedModel, split
-from ensemble_runtime.partition.rewrite.alternation import alternating
-from ensemble_runtime.partition.rewrite.recurrent import unfusable, unfused
-from ensemble_runtime.partition.trial import Proposal, mismatch, reference_batches, tolerated
+from ensemble_runtime.partition.execute.sessions import make_run_callable
+from ensemble_runtime.partition.execute.shared_tensors import ByteRange, plan_transfers
+from ensemble_runtime.partition.graph.operator_graph import Placement, parse_graph
+from ensemble_runtime.partition.measure import measure_links, measure_operators
+from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_split
+from ensemble_runtime.partition.rewrite.alternation import alternate_layers
+from ensemble_runtime.partition.rewrite.recurrent import split_recurrent, splittable_operators
+from ensemble_runtime.partition.trial import Proposal, mismatch, output_tolerance, reference_batches
 
 pytestmark = pytest.mark.slow
 
@@ -62,11 +62,11 @@ def test_every_batch_is_computed_on_its_own_rows(
 ) -> None:
     model = BUILDS[build](recurrent_models, kind)
     features = 9 if build == "odd" else 24
-    graph = parse(model, {"x": (3, 12, features)})
-    changed = unfused(graph, dict.fromkeys(unfusable(graph), steps))
+    graph = parse_graph(model, {"x": (3, 12, features)})
+    changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), steps))
     alone = whole(model)
     for seed in range(2):
-        with closing(Executor(changed, spread(changed, seed), devices)) as both:
+        with closing(PartitionExecutor(changed, spread(changed, seed), devices)) as both:
             for x in batches(6, (3, 3, 1), 12, features):
                 gpu.clear()
                 (found,) = both.compute([x])
@@ -78,10 +78,10 @@ def test_a_stack_hands_over_the_chunks_of_a_layer_and_nothing_else(
     recurrent_models: ModuleType, devices: Devices, gpu: AbsentGpu
 ) -> None:
     """The input goes up in one piece, each chunk of the lower layer comes down; states stay on the GPU."""
-    graph = parse(recurrent_models.stacked("LSTM", 24, 2, 12), {"x": (2, 12, 24)})
-    changed = unfused(graph, dict.fromkeys(unfusable(graph), 3))
+    graph = parse_graph(recurrent_models.stacked("LSTM", 24, 2, 12), {"x": (2, 12, 24)})
+    changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), 3))
     row = 2 * 24 * 4
-    with closing(Executor(changed, alternating(changed), devices)) as both:
+    with closing(PartitionExecutor(changed, alternate_layers(changed), devices)) as both:
         for i, x in enumerate(batches(3, (2,), 12, 24)):
             gpu.clear()
             both.compute([x])
@@ -97,10 +97,10 @@ def test_chunks_of_odd_sizes_begin_where_kernels_want_them(
 ) -> None:
     """A step of one row has 36 bytes here: what lies close together on the host has places of its own on the GPU."""
     model = recurrent_models.stacked(kind, 9, 3, 12)
-    graph = parse(model, {"x": (1, 12, 9)})
-    changed = unfused(graph, dict.fromkeys(unfusable(graph), 5))
+    graph = parse_graph(model, {"x": (1, 12, 9)})
+    changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), 5))
     alone = whole(model)
-    with closing(Executor(changed, alternating(changed), devices)) as both:
+    with closing(PartitionExecutor(changed, alternate_layers(changed), devices)) as both:
         for x in batches(4, (1, 2), 12, 9):
             gpu.clear()
             np.testing.assert_allclose(both.compute([x])[0], alone.run(None, {"x": x})[0], rtol=1e-5, atol=1e-6)
@@ -112,10 +112,10 @@ def test_another_number_of_rows_takes_no_more_of_the_gpu_than_what_never_changes
     recurrent_models: ModuleType, devices: Devices, gpu: AbsentGpu, whole: Any
 ) -> None:
     model = recurrent_models.stacked("LSTM", 24, 2, 12)
-    graph = parse(model, {"x": (4, 12, 24)})
-    changed = unfused(graph, dict.fromkeys(unfusable(graph), 3))
+    graph = parse_graph(model, {"x": (4, 12, 24)})
+    changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), 3))
     alone = whole(model)
-    with closing(Executor(changed, alternating(changed), devices)) as both:
+    with closing(PartitionExecutor(changed, alternate_layers(changed), devices)) as both:
         for i, x in enumerate(batches(8, (4, 1, 3, 2), 12, 24)):
             before = gpu.held
             gpu.clear()
@@ -135,10 +135,10 @@ def test_what_both_read_comes_down_once_and_what_two_runs_read_goes_up_once(
         helper.make_node("Add", ["b", "d"], ["e"], name="two"),
         helper.make_node("Add", ["a", "e"], ["y"], name="last"),
     ]
-    graph = parse(_model(nodes, {"x": ["rows", 4]}, ["y"]), {"x": (3, 4)})
+    graph = parse_graph(_model(nodes, {"x": ["rows", 4]}, ["y"]), {"x": (3, 4)})
     device = {x.name: int("core" in x.name) for x in graph.operators}
     alone = whole(graph.model)
-    with closing(Executor(graph, Placement(device), devices)) as both:
+    with closing(PartitionExecutor(graph, Placement(device), devices)) as both:
         for x in batches(4, (3,), 4):
             gpu.clear()
             np.testing.assert_allclose(both.compute([x])[0], alone.run(None, {"x": x})[0], rtol=1e-6)
@@ -157,8 +157,8 @@ def test_what_goes_up_does_so_as_soon_as_it_is_known_to_be_there() -> None:
         Run(0, ("second",), ("c", "z", "w"), ("e",)),
         Run(0, ("last",), ("a", "d", "e"), ("y",), waits=3),
     ]
-    a, b, c, d, w, y, z = (Span(name, 0, 64) for name in "abcdwyz")
-    found = plan_transfers(runs, lambda name: Span(name, 0, 64), {2: (), 4: (), 5: ()}, given="xzw", taken="y")
+    a, b, c, d, w, y, z = (ByteRange(name, 0, 64) for name in "abcdwyz")
+    found = plan_transfers(runs, lambda name: ByteRange(name, 0, 64), {2: (), 4: (), 5: ()}, given="xzw", taken="y")
     assert (found.up, found.begin) == ((z, w, b, a, d), 2)
     first, second, last = found.visits[2], found.visits[4], found.visits[5]
     assert (first.before, first.needs, first.behind, first.down) == (3, 3, 4, (c,))
@@ -169,10 +169,10 @@ def test_what_goes_up_does_so_as_soon_as_it_is_known_to_be_there() -> None:
 @pytest.mark.parametrize(("offset", "fits"), [(64, True), (36, False)])
 def test_a_part_that_begins_oddly_within_what_is_read_as_a_whole_is_not_for_a_gpu(offset: int, fits: bool) -> None:
     spans = {
-        "x": Span("x", 0, 128),
-        "part": Span("all", offset, 128),
-        "whole": Span("all", 0, 128),
-        "y": Span("y", 0, 128),
+        "x": ByteRange("x", 0, 128),
+        "part": ByteRange("all", offset, 128),
+        "whole": ByteRange("all", 0, 128),
+        "y": ByteRange("y", 0, 128),
     }
     runs = [
         Run(1, ("core",), ("x",), ("whole",), feeds=True),
@@ -195,10 +195,10 @@ def test_parts_of_one_buffer_that_both_devices_write(devices: Devices, whole: An
         helper.make_node("Exp", ["all"], ["y"], name="gpu reads"),
         helper.make_node("Softplus", ["all"], ["z"], name="core reads"),
     ]
-    graph = parse(_model(nodes, {"x": ["rows", 4]}, ["y", "z"]), {"x": (3, 4)})
+    graph = parse_graph(_model(nodes, {"x": ["rows", 4]}, ["y", "z"]), {"x": (3, 4)})
     device = {x.name: int("core" in x.name) for x in graph.operators}
     alone = whole(graph.model)
-    with closing(Executor(graph, Placement(device), devices)) as both:
+    with closing(PartitionExecutor(graph, Placement(device), devices)) as both:
         for x in batches(4, (3,), 4):
             gpu.clear()
             for found, right in zip(both.compute([x]), alone.run(["y", "z"], {"x": x}), strict=True):
@@ -219,9 +219,9 @@ def test_what_an_operator_reads_on_the_host_is_as_new(devices: Devices, whole: A
     ]
     shapes = {"x": [5, "rows", 4], "given": ["rows"]}
     model = _model(nodes, shapes, ["all", "again"], weights, integers=("given", "again"))
-    graph = parse(model, {"x": (5, 3, 4), "given": (3,)})
+    graph = parse_graph(model, {"x": (5, 3, 4), "given": (3,)})
     placement = Placement({"lengths": lengths_from, "lstm": 0, "again": 1})
-    with closing(Executor(graph, placement, devices)) as both:
+    with closing(PartitionExecutor(graph, placement, devices)) as both:
         for i, x in enumerate(batches(4, (3,), 5, 4)):
             feeds = {"x": x.transpose(1, 0, 2), "given": np.array([5, 1 + i, -2], np.int32)}
             found = both.compute([feeds[name] for name in graph.inputs])
@@ -230,16 +230,16 @@ def test_what_an_operator_reads_on_the_host_is_as_new(devices: Devices, whole: A
 
 
 def test_costs_hold_no_copy_for_links_have_them(recurrent_models: ModuleType, devices: Devices, gpu: AbsentGpu) -> None:
-    graph = parse(recurrent_models.stacked("LSTM", 24, 2, 12), {"x": (2, 12, 24)})
-    changed = unfused(graph, dict.fromkeys(unfusable(graph), 6))
-    there, here = measured(changed, devices)
+    graph = parse_graph(recurrent_models.stacked("LSTM", 24, 2, 12), {"x": (2, 12, 24)})
+    changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), 6))
+    there, here = measure_operators(changed, devices)
     assert set(there.alone) == set(here.alone) == {x.name for x in changed.operators}
     times = Counter(gpu.up).values()
     assert 0 < max(times) <= 2, "what goes up does so before anything is timed, operators apart and together"
     assert not gpu.down
     assert 10 * gpu.awaited < gpu.queued, "runs are timed as they are served: one queued behind the other"
     assert sum(there.alone.values()) > 4 * LATE, "two chunks of two layers, each of which computes late"
-    to_cores, to_gpu = links(devices)
+    to_cores, to_gpu = measure_links(devices)
     assert to_cores.latency > 0 and to_gpu.latency > 0
 
 
@@ -249,7 +249,7 @@ def test_a_member_is_split_over_a_gpu_and_a_core(
     """Measured, planned, compared with the whole model, served."""
     wanted = Partition(objective=PartitionObjective.MEMORY, latency_ms=60_000)
     member, path, inputs, outputs = _member(recurrent_models, tmp_path, wanted)
-    model = split(member, path, inputs, outputs, devices, 2)
+    model = load_split(member, path, inputs, outputs, devices, 2)
     assert isinstance(model, PartitionedModel)
     with closing(model):
         alone = OnnxModel(member, path, inputs, outputs, devices[1])
@@ -262,13 +262,13 @@ def test_a_gpu_that_keeps_what_it_saw_first_does_not_agree(
     recurrent_models: ModuleType, devices: Devices, gpu: AbsentGpu, tmp_path: Path, copies: bool
 ) -> None:
     member, path, inputs, outputs = _member(recurrent_models, tmp_path)
-    graph = parse(onnx.load(path), {"x": (2, 16, 16)})
-    changed = unfused(graph, dict.fromkeys(unfusable(graph), 4))
+    graph = parse_graph(onnx.load(path), {"x": (2, 16, 16)})
+    changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), 4))
     alone = OnnxModel(member, path, inputs, outputs, devices[0])
-    with closing(PartitionedModel(alone, Proposal(changed, alternating(changed), 4), outputs, devices)) as model:
+    with closing(PartitionedModel(alone, Proposal(changed, alternate_layers(changed), 4), outputs, devices)) as model:
         model.predict([np.ones((2, 16, 16), np.float32)])
         gpu.stub.stub_let_copies_up(copies)
-        why = mismatch(model, reference_batches(alone, inputs, 2), tolerated(member.precision, devices))
+        why = mismatch(model, reference_batches(alone, inputs, 2), output_tolerance(member.precision, devices))
     assert (why is None) == copies
 
 
@@ -277,7 +277,7 @@ def test_a_member_is_served_whole_where_an_old_onnx_runtime_does_not_tell_where_
 ) -> None:
     monkeypatch.delattr(Session, "get_input_memory_infos")
     member, path, inputs, outputs = _member(recurrent_models, tmp_path)
-    assert isinstance(split(member, path, inputs, outputs, devices, 2), OnnxModel)
+    assert isinstance(load_split(member, path, inputs, outputs, devices, 2), OnnxModel)
     assert "onnxruntime-gpu 1.27" in caplog.text
 
 
@@ -287,9 +287,9 @@ def test_an_onnx_runtime_that_cannot_start_cuda_is_told_and_nothing_is_computed_
 ) -> None:
     """It would go on without the GPU, and write to the GPU's addresses as if they were the host's."""
     gpu.starts, gpu.refuses = False, refuses
-    graph = parse(recurrent_models.stacked("LSTM", 8, 2, 8), {"x": (2, 8, 8)})
+    graph = parse_graph(recurrent_models.stacked("LSTM", 8, 2, 8), {"x": (2, 8, 8)})
     with pytest.raises(DeviceUnavailableError, match="gpu0: ONNX Runtime cannot start CUDA here"):
-        Executor(graph, alternating(graph), devices)
+        PartitionExecutor(graph, alternate_layers(graph), devices)
     with pytest.raises(DeviceUnavailableError, match="gpu0: ONNX Runtime cannot start CUDA here"):
         OnnxModel(*_member(recurrent_models, tmp_path), devices[0])
 
@@ -299,14 +299,14 @@ def test_a_gpu_without_room_for_anything_is_told_as_such(
 ) -> None:
     gpu.limit(64)
     with pytest.raises(OutOfMemoryError, match="out of memory"):
-        links(devices)
+        measure_links(devices)
 
 
 def test_lack_of_memory_on_the_gpu_is_told_as_such(
     recurrent_models: ModuleType, devices: Devices, gpu: AbsentGpu
 ) -> None:
-    graph = parse(recurrent_models.stacked("LSTM", 8, 2, 8), {"x": (2, 8, 8)})
-    with closing(Executor(graph, alternating(graph), devices)) as both:
+    graph = parse_graph(recurrent_models.stacked("LSTM", 8, 2, 8), {"x": (2, 8, 8)})
+    with closing(PartitionExecutor(graph, alternate_layers(graph), devices)) as both:
         gpu.limit(gpu.held)
         with pytest.raises(OutOfMemoryError, match="bound to a GPU"):
             both.compute([np.ones((2, 8, 8), np.float32)])
@@ -322,9 +322,11 @@ def test_runs_are_queued_while_the_gpu_computes_and_none_is_awaited(
         helper.make_node("Abs", ["a"], ["c"], name="second"),
         helper.make_node("Add", ["b", "c"], ["y"], name="last"),
     ]
-    graph = parse(_model(nodes, {"x": ["rows", 4]}, ["y"]), {"x": (3, 4)})
+    graph = parse_graph(_model(nodes, {"x": ["rows", 4]}, ["y"]), {"x": (3, 4)})
     x = next(batches(1, (3,), 4))
-    with closing(Executor(graph, Placement({x.name: int(x.name == "core") for x in graph.operators}), devices)) as both:
+    with closing(
+        PartitionExecutor(graph, Placement({x.name: int(x.name == "core") for x in graph.operators}), devices)
+    ) as both:
         both.compute([x])  # binds
         queued, ups = gpu.queued, len(gpu.up)
         with ThreadPoolExecutor(1) as thread, gpu.held_up():
@@ -343,17 +345,20 @@ def test_what_recurrent_runs_leave_in_onnx_runtime_is_given_back_in_time(
     recurrent_models: ModuleType, devices: Devices, gpu: AbsentGpu, at_once: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Now and then, and before a session is closed, also where runs fail (`gpu` sees to that in the end)."""
-    graph = parse(recurrent_models.stacked("LSTM", 8, 2, 8), {"x": (2, 8, 8)})
-    changed = unfused(graph, dict.fromkeys(unfusable(graph), 2))
+    graph = parse_graph(recurrent_models.stacked("LSTM", 8, 2, 8), {"x": (2, 8, 8)})
+    changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), 2))
     gpu.at_once = at_once
-    monkeypatch.setattr(gpu_runs, "_SETTLED", 16)
-    with closing(Executor(changed, alternating(changed), devices)) as both:
+    monkeypatch.setattr(gpu_runs, "_FLUSH_INTERVAL", 16)
+    with closing(PartitionExecutor(changed, alternate_layers(changed), devices)) as both:
         for x in batches(50, (2, 1), 8, 8):
             both.compute([x])
     assert 4 * 10 < gpu.left < 4 * 20
     if at_once:
         gpu.fails = True
-        with closing(Executor(changed, alternating(changed), devices)) as both, pytest.raises(RuntimeError):
+        with (
+            closing(PartitionExecutor(changed, alternate_layers(changed), devices)) as both,
+            pytest.raises(RuntimeError),
+        ):
             both.compute([np.ones((2, 8, 8), np.float32)])
 
 
@@ -364,8 +369,10 @@ def test_a_run_of_which_the_host_computes_a_part_is_awaited(devices: Devices, wh
         helper.make_node("Neg", ["a"], ["b"], name="core"),
         helper.make_node("Softplus", ["b"], ["y"], name="last"),
     ]
-    graph = parse(_model(nodes, {"x": ["rows", 4]}, ["y"]), {"x": (3, 4)})
-    with closing(Executor(graph, Placement({x.name: int(x.name == "core") for x in graph.operators}), devices)) as both:
+    graph = parse_graph(_model(nodes, {"x": ["rows", 4]}, ["y"]), {"x": (3, 4)})
+    with closing(
+        PartitionExecutor(graph, Placement({x.name: int(x.name == "core") for x in graph.operators}), devices)
+    ) as both:
         for x in batches(3, (3,), 4):
             np.testing.assert_allclose(both.compute([x])[0], whole(graph.model).run(None, {"x": x})[0], rtol=1e-5)
     assert (gpu.queued, gpu.awaited) == (6, 3)
@@ -383,10 +390,10 @@ def test_no_run_begins_before_the_host_has_done_its_part_of_the_one_before(
         helper.make_node("Softplus", ["c"], ["d"], name="second"),
         helper.make_node("Concat", ["b", "d"], ["y"], name="core last", axis=1),
     ]
-    graph = parse(_model(nodes, {"x": ["rows", 4]}, ["y"]), {"x": (3, 4)})
+    graph = parse_graph(_model(nodes, {"x": ["rows", 4]}, ["y"]), {"x": (3, 4)})
     order = tuple(node.name for node in nodes)
     placement = Placement({name: int("core" in name) for name in order}, order)
-    with closing(Executor(graph, placement, devices)) as both:
+    with closing(PartitionExecutor(graph, placement, devices)) as both:
         for x in batches(3, (3,), 4):
             np.testing.assert_allclose(both.compute([x])[0], whole(graph.model).run(None, {"x": x})[0], rtol=1e-5)
     assert gpu.queued == 6
@@ -398,9 +405,9 @@ def test_what_crosses_is_pinned_where_the_driver_permits_it(
 ) -> None:
     gpu.stub.stub_let_pin(permitted)
     model = recurrent_models.stacked("GRU", 24, 2, 12)
-    graph = parse(model, {"x": (3, 12, 24)})
-    changed = unfused(graph, dict.fromkeys(unfusable(graph), 5))
-    with closing(Executor(changed, alternating(changed), devices)) as both:
+    graph = parse_graph(model, {"x": (3, 12, 24)})
+    changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), 5))
+    with closing(PartitionExecutor(changed, alternate_layers(changed), devices)) as both:
         for x in batches(2, (3, 1), 12, 24):
             both.compute([x])  # what never changes goes up first
         gpu.clear()
@@ -415,9 +422,9 @@ def test_what_crosses_is_pinned_where_the_driver_permits_it(
 def test_one_thread_opens_and_others_compute(recurrent_models: ModuleType, devices: Devices, whole: Any) -> None:
     """Each has to say which device it uses, and so has the one that gives the memory back."""
     model = recurrent_models.stacked("GRU", 24, 2, 12)
-    graph = parse(model, {"x": (3, 12, 24)})
+    graph = parse_graph(model, {"x": (3, 12, 24)})
     with ThreadPoolExecutor(1) as opening, ThreadPoolExecutor(1) as computing:
-        both = opening.submit(Executor, graph, alternating(graph), devices).result()
+        both = opening.submit(PartitionExecutor, graph, alternate_layers(graph), devices).result()
         with closing(both):
             for x in batches(3, (1, 3), 12, 24):
                 (found,) = computing.submit(both.compute, [x]).result()
@@ -428,10 +435,10 @@ def test_a_gpu_that_is_lost_ends_the_process_and_the_core_gets_through(
     recurrent_models: ModuleType, devices: Devices, gpu: AbsentGpu
 ) -> None:
     """Every call to CUDA would fail from now on; a new process begins anew."""
-    graph = parse(recurrent_models.stacked("LSTM", 24, 3, 12), {"x": (2, 12, 24)})
-    changed = unfused(graph, dict.fromkeys(unfusable(graph), 3))
+    graph = parse_graph(recurrent_models.stacked("LSTM", 24, 3, 12), {"x": (2, 12, 24)})
+    changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), 3))
     x = np.ones((2, 12, 24), np.float32)
-    with closing(Executor(changed, alternating(changed), devices)) as both:
+    with closing(PartitionExecutor(changed, alternate_layers(changed), devices)) as both:
         both.compute([x])
         gpu.lose()
         for _ in range(2):
@@ -449,10 +456,10 @@ def test_a_failure_ends_the_batch_and_not_the_executor(devices: Devices, gpu: Ab
         helper.make_node("Add", ["a", "b"], ["y"], name="sum"),
     ]
     table = {"table": np.arange(12, dtype=np.float32).reshape(3, 4)}
-    graph = parse(_model(nodes, {"i": ["rows"]}, ["y"], table, integers=("i",)), {"i": (2,)})
+    graph = parse_graph(_model(nodes, {"i": ["rows"]}, ["y"], table, integers=("i",)), {"i": (2,)})
     other = 1 - fails_on
     placement = Placement({"look-up": fails_on, "left": other, "right": fails_on, "sum": other})
-    with closing(Executor(graph, placement, devices)) as both:
+    with closing(PartitionExecutor(graph, placement, devices)) as both:
         for _ in range(2):
             with pytest.raises(Exception, match=r"index|indices"):
                 both.compute([np.array([0, 7], np.int32)])
@@ -475,7 +482,7 @@ def test_the_real_onnx_runtime_binds_addresses_and_copies_what_is_elsewhere_at_o
         binding.bind_input("x", "cuda", 0, np.float32, (8,), memory.ctypes.data)
     found = np.zeros(8, np.float32)
     binding.bind_output("y", "cpu", 0, np.float32, (8,), found.ctypes.data)
-    queued = call(session, binding, ahead=True)
+    queued = make_run_callable(session, binding, ahead=True)
     for _ in range(2):
         memory += 1
         queued()

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from over_gpu import CLASSES, LARGE, LARGEST, SMALL, Member, check_batches, check_sharing
 
 from ensemble_runtime.config import IN_FLIGHT, Device, DeviceKind
-from ensemble_runtime.devices.cuda import Cuda, Stream
+from ensemble_runtime.devices.cuda import CudaContext, Stream
 from ensemble_runtime.measure.on_gpu import GpuProfiler
 from ensemble_runtime.members.gpu import choice, torch_runs
 from ensemble_runtime.members.gpu.memory import DeviceInputs, DeviceRows, contiguous_ranges
@@ -83,14 +83,14 @@ def member(suffix: str, tmp_path: Path) -> Member:
 def test_each_batch_is_answered_from_its_own_rows(suffix: str, tmp_path: Path, width: int, graphs: bool) -> None:
     member = made(tmp_path, suffix, width)
     adapter = member.adapter()
-    check_batches(member, adapter, member.way(adapter, DeviceInputs(Cuda(), [member.x]), graphs=graphs))
+    check_batches(member, adapter, member.way(adapter, DeviceInputs(CudaContext(), [member.x]), graphs=graphs))
 
 
 @pytest.mark.usefixtures("suffix")
 def test_members_share_the_rows_that_are_there(gpu: AbsentGpu, tmp_path: Path) -> None:
     members = [made(tmp_path, suffix) for suffix in ("onnx", "pt")]
     x = members[0].x
-    uploads = DeviceInputs(Cuda(), [x])
+    uploads = DeviceInputs(CudaContext(), [x])
     check_sharing(members, uploads, x)
     first, second = (member.way(member.adapter(x), uploads, graphs=False) for member in members)
     row = x[0].nbytes
@@ -105,7 +105,7 @@ def test_members_share_the_rows_that_are_there(gpu: AbsentGpu, tmp_path: Path) -
 
 def test_rows_cross_pinned_as_they_are(gpu: AbsentGpu, member: Member) -> None:
     adapter = member.adapter()
-    way = member.way(adapter, DeviceInputs(Cuda(), [member.x]))
+    way = member.way(adapter, DeviceInputs(CudaContext(), [member.x]))
     gpu.clear()
     way.begin(slice(4, 9), np.arange(5))()()
     up, down = gpu.crossed
@@ -118,7 +118,7 @@ def test_batches_are_queued_while_the_device_computes_others(gpu: AbsentGpu, tmp
     """ONNX Runtime waits for its stream unless it is told otherwise; meanwhile nothing would be queued behind it."""
     member = made(tmp_path, "onnx")
     adapter = member.adapter()
-    way = member.way(adapter, DeviceInputs(Cuda(), [member.x]))
+    way = member.way(adapter, DeviceInputs(CudaContext(), [member.x]))
     with gpu.held_up():
         batches = [slice(i, i + 3) for i in range(IN_FLIGHT)]
         before = gpu.awaited
@@ -134,12 +134,14 @@ def test_batches_are_queued_while_the_device_computes_others(gpu: AbsentGpu, tmp
 def test_memory_that_cannot_be_pinned_crosses_all_the_same(gpu: AbsentGpu, member: Member) -> None:
     gpu.stub.stub_let_pin(0)
     adapter = member.adapter()
-    member.way(adapter, DeviceInputs(Cuda(), [member.x])).begin(slice(4, 9), np.arange(5))()()
+    member.way(adapter, DeviceInputs(CudaContext(), [member.x])).begin(slice(4, 9), np.arange(5))()()
     member.check(adapter, slice(4, 9))
 
 
 def quickest(member: Member, adapter: BatchAdapter) -> Any:
-    return choice.select_executor(member.member, member.inputs, adapter, LARGEST, DeviceInputs(Cuda(), [member.x]))
+    return choice.select_executor(
+        member.member, member.inputs, adapter, LARGEST, DeviceInputs(CudaContext(), [member.x])
+    )
 
 
 @pytest.fixture

@@ -30,9 +30,9 @@ from ensemble_runtime.measure.member_processes import GpuMemoryMeter
 from ensemble_runtime.partition import peak_memory as looking
 from ensemble_runtime.partition import report as answer
 from ensemble_runtime.partition.execute.executor import PROCESS_BYTES
-from ensemble_runtime.partition.graph.operator_graph import parse
-from ensemble_runtime.partition.peak_memory import PartitionedCell, PeakMemory, peak_memory_of
-from ensemble_runtime.partition.report import PartitionRequest, partition
+from ensemble_runtime.partition.graph.operator_graph import parse_graph
+from ensemble_runtime.partition.peak_memory import PartitionedCell, PeakMemory, measure_peak_memory
+from ensemble_runtime.partition.report import PartitionRequest, report_partitions
 from ensemble_runtime.sizes import GPU_CELL_BYTES
 
 MIB = 2**20
@@ -83,13 +83,13 @@ def test_a_cell_stays_within_what_its_profile_says(
     recurrent_models: ModuleType, two_devices: tuple[Device, Device], tmp_path: Path
 ) -> None:
     request = request_of(recurrent_models, tmp_path, two_devices, HIDDEN)
-    (record,) = partition(request, tmp_path / "cache")
+    (record,) = report_partitions(request, tmp_path / "cache")
     size = (tmp_path / "model.onnx").stat().st_size
     profiled = record["memoryBytes"] + record["secondBytes"]
     assert size > 30 * MIB and profiled > record["choice"]["otherBytes"] + PROCESS_BYTES + size
 
-    graph = parse(onnx.load(tmp_path / "model.onnx"), {"x": (ROWS, STEPS, HIDDEN)})
-    cell = answer._cell(request, tmp_path / "model.onnx", graph, ROWS, record["memoryBytes"])
+    graph = parse_graph(onnx.load(tmp_path / "model.onnx"), {"x": (ROWS, STEPS, HIDDEN)})
+    cell = answer._to_cell(request, tmp_path / "model.onnx", graph, ROWS, record["memoryBytes"])
     with Popen([sys.executable, "-c", CELL], stdin=PIPE, stdout=PIPE) as process:
         assert process.stdin is not None and process.stdout is not None
         try:
@@ -113,11 +113,11 @@ def test_a_cell_that_cannot_be_loaded_says_why(
     recurrent_models: ModuleType, two_devices: tuple[Device, Device], tmp_path: Path
 ) -> None:
     request = request_of(recurrent_models, tmp_path, two_devices, 8)
-    graph = parse(onnx.load(tmp_path / "model.onnx"), {"x": (ROWS, STEPS, 8)})
-    cell = answer._cell(request, tmp_path / "model.onnx", graph, ROWS, 0)
+    graph = parse_graph(onnx.load(tmp_path / "model.onnx"), {"x": (ROWS, STEPS, 8)})
+    cell = answer._to_cell(request, tmp_path / "model.onnx", graph, ROWS, 0)
     (tmp_path / "model.onnx").write_bytes(b"no model")
     with pytest.raises(ModelInvalidError, match="member 'm': cannot be loaded by ONNX Runtime"):
-        peak_memory_of(cell)
+        measure_peak_memory(cell)
 
 
 @pytest.mark.parametrize(
@@ -131,16 +131,16 @@ def test_what_the_first_cores_are_not_planned_with_is_the_second_ones(
     planned: tuple[int, int], found: PeakMemory, kept: tuple[int, int]
 ) -> None:
     record = dict(zip(("memoryBytes", "secondBytes"), planned, strict=True))
-    assert tuple(answer._with_what_is_held(record, found, on_gpu=False).values()) == kept
+    assert tuple(answer._peak_memory_fields(record, found, on_gpu=False).values()) == kept
 
 
 def test_beside_a_gpu_a_pod_asks_for_the_rest_itself() -> None:
     """For a process on a GPU, and once more for what passes through main memory on its way there."""
     record = {"memoryBytes": 100, "secondBytes": 70}
     found = PeakMemory(main_bytes=GPU_CELL_BYTES + 1000, gpu_bytes=300)
-    assert answer._with_what_is_held(record, found, on_gpu=True) == {"memoryBytes": 300, "secondBytes": 700}
+    assert answer._peak_memory_fields(record, found, on_gpu=True) == {"memoryBytes": 300, "secondBytes": 700}
     small = PeakMemory(main_bytes=GPU_CELL_BYTES, gpu_bytes=20)
-    assert answer._with_what_is_held(record, small, on_gpu=True) == record
+    assert answer._peak_memory_fields(record, small, on_gpu=True) == record
 
 
 class Meter(GpuMemoryMeter):
@@ -157,7 +157,7 @@ class Meter(GpuMemoryMeter):
 
 def test_the_most_that_a_cell_takes_of_a_gpu_is_not_what_is_left_when_it_has_loaded() -> None:
     ours, theirs = multiprocessing.Pipe()
-    main_bytes, gpu_bytes = looking._most(ours, os.getpid(), Meter([10, 900, 40, 300], lambda: theirs.send(0)))
+    main_bytes, gpu_bytes = looking._poll_peak(ours, os.getpid(), Meter([10, 900, 40, 300], lambda: theirs.send(0)))
     assert gpu_bytes == 900 and main_bytes > 0
 
 
@@ -176,9 +176,9 @@ def test_a_cell_is_looked_at_with_what_will_be_booked_for_it(
         loads.append(cell.booked)
         return PeakMemory(main_bytes=1000 - cell.booked, gpu_bytes=300 if cell.booked < 250 else most)
 
-    monkeypatch.setattr(looking, "_loaded", loaded)
+    monkeypatch.setattr(looking, "_measure_load", loaded)
     request = request_of(recurrent_models, tmp_path, two_devices, 8)
-    graph = parse(onnx.load(tmp_path / "model.onnx"), {"x": (ROWS, STEPS, 8)})
-    found = peak_memory_of(answer._cell(request, tmp_path / "model.onnx", graph, ROWS, 200))
+    graph = parse_graph(onnx.load(tmp_path / "model.onnx"), {"x": (ROWS, STEPS, 8)})
+    found = measure_peak_memory(answer._to_cell(request, tmp_path / "model.onnx", graph, ROWS, 200))
     assert found == PeakMemory(main_bytes=800, gpu_bytes=most)
     assert loads == ([200, 300] if most == 300 else [200, 300, 700])

@@ -27,8 +27,8 @@ from ensemble_runtime.config import (
 from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.members.model import Array
 from ensemble_runtime.members.onnx_model import OnnxModel
-from ensemble_runtime.partition.partitioned_model import PartitionedModel, split
-from ensemble_runtime.partition.trial import mismatch, reference_batches, tolerated
+from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_split
+from ensemble_runtime.partition.trial import mismatch, output_tolerance, reference_batches
 
 INPUTS = (TensorSpec(name="x", datatype=Datatype.FP32, shape=(4,)),)
 
@@ -122,9 +122,9 @@ def test_a_whole_model_that_fails_is_told_of_in_one_line() -> None:
 
 def test_a_gpu_and_half_precision_are_held_to_less(two_devices: tuple[Device, Device]) -> None:
     gpu = Device(name="gpu0", kind=DeviceKind.GPU, type="some-gpu", memory_bytes=2**30, uuid="GPU-0")
-    exact = tolerated(Precision.FP32, two_devices)
-    assert exact < tolerated(Precision.FP32, (gpu, two_devices[1]))
-    assert exact < tolerated(Precision.FP16, two_devices)
+    exact = output_tolerance(Precision.FP32, two_devices)
+    assert exact < output_tolerance(Precision.FP32, (gpu, two_devices[1]))
+    assert exact < output_tolerance(Precision.FP16, two_devices)
 
 
 @pytest.mark.parametrize("wrong", [False, True])
@@ -153,7 +153,7 @@ def test_a_member_is_served_whole_where_its_parts_disagree(
 
         monkeypatch.setattr(PartitionedModel, "predict", stale)
     with caplog.at_level(logging.WARNING):
-        model = split(member, path, inputs, outputs, two_devices, 2)
+        model = load_split(member, path, inputs, outputs, two_devices, 2)
     try:
         assert isinstance(model, OnnxModel if wrong else PartitionedModel)
         said = [record.getMessage() for record in caplog.records]

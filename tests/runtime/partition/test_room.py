@@ -32,12 +32,12 @@ from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.members.onnx_model import OnnxModel
 from ensemble_runtime.partition import partitioned_model as partitioned
 from ensemble_runtime.partition import report as answer
-from ensemble_runtime.partition.execute.executor import Executor
-from ensemble_runtime.partition.graph.operator_graph import parse
-from ensemble_runtime.partition.measure import measured
+from ensemble_runtime.partition.execute.executor import PartitionExecutor
+from ensemble_runtime.partition.graph.operator_graph import parse_graph
+from ensemble_runtime.partition.measure import measure_operators
 from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_partitioned
-from ensemble_runtime.partition.planning import LOWER, Choice, Variant
-from ensemble_runtime.partition.report import PartitionRequest, partition
+from ensemble_runtime.partition.planning import MAX_REPLANS, Candidate, GraphVariant
+from ensemble_runtime.partition.report import PartitionRequest, report_partitions
 from ensemble_runtime.partition.schedule.scheduling_problem import Schedule
 
 LATENCY, MEMORY = PartitionObjective.LATENCY, PartitionObjective.MEMORY
@@ -89,7 +89,7 @@ def test_a_model_larger_than_the_gpu_is_measured_planned_and_served(
     monkeypatch.setattr(answer, "_free_bytes", lambda _: size)
     loadable = member_of(recurrent_models, tmp_path, wanted)
     request = PartitionRequest(member=loadable[0], batch_sizes=(ROWS,), inputs=loadable[2], devices=(small, core))
-    (record,) = partition(request, tmp_path)
+    (record,) = report_partitions(request, tmp_path)
     assert record["memoryBytes"] <= size and record["baselines"][0] is None
     assert all(point["scarceBytes"] <= size for point in record["curve"])
     model = load_partitioned(*loadable, (small, core), ROWS, record["memoryBytes"])
@@ -186,18 +186,18 @@ def test_a_gpu_that_turns_out_to_have_no_room_for_the_whole_computes_a_part(
         check(model, loadable, devices[1])
 
 
-def _in_parts(way: Variant) -> Choice:
+def _in_parts(way: GraphVariant) -> Candidate:
     """Any choice with operators on both devices."""
     split = [*range(len(way.groups))]
-    return Choice(way, Schedule(way.busy, tuple(i % 2 for i in split), tuple(split)))
+    return Candidate(way, Schedule(way.busy, tuple(i % 2 for i in split), tuple(split)))
 
 
 def test_an_operator_that_is_too_large_for_the_gpu_alone_is_the_cores(
     recurrent_models: ModuleType, devices: tuple[Device, Device], gpu: AbsentGpu
 ) -> None:
     gpu.limit(3 * LAYER_BYTES // 4)
-    graph = parse(recurrent_models.stacked("LSTM", HIDDEN, 2, STEPS), {"x": (ROWS, STEPS, HIDDEN)})
-    there, here = measured(graph, devices)
+    graph = parse_graph(recurrent_models.stacked("LSTM", HIDDEN, 2, STEPS), {"x": (ROWS, STEPS, HIDDEN)})
+    there, here = measure_operators(graph, devices)
     recurrent = {x.name for x in graph.operators if x.op_type == "LSTM"}
     assert set(here.alone) == {x.name for x in graph.operators}
     assert set(there.alone) == set(here.alone) - recurrent
@@ -246,10 +246,10 @@ def test_parts_that_do_not_serve_are_off_the_gpu_before_the_whole_model_is_on_it
     said: str,
 ) -> None:
     monkeypatch.setattr(partitioned, asked, answered)
-    executors: list[weakref.ref[Executor]] = []
+    executors: list[weakref.ref[PartitionExecutor]] = []
 
-    def executor(*arguments: Any) -> Executor:
-        made = Executor(*arguments)
+    def executor(*arguments: Any) -> PartitionExecutor:
+        made = PartitionExecutor(*arguments)
         executors.append(weakref.ref(made))
         return made
 
@@ -257,7 +257,7 @@ def test_parts_that_do_not_serve_are_off_the_gpu_before_the_whole_model_is_on_it
         assert all(made() is None for made in executors), "memory is freed without the garbage collector"
         return OnnxModel(*arguments)
 
-    monkeypatch.setattr(partitioned, "Executor", executor)
+    monkeypatch.setattr(partitioned, "PartitionExecutor", executor)
     monkeypatch.setattr(partitioned, "OnnxModel", opened)
     loadable = member_of(recurrent_models, tmp_path, Partition(objective=LATENCY))
     gc.disable()
@@ -301,5 +301,5 @@ def test_where_memory_runs_out_all_the_same_less_is_planned_with(
     else:
         with pytest.raises(OutOfMemoryError, match="member 'm': there is no room"):
             load_partitioned(*loadable, devices, ROWS, WHOLE_BYTES)
-    assert len(tries) == (3 if loads else 1 + LOWER)
+    assert len(tries) == (3 if loads else 1 + MAX_REPLANS)
     assert "planned again with less room: there is no room" in caplog.text

@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from ensemble_runtime.config import Datatype, Device, Member, ModelFormat, ModelSource, TensorSpec
-from ensemble_runtime.partition.trial import both_on_cores, load_shared
+from ensemble_runtime.partition.trial import are_pinned_cpus, load_multithreaded
 
 Devices = tuple[Device, Device]
 
@@ -29,7 +29,7 @@ def test_both_devices_compute_one_model(
     outputs = (TensorSpec(name="y", datatype=Datatype.FP32, shape=(recurrent_models.CLASSES,)),)
     before = {thread.id for thread in psutil.Process().threads()}
     affinity = os.sched_getaffinity(0)
-    both = load_shared(member, path, inputs, outputs, two_devices)
+    both = load_multithreaded(member, path, inputs, outputs, two_devices)
     assert os.sched_getaffinity(0) == affinity, "this thread stays where it was"
     (born,) = {thread.id for thread in psutil.Process().threads()} - before
     assert os.sched_getaffinity(born) == set(two_devices[1].cores)
@@ -42,6 +42,6 @@ def test_both_devices_compute_one_model(
 
 def test_cores_that_are_shared_with_others_do_not_wait_for_each_other(two_devices: Devices) -> None:
     first, second = two_devices
-    assert both_on_cores(two_devices)
-    assert not both_on_cores((first, second.model_copy(update={"cores": ()})))
-    assert not both_on_cores((first.model_copy(update={"kind": "GPU"}), second))
+    assert are_pinned_cpus(two_devices)
+    assert not are_pinned_cpus((first, second.model_copy(update={"cores": ()})))
+    assert not are_pinned_cpus((first.model_copy(update={"kind": "GPU"}), second))

@@ -21,7 +21,7 @@ def code(device: dict, before: str = "") -> str:
 import json, os, sys
 {before}
 from ensemble_runtime.config import Device
-from ensemble_runtime.devices.binding import bind, threads
+from ensemble_runtime.devices.binding import bind, thread_count as threads
 from ensemble_runtime.errors import EnsembleError
 device = Device.model_validate_json({json.dumps(json.dumps(device))})
 try:
@@ -111,7 +111,7 @@ def test_a_simulated_device_binds_to_nothing():
 LEAVING = """
 import json, os, sys, threading
 from ensemble_runtime.config import Device
-from ensemble_runtime.devices.binding import leave_cores, take_cores
+from ensemble_runtime.devices.binding import release_cores as leave_cores, reclaim_cores as take_cores
 first, second = map(Device.model_validate, json.loads(sys.argv[1]))
 asked, found = threading.Event(), []
 seen = [sorted(os.sched_getaffinity(0))]
@@ -166,6 +166,6 @@ def test_a_gpu_process_leaves_the_other_hardware_threads_of_these_cores_as_well(
     monkeypatch.setattr(binding, "_TOPOLOGY", tmp_path)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(may))
     monkeypatch.setattr(os, "sched_setaffinity", lambda _, cores: stays.append(cores))
-    found = binding.leave_cores(*map(Device.model_validate, (gpu(), cpu(2, 3))))
+    found = binding.release_cores(*map(Device.model_validate, (gpu(), cpu(2, 3))))
     assert found == left
     assert stays == ([set(may) - left] if left else [])

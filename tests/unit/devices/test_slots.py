@@ -10,14 +10,14 @@ import pytest
 
 from ensemble_operator.inventory.product import usable_bytes
 from ensemble_runtime.config import Device, RuntimeConfig
-from ensemble_runtime.devices.slots import bound, needed
+from ensemble_runtime.devices.slots import required_memory, resolve_slots
 from ensemble_runtime.errors import DeviceUnavailableError
 
 FIRST = "GPU-c1c1c1c1-0000-0000-0000-000000000000"
 CODE = """
 import json, sys
 from ensemble_runtime.config import Device
-from ensemble_runtime.devices.slots import bound
+from ensemble_runtime.devices.slots import resolve_slots as bound
 from ensemble_runtime.errors import EnsembleError
 devices, needs = DEVICES, NEEDS
 try:
@@ -126,7 +126,7 @@ def test_what_cells_take_counts_where_it_is_known_of_all() -> None:
             "cells": cells,
         }
     )
-    assert needed(config) == {"a": 7, "c": 0}
+    assert required_memory(config) == {"a": 7, "c": 0}
 
 
 def test_a_gpu_that_admits_one_process_hosts_all_its_cells_in_one(with_gpus: Bound) -> None:
@@ -140,26 +140,26 @@ def test_another_type_serves_with_a_warning(with_gpus: Bound) -> None:
 
 def test_cores_of_an_exclusive_set_are_dealt_out(machine: Callable[..., None]) -> None:
     machine({4, 5, 8, 9, 10}, quota=5)
-    assert [d.cores for d in bound([cpu("a", 2), cpu("b", 1), cpu("c", 2)])] == [(4, 5), (8,), (9, 10)]
+    assert [d.cores for d in resolve_slots([cpu("a", 2), cpu("b", 1), cpu("c", 2)])] == [(4, 5), (8,), (9, 10)]
 
 
 def test_cores_that_others_use_too_are_not_pinned(machine: Callable[..., None]) -> None:
     machine(set(range(64)), quota=3)
     slots = (cpu("a", 2), cpu("b", 1))
-    assert bound(slots) == slots
+    assert resolve_slots(slots) == slots
 
 
 @pytest.mark.parametrize(("cores", "quota"), [({1, 2}, float("inf")), (set(range(64)), 2.5)])
 def test_fewer_cores_than_planned(machine: Callable[..., None], cores: set[int], quota: float) -> None:
     machine(cores, quota)
     with pytest.raises(DeviceUnavailableError, match=r"^a, b: planned 3 cores, got 2"):
-        bound([cpu("a", 2), cpu("b", 1)])
+        resolve_slots([cpu("a", 2), cpu("b", 1)])
 
 
 def test_less_memory_than_planned(machine: Callable[..., None]) -> None:
     machine({0, 1}, memory=2**30)
     with pytest.raises(DeviceUnavailableError, match=r"^a, b: planned with 1200 MiB of memory, got 1024 MiB"):
-        bound([cpu("a", 1, 600 * 2**20), cpu("b", 1, 600 * 2**20)])
+        resolve_slots([cpu("a", 1, 600 * 2**20), cpu("b", 1, 600 * 2**20)])
 
 
 def test_devices_with_an_identity_stay_as_they_are() -> None:
@@ -167,4 +167,4 @@ def test_devices_with_an_identity_stay_as_they_are() -> None:
         Device(name="c", kind="CPU", type="cpu-1", memory_bytes=2**60, cores=(99,)),
         Device(name="s", kind="Simulated", type="x", memory_bytes=1),
     )
-    assert bound(devices) == devices
+    assert resolve_slots(devices) == devices

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_runtime.devices.visible import visible
+from ensemble_runtime.devices.visible import parse_visible_devices
 
 A, B, C = "GPU-aaaa0000-1", "GPU-aabb0000-2", "GPU-cccc0000-3"
 ONE, TWO = "MIG-11110000-4", "MIG-22220000-5"
@@ -50,7 +50,7 @@ GPUS = ((A,), (B,), (), (C, ONE, TWO))
     ],
 )
 def test_what_is_left(wanted: str, left: list[str]) -> None:
-    assert visible(wanted, GPUS) == left
+    assert parse_visible_devices(wanted, GPUS) == left
 
 
 ENTRIES = st.sampled_from(["0", "1", "2", "3", "7", "-1", "", "x", A, B, C, ONE, TWO, "GPU-", "GPU-aab", "MIG-1"])
@@ -58,9 +58,9 @@ ENTRIES = st.sampled_from(["0", "1", "2", "3", "7", "-1", "", "x", A, B, C, ONE,
 
 @given(st.lists(ENTRIES, min_size=1), st.lists(ENTRIES))
 def test_the_list_ends_at_the_first_entry_that_names_no_gpu(before: list[str], after: list[str]) -> None:
-    left = visible(",".join(before), GPUS)
+    left = parse_visible_devices(",".join(before), GPUS)
     assert len(set(left)) == len(left)
-    assert visible(",".join([*before, "none", *after]), GPUS) == left
+    assert parse_visible_devices(",".join([*before, "none", *after]), GPUS) == left
 
 
 DEVICES = "from ensemble_runtime.devices import nvidia; print(*[g.uuid[:12] for g in nvidia.gpus()])"
@@ -91,7 +91,7 @@ def test_the_variable_is_told_where_it_may_be_why_a_gpu_is_missing(with_stub, mo
     slot = {"name": "gpu0", "kind": "GPU", "type": "x", "memoryBytes": 1}
     code = f"""
 from ensemble_runtime.config import Device
-from ensemble_runtime.devices.slots import bound
+from ensemble_runtime.devices.slots import resolve_slots as bound
 bound([Device.model_validate_json({json.dumps(json.dumps(slot))})])
 """
     assert "planned 1 GPUs, got no GPU (CUDA_VISIBLE_DEVICES is '')" in with_stub(code).stderr

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ensemble_runtime.devices.cuda_errors import cuda_error
+from ensemble_runtime.devices.cuda_errors import find_cuda_error
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.members.checks import classify_error
 
@@ -40,5 +40,5 @@ def test_a_gpu_that_cannot_be_used_is_no_invalid_model(text: str, kind: type[Exc
 
 def test_the_line_that_tells_is_found_among_others() -> None:
     text = f"The following operation failed in TorchScript.\n  x.to('cuda')\nCUDA error: out of luck{ADVICE}"
-    assert cuda_error(RuntimeError(text)) == "CUDA error: out of luck"
-    assert cuda_error(RuntimeError("x.to('cuda') of a model")) is None
+    assert find_cuda_error(RuntimeError(text)) == "CUDA error: out of luck"
+    assert find_cuda_error(RuntimeError("x.to('cuda') of a model")) is None

@@ -11,7 +11,7 @@ from types import ModuleType
 import pytest
 
 from ensemble_runtime.config import Device, DeviceKind
-from ensemble_runtime.partition.graph.operator_graph import Graph, parse
+from ensemble_runtime.partition.graph.operator_graph import Graph, parse_graph
 
 
 @pytest.fixture(scope="session")
@@ -40,4 +40,4 @@ def two_cores() -> tuple[Device, Device]:
 @pytest.fixture
 def small_stack(recurrent_models: ModuleType) -> Graph:
     """Two layers of LSTM over 16 steps."""
-    return parse(recurrent_models.stacked("LSTM", 64, 2, 16), {"x": (1, 16, 64)})
+    return parse_graph(recurrent_models.stacked("LSTM", 64, 2, 16), {"x": (1, 16, 64)})

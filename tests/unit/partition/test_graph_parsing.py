@@ -8,7 +8,7 @@ import pytest
 from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.partition.graph.operator_graph import parse
+from ensemble_runtime.partition.graph.operator_graph import parse_graph
 
 
 def model_of(
@@ -31,7 +31,7 @@ def test_shapes_bytes_and_neighbours() -> None:
         helper.make_node("Neg", ["a"], ["c"], name="right"),
         helper.make_node("Concat", ["b", "c"], ["y"], name="join", axis=1),
     ]
-    graph = parse(model_of(nodes, {"x": ["rows", 3]}, ["y"], w=np.zeros((3, 5), np.float32)), {"x": (4, 3)})
+    graph = parse_graph(model_of(nodes, {"x": ["rows", 3]}, ["y"], w=np.zeros((3, 5), np.float32)), {"x": (4, 3)})
     assert [x.name for x in graph.operators] == ["first", "left", "right", "join"]
     assert {name: (x.shape, x.bytes) for name, x in graph.tensors.items()} == {
         "x": ((4, 3), 48),
@@ -51,7 +51,7 @@ def test_a_shared_weight_is_one_weight() -> None:
         helper.make_node("MatMul", ["x", "w"], ["a"], name="first"),
         helper.make_node("MatMul", ["a", "w"], ["y"], name="second"),
     ]
-    graph = parse(model_of(nodes, {"x": [2, 3]}, ["y"], w=np.zeros((3, 3), np.float32)), {"x": (2, 3)})
+    graph = parse_graph(model_of(nodes, {"x": [2, 3]}, ["y"], w=np.zeros((3, 3), np.float32)), {"x": (2, 3)})
     assert graph.weights == {"w": 36}
     assert [x.weights for x in graph.operators] == [("w",), ("w",)]
 
@@ -63,7 +63,7 @@ def test_constants_are_weights_and_names_are_unique() -> None:
         helper.make_node("Mul", ["a", "two"], ["b"], name="Mul"),
         helper.make_node("Mul", ["b", "two"], ["y"], name="Mul"),
     ]
-    graph = parse(model_of(nodes, {"x": [2]}, ["y"]), {"x": (2,)})
+    graph = parse_graph(model_of(nodes, {"x": [2]}, ["y"]), {"x": (2,)})
     assert len({x.name for x in graph.operators}) == 3
     assert all(x.weights == ("two",) for x in graph.operators)
     assert [x.name for x in graph.operators] == [node.name for node in graph.model.graph.node]
@@ -74,7 +74,7 @@ def test_what_no_output_needs_is_gone() -> None:
         helper.make_node("Relu", ["x"], ["y"]),
         helper.make_node("MatMul", ["x", "w"], ["unread"]),
     ]
-    graph = parse(model_of(nodes, {"x": [2, 2]}, ["y"], w=np.zeros((2, 2), np.float32)), {"x": (2, 2)})
+    graph = parse_graph(model_of(nodes, {"x": [2, 2]}, ["y"], w=np.zeros((2, 2), np.float32)), {"x": (2, 2)})
     assert [x.op_type for x in graph.operators] == ["Relu"]
     assert graph.weights == {}
 
@@ -96,7 +96,7 @@ def test_control_flow_is_one_operator_that_reads_what_its_branches_read() -> Non
         helper.make_node("If", ["positive"], ["y"], name="branch", then_branch=then, else_branch=other),
     ]
     weights = {"w": np.ones((2, 2), np.float32), "zero": np.float32(0)}
-    graph = parse(model_of(nodes, {"x": [2, 2]}, ["y"], **weights), {"x": (2, 2)})
+    graph = parse_graph(model_of(nodes, {"x": [2, 2]}, ["y"], **weights), {"x": (2, 2)})
     branch = graph.by_name["branch"]
     assert branch.inputs == ("positive", "a", "x")
     assert branch.weights == ("w",)
@@ -114,7 +114,7 @@ def test_shapes_that_inference_cannot_tell_come_from_a_run() -> None:
         helper.make_node("Concat", ["side", "side"], ["square"], axis=0),
         helper.make_node("Reshape", ["x", "square"], ["y"]),
     ]
-    graph = parse(model_of(nodes, {"x": ["rows", 9]}, ["y"]), {"x": (4, 9)})
+    graph = parse_graph(model_of(nodes, {"x": ["rows", 9]}, ["y"]), {"x": (4, 9)})
     assert graph.tensors["y"].shape == (6, 6)
 
 
@@ -137,7 +137,7 @@ def test_the_branch_that_fits_the_shapes_tells_them(width: int, columns: int) ->
     weights = {"then": np.ones((3, 5), np.float32), "else": np.ones((4, 6), np.float32), "seven": np.int64(7)}
     model = model_of(nodes, {"x": ["rows", "width"]}, ["y"], **weights)
     model.graph.input.append(helper.make_tensor_value_info("kind", TensorProto.INT64, []))
-    graph = parse(model, {"x": (2, width), "kind": ()})
+    graph = parse_graph(model, {"x": (2, width), "kind": ()})
     assert graph.tensors["y"].shape == (2, columns)
     assert graph.by_name["branch"].weights == ("else", "then")
 
@@ -145,7 +145,7 @@ def test_the_branch_that_fits_the_shapes_tells_them(width: int, columns: int) ->
 def test_an_input_without_a_shape_is_named() -> None:
     model = model_of([helper.make_node("Add", ["x", "z"], ["y"])], {"x": [2], "z": [2]}, ["y"])
     with pytest.raises(ModelInvalidError, match="input z"):
-        parse(model, {"x": (2,)})
+        parse_graph(model, {"x": (2,)})
 
 
 def test_shapes_that_contradict_the_model() -> None:
@@ -153,4 +153,4 @@ def test_shapes_that_contradict_the_model() -> None:
         [helper.make_node("MatMul", ["x", "w"], ["y"])], {"x": [2, 3]}, ["y"], w=np.zeros((3, 3), np.float32)
     )
     with pytest.raises(ModelInvalidError):
-        parse(model, {"x": (2, 4)})
+        parse_graph(model, {"x": (2, 4)})

@@ -12,8 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from onnx import TensorProto, helper, numpy_helper
 
-from ensemble_runtime.partition.graph.operator_graph import parse
-from ensemble_runtime.partition.rewrite.recurrent import overlapping, unfusable, unfused
+from ensemble_runtime.partition.graph.operator_graph import parse_graph
+from ensemble_runtime.partition.rewrite.recurrent import select_splits, split_recurrent, splittable_operators
 
 GATES = {"LSTM": 4, "GRU": 3, "RNN": 1}
 FEATURES, HIDDEN = 3, 4
@@ -124,10 +124,10 @@ def answers(model: onnx.ModelProto, feeds: dict[str, np.ndarray]) -> list[np.nda
 @given(cases())
 def test_opened_nodes_give_the_same_numbers(case: Case) -> None:
     model, feeds = node_of(case)
-    graph = parse(model, {name: value.shape for name, value in feeds.items()})
+    graph = parse_graph(model, {name: value.shape for name, value in feeds.items()})
     if case.opset >= 9:  # before, what has to be written beside it may not be in the opset
-        assert unfusable(graph) == {"node": case.steps}
-    changed = unfused(graph, {"node": case.chunk})
+        assert splittable_operators(graph) == {"node": case.steps}
+    changed = split_recurrent(graph, {"node": case.chunk})
     for expected, found in zip(answers(model, feeds), answers(changed.model, feeds), strict=True):
         np.testing.assert_allclose(found, expected, rtol=1e-5, atol=1e-6)
 
@@ -135,8 +135,8 @@ def test_opened_nodes_give_the_same_numbers(case: Case) -> None:
 def test_chunks_share_the_weights_of_their_layer() -> None:
     case = Case("LSTM", "forward", 9, 2, 2, True, False, False, False, (True, True, True), False, False, False, 1)
     model, feeds = node_of(case)
-    graph = parse(model, {"x": feeds["x"].shape})
-    chunks = [x for x in unfused(graph, {"node": 2}).operators if x.op_type == "LSTM"]
+    graph = parse_graph(model, {"x": feeds["x"].shape})
+    chunks = [x for x in split_recurrent(graph, {"node": 2}).operators if x.op_type == "LSTM"]
     assert len(chunks) == 5
     assert {x.weights for x in chunks} == {("W", "R", "B")}
 
@@ -144,8 +144,8 @@ def test_chunks_share_the_weights_of_their_layer() -> None:
 def test_directions_divide_the_weights() -> None:
     case = Case("GRU", "bidirectional", 5, 2, 0, True, False, False, False, (True, True, True), False, False, False, 1)
     model, feeds = node_of(case)
-    graph = parse(model, {"x": feeds["x"].shape})
-    changed = unfused(graph, {"node": 0})
+    graph = parse_graph(model, {"x": feeds["x"].shape})
+    changed = split_recurrent(graph, {"node": 0})
     forward, reverse = (x for x in changed.operators if x.op_type == "GRU")
     assert not set(forward.weights) & set(reverse.weights)
     assert sum(changed.weights[x] for x in (*forward.weights, *reverse.weights)) == sum(graph.weights.values())
@@ -184,8 +184,8 @@ def test_layers_overlap_through_what_lies_between_them() -> None:
         weights,
     )
     model = helper.make_model(graph, opset_imports=[helper.make_opsetid("", 17)], ir_version=8)
-    parsed = parse(model, {"x": (3, 12, 4)})
-    changed = unfused(parsed, overlapping(parsed, 4))
+    parsed = parse_graph(model, {"x": (3, 12, 4)})
+    changed = split_recurrent(parsed, select_splits(parsed, 4))
     before: dict[str, set[str]] = {}
     for operator in changed.operators:
         near = changed.predecessors[operator.name]
@@ -215,9 +215,9 @@ def test_what_cannot_be_opened_stays_whole() -> None:
         [numpy_helper.from_array(np.ones((1, 4, n), np.float32), name) for name, n in (("W", 3), ("R", 4))],
     )
     model = helper.make_model(graph, opset_imports=[helper.make_opsetid("", 17)], ir_version=8)
-    parsed = parse(model, {"x": (5, 2, 3), "factor": ()})
-    assert unfusable(parsed) == {}
-    assert [x.op_type for x in unfused(parsed, {"node": 2}).operators] == ["Mul", "RNN"]
+    parsed = parse_graph(model, {"x": (5, 2, 3), "factor": ()})
+    assert splittable_operators(parsed) == {}
+    assert [x.op_type for x in split_recurrent(parsed, {"node": 2}).operators] == ["Mul", "RNN"]
 
 
 @pytest.mark.parametrize("chunk", [0, 2])
@@ -232,7 +232,7 @@ def test_rows_first(chunk: int) -> None:
     given_rows = {name: np.ascontiguousarray(value.swapaxes(0, 1)) for name, value in feeds.items()}
     for value in turned.graph.input:
         value.CopyFrom(helper.make_tensor_value_info(value.name, TensorProto.FLOAT, given_rows[value.name].shape))
-    changed = unfused(parse(turned, {name: x.shape for name, x in given_rows.items()}), {"node": chunk})
+    changed = split_recurrent(parse_graph(turned, {name: x.shape for name, x in given_rows.items()}), {"node": chunk})
     y, h, c = answers(changed.model, given_rows)
     np.testing.assert_allclose(y, expected[0].transpose(2, 0, 1, 3), rtol=1e-5, atol=1e-6)
     np.testing.assert_allclose(h, expected[1].swapaxes(0, 1), rtol=1e-5, atol=1e-6)

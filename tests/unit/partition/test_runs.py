@@ -12,11 +12,11 @@ from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.errors import DeviceUnavailableError
-from ensemble_runtime.partition.execute.program import program, root
-from ensemble_runtime.partition.execute.sessions import open_session, subgraph_of
-from ensemble_runtime.partition.graph.operator_graph import Graph, Placement, parse
-from ensemble_runtime.partition.rewrite.alternation import alternating
-from ensemble_runtime.partition.rewrite.recurrent import unfused
+from ensemble_runtime.partition.execute.program import build_program, root_tensor
+from ensemble_runtime.partition.execute.sessions import extract_subgraph, open_session
+from ensemble_runtime.partition.graph.operator_graph import Graph, Placement, parse_graph
+from ensemble_runtime.partition.rewrite.alternation import alternate_layers
+from ensemble_runtime.partition.rewrite.recurrent import split_recurrent
 
 
 def layers(count: int, steps: int, chunk: int) -> Graph:
@@ -38,7 +38,7 @@ def layers(count: int, steps: int, chunk: int) -> Graph:
         [numpy_helper.from_array(value, name) for name, value in weights.items()],
     )
     model = helper.make_model(graph, opset_imports=[helper.make_opsetid("", 17)], ir_version=8)
-    return unfused(parse(model, {"x": (2, steps, 16)}), {f"layer{i}": chunk for i in range(count)})
+    return split_recurrent(parse_graph(model, {"x": (2, steps, 16)}), {f"layer{i}": chunk for i in range(count)})
 
 
 def by_layer(graph: Graph) -> Placement:
@@ -56,19 +56,19 @@ def needed_before(graph: Graph) -> dict[str, set[str]]:
 def test_only_recurrent_chunks_are_computed() -> None:
     """Turning, cutting, squeezing and zeros cost no call; the last operator has one."""
     graph = layers(2, 12, 4)
-    found = program(graph, by_layer(graph))
+    found = build_program(graph, by_layer(graph))
     computed = [run.operators for run in found.runs]
     chunks = [names for names in computed if graph.by_name[names[0]].op_type == "LSTM"]
     assert chunks == [(f"layer{i}/{k}",) for i in range(2) for k in range(3)]
     assert {graph.by_name[x].op_type for names in computed if names not in chunks for x in names} == {"Relu"}
     assert {graph.by_name[name].op_type for name in found.prelude} == {"Shape", "Gather", "Concat", "ConstantOfShape"}
-    assert root(found.views, "s0/cut0x3/1") == "s0"
+    assert root_tensor(found.views, "s0/cut0x3/1") == "s0"
     assert found.turned["x"].name == "s0"
 
 
 def test_a_chunk_waits_for_its_own_predecessor_on_the_other_device_only() -> None:
     graph = layers(2, 12, 4)
-    runs = program(graph, by_layer(graph)).runs
+    runs = build_program(graph, by_layer(graph)).runs
     index = {name: i for i, run in enumerate(runs) for name in run.operators}
     for k in range(3):
         assert runs[index[f"layer1/{k}"]].waits == index[f"layer0/{k}"]
@@ -82,7 +82,7 @@ def test_whatever_the_placement_nothing_runs_before_what_it_reads(count: int, ch
     """Played with each device going as far as it can, every operator's predecessors have ended before it begins."""
     graph = layers(count, 6, chunk)
     placement = Placement({x.name: bits >> (i % 33) & 1 for i, x in enumerate(graph.operators)})
-    found = program(graph, placement)
+    found = build_program(graph, placement)
     before = needed_before(graph)
     computed = {name for run in found.runs for name in run.operators}
     lanes = [[i for i, run in enumerate(found.runs) if run.device == device] for device in (0, 1)]
@@ -103,21 +103,21 @@ def test_whatever_the_placement_nothing_runs_before_what_it_reads(count: int, ch
 
 def test_alike_chunks_are_equal_pieces() -> None:
     graph = layers(2, 12, 4)
-    runs = program(graph, by_layer(graph)).runs
-    subgraphs = {subgraph_of(graph, run.operators).subgraph for run in runs if "layer0" in run.operators[0]}
+    runs = build_program(graph, by_layer(graph)).runs
+    subgraphs = {extract_subgraph(graph, run.operators).subgraph for run in runs if "layer0" in run.operators[0]}
     assert len(subgraphs) == 1
 
 
 @pytest.mark.skipif("CUDAExecutionProvider" in onnxruntime.get_available_providers(), reason="has CUDA")
 def test_a_gpu_without_cuda_is_named() -> None:
     graph = layers(1, 6, 2)
-    model: onnx.ModelProto = subgraph_of(graph, ["layer0/0"]).subgraph.model(graph, ["tensor/3"])
+    model: onnx.ModelProto = extract_subgraph(graph, ["layer0/0"]).subgraph.model(graph, ["tensor/3"])
     gpu = Device(name="gpu0", kind=DeviceKind.GPU, type="some-gpu", memory_bytes=2**30, uuid="GPU-0")
     with pytest.raises(DeviceUnavailableError, match="gpu0"):
         open_session(model, gpu)
 
 
 def test_layers_alternate_with_all_their_chunks() -> None:
-    device = alternating(layers(3, 12, 4)).device
+    device = alternate_layers(layers(3, 12, 4)).device
     assert [{device[f"layer{i}/{k}"] for k in range(3)} for i in range(3)] == [{0}, {1}, {0}]
-    assert set(alternating(layers(1, 12, 4)).device.values()) == {0}
+    assert set(alternate_layers(layers(1, 12, 4)).device.values()) == {0}

@@ -13,17 +13,29 @@ from hypothesis import strategies as st
 
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.partition.schedule.branch_and_bound import (
-    CLOSE,
     MAX_TASKS,
-    fewest_bytes,
+    PLANNING_TOLERANCE,
+    minimize_bytes_refined,
     prove_bytes,
     prove_makespan,
 )
-from ensemble_runtime.partition.schedule.local_search import NoScheduleError, curve, least_bytes, least_makespan
-from ensemble_runtime.partition.schedule.ordering import coarsen, merge, orders, scheduled
-from ensemble_runtime.partition.schedule.scheduling_problem import Flow, Instance, Link, Schedule, Task, times
+from ensemble_runtime.partition.schedule.local_search import (
+    NoScheduleError,
+    minimize_bytes,
+    minimize_makespan,
+    pareto_curve,
+)
+from ensemble_runtime.partition.schedule.ordering import candidate_orders, coarsen, merge_groups, schedule_assignment
+from ensemble_runtime.partition.schedule.scheduling_problem import (
+    Flow,
+    Link,
+    Schedule,
+    SchedulingProblem,
+    Task,
+    simulate_schedule,
+)
 
-Generator = Callable[..., Instance]
+Generator = Callable[..., SchedulingProblem]
 seeds = st.integers(0, 10_000)
 LATENCY_SEEDS, MEMORY_SEEDS = 4, 2
 """Random graphs of each size up to the largest that is proven; `benchmarks/partition_planning.py` has more."""
@@ -66,26 +78,26 @@ def assert_possible(schedule: Schedule) -> None:
 @given(seeds, st.integers(1, 12))
 def test_every_schedule_can_be_run_and_is_no_worse_than_one_device(seed: int, count: int) -> None:
     instance = random_graph(seed, count)
-    best = least_makespan(instance)
+    best = minimize_makespan(instance)
     assert_possible(best)
     for device in (0, 1):
-        alone = scheduled(instance, (device,) * count)
+        alone = schedule_assignment(instance, (device,) * count)
         assert best.makespan <= alone.makespan
-        assert least_bytes(instance, alone.makespan).scarce_bytes <= alone.scarce_bytes
+        assert minimize_bytes(instance, alone.makespan).scarce_bytes <= alone.scarce_bytes
 
 
 @settings(max_examples=30, deadline=None, derandomize=True)
 @given(seeds, st.integers(1, 8))
 def test_the_search_is_within_five_percent_of_the_proven_best(seed: int, count: int) -> None:
     instance = random_graph(seed, count)
-    best = least_makespan(instance)
+    best = minimize_makespan(instance)
     proof = prove_makespan(instance)
     assert proof is not None and proof.complete
     assert proof.bound <= best.makespan <= 1.05 * proof.schedule.makespan
     smallest = prove_bytes(instance, 1.3 * best.makespan)
     assert smallest is not None and smallest.complete
     assert smallest.schedule.makespan <= 1.3 * best.makespan * (1 + 1e-9)
-    assert smallest.bound <= fewest_bytes(instance, 1.3 * best.makespan).scarce_bytes <= 1.05 * smallest.bound
+    assert smallest.bound <= minimize_bytes_refined(instance, 1.3 * best.makespan).scarce_bytes <= 1.05 * smallest.bound
 
 
 @pytest.mark.parametrize("count", [9, 10, *(pytest.param(n, marks=pytest.mark.slow) for n in range(11, MAX_TASKS + 1))])
@@ -93,14 +105,14 @@ def test_the_search_is_within_five_percent_of_the_proven_best_of_larger_graphs(c
     """Nothing is looked for that is better by less, which takes a tenth of the steps."""
     for seed in range(LATENCY_SEEDS):
         instance = random_graph(seed, count)
-        best = least_makespan(instance)
-        proof = prove_makespan(instance, tolerance=CLOSE)
+        best = minimize_makespan(instance)
+        proof = prove_makespan(instance, tolerance=PLANNING_TOLERANCE)
         assert proof is not None and proof.complete, seed
         assert best.makespan <= 1.05 * proof.schedule.makespan, seed
         if seed < MEMORY_SEEDS:
-            smallest = prove_bytes(instance, 1.3 * best.makespan, tolerance=CLOSE)
+            smallest = prove_bytes(instance, 1.3 * best.makespan, tolerance=PLANNING_TOLERANCE)
             assert smallest is not None and smallest.complete, seed
-            assert fewest_bytes(instance, 1.3 * best.makespan).scarce_bytes <= 1.05 * smallest.bound, seed
+            assert minimize_bytes_refined(instance, 1.3 * best.makespan).scarce_bytes <= 1.05 * smallest.bound, seed
 
 
 @settings(max_examples=20, deadline=None)
@@ -115,7 +127,7 @@ def test_the_proof_agrees_with_trying_everything(seed: int, count: int) -> None:
         for order in permutations(range(count))
         if all(order.index(p) < order.index(t) for t in range(count) for p in before[t])
     ]
-    least = min(times(instance, d, order)[1] for d in product((0, 1), repeat=count) for order in sequences)
+    least = min(simulate_schedule(instance, d, order)[1] for d in product((0, 1), repeat=count) for order in sequences)
     proof = prove_makespan(instance)
     assert proof is not None
     assert proof.bound <= least <= proof.schedule.makespan <= least * 1.001 + 1e-12
@@ -127,7 +139,7 @@ def test_recurrent_stacks_are_within_five_percent_of_the_proven_best(layers: int
     assert len(instance.tasks) <= MAX_TASKS
     proof = prove_makespan(instance)
     assert proof is not None and proof.complete
-    assert least_makespan(instance).makespan <= 1.05 * proof.schedule.makespan
+    assert minimize_makespan(instance).makespan <= 1.05 * proof.schedule.makespan
 
 
 @pytest.mark.parametrize(
@@ -139,28 +151,28 @@ def test_recurrent_stacks_are_within_five_percent_of_the_proven_best(layers: int
 )
 def test_few_bytes_are_found_that_simpler_moves_miss(seed: int) -> None:
     instance = random_graph(seed, 10)
-    limit = 1.3 * least_makespan(instance).makespan
+    limit = 1.3 * minimize_makespan(instance).makespan
     smallest = prove_bytes(instance, limit)
     assert smallest is not None
     assert smallest.complete
-    assert least_bytes(instance, limit).scarce_bytes == smallest.schedule.scarce_bytes
+    assert minimize_bytes(instance, limit).scarce_bytes == smallest.schedule.scarce_bytes
 
 
 @pytest.mark.parametrize(("seed", "count"), [(7, 6), pytest.param(41, 14, marks=pytest.mark.slow)])
 def test_where_the_search_misses_the_fewest_bytes_the_proof_finds_them(seed: int, count: int) -> None:
     """The placement keeps the latency only in an order that is not among those that the search tries."""
     instance = random_graph(seed, count)
-    limit = 1.3 * least_makespan(instance).makespan
-    found = fewest_bytes(instance, limit)
-    assert found.scarce_bytes < least_bytes(instance, limit).scarce_bytes / 1.05
+    limit = 1.3 * minimize_makespan(instance).makespan
+    found = minimize_bytes_refined(instance, limit)
+    assert found.scarce_bytes < minimize_bytes(instance, limit).scarce_bytes / 1.05
     assert found.makespan <= limit * (1 + 1e-9)
     if count <= 10:  # for more, a second proof takes as long as the first
-        smallest = prove_bytes(instance, limit, tolerance=CLOSE)
+        smallest = prove_bytes(instance, limit, tolerance=PLANNING_TOLERANCE)
         assert smallest is not None and smallest.complete and found.scarce_bytes <= 1.05 * smallest.bound
 
 
 def test_layers_overlap_as_a_wavefront() -> None:
-    best = least_makespan(stacked(4, 8, latency=0.00001))
+    best = minimize_makespan(stacked(4, 8, latency=0.00001))
     work = 32 * 0.001
     assert work / best.makespan > 1.7
 
@@ -168,8 +180,8 @@ def test_layers_overlap_as_a_wavefront() -> None:
 def test_the_memory_pattern_moves_whole_layers() -> None:
     # Three times faster, device 0 alone takes a third of the time. Half again as much time lets some layers leave.
     instance = stacked(8, 4, speed=3.0)
-    alone = scheduled(instance, (0,) * 32)
-    small = least_bytes(instance, 1.5 * alone.makespan)
+    alone = schedule_assignment(instance, (0,) * 32)
+    small = minimize_bytes(instance, 1.5 * alone.makespan)
     assert small.makespan <= 1.5 * alone.makespan
     assert small.scarce_bytes < 0.8 * alone.scarce_bytes
     held = [{small.device[layer * 4 + chunk] for chunk in range(4)} for layer in range(8)]
@@ -187,14 +199,14 @@ def test_shared_weights_count_once_on_each_device_that_holds_them() -> None:
 def test_tensors_count_while_they_are_wanted() -> None:
     tasks = tuple(Task(name, (1.0, 1.0), (), 10 if name == "b" else 0) for name in "abc")
     flows = (Flow("x", 100, None, (0,)), Flow("ab", 30, 0, (1,)), Flow("bc", 7, 1, (2,)), Flow("y", 1, 2, (), True))
-    instance = Instance(tasks, flows, {}, home=1)
+    instance = SchedulingProblem(tasks, flows, {}, home=1)
     assert instance.scarce_bytes((0, 0, 0)) == 130
     assert instance.scarce_bytes((1, 0, 0)) == 30 + 7 + 10
     assert instance.scarce_bytes((1, 1, 0)) == 7 + 1
 
 
 def test_the_curve_falls_from_the_quickest_to_the_smallest() -> None:
-    points = curve(stacked(6, 6, speed=2.0))
+    points = pareto_curve(stacked(6, 6, speed=2.0))
     assert all(a.makespan < b.makespan and a.scarce_bytes > b.scarce_bytes for a, b in pairwise(points))
     assert points[-1].scarce_bytes == 0
     assert len(points) >= 6
@@ -205,27 +217,27 @@ def test_what_a_device_cannot_run_stays_on_the_other() -> None:
     bound = replace(
         instance, tasks=tuple(replace(t, seconds=(None, 0.001)) for t in instance.tasks[:3]) + instance.tasks[3:]
     )
-    for schedule in (least_makespan(bound), *curve(bound)):
+    for schedule in (minimize_makespan(bound), *pareto_curve(bound)):
         assert schedule.device[:3] == (1, 1, 1)
     assert bound.whole(0) is None
 
 
 def test_a_latency_that_cannot_be_kept_is_refused_with_the_least() -> None:
     with pytest.raises(NoScheduleError, match=r"the quickest schedule takes .* ms, 0.001 ms are permitted"):
-        least_bytes(stacked(2, 2), 1e-6)
+        minimize_bytes(stacked(2, 2), 1e-6)
 
 
 def test_nonsense_is_refused() -> None:
     with pytest.raises(ModelInvalidError, match="read before it is made"):
-        Instance((Task("a", (1.0, 1.0)), Task("b", (1.0, 1.0))), (Flow("x", 1, 1, (0,)),))
+        SchedulingProblem((Task("a", (1.0, 1.0)), Task("b", (1.0, 1.0))), (Flow("x", 1, 1, (0,)),))
     with pytest.raises(ModelInvalidError, match="no finite time"):
-        Instance((Task("a", (None, None)),), ())
+        SchedulingProblem((Task("a", (None, None)),), ())
     with pytest.raises(ModelInvalidError, match="no operators"):
-        least_makespan(Instance((), ()))
+        minimize_makespan(SchedulingProblem((), ()))
 
 
 def test_the_same_question_gets_the_same_answer() -> None:
-    one, other = (least_makespan(random_graph(7, 20)) for _ in range(2))
+    one, other = (minimize_makespan(random_graph(7, 20)) for _ in range(2))
     assert (one.device, one.sequence) == (other.device, other.sequence)
 
 
@@ -234,7 +246,7 @@ def test_the_same_question_gets_the_same_answer() -> None:
 def test_every_order_respects_the_graph(seed: int, count: int, data: st.DataObject) -> None:
     instance = random_graph(seed, count)
     device = data.draw(st.lists(st.integers(0, 1), min_size=count, max_size=count))
-    for order in orders(instance, device):
+    for order in candidate_orders(instance, device):
         place = {task: i for i, task in enumerate(order)}
         assert sorted(order) == list(range(count))
         assert all(place[p] < place[t] for t in range(count) for p in instance.predecessors[t])
@@ -247,25 +259,25 @@ def test_fusing_keeps_all_work_and_closes_no_cycle(seed: int, count: int, cheap:
     instance = replace(instance, weights=dict.fromkeys(instance.weights, 0), home=None)
     groups = coarsen(instance, cheap)
     assert sorted(task for group in groups for task in group) == list(range(count))
-    smaller = merge(instance, groups)  # would refuse an order in which something is read before it is made
+    smaller = merge_groups(instance, groups)  # would refuse an order in which something is read before it is made
     for device in (0, 1):
         assert sum(s[device] for s in smaller.seconds) == pytest.approx(sum(s[device] for s in instance.seconds))
-        alone = scheduled(smaller, (device,) * len(groups))
-        assert alone.makespan == pytest.approx(scheduled(instance, (device,) * count).makespan)
+        alone = schedule_assignment(smaller, (device,) * len(groups))
+        assert alone.makespan == pytest.approx(schedule_assignment(instance, (device,) * count).makespan)
 
 
 def test_chains_of_cheap_operators_become_one_and_heavy_weights_stay_apart() -> None:
     tasks = (Task("table", (1e-6, 1e-6), ("table",)), *(Task(f"t{i}", (1e-6, 1e-6)) for i in range(3)))
     slow = Task("slow", (1.0, 1.0), ("w",))
     flows = [Flow(f"f{i}", 4, i, (i + 1,)) for i in range(4)]
-    instance = Instance((*tasks, slow), (*flows, Flow("y", 4, 4, (), True)), {"table": 10**9, "w": 10**6})
+    instance = SchedulingProblem((*tasks, slow), (*flows, Flow("y", 4, 4, (), True)), {"table": 10**9, "w": 10**6})
     assert coarsen(instance, 1e-5) == ((0,), (1, 2, 3, 4))
     assert coarsen(instance, 1e-9) == ((0,), (1,), (2,), (3,), (4,))
 
 
 def test_two_thousand_operators_are_planned() -> None:
     instance = stacked(20, 100)
-    best = least_makespan(instance)
+    best = minimize_makespan(instance)
     assert_possible(best)
     assert 2000 * 0.001 / best.makespan > 1.8
 
@@ -273,8 +285,8 @@ def test_two_thousand_operators_are_planned() -> None:
 def test_links_cost_by_direction() -> None:
     tasks = (Task("a", (1.0, None)), Task("b", (None, 1.0)), Task("c", (1.0, None)))
     flows = (Flow("ab", 10, 0, (1,)), Flow("bc", 10, 1, (2,)), Flow("y", 10, 2, (), True))
-    instance = Instance(tasks, flows, {}, (Link(0.5, 0.1), Link(0.25, 0.0)), home=1)
-    schedule = least_makespan(instance)
+    instance = SchedulingProblem(tasks, flows, {}, (Link(0.5, 0.1), Link(0.25, 0.0)), home=1)
+    schedule = minimize_makespan(instance)
     assert schedule.makespan == pytest.approx(1 + 1.5 + 1 + 0.25 + 1 + 1.5)
     found = [moment for t in schedule.transfers() for moment in (t.source, t.start, t.finish)]
     assert found == pytest.approx([0, 1.0, 2.5, 1, 3.5, 3.75, 0, 4.75, 6.25])

@@ -29,11 +29,11 @@ from ensemble_runtime.members.onnx_model import OnnxModel
 from ensemble_runtime.partition import measure as costs
 from ensemble_runtime.partition import partitioned_model as partitioned
 from ensemble_runtime.partition import planning
-from ensemble_runtime.partition.graph.operator_graph import Graph, parse
-from ensemble_runtime.partition.partitioned_model import PartitionedModel, split
-from ensemble_runtime.partition.planning import CostModel, plan
-from ensemble_runtime.partition.rewrite.recurrent import overlapping, unfused
-from ensemble_runtime.partition.rewrite.rewriter import Rewriting
+from ensemble_runtime.partition.graph.operator_graph import Graph, parse_graph
+from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_split
+from ensemble_runtime.partition.planning import CostModel, plan_partition
+from ensemble_runtime.partition.rewrite.recurrent import select_splits, split_recurrent
+from ensemble_runtime.partition.rewrite.rewriter import GraphRewriter
 
 pytestmark = pytest.mark.measures
 
@@ -123,7 +123,7 @@ def test_what_cannot_be_cut_is_served_whole_for_the_least_time_and_why_is_told(
     model, outputs = build(), tensor_of(build())
     quick, path = member_of(model, tmp_path, Partition(objective=LATENCY))
     with caplog.at_level(logging.WARNING):
-        served = split(quick, path, INPUTS, outputs, two_cores, 2)
+        served = load_split(quick, path, INPUTS, outputs, two_cores, 2)
     assert isinstance(served, OnnxModel)
     (told,) = (record.getMessage() for record in caplog.records)
     assert told.startswith("served whole: cannot be partitioned: "), told
@@ -132,13 +132,13 @@ def test_what_cannot_be_cut_is_served_whole_for_the_least_time_and_why_is_told(
         assert served.predict([x])[0].shape[0] == rows
     small, path = member_of(model, tmp_path, Partition(objective=MEMORY, latency_ms=60_000))
     with pytest.raises(ModelInvalidError, match="member 'm': cannot be partitioned"):
-        split(small, path, INPUTS, outputs, two_cores, 2)
+        load_split(small, path, INPUTS, outputs, two_cores, 2)
 
 
 def test_a_size_that_the_data_tell_is_named(two_cores: Devices) -> None:
-    graph = parse(with_nonzero(), {"x": (2, STEPS, HIDDEN)})
+    graph = parse_graph(with_nonzero(), {"x": (2, STEPS, HIDDEN)})
     with pytest.raises(ModelInvalidError, match="how large 'places' is, which NonZero puts out, depends on the data"):
-        plan(graph, Partition(objective=LATENCY), CostModel(two_cores), chart=False)
+        plan_partition(graph, Partition(objective=LATENCY), CostModel(two_cores), chart=False)
 
 
 def test_a_range_up_to_what_is_read_varies_and_one_up_to_a_shape_does_not(two_cores: Devices) -> None:
@@ -151,12 +151,12 @@ def test_a_range_up_to_what_is_read_varies_and_one_up_to_a_shape_does_not(two_co
             helper.make_node("Cast", ["sum"], ["real"], to=TensorProto.FLOAT),
             helper.make_node("Add", ["x", "real"], ["y"]),
         ]
-        return parse(model_of([*nodes, *after], weights), {"x": (2, STEPS, HIDDEN)})
+        return parse_graph(model_of([*nodes, *after], weights), {"x": (2, STEPS, HIDDEN)})
 
     shaped = ranging(
         [helper.make_node("Shape", ["x"], ["shape"]), helper.make_node("Gather", ["shape", "first"], ["end"])]
     )
-    plan(shaped, Partition(objective=LATENCY), CostModel(two_cores), chart=False)
+    plan_partition(shaped, Partition(objective=LATENCY), CostModel(two_cores), chart=False)
     read = ranging(
         [
             helper.make_node("ReduceMax", ["x"], ["most"], keepdims=0),
@@ -164,18 +164,18 @@ def test_a_range_up_to_what_is_read_varies_and_one_up_to_a_shape_does_not(two_co
         ]
     )
     with pytest.raises(ModelInvalidError, match="'steps' is, which Range puts out"):
-        plan(read, Partition(objective=LATENCY), CostModel(two_cores), chart=False)
+        plan_partition(read, Partition(objective=LATENCY), CostModel(two_cores), chart=False)
 
 
 def test_an_old_stack_is_planned_and_gives_the_same_numbers(two_cores: Devices, tmp_path: Path) -> None:
     """Its layers cannot be cut in time, for zeros of a computed shape came with opset 9; they can alternate."""
     model = old_stack()
-    planned = plan(
-        parse(model, {"x": (2, STEPS, HIDDEN)}), Partition(objective=LATENCY), CostModel(two_cores), chart=False
+    planned = plan_partition(
+        parse_graph(model, {"x": (2, STEPS, HIDDEN)}), Partition(objective=LATENCY), CostModel(two_cores), chart=False
     )
     assert planned.choice.opened.steps is None
     member, path = member_of(model, tmp_path, Partition(objective=MEMORY, latency_ms=60_000))
-    served = split(member, path, INPUTS, tensor_of(model), two_cores, 2)
+    served = load_split(member, path, INPUTS, tensor_of(model), two_cores, 2)
     assert isinstance(served, PartitionedModel)
     try:
         x = np.random.default_rng(0).normal(size=(2, STEPS, HIDDEN)).astype(np.float32)
@@ -205,17 +205,17 @@ def refused(monkeypatch: pytest.MonkeyPatch) -> Callable[[str, str], None]:
 def test_an_operator_that_one_device_does_not_compute_is_placed_on_the_other(
     recurrent_models: ModuleType, two_cores: Devices, refused: Callable[[str, str], None]
 ) -> None:
-    graph = parse(recurrent_models.stacked("LSTM", HIDDEN, 2, STEPS), {"x": (1, STEPS, HIDDEN)})
+    graph = parse_graph(recurrent_models.stacked("LSTM", HIDDEN, 2, STEPS), {"x": (1, STEPS, HIDDEN)})
     refused("LSTM", two_cores[1].name)
     for wanted in (Partition(objective=LATENCY), Partition(objective=MEMORY, latency_ms=60_000)):
-        planned = plan(graph, wanted, CostModel(two_cores), chart=False)
+        planned = plan_partition(graph, wanted, CostModel(two_cores), chart=False)
         placed = planned.choice.placement.device
         recurrent = [x.name for x in planned.choice.opened.graph.operators if x.op_type == "LSTM"]
         assert recurrent and {placed[name] for name in recurrent} == {0}
         assert planned.baselines[0] is not None and planned.baselines[1] is None
     refused("LSTM", two_cores[0].name)
     with pytest.raises(ModelInvalidError, match="no finite time on either device"):
-        plan(graph, wanted, CostModel(two_cores), chart=False)
+        plan_partition(graph, wanted, CostModel(two_cores), chart=False)
 
 
 def test_a_way_of_opening_that_fails_is_left_out(
@@ -224,17 +224,17 @@ def test_a_way_of_opening_that_fails_is_left_out(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    graph = parse(recurrent_models.stacked("LSTM", HIDDEN, 2, 24), {"x": (1, 24, HIDDEN)})
+    graph = parse_graph(recurrent_models.stacked("LSTM", HIDDEN, 2, 24), {"x": (1, 24, HIDDEN)})
     real = CostModel.of
 
-    def of(self: CostModel, graph: Graph, steps: int | None) -> planning.Variant:
+    def of(self: CostModel, graph: Graph, steps: int | None) -> planning.GraphVariant:
         if steps == 12:
             raise ModelInvalidError("shapes cannot be inferred")
         return real(self, graph, steps)
 
     monkeypatch.setattr(CostModel, "of", of)
     with caplog.at_level(logging.WARNING):
-        planned = plan(graph, Partition(objective=LATENCY), CostModel(two_cores), chart=False)
+        planned = plan_partition(graph, Partition(objective=LATENCY), CostModel(two_cores), chart=False)
     assert planned.choice.opened.steps in (None, 6)
     assert ["12 time steps: shapes cannot be inferred" in x.getMessage() for x in caplog.records] == [True]
 
@@ -247,17 +247,17 @@ def test_parts_that_cannot_be_opened_are_left_out_for_the_least_time(
     def refusing(*_: object) -> None:
         raise ModelInvalidError("cannot be computed in parts: NOT_IMPLEMENTED")
 
-    monkeypatch.setattr(partitioned, "Executor", refusing)
+    monkeypatch.setattr(partitioned, "PartitionExecutor", refusing)
     model = old_stack()
     member, path = member_of(model, tmp_path, Partition(objective=LATENCY))
     with caplog.at_level(logging.WARNING):
-        served = split(member, path, INPUTS, tensor_of(model), two_cores, 2)
+        served = load_split(member, path, INPUTS, tensor_of(model), two_cores, 2)
     assert isinstance(served, OnnxModel)
     assert "a partition is left out: cannot be computed in parts" in caplog.text
 
 
 def test_cuts_of_one_tensor_at_different_places_are_different_tensors(small_stack: Graph) -> None:
-    rewriting = Rewriting(small_stack)
+    rewriting = GraphRewriter(small_stack)
     halves, thirds = rewriting.cut("x", 1, (0, 8, 16)), rewriting.cut("x", 1, (0, 6, 16))
     assert not set(halves.names) & set(thirds.names)
     assert rewriting.cut("x", 1, (0, 6, 16)) == thirds and rewriting.cut("x", 1, (0, 8, 16)) == halves
@@ -267,7 +267,7 @@ def test_cuts_of_one_tensor_at_different_places_are_different_tensors(small_stac
 def test_an_output_that_nothing_computes_is_told() -> None:
     model = model_of([helper.make_node("Tanh", ["x"], ["z"])], {"y": np.ones((1, 2), np.float32)})
     with pytest.raises(ModelInvalidError, match="output 'y' is a constant"):
-        parse(model, {"x": (2, STEPS, HIDDEN)})
+        parse_graph(model, {"x": (2, STEPS, HIDDEN)})
 
 
 @pytest.mark.parametrize("places", [np.array([1, 30]), np.array([[0, 1], [1, 14]])])
@@ -276,11 +276,14 @@ def test_a_sparse_weight_is_a_weight(two_cores: Devices, places: np.ndarray[Any,
     values = numpy_helper.from_array(np.array([2, 3], np.float32), "w")
     sparse = helper.make_sparse_tensor(values, numpy_helper.from_array(places.astype(np.int64), ""), [HIDDEN, HIDDEN])
     model.graph.sparse_initializer.append(sparse)
-    graph = parse(model, {"x": (2, STEPS, HIDDEN)})
+    graph = parse_graph(model, {"x": (2, STEPS, HIDDEN)})
     assert graph.weights == {"w": 4 * HIDDEN * HIDDEN}
     (weight,) = (numpy_helper.to_array(x) for x in graph.model.graph.initializer)
     assert (weight[0, 1], weight[1, 14], np.count_nonzero(weight)) == (2, 3, 2)
-    assert plan(graph, Partition(objective=LATENCY), CostModel(two_cores), chart=False).choice.schedule.makespan > 0
+    assert (
+        plan_partition(graph, Partition(objective=LATENCY), CostModel(two_cores), chart=False).choice.schedule.makespan
+        > 0
+    )
 
 
 @pytest.mark.parametrize("opset", [9, 11, 12])
@@ -295,8 +298,8 @@ def test_an_older_stack_is_cut_into_chunks_that_give_the_same_numbers(opset: int
     nodes[3].input[0] = "narrow"
     after = [helper.make_node("Transpose", ["s2"], ["y"], perm=[1, 0, 2])]
     model = model_of([*nodes[:3], *between, *nodes[3:], *after], weights, opset)
-    graph = parse(model, {"x": (3, STEPS, HIDDEN)})
-    changed = unfused(graph, overlapping(graph, 5))
+    graph = parse_graph(model, {"x": (3, STEPS, HIDDEN)})
+    changed = split_recurrent(graph, select_splits(graph, 5))
     assert sum(x.op_type == "LSTM" for x in changed.operators) == 6
     assert sum(x.op_type == "Softmax" for x in changed.operators) == 3
     x = np.random.default_rng(0).normal(size=(3, STEPS, HIDDEN)).astype(np.float32)

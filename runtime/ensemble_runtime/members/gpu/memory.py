@@ -9,7 +9,7 @@ from math import prod
 
 import numpy as np
 
-from ensemble_runtime.devices.cuda import Block, Copy, Cuda, CudaError, Pinned, Stream
+from ensemble_runtime.devices.cuda import CudaContext, CudaError, DeviceBuffer, MemoryCopy, PinnedMemory, Stream
 from ensemble_runtime.errors import OutOfMemoryError
 from ensemble_runtime.members.gpu.way import RequestIds
 from ensemble_runtime.members.model import Array
@@ -23,7 +23,7 @@ _NO_REQUEST = -1
 class DeviceRows:
     """Rows on the device, of the kind of an array's on the host."""
 
-    def __init__(self, cuda: Cuda, like: Array, rows: int) -> None:
+    def __init__(self, cuda: CudaContext, like: Array, rows: int) -> None:
         """Allocate so many.
 
         Raises:
@@ -32,7 +32,7 @@ class DeviceRows:
         self.dtype = like.dtype
         self.shape = (rows, *like.shape[1:])
         self.row_bytes = like.nbytes // len(like)
-        self._block = Block(cuda, rows * self.row_bytes)
+        self._block = DeviceBuffer(cuda, rows * self.row_bytes)
 
     def at(self, row: int) -> int:
         """The address of a row."""
@@ -42,7 +42,7 @@ class DeviceRows:
 class PinnedRows:
     """Pinned rows on the host, which are copied without a staging buffer."""
 
-    def __init__(self, cuda: Cuda, like: Array, rows: int) -> None:
+    def __init__(self, cuda: CudaContext, like: Array, rows: int) -> None:
         """Allocate so many; where they cannot be pinned, copies block the calling thread."""
         shape = (rows, *like.shape[1:])
         size = prod(shape)
@@ -51,7 +51,7 @@ class PinnedRows:
         self._pinned = pin_arrays(cuda, [self.rows])
 
 
-def pin_arrays(cuda: Cuda, arrays: Sequence[Array]) -> list[Pinned]:
+def pin_arrays(cuda: CudaContext, arrays: Sequence[Array]) -> list[PinnedMemory]:
     """Pin the pages of arrays, until the objects are gone; no page can be pinned twice."""
     spans: list[tuple[int, int]] = []
     for begin, end in sorted(_page_range(array) for array in arrays if array.size):
@@ -59,7 +59,7 @@ def pin_arrays(cuda: Cuda, arrays: Sequence[Array]) -> list[Pinned]:
             begin, end = spans[-1][0], max(end, spans.pop()[1])
         spans.append((begin, end))
     try:
-        return [Pinned(cuda, begin, end - begin) for begin, end in spans]
+        return [PinnedMemory(cuda, begin, end - begin) for begin, end in spans]
     except (CudaError, OutOfMemoryError) as error:
         logger.warning("rows cross to the GPU by way of a buffer, since memory cannot be pinned: %s", error)
         return []
@@ -76,7 +76,7 @@ class DeviceInputs:
     A row stays in its place on the host until all members have reported it, and so it does on the device.
     """
 
-    def __init__(self, cuda: Cuda, tables: Sequence[Array]) -> None:
+    def __init__(self, cuda: CudaContext, tables: Sequence[Array]) -> None:
         """For all inputs of the members.
 
         Raises:
@@ -99,7 +99,7 @@ class DeviceInputs:
         for first, count in contiguous_ranges(wanted[missing]):
             for table, there in zip(self.tables, self.there, strict=True):
                 here = table.ctypes.data + first * there.row_bytes
-                self.stream.up(Copy(there.at(first), here, count * there.row_bytes))
+                self.stream.up(MemoryCopy(there.at(first), here, count * there.row_bytes))
         self._requests[wanted[missing]] = requests[missing]
 
 

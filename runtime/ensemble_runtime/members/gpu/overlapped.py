@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import IN_FLIGHT
-from ensemble_runtime.devices.cuda import Copy, Cuda, Event, Stream
+from ensemble_runtime.devices.cuda import CudaContext, Event, MemoryCopy, Stream
 from ensemble_runtime.members.gpu.memory import DeviceInputs, DeviceRows, PinnedRows, contiguous_ranges
 from ensemble_runtime.members.gpu.way import FinishBatch, LaunchBatch, RequestIds
 from ensemble_runtime.members.model import Array
@@ -48,7 +48,7 @@ def padded_sizes(largest: int) -> list[int]:
 class _BatchBuffers:
     """What one batch in flight has of its own."""
 
-    def __init__(self, cuda: Cuda, inputs: Sequence[Array], outputs: Sequence[Array], largest: int) -> None:
+    def __init__(self, cuda: CudaContext, inputs: Sequence[Array], outputs: Sequence[Array], largest: int) -> None:
         gathered = largest if sum(x.nbytes // len(x) for x in inputs) < _MIN_COPY_BYTES else 0
         self.gathered = [PinnedRows(cuda, x, gathered) for x in inputs]
         self.outputs = [DeviceRows(cuda, x, largest) for x in outputs]
@@ -151,7 +151,7 @@ class StreamExecutor:
 
     def _fetch(self, place: _BatchBuffers, count: int, which: slice) -> None:
         for own, answers in zip(place.outputs[which], place.answers[which], strict=True):
-            self._down.down(Copy(own.at(0), answers.rows.ctypes.data, count * own.row_bytes))
+            self._down.down(MemoryCopy(own.at(0), answers.rows.ctypes.data, count * own.row_bytes))
 
     def _finish(self, batch: _Batch) -> NDArray[np.bool_] | None:
         place, adapter = batch.place, self._adapter
@@ -184,4 +184,4 @@ class StreamExecutor:
         """The same with rows from the host."""
         for table, gathered, own in zip(self._uploads.tables, place.gathered, self._program.inputs, strict=True):
             gathered.rows[:count] = table[rows]
-            self._program.stream.up(Copy(own.at(0), gathered.rows.ctypes.data, count * own.row_bytes))
+            self._program.stream.up(MemoryCopy(own.at(0), gathered.rows.ctypes.data, count * own.row_bytes))

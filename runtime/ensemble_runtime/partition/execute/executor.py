@@ -23,43 +23,50 @@ import numpy as np
 
 from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.partition.execute.gpu_runs import Gpu, GpuStep, Sessions, on_gpu, queue_steps
-from ensemble_runtime.partition.execute.program import Program, Run, program
+from ensemble_runtime.partition.execute.gpu_runs import GpuResources, GpuStep, Sessions, bind_gpu_runs, queue_steps
+from ensemble_runtime.partition.execute.program import Program, Run, build_program
 from ensemble_runtime.partition.execute.second_process import (
-    BEGUN,
     CONTROL_BYTES,
     DONE,
     FAILED,
     PLAN,
+    STARTED,
     FlagChannel,
-    Part,
+    RemoteRun,
     Step,
-    asleep,
-    lines,
-    next_batch,
+    flag_view,
+    next_sequence,
     run_steps,
+    sleep_flags,
 )
-from ensemble_runtime.partition.execute.sessions import Subgraph, call, constants, open_session, path_of, subgraph_of
-from ensemble_runtime.partition.execute.shared_tensors import Array, Memory, Pool, SharedMemory
+from ensemble_runtime.partition.execute.sessions import (
+    Subgraph,
+    descriptor_path,
+    evaluate_prelude,
+    extract_subgraph,
+    make_run_callable,
+    open_session,
+)
+from ensemble_runtime.partition.execute.shared_tensors import Array, HostMemory, SharedMemory, SharedMemoryPool
 from ensemble_runtime.partition.graph.operator_graph import Graph, Placement
-from ensemble_runtime.partition.graph.shapes import inferred, shapes_of
+from ensemble_runtime.partition.graph.shapes import can_infer_all_shapes, resolve_shapes
 
-_PLANS, _MOST_PLANS = 32, 256
+_MIN_CACHED_SHAPES, _MAX_CACHED_SHAPES = 32, 256
 """Shapes of inputs whose bindings are kept: as many as a full batch has rows, but no fewer and no more than so many. A
 shape that is not among them costs a batch milliseconds; one that is holds a descriptor in each process."""
 
 
-def _light(graph: Graph, prelude: Sequence[str]) -> Graph:
+def _drop_session_weights(graph: Graph, prelude: Sequence[str]) -> Graph:
     """The graph without the weights that only sessions need, which have their own copies."""
     keep = {weight for name in prelude for weight in graph.by_name[name].weights}
     shapes = {name: graph.tensors[name].shape for name in graph.inputs}
-    if not inferred(graph.light, shapes):
+    if not can_infer_all_shapes(graph.light, shapes):
         return graph
     # Copied one by one: each that is kept as it is would keep the whole model.
     return replace(graph, large={x: copy.deepcopy(y) for x, y in graph.large.items() if x in keep}, parts={})
 
 
-class Executor:
+class PartitionExecutor:
     """A placed graph, ready to compute."""
 
     def __init__(self, graph: Graph, placement: Placement, devices: tuple[Device, Device]) -> None:
@@ -78,20 +85,20 @@ class Executor:
             SystemExit: as of `compute`.
         """
         self._graph = graph
-        self._program = program(graph, placement)
-        self._pool, self._gpu = Pool(), Gpu() if devices[0].kind is DeviceKind.GPU else None
-        self._calls = [subgraph_of(graph, run.operators) for run in self._program.runs]
+        self._program = build_program(graph, placement)
+        self._pool, self._gpu = SharedMemoryPool(), GpuResources() if devices[0].kind is DeviceKind.GPU else None
+        self._calls = [extract_subgraph(graph, run.operators) for run in self._program.runs]
         self._subgraphs = {
             (run.device, call.subgraph) for run, call in zip(self._program.runs, self._calls, strict=True)
         }
-        self._plans: dict[tuple[tuple[int, ...], ...], Bound] = {}
-        self._second = SecondDevice(devices[1])
+        self._plans: dict[tuple[tuple[int, ...], ...], BoundProgram] = {}
+        self._second = SecondProcessClient(devices[1])
         try:
             sessions = self._open(devices)
         except BaseException:
             self._second.close()
             raise
-        self._graph = _light(graph, self._program.prelude)
+        self._graph = _drop_session_weights(graph, self._program.prelude)
         self._sessions = [
             (sessions[run.device, found.subgraph], found.names)
             for run, found in zip(self._program.runs, self._calls, strict=True)
@@ -137,13 +144,13 @@ class Executor:
         """End the second device's process."""
         self._second.close()
 
-    def _plan(self, shapes: tuple[tuple[int, ...], ...]) -> Bound:
+    def _plan(self, shapes: tuple[tuple[int, ...], ...]) -> BoundProgram:
         plan = self._plans.get(shapes)
         if plan is not None:
             return plan
         full = tuple(self._graph.tensors[name].shape for name in self._graph.inputs)
         rows = max((shape[0] for shape in full if shape), default=1)
-        if len(self._plans) >= min(max(_PLANS, rows), _MOST_PLANS):
+        if len(self._plans) >= min(max(_MIN_CACHED_SHAPES, rows), _MAX_CACHED_SHAPES):
             self._forget()
         if not self._plans:
             self._plans[full] = self._bind(full)  # the others find room where it has
@@ -156,15 +163,17 @@ class Executor:
             if plan.plan is not None:
                 self._second.drop(plan.plan)
         self._plans.clear()
-        self._pool = Pool()
+        self._pool = SharedMemoryPool()
 
-    def _bind(self, shapes: tuple[tuple[int, ...], ...]) -> Bound:
+    def _bind(self, shapes: tuple[tuple[int, ...], ...]) -> BoundProgram:
         graph = self._graph
         if len(shapes) != len(graph.inputs):
             raise ModelInvalidError(f"{len(shapes)} inputs, expected {len(graph.inputs)}")
-        found = shapes_of(graph.light, dict(zip(graph.inputs, shapes, strict=True)), graph.large)
-        own = constants(graph, self._program.prelude, found)
-        plan = bound(graph, self._program, self._sessions, Memory(found, self._program, own, self._pool), self._gpu)
+        found = resolve_shapes(graph.light, dict(zip(graph.inputs, shapes, strict=True)), graph.large)
+        own = evaluate_prelude(graph, self._program.prelude, found)
+        plan = _bind_program(
+            graph, self._program, self._sessions, HostMemory(found, self._program, own, self._pool), self._gpu
+        )
         if not plan.parts:
             return plan
         return replace(plan, plan=self._second.bind(plan.memory.shared, plan.memory.flag_bytes, plan.parts))
@@ -184,30 +193,32 @@ class Executor:
     def _opened(self, model: int, device: int, devices: tuple[Device, Device]) -> Any:
         if device:
             return self._second.open(model)
-        return open_session(path_of(model), devices[0], self._gpu.computing.handle if self._gpu else None)
+        return open_session(descriptor_path(model), devices[0], self._gpu.computing.handle if self._gpu else None)
 
 
-Walk = Callable[[FlagChannel, memoryview, int], BaseException | None]
+BatchRunner = Callable[[FlagChannel, memoryview, int], BaseException | None]
 """Computes one device's runs of a batch, by its channel, the flags and the turn; returns what went wrong."""
 
 
 @dataclass(frozen=True)
-class Bound:
+class BoundProgram:
     """A program with its tensors in place."""
 
     inputs: tuple[Array, ...]
     outputs: tuple[Array, ...]
-    walk: Walk
+    walk: BatchRunner
     """What the first device does."""
-    parts: tuple[Part, ...]
+    parts: tuple[RemoteRun, ...]
     """What the second one does."""
-    memory: Memory
+    memory: HostMemory
     """Kept for as long as bindings point there."""
     plan: int | None = None
     """The number under which the second device knows it; None where that has nothing to do."""
 
 
-def bound(graph: Graph, program: Program, sessions: Sessions, memory: Memory, gpu: Gpu | None) -> Bound:
+def _bind_program(
+    graph: Graph, program: Program, sessions: Sessions, memory: HostMemory, gpu: GpuResources | None
+) -> BoundProgram:
     """Bind a program's runs to its tensors.
 
     Args:
@@ -221,36 +232,38 @@ def bound(graph: Graph, program: Program, sessions: Sessions, memory: Memory, gp
     for i, (run, (session, names)) in enumerate(zip(program.runs, sessions, strict=True)):
         if run.device:
             inputs, outputs = (tuple(memory.at(x, names[x]) for x in found) for found in (run.inputs, run.outputs))
-            parts.append(Part(run.waits, session, inputs, outputs, _tells(i, run)))
-    return Bound(
-        inputs=tuple(_input(program, memory, name) for name in graph.inputs),
+            parts.append(RemoteRun(run.waits, session, inputs, outputs, _signal_flag(i, run)))
+    return BoundProgram(
+        inputs=tuple(_input_buffer(program, memory, name) for name in graph.inputs),
         outputs=tuple(memory.array(name) for name in graph.outputs),
-        walk=_on_gpu(graph, program, sessions, memory, gpu) if gpu else _on_cores(program, sessions, memory),
+        walk=_gpu_runner(graph, program, sessions, memory, gpu) if gpu else _cpu_runner(program, sessions, memory),
         parts=tuple(parts),
         memory=memory,
     )
 
 
-def _on_gpu(graph: Graph, program: Program, sessions: Sessions, memory: Memory, gpu: Gpu) -> Walk:
+def _gpu_runner(
+    graph: Graph, program: Program, sessions: Sessions, memory: HostMemory, gpu: GpuResources
+) -> BatchRunner:
     given = [program.turned[name].name if name in program.turned else name for name in graph.inputs]
-    uploads, computations = on_gpu(program.runs, sessions, memory, gpu, given, graph.outputs)
+    uploads, computations = bind_gpu_runs(program.runs, sessions, memory, gpu, given, graph.outputs)
     runs = ((i, program.runs[i], computation) for i, computation in computations.items())
-    steps = tuple(GpuStep(run.waits, computation, _tells(i, run)) for i, run, computation in runs)
+    steps = tuple(GpuStep(run.waits, computation, _signal_flag(i, run)) for i, run, computation in runs)
     return partial(queue_steps, uploads, steps, gpu)
 
 
-def _on_cores(program: Program, sessions: Sessions, memory: Memory) -> Walk:
+def _cpu_runner(program: Program, sessions: Sessions, memory: HostMemory) -> BatchRunner:
     own = [(i, run) for i, run in enumerate(program.runs) if run.device == 0]
-    steps = [Step(run.waits, computation(*sessions[i], run, memory), _tells(i, run)) for i, run in own]
+    steps = [Step(run.waits, bind_cpu_run(*sessions[i], run, memory), _signal_flag(i, run)) for i, run in own]
     return partial(run_steps, tuple(steps))
 
 
-def _tells(index: int, run: Run) -> int | None:
+def _signal_flag(index: int, run: Run) -> int | None:
     """The flag that a run opens."""
     return index if run.feeds else None
 
 
-def _input(program: Program, memory: Memory, name: str) -> Array:
+def _input_buffer(program: Program, memory: HostMemory, name: str) -> Array:
     """Where an input is copied to, in its own order of axes."""
     turned = program.turned.get(name)
     if turned is None:
@@ -258,7 +271,7 @@ def _input(program: Program, memory: Memory, name: str) -> Array:
     return memory.array(turned.name).transpose(np.argsort(turned.axes))
 
 
-def computation(session: Any, names: Mapping[str, str], run: Run, memory: Memory) -> Callable[[], None]:
+def bind_cpu_run(session: Any, names: Mapping[str, str], run: Run, memory: HostMemory) -> Callable[[], None]:
     """A session bound to a run's tensors, ready to compute.
 
     Args:
@@ -272,16 +285,16 @@ def computation(session: Any, names: Mapping[str, str], run: Run, memory: Memory
         binding.bind_input(names[name], *memory.bind(name))
     for name in run.outputs:
         binding.bind_output(names[name], *memory.bind(name))
-    return call(session, binding)
+    return make_run_callable(session, binding)
 
 
 PROCESS_BYTES = 48 * 2**20
 """Of anonymous memory that the process takes before it has opened a session; 37 MiB as measured."""
-_PATIENCE = 5.0
+_EXIT_TIMEOUT = 5.0
 """Seconds that the process has to end by itself."""
 
 
-class SecondDevice:
+class SecondProcessClient:
     """The process of the second device. For one thread at a time."""
 
     def __init__(self, device: Device) -> None:
@@ -307,8 +320,8 @@ class SecondDevice:
         os.close(theirs_of_life)
         self._peer = Connection(ours.detach())
         self._descriptors = [own, other]
-        self._control = lines(self._memory.map, CONTROL_BYTES)
-        self.channel = FlagChannel(own, other, self._peer.fileno(), asleep(self._control, 0))
+        self._control = flag_view(self._memory.map, CONTROL_BYTES)
+        self.channel = FlagChannel(own, other, self._peer.fileno(), sleep_flags(self._control, 0))
         self._turn = 0
         self._sessions = self._plans = 0
         try:
@@ -327,7 +340,7 @@ class SecondDevice:
         self._ask("open", self._sessions, sends=model)
         return self._sessions
 
-    def bind(self, memory: SharedMemory, flags: int, parts: tuple[Part, ...]) -> int:
+    def bind(self, memory: SharedMemory, flags: int, parts: tuple[RemoteRun, ...]) -> int:
         """Send a plan: what to compute, and where; returns the plan's number.
 
         Args:
@@ -345,9 +358,9 @@ class SecondDevice:
 
     def start(self, plan: int) -> int:
         """Start computing a batch by a plan; returns the batch's number. Call `finish` next."""
-        self._turn = next_batch(self._turn)
+        self._turn = next_sequence(self._turn)
         self._control[PLAN] = plan
-        self.channel.open(self._control, BEGUN, self._turn)
+        self.channel.open(self._control, STARTED, self._turn)
         return self._turn
 
     def finish(self) -> Exception | None:
@@ -367,7 +380,7 @@ class SecondDevice:
         while self._descriptors:
             os.close(self._descriptors.pop())
         try:
-            self._process.wait(_PATIENCE)
+            self._process.wait(_EXIT_TIMEOUT)
         except subprocess.TimeoutExpired:
             self._process.kill()
             self._process.wait()

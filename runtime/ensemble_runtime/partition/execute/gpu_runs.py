@@ -16,30 +16,30 @@ from functools import partial
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
-from ensemble_runtime.devices.cuda import Block, Copy, Cuda, CudaError, Event, Stream
+from ensemble_runtime.devices.cuda import CudaContext, CudaError, DeviceBuffer, Event, MemoryCopy, Stream
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
 from ensemble_runtime.members.checks import classify_error, summarize_error
 from ensemble_runtime.partition.execute.program import Run
 from ensemble_runtime.partition.execute.second_process import FlagChannel
-from ensemble_runtime.partition.execute.sessions import AsyncRuns, call
+from ensemble_runtime.partition.execute.sessions import AsyncRuns, make_run_callable
 from ensemble_runtime.partition.execute.shared_tensors import (
     GPU,
-    Memory,
-    Place,
+    BindingArguments,
+    ByteRange,
+    HostMemory,
     RunTransfers,
-    Span,
     TransferPlan,
-    pinned_pages,
+    pin_pages,
     plan_transfers,
 )
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 Sessions = Sequence[tuple[Any, Mapping[str, str]]]
 """Of each run its session, and what that calls the graph's tensors."""
 
 
-class Gpu:
+class GpuResources:
     """A GPU's streams, and its memory for a program at several shapes, of which only one is computed at a time."""
 
     def __init__(self) -> None:
@@ -49,16 +49,16 @@ class Gpu:
             DeviceUnavailableError: there is none.
             OutOfMemoryError: there is no room for a context.
         """
-        self.cuda = Cuda()
+        self.cuda = CudaContext()
         self.computing, self.up, self.down = (Stream(self.cuda) for _ in range(3))
         self.async_runs = AsyncRuns(self.cuda, self.computing)
-        self._room: Block | None = None
+        self._room: DeviceBuffer | None = None
         self._batches = 0
 
-    def room(self, size: int) -> Block:
+    def room(self, size: int) -> DeviceBuffer:
         """So many bytes, undefined, for any shape; the first is best the largest."""
         if self._room is None or size > self._room.size:
-            self._room = Block(self.cuda, size)
+            self._room = DeviceBuffer(self.cuda, size)
         return self._room
 
     def finish(self) -> None:
@@ -66,19 +66,19 @@ class Gpu:
         for stream in (self.up, self.computing, self.down):
             stream.finish()
         self._batches += 1
-        if self._batches % _SETTLED == 0:
+        if self._batches % _FLUSH_INTERVAL == 0:
             self.async_runs.settle()
 
 
-_SETTLED = 256
+_FLUSH_INTERVAL = 256
 """After so many batches the memory that they leave in ONNX Runtime, some 256 bytes a recurrent run, is freed, at the
 cost of a run of each session: seldom enough not to affect the 99th percentile."""
 
 
-class Uploads:
+class UploadQueue:
     """The copies to the GPU in a batch, in order."""
 
-    def __init__(self, gpu: Gpu, copies: Sequence[Copy], found: TransferPlan) -> None:
+    def __init__(self, gpu: GpuResources, copies: Sequence[MemoryCopy], found: TransferPlan) -> None:
         """Hold it."""
         self._stream = gpu.up
         needed = {visit.needs for visit in found.visits.values()}
@@ -101,11 +101,17 @@ class Uploads:
         return self._copies[count - 1][1] if count else None
 
 
-class Computation:
+class GpuRun:
     """A run on a GPU, with its transfers."""
 
     def __init__(
-        self, gpu: Gpu, run: Callable[[], None], visit: RunTransfers, memory: GpuMemory, uploads: Uploads, queued: int
+        self,
+        gpu: GpuResources,
+        run: Callable[[], None],
+        visit: RunTransfers,
+        memory: GpuMemory,
+        uploads: UploadQueue,
+        queued: int,
     ) -> None:
         """Hold it.
 
@@ -144,7 +150,7 @@ class Computation:
 class GpuMemory:
     """The buffers that runs on a GPU read and write."""
 
-    def __init__(self, host: Memory, found: TransferPlan, gpu: Gpu) -> None:
+    def __init__(self, host: HostMemory, found: TransferPlan, gpu: GpuResources) -> None:
         """Allocate; what is in there is undefined.
 
         Args:
@@ -155,44 +161,44 @@ class GpuMemory:
         self._host = host
         fixed = {span.buffer for span in found.once}
         shared = [place for place in found.places if place.buffer not in fixed]
-        starts = [0, *accumulate(-(-place.size // _ALIGNED) * _ALIGNED for place in shared)]
+        starts = [0, *accumulate(-(-place.size // _ALIGNMENT) * _ALIGNMENT for place in shared)]
         self._common = gpu.room(starts[-1])
-        self._own = [(place, Block(gpu.cuda, place.size)) for place in found.places if place.buffer in fixed]
-        self._at: dict[str, list[tuple[Span, int]]] = {}
+        self._own = [(place, DeviceBuffer(gpu.cuda, place.size)) for place in found.places if place.buffer in fixed]
+        self._at: dict[str, list[tuple[ByteRange, int]]] = {}
         for place, address in (
             *((place, self._common.address + start) for place, start in zip(shared, starts, strict=False)),
             *((place, block.address) for place, block in self._own),
         ):
             self._at.setdefault(place.buffer, []).append((place, address))
         down = (span for visit in found.visits.values() for span in visit.down)
-        self._pinned = pinned_pages(gpu.cuda, self.copies((*found.up, *found.once, *down)))
+        self._pinned = pin_pages(gpu.cuda, self.copies((*found.up, *found.once, *down)))
 
-    def bind(self, name: str) -> Place:
+    def bind(self, name: str) -> BindingArguments:
         """A tensor for an I/O binding."""
         return self._host.bind(name, self._address(self._host.span(name)))
 
-    def copies(self, spans: Iterable[Span]) -> tuple[Copy, ...]:
+    def copies(self, spans: Iterable[ByteRange]) -> tuple[MemoryCopy, ...]:
         """Parts of this memory with their places in the host's."""
-        return tuple(Copy(self._address(s), self._host.address(s), s.size) for s in spans)
+        return tuple(MemoryCopy(self._address(s), self._host.address(s), s.size) for s in spans)
 
-    def _address(self, span: Span) -> int:
+    def _address(self, span: ByteRange) -> int:
         here = self._at[span.buffer]
         place, address = next((x for x in here if x[0].start <= span.start and span.stop <= x[0].stop), here[0])
         return address + span.start - place.start
 
 
-_ALIGNED = 256
+_ALIGNMENT = 256
 """Bytes; as CUDA aligns what it allocates."""
 
 
-def on_gpu(
+def bind_gpu_runs(
     runs: Sequence[Run],
     sessions: Sessions,
-    memory: Memory,
-    gpu: Gpu,
+    memory: HostMemory,
+    gpu: GpuResources,
     given: Iterable[str],
     taken: Iterable[str],
-) -> tuple[Uploads, dict[int, Computation]]:
+) -> tuple[UploadQueue, dict[int, GpuRun]]:
     """Bind the runs on a GPU, ready to compute, and copy there what never changes.
 
     Args:
@@ -212,62 +218,62 @@ def on_gpu(
         DeviceUnavailableError: The GPU fails.
     """
     try:
-        return _bound(runs, sessions, memory, gpu, given, taken)
+        return _bind_runs(runs, sessions, memory, gpu, given, taken)
     except (DeviceUnavailableError, ModelInvalidError):
         raise
     except Exception as error:  # ONNX Runtime raises a dozen classes without a common base
         raise classify_error(error, f"cannot be bound to a GPU: {summarize_error(error)}") from error
 
 
-def _bound(
+def _bind_runs(
     runs: Sequence[Run],
     sessions: Sessions,
-    memory: Memory,
-    gpu: Gpu,
+    memory: HostMemory,
+    gpu: GpuResources,
     given: Iterable[str],
     taken: Iterable[str],
-) -> tuple[Uploads, dict[int, Computation]]:
+) -> tuple[UploadQueue, dict[int, GpuRun]]:
     gpu.cuda.enter()
     own = [i for i, run in enumerate(runs) if run.device == GPU]
-    found = plan_transfers(runs, memory.span, {i: _on_host(runs[i], *sessions[i]) for i in own}, given, taken)
+    found = plan_transfers(runs, memory.span, {i: _host_inputs(runs[i], *sessions[i]) for i in own}, given, taken)
     there = GpuMemory(memory, found, gpu)
     for copy in there.copies(found.once):
         gpu.up.up(copy)
     gpu.finish()
-    uploads, queued = Uploads(gpu, there.copies(found.up), found), found.begin
+    uploads, queued = UploadQueue(gpu, there.copies(found.up), found), found.begin
     computations = {}
     for i, visit in found.visits.items():
-        run = _bound_run(runs[i], *sessions[i], memory, there, visit.on_host, gpu)
-        computations[i] = Computation(gpu, run, visit, there, uploads, queued)
+        run = _bind_run(runs[i], *sessions[i], memory, there, visit.on_host, gpu)
+        computations[i] = GpuRun(gpu, run, visit, there, uploads, queued)
         queued = visit.behind
     return uploads, computations
 
 
-def _bound_run(
+def _bind_run(
     run: Run,
     session: Any,
     names: Mapping[str, str],
-    host: Memory,
+    host: HostMemory,
     memory: GpuMemory,
     on_host: Collection[str],
-    gpu: Gpu,
+    gpu: GpuResources,
 ) -> Callable[[], None]:
     binding = session.io_binding()
     for name in run.inputs:
         binding.bind_input(names[name], *(host if name in on_host else memory).bind(name))
     for name in run.outputs:
         binding.bind_output(names[name], *memory.bind(name))
-    if _all_there(session):
+    if _is_fully_on_gpu(session):
         return gpu.async_runs.run(session, binding, memory)
-    return partial(_awaited, call(session, binding), gpu.computing)
+    return partial(_run_and_synchronize, make_run_callable(session, binding), gpu.computing)
 
 
-def _awaited(run: Callable[[], None], stream: Stream) -> None:
+def _run_and_synchronize(run: Callable[[], None], stream: Stream) -> None:
     run()
     stream.finish()  # ONNX Runtime does not, of a stream that is not its own
 
 
-def _all_there(session: Any) -> bool:
+def _is_fully_on_gpu(session: Any) -> bool:
     """Whether all of a session's operators compute on the GPU, so that a run has done its part when it is queued.
 
     What an operator on the host has made is copied from memory that ONNX Runtime uses again when the run is over.
@@ -277,7 +283,7 @@ def _all_there(session: Any) -> bool:
     return all(part.ep_name == "CUDAExecutionProvider" for part in session.get_provider_graph_assignment_info())
 
 
-def _on_host(run: Run, session: Any, names: Mapping[str, str]) -> frozenset[str]:
+def _host_inputs(run: Run, session: Any, names: Mapping[str, str]) -> frozenset[str]:
     """The inputs of a run that its session wants in the host's memory, as some operators want shapes and lengths."""
     if not hasattr(session, "get_input_memory_infos"):
         raise LookupError("this ONNX Runtime does not tell where inputs are read; take onnxruntime-gpu 1.27 or newer")
@@ -286,7 +292,7 @@ def _on_host(run: Run, session: Any, names: Mapping[str, str]) -> frozenset[str]
     return frozenset(name for name in run.inputs if names[name] in there)
 
 
-def timed(gpu: Gpu, computations: Sequence[Computation]) -> list[float]:
+def time_gpu_runs(gpu: GpuResources, computations: Sequence[GpuRun]) -> list[float]:
     """Seconds of each run where all are queued one behind the other, as in serving.
 
     Raises:
@@ -308,20 +314,25 @@ class GpuStep(NamedTuple):
 
     wait: int | None
     """The flag to wait for."""
-    computation: Computation
+    computation: GpuRun
     tell: int | None
     """The flag to open when what the run has made is in the host's memory."""
 
 
 def queue_steps(
-    uploads: Uploads, steps: Sequence[GpuStep], gpu: Gpu, channel: FlagChannel, flags: memoryview, turn: int
+    uploads: UploadQueue,
+    steps: Sequence[GpuStep],
+    gpu: GpuResources,
+    channel: FlagChannel,
+    flags: memoryview,
+    turn: int,
 ) -> BaseException | None:
     """Have the GPU compute its runs in order; returns when all is done, with what went wrong.
 
     After a failure nothing more is queued, but every flag is opened, so that the other device gets through. A GPU that
     has failed itself is of no more use to this process: that failure is a SystemExit.
     """
-    leaving = _Downloads(channel, flags, turn)
+    leaving = _PendingDownloads(channel, flags, turn)
     failure: BaseException | None = None
     try:
         gpu.cuda.enter()
@@ -347,7 +358,7 @@ def queue_steps(
     return failure
 
 
-class _Downloads:
+class _PendingDownloads:
     """Flags that are set as copies to the host arrive, which they do in the order in which they were queued."""
 
     def __init__(self, channel: FlagChannel, flags: memoryview, turn: int) -> None:
@@ -360,7 +371,7 @@ class _Downloads:
 
     def look(self) -> None:
         """Open the flags whose events have passed."""
-        while self._waiting and _passed(self._waiting[0][0]):
+        while self._waiting and _is_complete(self._waiting[0][0]):
             self._open()
 
     def wait(self, flag: int) -> None:
@@ -379,7 +390,7 @@ class _Downloads:
         self._channel.open(self._flags, self._waiting.popleft()[1], self._turn)
 
 
-def _passed(event: Event) -> bool:
+def _is_complete(event: Event) -> bool:
     try:
         return event.passed()
     except CudaError:  # nothing arrives any more; what has failed is told in the end

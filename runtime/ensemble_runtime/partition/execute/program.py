@@ -18,10 +18,10 @@ from itertools import pairwise
 import onnx
 
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.partition.graph.operator_graph import Graph, Operator, Placement, shape_only
+from ensemble_runtime.partition.graph.operator_graph import Graph, Operator, Placement, shape_only_operators
 
-_RENAMING = {"Flatten", "Identity", "Reshape", "Squeeze", "Unsqueeze"}
-_HEAVY = 4096
+_VIEW_OPS = {"Flatten", "Identity", "Reshape", "Squeeze", "Unsqueeze"}
+_MIN_SHARED_WEIGHT_BYTES = 4096
 """Bytes; sharing a smaller weight is no reason to share a session."""
 
 
@@ -71,7 +71,7 @@ class Program:
     """Inputs that are read only in another order of axes."""
 
 
-def program(graph: Graph, placement: Placement) -> Program:
+def build_program(graph: Graph, placement: Placement) -> Program:
     """Cut a placed graph into runs.
 
     Args:
@@ -81,26 +81,26 @@ def program(graph: Graph, placement: Placement) -> Program:
     Raises:
         ModelInvalidError: the placement leaves out an operator, or its order is not topological.
     """
-    order = _ordered(graph, placement)
-    prelude = shape_only(graph)
-    views, renaming = _views(graph, prelude)
-    turned = _turned(graph)
+    order = _order_operators(graph, placement)
+    prelude = shape_only_operators(graph)
+    views, renaming = _find_views(graph, prelude)
+    turned = _find_transposed_inputs(graph)
     renaming |= {graph.producers[x.name] for x in turned.values()}
-    needs = _needs(graph, prelude, renaming)
+    needs = _find_dependencies(graph, prelude, renaming)
     working = [x for x in order if x.name not in prelude and x.name not in renaming]
-    groups = _groups(graph, placement, working, needs)
-    runs = tuple(_run(graph, placement, group, renaming, needs) for group in groups)
-    return Program(_awaited(runs, needs), tuple(x.name for x in order if x.name in prelude), views, turned)
+    groups = _group_operators(graph, placement, working, needs)
+    runs = tuple(_build_run(graph, placement, group, renaming, needs) for group in groups)
+    return Program(_add_synchronization(runs, needs), tuple(x.name for x in order if x.name in prelude), views, turned)
 
 
-def root(views: Mapping[str, View], name: str) -> str:
+def root_tensor(views: Mapping[str, View], name: str) -> str:
     """The tensor whose buffer holds a tensor's bytes."""
     while name in views:
         name = views[name].of
     return name
 
 
-def _ordered(graph: Graph, placement: Placement) -> list[Operator]:
+def _order_operators(graph: Graph, placement: Placement) -> list[Operator]:
     if missing := [x.name for x in graph.operators if placement.device.get(x.name) not in (0, 1)]:
         raise ModelInvalidError(f"the partition has no device for operator {missing[0]}")
     order = [graph.by_name[name] for name in placement.order] if placement.order else list(graph.operators)
@@ -114,12 +114,12 @@ def _ordered(graph: Graph, placement: Placement) -> list[Operator]:
     return order
 
 
-def _views(graph: Graph, prelude: set[str]) -> tuple[dict[str, View], set[str]]:
+def _find_views(graph: Graph, prelude: set[str]) -> tuple[dict[str, View], set[str]]:
     """The tensors that need no computing, and the operators that make them; the same for any number of rows."""
     views: dict[str, View] = {}
     renaming: set[str] = set()
     for operator in graph.operators:
-        found = {} if operator.name in prelude else _views_of(graph, graph.nodes[operator.name], operator, views)
+        found = {} if operator.name in prelude else _operator_views(graph, graph.nodes[operator.name], operator, views)
         in_place = operator.op_type != "Concat" or all(
             graph.producers.get(part) not in {None, *prelude} for part in found
         )
@@ -129,7 +129,7 @@ def _views(graph: Graph, prelude: set[str]) -> tuple[dict[str, View], set[str]]:
     return views, renaming
 
 
-def _turned(graph: Graph) -> dict[str, Transposed]:
+def _find_transposed_inputs(graph: Graph) -> dict[str, Transposed]:
     found = {}
     for name in graph.inputs:
         readers = graph.readers.get(name, ())
@@ -142,19 +142,21 @@ def _turned(graph: Graph) -> dict[str, Transposed]:
     return found
 
 
-def _views_of(graph: Graph, node: onnx.NodeProto, operator: Operator, views: Mapping[str, View]) -> dict[str, View]:
+def _operator_views(
+    graph: Graph, node: onnx.NodeProto, operator: Operator, views: Mapping[str, View]
+) -> dict[str, View]:
     """What an operator makes views of: its outputs, or, where it joins, what its inputs are views of."""
     data = node.input[0] if node.input else ""
     along_first = next((x.i for x in node.attribute if x.name == "axis"), 0) == 0
     if data not in graph.tensors:
         return {}
-    if operator.op_type in _RENAMING and operator.inputs == (data,) and len(operator.outputs) == 1:
+    if operator.op_type in _VIEW_OPS and operator.inputs == (data,) and len(operator.outputs) == 1:
         return {operator.outputs[0]: View(data)}
     if operator.op_type == "Split" and along_first and operator.inputs == (data,):
         return {output: View(data, operator.outputs[:i]) for i, output in enumerate(operator.outputs)}
     if operator.op_type == "Concat" and along_first and not operator.weights:
         parts = tuple(node.input)
-        roots = {part: root(views, part) for part in parts}
+        roots = {part: root_tensor(views, part) for part in parts}
         # A part that has its place in something larger cannot have another one.
         whole = all(graph.tensors[part].bytes == graph.tensors[own].bytes for part, own in roots.items())
         if whole and len(set(roots.values())) == len(parts):
@@ -162,7 +164,7 @@ def _views_of(graph: Graph, node: onnx.NodeProto, operator: Operator, views: Map
     return {}
 
 
-def _needs(graph: Graph, prelude: set[str], renaming: set[str]) -> dict[str, frozenset[str]]:
+def _find_dependencies(graph: Graph, prelude: set[str], renaming: set[str]) -> dict[str, frozenset[str]]:
     """The operators in runs that must have ended before an operator, seen through views."""
     needs: dict[str, frozenset[str]] = {}
     for operator in graph.operators:
@@ -172,15 +174,15 @@ def _needs(graph: Graph, prelude: set[str], renaming: set[str]) -> dict[str, fro
     return needs
 
 
-def _groups(
+def _group_operators(
     graph: Graph, placement: Placement, working: Sequence[Operator], needs: Mapping[str, frozenset[str]]
 ) -> list[list[str]]:
     """Operators that are computed in one go, in the order in which one device alone could compute the groups."""
     position = {operator.name: i for i, operator in enumerate(working)}
     device = placement.device
     feeding = {other for x in working for other in needs[x.name] if device[other] != device[x.name]}
-    alone = _alone(graph, working)
-    turned = _turned_products(device, working, needs, alone)
+    alone = _weight_sharing_operators(graph, working)
+    turned = _transposed_matmuls(device, working, needs, alone)
     groups: list[list[str]] = []
     open_groups: dict[int, list[str] | None] = {0: None, 1: None}
     known = {0: -1, 1: -1}  # how far each device knows the other one to be
@@ -198,16 +200,20 @@ def _groups(
     return groups
 
 
-def _alone(graph: Graph, working: Sequence[Operator]) -> set[str]:
+def _weight_sharing_operators(graph: Graph, working: Sequence[Operator]) -> set[str]:
     readers: dict[str, list[str]] = {}
     for operator in working:
         for weight in operator.weights:
             readers.setdefault(weight, []).append(operator.name)
-    shared = (names for weight, names in readers.items() if len(names) > 1 and graph.weights[weight] >= _HEAVY)
+    shared = (
+        names
+        for weight, names in readers.items()
+        if len(names) > 1 and graph.weights[weight] >= _MIN_SHARED_WEIGHT_BYTES
+    )
     return {name for names in shared for name in names}
 
 
-def _turned_products(
+def _transposed_matmuls(
     device: Mapping[str, int], working: Sequence[Operator], needs: Mapping[str, frozenset[str]], alone: set[str]
 ) -> dict[str, str]:
     """The products, of those that share weights, whose only reader is a transposition; with that."""
@@ -222,11 +228,11 @@ def _turned_products(
     return found
 
 
-def _run(
+def _build_run(
     graph: Graph, placement: Placement, group: Sequence[str], renaming: set[str], needs: Mapping[str, frozenset[str]]
 ) -> Run:
     own = set(group)
-    inside = sorted(own | _views_between(graph, own, renaming, needs), key=graph.positions.__getitem__)
+    inside = sorted(own | _internal_views(graph, own, renaming, needs), key=graph.positions.__getitem__)
     operators = [graph.by_name[name] for name in inside]
     made = {output for operator in operators for output in operator.outputs}
     outputs = [y for x in operators if x.name in own for y in x.outputs]
@@ -238,7 +244,7 @@ def _run(
     )
 
 
-def _views_between(graph: Graph, group: set[str], renaming: set[str], needs: Mapping[str, frozenset[str]]) -> set[str]:
+def _internal_views(graph: Graph, group: set[str], renaming: set[str], needs: Mapping[str, frozenset[str]]) -> set[str]:
     """Views that a group reads of its own tensors: while it runs, these are in no buffer yet."""
     found: set[str] = set()
     ahead = list(group)
@@ -250,7 +256,7 @@ def _views_between(graph: Graph, group: set[str], renaming: set[str], needs: Map
     return found
 
 
-def _awaited(runs: Sequence[Run], needs: Mapping[str, frozenset[str]]) -> tuple[Run, ...]:
+def _add_synchronization(runs: Sequence[Run], needs: Mapping[str, frozenset[str]]) -> tuple[Run, ...]:
     """The runs with what they wait for on the other device, as far as it is not known from an earlier run."""
     run_of = {name: i for i, run in enumerate(runs) for name in run.operators if name in needs}
     known = {0: -1, 1: -1}

@@ -22,30 +22,30 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ensemble_runtime.config import Device, DeviceKind
-from ensemble_runtime.devices.working_memory import give_memory_back, keep_memory
+from ensemble_runtime.devices.working_memory import release_memory_eagerly, retain_freed_memory
 from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError
 from ensemble_runtime.parent import die_with_pipe
-from ensemble_runtime.partition.execute.sessions import call, open_session, path_of
+from ensemble_runtime.partition.execute.sessions import descriptor_path, make_run_callable, open_session
 
-LINE = 64
+CACHE_LINE = 64
 """Bytes of a flag: a cache line of its own, since one process writes what the other one watches."""
-_LOOKS = range(20_000)
+_SPINS = range(20_000)
 """At a word; one takes about 50 ns."""
-_MOST = 2**32
-_A_MOMENT = 1
+_SEQUENCE_LIMIT = 2**32
+_RECHECK_MS = 1
 """Milliseconds."""
-_STORES_IN_ORDER = platform.machine() in {"x86_64", "AMD64"}
+_TOTAL_STORE_ORDER = platform.machine() in {"x86_64", "AMD64"}
 """Whether this processor shows what it writes, and reads what others write, in the program's order."""
 
 
-def lines(shared: mmap.mmap, size: int) -> memoryview:
+def flag_view(shared: mmap.mmap, size: int) -> memoryview:
     """The flags at the beginning of shared memory: a word of each of its cache lines."""
-    return memoryview(shared)[:size].cast("I")[:: LINE // 4]
+    return memoryview(shared)[:size].cast("I")[:: CACHE_LINE // 4]
 
 
-def next_batch(turn: int) -> int:
+def next_sequence(turn: int) -> int:
     """The turn after a turn; never 0, which is what flags hold at first."""
-    return turn % (_MOST - 1) + 1
+    return turn % (_SEQUENCE_LIMIT - 1) + 1
 
 
 class FlagChannel:
@@ -78,11 +78,11 @@ class FlagChannel:
         Both devices wait for this between chunks: a process that goes to sleep checks twice, which saves a fence here.
 
         Args:
-            flags: Of `lines`.
+            flags: Of `flag_view`.
             flag: Which one.
             turn: For which turn.
         """
-        if not _STORES_IN_ORDER:
+        if not _TOTAL_STORE_ORDER:
             self._fence()
         flags[flag] = turn
         if self._other_asleep[0]:
@@ -92,15 +92,15 @@ class FlagChannel:
         """Whether a flag is open."""
         if flags[flag] != turn:
             return False
-        if not _STORES_IN_ORDER:
+        if not _TOTAL_STORE_ORDER:
             self._fence()
         return True
 
     def passed(self, flags: memoryview, flag: int, turn: int) -> bool:
         """Whether a flag is open, or becomes so within about 1 ms."""
-        for _ in _LOOKS:
+        for _ in _SPINS:
             if flags[flag] == turn:
-                if not _STORES_IN_ORDER:
+                if not _TOTAL_STORE_ORDER:
                     self._fence()
                 return True
         return False
@@ -113,7 +113,7 @@ class FlagChannel:
         try:
             # The process that sets the flag at this moment may not have seen yet that this one sleeps, nor this one
             # what was written to the flag; a millisecond later it has long arrived.
-            for patience in (_A_MOMENT, None):
+            for patience in (_RECHECK_MS, None):
                 if flags[flag] == turn:
                     return False
                 ready = {descriptor for descriptor, _ in self._poll.poll(patience)}
@@ -141,10 +141,10 @@ class FlagChannel:
         self._lock.acquire()
 
 
-BEGUN, PLAN, DONE, FAILED, *ASLEEP = range(6)
+STARTED, PLAN, DONE, FAILED, *ASLEEP = range(6)
 """Lines of the memory that both processes always share: the turn that the first one has begun, the number of the plan
 that it goes by, the turn that the second one is through, the turn in which something failed, and who sleeps."""
-CONTROL_BYTES = 6 * LINE
+CONTROL_BYTES = 6 * CACHE_LINE
 
 
 @dataclass(frozen=True)
@@ -158,7 +158,7 @@ class TensorLocation:
 
 
 @dataclass(frozen=True)
-class Part:
+class RemoteRun:
     """A run of the second device."""
 
     wait: int | None
@@ -195,7 +195,7 @@ def run_steps(steps: Sequence[Step], channel: FlagChannel, flags: memoryview, tu
     return failure
 
 
-def asleep(control: memoryview, device: int) -> tuple[memoryview, memoryview]:
+def sleep_flags(control: memoryview, device: int) -> tuple[memoryview, memoryview]:
     """Where the process of a device says that it sleeps, and where the other one does."""
     here, there = (control[line:] for line in (ASLEEP[device], ASLEEP[1 - device]))
     return here, there
@@ -217,15 +217,15 @@ class _SecondProcess:
         """Serve batches and commands until the first process closes its socket."""
         turn = 1
         while True:
-            if self._channel.passed(self._control, BEGUN, turn):
+            if self._channel.passed(self._control, STARTED, turn):
                 steps, flags = self._plans[self._control[PLAN]]
                 failure = run_steps(steps, self._channel, flags, turn)
                 if failure is not None:
                     self._failure = failure if isinstance(failure, Exception) else None
                     self._control[FAILED] = turn
                 self._channel.open(self._control, DONE, turn)
-                turn = next_batch(turn)
-            elif self._channel.sleep(self._control, BEGUN, turn):
+                turn = next_sequence(turn)
+            elif self._channel.sleep(self._control, STARTED, turn):
                 try:
                     order, *arguments = self._peer.recv()
                 except (EOFError, ConnectionError):
@@ -255,13 +255,13 @@ class _SecondProcess:
         assert self._device is not None, "begun"
         descriptor = recv_handle(self._peer)
         try:
-            self._sessions[number] = open_session(path_of(descriptor), self._device)
+            self._sessions[number] = open_session(descriptor_path(descriptor), self._device)
         finally:
             os.close(descriptor)
 
-    def bind(self, number: int, size: int, flags: int, parts: tuple[Part, ...]) -> None:
+    def bind(self, number: int, size: int, flags: int, parts: tuple[RemoteRun, ...]) -> None:
         """Bind runs to memory that is shared; by now all sessions are open."""
-        keep_memory()
+        retain_freed_memory()
         descriptor = recv_handle(self._peer)
         shared = mmap.mmap(descriptor, size)
         os.close(descriptor)
@@ -276,9 +276,9 @@ class _SecondProcess:
                     binding.bind_input(at.name, "cpu", 0, np.dtype(at.datatype), at.shape, base + at.offset)
                 for at in part.outputs:
                     binding.bind_output(at.name, "cpu", 0, np.dtype(at.datatype), at.shape, base + at.offset)
-                compute = call(session, binding)
+                compute = make_run_callable(session, binding)
             steps.append(Step(part.wait, compute, part.tell))
-        self._plans[number] = (steps, lines(shared, flags))
+        self._plans[number] = (steps, flag_view(shared, flags))
 
     def drop(self, number: int) -> None:
         """Forget a plan."""
@@ -295,9 +295,9 @@ def main(peer: int, own: int, other: int, shared: int, life: int) -> None:
     for number in (signal.SIGINT, signal.SIGTERM):  # the first process decides when to end
         signal.signal(number, signal.SIG_IGN)
     die_with_pipe(life)
-    give_memory_back()
-    control = lines(mmap.mmap(shared, CONTROL_BYTES), CONTROL_BYTES)
-    _SecondProcess(Connection(peer), FlagChannel(own, other, peer, asleep(control, 1)), control).live()
+    release_memory_eagerly()
+    control = flag_view(mmap.mmap(shared, CONTROL_BYTES), CONTROL_BYTES)
+    _SecondProcess(Connection(peer), FlagChannel(own, other, peer, sleep_flags(control, 1)), control).live()
 
 
 if __name__ == "__main__":

@@ -20,12 +20,12 @@ import onnxruntime
 from onnx import helper
 
 from ensemble_runtime.config import Device, DeviceKind
-from ensemble_runtime.devices.cuda import Cuda, CudaError, Stream
+from ensemble_runtime.devices.cuda import CudaContext, CudaError, Stream
 from ensemble_runtime.errors import DeviceUnavailableError
 from ensemble_runtime.members.checks import classify_error, summarize_error
 from ensemble_runtime.members.onnx_model import create_session, session_options
-from ensemble_runtime.partition.graph.operator_graph import Graph, bodies
-from ensemble_runtime.partition.graph.shapes import Array, KnownTensor
+from ensemble_runtime.partition.graph.operator_graph import Graph, node_subgraphs
+from ensemble_runtime.partition.graph.shapes import Array, TensorInfo
 
 
 @dataclass(frozen=True)
@@ -79,14 +79,14 @@ class Subgraph:
         made = model.graph
         made.name = "subgraph"
         made.node.extend(onnx.NodeProto.FromString(node) for node in self.nodes)
-        inputs = ((name, _element(datatype)) for name, datatype in self.inputs)
+        inputs = ((name, _onnx_element_type(datatype)) for name, datatype in self.inputs)
         made.input.extend(helper.make_tensor_value_info(name, element, None) for name, element in inputs)
         made.output.extend(onnx.ValueInfoProto(name=name) for name in outputs)
         return model
 
 
 @dataclass(frozen=True)
-class Call:
+class SubgraphCall:
     """A subgraph, and which tensors of the graph its own names stand for."""
 
     subgraph: Subgraph
@@ -94,7 +94,7 @@ class Call:
     """Name in the subgraph by name in the graph."""
 
 
-def subgraph_of(graph: Graph, operators: Sequence[str]) -> Call:
+def extract_subgraph(graph: Graph, operators: Sequence[str]) -> SubgraphCall:
     """The subgraph that some operators make.
 
     Args:
@@ -107,12 +107,12 @@ def subgraph_of(graph: Graph, operators: Sequence[str]) -> Call:
     read = tuple(dict.fromkeys(x for operator in chosen for x in operator.inputs if x not in made))
     weights = tuple(sorted({x for operator in chosen for x in operator.weights}))
     # Names inside of branches and bodies are left as they are, so that nothing in there has to be rewritten.
-    plain = not any(True for node in nodes for _ in bodies(node))
+    plain = not any(True for node in nodes for _ in node_subgraphs(node))
     outputs = [output for operator in chosen for output in operator.outputs]
     names = {name: f"tensor/{i}" if plain else name for i, name in enumerate((*read, *outputs))}
-    return Call(
+    return SubgraphCall(
         Subgraph(
-            nodes=tuple(_renamed(node, names, i) for i, node in enumerate(nodes)),
+            nodes=tuple(_serialize_renamed(node, names, i) for i, node in enumerate(nodes)),
             inputs=tuple((names[x], graph.tensors[x].datatype) for x in read),
             weights=weights,
         ),
@@ -120,7 +120,7 @@ def subgraph_of(graph: Graph, operators: Sequence[str]) -> Call:
     )
 
 
-def path_of(descriptor: int) -> str:
+def descriptor_path(descriptor: int) -> str:
     """Of what this process has open."""
     return f"/proc/self/fd/{descriptor}"
 
@@ -149,7 +149,7 @@ def open_session(model: bytes | str, device: Device, stream: int | None = None) 
         raise classify_error(error, f"cannot be computed in parts: {summarize_error(error)}") from error
 
 
-def call(session: Any, binding: Any, *, ahead: bool = False) -> Callable[[], None]:
+def make_run_callable(session: Any, binding: Any, *, ahead: bool = False) -> Callable[[], None]:
     """A session's run of what is bound, as one call into ONNX Runtime; with `ahead` it does not wait for its stream.
 
     Its wrapper in Python looks every time whether a WebGPU captures a graph, and pybind11 tries twice where there are
@@ -161,7 +161,7 @@ def call(session: Any, binding: Any, *, ahead: bool = False) -> Callable[[], Non
     return partial(session._sess.run_with_iobinding, binding._iobinding, options)
 
 
-def constants(graph: Graph, prelude: Sequence[str], found: Mapping[str, KnownTensor]) -> dict[str, Array]:
+def evaluate_prelude(graph: Graph, prelude: Sequence[str], found: Mapping[str, TensorInfo]) -> dict[str, Array]:
     """What some operators put out that depend on shapes only, computed on the host.
 
     Args:
@@ -171,7 +171,7 @@ def constants(graph: Graph, prelude: Sequence[str], found: Mapping[str, KnownTen
     """
     if not prelude:
         return {}
-    call, inside = subgraph_of(graph, prelude), set(prelude)
+    call, inside = extract_subgraph(graph, prelude), set(prelude)
     outputs = [y for name in prelude for y in graph.by_name[name].outputs]
     wanted = [y for y in outputs if y in graph.outputs or not inside.issuperset(graph.readers.get(y, ()))]
     model = call.subgraph.model(graph, [call.names[y] for y in wanted])
@@ -184,7 +184,7 @@ _HOST = Device(name="host", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=1, c
 """Where shapes are computed; one thread, whichever core it is on."""
 
 
-def _renamed(node: onnx.NodeProto, names: dict[str, str], index: int) -> bytes:
+def _serialize_renamed(node: onnx.NodeProto, names: dict[str, str], index: int) -> bytes:
     copy = onnx.NodeProto()
     copy.CopyFrom(node)
     copy.name = f"{node.op_type}{index}"
@@ -194,11 +194,11 @@ def _renamed(node: onnx.NodeProto, names: dict[str, str], index: int) -> bytes:
     return bytes(copy.SerializeToString(deterministic=True))
 
 
-def _element(datatype: str) -> int:
+def _onnx_element_type(datatype: str) -> int:
     return int(helper.np_dtype_to_tensor_dtype(np.dtype(datatype)))
 
 
-Calls = dict[int, tuple[Callable[[], None], object]]
+_PendingRuns = dict[int, tuple[Callable[[], None], object]]
 """By session, its last run that was not awaited, to be done again, with the session and what this reads and writes."""
 
 
@@ -213,15 +213,15 @@ class AsyncRuns:
     does not synchronise a stream that is not its own; that is done here.
     """
 
-    def __init__(self, cuda: Cuda, stream: Stream) -> None:
+    def __init__(self, cuda: CudaContext, stream: Stream) -> None:
         """Have none yet; they compute on a stream."""
-        self._calls: Calls = {}
-        self._settle = partial(_settle, self._calls, cuda, stream)
+        self._calls: _PendingRuns = {}
+        self._settle = partial(_flush_runs, self._calls, cuda, stream)
         # It holds sessions and memory, and so comes first, also where the process ends.
         weakref.finalize(self, self._settle)
 
     def run(self, session: Any, binding: Any, memory: object) -> Callable[[], None]:
-        """A session's run of what is bound, as `call`, that is queued and not awaited.
+        """A session's run of what is bound, as `make_run_callable`, that is queued and not awaited.
 
         Args:
             session: All of whose operators compute on the GPU.
@@ -229,8 +229,8 @@ class AsyncRuns:
             memory: Where these are; kept for as long as the run may be done again.
         """
         calls, key = self._calls, id(session)
-        again = call(session, binding), (session, memory)
-        ahead = call(session, binding, ahead=True)
+        again = make_run_callable(session, binding), (session, memory)
+        ahead = make_run_callable(session, binding, ahead=True)
 
         def queue() -> None:
             calls[key] = again  # also if it fails: then it has copied, too
@@ -243,7 +243,7 @@ class AsyncRuns:
         self._settle()
 
 
-def _settle(calls: Calls, cuda: Cuda, stream: Stream) -> None:
+def _flush_runs(calls: _PendingRuns, cuda: CudaContext, stream: Stream) -> None:
     if not calls:
         return
     for again, _ in calls.values():

@@ -16,17 +16,17 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.devices.cuda import Copy, Cuda, CudaError, Pinned
+from ensemble_runtime.devices.cuda import CudaContext, CudaError, MemoryCopy, PinnedMemory
 from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.partition.execute.program import Program, Run, root
-from ensemble_runtime.partition.execute.second_process import LINE, TensorLocation, lines
-from ensemble_runtime.partition.graph.shapes import KnownTensor
+from ensemble_runtime.partition.execute.program import Program, Run, root_tensor
+from ensemble_runtime.partition.execute.second_process import CACHE_LINE, TensorLocation, flag_view
+from ensemble_runtime.partition.graph.shapes import TensorInfo
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 Array = NDArray[Any]
 
-Place = tuple[str, int, Any, tuple[int, ...], int]
+BindingArguments = tuple[str, int, Any, tuple[int, ...], int]
 """What an I/O binding wants to know: kind of device, its number, element type, shape, address."""
 
 
@@ -35,7 +35,7 @@ class SharedMemory:
 
     def __init__(self, size: int, before: SharedMemory | None = None) -> None:
         """Zeros; or another piece of memory, with zeros behind it."""
-        self.size = max(size, LINE)
+        self.size = max(size, CACHE_LINE)
         # Closed with the last object that has it.
         self._file: FileIO = before._file if before else os.fdopen(os.memfd_create("partition"), "r+b", buffering=0)
         self._file.truncate(self.size)
@@ -48,7 +48,7 @@ class SharedMemory:
 
 
 @dataclass(frozen=True)
-class Span:
+class ByteRange:
     """Some bytes of a buffer."""
 
     buffer: str
@@ -61,7 +61,7 @@ class Span:
         return self.stop - self.start
 
 
-class Pool:
+class SharedMemoryPool:
     """What the memories of one program at several shapes have in common, for only one of them is computed at a time."""
 
     def __init__(self) -> None:
@@ -81,7 +81,7 @@ class Pool:
         return self._last
 
 
-class Memory:
+class HostMemory:
     """The buffers of a program's tensors, and a flag for each of its runs.
 
     A buffer that only a GPU touches has its place here as well, but no page: the kernel gives one where something is
@@ -89,7 +89,11 @@ class Memory:
     """
 
     def __init__(
-        self, found: Mapping[str, KnownTensor], program: Program, own: Mapping[str, Array], pool: Pool | None = None
+        self,
+        found: Mapping[str, TensorInfo],
+        program: Program,
+        own: Mapping[str, Array],
+        pool: SharedMemoryPool | None = None,
     ) -> None:
         """Allocate.
 
@@ -101,16 +105,16 @@ class Memory:
         """
         self._found = found
         self._program = program
-        roots = [name for name in found if root(program.views, name) == name]
-        sizes = {name: -(-self._bytes(name) // LINE) * LINE for name in roots}
+        roots = [name for name in found if root_tensor(program.views, name) == name]
+        sizes = {name: -(-self._bytes(name) // CACHE_LINE) * CACHE_LINE for name in roots}
         fixed = [name for name in roots if name in own]
         self._at: dict[str, int] = {}
-        self.flag_bytes = size = LINE * len(program.runs)
+        self.flag_bytes = size = CACHE_LINE * len(program.runs)
         for name in roots:
             if name not in own:
                 self._at[name] = size
                 size += sizes[name]
-        self.shared = (pool or Pool()).room(size, sum(sizes[name] for name in fixed))
+        self.shared = (pool or SharedMemoryPool()).room(size, sum(sizes[name] for name in fixed))
         end = self.shared.size
         for name in reversed(fixed):
             self._at[name] = end = end - sizes[name]
@@ -122,37 +126,37 @@ class Memory:
     @cached_property
     def flags(self) -> memoryview:
         """By run."""
-        return lines(self.shared.map, self.flag_bytes)
+        return flag_view(self.shared.map, self.flag_bytes)
 
     def array(self, name: str) -> Array:
         """A tensor, as a view of its buffer."""
         at = self._found[name]
         return self.bytes(self.span(name)).view(at.datatype).reshape(at.shape)
 
-    def bytes(self, span: Span) -> NDArray[np.uint8]:
+    def bytes(self, span: ByteRange) -> NDArray[np.uint8]:
         """Some bytes, as a view of their buffer."""
         base = self._at[span.buffer]
         return self._buffer[base + span.start : base + span.stop]
 
-    def span(self, name: str) -> Span:
+    def span(self, name: str) -> ByteRange:
         """Which bytes a tensor is."""
         start = self._offset(name)
-        return Span(root(self._program.views, name), start, start + self._bytes(name))
+        return ByteRange(root_tensor(self._program.views, name), start, start + self._bytes(name))
 
-    def bind(self, name: str, address: int | None = None) -> Place:
+    def bind(self, name: str, address: int | None = None) -> BindingArguments:
         """A tensor for an I/O binding: here, or at an address of a GPU's memory."""
         at = self._found[name]
         if address is not None:
             return "cuda", 0, np.dtype(at.datatype), at.shape, address
         return "cpu", 0, np.dtype(at.datatype), at.shape, self.address(self.span(name))
 
-    def address(self, span: Span) -> int:
+    def address(self, span: ByteRange) -> int:
         """Where some bytes begin."""
         return int(self._buffer.ctypes.data) + self._at[span.buffer] + span.start
 
     def at(self, name: str, called: str) -> TensorLocation:
         """A tensor for another process, whose session has a name of its own for it."""
-        at, base = self._found[name], root(self._program.views, name)
+        at, base = self._found[name], root_tensor(self._program.views, name)
         return TensorLocation(called, at.datatype, at.shape, self._at[base] + self._offset(name))
 
     def _offset(self, name: str) -> int:
@@ -185,7 +189,7 @@ class RunTransfers:
     """How many of them must have arrived; 0: no more than for the runs before it."""
     behind: int
     """How many are queued right behind it: what came with it, and is for later runs."""
-    down: tuple[Span, ...]
+    down: tuple[ByteRange, ...]
     """To be copied to the host afterwards."""
 
 
@@ -195,19 +199,19 @@ class TransferPlan:
 
     visits: Mapping[int, RunTransfers]
     """By run."""
-    up: tuple[Span, ...]
+    up: tuple[ByteRange, ...]
     """To be copied to the GPU in each batch, in this order."""
     begin: int
     """How many of these when a batch begins."""
-    once: tuple[Span, ...]
+    once: tuple[ByteRange, ...]
     """What never changes, to be copied to the GPU before the first batch."""
-    places: tuple[Span, ...]
+    places: tuple[ByteRange, ...]
     """What has to lie together in the GPU's memory; no byte is in two of them."""
 
 
 def plan_transfers(
     runs: Sequence[Run],
-    span: Callable[[str], Span],
+    span: Callable[[str], ByteRange],
     on_host: Mapping[int, Collection[str]],
     given: Iterable[str],
     taken: Iterable[str],
@@ -227,25 +231,27 @@ def plan_transfers(
     own = [i for i, run in enumerate(runs) if run.device == GPU]
     others = [run for run in runs if run.device != GPU]
     reads = {i: [x for x in runs[i].inputs if x not in on_host[i]] for i in own}
-    here = _by_buffer(span(x) for i in own for x in reads[i])
+    here = _group_by_buffer(span(x) for i in own for x in reads[i])
     host = [*taken, *(x for run in others for x in run.inputs), *(x for i in own for x in on_host[i])]
-    elsewhere = _by_buffer(map(span, host))
+    elsewhere = _group_by_buffer(map(span, host))
     # What a batch begins with goes up as a whole: one copy is quicker than one for each of its parts.
     begins = {span(x).buffer for x in given}
-    whole = {name: _hull(here[name]) for name in begins.intersection(here) if len(_places(here[name])) == 1}
+    whole = {
+        name: _bounding_range(here[name]) for name in begins.intersection(here) if len(_allocations(here[name])) == 1
+    }
     made_elsewhere = {span(y).buffer for run in others for y in run.outputs}
-    present: dict[str, list[Span]] = {}
-    touched: list[Span] = []
-    left: dict[str, list[Span]] = {}
-    once: list[Span] = []
+    present: dict[str, list[ByteRange]] = {}
+    touched: list[ByteRange] = []
+    left: dict[str, list[ByteRange]] = {}
+    once: list[ByteRange] = []
     # By when they can go up (None: when a batch begins, or before a run), the run that needs them first, and what.
-    up: list[tuple[int | None, int, Span]] = []
-    came = _came(runs, span)
-    there: dict[int, tuple[bool, tuple[Span, ...]]] = {}
+    up: list[tuple[int | None, int, ByteRange]] = []
+    came = _availability(runs, span)
+    there: dict[int, tuple[bool, tuple[ByteRange, ...]]] = {}
     for i in own:
         for x in reads[i]:
             wanted = whole.get(span(x).buffer, span(x))
-            for lacking in _without(wanted, present.setdefault(wanted.buffer, [])):
+            for lacking in _subtract(wanted, present.setdefault(wanted.buffer, [])):
                 if wanted.buffer in begins:
                     up.append((None, i, lacking))
                 elif wanted.buffer in made_elsewhere:
@@ -274,12 +280,12 @@ def plan_transfers(
             down=there[i][1],
         )
         awaited = max(awaited, needed)
-    places = (place for spans in _by_buffer(touched).values() for place in _places(spans))
+    places = (place for spans in _group_by_buffer(touched).values() for place in _allocations(spans))
     begin = sum(when is None for when, _, _ in order)
     return TransferPlan(visits, tuple(copy[2] for copy in order), begin, tuple(once), tuple(places))
 
 
-def _came(runs: Sequence[Run], span: Callable[[str], Span]) -> Callable[[Span], int]:
+def _availability(runs: Sequence[Run], span: Callable[[str], ByteRange]) -> Callable[[ByteRange], int]:
     """Tells before which run on the GPU it is known that the other device has made something."""
     made = [(i, span(y)) for i, run in enumerate(runs) if run.device != GPU for y in run.outputs]
     flags, known = [], -1
@@ -288,74 +294,74 @@ def _came(runs: Sequence[Run], span: Callable[[str], Span]) -> Callable[[Span], 
             known = max(known, -1 if run.waits is None else run.waits)
             flags.append((known, i))
 
-    def came(wanted: Span) -> int:
+    def came(wanted: ByteRange) -> int:
         last = max(i for i, x in made if _overlaps(x, {wanted.buffer: [wanted]}))
         return next(i for known, i in flags if known >= last)
 
     return came
 
 
-_LOAD = 16
+_KERNEL_ALIGNMENT = 16
 """Bytes that a thread of a GPU loads at once. Kernels may rely on tensors that begin at a multiple, as all do that ONNX
 Runtime allocates; one that begins elsewhere ends the process's use of the GPU."""
 
 
-def _places(spans: Sequence[Span]) -> list[Span]:
+def _allocations(spans: Sequence[ByteRange]) -> list[ByteRange]:
     """Some tensors of a buffer as one place, or a place for each where one would not begin as kernels want it.
 
     Raises:
         ModelInvalidError: Some lie within others, and not as kernels want it.
     """
-    hull = _hull(spans)
+    hull = _bounding_range(spans)
     apart = sorted({span for span in spans if span.size}, key=lambda span: span.start)
-    if all((span.start - hull.start) % _LOAD == 0 for span in apart):
+    if all((span.start - hull.start) % _KERNEL_ALIGNMENT == 0 for span in apart):
         return [hull]
     if any(after.start < before.stop for before, after in pairwise(apart)):
         raise ModelInvalidError(f"a part of '{hull.buffer}' begins where no kernel of a GPU can be sure to read it")
     return apart
 
 
-def _by_buffer(spans: Iterable[Span]) -> dict[str, list[Span]]:
-    found: dict[str, list[Span]] = {}
+def _group_by_buffer(spans: Iterable[ByteRange]) -> dict[str, list[ByteRange]]:
+    found: dict[str, list[ByteRange]] = {}
     for span in spans:
         found.setdefault(span.buffer, []).append(span)
     return found
 
 
-def _hull(spans: Sequence[Span]) -> Span:
+def _bounding_range(spans: Sequence[ByteRange]) -> ByteRange:
     """The bytes of one buffer from the first of some spans to the last."""
-    return Span(spans[0].buffer, min(s.start for s in spans), max(s.stop for s in spans))
+    return ByteRange(spans[0].buffer, min(s.start for s in spans), max(s.stop for s in spans))
 
 
-def _overlaps(span: Span, others: Mapping[str, Sequence[Span]]) -> bool:
+def _overlaps(span: ByteRange, others: Mapping[str, Sequence[ByteRange]]) -> bool:
     return any(s.start < span.stop and span.start < s.stop for s in others.get(span.buffer, ()))
 
 
-def _without(span: Span, others: Iterable[Span]) -> list[Span]:
+def _subtract(span: ByteRange, others: Iterable[ByteRange]) -> list[ByteRange]:
     """What of a span is in none of some others of the same buffer."""
     found, start = [], span.start
     for other in sorted(others, key=lambda s: s.start):
         if other.start > start:
-            found.append(Span(span.buffer, start, min(other.start, span.stop)))
+            found.append(ByteRange(span.buffer, start, min(other.start, span.stop)))
         start = max(start, other.stop)
-    found.append(Span(span.buffer, start, span.stop))
+    found.append(ByteRange(span.buffer, start, span.stop))
     return [s for s in found if s.size > 0]
 
 
-def pinned_pages(cuda: Cuda, copies: Iterable[Copy]) -> list[Pinned]:
+def pin_pages(cuda: CudaContext, copies: Iterable[MemoryCopy]) -> list[PinnedMemory]:
     """The host's pages that something crosses from or to, pinned; fewer or none where the driver refuses.
 
     All copies of a piece of memory are to be among these: CUDA refuses one of which a part only is pinned.
     """
-    found: list[Pinned] = []
+    found: list[PinnedMemory] = []
     try:
-        found.extend(Pinned(cuda, start, stop - start) for start, stop in _pages(copies))
+        found.extend(PinnedMemory(cuda, start, stop - start) for start, stop in _page_ranges(copies))
     except (CudaError, OutOfMemoryError) as error:
-        log.warning("tensors cross to the GPU and back by way of a buffer, since memory cannot be pinned: %s", error)
+        logger.warning("tensors cross to the GPU and back by way of a buffer, since memory cannot be pinned: %s", error)
     return found
 
 
-def _pages(copies: Iterable[Copy]) -> Iterator[tuple[int, int]]:
+def _page_ranges(copies: Iterable[MemoryCopy]) -> Iterator[tuple[int, int]]:
     """Begin and end of whole pages, none of them twice."""
     page, begin, end = mmap.PAGESIZE, 0, 0
     for first, last in sorted((c.here // page * page, -(-(c.here + c.size) // page) * page) for c in copies):

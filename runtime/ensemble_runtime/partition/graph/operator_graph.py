@@ -13,7 +13,12 @@ import onnx
 from onnx import numpy_helper
 
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.partition.graph.shapes import certain, shapes_of, whole, without_weights
+from ensemble_runtime.partition.graph.shapes import (
+    resolve_shapes,
+    statically_shaped_tensors,
+    strip_large_weights,
+    with_weights,
+)
 
 Shapes = Mapping[str, tuple[int, ...]]
 
@@ -67,7 +72,7 @@ class Graph:
     @property
     def model(self) -> onnx.ModelProto:
         """The whole model, its weights copied."""
-        return whole(self.light, self.large)
+        return with_weights(self.light, self.large)
 
     def weight(self, name: str) -> onnx.TensorProto:
         """An initialiser; not a copy of it."""
@@ -134,7 +139,7 @@ class Placement:
     """All operators in a topological order that each device keeps to; empty: the graph's own."""
 
 
-def parse(model: onnx.ModelProto, shapes: Shapes, weights: Iterable[onnx.TensorProto] = ()) -> Graph:
+def parse_graph(model: onnx.ModelProto, shapes: Shapes, weights: Iterable[onnx.TensorProto] = ()) -> Graph:
     """Read a model, whose weights are not copied.
 
     Shapes come from ONNX's inference; where that finds none, from running the model once on zeros.
@@ -148,14 +153,14 @@ def parse(model: onnx.ModelProto, shapes: Shapes, weights: Iterable[onnx.TensorP
         ModelInvalidError: the model is no valid ONNX, an input has no shape here, or a value between operators is not
             a tensor, or an output is a constant.
     """
-    light, large, sizes = _tidied(model, weights)
+    light, large, sizes = _normalize_model(model, weights)
     if constant := [x.name for x in light.graph.output if x.name in sizes]:
         raise ModelInvalidError(f"cannot be partitioned: output '{constant[0]}' is a constant")
     missing = [x.name for x in light.graph.input if x.name not in shapes]
     if missing:
         raise ModelInvalidError(f"no shape is given for input {', '.join(missing)}")
-    found = shapes_of(light, shapes, large)
-    operators = tuple(_operator(node, sizes) for node in light.graph.node)
+    found = resolve_shapes(light, shapes, large)
+    operators = tuple(_to_operator(node, sizes) for node in light.graph.node)
     inputs = tuple(x.name for x in light.graph.input)
     names = [*inputs, *(output for operator in operators for output in operator.outputs)]
     unknown = [name for name in names if name not in found]
@@ -172,16 +177,16 @@ def parse(model: onnx.ModelProto, shapes: Shapes, weights: Iterable[onnx.TensorP
     )
 
 
-def reads(node: onnx.NodeProto) -> Iterator[str]:
+def node_inputs(node: onnx.NodeProto) -> Iterator[str]:
     """All names that a node reads from the graph around it, those of its branches and bodies included."""
     yield from (name for name in node.input if name)
-    for body in bodies(node):
+    for body in node_subgraphs(node):
         inner = {x.name for x in (*body.input, *body.initializer)} | {y for x in body.node for y in x.output}
-        yield from (name for x in body.node for name in reads(x) if name not in inner)
+        yield from (name for x in body.node for name in node_inputs(x) if name not in inner)
         yield from (x.name for x in body.output if x.name not in inner)
 
 
-def bodies(node: onnx.NodeProto) -> Iterator[onnx.GraphProto]:
+def node_subgraphs(node: onnx.NodeProto) -> Iterator[onnx.GraphProto]:
     """The graphs inside a node: branches of an If, the body of a Loop or Scan."""
     for attribute in node.attribute:
         if attribute.type == onnx.AttributeProto.GRAPH:
@@ -189,8 +194,8 @@ def bodies(node: onnx.NodeProto) -> Iterator[onnx.GraphProto]:
         yield from attribute.graphs
 
 
-def _operator(node: onnx.NodeProto, weights: Mapping[str, int]) -> Operator:
-    read = tuple(dict.fromkeys(reads(node)))
+def _to_operator(node: onnx.NodeProto, weights: Mapping[str, int]) -> Operator:
+    read = tuple(dict.fromkeys(node_inputs(node)))
     return Operator(
         name=node.name,
         op_type=node.op_type,
@@ -200,7 +205,7 @@ def _operator(node: onnx.NodeProto, weights: Mapping[str, int]) -> Operator:
     )
 
 
-def _bytes_of(weight: onnx.TensorProto) -> int:
+def _weight_bytes(weight: onnx.TensorProto) -> int:
     # Some types have no whole number of bytes each; ONNX packs those.
     if weight.HasField("raw_data"):
         return len(weight.raw_data)
@@ -208,7 +213,7 @@ def _bytes_of(weight: onnx.TensorProto) -> int:
     return size
 
 
-def _tidied(
+def _normalize_model(
     model: onnx.ModelProto, further: Iterable[onnx.TensorProto]
 ) -> tuple[onnx.ModelProto, dict[str, onnx.TensorProto], dict[str, int]]:
     """The model with unique node names, and nothing that no output depends on; its large weights; bytes of all.
@@ -216,27 +221,27 @@ def _tidied(
     Constants are dense initialisers. Inputs that only name a weight are no inputs.
     """
     graph = model.graph
-    constants = {node.output[0]: value for node in graph.node if (value := _constant(node)) is not None}
-    dense = map(_dense, graph.sparse_initializer)
+    constants = {node.output[0]: value for node in graph.node if (value := _constant_value(node)) is not None}
+    dense = map(_to_dense, graph.sparse_initializer)
     weights = {x.name: x for x in chain(graph.initializer, constants.values(), dense, further)}
-    nodes = [node for node in _alive(graph) if not (node.op_type == "Constant" and node.output[0] in constants)]
-    light, large = without_weights(model, nodes, weights)
-    for node, name in zip(light.graph.node, _unique(nodes), strict=True):
+    nodes = [node for node in _live_nodes(graph) if not (node.op_type == "Constant" and node.output[0] in constants)]
+    light, large = strip_large_weights(model, nodes, weights)
+    for node, name in zip(light.graph.node, _unique_names(nodes), strict=True):
         node.name = name
-    return light, large, {name: _bytes_of(x) for name, x in weights.items()}
+    return light, large, {name: _weight_bytes(x) for name, x in weights.items()}
 
 
-def _alive(graph: onnx.GraphProto) -> list[onnx.NodeProto]:
+def _live_nodes(graph: onnx.GraphProto) -> list[onnx.NodeProto]:
     wanted = {x.name for x in graph.output}
     found = []
     for node in reversed(graph.node):
         if wanted.intersection(node.output):
-            wanted.update(reads(node))
+            wanted.update(node_inputs(node))
             found.append(node)
     return found[::-1]
 
 
-def _constant(node: onnx.NodeProto) -> onnx.TensorProto | None:
+def _constant_value(node: onnx.NodeProto) -> onnx.TensorProto | None:
     if node.op_type != "Constant" or node.domain not in ("", "ai.onnx"):
         return None
     attribute = node.attribute[0]
@@ -256,7 +261,7 @@ def _constant(node: onnx.NodeProto) -> onnx.TensorProto | None:
             return None
 
 
-def _dense(sparse: onnx.SparseTensorProto) -> onnx.TensorProto:
+def _to_dense(sparse: onnx.SparseTensorProto) -> onnx.TensorProto:
     """A weight of which only what is not zero is written."""
     values, places = numpy_helper.to_array(sparse.values), numpy_helper.to_array(sparse.indices)
     dense = np.zeros(tuple(sparse.dims), values.dtype)
@@ -267,7 +272,7 @@ def _dense(sparse: onnx.SparseTensorProto) -> onnx.TensorProto:
     return numpy_helper.from_array(dense, sparse.values.name)
 
 
-def _unique(nodes: Sequence[onnx.NodeProto]) -> list[str]:
+def _unique_names(nodes: Sequence[onnx.NodeProto]) -> list[str]:
     taken: dict[str, int] = {}
     names = []
     given = {node.name for node in nodes}
@@ -281,22 +286,22 @@ def _unique(nodes: Sequence[onnx.NodeProto]) -> list[str]:
     return names
 
 
-_SHAPE_ONLY = {"Shape", "Size"}
-_RANDOM = {"Bernoulli", "Multinomial", "RandomNormal", "RandomNormalLike", "RandomUniform", "RandomUniformLike"}
+_SHAPE_OPS = {"Shape", "Size"}
+_RANDOM_OPS = {"Bernoulli", "Multinomial", "RandomNormal", "RandomNormalLike", "RandomUniform", "RandomUniformLike"}
 
 
-def shape_only(graph: Graph) -> set[str]:
+def shape_only_operators(graph: Graph) -> set[str]:
     """Operators whose outputs depend on the shapes of the inputs alone."""
     found: set[str] = set()
     for operator in graph.operators:
         before = {graph.producers.get(x) for x in operator.inputs}
-        if operator.op_type in _SHAPE_ONLY or (before <= found and operator.op_type not in _RANDOM):
+        if operator.op_type in _SHAPE_OPS or (before <= found and operator.op_type not in _RANDOM_OPS):
             found.add(operator.name)
     return found
 
 
-_BY_DATA = {"Compress", "NonMaxSuppression", "NonZero", "Unique"}
-_BY_INPUTS: dict[str, tuple[int, ...]] = {
+_DATA_DEPENDENT_OPS = {"Compress", "NonMaxSuppression", "NonZero", "Unique"}
+_SHAPE_INPUTS: dict[str, tuple[int, ...]] = {
     "AffineGrid": (1,),
     "CenterCropPad": (1,),
     "ConstantOfShape": (0,),
@@ -319,7 +324,7 @@ _BY_INPUTS: dict[str, tuple[int, ...]] = {
 """The inputs that tell how large the outputs are."""
 
 
-def refuse_varying(graph: Graph) -> None:
+def check_static_shapes(graph: Graph) -> None:
     """Refuse a graph in which the size of a tensor depends on more than the shapes of the inputs.
 
     Shapes that inference does not tell come from a run on zeros; on other data such a tensor has another size.
@@ -327,19 +332,21 @@ def refuse_varying(graph: Graph) -> None:
     Raises:
         ModelInvalidError: there is one; the message names the operator.
     """
-    known = certain(graph.light, {name: graph.tensors[name].shape for name in graph.inputs})
-    given = {*graph.weights, *(y for name in shape_only(graph) for y in graph.by_name[name].outputs)}
+    known = statically_shaped_tensors(graph.light, {name: graph.tensors[name].shape for name in graph.inputs})
+    given = {*graph.weights, *(y for name in shape_only_operators(graph) for y in graph.by_name[name].outputs)}
     for operator in graph.operators:
         node = graph.nodes[operator.name]
         if known.issuperset(operator.outputs) or given.issuperset(operator.outputs):
             continue
-        sizes = [node.input[i] for i in _BY_INPUTS.get(node.op_type, ()) if i < len(node.input)]
-        if _by_data(node) or not given.issuperset(filter(None, sizes)):
+        sizes = [node.input[i] for i in _SHAPE_INPUTS.get(node.op_type, ()) if i < len(node.input)]
+        if _is_data_dependent(node) or not given.issuperset(filter(None, sizes)):
             raise ModelInvalidError(
                 f"cannot be partitioned: how large '{operator.outputs[0]}' is, which {node.op_type} puts out, "
                 "depends on the data"
             )
 
 
-def _by_data(node: onnx.NodeProto) -> bool:
-    return node.op_type in _BY_DATA or any(_by_data(inner) for body in bodies(node) for inner in body.node)
+def _is_data_dependent(node: onnx.NodeProto) -> bool:
+    return node.op_type in _DATA_DEPENDENT_OPS or any(
+        _is_data_dependent(inner) for body in node_subgraphs(node) for inner in body.node
+    )

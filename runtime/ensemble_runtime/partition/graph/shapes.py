@@ -19,19 +19,21 @@ from ensemble_runtime.members.checks import summarize_error
 Array = NDArray[Any]
 Weights = Mapping[str, onnx.TensorProto]
 """By name."""
-_SMALL = 4096
+_SMALL_WEIGHT_BYTES = 4096
 """Bytes; a weight of no more may be a shape."""
 
 
 @dataclass(frozen=True)
-class KnownTensor:
+class TensorInfo:
     """What is known of a tensor."""
 
     datatype: str
     shape: tuple[int, ...]
 
 
-def shapes_of(model: onnx.ModelProto, shapes: Mapping[str, tuple[int, ...]], large: Weights) -> dict[str, KnownTensor]:
+def resolve_shapes(
+    model: onnx.ModelProto, shapes: Mapping[str, tuple[int, ...]], large: Weights
+) -> dict[str, TensorInfo]:
     """Find the shapes of all tensors; what is no tensor is left out.
 
     Args:
@@ -42,37 +44,39 @@ def shapes_of(model: onnx.ModelProto, shapes: Mapping[str, tuple[int, ...]], lar
     Raises:
         ModelInvalidError: the shapes do not fit the model, or the model cannot be run.
     """
-    names = _names(model)
-    known = _inferred(model, shapes)
+    names = _tensor_names(model)
+    known = _infer_shapes(model, shapes)
     found = {name: known[name] for name in names if name in known}
     wanted = [name for name in names if name not in known]
-    return found | _run(whole(model, large), found, wanted) if wanted else found
+    return found | _shapes_from_run(with_weights(model, large), found, wanted) if wanted else found
 
 
-def inferred(model: onnx.ModelProto, shapes: Mapping[str, tuple[int, ...]]) -> bool:
+def can_infer_all_shapes(model: onnx.ModelProto, shapes: Mapping[str, tuple[int, ...]]) -> bool:
     """Whether inference tells all shapes, so that they can be found without the weights."""
-    return certain(model, shapes).issuperset(_names(model))
+    return statically_shaped_tensors(model, shapes).issuperset(_tensor_names(model))
 
 
-def certain(model: onnx.ModelProto, shapes: Mapping[str, tuple[int, ...]]) -> frozenset[str]:
+def statically_shaped_tensors(model: onnx.ModelProto, shapes: Mapping[str, tuple[int, ...]]) -> frozenset[str]:
     """The tensors whose shapes inference tells: these are the same whatever the data."""
-    return frozenset(_inferred(model, shapes))
+    return frozenset(_infer_shapes(model, shapes))
 
 
-def _names(model: onnx.ModelProto) -> list[str]:
+def _tensor_names(model: onnx.ModelProto) -> list[str]:
     """The tensors of a model: its inputs and what its nodes put out."""
     return [x.name for x in model.graph.input] + [name for x in model.graph.node for name in x.output if name]
 
 
-def _inferred(model: onnx.ModelProto, shapes: Mapping[str, tuple[int, ...]]) -> dict[str, KnownTensor]:
+def _infer_shapes(model: onnx.ModelProto, shapes: Mapping[str, tuple[int, ...]]) -> dict[str, TensorInfo]:
     try:
-        graph = onnx.shape_inference.infer_shapes(_at(model, shapes), data_prop=True, strict_mode=False).graph
+        graph = onnx.shape_inference.infer_shapes(
+            _with_input_shapes(model, shapes), data_prop=True, strict_mode=False
+        ).graph
     except Exception as error:  # inference errors have no common base
         raise ModelInvalidError(f"shapes cannot be inferred: {summarize_error(error)}") from error
-    return {x.name: y for x in (*graph.input, *graph.value_info, *graph.output) if (y := _found(x)) is not None}
+    return {x.name: y for x in (*graph.input, *graph.value_info, *graph.output) if (y := _static_info(x)) is not None}
 
 
-def without_weights(
+def strip_large_weights(
     given: onnx.ModelProto, nodes: Iterable[onnx.NodeProto], weights: Weights
 ) -> tuple[onnx.ModelProto, dict[str, onnx.TensorProto]]:
     """A model with only the names and types of its large weights: all that shapes depend on, and little to copy.
@@ -93,14 +97,14 @@ def without_weights(
     graph.node.extend(nodes)
     graph.input.extend(x for x in given.graph.input if x.name not in weights)
     graph.output.extend(given.graph.output)
-    large = {name: weight for name, weight in weights.items() if weight.ByteSize() > _SMALL}
+    large = {name: weight for name, weight in weights.items() if weight.ByteSize() > _SMALL_WEIGHT_BYTES}
     graph.initializer.extend(weight for name, weight in weights.items() if name not in large)
     # What older tools wrote about tensors between the operators may not fit the shapes that are asked about.
     graph.value_info.extend(helper.make_tensor_value_info(x.name, x.data_type, list(x.dims)) for x in large.values())
     return light, large
 
 
-def whole(light: onnx.ModelProto, large: Weights) -> onnx.ModelProto:
+def with_weights(light: onnx.ModelProto, large: Weights) -> onnx.ModelProto:
     """A model with a copy of its large weights."""
     model = onnx.ModelProto()
     model.CopyFrom(light)
@@ -109,7 +113,7 @@ def whole(light: onnx.ModelProto, large: Weights) -> onnx.ModelProto:
     return model
 
 
-def _at(model: onnx.ModelProto, shapes: Mapping[str, tuple[int, ...]]) -> onnx.ModelProto:
+def _with_input_shapes(model: onnx.ModelProto, shapes: Mapping[str, tuple[int, ...]]) -> onnx.ModelProto:
     fixed = onnx.ModelProto()
     fixed.CopyFrom(model)
     for value in fixed.graph.input:
@@ -123,44 +127,52 @@ def _at(model: onnx.ModelProto, shapes: Mapping[str, tuple[int, ...]]) -> onnx.M
     return fixed
 
 
-def _found(value: onnx.ValueInfoProto) -> KnownTensor | None:
+def _static_info(value: onnx.ValueInfoProto) -> TensorInfo | None:
     tensor = value.type.tensor_type
     if not tensor.elem_type or not tensor.HasField("shape"):
         return None
     if not all(dim.HasField("dim_value") for dim in tensor.shape.dim):
         return None
-    return KnownTensor(_numpy(tensor.elem_type), tuple(dim.dim_value for dim in tensor.shape.dim))
+    return TensorInfo(_numpy_dtype(tensor.elem_type), tuple(dim.dim_value for dim in tensor.shape.dim))
 
 
-def _numpy(datatype: int) -> str:
+def _numpy_dtype(datatype: int) -> str:
     name: str = np.dtype(helper.tensor_dtype_to_np_dtype(datatype)).name
     return name
 
 
-def sample(model: onnx.ModelProto, inputs: Mapping[str, KnownTensor], large: Weights) -> dict[str, Array]:
+def sample_inputs(model: onnx.ModelProto, inputs: Mapping[str, TensorInfo], large: Weights) -> dict[str, Array]:
     """Inputs on which a model can be run: zeros, unless it takes only others.
 
     Which branch a model takes may depend on an input, such as a sampling rate, and only one may fit the shapes. So
     where zeros are refused, the whole numbers are tried that the model compares such an input with.
     """
-    tries = list(_samples(model, inputs))
+    tries = list(_candidate_inputs(model, inputs))
     if len(tries) == 1:
         return tries[0]
     try:
-        return _ran(whole(model, large), tries, [x.name for x in model.graph.output])[0]
+        return _run_first_valid(with_weights(model, large), tries, [x.name for x in model.graph.output])[0]
     except ModelInvalidError:
         return tries[0]
 
 
-def _run(model: onnx.ModelProto, known: Mapping[str, KnownTensor], wanted: list[str]) -> dict[str, KnownTensor]:
+def _shapes_from_run(
+    model: onnx.ModelProto, known: Mapping[str, TensorInfo], wanted: list[str]
+) -> dict[str, TensorInfo]:
     """Run a model on a sample with the wanted tensors as outputs; changes the model."""
     outputs = {x.name for x in model.graph.output}
     model.graph.output.extend(onnx.ValueInfoProto(name=name) for name in wanted if name not in outputs)
-    _, answers = _ran(model, list(_samples(model, known)), wanted)
-    return {name: _of(answer) for name, answer in zip(wanted, answers, strict=True) if isinstance(answer, np.ndarray)}
+    _, answers = _run_first_valid(model, list(_candidate_inputs(model, known)), wanted)
+    return {
+        name: _array_info(answer)
+        for name, answer in zip(wanted, answers, strict=True)
+        if isinstance(answer, np.ndarray)
+    }
 
 
-def _ran(model: onnx.ModelProto, tries: Sequence[dict[str, Array]], wanted: list[str]) -> tuple[dict[str, Array], Any]:
+def _run_first_valid(
+    model: onnx.ModelProto, tries: Sequence[dict[str, Array]], wanted: list[str]
+) -> tuple[dict[str, Array], Any]:
     """The first sample that the model can be run on, and what it answers."""
     options = onnxruntime.SessionOptions()
     options.log_severity_level = 4
@@ -174,10 +186,10 @@ def _ran(model: onnx.ModelProto, tries: Sequence[dict[str, Array]], wanted: list
         raise ModelInvalidError(f"cannot be run by ONNX Runtime: {summarize_error(error)}") from error
 
 
-def _samples(model: onnx.ModelProto, inputs: Mapping[str, KnownTensor]) -> Iterator[dict[str, Array]]:
+def _candidate_inputs(model: onnx.ModelProto, inputs: Mapping[str, TensorInfo]) -> Iterator[dict[str, Array]]:
     zeros = {x.name: np.zeros(inputs[x.name].shape, inputs[x.name].datatype) for x in model.graph.input}
     yield zeros
-    weights = {x.name: x for x in model.graph.initializer if x.ByteSize() <= _SMALL}
+    weights = {x.name: x for x in model.graph.initializer if x.ByteSize() <= _SMALL_WEIGHT_BYTES}
     for node in model.graph.node:
         if node.op_type != "Equal":
             continue
@@ -188,5 +200,5 @@ def _samples(model: onnx.ModelProto, inputs: Mapping[str, KnownTensor]) -> Itera
                     yield zeros | {name: np.full_like(zeros[name], value.item())}
 
 
-def _of(answer: np.ndarray[Any, Any]) -> KnownTensor:
-    return KnownTensor(answer.dtype.name, answer.shape)
+def _array_info(answer: np.ndarray[Any, Any]) -> TensorInfo:
+    return TensorInfo(answer.dtype.name, answer.shape)

@@ -6,7 +6,7 @@ from ensemble_runtime.partition.graph.operator_graph import Graph, Placement
 from ensemble_runtime.partition.rewrite.recurrent import RECURRENT
 
 
-def alternating(graph: Graph) -> Placement:
+def alternate_layers(graph: Graph) -> Placement:
     """Every other recurrent layer on the second device, and what follows a layer on the device of that layer.
 
     All chunks of a layer, which share recurrent weights, are on one device; directions and branches count as layers.

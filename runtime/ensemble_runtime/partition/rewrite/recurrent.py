@@ -15,37 +15,37 @@ import onnx
 from onnx import helper
 
 from ensemble_runtime.partition.graph.operator_graph import Graph
-from ensemble_runtime.partition.rewrite.rewriter import Pieces, Rewriting, opset_of, push
+from ensemble_runtime.partition.rewrite.rewriter import ChunkedTensor, GraphRewriter, default_opset, propagate_chunks
 
 RECURRENT = ("LSTM", "GRU", "RNN")
 
 
-def unfusable(graph: Graph) -> dict[str, int]:
+def splittable_operators(graph: Graph) -> dict[str, int]:
     """The recurrent operators that can be opened, and how many time steps each has."""
-    opset = opset_of(graph.light)
+    opset = default_opset(graph.light)
     return {
-        node.name: graph.tensors[node.input[0]].shape[1 if Recurrence(node).batch_first else 0]
+        node.name: graph.tensors[node.input[0]].shape[1 if RecurrentNode(node).batch_first else 0]
         for node in graph.light.graph.node
         if node.op_type in RECURRENT
         and node.domain in ("", "ai.onnx")
         and node.input[0] in graph.tensors
-        and _openable(Recurrence(node), set(graph.weights), opset)
+        and _can_split(RecurrentNode(node), set(graph.weights), opset)
     }
 
 
-def overlapping(graph: Graph, steps: int) -> dict[str, int]:
-    """Which operators to open so that two devices have work at once, for `unfused`.
+def select_splits(graph: Graph, steps: int) -> dict[str, int]:
+    """Which operators to open so that two devices have work at once, for `split_recurrent`.
 
     Layers of two directions are opened by direction: the next one needs both ends of them at once. Others are cut into
     chunks of so many steps where a recurrent layer comes before or after them, and stay whole where none does.
     """
-    possible = unfusable(graph)
+    possible = splittable_operators(graph)
     before: dict[str, set[str]] = {}
     for operator in graph.operators:
         near = graph.predecessors[operator.name]
         before[operator.name] = {x for other in near for x in (other, *before[other]) if x in possible}
     stacked = {name for name in possible if before[name]} | {x for name in possible for x in before[name]}
-    nodes = {node.name: Recurrence(node) for node in graph.light.graph.node if node.name in possible}
+    nodes = {node.name: RecurrentNode(node) for node in graph.light.graph.node if node.name in possible}
     return {
         name: 0 if len(node.directions) > 1 else steps
         for name, node in nodes.items()
@@ -53,21 +53,25 @@ def overlapping(graph: Graph, steps: int) -> dict[str, int]:
     }
 
 
-def unfused(graph: Graph, steps: Mapping[str, int]) -> Graph:
+def split_recurrent(graph: Graph, steps: Mapping[str, int]) -> Graph:
     """The graph with some recurrent operators opened; it computes the same.
 
     Args:
         graph: The graph.
         steps: By operator, how many time steps a chunk has; 0 opens directions only. Operators that are not named,
-            and those that cannot be opened (see `unfusable`), stay whole.
+            and those that cannot be opened (see `splittable_operators`), stay whole.
     """
-    possible = unfusable(graph)
-    rewriting = Rewriting(graph)
+    possible = splittable_operators(graph)
+    rewriting = GraphRewriter(graph)
     for node in graph.light.graph.node:
         chunk = steps.get(node.name, 0)
-        if node.name in possible and node.name in steps and divides(Recurrence(node), chunk, possible[node.name]):
-            open_node(rewriting, node, chunk)
-        elif not push(rewriting, node):
+        if (
+            node.name in possible
+            and node.name in steps
+            and _needs_split(RecurrentNode(node), chunk, possible[node.name])
+        ):
+            _split_node(rewriting, node, chunk)
+        elif not propagate_chunks(rewriting, node):
             for name in graph.by_name[node.name].inputs:
                 rewriting.whole(name)
             rewriting.copy(node)
@@ -84,7 +88,7 @@ _STATES_OPSET = 9
 
 
 @dataclass(frozen=True)
-class Recurrence:
+class RecurrentNode:
     """A recurrent node and what it reads, in the order of the ONNX specification."""
 
     node: onnx.NodeProto
@@ -148,7 +152,7 @@ class Recurrence:
         return share
 
 
-def _openable(recurrence: Recurrence, weights: set[str], opset: int) -> bool:
+def _can_split(recurrence: RecurrentNode, weights: set[str], opset: int) -> bool:
     """Whether a node can be taken apart.
 
     Its weights are constants, its activations belong to one direction each, and the operators that its parts need are
@@ -162,29 +166,31 @@ def _openable(recurrence: Recurrence, weights: set[str], opset: int) -> bool:
     return all(not name or name in weights for name in fixed) and recurrence.activations(0) is not None
 
 
-def divides(recurrence: Recurrence, steps: int, length: int) -> bool:
+def _needs_split(recurrence: RecurrentNode, steps: int, length: int) -> bool:
     """Whether opening changes a node at all: it has two directions, rows first, or more steps than a chunk."""
     return len(recurrence.directions) > 1 or recurrence.batch_first or 0 < steps < length
 
 
-def open_node(rewriting: Rewriting, node: onnx.NodeProto, steps: int) -> None:
+def _split_node(rewriting: GraphRewriter, node: onnx.NodeProto, steps: int) -> None:
     """Write a node's directions and chunks, and say where its outputs are.
 
     Args:
         rewriting: Where to.
-        node: A node that `unfusable` names.
+        node: A node that `splittable_operators` names.
         steps: Time steps of a chunk; 0, or as many as there are, does not cut time.
     """
-    recurrence = Recurrence(node)
-    x = _time_first(rewriting, recurrence)
+    recurrence = RecurrentNode(node)
+    x = _time_major_input(rewriting, recurrence)
     length = rewriting.graph.tensors[recurrence.input(0)].shape[1 if recurrence.batch_first else 0]
-    cuts = 0 < steps < length and rewriting.opset >= _opset_of_chunks(recurrence)
+    cuts = 0 < steps < length and rewriting.opset >= _min_chunking_opset(recurrence)
     bounds = (*range(0, length, steps), length) if cuts else (0, length)
-    sides = [_Side(rewriting, recurrence, side).write(x, bounds) for side in range(len(recurrence.directions))]
-    _join_sides(rewriting, recurrence, sides, bounds)
+    sides = [
+        _DirectionWriter(rewriting, recurrence, side).write(x, bounds) for side in range(len(recurrence.directions))
+    ]
+    _join_directions(rewriting, recurrence, sides, bounds)
 
 
-def _opset_of_chunks(recurrence: Recurrence) -> int:
+def _min_chunking_opset(recurrence: RecurrentNode) -> int:
     """Since which opset a node can be cut in time."""
     if recurrence.input(4):
         return _LENGTHS_OPSET
@@ -192,7 +198,7 @@ def _opset_of_chunks(recurrence: Recurrence) -> int:
 
 
 @dataclass(frozen=True)
-class _Written:
+class _DirectionOutputs:
     """What one direction puts out."""
 
     chunks: tuple[str, ...]
@@ -200,10 +206,10 @@ class _Written:
     states: tuple[str, ...]
 
 
-class _Side:
+class _DirectionWriter:
     """One direction of a recurrent node."""
 
-    def __init__(self, rewriting: Rewriting, recurrence: Recurrence, side: int) -> None:
+    def __init__(self, rewriting: GraphRewriter, recurrence: RecurrentNode, side: int) -> None:
         self._to = rewriting
         self._of = recurrence
         self._side = side
@@ -216,10 +222,10 @@ class _Side:
         keep.pop("layout", None)
         self._attributes = keep
 
-    def write(self, x: str, bounds: tuple[int, ...]) -> _Written:
+    def write(self, x: str, bounds: tuple[int, ...]) -> _DirectionOutputs:
         """Write the chunks in the order in which the state passes through them."""
         of, count = self._of, len(bounds) - 1
-        pieces = self._to.cut(x, 0, bounds) if count > 1 else Pieces(0, (self._to.whole(x),), bounds)
+        pieces = self._to.cut(x, 0, bounds) if count > 1 else ChunkedTensor(0, (self._to.whole(x),), bounds)
         weights = [self._share(of.input(i)) for i in (1, 2, 3)]
         peepholes = [self._share(of.input(7))] if of.kind == "LSTM" else []
         states = self._initial_states(pieces.names[0]) if count > 1 or any(of.states) else []
@@ -233,7 +239,7 @@ class _Side:
             read = [pieces.names[k], *weights, lengths, *given, *peepholes]
             self._to.add(of.kind, read, found, name, **self._attributes)
             chunks[k], states = found[0], self._carried(lengths, states, found[1:], name, count)
-        return _Written(tuple(chunks), tuple(states))
+        return _DirectionOutputs(tuple(chunks), tuple(states))
 
     def _share(self, name: str) -> str:
         """This direction's part of a weight."""
@@ -309,7 +315,7 @@ class _Side:
         return self._to.add("Reshape", [flat, shape], [name], name)[0]
 
 
-def _time_first(rewriting: Rewriting, recurrence: Recurrence) -> str:
+def _time_major_input(rewriting: GraphRewriter, recurrence: RecurrentNode) -> str:
     """The input as (steps, rows, features)."""
     x = recurrence.input(0)
     if not recurrence.batch_first:
@@ -320,26 +326,28 @@ def _time_first(rewriting: Rewriting, recurrence: Recurrence) -> str:
         turned = tuple(f"{name}/{k}" for k in range(len(pieces.names)))
         for piece, result in zip(pieces.names, turned, strict=True):
             rewriting.add("Transpose", [piece], [result], result, perm=[1, 0, 2])
-        rewriting.pieces[name] = Pieces(0, turned, pieces.bounds)
+        rewriting.pieces[name] = ChunkedTensor(0, turned, pieces.bounds)
         return name
     return rewriting.add("Transpose", [rewriting.whole(x)], [name], name, perm=[1, 0, 2])[0]
 
 
-def _join_sides(rewriting: Rewriting, recurrence: Recurrence, sides: list[_Written], bounds: tuple[int, ...]) -> None:
+def _join_directions(
+    rewriting: GraphRewriter, recurrence: RecurrentNode, sides: list[_DirectionOutputs], bounds: tuple[int, ...]
+) -> None:
     """Give the node's outputs their names: Y stays in pieces of time, the states of both directions come together."""
     y, count, turned = recurrence.output(0), len(bounds) - 1, recurrence.batch_first
     if y:
         names = tuple(y if count == 1 else f"{y}/{k}" for k in range(count))
         for k, name in enumerate(names):
-            _together(rewriting, [side.chunks[k] for side in sides], name, 1, (2, 0, 1, 3) if turned else ())
+            _concat_directions(rewriting, [side.chunks[k] for side in sides], name, 1, (2, 0, 1, 3) if turned else ())
         if count > 1:
-            rewriting.pieces[y] = Pieces(1 if turned else 0, names, bounds)
+            rewriting.pieces[y] = ChunkedTensor(1 if turned else 0, names, bounds)
     for i in range(len(recurrence.states)):
         if wanted := recurrence.output(1 + i):
-            _together(rewriting, [side.states[i] for side in sides], wanted, 0, (1, 0, 2) if turned else ())
+            _concat_directions(rewriting, [side.states[i] for side in sides], wanted, 0, (1, 0, 2) if turned else ())
 
 
-def _together(rewriting: Rewriting, parts: list[str], name: str, axis: int, turn: tuple[int, ...]) -> None:
+def _concat_directions(rewriting: GraphRewriter, parts: list[str], name: str, axis: int, turn: tuple[int, ...]) -> None:
     """Join what the directions put out, in the node's own order of axes."""
     joined = f"{name}/sides" if turn else name
     if len(parts) > 1:

@@ -12,13 +12,13 @@ import onnx
 from numpy.typing import NDArray
 from onnx import helper, numpy_helper
 
-from ensemble_runtime.partition.graph.operator_graph import Graph, parse, reads
+from ensemble_runtime.partition.graph.operator_graph import Graph, node_inputs, parse_graph
 
 Array = NDArray[Any]
 
 
 @dataclass(frozen=True)
-class Pieces:
+class ChunkedTensor:
     """A tensor that exists as consecutive pieces along one axis."""
 
     axis: int
@@ -32,20 +32,20 @@ class Pieces:
         return tuple(end - start for start, end in pairwise(self.bounds))
 
 
-def opset_of(model: onnx.ModelProto) -> int:
+def default_opset(model: onnx.ModelProto) -> int:
     """Of ONNX's own operators."""
     return next((x.version for x in model.opset_import if x.domain in ("", "ai.onnx")), 1)
 
 
-class Rewriting:
+class GraphRewriter:
     """The nodes and weights of the model that comes out."""
 
     def __init__(self, graph: Graph) -> None:
         """Start with the graph's weights and no node."""
         self.graph = graph
-        self.opset = opset_of(graph.light)
+        self.opset = default_opset(graph.light)
         self.nodes: list[onnx.NodeProto] = []
-        self.pieces: dict[str, Pieces] = {}
+        self.pieces: dict[str, ChunkedTensor] = {}
         self._joined: set[str] = set()
         self._cuts: dict[str, list[tuple[int, ...]]] = {}
         self._given = {x.name: x for x in (*graph.light.graph.initializer, *graph.large.values())}
@@ -98,7 +98,7 @@ class Rewriting:
             self.add("Concat", pieces.names, [name], f"{name}/join", axis=pieces.axis)
         return name
 
-    def cut(self, name: str, axis: int, bounds: tuple[int, ...]) -> Pieces:
+    def cut(self, name: str, axis: int, bounds: tuple[int, ...]) -> ChunkedTensor:
         """Make sure that a tensor exists in these pieces."""
         found = self.pieces.get(name)
         if found is not None and (found.axis, found.bounds) == (axis, bounds):
@@ -108,7 +108,7 @@ class Rewriting:
         if bounds not in alike:
             alike.append(bounds)
         prefix += f"/{alike.index(bounds)}" if alike[0] != bounds else ""
-        pieces = Pieces(axis, tuple(f"{prefix}/{k}" for k in range(len(bounds) - 1)), bounds)
+        pieces = ChunkedTensor(axis, tuple(f"{prefix}/{k}" for k in range(len(bounds) - 1)), bounds)
         if pieces.names[0] in self._joined:
             return pieces
         self._joined.add(pieces.names[0])
@@ -126,7 +126,7 @@ class Rewriting:
         given = self.graph.light
         for output in given.graph.output:
             self.whole(output.name)
-        read = {name for node in self.nodes for name in reads(node)} | {x.name for x in given.graph.output}
+        read = {name for node in self.nodes for name in node_inputs(node)} | {x.name for x in given.graph.output}
         model = onnx.ModelProto(ir_version=given.ir_version)
         model.opset_import.extend(given.opset_import)
         model.graph.name = given.graph.name
@@ -135,7 +135,7 @@ class Rewriting:
         model.graph.node.extend(self.nodes)
         model.functions.extend(given.functions)
         weights = [x for x in chain(self._given.values(), self._made.values()) if x.name in read]
-        return parse(model, {name: self.graph.tensors[name].shape for name in self.graph.inputs}, weights)
+        return parse_graph(model, {name: self.graph.tensors[name].shape for name in self.graph.inputs}, weights)
 
 
 _ELEMENTWISE = {
@@ -144,20 +144,20 @@ _ELEMENTWISE = {
     *("Sigmoid", "Sign", "Softplus", "Softsign", "Sqrt", "Tanh", "ThresholdedRelu"),
 }
 _BROADCAST = {"Add", "And", "Div", "Max", "Min", "Mod", "Mul", "Or", "Pow", "PRelu", "Sub", "Where", "Xor"}
-_ALONG_AN_AXIS = {"Softmax": -1, "LogSoftmax": -1, "LayerNormalization": -1, "Hardmax": -1}
+_AXIS_OPS = {"Softmax": -1, "LogSoftmax": -1, "LayerNormalization": -1, "Hardmax": -1}
 
 
-def push(rewriting: Rewriting, node: onnx.NodeProto) -> bool:
+def propagate_chunks(rewriting: GraphRewriter, node: onnx.NodeProto) -> bool:
     """Write a node once for each piece of its input, if it can compute them apart; returns whether it could."""
     pieces = next((found for name in node.input if (found := rewriting.pieces.get(name))), None)
     if pieces is None or node.domain not in ("", "ai.onnx") or any(node.output[1:]):
         return False
     if node.op_type == "Gather":
-        return _pick(rewriting, node, pieces)
-    axis = _axis_after(rewriting, node, pieces)
+        return _gather_from_chunk(rewriting, node, pieces)
+    axis = _output_axis(rewriting, node, pieces)
     if axis is None:
         return False
-    parts = _inputs(rewriting, node, pieces)
+    parts = _chunk_inputs(rewriting, node, pieces)
     if parts is None:
         return False
     names = tuple(f"{node.output[0]}/{k}" for k in range(len(pieces.names)))
@@ -167,17 +167,19 @@ def push(rewriting: Rewriting, node: onnx.NodeProto) -> bool:
         copy.output[0] = name
         for i, part in enumerate(parts):
             copy.input[i] = part[k]
-    rewriting.pieces[node.output[0]] = Pieces(axis, names, pieces.bounds)
+    rewriting.pieces[node.output[0]] = ChunkedTensor(axis, names, pieces.bounds)
     return True
 
 
-def _inputs(rewriting: Rewriting, node: onnx.NodeProto, pieces: Pieces) -> list[tuple[str, ...]] | None:
+def _chunk_inputs(
+    rewriting: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor
+) -> list[tuple[str, ...]] | None:
     """For each input its name in each of the copies; None if pieces of several kinds meet."""
     parts = []
     for i, name in enumerate(node.input):
         found = rewriting.pieces.get(name)
         if found is None:
-            shape = _new_shape(rewriting, node, pieces) if (node.op_type, i) == ("Reshape", 1) else name
+            shape = _chunk_shape(rewriting, node, pieces) if (node.op_type, i) == ("Reshape", 1) else name
             parts.append((shape,) * len(pieces.names))
         elif found.bounds == pieces.bounds:
             parts.append(found.names)
@@ -186,19 +188,19 @@ def _inputs(rewriting: Rewriting, node: onnx.NodeProto, pieces: Pieces) -> list[
     return parts
 
 
-def _axis_after(rewriting: Rewriting, node: onnx.NodeProto, pieces: Pieces) -> int | None:
+def _output_axis(rewriting: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> int | None:
     """Where the axis of the pieces is after a node; None if the node needs all of it."""
     if node.op_type in _ELEMENTWISE:
         return pieces.axis
     if node.op_type in _BROADCAST:
-        return _broadcast(rewriting, node)
-    if node.op_type in _ALONG_AN_AXIS:
-        return pieces.axis if _rest(rewriting, node, pieces) else None
-    rule = _RULES.get(node.op_type)
+        return _broadcast_axis(rewriting, node)
+    if node.op_type in _AXIS_OPS:
+        return pieces.axis if _preserves_chunk_axis(rewriting, node, pieces) else None
+    rule = _AXIS_RULES.get(node.op_type)
     return rule(rewriting, node, pieces) if rule else None
 
 
-def _broadcast(rewriting: Rewriting, node: onnx.NodeProto) -> int | None:
+def _broadcast_axis(rewriting: GraphRewriter, node: onnx.NodeProto) -> int | None:
     """All inputs in pieces must be cut where the output is, all others must not vary there."""
     rank = len(_shape(rewriting, node.output[0]))
     cut = {rank - len(_shape(rewriting, x)) + y.axis for x in node.input if (y := rewriting.pieces.get(x))}
@@ -213,7 +215,7 @@ def _broadcast(rewriting: Rewriting, node: onnx.NodeProto) -> int | None:
     return axis
 
 
-def _rest(rewriting: Rewriting, node: onnx.NodeProto, pieces: Pieces) -> bool:
+def _preserves_chunk_axis(rewriting: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> bool:
     """Whether a node that works along its last axes leaves the axis of the pieces alone."""
     if node.input[0] not in rewriting.pieces:
         return False
@@ -224,7 +226,7 @@ def _rest(rewriting: Rewriting, node: onnx.NodeProto, pieces: Pieces) -> bool:
     return pieces.axis < first
 
 
-def _squeeze(rewriting: Rewriting, node: onnx.NodeProto, pieces: Pieces) -> int | None:
+def _squeeze_axis(rewriting: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> int | None:
     axes = _axes(rewriting, node)
     rank = len(_shape(rewriting, node.input[0]))
     if axes is None:
@@ -235,7 +237,7 @@ def _squeeze(rewriting: Rewriting, node: onnx.NodeProto, pieces: Pieces) -> int 
     return None if pieces.axis in gone else pieces.axis - sum(axis < pieces.axis for axis in gone)
 
 
-def _unsqueeze(rewriting: Rewriting, node: onnx.NodeProto, pieces: Pieces) -> int | None:
+def _unsqueeze_axis(rewriting: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> int | None:
     axes = _axes(rewriting, node)
     if axes is None:
         return None
@@ -244,20 +246,20 @@ def _unsqueeze(rewriting: Rewriting, node: onnx.NodeProto, pieces: Pieces) -> in
     return [axis for axis in range(rank) if axis not in new][pieces.axis]
 
 
-def _transpose(rewriting: Rewriting, node: onnx.NodeProto, pieces: Pieces) -> int | None:
+def _transpose_axis(rewriting: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> int | None:
     rank = len(_shape(rewriting, node.input[0]))
     order = list(_attribute(node, "perm", list(range(rank))[::-1]))
     return order.index(pieces.axis)
 
 
-def _matmul(rewriting: Rewriting, node: onnx.NodeProto, pieces: Pieces) -> int | None:
+def _matmul_axis(rewriting: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> int | None:
     left, right = node.input
     rank = len(_shape(rewriting, left))
     apart = left in rewriting.pieces and right not in rewriting.pieces and len(_shape(rewriting, right)) == 2
     return pieces.axis if apart and rank >= 2 and pieces.axis < rank - 1 else None
 
 
-def _concat(rewriting: Rewriting, node: onnx.NodeProto, pieces: Pieces) -> int | None:
+def _concat_axis(rewriting: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> int | None:
     rank = len(_shape(rewriting, node.output[0]))
     together = _attribute(node, "axis", 0) % rank
     alike = all(
@@ -267,7 +269,7 @@ def _concat(rewriting: Rewriting, node: onnx.NodeProto, pieces: Pieces) -> int |
     return pieces.axis if alike and together != pieces.axis else None
 
 
-def _reshape(rewriting: Rewriting, node: onnx.NodeProto, pieces: Pieces) -> int | None:
+def _reshape_axis(rewriting: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> int | None:
     """A reshape that leaves the axis, and all before it, as they are."""
     axis = pieces.axis
     before, after = _shape(rewriting, node.input[0]), _shape(rewriting, node.output[0])
@@ -275,7 +277,7 @@ def _reshape(rewriting: Rewriting, node: onnx.NodeProto, pieces: Pieces) -> int 
     return axis if fixed and before[: axis + 1] == after[: axis + 1] else None
 
 
-def _new_shape(rewriting: Rewriting, node: onnx.NodeProto, pieces: Pieces) -> str:
+def _chunk_shape(rewriting: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> str:
     shape = rewriting.value(node.input[1])
     assert shape is not None
     changed = shape.copy()
@@ -284,7 +286,7 @@ def _new_shape(rewriting: Rewriting, node: onnx.NodeProto, pieces: Pieces) -> st
     return rewriting.weight(f"{node.name}/shape", changed)
 
 
-def _pick(rewriting: Rewriting, node: onnx.NodeProto, pieces: Pieces) -> bool:
+def _gather_from_chunk(rewriting: GraphRewriter, node: onnx.NodeProto, pieces: ChunkedTensor) -> bool:
     """One step out of all of them, most often the last, is in one of the pieces."""
     index = rewriting.value(node.input[1])
     rank = len(_shape(rewriting, node.input[0]))
@@ -300,14 +302,14 @@ def _pick(rewriting: Rewriting, node: onnx.NodeProto, pieces: Pieces) -> bool:
     return True
 
 
-def _shape(rewriting: Rewriting, name: str) -> tuple[int, ...]:
+def _shape(rewriting: GraphRewriter, name: str) -> tuple[int, ...]:
     if name in rewriting.graph.tensors:
         return rewriting.graph.tensors[name].shape
     value = rewriting.value(name)
     return () if value is None else value.shape
 
 
-def _axes(rewriting: Rewriting, node: onnx.NodeProto) -> list[int] | None:
+def _axes(rewriting: GraphRewriter, node: onnx.NodeProto) -> list[int] | None:
     """The axes of a squeeze: an attribute before opset 13, an input since."""
     found = _attribute(node, "axes", None)
     if found is not None:
@@ -321,11 +323,11 @@ def _attribute(node: onnx.NodeProto, name: str, default: Any) -> Any:
     return default if found is None else helper.get_attribute_value(found)
 
 
-_RULES: dict[str, Callable[[Rewriting, onnx.NodeProto, Pieces], int | None]] = {
-    "Concat": _concat,
-    "MatMul": _matmul,
-    "Reshape": _reshape,
-    "Squeeze": _squeeze,
-    "Transpose": _transpose,
-    "Unsqueeze": _unsqueeze,
+_AXIS_RULES: dict[str, Callable[[GraphRewriter, onnx.NodeProto, ChunkedTensor], int | None]] = {
+    "Concat": _concat_axis,
+    "MatMul": _matmul_axis,
+    "Reshape": _reshape_axis,
+    "Squeeze": _squeeze_axis,
+    "Transpose": _transpose_axis,
+    "Unsqueeze": _unsqueeze_axis,
 }

@@ -14,17 +14,17 @@ from itertools import product
 
 import numpy as np
 
-from ensemble_runtime.partition.schedule.local_search import least_bytes, least_makespan
-from ensemble_runtime.partition.schedule.ordering import scheduled
-from ensemble_runtime.partition.schedule.scheduling_problem import Instance, Schedule
+from ensemble_runtime.partition.schedule.local_search import minimize_bytes, minimize_makespan
+from ensemble_runtime.partition.schedule.ordering import schedule_assignment
+from ensemble_runtime.partition.schedule.scheduling_problem import Schedule, SchedulingProblem
 
 MAX_TASKS = 14
-NODES = 400_000
-_SOON = 20_000
+MAX_NODES = 400_000
+_PLANNING_NODES = 20_000
 """Steps for planning; of six graphs of 6 to 14 groups all were proven with 5,000, which took 0.8 s more at most."""
-CLOSE = 1 - 1 / 1.05
+PLANNING_TOLERANCE = 1 - 1 / 1.05
 """What is no more than 5 % above the best is good enough."""
-WEIGHTS = (0.0, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9, 1.0)
+BOUND_WEIGHTS = (0.0, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9, 1.0)
 """Of device 0's time beside device 1's: each gives a bound."""
 TOLERANCE = 1e-3
 """A schedule that cannot be beaten by more than this fraction counts as the best."""
@@ -41,19 +41,23 @@ class Proof:
     """Whether the bound is reached to within the tolerance; otherwise the number of steps ran out."""
 
 
-def prove_makespan(instance: Instance, *, nodes: int = NODES, tolerance: float = TOLERANCE) -> Proof | None:
+def prove_makespan(
+    instance: SchedulingProblem, *, nodes: int = MAX_NODES, tolerance: float = TOLERANCE
+) -> Proof | None:
     """The least makespan, to within a tolerance (the larger, the sooner); None for graphs that are too large."""
     if len(instance.tasks) > MAX_TASKS:
         return None
-    start = least_makespan(instance)
-    search = _Tree(instance, start.makespan, nodes, tolerance=tolerance)
+    start = minimize_makespan(instance)
+    search = _BranchAndBound(instance, start.makespan, nodes, tolerance=tolerance)
     search.explore()
     best = Schedule(instance, *search.best) if search.best else start
     complete = search.nodes > 0
     return Proof(best, best.makespan * (1 - tolerance) if complete else search.root, complete)
 
 
-def prove_bytes(instance: Instance, seconds: float, *, nodes: int = NODES, tolerance: float = 0.0) -> Proof | None:
+def prove_bytes(
+    instance: SchedulingProblem, seconds: float, *, nodes: int = MAX_NODES, tolerance: float = 0.0
+) -> Proof | None:
     """The least bytes on the scarce device with a makespan of at most `seconds`; None for graphs that are too large.
 
     Args:
@@ -67,16 +71,16 @@ def prove_bytes(instance: Instance, seconds: float, *, nodes: int = NODES, toler
     """
     if len(instance.tasks) > MAX_TASKS:
         return None
-    best = least_bytes(instance, seconds)
+    best = minimize_bytes(instance, seconds)
     able = [[d for d in (0, 1) if instance.able(task, d)] for task in range(len(instance.tasks))]
     sized = sorted((instance.scarce_bytes(device), device) for device in product(*able))
     for size, device in sized:
         if size >= best.scarce_bytes * (1 - tolerance):
             return Proof(best, size, complete=True)
-        search = _Tree(instance, seconds * (1 + 1e-12), nodes, device)
+        search = _BranchAndBound(instance, seconds * (1 + 1e-12), nodes, device)
         if search.root > seconds:
             continue
-        if (quick := scheduled(instance, device)).makespan <= seconds:
+        if (quick := schedule_assignment(instance, device)).makespan <= seconds:
             return Proof(quick, size, complete=True)
         search.explore()
         nodes = search.nodes
@@ -87,21 +91,26 @@ def prove_bytes(instance: Instance, seconds: float, *, nodes: int = NODES, toler
     return Proof(best, best.scarce_bytes, complete=True)
 
 
-def fewest_bytes(instance: Instance, seconds: float) -> Schedule:
+def minimize_bytes_refined(instance: SchedulingProblem, seconds: float) -> Schedule:
     """The memory pattern as it is planned: where a graph is small enough, what the search missed is looked for.
 
     Raises:
         NoScheduleError: No schedule was found that is as quick.
     """
-    proof = prove_bytes(instance, seconds, nodes=_SOON, tolerance=CLOSE)
-    return least_bytes(instance, seconds) if proof is None else proof.schedule
+    proof = prove_bytes(instance, seconds, nodes=_PLANNING_NODES, tolerance=PLANNING_TOLERANCE)
+    return minimize_bytes(instance, seconds) if proof is None else proof.schedule
 
 
-class _Tree:
+class _BranchAndBound:
     """Depth-first, the most promising child first."""
 
     def __init__(
-        self, instance: Instance, below: float, nodes: int, device: Sequence[int] | None = None, tolerance: float = 0.0
+        self,
+        instance: SchedulingProblem,
+        below: float,
+        nodes: int,
+        device: Sequence[int] | None = None,
+        tolerance: float = 0.0,
     ) -> None:
         self._instance = instance
         self._below = below
@@ -186,13 +195,13 @@ class _Tree:
 
     def _bound(self, done: int, *free: float) -> float:
         """No schedule that goes on from here ends sooner, however the rest is dealt to the devices, even in parts."""
-        ends = [w * free[0] + (1 - w) * free[1] + rest[done] for w, rest in zip(WEIGHTS, self._rest, strict=True)]
+        ends = [w * free[0] + (1 - w) * free[1] + rest[done] for w, rest in zip(BOUND_WEIGHTS, self._rest, strict=True)]
         return max(*ends, *free)
 
     def _least_rest(self) -> list[list[float]]:
         """For each weight of the devices' times and each set of finished tasks, the least weighted time of the rest."""
         found = []
-        for w in WEIGHTS:
+        for w in BOUND_WEIGHTS:
             by_device = (w, 1 - w)
             rest = np.zeros(1)
             for task, places in enumerate(self._places):

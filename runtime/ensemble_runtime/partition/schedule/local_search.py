@@ -19,23 +19,23 @@ from random import Random
 from typing import TypeVar
 
 from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.partition.schedule.ordering import SMALL, scheduled
+from ensemble_runtime.partition.schedule.ordering import SMALL_GRAPH_TASKS, schedule_assignment
 from ensemble_runtime.partition.schedule.scheduling_problem import (
     OTHER,
     SCARCE,
     Assignment,
-    Instance,
     Schedule,
-    critical,
+    SchedulingProblem,
+    critical_path,
 )
 
 EFFORT = 120_000
 """Tasks that one search may place, over all the schedules that it looks at."""
-KICKS = 40
+PERTURBATIONS = 40
 CURVE_POINTS = 24
 
 T = TypeVar("T")
-Goal = Callable[[Schedule], tuple[float, ...]]
+Objective = Callable[[Schedule], tuple[float, ...]]
 
 
 class NoScheduleError(OutOfMemoryError):
@@ -43,7 +43,7 @@ class NoScheduleError(OutOfMemoryError):
 
 
 @dataclass
-class Front:
+class ParetoFront:
     """Schedules that no other one beats in both makespan and bytes."""
 
     best: list[Schedule] = field(default_factory=list)
@@ -64,22 +64,22 @@ class Front:
         return fitting[-1] if fitting else None
 
 
-def least_makespan(instance: Instance) -> Schedule:
+def minimize_makespan(instance: SchedulingProblem) -> Schedule:
     """The latency pattern.
 
     Raises:
         ModelInvalidError: The instance has no tasks.
     """
-    return _Search(instance).least_makespan()
+    return _LocalSearch(instance).least_makespan()
 
 
-def least_bytes(instance: Instance, seconds: float) -> Schedule:
+def minimize_bytes(instance: SchedulingProblem, seconds: float) -> Schedule:
     """The memory pattern: the least bytes on the scarce device with a makespan of at most `seconds`.
 
     Raises:
         NoScheduleError: No schedule was found that is as quick.
     """
-    search = _Search(instance)
+    search = _LocalSearch(instance)
     quickest = search.least_makespan()
     if quickest.makespan > seconds:
         raise NoScheduleError(
@@ -89,37 +89,38 @@ def least_bytes(instance: Instance, seconds: float) -> Schedule:
     return search.least_bytes(seconds)
 
 
-def curve(instance: Instance) -> tuple[Schedule, ...]:
+def pareto_curve(instance: SchedulingProblem) -> tuple[Schedule, ...]:
     """The least bytes against the makespan, from the quickest schedule to the smallest."""
-    search = _Search(instance)
+    search = _LocalSearch(instance)
     search.least_makespan()
     search.walk()
     marks = [s.makespan for s in search.front.best]
-    for seconds in _thinned(marks, CURVE_POINTS):
+    for seconds in _subsample(marks, CURVE_POINTS):
         search.least_bytes(seconds, effort=EFFORT // CURVE_POINTS)
-    return tuple(_thinned(search.front.best, 4 * CURVE_POINTS))
+    return tuple(_subsample(search.front.best, 4 * CURVE_POINTS))
 
 
-class _Search:
+class _LocalSearch:
     """One instance's search; schedules of assignments that were seen are not made again."""
 
-    def __init__(self, instance: Instance) -> None:
+    def __init__(self, instance: SchedulingProblem) -> None:
         if not instance.tasks:
             raise ModelInvalidError("cannot be partitioned: the graph has no operators")
         self._instance = instance
         self._seen: dict[Assignment, Schedule] = {}
         self._left = EFFORT
-        self._bundles = list(_bundles(instance))
-        self.front = Front()
+        self._bundles = list(_weight_bundles(instance))
+        self.front = ParetoFront()
 
     def least_makespan(self) -> Schedule:
         """Improve the best proposals."""
         starts = [self._at(a) for a in self._wholes()]
-        starts += [self._at(a) for a in proposals(self._instance)]
-        ranked = sorted({s.device: s for s in starts}.values(), key=_quick)[:3]
+        starts += [self._at(a) for a in initial_assignments(self._instance)]
+        ranked = sorted({s.device: s for s in starts}.values(), key=_makespan_key)[:3]
         self._left = EFFORT
         return min(
-            (self._improved(s, _quick, self._left // (len(ranked) - i)) for i, s in enumerate(ranked)), key=_quick
+            (self._improved(s, _makespan_key, self._left // (len(ranked) - i)) for i, s in enumerate(ranked)),
+            key=_makespan_key,
         )
 
     def walk(self) -> None:
@@ -158,14 +159,14 @@ class _Search:
             further = [s for s in moved if s is not None]
             if not further:
                 return
-            schedule = _cheapest(further, schedule, to)
+            schedule = _cheapest_step(further, schedule, to)
 
-    def _improved(self, schedule: Schedule, goal: Goal, effort: int) -> Schedule:
+    def _improved(self, schedule: Schedule, goal: Objective, effort: int) -> Schedule:
         """Climb; then, as long as the effort lasts, kick the best schedule out of its optimum and climb again."""
         stop = self._left - effort
         best = self._climbed(schedule, goal, stop)
         random = Random(0)
-        for _ in range(KICKS):
+        for _ in range(PERTURBATIONS):
             if self._left <= stop:
                 break
             bundles = [random.choice(self._bundles) for _ in range(random.randint(1, 3))]
@@ -174,7 +175,7 @@ class _Search:
                 best = min(best, self._climbed(kicked, goal, stop), key=goal)
         return best
 
-    def _climbed(self, schedule: Schedule, goal: Goal, stop: int) -> Schedule:
+    def _climbed(self, schedule: Schedule, goal: Objective, stop: int) -> Schedule:
         """Take every move that helps until none does."""
         improved = True
         while improved and self._left > stop:
@@ -188,11 +189,11 @@ class _Search:
         return schedule
 
     def _moves(self, schedule: Schedule) -> Iterator[Sequence[int]]:
-        path = critical(schedule)
-        yield from _runs(path, schedule.device)
+        path = critical_path(schedule)
+        yield from _split_by_device(path, schedule.device)
         yield from ([task] for task in path)
         yield from self._bundles
-        if len(schedule.device) <= SMALL:
+        if len(schedule.device) <= SMALL_GRAPH_TASKS:
             tasks = range(len(schedule.device))
             yield from ([task] for task in tasks)
             yield from combinations(tasks, 2)
@@ -217,7 +218,7 @@ class _Search:
     def _at(self, device: Assignment) -> Schedule:
         if (known := self._seen.get(device)) is None:
             self._left -= 4 * len(device)
-            known = self._seen[device] = scheduled(self._instance, device)
+            known = self._seen[device] = schedule_assignment(self._instance, device)
             self.front.add(known)
         return known
 
@@ -228,16 +229,16 @@ class _Search:
         return [a for a in map(self._instance.whole, (SCARCE, OTHER)) if a is not None]
 
 
-def _quick(schedule: Schedule) -> tuple[float, ...]:
+def _makespan_key(schedule: Schedule) -> tuple[float, ...]:
     return schedule.makespan, schedule.scarce_bytes
 
 
-def _cheapest(further: list[Schedule], now: Schedule, to: int) -> Schedule:
+def _cheapest_step(further: list[Schedule], now: Schedule, to: int) -> Schedule:
     """The step that costs least for what it brings."""
-    return min(further, key=lambda schedule: _price(schedule, now, to))
+    return min(further, key=lambda schedule: _step_cost(schedule, now, to))
 
 
-def _price(schedule: Schedule, now: Schedule, to: int) -> tuple[float, float]:
+def _step_cost(schedule: Schedule, now: Schedule, to: int) -> tuple[float, float]:
     """What a step costs for what it brings: away from the scarce device seconds for bytes, to it bytes for seconds."""
     slower, larger = schedule.makespan - now.makespan, float(schedule.scarce_bytes - now.scarce_bytes)
     cost, gain = (slower, -larger) if to == OTHER else (larger, -slower)
@@ -246,7 +247,7 @@ def _price(schedule: Schedule, now: Schedule, to: int) -> tuple[float, float]:
     return (cost / gain if cost > 0 else cost * gain), -gain
 
 
-def _bundles(instance: Instance) -> Iterator[list[int]]:
+def _weight_bundles(instance: SchedulingProblem) -> Iterator[list[int]]:
     """Tasks that share weights, together; the others one by one."""
     holders: dict[str, list[int]] = {}
     for i, task in enumerate(instance.tasks):
@@ -268,7 +269,7 @@ def _bundles(instance: Instance) -> Iterator[list[int]]:
     yield from bundles.values()
 
 
-def _runs(path: Sequence[int], device: Sequence[int]) -> Iterator[list[int]]:
+def _split_by_device(path: Sequence[int], device: Sequence[int]) -> Iterator[list[int]]:
     """A path cut where the device changes."""
     run: list[int] = []
     for task in path:
@@ -280,7 +281,7 @@ def _runs(path: Sequence[int], device: Sequence[int]) -> Iterator[list[int]]:
         yield run
 
 
-def _thinned(values: Sequence[T], most: int) -> list[T]:
+def _subsample(values: Sequence[T], most: int) -> list[T]:
     """At most so many of the values, evenly, the first and the last among them."""
     if len(values) <= most:
         return list(values)
@@ -291,23 +292,23 @@ Pair = tuple[float, float]
 Interval = tuple[float, float]
 
 
-def proposals(instance: Instance) -> Iterator[Assignment]:
+def initial_assignments(instance: SchedulingProblem) -> Iterator[Assignment]:
     """Assignments by both rules, once for each way of telling how urgent a task is."""
-    ahead = _left_to_do(instance)
+    ahead = _optimistic_costs(instance)
     blind = [(0.0, 0.0)] * len(ahead)
-    weighings: tuple[Callable[[Pair], float], ...] = (_mean, min, max)
+    weighings: tuple[Callable[[Pair], float], ...] = (_finite_mean, min, max)
     for weigh in weighings:
-        urgency = _urgency(instance, weigh)
+        urgency = _upward_ranks(instance, weigh)
         for look in (blind, ahead):
-            yield _listed(instance, urgency, look)
+            yield _list_schedule(instance, urgency, look)
 
 
-def _mean(pair: Pair) -> float:
+def _finite_mean(pair: Pair) -> float:
     finite = [x for x in pair if math.isfinite(x)]
     return sum(finite) / len(finite)
 
 
-def _urgency(instance: Instance, weigh: Callable[[Pair], float]) -> list[float]:
+def _upward_ranks(instance: SchedulingProblem, weigh: Callable[[Pair], float]) -> list[float]:
     """The longest way from a task to the end, with every time weighed over both devices, half the crossings made."""
     urgency = [0.0] * len(instance.tasks)
     for task in reversed(range(len(urgency))):
@@ -316,11 +317,11 @@ def _urgency(instance: Instance, weigh: Callable[[Pair], float]) -> list[float]:
             cross = sum(instance.crossing[i]) / 4
             longest = max([longest, *(cross + urgency[c] for c in instance.flows[i].consumers)])
         own = weigh(instance.seconds[task])
-        urgency[task] = longest + (own if math.isfinite(own) else _mean(instance.seconds[task]))
+        urgency[task] = longest + (own if math.isfinite(own) else _finite_mean(instance.seconds[task]))
     return urgency
 
 
-def _left_to_do(instance: Instance) -> list[Pair]:
+def _optimistic_costs(instance: SchedulingProblem) -> list[Pair]:
     """Seconds from a task's end to the graph's, if it is on either device and all after it where that is best."""
     left: list[Pair] = [(0.0, 0.0)] * len(instance.tasks)
     for task in reversed(range(len(left))):
@@ -339,7 +340,7 @@ def _left_to_do(instance: Instance) -> list[Pair]:
     return left
 
 
-def _listed(instance: Instance, urgency: Sequence[float], ahead: Sequence[Pair]) -> Assignment:
+def _list_schedule(instance: SchedulingProblem, urgency: Sequence[float], ahead: Sequence[Pair]) -> Assignment:
     """Place one task after the other where its end, and what is ahead from there, come first."""
     busy: tuple[list[Interval], list[Interval]] = ([], [])
     there = [[0.0, 0.0] for _ in instance.flows]
@@ -353,7 +354,7 @@ def _listed(instance: Instance, urgency: Sequence[float], ahead: Sequence[Pair])
         for d in (0, 1):
             if instance.able(task, d):
                 seconds = instance.seconds[task][d]
-                start = _gap(busy[d], max((there[i][d] for i in instance.reads[task]), default=0.0), seconds)
+                start = _earliest_gap(busy[d], max((there[i][d] for i in instance.reads[task]), default=0.0), seconds)
                 choices.append((start + seconds + ahead[task][d], start + seconds, d))
         _, end, d = min(choices)
         device[task] = d
@@ -363,7 +364,7 @@ def _listed(instance: Instance, urgency: Sequence[float], ahead: Sequence[Pair])
     return tuple(device)
 
 
-def _gap(busy: Sequence[Interval], earliest: float, seconds: float) -> float:
+def _earliest_gap(busy: Sequence[Interval], earliest: float, seconds: float) -> float:
     """The first time from `earliest` on at which nothing runs for so long."""
     start = earliest
     for begin, end in busy[bisect_right(busy, earliest, key=itemgetter(1)) :]:  # nothing before is in the way

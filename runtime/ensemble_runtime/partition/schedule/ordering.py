@@ -13,35 +13,41 @@ from heapq import heapify, heappop, heappush
 
 import numpy as np
 
-from ensemble_runtime.partition.schedule.scheduling_problem import Flow, Instance, Schedule, Task, times
+from ensemble_runtime.partition.schedule.scheduling_problem import (
+    Flow,
+    Schedule,
+    SchedulingProblem,
+    Task,
+    simulate_schedule,
+)
 
-SMALL = 16
+SMALL_GRAPH_TASKS = 16
 """Graphs of up to so many tasks are searched more thoroughly: orders are improved, pairs of tasks are moved."""
 
 
-def orders(instance: Instance, device: Sequence[int]) -> Iterator[list[int]]:
+def candidate_orders(instance: SchedulingProblem, device: Sequence[int]) -> Iterator[list[int]]:
     """Orders that respect the graph, by several rules, none of which is always the best."""
     here = np.asarray(device)
     seconds = np.array([pair[d] for pair, d in zip(instance.seconds, device, strict=True)])
     load = instance.descendants @ np.stack([seconds * (here == 0), seconds * (here == 1)], axis=1)
-    tail = np.array(tails(instance, device))
-    loaded = np.array(tails(instance, device, load.max(axis=1).tolist()))
+    tail = np.array(bottom_levels(instance, device))
+    loaded = np.array(bottom_levels(instance, device, load.max(axis=1).tolist()))
     yield np.argsort(-tail, kind="stable").tolist()
     for urgency in (tail, tail - seconds, loaded - seconds):
-        yield without_delay(instance, device, urgency.tolist())
+        yield non_delay_order(instance, device, urgency.tolist())
 
 
-def scheduled(instance: Instance, device: Sequence[int]) -> Schedule:
+def schedule_assignment(instance: SchedulingProblem, device: Sequence[int]) -> Schedule:
     """The best of several orders for a given device of each task; on small graphs improved by exchanges."""
-    best = min(orders(instance, device), key=lambda order: times(instance, device, order)[1])
-    if len(best) <= SMALL:
-        best = _exchanged(instance, device, best)
+    best = min(candidate_orders(instance, device), key=lambda order: simulate_schedule(instance, device, order)[1])
+    if len(best) <= SMALL_GRAPH_TASKS:
+        best = _improve_order(instance, device, best)
     return Schedule(instance, tuple(device), tuple(best))
 
 
-def _exchanged(instance: Instance, device: Sequence[int], order: list[int]) -> list[int]:
+def _improve_order(instance: SchedulingProblem, device: Sequence[int], order: list[int]) -> list[int]:
     """Have a task overtake others of its device, what it needs with it, where that helps most, as long as it helps."""
-    span = times(instance, device, order)[1]
+    span = simulate_schedule(instance, device, order)[1]
     best: list[int] | None = order
     while best is not None:
         order, best = best, None
@@ -50,13 +56,13 @@ def _exchanged(instance: Instance, device: Sequence[int], order: list[int]) -> l
                 one, other = order[ahead], order[behind]
                 if device[one] != device[other] or instance.descendants[one, other]:
                     continue
-                changed = _overtaking(instance, order, ahead, behind)
-                if (found := times(instance, device, changed)[1]) < span:
+                changed = _move_before(instance, order, ahead, behind)
+                if (found := simulate_schedule(instance, device, changed)[1]) < span:
                     span, best = found, changed
     return order
 
 
-def _overtaking(instance: Instance, order: Sequence[int], ahead: int, behind: int) -> list[int]:
+def _move_before(instance: SchedulingProblem, order: Sequence[int], ahead: int, behind: int) -> list[int]:
     """The order with one task, and what it needs, before another."""
     task = order[behind]
     between = order[ahead:behind]
@@ -65,13 +71,13 @@ def _overtaking(instance: Instance, order: Sequence[int], ahead: int, behind: in
     return [*order[:ahead], *needed, task, *rest, *order[behind + 1 :]]
 
 
-def whole(instance: Instance, device: int) -> Schedule | None:
+def single_device_schedule(instance: SchedulingProblem, device: int) -> Schedule | None:
     """Everything on one device; None where something cannot run there."""
     assignment = instance.whole(device)
-    return None if assignment is None else scheduled(instance, assignment)
+    return None if assignment is None else schedule_assignment(instance, assignment)
 
 
-def tails(instance: Instance, device: Sequence[int], load: Sequence[float] = ()) -> list[float]:
+def bottom_levels(instance: SchedulingProblem, device: Sequence[int], load: Sequence[float] = ()) -> list[float]:
     """For each task, seconds that must pass from its start to the end of the graph, with every task on its device.
 
     With `load`, no less than so many seconds after its end.
@@ -89,7 +95,7 @@ def tails(instance: Instance, device: Sequence[int], load: Sequence[float] = ())
     return tail
 
 
-def without_delay(instance: Instance, device: Sequence[int], urgency: Sequence[float]) -> list[int]:
+def non_delay_order(instance: SchedulingProblem, device: Sequence[int], urgency: Sequence[float]) -> list[int]:
     """An order that respects the graph: what can start first comes first, then what is the most urgent."""
     waiting = [len(found) for found in instance.predecessors]
     arrival = [0.0] * len(waiting)
@@ -98,7 +104,7 @@ def without_delay(instance: Instance, device: Sequence[int], urgency: Sequence[f
             for consumer in flow.consumers if flow.producer is None else ():
                 if device[consumer] != instance.home:
                     arrival[consumer] = max(arrival[consumer], instance.crossing[i][instance.home])
-    queues = (_Queue(), _Queue())
+    queues = (_ReadyQueue(), _ReadyQueue())
     for task, count in enumerate(waiting):
         if not count:
             queues[device[task]].put(arrival[task], -urgency[task], task)
@@ -123,7 +129,7 @@ def without_delay(instance: Instance, device: Sequence[int], urgency: Sequence[f
     return sequence
 
 
-class _Queue:
+class _ReadyQueue:
     """Tasks of a device whose predecessors are placed: inputs there, or on their way."""
 
     def __init__(self) -> None:
@@ -150,14 +156,14 @@ class _Queue:
             heappop(self._coming)
 
 
-LIGHT = 0.01
+MAX_FUSED_WEIGHT_SHARE = 0.01
 """Share of all weights up to which an operator may be moved along with others."""
 
 Groups = tuple[tuple[int, ...], ...]
 """Tasks of each group, in order; groups in an order that respects the graph."""
 
 
-def coarsen(instance: Instance, seconds: float) -> Groups:
+def coarsen(instance: SchedulingProblem, seconds: float) -> Groups:
     """Groups of tasks.
 
     Args:
@@ -169,7 +175,7 @@ def coarsen(instance: Instance, seconds: float) -> Groups:
     members: list[list[int]] = [[i] for i in range(len(after))]
     spent = [max(s for s in pair if math.isfinite(s)) for pair in instance.seconds]
     able = [tuple(map(math.isfinite, pair)) for pair in instance.seconds]
-    light = LIGHT * sum(instance.weights.values())
+    light = MAX_FUSED_WEIGHT_SHARE * sum(instance.weights.values())
     held = [{name: instance.weights[name] for name in task.weights} for task in instance.tasks]
     waiting = list(range(len(after)))
     while waiting:
@@ -192,13 +198,13 @@ def coarsen(instance: Instance, seconds: float) -> Groups:
         after[host] = (after[host] | after[task]) - {host, task}
         before[host] = (before[host] | before[task]) - {host, task}
         waiting += [host, *sorted(after[host]), *sorted(before[host])]
-    return _ordered({i: tuple(sorted(m)) for i, m in enumerate(members) if m}, before, after)
+    return _sort_groups({i: tuple(sorted(m)) for i, m in enumerate(members) if m}, before, after)
 
 
-def merge(instance: Instance, groups: Groups) -> Instance:
+def merge_groups(instance: SchedulingProblem, groups: Groups) -> SchedulingProblem:
     """The instance with a task for each group: named after the slowest, seconds add up, shared weights stay shared."""
     group_of = {task: g for g, tasks in enumerate(groups) for task in tasks}
-    tasks = tuple(_sum([instance.tasks[i] for i in group]) for group in groups)
+    tasks = tuple(_merge_tasks([instance.tasks[i] for i in group]) for group in groups)
     flows = []
     for flow in instance.flows:
         producer = None if flow.producer is None else group_of[flow.producer]
@@ -208,24 +214,26 @@ def merge(instance: Instance, groups: Groups) -> Instance:
     return replace(instance, tasks=tasks, flows=tuple(flows))
 
 
-def _sum(tasks: Sequence[Task]) -> Task:
+def _merge_tasks(tasks: Sequence[Task]) -> Task:
     def total(device: int) -> float | None:
         seconds = [task.seconds[device] for task in tasks]
         return None if None in seconds else sum(s for s in seconds if s is not None)
 
     return Task(
-        name=max(tasks, key=_weight).name,
+        name=max(tasks, key=_max_seconds).name,
         seconds=(total(0), total(1)),
         weights=tuple(dict.fromkeys(name for task in tasks for name in task.weights)),
         workspace=max(task.workspace for task in tasks),
     )
 
 
-def _weight(task: Task) -> float:
+def _max_seconds(task: Task) -> float:
     return max(s for s in task.seconds if s is not None)
 
 
-def _ordered(members: Mapping[int, tuple[int, ...]], before: Sequence[set[int]], after: Sequence[set[int]]) -> Groups:
+def _sort_groups(
+    members: Mapping[int, tuple[int, ...]], before: Sequence[set[int]], after: Sequence[set[int]]
+) -> Groups:
     """Groups in an order that respects the graph, near to that of their first tasks."""
     waiting = {group: len(before[group]) for group in members}
     ready = [(tasks[0], group) for group, tasks in members.items() if not waiting[group]]

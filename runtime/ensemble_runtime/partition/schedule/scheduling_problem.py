@@ -59,7 +59,7 @@ class Link:
 
 
 @dataclass(frozen=True)
-class Instance:
+class SchedulingProblem:
     """Tasks in a topological order, and all that their placement depends on."""
 
     tasks: tuple[Task, ...]
@@ -188,7 +188,7 @@ class Transfer:
 class Schedule:
     """A device and a time for each task; every device runs its tasks in the order of their starts."""
 
-    instance: Instance
+    instance: SchedulingProblem
     device: Assignment
     sequence: tuple[int, ...]
     """All tasks in an order that respects the graph; its restriction to a device is that device's order."""
@@ -196,12 +196,12 @@ class Schedule:
     @cached_property
     def starts(self) -> tuple[float, ...]:
         """Seconds from the beginning, by task."""
-        return tuple(times(self.instance, self.device, self.sequence)[0])
+        return tuple(simulate_schedule(self.instance, self.device, self.sequence)[0])
 
     @cached_property
     def makespan(self) -> float:
         """Seconds until every output is there."""
-        return times(self.instance, self.device, self.sequence)[1]
+        return simulate_schedule(self.instance, self.device, self.sequence)[1]
 
     @cached_property
     def scarce_bytes(self) -> int:
@@ -241,7 +241,9 @@ class Schedule:
         return tuple(sorted(found, key=lambda t: (t.start, t.flow)))
 
 
-def times(instance: Instance, device: Sequence[int], sequence: Sequence[int]) -> tuple[list[float], float]:
+def simulate_schedule(
+    instance: SchedulingProblem, device: Sequence[int], sequence: Sequence[int]
+) -> tuple[list[float], float]:
     """When each task starts, and when the last output is there; a task starts as soon as it can in its turn."""
     seconds, crossing, reads, writes = instance.seconds, instance.crossing, instance.reads, instance.writes
     there = ([0.0] * len(crossing), [0.0] * len(crossing))
@@ -267,7 +269,7 @@ def times(instance: Instance, device: Sequence[int], sequence: Sequence[int]) ->
     return starts, finish
 
 
-def critical(schedule: Schedule) -> list[int]:
+def critical_path(schedule: Schedule) -> list[int]:
     """Tasks on the path that decides the makespan, last first: each waited for the next in the list."""
     instance, starts = schedule.instance, schedule.starts
     before: dict[int, int] = {}
@@ -300,9 +302,9 @@ Seconds = Mapping[str, float]
 """By operator."""
 
 
-def instance(
+def build_problem(
     graph: Graph, seconds: tuple[Seconds, Seconds], links: tuple[Link, Link], home: int | None, *, on_gpu: bool = False
-) -> Instance:
+) -> SchedulingProblem:
     """The scheduling problem of a graph, operator by operator; with `on_gpu` the scarce device is one that is there."""
     index = {operator.name: i for i, operator in enumerate(graph.operators)}
     tasks = tuple(
@@ -310,7 +312,7 @@ def instance(
             name=operator.name,
             seconds=(seconds[0].get(operator.name), seconds[1].get(operator.name)),
             weights=operator.weights,
-            workspace=workspace(graph, operator.name),
+            workspace=workspace_bytes(graph, operator.name),
         )
         for operator in graph.operators
     )
@@ -324,10 +326,12 @@ def instance(
         )
         for name, tensor in graph.tensors.items()
     )
-    return Instance(tasks, flows, graph.weights, links, home, frozenset(held_twice(graph, index) if on_gpu else ()))
+    return SchedulingProblem(
+        tasks, flows, graph.weights, links, home, frozenset(duplicated_weights(graph, index) if on_gpu else ())
+    )
 
 
-def held_twice(graph: Graph, names: Iterable[str]) -> set[str]:
+def duplicated_weights(graph: Graph, names: Iterable[str]) -> set[str]:
     """Weights of some operators that a GPU holds twice.
 
     ONNX Runtime's recurrent operators on CUDA arrange constant W, R and B anew for cuDNN and keep that, beside the
@@ -337,7 +341,7 @@ def held_twice(graph: Graph, names: Iterable[str]) -> set[str]:
     return {weight for node in recurrent for weight in node.input[1:4] if weight in graph.weights}
 
 
-def workspace(graph: Graph, name: str) -> int:
+def workspace_bytes(graph: Graph, name: str) -> int:
     """Bytes that ONNX Runtime takes for a recurrent operator's gates at all of its time steps; 0 for others."""
     node = graph.nodes[name]
     if node.op_type not in _GATES or node.input[0] not in graph.tensors:
