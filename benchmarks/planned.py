@@ -12,7 +12,7 @@ import yaml
 from models import CLASSES
 
 from ensemble_operator.cli.planning_input import prepare
-from ensemble_operator.manifests.runtime_config import runtime_config
+from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_operator.planner.solve import make_plan
 from ensemble_runtime.config import Listen, RuntimeConfig
 
@@ -51,4 +51,4 @@ def planned(
         manifest = Path(folder) / "ensemble.yaml"
         manifest.write_text(yaml.safe_dump({**document, "spec": spec}))
         prepared = prepare(manifest, [])
-    return runtime_config(prepared.ensemble, prepared.digests, make_plan(prepared.problem), Listen())
+    return build_local_config(prepared.ensemble, prepared.digests, make_plan(prepared.problem), Listen())

@@ -19,7 +19,7 @@ from models import CLASSES_OUTPUT, IMAGE_INPUT, convolutional, member
 from serving import runtime
 
 from ensemble_operator.inventory.device import Device as PlannedDevice
-from ensemble_operator.inventory.runtime_command import records
+from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.planner.instance import build
 from ensemble_operator.planner.problem import PlanMember, Problem
 from ensemble_operator.planner.score import score
@@ -162,7 +162,7 @@ def _costs(
     side_by_side = plain | {"device": _json(device), "batchSizes": sizes, "pairs": pairs}
     factors = {
         (device.type, r["member"], r["otherMember"]): r["factor"]
-        for r in records("interference", document=side_by_side)
+        for r in run_runtime_command("interference", document=side_by_side)
     }
     progress(f"factors from {min(factors.values()):.3f} to {max(factors.values()):.3f}")
     return {n: Profile(n, device.type, "FP32", tuple(found.values())) for n, found in points.items()}, factors
@@ -172,7 +172,7 @@ def _points(request: Mapping[str, object]) -> dict[str, dict[int, Point]]:
     """What the profiler measures, by member and batch size; of one size the last counts."""
     points: dict[str, dict[int, Point]] = {}
     name = ""
-    for record in records("profile", document=request):
+    for record in run_runtime_command("profile", document=request):
         if "seconds" in record:
             point = Point(record["batchSize"], record["seconds"], record["memoryBytes"])
             points.setdefault(name, {})[point.batch_size] = point

@@ -15,7 +15,7 @@ import yaml
 
 from beds.helm import CHART, Helm, HelmError, Object
 from ensemble_operator.controller.operator_settings import Settings, variable
-from ensemble_operator.inventory.static import static_inventory
+from ensemble_operator.inventory.static import parse_static_inventory
 from ensemble_operator.manifests import labels
 
 ROOT = Path(__file__).parents[2]
@@ -221,13 +221,13 @@ def test_a_namespaced_install_asks_for_nothing_of_the_cluster(helm: Helm) -> Non
     assert {o["metadata"]["namespace"] for o in objects} == {"ensembles"}
     (stated,) = (o for o in of_kind(objects, "ConfigMap") if o["metadata"]["name"].endswith("-inventory"))
     assert stated["metadata"]["labels"]["app.kubernetes.io/part-of"] == "ensembles"  # the operator watches only those
-    assert set(static_inventory(stated["data"]).nodes) == {"node-1"}
+    assert set(parse_static_inventory(stated["data"]).nodes) == {"node-1"}
 
 
 def test_pools_reach_the_operator_as_they_are_stated(helm: Helm) -> None:
     objects = helm.template({"inventory": {"pools": POOLS}})
     (stated,) = (o for o in of_kind(objects, "ConfigMap") if o["metadata"]["name"].endswith("-inventory"))
-    (pool,) = static_inventory(stated["data"]).pools
+    (pool,) = parse_static_inventory(stated["data"]).pools
     assert pool.model_dump(by_alias=True, exclude_defaults=True) == POOLS[0]
 
 

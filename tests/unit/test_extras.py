@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from ensemble_operator.inventory.runtime_command import records
+from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_runtime.extras import EXTRAS
 
 ROOT = Path(__file__).parents[2]
@@ -59,7 +59,7 @@ def test_a_model_whose_library_is_missing_names_it_too(tmp_path: Path) -> None:
 def test_a_file_here_that_is_named_like_a_package_is_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "pydantic.py").write_text("raise AssertionError('not this one')")
     monkeypatch.chdir(tmp_path)
-    ((first, *_),) = records("devices")
+    ((first, *_),) = run_runtime_command("devices")
     assert first["name"]
 
 

@@ -18,18 +18,18 @@ from ensemble_operator.cli.cluster_inventory import survey
 from ensemble_operator.cli.cluster_status import stale
 from ensemble_operator.cli.explaining import explained, explained_table
 from ensemble_operator.cli.output import Output, emit
-from ensemble_operator.inventory.cpu import core_memory
+from ensemble_operator.inventory.cpu import compute_memory_per_core
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests import labels
-from ensemble_operator.manifests.cascade_stages import with_shares
-from ensemble_operator.manifests.fitting_profiles import Rows, fitting
+from ensemble_operator.manifests.cascade_stages import with_stage_ratios
+from ensemble_operator.manifests.fitting_profiles import RowSize, select_profiles
 from ensemble_operator.manifests.planning_problem import build_problem
-from ensemble_operator.manifests.way_in import way_in_limit
+from ensemble_operator.manifests.way_in import describe_gateway_bottleneck
 from ensemble_operator.planner.given import given_plan
 from ensemble_operator.planner.pairs import with_pairs
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import Problem
-from ensemble_operator.profiles.table import written
+from ensemble_operator.profiles.table import parse_model_profiles
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError, ManifestError
 
@@ -97,9 +97,9 @@ def _copies(pods: list[Body]) -> dict[int, tuple[tuple[Device, ...], Cells, tupl
     found = {}
     for copy, plans in sets.items():
         of_plan = list(plans.values())[-1]
-        devices = {(d.node, d.name): d for told in of_plan for d in labels.held(*told)}
-        cells = {(d.node, d.name, m): size for told in of_plan for d, m, size in labels.running(*told)}
-        reached = max(labels.shares(notes) for notes, _ in of_plan)  # only the head has them
+        devices = {(d.node, d.name): d for told in of_plan for d in labels.parse_devices(*told)}
+        cells = {(d.node, d.name, m): size for told in of_plan for d, m, size in labels.parse_cells(*told)}
+        reached = max(labels.parse_stage_ratios(notes) for notes, _ in of_plan)  # only the head has them
         found[copy] = (tuple(devices.values()), cells, reached)
     return found
 
@@ -122,7 +122,7 @@ def _planned(cluster: Cluster, body: Body) -> tuple[Problem, Cells]:
             raise ManifestError(f"node {row['node']}, on which it is planned, is gone")
         known = {device.name: device for device in node.devices}
         if cores is not None:
-            memory = core_memory(node) * int(cores[1])
+            memory = compute_memory_per_core(node) * int(cores[1])
             devices.append(Device(row["device"], node.name, DeviceKind.CPU, row["type"], memory))
         elif row["device"] in known:
             devices.append(known[row["device"]])
@@ -131,13 +131,13 @@ def _planned(cluster: Cluster, body: Body) -> tuple[Problem, Cells]:
 
 
 def _problem(cluster: Cluster, body: Body, devices: tuple[Device, ...], reached: tuple[float, ...] = ()) -> Problem:
-    spec = with_shares(_spec(body), reached)
+    spec = with_stage_ratios(_spec(body), reached)
     profiles = list(_profiles(cluster))
     by_uri = {uri: profile.spec.model.sha256 for profile, uri in profiles if uri}
     digests = {m.name: d for m in spec.members if (d := m.digest or by_uri.get(m.model.uri)) is not None}
     if lacking := [m.name for m in spec.members if m.name not in digests]:
         raise ManifestError(f"no profile tells the digest of {', '.join(lacking)}")
-    known = written(fitting((profile for profile, _ in profiles), Rows(spec.row_bytes)))
+    known = parse_model_profiles(select_profiles((profile for profile, _ in profiles), RowSize(spec.row_bytes)))
     return build_problem(spec, digests, devices, known, pairs=True, folds=True)
 
 
@@ -167,7 +167,12 @@ def _table(body: Body, reasons: list[str], plans: Mapping[int, Plan], remedies: 
     parts: list[RenderableType] = [Text(reason) for reason in reasons]
     for copy, plan in plans.items():
         title = f"Copy {copy} of {name}, plan {plan.digest}" if len(plans) > 1 else f"Plan {plan.digest} of {name}"
-        parts += ["", Text(title, style="bold"), "", explained_table(plan, way_in=way_in_limit(_spec(body), plan.rate))]
+        parts += [
+            "",
+            Text(title, style="bold"),
+            "",
+            explained_table(plan, way_in=describe_gateway_bottleneck(_spec(body), plan.rate)),
+        ]
     to_do = [Text(f"- {remedy}") for remedy in remedies] or [Text("Nothing: it is as asked for, or on its way there.")]
     parts += ["", Text("What to do", style="bold"), *to_do]
     return Group(*parts)

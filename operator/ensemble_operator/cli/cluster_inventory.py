@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Any
 
 from ensemble_operator.cli.cluster import Body, Cluster
 from ensemble_operator.cli.output import Output, emit, grid
-from ensemble_operator.inventory.claim_record import allocated
+from ensemble_operator.inventory.claim_record import parse_claim_usage
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory, Node
-from ensemble_operator.inventory.node_record import node_record
-from ensemble_operator.inventory.pod_record import broken_devices, claimed, held_devices
-from ensemble_operator.inventory.slices import slice_record
-from ensemble_operator.inventory.survey import inventory
-from ensemble_operator.manifests.labels import ENSEMBLE, held
+from ensemble_operator.inventory.node_record import parse_node
+from ensemble_operator.inventory.pod_record import collect_broken_devices, collect_held_devices, parse_pod_usage
+from ensemble_operator.inventory.slices import parse_slice
+from ensemble_operator.inventory.survey import build_inventory
+from ensemble_operator.manifests.labels import ENSEMBLE, parse_devices
 from ensemble_runtime.config import DeviceKind
 
 if TYPE_CHECKING:
@@ -39,12 +39,14 @@ def show_inventory(cluster: Cluster, output: Output) -> None:
 
 def survey(cluster: Cluster, pods: Iterable[Body]) -> Inventory:
     """What the cluster has, as the operator sees it but for a static inventory."""
-    uses = [use for pod in pods if (use := claimed(pod)) is not None]
-    claims = [taken for claim in cluster.claims() if (taken := allocated(claim)) is not None]
-    nodes = [node_record(node) for node in cluster.nodes()]
-    slices = [slice_record(s) for s in cluster.slices()]
-    broken = broken_devices(uses)
-    return inventory(nodes, uses, slices, claims, held=held_devices(uses), broken=broken, kept=_kept(pods, broken))
+    uses = [use for pod in pods if (use := parse_pod_usage(pod)) is not None]
+    claims = [taken for claim in cluster.claims() if (taken := parse_claim_usage(claim)) is not None]
+    nodes = [parse_node(node) for node in cluster.nodes()]
+    slices = [parse_slice(s) for s in cluster.slices()]
+    broken = collect_broken_devices(uses)
+    return build_inventory(
+        nodes, uses, slices, claims, held=collect_held_devices(uses), broken=broken, kept=_kept(pods, broken)
+    )
 
 
 def _kept(pods: Iterable[Body], broken: Mapping[str, Collection[str]]) -> dict[str, list[Device]]:
@@ -54,7 +56,7 @@ def _kept(pods: Iterable[Body], broken: Mapping[str, Collection[str]]) -> dict[s
         conditions = (pod.get("status") or {}).get("conditions") or ()
         if not any((c["type"], c["status"]) == ("Ready", "True") for c in conditions):
             continue
-        for device in held(pod["metadata"].get("annotations") or {}):
+        for device in parse_devices(pod["metadata"].get("annotations") or {}):
             if device.kind is DeviceKind.GPU and device.name not in broken.get(device.node, ()):
                 found.setdefault(device.node, []).append(device)
     return found
@@ -63,7 +65,7 @@ def _kept(pods: Iterable[Body], broken: Mapping[str, Collection[str]]) -> dict[s
 def _holders(pods: Iterable[Body]) -> Holders:
     holders: Holders = {}
     for pod in pods:
-        if (use := claimed(pod)) is not None and use.holds is not None:
+        if (use := parse_pod_usage(pod)) is not None and use.holds is not None:
             labels = pod["metadata"].get("labels") or {}
             holders |= dict.fromkeys(use.holds, f"{use.namespace}/{labels.get(ENSEMBLE) or use.name}")
     return holders

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ensemble_operator.cli.output import note, progress
-from ensemble_operator.inventory.runtime_command import records
+from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_runtime.errors import ManifestError
 
 
@@ -24,6 +24,6 @@ def export_repositories(repositories: Sequence[str], to: Path) -> None:
         task = bar.add_task("exporting", total=len(names), detail="")
         for name, folder in zip(names, folders, strict=True):
             bar.update(task, detail=name)
-            (written,) = records("export", document={"repository": name, "folder": str(folder)})
+            (written,) = run_runtime_command("export", document={"repository": name, "folder": str(folder)})
             note(f"wrote {written['file']}, which puts out {written['output']}")
             bar.update(task, advance=1)

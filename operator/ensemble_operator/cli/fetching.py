@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.cli.output import progress
-from ensemble_operator.inventory.runtime_command import records
-from ensemble_operator.manifests.runtime_config import plain_member
+from ensemble_operator.inventory.runtime_command import run_runtime_command
+from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_runtime.config import DeviceKind, Member
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ def loaded_by(ensemble: InferenceEnsemble, digests: Mapping[str, str], plan: Pla
     real = {name for device, name, _ in plan.cells if device.kind is not DeviceKind.SIMULATED}
     stacking = ensemble.spec.combination.model
     combining = [Member(name="combination", model=stacking)] if stacking else []
-    return [*(plain_member(m, digests[m.name]) for m in ensemble.spec.members if m.name in real), *combining]
+    return [*(to_runtime_member(m, digests[m.name]) for m in ensemble.spec.members if m.name in real), *combining]
 
 
 def _fetch(members: Sequence[Member], *options: str) -> dict[str, str]:
@@ -54,7 +54,7 @@ def _fetch(members: Sequence[Member], *options: str) -> dict[str, str]:
     digests: dict[str, str] = {}
     with progress() as bar:
         task = bar.add_task("fetching", total=None, detail=", ".join(member.name for member in members))
-        for record in records("fetch", *options, document=request):
+        for record in run_runtime_command("fetch", *options, document=request):
             if "sha256" in record:
                 digests[record["member"]] = record["sha256"]
             else:

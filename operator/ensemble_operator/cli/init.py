@@ -23,7 +23,7 @@ from ensemble_operator.cli.model_files import addresses, ensemble_name, manifest
 from ensemble_operator.cli.normalization import Normalize
 from ensemble_operator.cli.output import note, progress
 from ensemble_operator.cli.text_input import agree_on_text
-from ensemble_operator.inventory.runtime_command import records
+from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_runtime.config import MAX_MEMBERS, Member, ModelFormat, ModelSource, Rule
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
 from ensemble_runtime.model_description import DescribedModel, DescriptionRequest, TokenizerInfo
@@ -148,7 +148,9 @@ def _models(
     )
     with progress() as bar:
         task = bar.add_task("looking", total=len(files), detail="")
-        for path, record in zip(files, records("describe", document=request.model_dump(by_alias=True)), strict=True):
+        for path, record in zip(
+            files, run_runtime_command("describe", document=request.model_dump(by_alias=True)), strict=True
+        ):
             bar.update(task, advance=1, detail=path.name)
             described = DescribedModel.model_validate(record)
             if described.refused is not None and path in found:

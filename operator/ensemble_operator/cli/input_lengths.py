@@ -12,9 +12,9 @@ from typing import Any
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.cli.output import note
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.runtime_command import records
-from ensemble_operator.manifests.runtime_config import plain_device, plain_member
-from ensemble_operator.profiles.store import default_root, replace_file
+from ensemble_operator.inventory.runtime_command import run_runtime_command
+from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
+from ensemble_operator.profiles.store import get_default_root, replace_file
 from ensemble_runtime.config import Schema, TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
 
@@ -38,12 +38,12 @@ def with_known_lengths(spec: EnsembleSpec, digests: Mapping[str, str], devices: 
         unknown = [m for m in spec.members if device.kind in m.device_kinds and _read(files[m.name]) is None]
         if unknown:
             request = {
-                "members": [_json(plain_member(member, digests[member.name])) for member in unknown],
+                "members": [_json(to_runtime_member(member, digests[member.name])) for member in unknown],
                 "inputs": [_json(tensor) for tensor in spec.inputs],
                 "outputs": [_json(tensor) for tensor in spec.outputs],
-                "device": _json(plain_device(device)),
+                "device": _json(to_runtime_device(device)),
             }
-            for record in records("lengths", document=request):
+            for record in run_runtime_command("lengths", document=request):
                 _keep(files[record["member"]], record)
         if all(_read(file) is not None for file in files.values()):
             break
@@ -78,11 +78,11 @@ def _shortened(index: int, spec: TensorSpec, member: str, longest: int) -> Tenso
 
 
 def _file(spec: EnsembleSpec, member: MemberSpec, digest: str) -> Path:
-    plain = plain_member(member, digest)
+    plain = to_runtime_member(member, digest)
     said = plain.model_dump(mode="json", exclude={"name", "weight", "shadow", "model"}, exclude_defaults=True)
     tensors = [[_json(tensor) for tensor in tensors] for tensors in (spec.inputs, spec.outputs)]
     key = json.dumps([digest, member.model.format.value, said, tensors], sort_keys=True)
-    return default_root().parent / "lengths" / hashlib.sha256(key.encode()).hexdigest()
+    return get_default_root().parent / "lengths" / hashlib.sha256(key.encode()).hexdigest()
 
 
 def _read(file: Path) -> dict[str, Any] | None:

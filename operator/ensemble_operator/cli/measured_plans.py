@@ -18,7 +18,7 @@ from ensemble_operator.cli.output import figure, note
 from ensemble_operator.cli.plan_facts import hash_of
 from ensemble_operator.cli.planning_input import Prepared
 from ensemble_operator.profiles.profile import Profile
-from ensemble_operator.profiles.store import default_root, replace_file
+from ensemble_operator.profiles.store import get_default_root, replace_file
 from ensemble_runtime.config import BatchSize, Schema
 from ensemble_runtime.errors import EnsembleError
 
@@ -107,7 +107,7 @@ def load_measured_plan(prepared: Prepared) -> Measured | None:
 
 
 def _path(prepared: Prepared) -> Path:
-    return default_root().parent / "plans" / f"{hash_of(_facts(prepared))}.json"
+    return get_default_root().parent / "plans" / f"{hash_of(_facts(prepared))}.json"
 
 
 def _facts(prepared: Prepared) -> list[Any]:

@@ -17,10 +17,10 @@ from urllib.parse import unquote
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.cli.output import progress
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.runtime_command import records
+from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.manifests.deployment import STACKING
-from ensemble_operator.manifests.runtime_config import plain_device, plain_member
-from ensemble_operator.profiles.store import default_root
+from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
+from ensemble_operator.profiles.store import get_default_root
 from ensemble_runtime.config import DeviceKind, Member
 
 _NO_MATTER = {"name", "weight", "shadow", "partition"}
@@ -47,13 +47,13 @@ def check(spec: EnsembleSpec, digests: Mapping[str, str], devices: Sequence[Devi
         task = bar.add_task("checking", total=len(unknown), detail="")
         for device, size, members in _places(unknown, devices):
             request = {
-                "members": [_json(plain_member(member, digests[member.name])) for member in members],
+                "members": [_json(to_runtime_member(member, digests[member.name])) for member in members],
                 "inputs": [_json(tensor) for tensor in spec.inputs],
                 "outputs": [_json(tensor) for tensor in spec.outputs],
-                "device": _json(plain_device(device)),
+                "device": _json(to_runtime_device(device)),
                 "batchSize": size,
             }
-            for record in records("check", document=request):
+            for record in run_runtime_command("check", document=request):
                 bar.update(task, advance=1, detail=record["member"])
                 if record["checked"]:
                     _keep([notes[record["member"]]])
@@ -71,14 +71,14 @@ def _check_stacking(spec: EnsembleSpec, devices: Sequence[Device]) -> None:
         "members": [_json(Member(name=STACKING, model=source))],
         "inputs": [_json(features)],
         "outputs": [_json(tensor) for tensor in spec.outputs],
-        "device": _json(plain_device(device)),
+        "device": _json(to_runtime_device(device)),
     }
     local = Path(unquote(source.uri.removeprefix("file://")))
     status = local.stat() if source.sha256 is None and local.is_file() else None
     note = _noted(
         [request["members"], request["inputs"], request["outputs"], status and (status.st_mtime_ns, status.st_size)]
     )
-    if not note.exists() and all(record["checked"] for record in records("check", document=request)):
+    if not note.exists() and all(record["checked"] for record in run_runtime_command("check", document=request)):
         _keep([note])
 
 
@@ -95,7 +95,7 @@ def _places(members: Sequence[MemberSpec], devices: Sequence[Device]) -> list[tu
 
 def _note(spec: EnsembleSpec, member: MemberSpec, digest: str) -> Path:
     """The file that is there if a model was found to do what these parts of a manifest say."""
-    said = plain_member(member, digest).model_dump(mode="json", exclude=_NO_MATTER, exclude_defaults=True)
+    said = to_runtime_member(member, digest).model_dump(mode="json", exclude=_NO_MATTER, exclude_defaults=True)
     said["model"] = {"sha256": digest, "format": member.model.format.value, "pickle": member.model.allow_pickle}
     tensors = [[_json(tensor) for tensor in tensors] for tensors in (spec.inputs, spec.outputs)]
     return _noted([said, tensors])
@@ -103,7 +103,7 @@ def _note(spec: EnsembleSpec, member: MemberSpec, digest: str) -> Path:
 
 def _noted(facts: Sequence[Any]) -> Path:
     key = json.dumps(facts, sort_keys=True)
-    return default_root().parent / "checked" / hashlib.sha256(key.encode()).hexdigest()
+    return get_default_root().parent / "checked" / hashlib.sha256(key.encode()).hexdigest()
 
 
 def _keep(notes: Iterable[Path]) -> None:

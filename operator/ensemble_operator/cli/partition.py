@@ -13,9 +13,9 @@ from ensemble_operator.cli.pages import save_page
 from ensemble_operator.cli.partition_chart import gantt
 from ensemble_operator.cli.partition_page import above_best, page
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.local_devices import local_devices
-from ensemble_operator.inventory.runtime_command import records
-from ensemble_operator.manifests.runtime_config import plain_device
+from ensemble_operator.inventory.local_devices import discover_local_devices
+from ensemble_operator.inventory.runtime_command import run_runtime_command
+from ensemble_operator.manifests.runtime_config import to_runtime_device
 from ensemble_operator.profiles.table import MIB
 from ensemble_runtime.config import DeviceKind, Member, ModelFormat, ModelSource, Partition
 from ensemble_runtime.errors import DeviceUnavailableError, ManifestError, ModelUnavailableError
@@ -46,7 +46,7 @@ def show_partition(question: Question, *, html: Path | None, output: Output) -> 
     found: dict[str, Any] = {}
     with progress() as bar:
         task = bar.add_task("partitioning", total=None, detail="measuring operators")
-        for record in records("partition", document=request):
+        for record in run_runtime_command("partition", document=request):
             if "measured" not in record:
                 found = record
                 continue
@@ -63,7 +63,7 @@ def _request(question: Question) -> dict[str, Any]:
         raise ModelUnavailableError(f"{question.file}: no such file")
     source = ModelSource(uri=question.file.resolve().as_uri(), format=ModelFormat.ONNX)
     member = Member(name="model", model=source, partition=question.partition)
-    devices = [device.model_dump(mode="json", by_alias=True) for device in map(plain_device, _devices(question))]
+    devices = [device.model_dump(mode="json", by_alias=True) for device in map(to_runtime_device, _devices(question))]
     return {
         "member": member.model_dump(mode="json", by_alias=True),
         "batchSizes": [question.rows],
@@ -74,7 +74,7 @@ def _request(question: Question) -> dict[str, Any]:
 
 
 def _devices(question: Question) -> tuple[Device, Device]:
-    here = local_devices(1)
+    here = discover_local_devices(1)
     if question.simulated is not None:
         memory = 16 * 2**30
         return Device("gpu", "local", DeviceKind.SIMULATED, "simulated-gpu", memory), _named(

@@ -16,7 +16,7 @@ from ensemble_operator.cli.planning_input import Prepared
 from ensemble_operator.cli.runtime_process import RuntimeProcess
 from ensemble_operator.cli.served_ensemble import Server, find
 from ensemble_operator.cli.way_in import config_here
-from ensemble_operator.manifests.exposure import unexposed
+from ensemble_operator.manifests.exposure import configure_shard_serving
 from ensemble_runtime.config import Listen
 from ensemble_runtime.errors import EnsembleError
 
@@ -81,7 +81,7 @@ def served(prepared: Prepared, plan: Plan, *, quiet: bool = False) -> Iterator[S
         quiet: Show no progress.
     """
     config = config_here(prepared, plan, Listen(host=_HOST, port=free_port(_HOST)))
-    config = config.model_copy(update={"serving": unexposed(config.serving)})
+    config = config.model_copy(update={"serving": configure_shard_serving(config.serving)})
     with RuntimeProcess(config) as runtime:
         runtime.wait_until_ready(quiet=quiet)
         yield find(runtime.url, prepared.ensemble.metadata.name)

@@ -16,15 +16,20 @@ from ensemble_operator.cli.member_checks import check
 from ensemble_operator.cli.output import note
 from ensemble_operator.cli.profile_measurement import measure, measure_pairs
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.local_devices import local_devices
-from ensemble_operator.inventory.simulated import simulated_devices
-from ensemble_operator.manifests.fold_groups import with_fold_costs
-from ensemble_operator.manifests.planning_problem import build_problem, pair_wants, usable, wants
-from ensemble_operator.manifests.runtime_config import plain_member
+from ensemble_operator.inventory.local_devices import discover_local_devices
+from ensemble_operator.inventory.simulated import build_simulated_devices
+from ensemble_operator.manifests.fold_groups import add_missing_fusion_costs
+from ensemble_operator.manifests.planning_problem import (
+    build_problem,
+    list_required_pair_profiles,
+    list_required_profiles,
+    select_usable_devices,
+)
+from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_operator.planner.problem import Problem
 from ensemble_operator.planner.solve import make_plan
-from ensemble_operator.profiles.store import ProfileStore, cpu_model, default_root
-from ensemble_operator.profiles.table import ProfileTable, written
+from ensemble_operator.profiles.store import ProfileStore, get_default_root, read_cpu_model
+from ensemble_operator.profiles.table import ProfileTable, parse_model_profiles
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import ManifestError
 
@@ -68,21 +73,21 @@ def prepare(file: Path, profile_files: Sequence[Path], *, refresh: bool = False,
     spec = manifest.ensemble.spec
     row_bytes = spec.row_bytes
     documents = (*manifest.profiles, *(p for path in profile_files for p in _read_profiles(path)))
-    stated = written(document for document in documents if document.spec.row_bytes in (None, row_bytes))
-    devices = usable(spec, _devices(manifest))
+    stated = parse_model_profiles(document for document in documents if document.spec.row_bytes in (None, row_bytes))
+    devices = select_usable_devices(spec, _devices(manifest))
     spec, digests = _with_digests(spec)
     real = [device for device in devices if device.kind in _REAL]
     spec = with_known_lengths(spec, digests, real)
     store = _store(spec)
-    needed = (*wants(spec, digests, real), *pair_wants(spec, digests, real))
+    needed = (*list_required_profiles(spec, digests, real), *list_required_pair_profiles(spec, digests, real))
     # Of a split, what is written may hold for any objective: then what was measured for this one does not count.
     open_ = (want for want in needed if want.partition is None or stated.missing([want]))
     kept = ProfileTable() if refresh else store.load(want.key for want in open_)
     missing = kept.merge(stated).missing(needed)
     unknown = {want.digest for want in missing}
-    fetch_missing(plain_member(m, digests[m.name]) for m in spec.members if digests[m.name] in unknown)
+    fetch_missing(to_runtime_member(m, digests[m.name]) for m in spec.members if digests[m.name] in unknown)
     unwritten = ProfileTable({key: profile for key, profile in kept.profiles.items() if not stated.get(*key)})
-    measured = measure(spec, digests, devices, with_fold_costs(spec, digests, real, missing, unwritten), store)
+    measured = measure(spec, digests, devices, add_missing_fusion_costs(spec, digests, real, missing, unwritten), store)
     check(spec, digests, real, unknown & {digest for digest, *_ in measured.profiles})
     ensemble = manifest.ensemble.model_copy(update={"spec": spec})
     return Prepared(ensemble, digests, devices, kept.merge(measured).merge(stated), row_bytes)
@@ -98,7 +103,7 @@ def with_interference(prepared: Prepared) -> Prepared:
 
 def _store(spec: EnsembleSpec) -> ProfileStore:
     """What was measured of members with rows of this size."""
-    return ProfileStore(default_root(), cpu_model(), spec.row_bytes)
+    return ProfileStore(get_default_root(), read_cpu_model(), spec.row_bytes)
 
 
 def read_manifest(file: Path, *, to_evaluate: bool = False) -> Manifest:
@@ -129,8 +134,8 @@ def _devices(manifest: Manifest) -> tuple[Device, ...]:
     choice = manifest.ensemble.spec.devices
     kinds = set(_REAL) & set(choice.effective_kinds)
     tell = note if DeviceKind.GPU in kinds else None
-    local = local_devices(choice.cpu_cores_per_device, tell=tell) if kinds else ()
-    return (*local, *simulated_devices(choice.simulated))
+    local = discover_local_devices(choice.cpu_cores_per_device, tell=tell) if kinds else ()
+    return (*local, *build_simulated_devices(choice.simulated))
 
 
 def _with_digests(spec: EnsembleSpec) -> tuple[EnsembleSpec, dict[str, str]]:

@@ -9,20 +9,20 @@ from typing import Any
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.cli.output import log, note, progress
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.runtime_command import RuntimeCommandError, records
-from ensemble_operator.manifests.fold_groups import may_be_fold
-from ensemble_operator.manifests.runtime_config import plain_device, plain_member
+from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
+from ensemble_operator.manifests.fold_groups import can_be_fused
+from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
 from ensemble_operator.planner.pairs import pair_of
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.store import ProfileStore
 from ensemble_operator.profiles.table import (
+    InterferenceKey,
+    ProfileRequest,
     ProfileTable,
-    Together,
-    WantedPoints,
-    known_size,
-    measured_point,
-    table,
+    build_table,
+    dump_known_point,
+    parse_point,
 )
 from ensemble_runtime.config import DeviceKind, Schema
 from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
@@ -32,7 +32,7 @@ def measure(
     spec: EnsembleSpec,
     digests: Mapping[str, str],
     devices: Sequence[Device],
-    missing: Sequence[WantedPoints],
+    missing: Sequence[ProfileRequest],
     store: ProfileStore,
 ) -> ProfileTable:
     """Measure all that is missing, each type of device on the first of its type.
@@ -41,7 +41,7 @@ def measure(
         RuntimeCommandError: A model could not be loaded or run. One that is too large for a device, or that cannot be
             split, is only left out there; one of which just its costs as a fold are missing is planned without them.
     """
-    found: dict[tuple[WantedPoints, int], Profile] = {}
+    found: dict[tuple[ProfileRequest, int], Profile] = {}
     names = dict.fromkeys(_member_of(want, spec, digests).name for want in missing)
     with progress() as bar:
         total = sum(len(want.batch_sizes) + sum(not p.further_seconds for p in want.known) for want in missing)
@@ -62,10 +62,10 @@ def measure(
                 if error.exit_code not in spared and want.batch_sizes:
                     raise
                 note(f"{error}; the planner does without it")
-    return table(found.values())
+    return build_table(found.values())
 
 
-def _member_of(want: WantedPoints, spec: EnsembleSpec, digests: Mapping[str, str]) -> MemberSpec:
+def _member_of(want: ProfileRequest, spec: EnsembleSpec, digests: Mapping[str, str]) -> MemberSpec:
     """A member that needs it: of two members of one file one may be whole, or split for something else."""
     return next(
         member
@@ -87,7 +87,7 @@ def measure_pairs(
     Raises:
         RuntimeCommandError: A model could not be loaded or run.
     """
-    factors: dict[Together, float] = {}
+    factors: dict[InterferenceKey, float] = {}
     members = {member.name: member for member in spec.members}
     wanted = [
         (device, pair, sizes)
@@ -99,14 +99,14 @@ def measure_pairs(
         for device, pair, sizes in wanted:
             bar.update(task, detail=f"{' and '.join(pair)} on {device.type}")
             request = {
-                "members": [_json(plain_member(members[name], digests[name])) for name in pair],
+                "members": [_json(to_runtime_member(members[name], digests[name])) for name in pair],
                 "inputs": [_json(tensor) for tensor in spec.inputs],
                 "outputs": [_json(tensor) for tensor in spec.outputs],
-                "device": _json(plain_device(device)),
+                "device": _json(to_runtime_device(device)),
                 "batchSizes": sizes,
                 "pairs": [pair],
             }
-            for record in records("interference", document=request):
+            for record in run_runtime_command("interference", document=request):
                 one, other = record["digest"], record["other"]
                 factors[device.type, one, other] = factor = min(20.0, max(0.05, record["factor"]))
                 if profile := profiles.get(one, device.type, members[pair[0]].precision.value):
@@ -130,7 +130,7 @@ def _together(plan: Plan) -> Iterator[tuple[Device, tuple[str, str], dict[str, i
 
 
 def _measured(
-    spec: EnsembleSpec, member: MemberSpec, devices: Sequence[Device], want: WantedPoints
+    spec: EnsembleSpec, member: MemberSpec, devices: Sequence[Device], want: ProfileRequest
 ) -> Iterator[Profile]:
     """Profiles of one point each, as the runtime measures them: of one batch size the last counts."""
     device = next((d for d in devices if d.type == want.device_type), None)
@@ -138,34 +138,34 @@ def _measured(
         yield from _partitioned(spec, member, pair_of(devices, want.device_type), want)
         return
     request = {
-        "members": [_json(plain_member(member, want.digest))],
+        "members": [_json(to_runtime_member(member, want.digest))],
         "inputs": [_json(tensor) for tensor in spec.inputs],
         "outputs": [_json(tensor) for tensor in spec.outputs],
-        "devices": [_json(plain_device(device))],
+        "devices": [_json(to_runtime_device(device))],
         "batchSizes": [*want.batch_sizes, *(point.batch_size for point in want.known)],
-        "folds": bool(want.known) or may_be_fold(spec, member, device.kind),
-        "known": [known_size(point) for point in want.known],
-        "peers": [_json(plain_device(other)) for other in devices if other.cores and other.node == device.node],
+        "folds": bool(want.known) or can_be_fused(spec, member, device.kind),
+        "known": [dump_known_point(point) for point in want.known],
+        "peers": [_json(to_runtime_device(other)) for other in devices if other.cores and other.node == device.node],
     }
-    for record in records("profile", document=request):
+    for record in run_runtime_command("profile", document=request):
         if "seconds" in record:
-            points, architecture = (measured_point(record),), record.get("architecture")
+            points, architecture = (parse_point(record),), record.get("architecture")
             yield Profile(want.digest, want.device_type, want.precision, points, architecture=architecture)
 
 
 def _partitioned(
-    spec: EnsembleSpec, member: MemberSpec, pair: tuple[Device, Device], want: WantedPoints
+    spec: EnsembleSpec, member: MemberSpec, pair: tuple[Device, Device], want: ProfileRequest
 ) -> Iterator[Profile]:
     """The same of a member that a pair of devices shares."""
     request = {
-        "member": _json(plain_member(member, want.digest)),
+        "member": _json(to_runtime_member(member, want.digest)),
         "inputs": [_json(tensor) for tensor in spec.inputs],
-        "devices": [_json(plain_device(device)) for device in pair],
+        "devices": [_json(to_runtime_device(device)) for device in pair],
         "batchSizes": want.batch_sizes,
         "chart": False,
     }
-    for record in records("partition", document=request):
-        yield Profile(want.digest, want.device_type, want.precision, (measured_point(record),), want.partition)
+    for record in run_runtime_command("partition", document=request):
+        yield Profile(want.digest, want.device_type, want.precision, (parse_point(record),), want.partition)
 
 
 def _json(document: Schema) -> dict[str, Any]:

@@ -13,8 +13,8 @@ from ensemble_operator.cli.output import Output, emit, figure, grid
 from ensemble_operator.cli.planning_input import Prepared, prepare, with_interference
 from ensemble_operator.planner.pairs import pair_types
 from ensemble_operator.profiles.profile import Point, Profile
-from ensemble_operator.profiles.store import cpu_model
-from ensemble_operator.profiles.table import MIB, Together, stated
+from ensemble_operator.profiles.store import read_cpu_model
+from ensemble_operator.profiles.table import MIB, InterferenceKey, dump_manifest_point
 
 
 def show_profiles(file: Path, profiles: Sequence[Path], *, refresh: bool, pairs: bool, output: Output) -> None:
@@ -59,7 +59,7 @@ def _row(member: str, device_type: str, point: Point, as_folds: bool) -> list[st
     return [member, device_type, str(point.batch_size), *map(figure, figures), *([further] if as_folds else [])]
 
 
-def _pair_row(prepared: Prepared, key: Together, factor: float) -> list[str]:
+def _pair_row(prepared: Prepared, key: InterferenceKey, factor: float) -> list[str]:
     device_type, one, other = key
     names = {digest: name for name, digest in prepared.digests.items()}
     return [names.get(one, one[:12]), names.get(other, other[:12]), device_type, f"{factor:.2f}"]
@@ -74,13 +74,13 @@ def _known(prepared: Prepared) -> Iterator[tuple[str, Profile]]:
                 yield member.name, profile
 
 
-def _document(name: str, profile: Profile, factors: Mapping[Together, float], row_bytes: int) -> dict[str, Any]:
+def _document(name: str, profile: Profile, factors: Mapping[InterferenceKey, float], row_bytes: int) -> dict[str, Any]:
     """A ModelProfile. One of CPU cores says which CPU they were of, for it holds for no other."""
     metadata: dict[str, Any] = {
         "name": f"{name}-{profile.device_type}-{profile.precision}".lower().replace(".", "-").replace(":", "-")[:63]
     }
     if "cpu-" in profile.device_type:
-        metadata["annotations"] = {"ensembles.dev/cpu": cpu_model()}
+        metadata["annotations"] = {"ensembles.dev/cpu": read_cpu_model()}
     split = profile.partition
     beside = {
         other: factor
@@ -98,7 +98,7 @@ def _document(name: str, profile: Profile, factors: Mapping[Together, float], ro
             "precision": profile.precision,
             **({} if split is None else {"partition": split.model_dump(mode="json", by_alias=True, exclude_none=True)}),
             "rowBytes": row_bytes,
-            "points": [stated(point) for point in profile.points],
+            "points": [dump_manifest_point(point) for point in profile.points],
             **({"interference": [{"sha256": o, "factor": f} for o, f in beside.items()]} if beside else {}),
         },
     }

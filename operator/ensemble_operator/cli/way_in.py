@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from ensemble_operator.cli.planning_input import Prepared
-from ensemble_operator.inventory.local_devices import local_devices
-from ensemble_operator.manifests.runtime_config import runtime_config
-from ensemble_operator.manifests.way_in import gateways_for, way_in_limit
+from ensemble_operator.inventory.local_devices import discover_local_devices
+from ensemble_operator.manifests.runtime_config import build_local_config
+from ensemble_operator.manifests.way_in import count_required_gateways, describe_gateway_bottleneck
 from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.config import DeviceKind, Listen, RuntimeConfig, core_count
 from ensemble_runtime.sizes import shared_memory_bound
@@ -16,8 +16,8 @@ _MOST_BYTES = 2**30
 
 def config_here(prepared: Prepared, plan: Plan, listen: Listen) -> RuntimeConfig:
     """What `ensemblectl` serves; where the manifest does not say how many gateways, the plan does."""
-    config = runtime_config(prepared.ensemble, prepared.digests, plan, listen)
-    needed = gateways_for(prepared.ensemble.spec, plan.rate)
+    config = build_local_config(prepared.ensemble, prepared.digests, plan, listen)
+    needed = count_required_gateways(prepared.ensemble.spec, plan.rate)
     if needed == 1 or config.serving.gateways is not None:
         return config
     gateways = min(needed, _cores_left(plan), _MOST_BYTES // shared_memory_bound(config))
@@ -29,10 +29,10 @@ def config_here(prepared: Prepared, plan: Plan, listen: Listen) -> RuntimeConfig
 def narrow_way_in(prepared: Prepared, plan: Plan) -> str | None:
     """What to tell of a plan that computes more than those gateways read; None: they do not limit it."""
     gateways = config_here(prepared, plan, Listen()).serving.gateway_count
-    return way_in_limit(prepared.ensemble.spec, plan.rate, gateways)
+    return describe_gateway_bottleneck(prepared.ensemble.spec, plan.rate, gateways)
 
 
 def _cores_left(plan: Plan) -> int:
     """Cores of this machine beside those of the plan's workers and of the combiner."""
-    cores = sum(device.kind is DeviceKind.CPU for device in local_devices(1))
+    cores = sum(device.kind is DeviceKind.CPU for device in discover_local_devices(1))
     return cores - sum(core_count(d.type) if d.kind is DeviceKind.CPU else 1 for d in plan.devices) - 1

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from ensemble_operator.controller.records import OwnPod
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests import labels
-from ensemble_operator.manifests.edition import EDITION
+from ensemble_operator.manifests.edition import SPEC_REVISION_LABEL
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ def adopted(pod: OwnPod) -> Adopted | None:
             owner=pod.owner,
             copy=int(pod.labels.get(labels.COPY, 0)),
             revision=pod.labels.get(labels.REVISION, ""),
-            edition=pod.labels.get(EDITION, ""),
+            edition=pod.labels.get(SPEC_REVISION_LABEL, ""),
             plan=pod.labels.get(labels.PLAN, ""),
             created=pod.created,
             serving=pod.labels.get("app.kubernetes.io/component") == labels.SERVING and not pod.deleting,
@@ -58,9 +58,9 @@ def adopted(pod: OwnPod) -> Adopted | None:
             ready=pod.ready,
             well=bool(pod.node) and not pod.deleting and (pod.ready or (pod.trouble is None and not _ended(pod))),
             added=pod.added,
-            devices=labels.held(pod.annotations, pod.node),
-            running=labels.running(pod.annotations, pod.node),
-            reached=labels.shares(pod.annotations),
+            devices=labels.parse_devices(pod.annotations, pod.node),
+            running=labels.parse_cells(pod.annotations, pod.node),
+            reached=labels.parse_stage_ratios(pod.annotations),
         )
     except ValueError:
         return None

@@ -28,10 +28,10 @@ from ensemble_operator.controller.ledger import Ledger, kind_of
 from ensemble_operator.controller.node_choice import place
 from ensemble_operator.controller.request import Copy, Placed, Request
 from ensemble_operator.controller.shortfall import shortfall
-from ensemble_operator.inventory.cpu import GPU_BESIDE_MILLIS
+from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
-from ensemble_operator.inventory.terms import leaves, refusal
+from ensemble_operator.inventory.terms import explain_unschedulable, must_leave
 from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError
@@ -117,7 +117,7 @@ class _Round:
         self._everything, self._free = everything, everything.clone()
         for node, (gpus, cores) in _by_node(self._free.claim(busy)).items():
             if cores:  # as in the pods of those that hold both
-                self._free.book(node, GPU_BESIDE_MILLIS * gpus, 0)
+                self._free.book(node, GPU_EXCLUSIVE_MILLIS * gpus, 0)
         self._states = [_State(request) for request in ranked]
 
     def run(self) -> Allocation:
@@ -154,7 +154,7 @@ class _Round:
     def _may_stay(self, request: Request, device: Device, *, steady: bool) -> bool:
         node, terms = self._free.nodes.get(device.node), request.terms
         bound = device.uuid is not None or device.kind is not DeviceKind.GPU or not terms.pinned
-        return node is not None and device.kind in terms.kinds and bound and not leaves(node, terms, chosen=steady)
+        return node is not None and device.kind in terms.kinds and bound and not must_leave(node, terms, chosen=steady)
 
     def _serve(self, state: _State, behind: list[_State]) -> None:
         """Serve every copy of an ensemble, those that run first."""
@@ -242,7 +242,7 @@ class _Round:
 
     def _may_run(self, request: Request, index: int, held: Copy, placed: Placed) -> bool:
         """Leave out nodes that take no new pods."""
-        closed = any(refusal(self._free.nodes[node], request.terms) is not None for node in placed.nodes)
+        closed = any(explain_unschedulable(self._free.nodes[node], request.terms) is not None for node in placed.nodes)
         return not closed or (index not in request.starting and placed.running.items() <= held.running.items())
 
     def _find(self, state: _State, request: Request, index: int, held: Copy, behind: list[_State]) -> Placed:

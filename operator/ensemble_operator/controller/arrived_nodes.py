@@ -8,7 +8,7 @@ from dataclasses import replace
 from ensemble_operator.controller.adopted_pods import Adopted
 from ensemble_operator.controller.request import Copy
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.slot_numbers import home
+from ensemble_operator.inventory.slot_numbers import get_pod_group
 from ensemble_operator.planner.plan import Plan
 
 
@@ -21,12 +21,12 @@ def landed(copies: Mapping[int, Copy], pods: Iterable[Adopted]) -> dict[int, Cop
     """
     if not any(device.awaits for copy in copies.values() for device in copy.devices):
         return dict(copies)
-    nodes = {home(device): device.node for pod in pods if pod.bound for device in pod.devices}
+    nodes = {get_pod_group(device): device.node for pod in pods if pod.bound for device in pod.devices}
     return {number: _landed(copy, nodes) for number, copy in copies.items()}
 
 
 def _landed(copy: Copy, nodes: Mapping[str, str]) -> Copy:
-    came = {d.node: nodes[home(d)] for d in copy.devices if d.awaits and home(d) in nodes}
+    came = {d.node: nodes[get_pod_group(d)] for d in copy.devices if d.awaits and get_pod_group(d) in nodes}
     if not came:
         return copy
     return Copy(

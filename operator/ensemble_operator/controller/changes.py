@@ -26,18 +26,18 @@ from ensemble_operator.controller.resource_kinds import (
     Resource,
 )
 from ensemble_operator.manifests import labels
-from ensemble_operator.manifests.budget import budget
-from ensemble_operator.manifests.deployment import copy_objects, spans_nodes
-from ensemble_operator.manifests.edition import edition_hash
-from ensemble_operator.manifests.exposure import with_usual_ports
-from ensemble_operator.manifests.names import config_map_name, digest, pod_name
-from ensemble_operator.manifests.network import shards_policy
+from ensemble_operator.manifests.budget import build_disruption_budget
+from ensemble_operator.manifests.deployment import build_replica_objects, spans_nodes
+from ensemble_operator.manifests.edition import hash_spec_revision
+from ensemble_operator.manifests.exposure import with_default_ports
+from ensemble_operator.manifests.names import hash_json, make_config_map_name, make_pod_name
+from ensemble_operator.manifests.network import build_shard_network_policy
 from ensemble_operator.manifests.objects import Owner
-from ensemble_operator.manifests.pod_plans import pod_plans
-from ensemble_operator.manifests.revision import copy_hash
-from ensemble_operator.manifests.service import service, shards_service
+from ensemble_operator.manifests.pod_plans import split_plan_by_pod
+from ensemble_operator.manifests.revision import hash_replica
+from ensemble_operator.manifests.service import build_service, build_shards_service
 from ensemble_operator.manifests.settings import PodSettings
-from ensemble_operator.manifests.token import token_secret
+from ensemble_operator.manifests.token import build_token_secret
 from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.config import Serving
 from ensemble_runtime.errors import EnsembleError
@@ -120,14 +120,16 @@ def changes(
     try:
         for want in wanted:
             if set(want.pods) & set(next_.create) or _lacks_config(want, ensemble.metadata.name, there):
-                made = copy_objects(ensemble, record.uid, want.copy, plans[want.copy], decision.digests, settings)
+                made = build_replica_objects(
+                    ensemble, record.uid, want.copy, plans[want.copy], decision.digests, settings
+                )
                 objects += [o for o in made if o["kind"] != "Pod" or o["metadata"]["name"] in next_.create]
     except EnsembleError as error:
         return Changes(steps=_as_it_is(running), problem=str(error))
-    shared = _shared(owner, decision, next_, wanted, there, with_usual_ports(ensemble.spec.serving))
+    shared = _shared(owner, decision, next_, wanted, there, with_default_ports(ensemble.spec.serving))
     between = _between_shards(owner, plans.values(), there)
     # Made once, and left alone: who reads no Secrets cannot know whether it is there, so it is tried with new pods.
-    token = [token_secret(owner)] if next_.create and spans_nodes(plans.values()) else []
+    token = [build_token_secret(owner)] if next_.create and spans_nodes(plans.values()) else []
     needed = {(o["kind"], o["metadata"]["name"]) for o in (*objects, *shared, *between)}
     return Changes(
         apply=tuple(
@@ -160,7 +162,7 @@ def _strategy(ensemble: InferenceEnsemble, decision: Decision) -> Strategy:
 
 def _written(ensemble: InferenceEnsemble, decision: Decision, there: Existing) -> EditionRecord | None:
     """What is written down of the edition that is to run."""
-    present = edition_hash(ensemble.spec, decision.digests) if decision.revision is not None else None
+    present = hash_spec_revision(ensemble.spec, decision.digests) if decision.revision is not None else None
     return next((e for e in there.editions if e.edition == present), None)
 
 
@@ -170,8 +172,10 @@ def wanted_sets(ensemble: InferenceEnsemble, decision: Decision) -> tuple[Wanted
         return ()
     found = []
     for copy, plan in sorted(decision.plans.items()):
-        hash_ = copy_hash(plan, decision.revision)
-        names = tuple(pod_name(ensemble.metadata.name, hash_, copy, part.index) for part in pod_plans(plan))
+        hash_ = hash_replica(plan, decision.revision)
+        names = tuple(
+            make_pod_name(ensemble.metadata.name, hash_, copy, part.index) for part in split_plan_by_pod(plan)
+        )
         slots = frozenset((d.node, d.name) for d in plan.devices)
         found.append(WantedSet(copy, decision.revision, plan.digest, names, slots))
     return tuple(found)
@@ -180,7 +184,9 @@ def wanted_sets(ensemble: InferenceEnsemble, decision: Decision) -> tuple[Wanted
 def running_pod(name: str, pod: OwnPod, away: Container[str] = ()) -> RunningPod:
     """A pod as the rollout sees it; `away`: nodes that are gone or not heard of."""
     try:
-        devices = frozenset((d.node, d.name) for d in labels.held(pod.annotations, pod.node) if d.source != "manifest")
+        devices = frozenset(
+            (d.node, d.name) for d in labels.parse_devices(pod.annotations, pod.node) if d.source != "manifest"
+        )
     except ValueError:
         devices = frozenset()
     return RunningPod(
@@ -203,7 +209,7 @@ def running_pod(name: str, pod: OwnPod, away: Container[str] = ()) -> RunningPod
 def marked(body: Object) -> Object:
     """The object with its own digest on it, so that it can be told whether it was made from another manifest."""
     metadata = body["metadata"]
-    notes = {**metadata.get("annotations", {}), DIGEST: digest(body, 16)}
+    notes = {**metadata.get("annotations", {}), DIGEST: hash_json(body, 16)}
     return {**body, "metadata": {**metadata, "annotations": notes}}
 
 
@@ -226,14 +232,14 @@ def _shared(
         return []
     stranded = [pod for pod in there.pods.values() if int(pod.labels.get(labels.COPY, 0)) in decision.stranded]
     copies = len(wanted) + len(decision.stranded)
-    found = budget(owner, copies, sum(len(want.pods) for want in wanted) + len(stranded))
-    return [service(owner, now.serving or decision.revision, serving), *([found] if found else [])]
+    found = build_disruption_budget(owner, copies, sum(len(want.pods) for want in wanted) + len(stranded))
+    return [build_service(owner, now.serving or decision.revision, serving), *([found] if found else [])]
 
 
 def _between_shards(owner: Owner, plans: Iterable[Plan], there: Existing) -> list[Object]:
     """The shards' headless Service and NetworkPolicy, while some copy spans nodes."""
     spans = spans_nodes(plans) or any(pod.labels.get(labels.ROLE) == labels.REMOTE for pod in there.pods.values())
-    return [shards_service(owner), shards_policy(owner)] if spans else []
+    return [build_shards_service(owner), build_shard_network_policy(owner)] if spans else []
 
 
 def _differs(body: Object, there: Existing) -> bool:
@@ -246,14 +252,14 @@ def _lacks_config(want: WantedSet, name: str, there: Existing) -> bool:
     """Whether a pod that runs as wanted has lost its ConfigMap."""
     hashes = [there.pods[pod].labels.get(labels.CONFIG) for pod in want.pods if pod in there.pods]
     return any(
-        hash_ is not None and (CONFIG_MAPS, config_map_name(name, hash_)) not in there.children for hash_ in hashes
+        hash_ is not None and (CONFIG_MAPS, make_config_map_name(name, hash_)) not in there.children for hash_ in hashes
     )
 
 
 def _leftovers(name: str, there: Existing, needed: set[tuple[str, str]], *, keep_service: bool) -> Iterable[Deletion]:
     """Objects that no pod needs; the Service stays while suspended, so that it keeps its address."""
     hashes = {pod.labels.get(labels.CONFIG, "") for pod in there.pods.values()}
-    configs = {config_map_name(name, hash_) for hash_ in hashes if hash_}
+    configs = {make_config_map_name(name, hash_) for hash_ in hashes if hash_}
     for (resource, child), record in sorted(there.children.items(), key=lambda item: (item[0][0].kind, item[0][1])):
         if record.deleting or (resource.kind, child) in needed:
             continue

@@ -21,9 +21,9 @@ from ensemble_operator.controller.resource_kinds import (
     TAINT_RULES,
     VOLUMES,
 )
-from ensemble_operator.inventory.static import StaticInventory, static_inventory
+from ensemble_operator.inventory.static import StaticInventory, parse_static_inventory
 from ensemble_operator.inventory.volume_record import VolumeRecord
-from ensemble_operator.manifests.container_limits import Rules, together
+from ensemble_operator.manifests.container_limits import ResourceLimits, merge_limits
 from ensemble_runtime.errors import EnsembleError
 
 GIVEN_UP = ("", "given-up")
@@ -65,10 +65,10 @@ class ClusterState:
             (volume.namespace, volume.claim): volume for volume in kinds[VOLUMES.plural].values()
         }
         """By claim."""
-        quotas: dict[str, list[Rules]] = defaultdict(list)
+        quotas: dict[str, list[ResourceLimits]] = defaultdict(list)
         for (namespace, _), rules in kinds[QUOTAS.plural].items():
             quotas[namespace].append(rules)
-        self.left = {namespace: together(rules).most for namespace, rules in quotas.items()}
+        self.left = {namespace: merge_limits(rules).most for namespace, rules in quotas.items()}
         """By namespace, what its quotas leave of CPU, memory and GPUs."""
         self.refused: dict[str, dict[str, str]] = defaultdict(dict)
         """By the uid of an ensemble: node -> why it does not take its pods."""
@@ -99,7 +99,7 @@ class ClusterState:
 def _static(maps: Mapping[Key, Mapping[str, str]]) -> tuple[StaticInventory | None, str | None]:
     for (namespace, name), data in maps.items():
         try:
-            return static_inventory(data, f"ConfigMap {namespace}/{name}"), None
+            return parse_static_inventory(data, f"ConfigMap {namespace}/{name}"), None
         except EnsembleError as error:
             return StaticInventory({}), str(error)
     return None, None

@@ -15,7 +15,7 @@ from ensemble_operator.controller.request import Copy, Placed, Request, Running
 from ensemble_operator.inventory.cpu import MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
-from ensemble_operator.inventory.terms import Terms, refusal
+from ensemble_operator.inventory.terms import NodeConstraints, explain_unschedulable
 from ensemble_operator.planner.fold_parts import as_one
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import PlanMember, Problem
@@ -39,7 +39,7 @@ _NEAR = 0.8
 """A choice of at least this part of the best rate will do, where it spreads copies or leaves less over."""
 
 
-def catalogue(inventory: Inventory, terms: Terms, ledger: Ledger | None = None) -> tuple[Device, ...]:
+def catalogue(inventory: Inventory, terms: NodeConstraints, ledger: Ledger | None = None) -> tuple[Device, ...]:
     """One device of each kind that an ensemble may use, held by whomever: what its members have to be profiled on.
 
     Args:
@@ -49,7 +49,7 @@ def catalogue(inventory: Inventory, terms: Terms, ledger: Ledger | None = None) 
     """
     ledger, found = ledger or Ledger(inventory), dict[Kind, Device]()
     for node in inventory.nodes:
-        if refusal(node, terms) is None:
+        if explain_unschedulable(node, terms) is None:
             kinds = ledger.kinds(node.name, terms)
             for device in ledger.draw(node.name, {kind: 1 for kind in kinds if kind not in found}, terms):
                 found[kind_of(device)] = device
@@ -153,7 +153,7 @@ def extras(request: Request, ledger: Ledger, kept: tuple[Device, ...]) -> tuple[
     for node in sorted({device.node for device in kept}):
         if (limit := request.most - len(kept) - len(drawn)) <= 0:
             break
-        if refusal(ledger.nodes[node], request.terms) is None:
+        if explain_unschedulable(ledger.nodes[node], request.terms) is None:
             kinds = ledger.kinds(node, request.terms)
             worth = _worth(request.members, set(kinds))
             ordered = sorted((k for k in kinds if k in worth), key=lambda k: (-worth[k], k))

@@ -12,7 +12,7 @@ from typing import Any
 from ensemble_operator.controller.cluster_state import ClusterState, State
 from ensemble_operator.controller.decision_cache import DecisionCache
 from ensemble_operator.controller.decision_round import DecisionRound
-from ensemble_operator.inventory.slices import DriverWords
+from ensemble_operator.inventory.slices import DriverSchema
 from ensemble_operator.inventory.survey import LINUX
 
 
@@ -22,7 +22,7 @@ class Decider:
     def __init__(
         self,
         gpu_reserve_bytes: int,
-        dra_drivers: Mapping[str, DriverWords],
+        dra_drivers: Mapping[str, DriverSchema],
         platforms: Collection[str] = LINUX,
         cache_claim: str = "",
     ) -> None:
@@ -49,7 +49,7 @@ class Decider:
 
 def make_decider(
     gpu_reserve_bytes: int,
-    dra_drivers: Mapping[str, DriverWords],
+    dra_drivers: Mapping[str, DriverSchema],
     platforms: Collection[str] = LINUX,
     cache_claim: str = "",
 ) -> Decider:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.manifests.fitting_profiles import Rows
+from ensemble_operator.manifests.fitting_profiles import RowSize
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.profiles.profile import Point
 from ensemble_runtime.config import Partition
@@ -70,7 +70,7 @@ class Decision:
     """The plans are to be shown, not carried out."""
     digests: Mapping[str, str] = field(default_factory=dict)
     """Model digest of each member, as far as known."""
-    rows: Rows | None = None
+    rows: RowSize | None = None
     """Those that its models are measured with."""
     revision: str | None = None
     missing: tuple[Missing, ...] = ()

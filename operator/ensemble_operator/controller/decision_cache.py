@@ -22,25 +22,36 @@ from ensemble_operator.controller.records import EnsembleRecord, OwnPod, Profile
 from ensemble_operator.controller.request import Copy
 from ensemble_operator.controller.solver import Solver
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.gpu_labels import plugin_gpus
+from ensemble_operator.inventory.gpu_labels import list_gpu_resources
 from ensemble_operator.inventory.node import Inventory
 from ensemble_operator.inventory.node_record import NodeRecord
-from ensemble_operator.inventory.planned_nodes import arrivals, coming, described, priced
-from ensemble_operator.inventory.pod_record import broken_devices, held_devices
+from ensemble_operator.inventory.planned_nodes import (
+    add_pool_gpu_labels,
+    add_pool_prices,
+    list_planned_nodes,
+    reserve_new_nodes,
+)
+from ensemble_operator.inventory.pod_record import collect_broken_devices, collect_held_devices
 from ensemble_operator.inventory.pool import StaticPool
-from ensemble_operator.inventory.pool_contents import Shapes, from_text, informed, learnt, to_text
-from ensemble_operator.inventory.slices import DRIVERS, DriverWords
-from ensemble_operator.inventory.slot_numbers import ordinal
-from ensemble_operator.inventory.survey import LINUX, inventory
-from ensemble_operator.manifests.cascade_stages import with_shares
-from ensemble_operator.manifests.edition import edition_hash
-from ensemble_operator.manifests.fitting_profiles import Rows, fitting, measured_here
+from ensemble_operator.inventory.pool_contents import (
+    NodeShapes,
+    apply_node_shapes,
+    dump_node_shapes,
+    observe_node_shapes,
+    parse_node_shapes,
+)
+from ensemble_operator.inventory.slices import DRIVERS, DriverSchema
+from ensemble_operator.inventory.slot_numbers import get_planned_node_number
+from ensemble_operator.inventory.survey import LINUX, build_inventory
+from ensemble_operator.manifests.cascade_stages import with_stage_ratios
+from ensemble_operator.manifests.edition import hash_spec_revision
+from ensemble_operator.manifests.fitting_profiles import RowSize, is_measured, select_profiles
 from ensemble_operator.manifests.planning_problem import build_problem
-from ensemble_operator.manifests.revision import revision
+from ensemble_operator.manifests.revision import hash_pod_revision
 from ensemble_operator.planner.pairs import is_pair
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import Problem
-from ensemble_operator.profiles.table import ProfileTable, written
+from ensemble_operator.profiles.table import ProfileTable, parse_model_profiles
 from ensemble_runtime.config import DeviceKind
 
 
@@ -58,7 +69,7 @@ class DecisionCache:
     def __init__(
         self,
         gpu_reserve_bytes: int,
-        dra_drivers: Mapping[str, DriverWords],
+        dra_drivers: Mapping[str, DriverSchema],
         platforms: Collection[str] = LINUX,
         cache_claim: str = "",
     ) -> None:
@@ -75,7 +86,7 @@ class DecisionCache:
         self._drivers = {**DRIVERS, **dra_drivers}
         self._solver = Solver()
         self._waiting: set[str] = set()
-        self._shapes: Shapes | None = None
+        self._shapes: NodeShapes | None = None
         self._parsed, self._restored = ParsedEnsembles(), ParsedEnsembles()
         self._adopted: dict[str, tuple[OwnPod, Adopted | None]] = {}
         self._granted: dict[str, tuple[str, dict[int, Copy]]] = {}
@@ -87,7 +98,7 @@ class DecisionCache:
         self._numbers: dict[str, frozenset[int]] = {}
         self._hashes: dict[str, tuple[object, tuple[str, str]]] = {}
         self._problems: dict[str, tuple[object, Problem]] = {}
-        self._tables: dict[str, tuple[tuple[ProfileRecord, ...], dict[Rows, Known]]] = {}
+        self._tables: dict[str, tuple[tuple[ProfileRecord, ...], dict[RowSize, Known]]] = {}
 
     def spec_of(self, record: EnsembleRecord) -> EnsembleSpec | str:
         """The spec, or what is wrong with it."""
@@ -106,14 +117,14 @@ class DecisionCache:
             known = self._adopted[uid] = (pod, adopted(pod))
         return known[1]
 
-    def profiles_of(self, namespace: str, records: tuple[ProfileRecord, ...], rows: Rows) -> Known:
+    def profiles_of(self, namespace: str, records: tuple[ProfileRecord, ...], rows: RowSize) -> Known:
         """The profiles of a namespace that hold for such rows."""
         known = self._tables.get(namespace)
         if known is None or known[0] != records:
             known = self._tables[namespace] = (records, {})
         if rows not in known[1]:
-            documents = fitting((record.document for record in records), rows)
-            table = written(document for document in documents if not _outdated(document))
+            documents = select_profiles((record.document for record in records), rows)
+            table = parse_model_profiles(document for document in documents if not _outdated(document))
             known[1][rows] = Known(table, without_folds(documents))
         return known[1][rows]
 
@@ -122,7 +133,7 @@ class DecisionCache:
         asked = (demand.record.document, tuple(demand.digests.items()), devices, table, demand.reached)
         known = self._problems.get(demand.record.uid)
         if known is None or known[0] != asked:
-            spec = with_shares(demand.spec, demand.reached)
+            spec = with_stage_ratios(demand.spec, demand.reached)
             problem = build_problem(spec, demand.digests, devices, table, pairs=True, folds=True)
             known = self._problems[demand.record.uid] = (asked, problem)
         return known[1]
@@ -132,7 +143,7 @@ class DecisionCache:
         asked = (record.document, tuple(digests.items()))
         known = self._hashes.get(record.uid)
         if known is None or known[0] != asked:
-            hashes = revision(spec, digests), edition_hash(spec, digests)
+            hashes = hash_pod_revision(spec, digests), hash_spec_revision(spec, digests)
             known = self._hashes[record.uid] = (asked, hashes)
         return known[1]
 
@@ -233,25 +244,25 @@ class DecisionCache:
 
     def survey(self, cluster: ClusterState, pods: Iterable[Adopted]) -> Inventory:
         """What the cluster has; `pods`: those of ours."""
-        broken = broken_devices(cluster.uses)
+        broken = collect_broken_devices(cluster.uses)
         kept: dict[str, list[Device]] = defaultdict(list)
-        told = {node.name for node in cluster.nodes if plugin_gpus(node)}
+        told = {node.name for node in cluster.nodes if list_gpu_resources(node)}
         for pod in (pod for pod in pods if pod.well):
             for device in pod.devices:
                 # Of a node that came, its labels know better than the plan, until something serves there.
-                thought = not pod.ready and ordinal(device.name) and device.node in told
+                thought = not pod.ready and get_planned_node_number(device.name) and device.node in told
                 if device.kind is DeviceKind.GPU and not thought and device.name not in broken.get(device.node, ()):
                     kept[device.node].append(device)
         stated = cluster.static.pools if cluster.static else ()
-        nodes = described(cluster.nodes, stated)
+        nodes = add_pool_gpu_labels(cluster.nodes, stated)
         pools = self._known(stated, nodes, cluster)
-        there = inventory(
+        there = build_inventory(
             nodes,
-            (*cluster.uses, *arrivals(pools, nodes, cluster.uses)),
+            (*cluster.uses, *reserve_new_nodes(pools, nodes, cluster.uses)),
             cluster.slices,
             cluster.claims,
             cluster.static,
-            held_devices(cluster.uses),
+            collect_held_devices(cluster.uses),
             reserve_bytes=self._reserve,
             drivers=self._drivers,
             platforms=self._platforms,
@@ -259,20 +270,22 @@ class DecisionCache:
             kept=kept,
             taint_rules=cluster.taint_rules,
         )
-        return Inventory((*priced(there.nodes, pools), *coming(pools, nodes, cluster.uses, self._reserve)))
+        return Inventory(
+            (*add_pool_prices(there.nodes, pools), *list_planned_nodes(pools, nodes, cluster.uses, self._reserve))
+        )
 
     def _known(
         self, stated: tuple[StaticPool, ...], nodes: Sequence[NodeRecord], cluster: ClusterState
     ) -> tuple[StaticPool, ...]:
         """The pools that nodes can still come from, as far as it is known what these have."""
-        before = from_text(cluster.learnt) if self._shapes is None else self._shapes
-        self._shapes = learnt(stated, nodes, cluster.uses, before)
-        return informed(stated, self._shapes)
+        before = parse_node_shapes(cluster.learnt) if self._shapes is None else self._shapes
+        self._shapes = observe_node_shapes(stated, nodes, cluster.uses, before)
+        return apply_node_shapes(stated, self._shapes)
 
     @property
     def learnt(self) -> str:
         """What is known of the pools, to be kept; empty where that is nothing."""
-        return to_text(self._shapes) if self._shapes else ""
+        return dump_node_shapes(self._shapes) if self._shapes else ""
 
     def forget_all_but(self, uids: set[str], pods: set[str]) -> None:
         """Forget what belonged to objects that are gone."""
@@ -307,4 +320,4 @@ def _on_gpus(copy: Copy) -> frozenset[str]:
 
 def _outdated(document: ModelProfile) -> bool:
     """Whether a pair was measured before profiles said for what: it may have been for something else."""
-    return measured_here(document) and document.spec.partition is None and is_pair(document.spec.device_type)
+    return is_measured(document) and document.spec.partition is None and is_pair(document.spec.device_type)

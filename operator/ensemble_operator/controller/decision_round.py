@@ -34,12 +34,12 @@ from ensemble_operator.controller.shortfall import nothing_to_use
 from ensemble_operator.controller.stage_shares import moved
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import GPU
-from ensemble_operator.inventory.planned_nodes import any_of
-from ensemble_operator.inventory.terms import Terms
-from ensemble_operator.inventory.volume_record import only
-from ensemble_operator.manifests.edition import edition_hash, restored
-from ensemble_operator.manifests.model_volumes import claims_of
-from ensemble_operator.manifests.revision import revision
+from ensemble_operator.inventory.planned_nodes import make_pool_wildcard
+from ensemble_operator.inventory.terms import NodeConstraints
+from ensemble_operator.inventory.volume_record import restrict_to_nodes
+from ensemble_operator.manifests.edition import hash_spec_revision, restore_spec
+from ensemble_operator.manifests.model_volumes import list_ensemble_claims
+from ensemble_operator.manifests.revision import hash_pod_revision
 from ensemble_operator.planner.problem import Problem
 from ensemble_operator.profiles.table import ProfileTable
 from ensemble_runtime.config import DeviceKind
@@ -183,7 +183,7 @@ class DecisionRound:
         spec: EnsembleSpec,
         digests: Mapping[str, str],
         offer: Offered,
-        terms: Terms,
+        terms: NodeConstraints,
         table: ProfileTable,
         namespace: str,
     ) -> tuple[tuple[Missing, ...], tuple[Missing, ...]]:
@@ -212,7 +212,7 @@ class DecisionRound:
         record: EnsembleRecord,
         spec: EnsembleSpec,
         digests: Mapping[str, str],
-        terms: Terms,
+        terms: NodeConstraints,
         *,
         revision: str,
         edition: str,
@@ -279,11 +279,11 @@ class DecisionRound:
         lost = {p.revision for p in self._of_owner[record.uid] if p.serving and self._away([p])} if waits else set()
         if not lost and not any(e.failure for e in editions):
             return None, None
-        asked = edition_hash(spec, digests)
+        asked = hash_spec_revision(spec, digests)
         failure, good = given_up(editions, asked, spec), last_good(editions, asked)
         if good is None:
             return None, None
-        document = restored(json.loads(good.content), spec)
+        document = restore_spec(json.loads(good.content), spec)
         before = self._memory.restored(record, document)
         if isinstance(before, str):  # written by another operator
             return None, None
@@ -291,7 +291,9 @@ class DecisionRound:
         if failure is not None:
             return Rollback(asked, failure.message), edition
         # Once pods of the new edition are there, deletions have let it in.
-        return None, edition if lost == {revision(before, good.digests)} != {revision(spec, digests)} else None
+        return None, edition if lost == {hash_pod_revision(before, good.digests)} != {
+            hash_pod_revision(spec, digests)
+        } else None
 
     def _away(self, pods: Iterable[Adopted]) -> frozenset[str]:
         """Of the nodes that pods hold devices on, those that are gone or not heard of."""
@@ -303,7 +305,9 @@ class DecisionRound:
         """Nodes, with those to come of pools that give none."""
         if not any(name.endswith("/*") for name in refused):
             return refused
-        return refused | {n.name for n in self._inventory.nodes if n.pool is not None and any_of(n.pool) in refused}
+        return refused | {
+            n.name for n in self._inventory.nodes if n.pool is not None and make_pool_wildcard(n.pool) in refused
+        }
 
     def _stuck(self, record: EnsembleRecord, held: Mapping[int, Copy], avoid: frozenset[str]) -> frozenset[int]:
         """Copies that are planned on a node which takes no pod of them, and have none that runs there."""
@@ -348,7 +352,7 @@ class DecisionRound:
 
     def _find_devices_to_measure_on(self, left: Ledger) -> None:
         """Give each missing profile a device, or none where none is free."""
-        bench, asked = Bench(left), dict[Key, Terms]()
+        bench, asked = Bench(left), dict[Key, NodeConstraints]()
         for key, decision in self._decisions.items():
             spec = self._memory.spec_of(self._cluster.ensembles[key])
             if isinstance(spec, str) or spec.devices.simulated or not (decision.missing or decision.beside):
@@ -364,7 +368,7 @@ class DecisionRound:
             self._decisions[key] = replace(decision, missing=tuple(found))
         self._decisions |= next_one(self._decisions, bench, asked)
 
-    def _pairs(self, record: EnsembleRecord, spec: EnsembleSpec, terms: Terms) -> dict[str, Pair]:
+    def _pairs(self, record: EnsembleRecord, spec: EnsembleSpec, terms: NodeConstraints) -> dict[str, Pair]:
         """The pairs of devices that a member could be measured on now, or is."""
         if spec.devices.simulated or not any(member.partition for member in spec.members):
             return {}
@@ -373,14 +377,14 @@ class DecisionRound:
         left.claim(d for d in self._held_devices if (d.node, d.name) not in own)
         return free_pairs(left, terms)
 
-    def _terms(self, key: Key, spec: EnsembleSpec) -> Terms:
+    def _terms(self, key: Key, spec: EnsembleSpec) -> NodeConstraints:
         """Which devices an ensemble may use, by what it says and by the volumes that its pods mount."""
-        claims = {*claims_of(spec), *([self._memory.cache_claim] if self._memory.cache_claim else [])}
+        claims = {*list_ensemble_claims(spec), *([self._memory.cache_claim] if self._memory.cache_claim else [])}
         found = [volume for claim in sorted(claims) if (volume := self._cluster.volumes.get((key[0], claim)))]
         reaches = [volume.reach for volume in found if volume.reach is not None]
         ready = [pod for pod in self._of_owner[self._cluster.ensembles[key].uid] if pod.serving and pod.ready]
         if homes := sorted({d.node for pod in ready for d in pod.devices if d.kind is not DeviceKind.SIMULATED}):
-            reaches += [only(volume.name, homes) for volume in found if volume.one_node]
+            reaches += [restrict_to_nodes(volume.name, homes) for volume in found if volume.one_node]
         return terms_of(spec, tuple(reaches))
 
     def _overview(self) -> Overview:

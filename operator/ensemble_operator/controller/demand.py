@@ -11,10 +11,10 @@ from ensemble_operator.api.rollout import Mode, Preemption, Replan, Strategy
 from ensemble_operator.controller.cluster_state import Key
 from ensemble_operator.controller.records import EnsembleRecord
 from ensemble_operator.controller.request import Copy, Request
-from ensemble_operator.inventory.cpu import GPU_BESIDE_MILLIS, GPU_MILLIS
-from ensemble_operator.inventory.terms import Terms
+from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS
+from ensemble_operator.inventory.terms import NodeConstraints
 from ensemble_operator.inventory.volume_record import NodeAffinity
-from ensemble_operator.manifests.resources import MIB, PROCESSES_BYTES, TORCH_BYTES, further_millis
+from ensemble_operator.manifests.resources import MIB, PROCESSES_BYTES, TORCH_BYTES, compute_extra_gateway_millis
 from ensemble_operator.planner.problem import Problem
 from ensemble_runtime.config import DeviceKind
 
@@ -31,7 +31,7 @@ class Demand:
     edition: str
     numbers: frozenset[int]
     """Of the copies that there are to be."""
-    terms: Terms
+    terms: NodeConstraints
     held: Mapping[int, Copy]
     """By copy, what it holds under its present revision, or under an older one."""
     changing: frozenset[int]
@@ -56,9 +56,9 @@ class Demand:
     """Whether nothing is to start beside what it has: that was tried, and failed."""
 
 
-def terms_of(spec: EnsembleSpec, volumes: tuple[NodeAffinity, ...] = ()) -> Terms:
+def terms_of(spec: EnsembleSpec, volumes: tuple[NodeAffinity, ...] = ()) -> NodeConstraints:
     """Which devices an ensemble may use; `volumes`: where those can be used that it mounts."""
-    return Terms(
+    return NodeConstraints(
         kinds=frozenset(spec.devices.effective_kinds),
         cores_per_device=spec.devices.cpu_cores_per_device,
         tolerations=spec.placement.tolerations,
@@ -88,7 +88,7 @@ def request_of(demand: Demand, problem: Problem) -> Request:
         dry=spec.mode is Mode.PLAN_ONLY,
         pod_millis=GPU_MILLIS * most if gpus_only else 0,
         gpu_millis=0 if gpus_only else GPU_MILLIS,
-        gpu_beside_millis=0 if gpus_only else GPU_BESIDE_MILLIS,
+        gpu_beside_millis=0 if gpus_only else GPU_EXCLUSIVE_MILLIS,
         pod_bytes=PROCESSES_BYTES + TORCH_BYTES + 2 * spec.serving.max_body_mib * MIB,
         held={} if spec.mode is Mode.PLAN_ONLY else demand.held,
         starting=frozenset(demand.held) - demand.settled,
@@ -107,7 +107,7 @@ def _with_gateways(demand: Demand) -> tuple[int, int]:
     """What a pod requests besides: for containers that others add, and for gateways beside the first."""
     (millis, size), serving = demand.added, demand.spec.serving
     others = serving.gateway_count - 1
-    return millis + further_millis(serving.gateway_count), size + others * 2 * serving.max_body_mib * MIB
+    return millis + compute_extra_gateway_millis(serving.gateway_count), size + others * 2 * serving.max_body_mib * MIB
 
 
 def _off_cores(demand: Demand) -> dict[int, frozenset[str]]:

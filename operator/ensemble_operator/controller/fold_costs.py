@@ -12,17 +12,17 @@ from ensemble_operator.controller.decision import Decision, Missing
 from ensemble_operator.controller.missing_profiles import Bench, name_of
 from ensemble_operator.controller.records import OwnPod
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.terms import Terms
-from ensemble_operator.manifests.fitting_profiles import measured_here
-from ensemble_operator.manifests.fold_groups import with_fold_costs
-from ensemble_operator.manifests.profiling import terms_of
-from ensemble_operator.profiles.table import ProfileTable, written
+from ensemble_operator.inventory.terms import NodeConstraints
+from ensemble_operator.manifests.fitting_profiles import is_measured
+from ensemble_operator.manifests.fold_groups import add_missing_fusion_costs
+from ensemble_operator.manifests.profiling import hash_profiling_inputs
+from ensemble_operator.profiles.table import ProfileTable, parse_model_profiles
 
 
 def without_folds(documents: Sequence[ModelProfile]) -> ProfileTable:
     """The profiles that an operator measured and that know nothing of folds; what somebody wrote stays as it is."""
-    ours = written(document for document in documents if measured_here(document))
-    every = written(documents).profiles
+    ours = parse_model_profiles(document for document in documents if is_measured(document))
+    every = parse_model_profiles(documents).profiles
     return ProfileTable({key: profile for key, profile in ours.profiles.items() if every[key].architecture is None})
 
 
@@ -47,16 +47,18 @@ def lacking_costs(
     if not known.profiles:
         return ()
     found = []
-    for want in with_fold_costs(spec, digests, devices, (), known):
+    for want in add_missing_fusion_costs(spec, digests, devices, (), known):
         asked = (member for member in spec.members if digests[member.name] == want.digest)
         member = next(member for member in asked if member.precision == want.precision)
-        name = name_of(want.key, terms_of(spec, member))
+        name = name_of(want.key, hash_profiling_inputs(spec, member))
         one = Missing(want.key, member.name, None, given_up.get(name), name in pods, pod=name, known=want.known)
         found.append(one)
     return tuple(found)
 
 
-def next_one(decisions: Mapping[Any, Decision], bench: Bench, terms: Mapping[Any, Terms]) -> dict[Any, Decision]:
+def next_one(
+    decisions: Mapping[Any, Decision], bench: Bench, terms: Mapping[Any, NodeConstraints]
+) -> dict[Any, Decision]:
     """The decision that gets a device to measure such costs on; none while others are measured, or none is free.
 
     Args:

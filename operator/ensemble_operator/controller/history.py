@@ -9,7 +9,12 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.controller.decision import Decision
 from ensemble_operator.controller.edition_record import EditionRecord
 from ensemble_operator.controller.progress import Progress
-from ensemble_operator.manifests.edition import Failure, asked_hash, edition_hash, edition_object
+from ensemble_operator.manifests.edition import (
+    RolloutFailure,
+    build_controller_revision,
+    hash_desired_spec,
+    hash_spec_revision,
+)
 from ensemble_operator.manifests.objects import Object, Owner
 
 _KEPT = 3
@@ -31,10 +36,10 @@ def last_good(editions: Iterable[EditionRecord], but: str) -> EditionRecord | No
     return max(served, key=lambda e: (e.ordinal, e.edition), default=None)
 
 
-def given_up(editions: Iterable[EditionRecord], edition: str, spec: EnsembleSpec) -> Failure | None:
+def given_up(editions: Iterable[EditionRecord], edition: str, spec: EnsembleSpec) -> RolloutFailure | None:
     """Why an edition is not to be tried; None where it is."""
     failures = [e.failure for e in editions if e.edition == edition and e.failure is not None]
-    return next((f for f in failures if f.asked == asked_hash(spec)), None)
+    return next((f for f in failures if f.asked == hash_desired_spec(spec)), None)
 
 
 def entries(
@@ -54,7 +59,7 @@ def entries(
         return Entries(strike=tuple(e for e in written if not e.served))
     if decision.dry or not decision.plans:
         return Entries()
-    present = edition_hash(spec, decision.digests)
+    present = hash_spec_revision(spec, decision.digests)
     mine = next((e for e in written if e.edition == present), None)
     others = [e for e in written if e.edition != present]
     kept = [e for e in others if e.served][:_KEPT]
@@ -62,22 +67,22 @@ def entries(
     strike = tuple(e for e in others if e not in kept)
     if decision.rollback is not None:
         return Entries(strike=strike)
-    asked = asked_hash(spec)
+    asked = hash_desired_spec(spec)
     if mine is not None and (_over(mine.failure, asked) or any(e.ordinal > mine.ordinal for e in kept)):
         return Entries(strike=(*strike, mine))  # it is tried anew: what it did once says nothing about that
     served = progress.complete or (mine is not None and mine.served)
     failure = mine.failure if mine is not None and not served else None
     if progress.late is not None and not served and failure is None and last_good(others, present) is not None:
-        failure = Failure(asked, progress.late)
+        failure = RolloutFailure(asked, progress.late)
     if mine is not None and (mine.served, mine.failure, mine.accelerated) == (served, failure, decision.accelerated):
         return Entries(strike=strike)
     ordinal = mine.ordinal if mine is not None else 1 + max((e.ordinal for e in written), default=0)
-    body = edition_object(
+    body = build_controller_revision(
         owner, spec, decision.digests, ordinal, served=served, failure=failure, accelerated=decision.accelerated
     )
     return Entries((body,), strike)
 
 
-def _over(failure: Failure | None, asked: str) -> bool:
+def _over(failure: RolloutFailure | None, asked: str) -> bool:
     """Whether it failed while something else was asked for."""
     return failure is not None and failure.asked != asked

@@ -8,10 +8,10 @@ from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass
 
-from ensemble_operator.inventory.cpu import MILLIS, core_memory, cores_of, cpu_devices
+from ensemble_operator.inventory.cpu import MILLIS, build_cpu_devices, compute_memory_per_core, count_cores
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory, Node
-from ensemble_operator.inventory.terms import Terms, refusal
+from ensemble_operator.inventory.terms import NodeConstraints, explain_unschedulable
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.document_base import legacy_device_types
 
@@ -131,7 +131,9 @@ class Ledger:
         """Whether a node has so much left."""
         return self._millis[node] >= millis and self._bytes[node] >= size
 
-    def kinds(self, node: str, terms: Terms, millis: int = 0, size: int = 0, gpu_millis: int = 0) -> Counter[Kind]:
+    def kinds(
+        self, node: str, terms: NodeConstraints, millis: int = 0, size: int = 0, gpu_millis: int = 0
+    ) -> Counter[Kind]:
         """How many devices of each kind are free on a node, after so many thousandths of cores and bytes for a pod.
 
         Of GPUs at most as many as there are `gpu_millis` thousandths of a core for.
@@ -145,7 +147,9 @@ class Ledger:
                 count = min([count, *most])
                 if count > 0 and (kind.pinnable or not terms.pinned):
                     found[kind] = count
-        memory = core_memory(self.nodes[node]) * terms.cores_per_device if DeviceKind.CPU in terms.kinds else 0
+        memory = (
+            compute_memory_per_core(self.nodes[node]) * terms.cores_per_device if DeviceKind.CPU in terms.kinds else 0
+        )
         if memory > 0:
             cores = (left - millis) // (MILLIS * terms.cores_per_device)
             count = min(cores, (self._bytes[node] - size) // memory)
@@ -154,7 +158,7 @@ class Ledger:
         return found
 
     def offers(
-        self, terms: Terms, millis: int, size: int, gpu_millis: int = 0, avoid: frozenset[str] = frozenset()
+        self, terms: NodeConstraints, millis: int, size: int, gpu_millis: int = 0, avoid: frozenset[str] = frozenset()
     ) -> Mapping[str, Offer]:
         """What each node offers that may start a pod which wants so many thousandths of a core and bytes besides.
 
@@ -164,7 +168,9 @@ class Ledger:
         offers = self._offers.setdefault(key, {})
         for name in self._stale.setdefault(key, set(self.nodes)):
             node = self.nodes[name]
-            open_ = self._pods[name] > 0 and self.room(name, millis, size) and refusal(node, terms) is None
+            open_ = (
+                self._pods[name] > 0 and self.room(name, millis, size) and explain_unschedulable(node, terms) is None
+            )
             kinds = self.kinds(name, terms, millis, size, gpu_millis) if open_ else None
             if kinds:
                 offers[name] = frozenset(kinds.items())
@@ -173,7 +179,7 @@ class Ledger:
         self._stale[key].clear()
         return {name: offer for name, offer in offers.items() if name not in avoid} if avoid else offers
 
-    def variety(self, terms: Terms, millis: int, size: int, gpu_millis: int = 0) -> Counter[Kind]:
+    def variety(self, terms: NodeConstraints, millis: int, size: int, gpu_millis: int = 0) -> Counter[Kind]:
         """How many devices of each kind all nodes that are there offer together; arguments as in `offers`."""
         key = (terms.key, millis, size, gpu_millis)
         if key not in self._variety:
@@ -185,7 +191,7 @@ class Ledger:
             self._variety[key] = found
         return self._variety[key]
 
-    def draw(self, node: str, wanted: Mapping[Kind, int], terms: Terms) -> list[Device]:
+    def draw(self, node: str, wanted: Mapping[Kind, int], terms: NodeConstraints) -> list[Device]:
         """Free devices of the kinds wanted, lowest names first; they are not taken yet."""
         drawn: list[Device] = []
         for kind, count in sorted(wanted.items()):
@@ -193,7 +199,7 @@ class Ledger:
                 held = self._cpu_names[node]
                 own, cores = self.nodes[node], terms.cores_per_device
                 room = {"free_millis": count * cores * MILLIS, "free_bytes": count * kind.memory_bytes}
-                drawn += cpu_devices(own, cores, **room, held=held, limit=count)
+                drawn += build_cpu_devices(own, cores, **room, held=held, limit=count)
             else:
                 alike = (device for device in self._gpus[node].values() if kind_of(device) == kind)
                 drawn += sorted(alike, key=lambda device: _natural(device.name))[:count]
@@ -209,7 +215,7 @@ class Ledger:
             stale.add(node)
 
     def _cores(self, device: Device, sign: int) -> None:
-        self._millis[device.node] += sign * cores_of(device) * MILLIS
+        self._millis[device.node] += sign * count_cores(device) * MILLIS
         self._bytes[device.node] += sign * device.memory_bytes
 
 

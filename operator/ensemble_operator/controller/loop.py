@@ -52,7 +52,7 @@ from ensemble_operator.controller.resource_kinds import (
 from ensemble_operator.controller.snapshots import OWNED, Snapshot, take_snapshots
 from ensemble_operator.controller.status_report import Observed, View
 from ensemble_operator.inventory.slices import DRIVERS
-from ensemble_operator.inventory.static import KEY
+from ensemble_operator.inventory.static import NODES_KEY
 from ensemble_operator.manifests.settings import USER, PodSettings
 
 _DECIDING = (ENSEMBLES, PROFILES, NODES, VOLUMES, QUOTAS, PODS, SLICES, TAINT_RULES, CLAIMS, REVISIONS)
@@ -251,7 +251,7 @@ class Loop:
             data = record.data if isinstance(record, ChildRecord) else {}
             # Who may not read nodes cannot tell when one has come, and would order another: it has no pools.
             blind = bool(self._settings.namespace)
-            state[CONFIG_MAPS.plural, *place] = {KEY: data.get(KEY, "")} if blind else dict(data)
+            state[CONFIG_MAPS.plural, *place] = {NODES_KEY: data.get(NODES_KEY, "")} if blind else dict(data)
         return state
 
     def _calls(self, snapshot: Snapshot) -> bool:

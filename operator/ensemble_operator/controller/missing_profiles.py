@@ -12,9 +12,9 @@ from ensemble_operator.controller.pending_pods import pool_of
 from ensemble_operator.controller.records import OwnPod
 from ensemble_operator.inventory.cpu import MILLIS
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.terms import Terms, refusal
-from ensemble_operator.manifests.names import profiling_name
-from ensemble_operator.manifests.profiling import terms_of
+from ensemble_operator.inventory.terms import NodeConstraints, explain_unschedulable
+from ensemble_operator.manifests.names import make_profiling_name
+from ensemble_operator.manifests.profiling import hash_profiling_inputs
 from ensemble_operator.manifests.resources import TORCH_BYTES
 from ensemble_operator.planner.pairs import pair_type, possible_pair_types
 from ensemble_operator.profiles.table import ProfileTable
@@ -30,7 +30,7 @@ Place = tuple[str, str]
 def name_of(want: ProfileKey, terms: str = "") -> str:
     """Name of the pod that measures a profile under such terms."""
     model, device_type, precision, partition = want
-    return profiling_name(model, device_type, precision, "", partition, terms)
+    return make_profiling_name(model, device_type, precision, "", partition, terms)
 
 
 def kept_as(want: ProfileKey, row_bytes: int | None) -> str:
@@ -71,7 +71,7 @@ def missing_profiles(
             profile = table.get(digest, type_, member.precision.value, partition) if digest else None
             if profile is None or not any(p.batch_size in member.batch_sizes for p in profile.points):
                 want = (digest or member.model.uri, type_, member.precision.value, partition)
-                name = name_of(want, terms_of(spec, member))
+                name = name_of(want, hash_profiling_inputs(spec, member))
                 pod = pods.get(name)
                 pool = pool_of(pod) if pod is not None else None
                 trouble = pod.trouble if pod is not None and pool is None else None
@@ -80,11 +80,11 @@ def missing_profiles(
     return tuple(found.values())
 
 
-def free_pairs(left: Ledger, terms: Terms) -> dict[str, Pair]:
+def free_pairs(left: Ledger, terms: NodeConstraints) -> dict[str, Pair]:
     """Of each type of pairs the first that is free; a GPU's has a core for itself besides. No node comes for a pair."""
     found: dict[str, Pair] = {}
     for name, node in sorted(left.nodes.items()):
-        if node.pool is not None or refusal(node, terms) is not None:
+        if node.pool is not None or explain_unschedulable(node, terms) is not None:
             continue
         kinds = left.kinds(name, terms, MILLIS if DeviceKind.GPU in terms.kinds else 0, GPU_CELL_BYTES + TORCH_BYTES)
         some = {kind: min(count, 1 if kind.kind is DeviceKind.GPU else 2) for kind, count in kinds.items()}
@@ -105,7 +105,9 @@ class Bench:
         self._chosen: dict[Place, Device] = {}
         self._pairs: dict[Place, Pair] = {}
 
-    def device_for(self, place: Place, want: ProfileKey, kinds: Iterable[Device], terms: Terms) -> Device | None:
+    def device_for(
+        self, place: Place, want: ProfileKey, kinds: Iterable[Device], terms: NodeConstraints
+    ) -> Device | None:
         """The device that a profile is measured on; None where none is free.
 
         Args:
@@ -121,22 +123,22 @@ class Bench:
         cores = (d for d in kinds if d.type == want[1] and d.kind is DeviceKind.CPU)
         return self._chosen.get(place) or next(cores, None)
 
-    def spare(self, want: ProfileKey, terms: Terms) -> Device | None:
+    def spare(self, want: ProfileKey, terms: NodeConstraints) -> Device | None:
         """A device that is free, of a node that is there, for what nobody waits for."""
         device = self._free(want[1], terms)
         return device if device is not None and not device.awaits else None
 
-    def pair_for(self, place: Place, want: ProfileKey, terms: Terms) -> Pair | None:
+    def pair_for(self, place: Place, want: ProfileKey, terms: NodeConstraints) -> Pair | None:
         """The same of a pair; None also where the profile is of a single device."""
         if place not in self._pairs and (pair := free_pairs(self._left, terms).get(want[1])) is not None:
             self._left.take(pair)
             self._pairs[place] = pair
         return self._pairs.get(place)
 
-    def _free(self, kind: str, terms: Terms) -> Device | None:
+    def _free(self, kind: str, terms: NodeConstraints) -> Device | None:
         # A node comes for a measurement only where no device is free on those that are there.
         for name, node in sorted(self._left.nodes.items(), key=lambda item: (item[1].pool is not None, item[0])):
-            if refusal(node, terms) is None:
+            if explain_unschedulable(node, terms) is None:
                 of_kind = {k: 1 for k in self._left.kinds(name, terms) if k.type == kind}
                 for device in self._left.draw(name, of_kind, terms):
                     return device

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from ensemble_operator.controller.cache import Cache
 from ensemble_operator.controller.resource_kinds import LIMIT_RANGES, QUOTAS
-from ensemble_operator.manifests.container_limits import together
+from ensemble_operator.manifests.container_limits import merge_limits
 from ensemble_operator.manifests.settings import PodSettings
 
 
@@ -14,4 +14,4 @@ def settings_in(namespace: str, settings: PodSettings, cache: Cache) -> PodSetti
     """The installation's part of pods, with the rules of their namespace."""
     there = (cache.all(resource) for resource in (LIMIT_RANGES, QUOTAS))
     found = [rules for records in there for (place, _), rules in records.items() if place == namespace]
-    return replace(settings, rules=together(found)) if found else settings
+    return replace(settings, rules=merge_limits(found)) if found else settings

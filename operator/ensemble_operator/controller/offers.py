@@ -11,8 +11,8 @@ from ensemble_operator.controller.decision import Supply
 from ensemble_operator.controller.ledger import Ledger
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
-from ensemble_operator.inventory.simulated import simulated_devices
-from ensemble_operator.inventory.terms import Terms, refusal
+from ensemble_operator.inventory.simulated import build_simulated_devices
+from ensemble_operator.inventory.terms import NodeConstraints, explain_unschedulable
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,17 +42,17 @@ class Offers:
         self._coming = Inventory(tuple(node for node in inventory.nodes if node.pool is not None))
         self._known: dict[object, Offered] = {}
 
-    def of(self, spec: EnsembleSpec, terms: Terms) -> Offered:
+    def of(self, spec: EnsembleSpec, terms: NodeConstraints) -> Offered:
         """The devices on offer to an ensemble."""
         if spec.devices.simulated:
-            devices = simulated_devices(spec.devices.simulated)
+            devices = build_simulated_devices(spec.devices.simulated)
             return Offered(devices, Supply(len(devices), len(devices), tuple(sorted({d.source for d in devices}))))
         if terms.key not in self._known:
             self._known[terms.key] = self._found(terms)
         return self._known[terms.key]
 
-    def _found(self, terms: Terms) -> Offered:
-        open_nodes = [n for n in self._inventory.nodes if n.pool is None and refusal(n, terms) is None]
+    def _found(self, terms: NodeConstraints) -> Offered:
+        open_nodes = [n for n in self._inventory.nodes if n.pool is None and explain_unschedulable(n, terms) is None]
         kinds = tuple(catalogue(self._there, terms, self._everything))
         count = sum(self._everything.kinds(node.name, terms).total() for node in open_nodes)
         types, names = {device.type for device in kinds}, {node.name for node in open_nodes}

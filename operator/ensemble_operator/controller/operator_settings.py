@@ -9,7 +9,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, Json, StringConstraints, ValidationError
 
-from ensemble_operator.inventory.slices import DriverWords
+from ensemble_operator.inventory.slices import DriverSchema
 from ensemble_runtime.errors import EnsembleError
 
 PREFIX = "ENSEMBLES_"
@@ -86,7 +86,7 @@ class Settings(BaseModel):
     gpu_reserve_mib: int = Field(
         600, ge=0, le=2**20, description="Memory of each GPU that no member gets: driver and CUDA context."
     )
-    dra_drivers: Json[dict[str, DriverWords]] = Field(
+    dra_drivers: Json[dict[str, DriverSchema]] = Field(
         {},
         description=(
             "DRA drivers that publish GPUs besides gpu.nvidia.com, in JSON: what each calls the attributes uuid, "

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping
 
 from ensemble_operator.controller.records import OwnPod
-from ensemble_operator.inventory.planned_nodes import pool_of_node
+from ensemble_operator.inventory.planned_nodes import get_pool_name
 from ensemble_operator.manifests import labels
 
 GATED = "SchedulingGated"
@@ -37,6 +37,8 @@ def pool_of(pod: OwnPod) -> str | None:
     if pod.node:
         return None
     try:
-        return next((pool_of_node(device.node) for device in labels.held(pod.annotations) if device.awaits), None)
+        return next(
+            (get_pool_name(device.node) for device in labels.parse_devices(pod.annotations) if device.awaits), None
+        )
     except ValueError:
         return None

@@ -20,12 +20,12 @@ from ensemble_operator.controller.records import COMPONENT, URI, ChildRecord, En
 from ensemble_operator.controller.resource_kinds import CONFIG_MAPS, NODES, PODS, PROFILES, TEMPLATES, Resource
 from ensemble_operator.inventory.node_record import NodeRecord
 from ensemble_operator.manifests import labels
-from ensemble_operator.manifests.fitting_profiles import Rows, fitting
-from ensemble_operator.manifests.profiling import measured, profiling_objects
+from ensemble_operator.manifests.fitting_profiles import RowSize, select_profiles
+from ensemble_operator.manifests.profiling import build_profiling_objects, parse_profiles
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.planner.pairs import is_pair
 from ensemble_operator.profiles.profile import Profile
-from ensemble_operator.profiles.table import joined, key_of, stated, written
+from ensemble_operator.profiles.table import dump_manifest_point, get_key, merge_profiles, parse_model_profiles
 
 _log = logging.getLogger(__name__)
 
@@ -162,7 +162,7 @@ class Profiling:
                     wanted[place] = (one, missing)
                     member = next(m for m in one.ensemble.spec.members if m.name == missing.member)
                     digest = one.decision.digests.get(missing.member)
-                    apply += profiling_objects(
+                    apply += build_profiling_objects(
                         one.ensemble,
                         one.record.uid,
                         member,
@@ -191,7 +191,7 @@ class Profiling:
         """The ModelProfiles that a pod which has ended leaves; where it leaves none, that is remembered."""
         message = pod.ended.message if pod.ended is not None else pod.trouble or "it ended without a word"
         try:
-            profiles = measured(message)
+            profiles = parse_profiles(message)
         except ValueError:
             profiles = ()
         if not profiles:
@@ -230,13 +230,13 @@ def with_refused(decisions: Mapping[Any, Any], told: Callable[[Place], str | Non
     return found
 
 
-def _noted(pod: OwnPod, profiles: Iterable[Profile]) -> Rows | None:
+def _noted(pod: OwnPod, profiles: Iterable[Profile]) -> RowSize | None:
     """The rows that a pod says it measured with; one of the first release does not."""
-    size = labels.row_bytes(pod.annotations)
-    return Rows(size, frozenset(profile.digest for profile in profiles)) if size is not None else None
+    size = labels.parse_row_bytes(pod.annotations)
+    return RowSize(size, frozenset(profile.digest for profile in profiles)) if size is not None else None
 
 
-def _kept(cache: Cache, namespace: str, profile: Profile, rows: Rows | None, uri: str | None) -> Object:
+def _kept(cache: Cache, namespace: str, profile: Profile, rows: RowSize | None, uri: str | None) -> Object:
     """The ModelProfile of a measurement, with the points that were measured before at other ensembles' batch sizes.
 
     Args:
@@ -247,11 +247,13 @@ def _kept(cache: Cache, namespace: str, profile: Profile, rows: Rows | None, uri
         uri: Where the file came from, if that is to tell members without a digest which file they have.
     """
     row_bytes = rows.row_bytes if rows is not None else None
-    names = dict.fromkeys(kept_as(key_of(profile), size) for size in (row_bytes, None))
+    names = dict.fromkeys(kept_as(get_key(profile), size) for size in (row_bytes, None))
     seen = [found.record for name in names if (found := cache.get(PROFILES, namespace, name)) is not None]
     records = [record for record in seen if isinstance(record, ProfileRecord)]
-    before = written(fitting((record.document for record in records), rows or Rows(0))).get(*key_of(profile))
-    both = joined(before, profile) if before is not None else profile
+    before = parse_model_profiles(select_profiles((record.document for record in records), rows or RowSize(0))).get(
+        *get_key(profile)
+    )
+    both = merge_profiles(before, profile) if before is not None else profile
     whole = both if len(both.points) <= MAX_BATCH_SIZES else profile
     # Where a file is known to come from: other members may be told by it.
     return model_profile(namespace, whole, row_bytes, uri or next((r.uri for r in records if r.uri), None))
@@ -270,7 +272,7 @@ def model_profile(namespace: str, profile: Profile, row_bytes: int | None, uri: 
     if profile.partition is not None:
         split["partition"] = profile.partition.model_dump(mode="json", by_alias=True, exclude_none=True)
     metadata: Object = {
-        "name": kept_as(key_of(profile), row_bytes),
+        "name": kept_as(get_key(profile), row_bytes),
         "namespace": namespace,
         "labels": {"app.kubernetes.io/managed-by": labels.MANAGER, "app.kubernetes.io/part-of": "ensembles"},
     }
@@ -284,7 +286,7 @@ def model_profile(namespace: str, profile: Profile, row_bytes: int | None, uri: 
             "deviceType": profile.device_type,
             "precision": profile.precision,
             **({"rowBytes": row_bytes} if row_bytes else {}),
-            "points": [stated(point) for point in profile.points],
+            "points": [dump_manifest_point(point) for point in profile.points],
         }
         | split,
     }
@@ -300,7 +302,7 @@ def _lost(pod: OwnPod, nodes: Mapping[str, NodeRecord]) -> bool:
     if not nodes or pod.done:
         return False
     try:
-        held = labels.held(pod.annotations, pod.node)
+        held = labels.parse_devices(pod.annotations, pod.node)
     except ValueError:
         return False
     if any(device.awaits for device in held):

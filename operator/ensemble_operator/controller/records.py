@@ -28,13 +28,13 @@ from ensemble_operator.controller.resource_kinds import (
     VOLUMES,
     Resource,
 )
-from ensemble_operator.inventory.claim_record import allocated
-from ensemble_operator.inventory.node_record import node_record
-from ensemble_operator.inventory.pod_record import CONTAINER, PodUse, added, claimed
-from ensemble_operator.inventory.slices import slice_record
-from ensemble_operator.inventory.taint_rule import taint_rule
-from ensemble_operator.inventory.volume_record import volume_record
-from ensemble_operator.manifests.container_limits import of_limit_range, of_quota
+from ensemble_operator.inventory.claim_record import parse_claim_usage
+from ensemble_operator.inventory.node_record import parse_node
+from ensemble_operator.inventory.pod_record import CONTAINER, PodUsage, compute_injected_requests, parse_pod_usage
+from ensemble_operator.inventory.slices import parse_slice
+from ensemble_operator.inventory.taint_rule import parse_taint_rule
+from ensemble_operator.inventory.volume_record import parse_volume
+from ensemble_operator.manifests.container_limits import parse_limit_range, parse_quota
 from ensemble_operator.manifests.labels import MANAGER
 from ensemble_runtime.errors import ModelEvictedError
 
@@ -125,7 +125,7 @@ class OwnPod:
 class PodRecord:
     """A pod: what it takes of its node, and all else where it is ours."""
 
-    use: PodUse | None
+    use: PodUsage | None
     own: OwnPod | None
 
 
@@ -199,7 +199,7 @@ def _profile(body: Body) -> ProfileRecord | None:
 
 
 def _pod(body: Body) -> PodRecord | None:
-    use = claimed(body)
+    use = parse_pod_usage(body)
     own = _own(body, sick=use is not None and bool(use.broken)) if _ours(body) else None
     return PodRecord(use, own) if use or own else None
 
@@ -236,7 +236,7 @@ def _own(body: Body, *, sick: bool) -> OwnPod:
         placed_since=(placed.get("lastTransitionTime") or "") if placed.get("status") == "True" else "",
         sick=sick,
         done=status.get("phase") in ("Succeeded", "Failed") or _runtime_over(body["spec"], containers),
-        added=added(body),
+        added=compute_injected_requests(body),
         bereft=any(_end(container).get("exitCode") == ModelEvictedError.exit_code for container in containers),
     )
 
@@ -339,13 +339,13 @@ _READERS: dict[Resource, Callable[[Body], object | None]] = {
     **dict.fromkeys(CHILDREN, _child),
     ENSEMBLES: _ensemble,
     PROFILES: _profile,
-    NODES: node_record,
+    NODES: parse_node,
     PODS: _pod,
     REVISIONS: _edition,
-    SLICES: slice_record,
-    VOLUMES: volume_record,
-    CLAIMS: allocated,
-    TAINT_RULES: taint_rule,
-    LIMIT_RANGES: of_limit_range,
-    QUOTAS: of_quota,
+    SLICES: parse_slice,
+    VOLUMES: parse_volume,
+    CLAIMS: parse_claim_usage,
+    TAINT_RULES: parse_taint_rule,
+    LIMIT_RANGES: parse_limit_range,
+    QUOTAS: parse_quota,
 }

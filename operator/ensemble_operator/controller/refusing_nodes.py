@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from ensemble_operator.controller.backoff import Backoff
 from ensemble_operator.controller.pending_pods import pool_of
 from ensemble_operator.controller.records import OwnPod
-from ensemble_operator.inventory.planned_nodes import any_of
+from ensemble_operator.inventory.planned_nodes import make_pool_wildcard
 from ensemble_operator.manifests import labels
 
 _PATIENCE_SECONDS = 5.0
@@ -104,8 +104,8 @@ def awaits(pod: OwnPod) -> bool:
 
 def _homes(pod: OwnPod) -> frozenset[str]:
     if (pool := pool_of(pod)) is not None:
-        return frozenset({any_of(pool)})
+        return frozenset({make_pool_wildcard(pool)})
     try:
-        return frozenset({pod.node} if pod.node else {device.node for device in labels.held(pod.annotations)})
+        return frozenset({pod.node} if pod.node else {device.node for device in labels.parse_devices(pod.annotations)})
     except ValueError:
         return frozenset()

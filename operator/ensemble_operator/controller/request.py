@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from ensemble_operator.api.objective import Goal, Objective
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.terms import Terms
+from ensemble_operator.inventory.terms import NodeConstraints
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import PlanMember, Problem
 
@@ -50,7 +50,7 @@ class Request:
     """On every type of device that the cluster has for it (see `catalogue`)."""
     most: int
     """Most devices of one copy."""
-    terms: Terms = field(default_factory=Terms)
+    terms: NodeConstraints = field(default_factory=NodeConstraints)
     copies: int = 1
     numbers: frozenset[int] | None = None
     """Which those are; None: those from 0 on."""

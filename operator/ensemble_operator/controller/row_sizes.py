@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.controller.cluster_state import ClusterState
 from ensemble_operator.controller.records import EnsembleRecord
-from ensemble_operator.manifests.fitting_profiles import Rows, sizeless
+from ensemble_operator.manifests.fitting_profiles import RowSize, lacks_row_size
 
 
 class RowSizes:
@@ -21,7 +21,7 @@ class RowSizes:
         """`spec_of`: the spec of an ensemble, or what is wrong with it."""
         self._first: dict[tuple[str, str], int] = {}
         """By namespace and digest of a model, the bytes of the rows that the oldest ensemble gives it."""
-        asked = {name for name, found in cluster.profiles.items() if any(sizeless(one.document) for one in found)}
+        asked = {name for name, found in cluster.profiles.items() if any(lacks_row_size(one.document) for one in found)}
         there = [record for record in cluster.ensembles.values() if record.namespace in asked]
         for record in sorted(there, key=lambda record: (record.created, record.name)):
             spec, files = spec_of(record), cluster.files[record.namespace]
@@ -31,7 +31,7 @@ class RowSizes:
                 if digest := member.digest or files.get(member.model.uri):
                     self._first.setdefault((record.namespace, digest), spec.row_bytes)
 
-    def of(self, namespace: str, spec: EnsembleSpec, digests: Iterable[str]) -> Rows:
+    def of(self, namespace: str, spec: EnsembleSpec, digests: Iterable[str]) -> RowSize:
         """Those of an ensemble whose models have these digests."""
         size = spec.row_bytes
-        return Rows(size, frozenset(one for one in digests if self._first.get((namespace, one), size) != size))
+        return RowSize(size, frozenset(one for one in digests if self._first.get((namespace, one), size) != size))

@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 
 from ensemble_operator.controller.ledger import Kind, Ledger, Offer
 from ensemble_operator.controller.request import Request
-from ensemble_operator.inventory.terms import Terms, refusal
+from ensemble_operator.inventory.terms import NodeConstraints, explain_unschedulable
 from ensemble_operator.planner.problem import PlanMember
 from ensemble_runtime.errors import EnsembleError, OutOfMemoryError
 
@@ -44,7 +44,7 @@ def shortfall(request: Request, free: Ledger, everything: Ledger, error: Ensembl
     return f"needs {_devices(count)} of {_gib(size)}, the best node has {best}{others}{drives}"
 
 
-def nothing_to_use(terms: Terms, everything: Ledger, millis: int = 0, size: int = 0) -> str:
+def nothing_to_use(terms: NodeConstraints, everything: Ledger, millis: int = 0, size: int = 0) -> str:
     """Why no node has a device for an ensemble: how many are refused for which reason, and what the others' GPUs lack.
 
     Args:
@@ -58,7 +58,7 @@ def nothing_to_use(terms: Terms, everything: Ledger, millis: int = 0, size: int 
     notes: list[str] = []
     pools: dict[str, str] = {}
     for name, node in everything.nodes.items():
-        reason = refusal(node, terms)
+        reason = explain_unschedulable(node, terms)
         word, _, detail = (reason or "").partition(": ")
         if node.pool is not None:
             pools[node.pool] = _refused(word or "NoRoom", 0, {detail} - {""})

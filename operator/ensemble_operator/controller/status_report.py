@@ -14,10 +14,10 @@ from ensemble_operator.controller.kstatus import Aspect, Said, outcome, timed
 from ensemble_operator.controller.pending_pods import GATED, is_gated, pool_of, waits_for_nodes, waits_for_queue
 from ensemble_operator.controller.records import EnsembleRecord, OwnPod
 from ensemble_operator.manifests import labels
-from ensemble_operator.manifests.names import digest
+from ensemble_operator.manifests.names import hash_json
 from ensemble_operator.manifests.objects import Owner
-from ensemble_operator.manifests.service import endpoint
-from ensemble_operator.manifests.way_in import way_in_limit
+from ensemble_operator.manifests.service import make_endpoint_url
+from ensemble_operator.manifests.way_in import describe_gateway_bottleneck
 from ensemble_operator.planner.plan import Plan
 
 _WISHED: Mapping[ConditionType, Said] = {
@@ -94,7 +94,7 @@ def status(view: View, before: Mapping[str, Any], now: str) -> dict[str, Any]:
         ),
         "replicas": len({pod.labels.get(labels.COPY) for pod in view.there.pods.values() if not pod.deleting}),
         "readyReplicas": view.changes.steps.ready_copies,
-        "selector": labels.selector(labels.heads(view.record.name)),
+        "selector": labels.format_selector(labels.select_heads(view.record.name)),
         "reason": _reason(aspects),
         "plan": _plan_hash(plans),
         "rate": _rounded(sum(plan.rate for plan in plans.values())) if plans else None,
@@ -104,7 +104,7 @@ def status(view: View, before: Mapping[str, Any], now: str) -> dict[str, Any]:
         "nodes": len({node for node, _ in _devices(plans)}) if plans else 0,
         "members": _members(view) if ensemble is not None else None,
         "matrix": _matrix(view),
-        "endpoints": [endpoint(Owner.of(ensemble, view.record.uid), ensemble.spec.serving)]
+        "endpoints": [make_endpoint_url(Owner.of(ensemble, view.record.uid), ensemble.spec.serving)]
         if ensemble and view.changes.steps.ready_copies
         else [],
         "lastFailure": _last_failure(view.there.pods) or before.get("lastFailure"),
@@ -315,14 +315,14 @@ def _devices(plans: Mapping[int, Plan]) -> set[tuple[str, str]]:
 def _plan_hash(plans: Mapping[int, Plan]) -> str | None:
     """The plan's hash; of several copies one that tells all their plans."""
     hashes = [plan.digest for _, plan in sorted(plans.items())]
-    return None if not hashes else hashes[0] if len(hashes) == 1 else digest(hashes, 16)
+    return None if not hashes else hashes[0] if len(hashes) == 1 else hash_json(hashes, 16)
 
 
 def _bottleneck(plans: Mapping[int, Plan], ensemble: InferenceEnsemble | None) -> str | None:
     if not plans:
         return None
     slowest = min((plan for _, plan in sorted(plans.items())), key=lambda plan: plan.rate)
-    way_in = way_in_limit(ensemble.spec, max(plan.rate for plan in plans.values())) if ensemble else None
+    way_in = describe_gateway_bottleneck(ensemble.spec, max(plan.rate for plan in plans.values())) if ensemble else None
     return f"{slowest.bottleneck}: {slowest.bottleneck_member}" + (f"; the way in is {way_in}" if way_in else "")
 
 
@@ -343,7 +343,7 @@ def _members(view: View) -> str:
 
 def _cells(pod: OwnPod) -> tuple[labels.Cell, ...]:
     try:
-        return labels.running(pod.annotations, pod.node)
+        return labels.parse_cells(pod.annotations, pod.node)
     except ValueError:
         return ()
 

@@ -8,21 +8,21 @@ from typing import Any
 
 from ensemble_operator.inventory.pod_record import MANAGED_BY, MANAGER
 
-Identity = tuple[str, str, str]
+DeviceId = tuple[str, str, str]
 """Driver, pool and name of a published device."""
 
 
 @dataclass(frozen=True, slots=True)
-class ClaimUse:
+class ClaimUsage:
     """A claim that has devices."""
 
     namespace: str
     name: str
     ours: bool
-    devices: frozenset[Identity]
+    devices: frozenset[DeviceId]
 
 
-def allocated(claim: Mapping[str, Any]) -> ClaimUse | None:
+def parse_claim_usage(claim: Mapping[str, Any]) -> ClaimUsage | None:
     """The devices of a ResourceClaim; None where it has none. Administrators' access reserves no device."""
     metadata = claim["metadata"]
     allocation = (claim.get("status") or {}).get("allocation") or {}
@@ -31,9 +31,9 @@ def allocated(claim: Mapping[str, Any]) -> ClaimUse | None:
     if not devices:
         return None
     ours = (metadata.get("labels") or {}).get(MANAGED_BY) == MANAGER
-    return ClaimUse(metadata.get("namespace") or "", metadata["name"], ours, devices)
+    return ClaimUsage(metadata.get("namespace") or "", metadata["name"], ours, devices)
 
 
-def others_devices(claims: Iterable[ClaimUse]) -> frozenset[Identity]:
+def collect_foreign_devices(claims: Iterable[ClaimUsage]) -> frozenset[DeviceId]:
     """The devices that claims of others have."""
     return frozenset(device for claim in claims if not claim.ours for device in claim.devices)

@@ -10,10 +10,10 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.node import Source
+from ensemble_operator.inventory.node import InventorySource
 from ensemble_operator.inventory.node_record import NodeRecord
-from ensemble_operator.inventory.offer import Offer
-from ensemble_operator.inventory.product import device_type, usable_bytes
+from ensemble_operator.inventory.offer import GpuOffer
+from ensemble_operator.inventory.product import compute_usable_bytes, device_type
 from ensemble_runtime.config import DeviceKind
 
 GPU = "nvidia.com/gpu"
@@ -26,13 +26,13 @@ _DOT = re.compile(r"(?<=gb)(?=[a-z])")
 """The profile 1g.10gb+me is called 1g.10gb.me as a resource, and 1g.10gbme in a label that names the product."""
 
 
-def labelled(
+def offer_labelled_gpus(
     node: NodeRecord,
     taken: Mapping[str, int],
     held: Collection[str],
     reserve_bytes: int,
     broken: Collection[str] = (),
-) -> Offer:
+) -> GpuOffer:
     """The GPUs that our ensembles may use of a node between them.
 
     Args:
@@ -47,43 +47,51 @@ def labelled(
     """
     devices: list[Device] = []
     notes: list[str] = []
-    for resource in plugin_gpus(node):
-        reason = _shared(node, resource)
-        product, memory = _model(node.labels, resource)
+    for resource in list_gpu_resources(node):
+        reason = _describe_sharing(node, resource)
+        product, memory = _parse_product(node.labels, resource)
         if reason is None and (not product or memory <= 0):
             reason = "no labels tell model and memory; install GPU feature discovery, or state them in the inventory"
-        if reason is None and (usable := usable_bytes(memory, reserve_bytes)) <= 0:
+        if reason is None and (usable := compute_usable_bytes(memory, reserve_bytes)) <= 0:
             reason = f"the reserve of {reserve_bytes // _MIB} MiB leaves nothing of {memory // _MIB} MiB"
         if reason is not None:
             notes.append(f"{resource}: {reason}")
             continue
         count = max(0, node.allocatable[resource] - taken.get(resource, 0))
-        for name in names(_prefix(resource), count, held, broken):
-            devices.append(Device(name, node.name, DeviceKind.GPU, device_type(product), usable, source=Source.LABELS))
-    return Offer(tuple(devices), tuple(notes))
+        for name in assign_slot_names(_get_slot_prefix(resource), count, held, broken):
+            devices.append(
+                Device(name, node.name, DeviceKind.GPU, device_type(product), usable, source=InventorySource.LABELS)
+            )
+    return GpuOffer(tuple(devices), tuple(notes))
 
 
-def plugin_gpus(node: NodeRecord) -> list[str]:
+def list_gpu_resources(node: NodeRecord) -> list[str]:
     """The resources by which a device plugin offers GPUs of a node."""
     return sorted(name for name, count in node.allocatable.items() if _is_gpu(name) and count > 0)
 
 
-def resource_of(device: Device) -> str:
+def get_resource_name(device: Device) -> str:
     """The resource that a pod asks for to get an anonymous GPU."""
     return GPU if re.fullmatch(r"gpu\d+", device.name) else _MIG + _DOT.sub(".", device.type.rpartition(_INFIX)[2])
 
 
 def is_slot(name: str, resource: str) -> bool:
     """Whether a device's name is that of an anonymous GPU which a resource offers."""
-    return bool(_numbers([name], _prefix(resource)))
+    return bool(_parse_slot_numbers([name], _get_slot_prefix(resource)))
 
 
-def names(prefix: str, count: int, held: Collection[str], broken: Collection[str] = (), *, first: int = 0) -> list[str]:
+def assign_slot_names(
+    prefix: str, count: int, held: Collection[str], broken: Collection[str] = (), *, first: int = 0
+) -> list[str]:
     """`count` names PREFIX0, PREFIX1, ...: those that are held first, then the lowest free ones from `first` on.
 
     They are sorted by number. Those of broken devices are left out until the pod that has them is gone.
     """
-    taken, gone, number = set(_numbers(held, prefix)[:count]), set(_numbers(broken, prefix)), first
+    taken, gone, number = (
+        set(_parse_slot_numbers(held, prefix)[:count]),
+        set(_parse_slot_numbers(broken, prefix)),
+        first,
+    )
     while len(taken) < count:
         if number not in gone:
             taken.add(number)
@@ -91,7 +99,7 @@ def names(prefix: str, count: int, held: Collection[str], broken: Collection[str
     return [f"{prefix}{number}" for number in sorted(taken)]
 
 
-def _numbers(names: Iterable[str], prefix: str) -> list[int]:
+def _parse_slot_numbers(names: Iterable[str], prefix: str) -> list[int]:
     pattern = re.compile(re.escape(prefix) + r"(0|[1-9]\d{0,8})")
     return sorted(int(match[1]) for name in names if (match := pattern.fullmatch(name)))
 
@@ -100,14 +108,14 @@ def _is_gpu(resource: str) -> bool:
     return resource in (GPU, _SHARED) or resource.startswith(_MIG)
 
 
-def _prefix(resource: str) -> str:
+def _get_slot_prefix(resource: str) -> str:
     """gpu0; mig-1g-5gb-0."""
     if resource == GPU:
         return "gpu"
     return re.sub(r"[^a-z0-9]+", "-", resource.removeprefix("nvidia.com/").lower()) + "-"
 
 
-def _shared(node: NodeRecord, resource: str) -> str | None:
+def _describe_sharing(node: NodeRecord, resource: str) -> str | None:
     """Why a GPU behind the resource is not ours alone: then its memory is not either, and nothing can be packed."""
     strategy = node.labels.get(f"{resource}.sharing-strategy") or node.labels.get(_GKE_STRATEGY, "none")
     replicas = node.labels.get(f"{resource}.replicas", "1")
@@ -122,7 +130,7 @@ def _shared(node: NodeRecord, resource: str) -> str | None:
     return f"shared by {how}: other pods' memory on the same GPU cannot be known; give ensembles whole GPUs or MIG"
 
 
-def _model(labels: Mapping[str, str], resource: str) -> tuple[str, int]:
+def _parse_product(labels: Mapping[str, str], resource: str) -> tuple[str, int]:
     """Product and bytes of one device; '' and 0 where no label tells."""
     product, mib = labels.get(f"{resource}.product", ""), labels.get(f"{resource}.memory", "")
     whole_gpu = labels.get(f"{GPU}.product", "")

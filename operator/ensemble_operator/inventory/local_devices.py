@@ -7,13 +7,13 @@ from collections.abc import Callable
 from pydantic import TypeAdapter
 
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.runtime_command import records
+from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_runtime import config
 
 _DEVICES = TypeAdapter(tuple[config.Device, ...])
 
 
-def local_devices(
+def discover_local_devices(
     cores_per_device: int, node: str = "local", tell: Callable[[str], None] | None = None
 ) -> tuple[Device, ...]:
     """GPUs and CPU core sets of this machine.
@@ -26,7 +26,7 @@ def local_devices(
     Raises:
         RuntimeCommandError: The runtime could not look.
     """
-    (found,) = records("devices", "--cores-per-device", str(cores_per_device), tell=tell)
+    (found,) = run_runtime_command("devices", "--cores-per-device", str(cores_per_device), tell=tell)
     return tuple(
         Device(d.name, node, d.kind, d.type, d.memory_bytes, d.cores, d.uuid, source="local")
         for d in _DEVICES.validate_python(found)

@@ -8,11 +8,11 @@ from enum import StrEnum
 
 from ensemble_operator.inventory.device import Device
 
-MANY_PODS = 2**30
+UNLIMITED_PODS = 2**30
 """Pods of a node whose limit is unknown."""
 
 
-class Source(StrEnum):
+class InventorySource(StrEnum):
     """Where the knowledge of a node's GPUs comes from."""
 
     LABELS = "Labels"
@@ -54,8 +54,8 @@ class Node:
     memory_free_bytes: int = 0
     taints: tuple[Taint, ...] = ()
     labels: Mapping[str, str] = field(default_factory=dict)
-    source: Source = Source.NONE
-    pods_free: int = MANY_PODS
+    source: InventorySource = InventorySource.NONE
+    pods_free: int = UNLIMITED_PODS
     """How many more pods its kubelet takes."""
     notes: tuple[str, ...] = ()
     """Messages about devices that are not offered."""

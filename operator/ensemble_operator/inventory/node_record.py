@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ensemble_operator.inventory.node import Taint
-from ensemble_operator.inventory.quantity import whole
+from ensemble_operator.inventory.quantity import parse_quantity
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +23,7 @@ class NodeRecord:
     """CPU in thousandths of a core, all else whole: bytes, devices."""
 
 
-def node_record(node: Mapping[str, Any]) -> NodeRecord:
+def parse_node(node: Mapping[str, Any]) -> NodeRecord:
     """Read a Node as the API server gives it."""
     metadata, spec, status = node["metadata"], node.get("spec") or {}, node.get("status") or {}
     conditions = {c["type"]: c["status"] for c in status.get("conditions") or ()}
@@ -33,10 +33,10 @@ def node_record(node: Mapping[str, Any]) -> NodeRecord:
         cordoned=bool(spec.get("unschedulable")),
         taints=tuple(Taint(t["key"], t.get("value") or "", t["effect"]) for t in spec.get("taints") or ()),
         labels=dict(metadata.get("labels") or {}),
-        allocatable=amounts(status.get("allocatable") or {}),
+        allocatable=parse_resource_list(status.get("allocatable") or {}),
     )
 
 
-def amounts(resources: Mapping[str, str]) -> dict[str, int]:
+def parse_resource_list(resources: Mapping[str, str]) -> dict[str, int]:
     """A resource list as numbers: CPU in thousandths of a core, all else whole."""
-    return {name: whole(value, per=1000 if name == "cpu" else 1) for name, value in resources.items()}
+    return {name: parse_quantity(value, per=1000 if name == "cpu" else 1) for name, value in resources.items()}

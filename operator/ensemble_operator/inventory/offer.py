@@ -8,7 +8,7 @@ from ensemble_operator.inventory.device import Device
 
 
 @dataclass(frozen=True, slots=True)
-class Offer:
+class GpuOffer:
     """GPUs of a node, and why others that are there are not among them."""
 
     devices: tuple[Device, ...] = ()

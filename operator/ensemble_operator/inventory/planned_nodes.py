@@ -9,21 +9,21 @@ from itertools import count, islice
 
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import GPU
-from ensemble_operator.inventory.node import Node, Source, Taint
+from ensemble_operator.inventory.node import InventorySource, Node, Taint
 from ensemble_operator.inventory.node_record import NodeRecord
-from ensemble_operator.inventory.pod_record import PodUse
+from ensemble_operator.inventory.pod_record import PodUsage
 from ensemble_operator.inventory.pool import StaticPool, is_spot
-from ensemble_operator.inventory.product import device_type, usable_bytes
-from ensemble_operator.inventory.slot_numbers import STEP, ordinal
+from ensemble_operator.inventory.product import compute_usable_bytes, device_type
+from ensemble_operator.inventory.slot_numbers import SLOTS_PER_NODE, get_planned_node_number
 from ensemble_runtime.config import DeviceKind
 
-_AHEAD = 16
+_MAX_PLANNED_NODES = 16
 """Most nodes of a pool that are offered at a time besides those that pods wait for: the next cycle offers more."""
 _MIB = 2**20
 
 
-def coming(
-    pools: Sequence[StaticPool], nodes: Iterable[NodeRecord], pods: Iterable[PodUse], reserve_bytes: int
+def list_planned_nodes(
+    pools: Sequence[StaticPool], nodes: Iterable[NodeRecord], pods: Iterable[PodUsage], reserve_bytes: int
 ) -> tuple[Node, ...]:
     """The nodes that each pool can still get, and those that pods of ours wait for.
 
@@ -37,28 +37,30 @@ def coming(
         return ()
     pods = tuple(pods)
     here = Counter(pool.name for node in nodes for pool in pools if pool.owns(node.labels))
-    numbers = {ordinal(device) for pod in pods for _, device in pod.holds or ()}
+    numbers = {get_planned_node_number(device) for pod in pods for _, device in pod.holds or ()}
     awaited: dict[str, set[int]] = {pool.name: set() for pool in pools}
     for pod in pods:
         for node, device in () if pod.node else pod.holds or ():
-            awaited.get(pool_of_node(node), set()).add(ordinal(device))
+            awaited.get(get_pool_name(node), set()).add(get_planned_node_number(device))
     found = []
     for place, pool in enumerate(pools):
         waiting = sorted(awaited[pool.name] - {0})
-        left = max(0, min(_AHEAD, pool.max_nodes - here[pool.name] - len(waiting)))
+        left = max(0, min(_MAX_PLANNED_NODES, pool.max_nodes - here[pool.name] - len(waiting)))
         # Each pool has numbers of its own, so that none depends on how many nodes another one has.
         free = (number for number in count(place + 1, len(pools)) if number not in numbers)
-        found += [_node(pool, number, reserve_bytes) for number in (*waiting, *islice(free, left))]
+        found += [_build_planned_node(pool, number, reserve_bytes) for number in (*waiting, *islice(free, left))]
     return tuple(found)
 
 
-def arrivals(pools: Sequence[StaticPool], nodes: Iterable[NodeRecord], pods: Iterable[PodUse]) -> Iterator[PodUse]:
+def reserve_new_nodes(
+    pools: Sequence[StaticPool], nodes: Iterable[NodeRecord], pods: Iterable[PodUsage]
+) -> Iterator[PodUsage]:
     """The requests of pods that wait for new nodes: these are reserved on the nodes that have come.
 
     The scheduler has the last word, and tells it by binding them.
     """
     pods = tuple(pods)
-    waiting = [(pod, pool) for pod in pods if not pod.node and (pool := _awaited(pod, pools)) is not None]
+    waiting = [(pod, pool) for pod in pods if not pod.node and (pool := _find_awaited_pool(pod, pools)) is not None]
     if not waiting:
         return
     open_ = {node.name: node for node in nodes if node.ready and not node.cordoned}
@@ -75,7 +77,7 @@ def arrivals(pools: Sequence[StaticPool], nodes: Iterable[NodeRecord], pods: Ite
             yield replace(pod, node=came, holds=None, broken=())
 
 
-def described(nodes: Sequence[NodeRecord], pools: Sequence[StaticPool]) -> Sequence[NodeRecord]:
+def add_pool_gpu_labels(nodes: Sequence[NodeRecord], pools: Sequence[StaticPool]) -> Sequence[NodeRecord]:
     """The nodes, with what is stated of their pool's GPUs where no label tells: clouds bring no feature discovery."""
     told = f"{GPU}.product"
     stated = [(pool, pool.gpus) for pool in pools if pool.gpus is not None]
@@ -90,12 +92,12 @@ def described(nodes: Sequence[NodeRecord], pools: Sequence[StaticPool]) -> Seque
     return found
 
 
-def priced(nodes: Iterable[Node], pools: Sequence[StaticPool]) -> tuple[Node, ...]:
+def add_pool_prices(nodes: Iterable[Node], pools: Sequence[StaticPool]) -> tuple[Node, ...]:
     """Nodes that are there, with what is stated of the pools that they are of."""
-    return tuple(_of_pool(node, next((p for p in pools if p.owns(node.labels)), None)) for node in nodes)
+    return tuple(_apply_pool_price(node, next((p for p in pools if p.owns(node.labels)), None)) for node in nodes)
 
 
-def _of_pool(node: Node, pool: StaticPool | None) -> Node:
+def _apply_pool_price(node: Node, pool: StaticPool | None) -> Node:
     if pool is None:
         return replace(node, spot=True) if is_spot(node.labels) else node
     share = (pool.price or 0.0) / max(1, len(node.devices))
@@ -103,33 +105,37 @@ def _of_pool(node: Node, pool: StaticPool | None) -> Node:
     return replace(node, price=pool.price, spot=pool.spot or is_spot(node.labels), devices=devices)
 
 
-def _awaited(pod: PodUse, pools: Iterable[StaticPool]) -> StaticPool | None:
-    names = {pool_of_node(node) for node, _ in pod.holds or ()}
+def _find_awaited_pool(pod: PodUsage, pools: Iterable[StaticPool]) -> StaticPool | None:
+    names = {get_pool_name(node) for node, _ in pod.holds or ()}
     return next((pool for pool in pools if pool.name in names), None)
 
 
-def _name(pool: str, number: int) -> str:
+def _make_planned_node_name(pool: str, number: int) -> str:
     """No node that is there has a slash in its name."""
     return f"{pool}/{number}"
 
 
-def any_of(pool: str) -> str:
+def make_pool_wildcard(pool: str) -> str:
     """What stands for all nodes to come of a pool."""
     return f"{pool}/*"
 
 
-def pool_of_node(node: str) -> str:
+def get_pool_name(node: str) -> str:
     """The pool of a node to come; '' of one that is there."""
     return node.rpartition("/")[0]
 
 
-def _node(pool: StaticPool, number: int, reserve_bytes: int) -> Node:
-    name, awaits, first = _name(pool.name, number), tuple(sorted(pool.labels.items())), number * STEP
+def _build_planned_node(pool: StaticPool, number: int, reserve_bytes: int) -> Node:
+    name, awaits, first = (
+        _make_planned_node_name(pool.name, number),
+        tuple(sorted(pool.labels.items())),
+        number * SLOTS_PER_NODE,
+    )
     cpu, memory = (pool.cores or 0) * 1000, (pool.memory_mib or 0) * _MIB
     return Node(
         name=name,
         ready=True,
-        devices=tuple(_gpus(pool, name, awaits, first, reserve_bytes)),
+        devices=tuple(_build_planned_gpus(pool, name, awaits, first, reserve_bytes)),
         cpu_millis=cpu,
         memory_bytes=memory,
         cpu_free_millis=cpu,
@@ -138,19 +144,19 @@ def _node(pool: StaticPool, number: int, reserve_bytes: int) -> Node:
         spot=pool.spot or is_spot(pool.labels),
         taints=tuple(Taint(taint.key, taint.value, taint.effect.value) for taint in pool.taints),
         labels=pool.labels,
-        source=Source.STATIC,
+        source=InventorySource.STATIC,
         pool=pool.name,
         awaits=awaits,
         first_slot=first,
     )
 
 
-def _gpus(
+def _build_planned_gpus(
     pool: StaticPool, node: str, awaits: tuple[tuple[str, str], ...], first: int, reserve_bytes: int
 ) -> Iterator[Device]:
     gpus = pool.gpus
-    if gpus is None or (memory := usable_bytes(gpus.memory_mib * _MIB, reserve_bytes)) <= 0:
+    if gpus is None or (memory := compute_usable_bytes(gpus.memory_mib * _MIB, reserve_bytes)) <= 0:
         return
     for number in range(first, first + gpus.count):
-        type_, source, price = device_type(gpus.type), Source.STATIC, (pool.price or 0.0) / gpus.count
+        type_, source, price = device_type(gpus.type), InventorySource.STATIC, (pool.price or 0.0) / gpus.count
         yield Device(f"gpu{number}", node, DeviceKind.GPU, type_, memory, source=source, price=price, awaits=awaits)

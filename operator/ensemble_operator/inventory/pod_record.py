@@ -8,9 +8,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ensemble_operator.inventory.cpu import pod_millis
+from ensemble_operator.inventory.cpu import compute_pod_millis
 from ensemble_operator.inventory.gpu_labels import is_slot
-from ensemble_operator.inventory.node_record import amounts
+from ensemble_operator.inventory.node_record import parse_resource_list
 from ensemble_runtime.config import core_count
 
 DEVICES = "ensembles.dev/devices"
@@ -18,14 +18,14 @@ DEVICES = "ensembles.dev/devices"
 MANAGER = "ensemble-operator"
 CONTAINER = "runtime"
 """The container of our pods that does the work."""
-_BESIDE_BYTES = 2**30
+_POD_OVERHEAD_BYTES = 2**30
 """What is planned for each pod besides its cores, at the least."""
 
 MANAGED_BY = "app.kubernetes.io/managed-by"
 
 
 @dataclass(frozen=True, slots=True)
-class PodUse:
+class PodUsage:
     """A pod that takes something."""
 
     namespace: str
@@ -44,40 +44,40 @@ class PodUse:
     """Whether every node of its kind has one."""
 
 
-def claimed(pod: Mapping[str, Any]) -> PodUse | None:
+def parse_pod_usage(pod: Mapping[str, Any]) -> PodUsage | None:
     """What a pod takes; None where that is nothing: it has ended, or it is not ours and not scheduled yet."""
     metadata, spec = pod["metadata"], pod.get("spec") or {}
     if (pod.get("status") or {}).get("phase") in ("Succeeded", "Failed"):
         return None
     node = spec.get("nodeName") or ""
-    holds = _holds(metadata, node)
+    holds = _parse_held_devices(metadata, node)
     if holds is None and not node:
         return None
-    broken = _broken(holds or (), pod.get("status") or {})
-    requests = _requests(spec)
-    beyond = _beyond(metadata, spec, requests) if holds is not None else {}
+    broken = _find_unhealthy_slots(holds or (), pod.get("status") or {})
+    requests = _compute_pod_requests(spec)
+    beyond = _compute_excess_requests(metadata, spec, requests) if holds is not None else {}
     daemon = any(owner.get("kind") == "DaemonSet" for owner in metadata.get("ownerReferences") or ())
-    return PodUse(metadata.get("namespace") or "", metadata["name"], node, requests, holds, broken, beyond, daemon)
+    return PodUsage(metadata.get("namespace") or "", metadata["name"], node, requests, holds, broken, beyond, daemon)
 
 
-def added(pod: Mapping[str, Any]) -> tuple[int, int]:
+def compute_injected_requests(pod: Mapping[str, Any]) -> tuple[int, int]:
     """Thousandths of a core and bytes that a pod of ours asks for besides its own container: what admission added."""
     spec = pod.get("spec") or {}
-    total, own = _requests(spec), _own(spec)
+    total, own = _compute_pod_requests(spec), _get_runtime_requests(spec)
     return max(0, total.get("cpu", 0) - own["cpu"]), max(0, total.get("memory", 0) - own["memory"])
 
 
-def held_devices(pods: Iterable[PodUse]) -> dict[str, frozenset[str]]:
+def collect_held_devices(pods: Iterable[PodUsage]) -> dict[str, frozenset[str]]:
     """The names of the sound devices that pods of ours hold, by node."""
-    return _by_node(slot for pod in pods for slot in pod.holds or () if slot not in pod.broken)
+    return _group_by_node(slot for pod in pods for slot in pod.holds or () if slot not in pod.broken)
 
 
-def broken_devices(pods: Iterable[PodUse]) -> dict[str, frozenset[str]]:
+def collect_broken_devices(pods: Iterable[PodUsage]) -> dict[str, frozenset[str]]:
     """The names of the broken devices that pods of ours hold, by node."""
-    return _by_node(slot for pod in pods for slot in pod.broken)
+    return _group_by_node(slot for pod in pods for slot in pod.broken)
 
 
-def _holds(metadata: Mapping[str, Any], node: str) -> tuple[tuple[str, str], ...] | None:
+def _parse_held_devices(metadata: Mapping[str, Any], node: str) -> tuple[tuple[str, str], ...] | None:
     """What a pod of ours holds; what was to come with a node is where the pod is."""
     if (metadata.get("labels") or {}).get(MANAGED_BY) != MANAGER:
         return None
@@ -88,30 +88,32 @@ def _holds(metadata: Mapping[str, Any], node: str) -> tuple[tuple[str, str], ...
         return None  # not written by us, so it counts by what it requests
 
 
-def _own(spec: Mapping[str, Any]) -> Counter[str]:
+def _get_runtime_requests(spec: Mapping[str, Any]) -> Counter[str]:
     """What the container asks for that does the work; of a pod without it, all that it asks for."""
-    found = next((_of(c) for c in spec.get("containers") or () if c["name"] == CONTAINER), None)
-    return Counter(_requests(spec)) if found is None else found
+    found = next((_parse_container_requests(c) for c in spec.get("containers") or () if c["name"] == CONTAINER), None)
+    return Counter(_compute_pod_requests(spec)) if found is None else found
 
 
-def _beyond(metadata: Mapping[str, Any], spec: Mapping[str, Any], requests: Mapping[str, int]) -> dict[str, int]:
+def _compute_excess_requests(
+    metadata: Mapping[str, Any], spec: Mapping[str, Any], requests: Mapping[str, int]
+) -> dict[str, int]:
     """What is planned for a pod is the CPU for its devices, and the memory of its cores with something besides."""
     devices = json.loads((metadata.get("annotations") or {})[DEVICES])
     cores = sum(core_count(d.get("type", "cpu-1")) for d in devices if d.get("kind") == "CPU")
-    millis = pod_millis(cores, sum(d.get("kind") == "GPU" for d in devices))
-    planned = _BESIDE_BYTES + sum(d.get("memoryBytes", 0) for d in devices if d.get("kind") == "CPU")
+    millis = compute_pod_millis(cores, sum(d.get("kind") == "GPU" for d in devices))
+    planned = _POD_OVERHEAD_BYTES + sum(d.get("memoryBytes", 0) for d in devices if d.get("kind") == "CPU")
     more = {"cpu": requests.get("cpu", 0) - millis, "memory": requests.get("memory", 0) - planned}
     return {name: amount for name, amount in more.items() if amount > 0}
 
 
-def _by_node(slots: Iterable[tuple[str, str]]) -> dict[str, frozenset[str]]:
+def _group_by_node(slots: Iterable[tuple[str, str]]) -> dict[str, frozenset[str]]:
     found: dict[str, set[str]] = {}
     for node, device in slots:
         found.setdefault(node, set()).add(device)
     return {node: frozenset(names) for node, names in found.items()}
 
 
-def _broken(holds: Iterable[tuple[str, str]], status: Mapping[str, Any]) -> tuple[tuple[str, str], ...]:
+def _find_unhealthy_slots(holds: Iterable[tuple[str, str]], status: Mapping[str, Any]) -> tuple[tuple[str, str], ...]:
     """As many of a pod's anonymous devices as are unhealthy: which device has which name is unknown."""
     found: list[tuple[str, str]] = []
     for container in status.get("containerStatuses") or ():
@@ -122,22 +124,22 @@ def _broken(holds: Iterable[tuple[str, str]], status: Mapping[str, Any]) -> tupl
     return tuple(found)
 
 
-def _requests(spec: Mapping[str, Any]) -> dict[str, int]:
+def _compute_pod_requests(spec: Mapping[str, Any]) -> dict[str, int]:
     """What the scheduler counts: sidecars add to all that runs beside them, other init containers run one by one."""
     beside: Counter[str] = Counter()
     peak: Counter[str] = Counter()
     for container in spec.get("initContainers") or ():
-        own = _of(container)
+        own = _parse_container_requests(container)
         if container.get("restartPolicy") == "Always":
             beside += own
             peak |= beside
         else:
             peak |= beside + own
-    together = sum((_of(container) for container in spec.get("containers") or ()), beside)
-    whole_pod = amounts(((spec.get("resources") or {}).get("requests")) or {})
+    together = sum((_parse_container_requests(container) for container in spec.get("containers") or ()), beside)
+    whole_pod = parse_resource_list(((spec.get("resources") or {}).get("requests")) or {})
     total = dict(peak | together) | whole_pod
-    return dict(Counter(total) + Counter(amounts(spec.get("overhead") or {})))
+    return dict(Counter(total) + Counter(parse_resource_list(spec.get("overhead") or {})))
 
 
-def _of(container: Mapping[str, Any]) -> Counter[str]:
-    return Counter(amounts((container.get("resources") or {}).get("requests") or {}))
+def _parse_container_requests(container: Mapping[str, Any]) -> Counter[str]:
+    return Counter(parse_resource_list((container.get("resources") or {}).get("requests") or {}))

@@ -7,8 +7,8 @@ import re
 from decimal import Decimal
 from functools import lru_cache
 
-_FORM = re.compile(r"([+-]?[0-9.]+)(?:([eE][+-]?[0-9]+)|(n|u|m|k|Ki|Mi|Gi|Ti|Pi|Ei|M|G|T|P|E))?")
-_SCALE = {
+_QUANTITY = re.compile(r"([+-]?[0-9.]+)(?:([eE][+-]?[0-9]+)|(n|u|m|k|Ki|Mi|Gi|Ti|Pi|Ei|M|G|T|P|E))?")
+_QUANTITY_SCALES = {
     **{suffix: Decimal(10) ** (3 * power) for power, suffix in zip(range(-3, 0), "num", strict=True)},
     **{suffix: Decimal(10) ** (3 * power) for power, suffix in enumerate("kMGTPE", 1)},
     **{suffix + "i": Decimal(1024) ** power for power, suffix in enumerate("KMGTPE", 1)},
@@ -16,7 +16,7 @@ _SCALE = {
 
 
 @lru_cache(maxsize=4096)
-def whole(text: str | int, *, per: int = 1) -> int:
+def parse_quantity(text: str | int, *, per: int = 1) -> int:
     """A quantity as a whole number, rounded up as Kubernetes does.
 
     Args:
@@ -26,8 +26,8 @@ def whole(text: str | int, *, per: int = 1) -> int:
     Raises:
         ValueError: It is no quantity.
     """
-    match = _FORM.fullmatch(str(text))
+    match = _QUANTITY.fullmatch(str(text))
     if match is None:
         raise ValueError(f"got '{text}', expected a quantity such as 250m, 2 or 16Gi")
     digits, exponent, suffix = match.groups()
-    return math.ceil(Decimal(digits + (exponent or "")) * (_SCALE[suffix] if suffix else 1) * per)
+    return math.ceil(Decimal(digits + (exponent or "")) * (_QUANTITY_SCALES[suffix] if suffix else 1) * per)

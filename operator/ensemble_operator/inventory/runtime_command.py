@@ -16,7 +16,7 @@ from typing import Any
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.process_ends import crash_hint, describe_exit
 
-_PREFIX = "ensemble-runtime: "
+_ERROR_PREFIX = "ensemble-runtime: "
 
 
 class RuntimeCommandError(EnsembleError):
@@ -27,7 +27,9 @@ class RuntimeCommandError(EnsembleError):
         self.exit_code = exit_code
 
 
-def records(*arguments: str, document: object = None, tell: Callable[[str], None] | None = None) -> Iterator[Any]:
+def run_runtime_command(
+    *arguments: str, document: object = None, tell: Callable[[str], None] | None = None
+) -> Iterator[Any]:
     """Run `python -m ensemble_runtime ARGUMENTS` and give each line of its output, parsed, as it comes.
 
     The process ends with the iteration, also when that is broken off.
@@ -58,30 +60,32 @@ def records(*arguments: str, document: object = None, tell: Callable[[str], None
             process.stdout.close()
         errors.seek(0)
         if code < 0:
-            raise RuntimeCommandError(f"{_of(document)}the runtime {describe_exit(code)}{crash_hint(code)}", 1)
+            raise RuntimeCommandError(
+                f"{_describe_subject(document)}the runtime {describe_exit(code)}{crash_hint(code)}", 1
+            )
         if code:
-            raise RuntimeCommandError(_reason(errors.read(), code), code)
+            raise RuntimeCommandError(_extract_error(errors.read(), code), code)
         if tell is not None:
-            for message in _warnings(errors):
+            for message in _parse_warnings(errors):
                 tell(message)
 
 
-def _warnings(errors: Iterable[str]) -> Iterator[str]:
+def _parse_warnings(errors: Iterable[str]) -> Iterator[str]:
     """What a command has logged; between that a library may write what it likes."""
     for line in errors:
         with suppress(ValueError, KeyError, TypeError):
             yield json.loads(line)["message"]
 
 
-def _reason(errors: str, code: int) -> str:
+def _extract_error(errors: str, code: int) -> str:
     """What the command said of its failure: all that follows its prefix, else its last line."""
-    _, found, message = errors.rpartition(_PREFIX)
+    _, found, message = errors.rpartition(_ERROR_PREFIX)
     lines = errors.strip().splitlines()
     fallback = lines[-1] if lines else "no message"
     return message.strip() if found else f"the runtime ended with exit code {code}: {fallback}"
 
 
-def _of(document: object) -> str:
+def _describe_subject(document: object) -> str:
     """What a command was about, where a signal ended it before it could say so."""
     asked = document if isinstance(document, dict) else {}
     members = asked.get("members") or ([asked["member"]] if "member" in asked else [])

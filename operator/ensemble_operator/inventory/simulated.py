@@ -11,7 +11,7 @@ from ensemble_runtime.config import DeviceKind
 MIB = 2**20
 
 
-def simulated_devices(stated: Iterable[SimulatedDevices], node: str = "local") -> tuple[Device, ...]:
+def build_simulated_devices(stated: Iterable[SimulatedDevices], node: str = "local") -> tuple[Device, ...]:
     """Devices sim0, sim1, ... in the order stated, all on one node."""
     types = [entry for entry in stated for _ in range(entry.count)]
     return tuple(

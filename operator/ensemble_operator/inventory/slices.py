@@ -9,20 +9,20 @@ from typing import Any
 
 from pydantic import Field
 
-from ensemble_operator.inventory.claim_record import Identity
+from ensemble_operator.inventory.claim_record import DeviceId
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.node import Source
-from ensemble_operator.inventory.offer import Offer
-from ensemble_operator.inventory.product import device_type, usable_bytes
-from ensemble_operator.inventory.quantity import whole
+from ensemble_operator.inventory.node import InventorySource
+from ensemble_operator.inventory.offer import GpuOffer
+from ensemble_operator.inventory.product import compute_usable_bytes, device_type
+from ensemble_operator.inventory.quantity import parse_quantity
 from ensemble_operator.inventory.taint_rule import TaintRule
 from ensemble_runtime.config import DeviceKind, Schema
 
 _MIB = 2**20
-_KEEPS_OFF = ("NoSchedule", "NoExecute")
+_BLOCKING_EFFECTS = ("NoSchedule", "NoExecute")
 
 
-class DriverWords(Schema):
+class DriverSchema(Schema):
     """What a driver calls the attributes and the capacity that matter."""
 
     device_class: str = ""
@@ -38,8 +38,8 @@ class DriverWords(Schema):
     memory: str = "memory"
 
 
-DRIVERS: Mapping[str, DriverWords] = MappingProxyType(
-    {"gpu.nvidia.com": DriverWords(device_classes={"mig": "mig.nvidia.com"})}
+DRIVERS: Mapping[str, DriverSchema] = MappingProxyType(
+    {"gpu.nvidia.com": DriverSchema(device_classes={"mig": "mig.nvidia.com"})}
 )
 
 
@@ -62,7 +62,7 @@ class SliceDevice:
 
 
 @dataclass(frozen=True, slots=True)
-class Slice:
+class ResourceSlice:
     """A ResourceSlice, slim."""
 
     name: str
@@ -74,13 +74,13 @@ class Slice:
     devices: tuple[SliceDevice, ...]
 
 
-def slice_record(body: Mapping[str, Any]) -> Slice:
+def parse_slice(body: Mapping[str, Any]) -> ResourceSlice:
     """Read a ResourceSlice as the API server gives it; devices that belong to no single node are left out."""
     spec = body["spec"]
     pool = spec["pool"]
     everywhere = spec.get("nodeName") or ""
-    devices = (_device(d, d.get("nodeName") or everywhere, spec["driver"]) for d in spec.get("devices") or ())
-    return Slice(
+    devices = (_parse_device(d, d.get("nodeName") or everywhere, spec["driver"]) for d in spec.get("devices") or ())
+    return ResourceSlice(
         name=body["metadata"]["name"],
         driver=spec["driver"],
         pool=pool["name"],
@@ -90,14 +90,14 @@ def slice_record(body: Mapping[str, Any]) -> Slice:
     )
 
 
-def published(
-    slices: Iterable[Slice],
-    allocated: Collection[Identity],
+def offer_published_gpus(
+    slices: Iterable[ResourceSlice],
+    allocated: Collection[DeviceId],
     held: Mapping[str, Collection[str]],
     reserve_bytes: int,
-    drivers: Mapping[str, DriverWords] = DRIVERS,
+    drivers: Mapping[str, DriverSchema] = DRIVERS,
     rules: Collection[TaintRule] = (),
-) -> dict[str, Offer]:
+) -> dict[str, GpuOffer]:
     """The GPUs that drivers publish, by node; nodes of which they publish none are absent.
 
     Only the highest generation of a pool counts, and only when all its slices are there; till then the pool offers
@@ -111,7 +111,7 @@ def published(
         drivers: The drivers whose devices are GPUs; others are ignored.
         rules: Taints that no slice tells of.
     """
-    pools: dict[tuple[str, str], list[Slice]] = {}
+    pools: dict[tuple[str, str], list[ResourceSlice]] = {}
     for slice_ in slices:
         if slice_.driver in drivers:
             pools.setdefault((slice_.driver, slice_.pool), []).append(slice_)
@@ -119,7 +119,7 @@ def published(
     notes: dict[str, list[str]] = {}
     barred: dict[str, set[str]] = {}
     for (driver, name), parts in sorted(pools.items()):
-        words, pool = drivers[driver], _pool(name, parts)
+        words, pool = drivers[driver], _assemble_pool(name, parts)
         used = {device for d, p, device in allocated if (d, p) == (driver, name)}
         for published_ in pool.devices:
             if not _is_gpu(published_, words):
@@ -130,15 +130,15 @@ def published(
             ours = device.name in held.get(device.node, ())
             if device.name in used or device.broken or "NoExecute" in device.taints:
                 barred.setdefault(device.node, set()).add(device.name)
-            reason = _reason(device, words, ours, pool, used, reserve_bytes)
+            reason = _explain_exclusion(device, words, ours, pool, used, reserve_bytes)
             if reason is None and device.name in offered:
                 reason = f"{device.name}: two drivers publish a device of this name"
             if reason is None:
-                offered[device.name] = _as_gpu(device, driver, words, reserve_bytes)
+                offered[device.name] = _to_gpu(device, driver, words, reserve_bytes)
             elif reason:
                 notes.setdefault(device.node, []).append(reason)
     return {
-        node: Offer(
+        node: GpuOffer(
             tuple(devices[name] for name in sorted(devices)),
             tuple(dict.fromkeys(notes.get(node, ()))),
             frozenset(barred.get(node, ())),
@@ -147,7 +147,9 @@ def published(
     }
 
 
-def unknown_drivers(slices: Iterable[Slice], drivers: Mapping[str, DriverWords] = DRIVERS) -> dict[str, frozenset[str]]:
+def find_unknown_drivers(
+    slices: Iterable[ResourceSlice], drivers: Mapping[str, DriverSchema] = DRIVERS
+) -> dict[str, frozenset[str]]:
     """By node, the drivers that publish devices there and are not known as those of GPUs."""
     found: dict[str, set[str]] = {}
     for slice_ in slices:
@@ -166,7 +168,7 @@ class _Pool:
     """What is not there yet; empty when the pool is complete."""
 
 
-def _pool(name: str, parts: Iterable[Slice]) -> _Pool:
+def _assemble_pool(name: str, parts: Iterable[ResourceSlice]) -> _Pool:
     ordered = sorted(parts, key=lambda part: (part.generation, part.name))
     newest = [part for part in ordered if part.generation == ordered[-1].generation]
     count = newest[-1].count
@@ -176,8 +178,8 @@ def _pool(name: str, parts: Iterable[Slice]) -> _Pool:
     return _Pool(tuple(seen[name] for name in sorted(seen)), missing)
 
 
-def _reason(
-    device: SliceDevice, words: DriverWords, ours: bool, pool: _Pool, used: Collection[str], reserve_bytes: int
+def _explain_exclusion(
+    device: SliceDevice, words: DriverSchema, ours: bool, pool: _Pool, used: Collection[str], reserve_bytes: int
 ) -> str | None:
     """Why a GPU is not offered; '' where there is nothing to tell, as when another's claim has it."""
     name, partition = device.name, bool(device.attributes.get(words.profile) and device.counters)
@@ -195,17 +197,17 @@ def _reason(
         return f"{name}: parts of it are allocated"
     if not device.attributes.get(words.product) or not device.attributes.get(words.uuid):
         return f"{name}: the driver states no {words.product} or no {words.uuid}"
-    if usable_bytes(device.capacity.get(words.memory, 0), reserve_bytes) <= 0:
+    if compute_usable_bytes(device.capacity.get(words.memory, 0), reserve_bytes) <= 0:
         return f"{name}: the driver states no {words.memory} beyond the reserve of {reserve_bytes // _MIB} MiB"
     return pool.missing if pool.missing and not ours else None
 
 
-def _is_gpu(device: SliceDevice, words: DriverWords) -> bool:
+def _is_gpu(device: SliceDevice, words: DriverSchema) -> bool:
     kind = device.attributes.get(words.kind)
     return kind is None or kind in words.gpu_kinds
 
 
-def _as_gpu(device: SliceDevice, driver: str, words: DriverWords, reserve_bytes: int) -> Device:
+def _to_gpu(device: SliceDevice, driver: str, words: DriverSchema, reserve_bytes: int) -> Device:
     product, profile = device.attributes[words.product], device.attributes.get(words.profile)
     if profile and profile not in product:
         product = f"{product}-MIG-{profile}"
@@ -214,32 +216,32 @@ def _as_gpu(device: SliceDevice, driver: str, words: DriverWords, reserve_bytes:
         node=device.node,
         kind=DeviceKind.GPU,
         type=device_type(product),
-        memory_bytes=usable_bytes(device.capacity[words.memory], reserve_bytes),
+        memory_bytes=compute_usable_bytes(device.capacity[words.memory], reserve_bytes),
         uuid=device.attributes[words.uuid],
-        source=Source.RESOURCE_SLICES,
+        source=InventorySource.RESOURCE_SLICES,
         driver=driver,
         device_class=words.device_classes.get(device.attributes.get(words.kind, "")),
     )
 
 
-def _device(body: Mapping[str, Any], node: str, driver: str) -> SliceDevice:
+def _parse_device(body: Mapping[str, Any], node: str, driver: str) -> SliceDevice:
     taints = body.get("taints") or ()
     return SliceDevice(
         name=body["name"],
         node=node,
-        attributes=dict(_attributes(body.get("attributes") or {})),
-        capacity={_plain(name): whole(c["value"]) for name, c in (body.get("capacity") or {}).items()},
+        attributes=dict(_parse_attributes(body.get("attributes") or {})),
+        capacity={_strip_domain(name): parse_quantity(c["value"]) for name, c in (body.get("capacity") or {}).items()},
         taints=tuple(taint["effect"] for taint in taints),
-        broken=any(t["effect"] in _KEEPS_OFF and t["key"].startswith(f"{driver}/") for t in taints),
+        broken=any(t["effect"] in _BLOCKING_EFFECTS and t["key"].startswith(f"{driver}/") for t in taints),
         counters=frozenset(c["counterSet"] for c in body.get("consumesCounters") or ()),
         shareable=bool(body.get("allowMultipleAllocations")),
     )
 
 
-def _attributes(attributes: Mapping[str, Mapping[str, Any]]) -> Iterator[tuple[str, str]]:
+def _parse_attributes(attributes: Mapping[str, Mapping[str, Any]]) -> Iterator[tuple[str, str]]:
     for name, value in attributes.items():
-        yield _plain(name), str(next(iter(value.values()), ""))
+        yield _strip_domain(name), str(next(iter(value.values()), ""))
 
 
-def _plain(name: str) -> str:
+def _strip_domain(name: str) -> str:
     return name.rpartition("/")[2]

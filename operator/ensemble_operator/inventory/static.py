@@ -14,19 +14,19 @@ from ensemble_operator.api.contradiction import distinct
 from ensemble_operator.api.document import Document, Fault, documents
 from ensemble_operator.api.faults import explain
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.gpu_labels import GPU, names
+from ensemble_operator.inventory.gpu_labels import GPU, assign_slot_names
 from ensemble_operator.inventory.gpus import StaticGpus
-from ensemble_operator.inventory.node import Source
+from ensemble_operator.inventory.node import InventorySource
 from ensemble_operator.inventory.node_record import NodeRecord
-from ensemble_operator.inventory.offer import Offer
+from ensemble_operator.inventory.offer import GpuOffer
 from ensemble_operator.inventory.pool import StaticPool
-from ensemble_operator.inventory.product import device_type, usable_bytes
+from ensemble_operator.inventory.product import compute_usable_bytes, device_type
 from ensemble_runtime.config import DeviceKind, ObjectName, Schema
 from ensemble_runtime.errors import ManifestError
 
-KEY = "nodes.yaml"
+NODES_KEY = "nodes.yaml"
 """Key of the ConfigMap's data."""
-POOLS = "pools.yaml"
+POOLS_KEY = "pools.yaml"
 """The same of the pools whose nodes are to come."""
 _MIB = 2**20
 
@@ -56,25 +56,25 @@ class StaticInventory:
     pools: tuple[StaticPool, ...] = ()
 
 
-def static_inventory(data: Mapping[str, str], source: str = "static inventory") -> StaticInventory:
+def parse_static_inventory(data: Mapping[str, str], source: str = "static inventory") -> StaticInventory:
     """Read the ConfigMap's data: under `nodes.yaml` a YAML list of nodes, under `pools.yaml` one of pools; or both.
 
     Raises:
         ManifestError: One line a fault, each with the path and what was expected.
     """
-    if not data.keys() & {KEY, POOLS}:
+    if not data.keys() & {NODES_KEY, POOLS_KEY}:
         raise ManifestError(
-            f"{source}: no key '{KEY}' and no key '{POOLS}'; expected one to hold a YAML list of nodes, or of pools"
+            f"{source}: no key '{NODES_KEY}' and no key '{POOLS_KEY}'; expected one to hold a YAML list of nodes, or of pools"
         )
-    nodes = _listed(data[KEY], _Nodes, "nodes", source).nodes if KEY in data else ()
-    pools = _listed(data[POOLS], _Pools, "pools", source).pools if POOLS in data else ()
+    nodes = _parse_list(data[NODES_KEY], _Nodes, "nodes", source).nodes if NODES_KEY in data else ()
+    pools = _parse_list(data[POOLS_KEY], _Pools, "pools", source).pools if POOLS_KEY in data else ()
     return StaticInventory({node.name: node for node in nodes}, pools)
 
 
-Listed = TypeVar("Listed", bound=Schema)
+_ListModel = TypeVar("Listed", bound=Schema)
 
 
-def _listed(text: str, model: type[Listed], what: str, source: str) -> Listed:
+def _parse_list(text: str, model: type[_ListModel], what: str, source: str) -> _ListModel:
     try:
         found = list(documents(text))
     except (yaml.YAMLError, ValueError) as error:
@@ -85,34 +85,39 @@ def _listed(text: str, model: type[Listed], what: str, source: str) -> Listed:
         parsed = model.model_validate_json(json.dumps({what: found[0].value}), by_alias=True, by_name=False)
     except ValidationError as error:
         faults = [*found[0].faults, *explain(error, model)]
-        raise ManifestError("\n".join(_lines(source, found[0], what, faults))) from error
+        raise ManifestError("\n".join(_format_faults(source, found[0], what, faults))) from error
     if found[0].faults:
-        raise ManifestError("\n".join(_lines(source, found[0], what, found[0].faults)))
+        raise ManifestError("\n".join(_format_faults(source, found[0], what, found[0].faults)))
     return parsed
 
 
-def stated(node: StaticNode, taken: Mapping[str, int], held: Collection[str], reserve_bytes: int) -> Offer:
+def offer_static_gpus(
+    node: StaticNode, taken: Mapping[str, int], held: Collection[str], reserve_bytes: int
+) -> GpuOffer:
     """The GPUs of a node as stated, less those that pods that are not ours request; arguments as in `labelled`."""
     if node.gpus is None:
-        return Offer()
+        return GpuOffer()
     memory = node.gpus.memory_mib * _MIB
-    if (usable := usable_bytes(memory, reserve_bytes)) <= 0:
-        return Offer(
+    if (usable := compute_usable_bytes(memory, reserve_bytes)) <= 0:
+        return GpuOffer(
             notes=(f"the reserve of {reserve_bytes // _MIB} MiB leaves nothing of {node.gpus.memory_mib} MiB",)
         )
     count = max(0, node.gpus.count - taken.get(GPU, 0))
     kind, type_ = DeviceKind.GPU, device_type(node.gpus.type)
-    devices = (Device(name, node.name, kind, type_, usable, source=Source.STATIC) for name in names("gpu", count, held))
-    return Offer(tuple(devices))
+    devices = (
+        Device(name, node.name, kind, type_, usable, source=InventorySource.STATIC)
+        for name in assign_slot_names("gpu", count, held)
+    )
+    return GpuOffer(tuple(devices))
 
 
-def assumed(node: StaticNode) -> NodeRecord:
+def assume_node_record(node: StaticNode) -> NodeRecord:
     """What is taken for granted of a node that cannot be read: it is ready, and nothing keeps pods off it."""
     allocatable = {"cpu": node.cores * 1000, "memory": node.memory_mib * _MIB}
     return NodeRecord(node.name, ready=True, cordoned=False, taints=(), labels={}, allocatable=allocatable)
 
 
-def _lines(source: str, document: Document, what: str, faults: Collection[Fault]) -> Iterator[str]:
+def _format_faults(source: str, document: Document, what: str, faults: Collection[Fault]) -> Iterator[str]:
     for fault in faults:
         below = fault.path[1:] if fault.path[:1] == (what,) else fault.path
         line = fault.line or document.line(below)

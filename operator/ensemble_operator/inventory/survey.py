@@ -6,36 +6,42 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
-from ensemble_operator.inventory.claim_record import ClaimUse, others_devices
+from ensemble_operator.inventory.claim_record import ClaimUsage, collect_foreign_devices
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.gpu_labels import labelled, plugin_gpus
-from ensemble_operator.inventory.node import MANY_PODS, Inventory, Node, Source
+from ensemble_operator.inventory.gpu_labels import list_gpu_resources, offer_labelled_gpus
+from ensemble_operator.inventory.node import UNLIMITED_PODS, Inventory, InventorySource, Node
 from ensemble_operator.inventory.node_record import NodeRecord
-from ensemble_operator.inventory.offer import Offer
-from ensemble_operator.inventory.pod_record import PodUse
-from ensemble_operator.inventory.slices import DRIVERS, DriverWords, Slice, published, unknown_drivers
-from ensemble_operator.inventory.static import StaticInventory, assumed, stated
+from ensemble_operator.inventory.offer import GpuOffer
+from ensemble_operator.inventory.pod_record import PodUsage
+from ensemble_operator.inventory.slices import (
+    DRIVERS,
+    DriverSchema,
+    ResourceSlice,
+    find_unknown_drivers,
+    offer_published_gpus,
+)
+from ensemble_operator.inventory.static import StaticInventory, assume_node_record, offer_static_gpus
 from ensemble_operator.inventory.taint_rule import TaintRule
 
 GPU_RESERVE_BYTES = 600 * 2**20
 LINUX = ("linux",)
 
-_BOTH = (
+_CONFLICTING_SOURCES = (
     "both a DRA driver and a device plugin offer this node's GPUs, and neither knows what the other gave away; "
     "run one of the two on a node"
 )
 
 
-def inventory(
+def build_inventory(
     nodes: Iterable[NodeRecord],
-    pods: Iterable[PodUse] = (),
-    slices: Iterable[Slice] = (),
-    claims: Iterable[ClaimUse] = (),
+    pods: Iterable[PodUsage] = (),
+    slices: Iterable[ResourceSlice] = (),
+    claims: Iterable[ClaimUsage] = (),
     static: StaticInventory | None = None,
     held: Mapping[str, Collection[str]] | None = None,
     *,
     reserve_bytes: int = GPU_RESERVE_BYTES,
-    drivers: Mapping[str, DriverWords] = DRIVERS,
+    drivers: Mapping[str, DriverSchema] = DRIVERS,
     broken: Mapping[str, Collection[str]] | None = None,
     platforms: Collection[str] = LINUX,
     kept: Mapping[str, Collection[Device]] | None = None,
@@ -64,33 +70,36 @@ def inventory(
         node = pod.node or next((name for name, _ in pod.holds or ()), "")
         taken.setdefault(node, Counter()).update(pod.requests if pod.holds is None else pod.beyond)
         taken[node]["pods"] += 1
-    strangers = unknown_drivers(slices, drivers)
-    offers = published(slices, others_devices(claims), held, reserve_bytes, drivers, taint_rules)
+    strangers = find_unknown_drivers(slices, drivers)
+    offers = offer_published_gpus(slices, collect_foreign_devices(claims), held, reserve_bytes, drivers, taint_rules)
     known = static.nodes if static else {}
     records = {node.name: node for node in nodes}
-    records |= {name: assumed(node) for name, node in known.items() if name not in records}
+    records |= {name: assume_node_record(node) for name, node in known.items() if name not in records}
     found = []
     for name in sorted(records):
         record, use, ours = records[name], taken.get(name, Counter()), held.get(name, ())
         if name in known:
-            source, offer = Source.STATIC, stated(known[name], use, ours, reserve_bytes)
-        elif plugin_gpus(record) and name in offers:
-            source, offer = Source.NONE, Offer(notes=(_BOTH,))
+            source, offer = InventorySource.STATIC, offer_static_gpus(known[name], use, ours, reserve_bytes)
+        elif list_gpu_resources(record) and name in offers:
+            source, offer = InventorySource.NONE, GpuOffer(notes=(_CONFLICTING_SOURCES,))
         elif name in offers:
-            source, offer = Source.RESOURCE_SLICES, offers[name]
-        elif plugin_gpus(record):
-            source, offer = Source.LABELS, labelled(record, use, ours, reserve_bytes, broken.get(name, ()))
+            source, offer = InventorySource.RESOURCE_SLICES, offers[name]
+        elif list_gpu_resources(record):
+            source, offer = (
+                InventorySource.LABELS,
+                offer_labelled_gpus(record, use, ours, reserve_bytes, broken.get(name, ())),
+            )
         else:
-            source, offer = Source.NONE, Offer()
-        if record.ready and source is not Source.STATIC:  # what a person states is meant
-            offer = _with_kept(offer, kept.get(name, ()))
+            source, offer = InventorySource.NONE, GpuOffer()
+        if record.ready and source is not InventorySource.STATIC:  # what a person states is meant
+            offer = _add_held_gpus(offer, kept.get(name, ()))
         ignored = (f"devices of driver {driver} are no GPUs that are known" for driver in strangers.get(name, ()))
-        excluded = _excluded(record, platforms)
-        found.append(_node(record, use, source, offer, (*offer.notes, *sorted(ignored)), excluded))
+        excluded = _explain_exclusion(record, platforms)
+        found.append(_build_node(record, use, source, offer, (*offer.notes, *sorted(ignored)), excluded))
     return Inventory(tuple(found))
 
 
-def _excluded(record: NodeRecord, platforms: Collection[str]) -> str | None:
+def _explain_exclusion(record: NodeRecord, platforms: Collection[str]) -> str | None:
     """Why a node takes no new pods of any ensemble."""
     if not record.ready:
         return "NotReady"
@@ -104,7 +113,7 @@ def _excluded(record: NodeRecord, platforms: Collection[str]) -> str | None:
     return f"OtherPlatform: it is {system}/{machine}, the runtime's images are for {', '.join(sorted(platforms))}"
 
 
-def _with_kept(offer: Offer, kept: Collection[Device]) -> Offer:
+def _add_held_gpus(offer: GpuOffer, kept: Collection[Device]) -> GpuOffer:
     """The offer with the GPUs that pods hold, as they say, where it has none of their names.
 
     Where a driver publishes another GPU under the name, theirs was replaced; labels that say otherwise of GPUs in use
@@ -129,11 +138,11 @@ def _with_kept(offer: Offer, kept: Collection[Device]) -> Offer:
     return replace(offer, devices=tuple(device for _, device in sorted((there | missing).items())))
 
 
-def _node(
+def _build_node(
     record: NodeRecord,
     taken: Mapping[str, int],
-    source: Source,
-    offer: Offer,
+    source: InventorySource,
+    offer: GpuOffer,
     notes: tuple[str, ...],
     excluded: str | None,
 ) -> Node:
@@ -148,7 +157,7 @@ def _node(
         cpu_free_millis=max(0, cpu - taken.get("cpu", 0)),
         memory_free_bytes=max(0, memory - taken.get("memory", 0)),
         taints=record.taints,
-        pods_free=record.allocatable.get("pods", MANY_PODS) - taken.get("pods", 0),
+        pods_free=record.allocatable.get("pods", UNLIMITED_PODS) - taken.get("pods", 0),
         labels=record.labels,
         source=source,
         notes=notes,

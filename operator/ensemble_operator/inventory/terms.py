@@ -11,11 +11,11 @@ from ensemble_operator.inventory.node import Node, Taint
 from ensemble_operator.inventory.volume_record import NodeAffinity
 from ensemble_runtime.config import DeviceKind
 
-_KEEPS_OFF = ("NoSchedule", "NoExecute")
+_BLOCKING_EFFECTS = ("NoSchedule", "NoExecute")
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class NodeConstraints:
     """What an ensemble asks of nodes and devices."""
 
     kinds: frozenset[DeviceKind] = frozenset({DeviceKind.GPU, DeviceKind.CPU})
@@ -41,7 +41,7 @@ class Terms:
         return *asked, self.volumes, self.gpus, self.millis
 
 
-def refusal(node: Node, terms: Terms) -> str | None:
+def explain_unschedulable(node: Node, terms: NodeConstraints) -> str | None:
     """Why no new cell of the ensemble may start on a node; None where it may."""
     if node.excluded is not None:
         return node.excluded
@@ -53,11 +53,13 @@ def refusal(node: Node, terms: Terms) -> str | None:
     for reach in terms.volumes:
         if not reach.includes(node.name, node.labels, to_come=node.pool is not None):
             return f"VolumeElsewhere: volume {reach.volume} is not to be had there"
-    taint = next((t for t in node.taints if t.effect in _KEEPS_OFF and not _tolerated(t, terms.tolerations)), None)
+    taint = next(
+        (t for t in node.taints if t.effect in _BLOCKING_EFFECTS and not _is_tolerated(t, terms.tolerations)), None
+    )
     return f"Tainted: {taint}" if taint is not None else None
 
 
-def leaves(node: Node, terms: Terms, *, chosen: bool = False) -> bool:
+def must_leave(node: Node, terms: NodeConstraints, *, chosen: bool = False) -> bool:
     """Whether what runs on a node has to leave it: the node is away or evicts, or is not selected any more.
 
     Args:
@@ -69,15 +71,15 @@ def leaves(node: Node, terms: Terms, *, chosen: bool = False) -> bool:
     return (
         not node.ready
         or (not chosen and any(node.labels.get(label) != value for label, value in terms.node_selector.items()))
-        or any(taint.effect == "NoExecute" and not _tolerated(taint, terms.tolerations) for taint in node.taints)
+        or any(taint.effect == "NoExecute" and not _is_tolerated(taint, terms.tolerations) for taint in node.taints)
     )
 
 
-def _tolerated(taint: Taint, tolerations: Iterable[Toleration]) -> bool:
-    return taint.key == GPU or any(_matches(toleration, taint) for toleration in tolerations)
+def _is_tolerated(taint: Taint, tolerations: Iterable[Toleration]) -> bool:
+    return taint.key == GPU or any(_matches_taint(toleration, taint) for toleration in tolerations)
 
 
-def _matches(toleration: Toleration, taint: Taint) -> bool:
+def _matches_taint(toleration: Toleration, taint: Taint) -> bool:
     if toleration.effect is not None and toleration.effect.value != taint.effect:
         return False
     if toleration.key is not None and toleration.key != taint.key:

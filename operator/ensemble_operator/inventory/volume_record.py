@@ -9,7 +9,7 @@ from typing import Any
 Expression = tuple[str, str, tuple[str, ...]]
 """Key, operator and values, as Kubernetes' node selectors have them."""
 _HOSTNAME = "kubernetes.io/hostname"
-_ONE_NODE = {"ReadWriteOnce", "ReadWriteOncePod"}
+_SINGLE_NODE_MODES = {"ReadWriteOnce", "ReadWriteOncePod"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,13 +31,13 @@ class NodeAffinity:
         fields = {"metadata.name": name}
         return any(
             (by_label or by_field)
-            and _all(_known(by_label, labels) if to_come else by_label, labels)
-            and _all(by_field, fields)
+            and _matches_all(_select_decidable(by_label, labels) if to_come else by_label, labels)
+            and _matches_all(by_field, fields)
             for by_label, by_field in self.terms
         )
 
 
-def only(volume: str, nodes: Iterable[str]) -> NodeAffinity:
+def restrict_to_nodes(volume: str, nodes: Iterable[str]) -> NodeAffinity:
     """The same of a volume that some nodes have and no other can get."""
     return NodeAffinity(volume, (((), (("metadata.name", "In", tuple(nodes)),)),))
 
@@ -55,36 +55,36 @@ class VolumeRecord:
     """Whether it can be attached to one node at a time."""
 
 
-def volume_record(body: Mapping[str, Any]) -> VolumeRecord | None:
+def parse_volume(body: Mapping[str, Any]) -> VolumeRecord | None:
     """Read a PersistentVolume as the API server gives it; None where it binds no pod to a node."""
     spec = body.get("spec") or {}
     claim, required = spec.get("claimRef"), (spec.get("nodeAffinity") or {}).get("required")
-    one_node = bool(spec.get("accessModes")) and {*spec["accessModes"]} <= _ONE_NODE
+    one_node = bool(spec.get("accessModes")) and {*spec["accessModes"]} <= _SINGLE_NODE_MODES
     if not claim or not (required or one_node):
         return None
     name = body["metadata"]["name"]
     terms = tuple(
-        (_expressions(term.get("matchExpressions")), _expressions(term.get("matchFields")))
+        (_parse_expressions(term.get("matchExpressions")), _parse_expressions(term.get("matchFields")))
         for term in (required or {}).get("nodeSelectorTerms") or ()
     )
     reach = NodeAffinity(name, terms) if required else None
     return VolumeRecord(claim.get("namespace") or "", claim["name"], name, reach, one_node)
 
 
-def _expressions(found: Iterable[Mapping[str, Any]] | None) -> tuple[Expression, ...]:
+def _parse_expressions(found: Iterable[Mapping[str, Any]] | None) -> tuple[Expression, ...]:
     return tuple((one["key"], one["operator"], tuple(one.get("values") or ())) for one in found or ())
 
 
-def _known(expressions: Iterable[Expression], labels: Mapping[str, str]) -> list[Expression]:
+def _select_decidable(expressions: Iterable[Expression], labels: Mapping[str, str]) -> list[Expression]:
     """Those that the labels can answer; a volume of one node is on none that is to come."""
     return [one for one in expressions if one[0] in labels or one[0] == _HOSTNAME]
 
 
-def _all(expressions: Iterable[Expression], labels: Mapping[str, str]) -> bool:
-    return all(_holds(labels.get(key), operator, values) for key, operator, values in expressions)
+def _matches_all(expressions: Iterable[Expression], labels: Mapping[str, str]) -> bool:
+    return all(_matches_expression(labels.get(key), operator, values) for key, operator, values in expressions)
 
 
-def _holds(value: str | None, operator: str, values: tuple[str, ...]) -> bool:
+def _matches_expression(value: str | None, operator: str, values: tuple[str, ...]) -> bool:
     match operator:
         case "In":
             return value in values

@@ -6,7 +6,7 @@ from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.objects import Object, Owner
 
 
-def budget(owner: Owner, copies: int, pods: int = 0) -> Object | None:
+def build_disruption_budget(owner: Owner, copies: int, pods: int = 0) -> Object | None:
     """All pods but one have to stay; None for a single copy, which would keep its node from ever being drained.
 
     Args:
@@ -17,11 +17,13 @@ def budget(owner: Owner, copies: int, pods: int = 0) -> Object | None:
     if copies < 2:
         return None
     several = pods > copies
-    chosen = {labels.ENSEMBLE: owner.name, labels.COMPONENT: labels.SERVING} if several else labels.heads(owner.name)
+    chosen = (
+        {labels.ENSEMBLE: owner.name, labels.COMPONENT: labels.SERVING} if several else labels.select_heads(owner.name)
+    )
     return {
         "apiVersion": "policy/v1",
         "kind": "PodDisruptionBudget",
-        "metadata": owner.metadata(owner.name, labels.common(owner.name)),
+        "metadata": owner.metadata(owner.name, labels.build_common_labels(owner.name)),
         "spec": {
             "minAvailable": max(copies, pods) - 1,
             "selector": {"matchLabels": chosen},

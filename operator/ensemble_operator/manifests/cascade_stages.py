@@ -10,31 +10,31 @@ from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.combination import default_stages, stage_count
 from ensemble_runtime.config import Combination
 
-LEAST = 0.001
+MIN_STAGE_RATIO = 0.001
 """Of all rows: what a member is planned for that hardly any reaches."""
 
 
-def member_loads(spec: EnsembleSpec) -> dict[str, float]:
+def get_member_loads(spec: EnsembleSpec) -> dict[str, float]:
     """The share of the rows that comes to each member, where that is known; the others see all."""
     cascade = spec.combination.cascade
     if cascade is None or not cascade.stages or not cascade.reached:
         return {}
-    loads = dict.fromkeys((member.name for member in spec.members), max(cascade.reached[-1], LEAST))
+    loads = dict.fromkeys((member.name for member in spec.members), max(cascade.reached[-1], MIN_STAGE_RATIO))
     for stage, share in zip(cascade.stages, cascade.reached, strict=False):
-        loads |= dict.fromkeys(stage, max(share, LEAST))
+        loads |= dict.fromkeys(stage, max(share, MIN_STAGE_RATIO))
     return loads
 
 
-def open_stages(spec: EnsembleSpec) -> OpenStages | None:
+def build_open_stages(spec: EnsembleSpec) -> OpenStages | None:
     """What the planner has to know in order to choose the stages; None where they are written or no share is known."""
     cascade = spec.combination.cascade
     if cascade is None or cascade.stages or not cascade.reached:
         return None
     weights = tuple(member.weight for member in spec.members)
-    return OpenStages(spec.combination.rule, weights, max(cascade.reached[-1], LEAST))
+    return OpenStages(spec.combination.rule, weights, max(cascade.reached[-1], MIN_STAGE_RATIO))
 
 
-def staged(combination: Combination, weights: Mapping[str, float], plan: Plan) -> Combination:
+def apply_planned_stages(combination: Combination, weights: Mapping[str, float], plan: Plan) -> Combination:
     """The combination with the stages of a plan, and the shares that it counts on, for the runtime.
 
     Where the plan knows of no stages, the members are asked in the order of their costs.
@@ -54,7 +54,7 @@ def staged(combination: Combination, weights: Mapping[str, float], plan: Plan) -
     return combination.model_copy(update={"cascade": cascade.model_copy(update={"stages": stages, "reached": reached})})
 
 
-def with_shares(spec: EnsembleSpec, reached: tuple[float, ...]) -> EnsembleSpec:
+def with_stage_ratios(spec: EnsembleSpec, reached: tuple[float, ...]) -> EnsembleSpec:
     """The spec with shares that were seen in the place of those that it states; as it is where they do not fit it."""
     cascade = spec.combination.cascade
     if cascade is None or len(reached) != stage_count(cascade, len(spec.members)):

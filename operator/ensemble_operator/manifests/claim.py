@@ -10,7 +10,7 @@ from ensemble_operator.manifests.objects import Object
 from ensemble_operator.manifests.settings import PodSettings
 
 
-def claim_template(metadata: Object, devices: Sequence[Device], settings: PodSettings) -> Object:
+def build_claim_template(metadata: Object, devices: Sequence[Device], settings: PodSettings) -> Object:
     """A ResourceClaimTemplate with one request for each device, by UUID; the claim comes and goes with its pod.
 
     Args:
@@ -18,7 +18,9 @@ def claim_template(metadata: Object, devices: Sequence[Device], settings: PodSet
         devices: GPUs that drivers publish, 32 at the most: what one claim can hold.
         settings: Tells of the drivers.
     """
-    requests = [{"name": f"slot-{i}", "exactly": _exactly(device, settings)} for i, device in enumerate(devices)]
+    requests = [
+        {"name": f"slot-{i}", "exactly": _build_device_request(device, settings)} for i, device in enumerate(devices)
+    ]
     return {
         "apiVersion": "resource.k8s.io/v1",
         "kind": "ResourceClaimTemplate",
@@ -27,7 +29,7 @@ def claim_template(metadata: Object, devices: Sequence[Device], settings: PodSet
     }
 
 
-def _exactly(device: Device, settings: PodSettings) -> Object:
+def _build_device_request(device: Device, settings: PodSettings) -> Object:
     assert device.driver is not None
     words, driver = settings.drivers[device.driver], json.dumps(device.driver)
     # Guarded: to read an attribute that a device lacks is an error, which ends the search for all devices.

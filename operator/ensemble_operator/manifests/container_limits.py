@@ -7,15 +7,15 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ensemble_operator.inventory.gpu_labels import GPU
-from ensemble_operator.inventory.node_record import amounts
+from ensemble_operator.inventory.node_record import parse_resource_list
 
 CPU, MEMORY = "cpu", "memory"
-_ROOMY = 4
+_LIMIT_TO_REQUEST_RATIO = 4
 """So many times its request is the limit of what needs none of its own, where one has to be stated."""
 
 
 @dataclass(frozen=True, slots=True)
-class Rules:
+class ResourceLimits:
     """The rules of one object, or of all objects of a namespace; CPU in thousandths of a core, memory in bytes."""
 
     limited: frozenset[str] = frozenset()
@@ -27,11 +27,11 @@ class Rules:
 
     def limit(self, resource: str, request: int) -> int:
         """A limit that leaves a container with this request enough room."""
-        roomy = request * min(_ROOMY, self.ratio.get(resource, _ROOMY))
+        roomy = request * min(_LIMIT_TO_REQUEST_RATIO, self.ratio.get(resource, _LIMIT_TO_REQUEST_RATIO))
         return max(request, int(min(roomy, self.most.get(resource, roomy))))
 
 
-def together(rules: Iterable[Rules]) -> Rules:
+def merge_limits(rules: Iterable[ResourceLimits]) -> ResourceLimits:
     """All rules at once."""
     found = tuple(rules)
     most: dict[str, int] = {}
@@ -39,31 +39,34 @@ def together(rules: Iterable[Rules]) -> Rules:
     for one in found:
         most |= {name: min(value, most.get(name, value)) for name, value in one.most.items()}
         ratio |= {name: min(value, ratio.get(name, value)) for name, value in one.ratio.items()}
-    return Rules(frozenset().union(*(one.limited for one in found)), most, ratio)
+    return ResourceLimits(frozenset().union(*(one.limited for one in found)), most, ratio)
 
 
-def of_limit_range(body: Mapping[str, Any]) -> Rules:
+def parse_limit_range(body: Mapping[str, Any]) -> ResourceLimits:
     """The rules of a LimitRange, as the API server gives it: what it states as a maximum is a default, too."""
     found = []
     for item in body["spec"].get("limits") or ():
         if item.get("type") in ("Container", "Pod"):
             ratio = {name: float(value) for name, value in (item.get("maxLimitRequestRatio") or {}).items()}
             limited = frozenset(item.get("default") or ()) | frozenset(item.get("max") or ())
-            found.append(Rules(limited, amounts(item.get("max") or {}), ratio))
-    return together(found)
+            found.append(ResourceLimits(limited, parse_resource_list(item.get("max") or {}), ratio))
+    return merge_limits(found)
 
 
-def of_quota(body: Mapping[str, Any]) -> Rules:
+def parse_quota(body: Mapping[str, Any]) -> ResourceLimits:
     """The rules of a ResourceQuota; one for some pods only may leave ours out, so that it bounds none."""
     spec, status = body["spec"], body.get("status") or {}
     hard, used = spec.get("hard") or {}, status.get("used") or {}
     limited = frozenset(name.removeprefix("limits.") for name in hard if name.startswith("limits."))
     if spec.get("scopes") or spec.get("scopeSelector"):
-        return Rules(limited)
+        return ResourceLimits(limited)
     most: dict[str, int] = {}
     for name, value in hard.items():
         resource = name.removeprefix("limits.").removeprefix("requests.")
         if resource in (CPU, MEMORY, GPU):
-            left = amounts({resource: value})[resource] - amounts({resource: used.get(name, "0")})[resource]
+            left = (
+                parse_resource_list({resource: value})[resource]
+                - parse_resource_list({resource: used.get(name, "0")})[resource]
+            )
             most[resource] = max(0, min(left, most.get(resource, left)))
-    return Rules(limited, most)
+    return ResourceLimits(limited, most)

@@ -8,24 +8,30 @@ from dataclasses import dataclass
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.manifests import labels, model_volumes
-from ensemble_operator.manifests.claim import claim_template
-from ensemble_operator.manifests.edition import EDITION, edition_hash
-from ensemble_operator.manifests.exposure import with_secrets
+from ensemble_operator.manifests.claim import build_claim_template
+from ensemble_operator.manifests.edition import SPEC_REVISION_LABEL, hash_spec_revision
+from ensemble_operator.manifests.exposure import mount_serving_secrets
 from ensemble_operator.manifests.model_volumes import CACHE
-from ensemble_operator.manifests.names import config_map_name, pod_name, shards_name
-from ensemble_operator.manifests.objects import Object, Owner, config_map, content_hash
+from ensemble_operator.manifests.names import make_config_map_name, make_pod_name, make_shards_name
+from ensemble_operator.manifests.objects import Object, Owner, build_config_map, hash_config_data
 from ensemble_operator.manifests.pod import (
     CONFIG_FILE,
     CONFIG_FOLDER,
     TERMINATION_LOG,
-    among_shards,
-    pod_spec,
-    serving,
+    add_serving_settings,
+    add_shard_settings,
+    build_pod_spec,
 )
-from ensemble_operator.manifests.pod_plans import PodPlan, pod_plans
-from ensemble_operator.manifests.resources import resources
-from ensemble_operator.manifests.revision import copy_hash, revision
-from ensemble_operator.manifests.runtime_config import PORT, RemotePart, head_config, plain_member, shard_config
+from ensemble_operator.manifests.pod_plans import PodPlan, split_plan_by_pod
+from ensemble_operator.manifests.resources import compute_resources
+from ensemble_operator.manifests.revision import hash_pod_revision, hash_replica
+from ensemble_operator.manifests.runtime_config import (
+    PORT,
+    RemotePart,
+    build_head_config,
+    build_shard_config,
+    to_runtime_member,
+)
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.config import DeviceKind, Member, RuntimeConfig
@@ -35,10 +41,10 @@ STACKING = "stacking"
 
 def spans_nodes(plans: Iterable[Plan]) -> bool:
     """Whether some copy has several shards: these need `shards_service` and a `token_secret`."""
-    return any(len(pod_plans(plan)) > 1 for plan in plans)
+    return any(len(split_plan_by_pod(plan)) > 1 for plan in plans)
 
 
-def copy_objects(
+def build_replica_objects(
     ensemble: InferenceEnsemble,
     uid: str,
     copy: int,
@@ -47,12 +53,12 @@ def copy_objects(
     settings: PodSettings,
 ) -> list[Object]:
     """What one copy needs: for each part a ConfigMap, a claim where GPUs are asked for one by one, and a pod."""
-    owner, own = Owner.of(ensemble, uid), revision(ensemble.spec, digests)
-    return _Copy(ensemble, owner, copy, plan, digests, settings, own, copy_hash(plan, own)).objects()
+    owner, own = Owner.of(ensemble, uid), hash_pod_revision(ensemble.spec, digests)
+    return _ReplicaBuilder(ensemble, owner, copy, plan, digests, settings, own, hash_replica(plan, own)).objects()
 
 
 @dataclass(frozen=True, slots=True)
-class _Copy:
+class _ReplicaBuilder:
     """Builds the objects of one copy."""
 
     ensemble: InferenceEnsemble
@@ -65,54 +71,65 @@ class _Copy:
     hash: str
 
     def objects(self) -> list[Object]:
-        head, *rest = pod_plans(self.plan)
-        service = shards_name(self.owner.name)
+        head, *rest = split_plan_by_pod(self.plan)
+        service = make_shards_name(self.owner.name)
         others = [RemotePart(part, f"http://{self.pod_name(part)}.{service}:{PORT}") for part in rest]
         return [
-            *self.objects_of(head, head_config(self.ensemble, self.digests, self.plan, head, others)),
-            *(o for s in rest for o in self.objects_of(s, shard_config(self.ensemble, self.digests, self.plan, s))),
+            *self.objects_of(head, build_head_config(self.ensemble, self.digests, self.plan, head, others)),
+            *(
+                o
+                for s in rest
+                for o in self.objects_of(s, build_shard_config(self.ensemble, self.digests, self.plan, s))
+            ),
         ]
 
     def pod_name(self, part: PodPlan) -> str:
-        return pod_name(self.owner.name, self.hash, self.index, part.index)
+        return make_pod_name(self.owner.name, self.hash, self.index, part.index)
 
     def objects_of(self, part: PodPlan, config: RuntimeConfig) -> list[Object]:
         """ConfigMap, claim and pod of one part."""
-        fetches = model_volumes.fetches(_fetched(self.ensemble, part, self.digests))
+        fetches = model_volumes.plan_fetch_steps(_list_members_to_fetch(self.ensemble, part, self.digests))
         data = {CONFIG_FILE: config.model_dump_json(by_alias=True, exclude_defaults=True)}
         data |= {fetch.file: json.dumps(fetch.document()) for fetch in fetches}
-        hash_ = content_hash(data)
-        name, config_name = self.pod_name(part), config_map_name(self.owner.name, hash_)
+        hash_ = hash_config_data(data)
+        name, config_name = self.pod_name(part), make_config_map_name(self.owner.name, hash_)
         single = [device for device in part.of(DeviceKind.GPU) if device.driver is not None]
         image = self.settings.image(self.ensemble, part.devices)
-        spec = pod_spec(
-            node=_node(part),
+        spec = build_pod_spec(
+            node=_get_target_node(part),
             awaits=dict(part.devices[0].awaits),
-            resources=resources(part, self.plan, config, torch=image == self.settings.image_full),
+            resources=compute_resources(part, self.plan, config, torch=image == self.settings.image_full),
             image=image,
-            command=["serve", *_FILES, *(["--fetched"] if fetches else []), f"{CONFIG_FOLDER}/{CONFIG_FILE}"],
+            command=["serve", *_FILE_OPTIONS, *(["--fetched"] if fetches else []), f"{CONFIG_FOLDER}/{CONFIG_FILE}"],
             config_map=config_name,
             placement=self.ensemble.spec.placement,
             settings=self.settings,
-            claims=model_volumes.claims_of(self.ensemble.spec),
+            claims=model_volumes.list_ensemble_claims(self.ensemble.spec),
             fetches=fetches,
             uses_gpus=bool(part.of(DeviceKind.GPU)),
             claim_template=name if single else None,
         )
-        spec = serving(spec, config.serving)
+        spec = add_serving_settings(spec, config.serving)
         if part.head:
-            spec = with_secrets(spec, self.ensemble.spec.serving)
+            spec = mount_serving_secrets(spec, self.ensemble.spec.serving)
         if config.remotes or config.shard:
-            spec = among_shards(spec, self.owner.name, name)
+            spec = add_shard_settings(spec, self.owner.name, name)
         cascade = config.combination.cascade
-        notes = labels.holding(part.devices, part.cells) | labels.counted_on(cascade.reached if cascade else ())
-        plain = labels.common(self.owner.name)
+        notes = labels.annotate_devices(part.devices, part.cells) | labels.annotate_stage_ratios(
+            cascade.reached if cascade else ()
+        )
+        plain = labels.build_common_labels(self.owner.name)
         given = self.ensemble.spec.placement
-        marks = {**given.labels, **plain, **self._marks(part, hash_), **labels.metrics_at(config.serving.metrics_port)}
+        marks = {
+            **given.labels,
+            **plain,
+            **self._marks(part, hash_),
+            **labels.label_metrics_port(config.serving.metrics_port),
+        }
         metadata = self.owner.metadata(name, marks, {**given.annotations, **notes})
-        claim = [claim_template(self.owner.metadata(name, plain), single, self.settings)] if single else []
+        claim = [build_claim_template(self.owner.metadata(name, plain), single, self.settings)] if single else []
         return [
-            config_map(self.owner.metadata(config_name, plain | {labels.CONFIG: hash_}), data),
+            build_config_map(self.owner.metadata(config_name, plain | {labels.CONFIG: hash_}), data),
             *claim,
             {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec},
         ]
@@ -121,7 +138,7 @@ class _Copy:
         return {
             labels.PLAN: self.plan.digest,
             labels.REVISION: self.revision,
-            EDITION: edition_hash(self.ensemble.spec, self.digests),
+            SPEC_REVISION_LABEL: hash_spec_revision(self.ensemble.spec, self.digests),
             labels.COPY: str(self.index),
             labels.SHARD: str(part.index),
             labels.ROLE: labels.HEAD if part.head else labels.REMOTE,
@@ -129,18 +146,18 @@ class _Copy:
         }
 
 
-_FILES = ("--cache", CACHE, "--termination-message", TERMINATION_LOG)
+_FILE_OPTIONS = ("--cache", CACHE, "--termination-message", TERMINATION_LOG)
 
 
-def _node(part: PodPlan) -> str | None:
+def _get_target_node(part: PodPlan) -> str | None:
     """The node that the plan names; simulated devices are on none."""
     real = any(device.kind is not DeviceKind.SIMULATED for device in part.devices)
     return part.node if real else None
 
 
-def _fetched(ensemble: InferenceEnsemble, part: PodPlan, digests: Mapping[str, str]) -> list[Member]:
+def _list_members_to_fetch(ensemble: InferenceEnsemble, part: PodPlan, digests: Mapping[str, str]) -> list[Member]:
     """The members whose files a pod loads: a simulated device needs none."""
     loaded = {name for device, name, _ in part.cells if device.kind is not DeviceKind.SIMULATED}
-    found = [plain_member(m, digests[m.name]) for m in ensemble.spec.members if m.name in loaded]
+    found = [to_runtime_member(m, digests[m.name]) for m in ensemble.spec.members if m.name in loaded]
     stacking = ensemble.spec.combination.model if part.head else None
     return found + ([Member(name=STACKING, model=stacking)] if stacking else [])

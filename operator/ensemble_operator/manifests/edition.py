@@ -15,78 +15,78 @@ from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.manifests import labels
-from ensemble_operator.manifests.names import cut, digest
+from ensemble_operator.manifests.names import append_suffix, hash_json
 from ensemble_operator.manifests.objects import Object, Owner
-from ensemble_operator.manifests.revision import revision
+from ensemble_operator.manifests.revision import hash_pod_revision
 
-EDITION = f"{labels.GROUP}/edition"
+SPEC_REVISION_LABEL = f"{labels.GROUP}/edition"
 """Label: the hash in the name."""
-SERVED = f"{labels.GROUP}/served"
+SERVED_ANNOTATION = f"{labels.GROUP}/served"
 """Annotation: all copies were ready once."""
-FORMAT = f"{labels.GROUP}/format"
+FORMAT_ANNOTATION = f"{labels.GROUP}/format"
 """Annotation: the version that the data is written in; without it that of the first release, `v1alpha1`."""
-FAILURE = f"{labels.GROUP}/failure"
+FAILURE_ANNOTATION = f"{labels.GROUP}/failure"
 """Annotation: why it was rolled back."""
-ON_GPUS = f"{labels.GROUP}/on-gpus"
+ON_GPUS_ANNOTATION = f"{labels.GROUP}/on-gpus"
 """Annotation: members, with commas between, that run on GPUs together or ran there last, and in which copies."""
 
-_STANDING = {"replicas", "suspend", "mode", "priority", "preemption", "rollout"}
+_UNVERSIONED_FIELDS = {"replicas", "suspend", "mode", "priority", "preemption", "rollout"}
 
 
 @dataclass(frozen=True, slots=True)
-class Failure:
+class RolloutFailure:
     """Why an edition was rolled back."""
 
     asked: str
-    """Hash of the spec at the rollback (see `asked_hash`): a changed spec is tried again."""
+    """Hash of the spec at the rollback (see `hash_desired_spec`): a changed spec is tried again."""
     message: str
 
 
-def content_of(spec: EnsembleSpec) -> Object:
+def dump_versioned_fields(spec: EnsembleSpec) -> Object:
     """What of a spec makes an edition; fields with their default are left out."""
-    content: Object = spec.model_dump(mode="json", by_alias=True, exclude_defaults=True, exclude=_STANDING)
+    content: Object = spec.model_dump(mode="json", by_alias=True, exclude_defaults=True, exclude=_UNVERSIONED_FIELDS)
     return content
 
 
-def edition_hash(spec: EnsembleSpec, digests: Mapping[str, str]) -> str:
+def hash_spec_revision(spec: EnsembleSpec, digests: Mapping[str, str]) -> str:
     """Hash of an edition, 10 hexadecimal digits.
 
     Args:
         spec: The ensemble's.
         digests: Model digest of each member: another file at the same address is another edition.
     """
-    return digest([content_of(spec), dict(digests)], 10)
+    return hash_json([dump_versioned_fields(spec), dict(digests)], 10)
 
 
-def asked_hash(spec: EnsembleSpec) -> str:
+def hash_desired_spec(spec: EnsembleSpec) -> str:
     """Hash of all that a user asks for; not of `replicas`, which autoscalers write."""
-    return digest(spec.model_dump(mode="json", by_alias=True, exclude_defaults=True, exclude={"replicas"}), 10)
+    return hash_json(spec.model_dump(mode="json", by_alias=True, exclude_defaults=True, exclude={"replicas"}), 10)
 
 
-def restored(content: Mapping[str, Any], present: EnsembleSpec) -> str:
+def restore_spec(content: Mapping[str, Any], present: EnsembleSpec) -> str:
     """The spec of an edition, with what always follows the present one; as JSON.
 
     Args:
-        content: As `content_of` gives it.
+        content: As `dump_versioned_fields` gives it.
         present: What is asked for now.
     """
-    standing = present.model_dump(mode="json", by_alias=True, exclude_defaults=True, include=_STANDING)
+    standing = present.model_dump(mode="json", by_alias=True, exclude_defaults=True, include=_UNVERSIONED_FIELDS)
     return json.dumps({**content, **standing}, sort_keys=True, separators=(",", ":"))
 
 
-def edition_name(ensemble: str, edition: str) -> str:
+def make_revision_name(ensemble: str, edition: str) -> str:
     """Name of the ControllerRevision that keeps an edition."""
-    return cut(ensemble, f"-{edition}")
+    return append_suffix(ensemble, f"-{edition}")
 
 
-def edition_object(
+def build_controller_revision(
     owner: Owner,
     spec: EnsembleSpec,
     digests: Mapping[str, str],
     ordinal: int,
     *,
     served: bool = False,
-    failure: Failure | None = None,
+    failure: RolloutFailure | None = None,
     accelerated: Mapping[int, frozenset[str]] = MappingProxyType({}),
 ) -> Object:
     """The ControllerRevision that keeps an edition.
@@ -100,23 +100,27 @@ def edition_object(
         failure: Why it was given up.
         accelerated: By copy, the members that run on GPUs, or ran there last.
     """
-    edition = edition_hash(spec, digests)
-    marks = {labels.REVISION: revision(spec, digests), EDITION: edition}
-    notes = {FORMAT: "v1alpha1"} | ({SERVED: "true"} if served else {})
+    edition = hash_spec_revision(spec, digests)
+    marks = {labels.REVISION: hash_pod_revision(spec, digests), SPEC_REVISION_LABEL: edition}
+    notes = {FORMAT_ANNOTATION: "v1alpha1"} | ({SERVED_ANNOTATION: "true"} if served else {})
     if failure is not None:
-        notes[FAILURE] = json.dumps({"asked": failure.asked, "message": failure.message})
+        notes[FAILURE_ANNOTATION] = json.dumps({"asked": failure.asked, "message": failure.message})
     if accelerated:
-        notes[ON_GPUS] = json.dumps(_by_members(accelerated), sort_keys=True, separators=(",", ":"))
+        notes[ON_GPUS_ANNOTATION] = json.dumps(
+            _group_replicas_by_members(accelerated), sort_keys=True, separators=(",", ":")
+        )
     return {
         "apiVersion": "apps/v1",
         "kind": "ControllerRevision",
-        "metadata": owner.metadata(edition_name(owner.name, edition), labels.common(owner.name) | marks, notes),
+        "metadata": owner.metadata(
+            make_revision_name(owner.name, edition), labels.build_common_labels(owner.name) | marks, notes
+        ),
         "revision": ordinal,
-        "data": {"spec": content_of(spec), "digests": dict(digests)},
+        "data": {"spec": dump_versioned_fields(spec), "digests": dict(digests)},
     }
 
 
-def _by_members(accelerated: Mapping[int, frozenset[str]]) -> dict[str, list[int]]:
+def _group_replicas_by_members(accelerated: Mapping[int, frozenset[str]]) -> dict[str, list[int]]:
     """Most copies are alike: so it stays small."""
     found: dict[str, list[int]] = {}
     for copy, members in sorted(accelerated.items()):

@@ -6,7 +6,7 @@ from ensemble_operator.manifests.objects import Object
 from ensemble_runtime.config import ApiKeys, Serving, Tls
 from ensemble_runtime.errors import ManifestError
 
-_CERTIFICATE, _KEYS = "/etc/ensemble-tls", "/etc/ensemble-keys"
+_TLS_FOLDER, _API_KEYS_FOLDER = "/etc/ensemble-tls", "/etc/ensemble-keys"
 GRPC_PORT = 8001
 """As Triton has it."""
 _METRICS_PORTS = (8002, 8003, 8004)
@@ -14,7 +14,7 @@ _METRICS_PORTS = (8002, 8003, 8004)
 the manifest leaves free."""
 
 
-def with_usual_ports(serving: Serving) -> Serving:
+def with_default_ports(serving: Serving) -> Serving:
     """With those that clients and Prometheus expect in a cluster, where the manifest leaves them open."""
     if serving.grpc_port is None and GRPC_PORT not in serving.ports.values():
         serving = serving.model_copy(update={"grpc_port": GRPC_PORT})
@@ -24,7 +24,7 @@ def with_usual_ports(serving: Serving) -> Serving:
     return serving
 
 
-def of_head(serving: Serving) -> Serving:
+def configure_head_serving(serving: Serving) -> Serving:
     """The habits of the pod that clients reach: Secrets are folders there.
 
     Raises:
@@ -32,25 +32,25 @@ def of_head(serving: Serving) -> Serving:
     """
     tls, keys = serving.tls, serving.api_keys
     if tls is not None:
-        _require(tls.secret_name, "tls")
-        tls = Tls(certificate_file=f"{_CERTIFICATE}/tls.crt", key_file=f"{_CERTIFICATE}/tls.key")
+        _require_secret(tls.secret_name, "tls")
+        tls = Tls(certificate_file=f"{_TLS_FOLDER}/tls.crt", key_file=f"{_TLS_FOLDER}/tls.key")
     if keys is not None:
-        _require(keys.secret_name, "apiKeys")
-        keys = ApiKeys(file=_KEYS, max_requests=keys.max_requests)
-    return with_usual_ports(serving).model_copy(update={"tls": tls, "api_keys": keys})
+        _require_secret(keys.secret_name, "apiKeys")
+        keys = ApiKeys(file=_API_KEYS_FOLDER, max_requests=keys.max_requests)
+    return with_default_ports(serving).model_copy(update={"tls": tls, "api_keys": keys})
 
 
-def unexposed(serving: Serving) -> Serving:
+def configure_shard_serving(serving: Serving) -> Serving:
     """The habits of a runtime that no client reaches: neither certificate nor keys, and one port."""
     closed: dict[str, object] = {"tls": None, "api_keys": None, "allowed_origins": (), "shared_memory": False}
     return serving.model_copy(update={**closed, "grpc_port": None, "metrics_port": None, "page_port": None})
 
 
-def with_secrets(spec: Object, serving: Serving) -> Object:
+def mount_serving_secrets(spec: Object, serving: Serving) -> Object:
     """The spec of a head's pod with the Secrets of the manifest's `serving`."""
     stated = {
-        "tls": (_CERTIFICATE, serving.tls and serving.tls.secret_name),
-        "api-keys": (_KEYS, serving.api_keys and serving.api_keys.secret_name),
+        "tls": (_TLS_FOLDER, serving.tls and serving.tls.secret_name),
+        "api-keys": (_API_KEYS_FOLDER, serving.api_keys and serving.api_keys.secret_name),
     }
     found = {name: (folder, secret) for name, (folder, secret) in stated.items() if secret}
     if not found:
@@ -66,6 +66,6 @@ def with_secrets(spec: Object, serving: Serving) -> Object:
     }
 
 
-def _require(secret: str | None, field: str) -> None:
+def _require_secret(secret: str | None, field: str) -> None:
     if secret is None:
         raise ManifestError(f"spec.serving.{field}.secretName: missing; files are for a server outside a cluster")

@@ -10,7 +10,7 @@ from ensemble_operator.manifests import labels
 
 
 @dataclass(frozen=True, slots=True)
-class Rows:
+class RowSize:
     """The rows that an ensemble gives its models."""
 
     row_bytes: int
@@ -18,29 +18,33 @@ class Rows:
     """Digests of models that an older ensemble gives rows of another size."""
 
 
-def measured_here(document: ModelProfile) -> bool:
+def is_measured(document: ModelProfile) -> bool:
     """Whether an operator has measured it; otherwise somebody wrote it."""
     return document.metadata.labels.get("app.kubernetes.io/managed-by") == labels.MANAGER
 
 
-def sizeless(document: ModelProfile) -> bool:
+def lacks_row_size(document: ModelProfile) -> bool:
     """Whether it was measured with rows of a size that nobody noted."""
-    return document.spec.row_bytes is None and measured_here(document)
+    return document.spec.row_bytes is None and is_measured(document)
 
 
-def fitting(documents: Iterable[ModelProfile], rows: Rows) -> tuple[ModelProfile, ...]:
+def select_profiles(documents: Iterable[ModelProfile], rows: RowSize) -> tuple[ModelProfile, ...]:
     """The profiles that hold for such rows; of one point the last counts, so what is written for these is last."""
     possible = [document for document in documents if document.spec.row_bytes in (None, rows.row_bytes)]
-    stated = {_what(document) for document in possible if document.spec.row_bytes is not None}
-    holding = [document for document in possible if not sizeless(document) or _taken(document, rows, stated)]
-    return tuple(sorted(holding, key=lambda one: one.spec.row_bytes is not None and not measured_here(one)))
+    stated = {_get_profile_key(document) for document in possible if document.spec.row_bytes is not None}
+    holding = [
+        document
+        for document in possible
+        if not lacks_row_size(document) or _is_assumed_to_match(document, rows, stated)
+    ]
+    return tuple(sorted(holding, key=lambda one: one.spec.row_bytes is not None and not is_measured(one)))
 
 
-def _taken(document: ModelProfile, rows: Rows, stated: Container[object]) -> bool:
+def _is_assumed_to_match(document: ModelProfile, rows: RowSize, stated: Container[object]) -> bool:
     """Whether what notes no size is taken for one of these rows."""
-    return document.spec.model.sha256 not in rows.elsewhere and _what(document) not in stated
+    return document.spec.model.sha256 not in rows.elsewhere and _get_profile_key(document) not in stated
 
 
-def _what(document: ModelProfile) -> object:
+def _get_profile_key(document: ModelProfile) -> object:
     spec = document.spec
     return spec.model.sha256, spec.device_type, spec.precision, spec.partition

@@ -10,40 +10,42 @@ from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.planner.problem import PlanMember
 from ensemble_operator.profiles.profile import Point
-from ensemble_operator.profiles.table import ProfileTable, WantedPoints
+from ensemble_operator.profiles.table import ProfileRequest, ProfileTable
 from ensemble_runtime.config import Combination, DeviceKind, Hosting
 from ensemble_runtime.folds import can_gain_from_fusion
 from ensemble_runtime.sizes import can_share_gpu_process
 
-_KINDS = {DeviceKind.CPU, DeviceKind.GPU}
+_FUSION_DEVICE_KINDS = {DeviceKind.CPU, DeviceKind.GPU}
 """Devices that folds are computed as one on."""
-_FAR_MORE = 3
+_MAX_TIMING_NOISE = 3
 """So many times as long no moment makes a batch take."""
 
 
-def may_be_fold(spec: EnsembleSpec, member: MemberSpec, kind: DeviceKind) -> bool:
+def can_be_fused(spec: EnsembleSpec, member: MemberSpec, kind: DeviceKind) -> bool:
     """Whether a member may have others of its architecture beside it on a device: whether that has to be measured."""
     if any(other.partition is not None for other in spec.members):
         return False  # there, pairs of devices take the place of devices
-    if kind is DeviceKind.GPU and not _share_gpu(spec):
+    if kind is DeviceKind.GPU and not _can_share_gpu_process(spec):
         return False
-    alike = sum(_may(other, kind) and _served(other) == _served(member) for other in spec.members)
-    return _may(member, kind) and alike > 1
+    alike = sum(
+        _allows_fusion(other, kind) and _get_fusion_key(other) == _get_fusion_key(member) for other in spec.members
+    )
+    return _allows_fusion(member, kind) and alike > 1
 
 
-def _share_gpu(spec: EnsembleSpec) -> bool:
+def _can_share_gpu_process(spec: EnsembleSpec) -> bool:
     """Whether members of a GPU have a process in common, in which rows cross once."""
     fixed = all(tensor.fixed for tensor in (*spec.inputs, *spec.outputs))
     return fixed and spec.serving.hosting is not Hosting.ISOLATED and can_share_gpu_process(spec.members)
 
 
-def with_fold_costs(
+def add_missing_fusion_costs(
     spec: EnsembleSpec,
     digests: Mapping[str, str],
     devices: Sequence[Device],
-    missing: Iterable[WantedPoints],
+    missing: Iterable[ProfileRequest],
     measured: ProfileTable,
-) -> tuple[WantedPoints, ...]:
+) -> tuple[ProfileRequest, ...]:
     """What is missing, and of small members that may be folds what they cost as one, where nobody has measured that.
 
     The first release did not, and of a member without others like it nobody does.
@@ -59,9 +61,9 @@ def with_fold_costs(
     types = {device.type: device.kind for device in devices}
     for member in spec.members:
         for type_, kind in types.items():
-            if not may_be_fold(spec, member, kind):
+            if not can_be_fused(spec, member, kind):
                 continue
-            want = WantedPoints(digests[member.name], type_, member.precision.value, ())
+            want = ProfileRequest(digests[member.name], type_, member.precision.value, ())
             profile = measured.get(*want.key)
             if profile is None:
                 continue
@@ -72,7 +74,7 @@ def with_fold_costs(
     return tuple(wanted.values())
 
 
-def possible_folds(
+def find_fusion_groups(
     spec: EnsembleSpec, digests: Mapping[str, str], devices: Sequence[Device], profiles: ProfileTable
 ) -> tuple[tuple[str, ...], ...]:
     """The members that the planner may have computed as one, in the manifest's order.
@@ -87,17 +89,17 @@ def possible_folds(
     types = {device.type: device.kind for device in devices}
     groups: dict[object, list[str]] = {}
     for member in spec.members:
-        able = [type_ for type_, kind in types.items() if may_be_fold(spec, member, kind)]
+        able = [type_ for type_, kind in types.items() if can_be_fused(spec, member, kind)]
         found = (profiles.get(digests[member.name], type_, member.precision.value) for type_ in able)
         architecture = next((profile.architecture for profile in found if profile and profile.architecture), None)
         if architecture is not None:
             stages = cascade.stages if cascade is not None else ()
             stage = next((i for i, names in enumerate(stages) if member.name in names), None)
-            groups.setdefault((architecture, stage, *_served(member)), []).append(member.name)
+            groups.setdefault((architecture, stage, *_get_fusion_key(member)), []).append(member.name)
     return tuple(tuple(names) for names in groups.values() if len(names) > 1)
 
 
-def with_common_seconds(members: Sequence[PlanMember], folds: Iterable[Sequence[str]]) -> tuple[PlanMember, ...]:
+def equalize_latencies(members: Sequence[PlanMember], folds: Iterable[Sequence[str]]) -> tuple[PlanMember, ...]:
     """The members, of which those of one fold take as long as each other, unless one has far more to compute.
 
     Their profiles differ by the moment at which each was measured; only forests may have more trees. Of members apart a
@@ -108,7 +110,9 @@ def with_common_seconds(members: Sequence[PlanMember], folds: Iterable[Sequence[
         replace(
             member,
             profiles={
-                type_: replace(own, points=tuple(_common(point, type_, of_member[member.name]) for point in own.points))
+                type_: replace(
+                    own, points=tuple(_use_median_latency(point, type_, of_member[member.name]) for point in own.points)
+                )
                 for type_, own in member.profiles.items()
             },
         )
@@ -118,11 +122,15 @@ def with_common_seconds(members: Sequence[PlanMember], folds: Iterable[Sequence[
     )
 
 
-def _common(point: Point, type_: str, members: Sequence[PlanMember]) -> Point:
+def _use_median_latency(point: Point, type_: str, members: Sequence[PlanMember]) -> Point:
     """A point with the seconds that are in the middle of all members' that take about as long."""
     profiles = (member.profiles[type_] for member in members if type_ in member.profiles)
     every = [known for profile in profiles if (known := profile.at(point.batch_size))]
-    found = [known for known in every if point.seconds / _FAR_MORE < known.seconds < point.seconds * _FAR_MORE]
+    found = [
+        known
+        for known in every
+        if point.seconds / _MAX_TIMING_NOISE < known.seconds < point.seconds * _MAX_TIMING_NOISE
+    ]
     seconds = median(known.seconds for known in found)
     if not point.further_seconds:
         return replace(point, seconds=seconds)
@@ -130,7 +138,7 @@ def _common(point: Point, type_: str, members: Sequence[PlanMember]) -> Point:
     return replace(point, seconds=seconds, further_seconds=further * seconds)
 
 
-def folds_in_stages(folds: Sequence[Sequence[str]], combination: Combination) -> tuple[tuple[str, ...], ...]:
+def split_groups_by_stage(folds: Sequence[Sequence[str]], combination: Combination) -> tuple[tuple[str, ...], ...]:
     """Folds as far as a cascade asks their members together: its stages may follow from the plan that has them."""
     stages = combination.cascade.stages if combination.cascade is not None else ()
     staged = {name: stage for stage, names in enumerate(stages) for name in names}
@@ -141,13 +149,13 @@ def folds_in_stages(folds: Sequence[Sequence[str]], combination: Combination) ->
     return tuple(tuple(names) for names in parts.values() if len(names) > 1)
 
 
-def _may(member: MemberSpec, kind: DeviceKind) -> bool:
+def _allows_fusion(member: MemberSpec, kind: DeviceKind) -> bool:
     if kind is DeviceKind.GPU and member.prepare is not None:
         return False  # what prepares its rows computes for all members there as it is
-    return kind in _KINDS and member.fuse and not member.shadow and kind in member.device_kinds
+    return kind in _FUSION_DEVICE_KINDS and member.fuse and not member.shadow and kind in member.device_kinds
 
 
-def _served(member: MemberSpec) -> tuple[object, ...]:
+def _get_fusion_key(member: MemberSpec) -> tuple[object, ...]:
     """What members of a fold have to have in common."""
     prepared_by = member.prepare.sha256 if member.prepare else None
     return member.model.format, member.precision, prepared_by, member.batch_sizes, member.device_kinds

@@ -36,7 +36,7 @@ Labels = dict[str, str]
 Cell = tuple[Device, str, int]
 
 
-def common(ensemble: str, component: str = SERVING) -> Labels:
+def build_common_labels(ensemble: str, component: str = SERVING) -> Labels:
     """On everything that the operator makes for an ensemble."""
     return {
         "app.kubernetes.io/name": "ensemble-runtime",
@@ -48,22 +48,22 @@ def common(ensemble: str, component: str = SERVING) -> Labels:
     }
 
 
-def heads(ensemble: str) -> Labels:
+def select_heads(ensemble: str) -> Labels:
     """Selects the pods that answer, one for each copy, of any revision."""
     return {ENSEMBLE: ensemble, ROLE: HEAD}
 
 
-def metrics_at(port: int | None) -> Labels:
+def label_metrics_port(port: int | None) -> Labels:
     """On a pod: where its metrics are, if not where it answers."""
     return {} if port is None else {METRICS_PORT: str(port)}
 
 
-def selector(labels: Mapping[str, str]) -> str:
+def format_selector(labels: Mapping[str, str]) -> str:
     """Labels as a selector is written, e.g. for `status.selector`."""
     return ",".join(f"{key}={value}" for key, value in sorted(labels.items()))
 
 
-def holding(devices: Iterable[Device], cells: Iterable[Cell]) -> Labels:
+def annotate_devices(devices: Iterable[Device], cells: Iterable[Cell]) -> Labels:
     """The annotations that say what a pod holds and runs."""
     held = [
         {
@@ -81,30 +81,30 @@ def holding(devices: Iterable[Device], cells: Iterable[Cell]) -> Labels:
         for d in devices
     ]
     run = [{"node": d.node, "device": d.name, "member": m, "batchSize": size} for d, m, size in cells]
-    return {DEVICES: _compact(held), CELLS: _compact(run)}
+    return {DEVICES: _dump_compact(held), CELLS: _dump_compact(run)}
 
 
-def counted_on(reached: Iterable[float]) -> Labels:
+def annotate_stage_ratios(reached: Iterable[float]) -> Labels:
     """The annotation of a cascade's head that says which shares of the rows its plan counts on, stage by stage."""
     shares = list(reached)
-    return {REACHED: _compact(shares)} if shares else {}
+    return {REACHED: _dump_compact(shares)} if shares else {}
 
 
-def row_bytes(annotations: Mapping[str, str]) -> int | None:
+def parse_row_bytes(annotations: Mapping[str, str]) -> int | None:
     """The rows that a pod measures with; None where it does not say, as those of the first release."""
     said = annotations.get(ROW_BYTES, "")
     return int(said) if said.isdecimal() else None
 
 
-def shares(annotations: Mapping[str, str]) -> tuple[float, ...]:
-    """What `counted_on` wrote; nothing where that is not what stands there."""
+def parse_stage_ratios(annotations: Mapping[str, str]) -> tuple[float, ...]:
+    """What `annotate_stage_ratios` wrote; nothing where that is not what stands there."""
     try:
         return tuple(float(share) for share in json.loads(annotations.get(REACHED, "[]")))
     except (ValueError, TypeError):
         return ()
 
 
-def held(annotations: Mapping[str, str], node: str = "") -> tuple[Device, ...]:
+def parse_devices(annotations: Mapping[str, str], node: str = "") -> tuple[Device, ...]:
     """The devices that a pod of ours holds.
 
     Args:
@@ -112,7 +112,7 @@ def held(annotations: Mapping[str, str], node: str = "") -> tuple[Device, ...]:
         node: Where it is; devices of a node that was to come are there then.
 
     Raises:
-        ValueError: The annotation is not as `holding` writes it.
+        ValueError: The annotation is not as `annotate_devices` writes it.
     """
     try:
         return tuple(
@@ -134,14 +134,14 @@ def held(annotations: Mapping[str, str], node: str = "") -> tuple[Device, ...]:
         raise ValueError(f"annotation {DEVICES}: {error!r}") from error
 
 
-def running(annotations: Mapping[str, str], node: str = "") -> tuple[Cell, ...]:
-    """The cells that a pod of ours runs, as `Plan.cells` has them; arguments as in `held`.
+def parse_cells(annotations: Mapping[str, str], node: str = "") -> tuple[Cell, ...]:
+    """The cells that a pod of ours runs, as `Plan.cells` has them; arguments as in `parse_devices`.
 
     Raises:
-        ValueError: The annotations are not as `holding` writes them.
+        ValueError: The annotations are not as `annotate_devices` writes them.
     """
     # Of one pod, all on one node: names tell its devices apart.
-    devices = {d.name: d for d in held(annotations, node)}
+    devices = {d.name: d for d in parse_devices(annotations, node)}
     try:
         return tuple(
             (devices[c["device"]], str(c["member"]), int(c["batchSize"]))
@@ -151,5 +151,5 @@ def running(annotations: Mapping[str, str], node: str = "") -> tuple[Cell, ...]:
         raise ValueError(f"annotation {CELLS}: {error!r}") from error
 
 
-def _compact(value: Any) -> str:
+def _dump_compact(value: Any) -> str:
     return json.dumps(value, separators=(",", ":"))

@@ -20,7 +20,7 @@ _PVC = "pvc://"
 
 
 @dataclass(frozen=True, slots=True)
-class Fetch:
+class FetchStep:
     """What one init container fetches."""
 
     file: str
@@ -33,7 +33,7 @@ class Fetch:
         return {"members": [m.model_dump(mode="json", by_alias=True, exclude_defaults=True) for m in self.members]}
 
 
-def in_pod(source: ModelSource) -> ModelSource:
+def resolve_source_in_pod(source: ModelSource) -> ModelSource:
     """The source as the pod sees it: claims are folders, and there is no Secret."""
     uri = source.uri
     if uri.startswith(_PVC):
@@ -41,7 +41,7 @@ def in_pod(source: ModelSource) -> ModelSource:
     return source.model_copy(update={"uri": uri, "secret_name": None})
 
 
-def fetches(members: Iterable[Member]) -> tuple[Fetch, ...]:
+def plan_fetch_steps(members: Iterable[Member]) -> tuple[FetchStep, ...]:
     """The init containers that bring these members' files, one for each Secret and one for what needs none.
 
     Args:
@@ -52,30 +52,30 @@ def fetches(members: Iterable[Member]) -> tuple[Fetch, ...]:
     for member in members:
         for source in member.sources:
             if source.sha256 is not None and not source.uri.startswith((_PVC, "file://")):
-                plain = member.model_copy(update={"model": in_pod(source), "prepare": None})
+                plain = member.model_copy(update={"model": resolve_source_in_pod(source), "prepare": None})
                 groups.setdefault(source.secret_name, []).append(plain)
     ordered = sorted(groups.items(), key=lambda group: group[0] or "")
-    return tuple(Fetch(f"fetch-{i}.json", secret, tuple(found)) for i, (secret, found) in enumerate(ordered))
+    return tuple(FetchStep(f"fetch-{i}.json", secret, tuple(found)) for i, (secret, found) in enumerate(ordered))
 
 
-def claims(sources: Iterable[ModelSource]) -> tuple[str, ...]:
+def list_claims(sources: Iterable[ModelSource]) -> tuple[str, ...]:
     """The PersistentVolumeClaims that hold some of the files."""
     found = {s.uri.removeprefix(_PVC).partition("/")[0] for s in sources if s.uri.startswith(_PVC)}
     return tuple(sorted(found))
 
 
-def claims_of(spec: EnsembleSpec) -> tuple[str, ...]:
+def list_ensemble_claims(spec: EnsembleSpec) -> tuple[str, ...]:
     """The PersistentVolumeClaims that the pods of an ensemble mount for their models."""
-    return claims(sources(spec))
+    return list_claims(list_sources(spec))
 
 
-def sources(spec: EnsembleSpec) -> list[ModelSource]:
+def list_sources(spec: EnsembleSpec) -> list[ModelSource]:
     """All model files of an ensemble."""
     stacking = spec.combination.model
     return [source for member in spec.members for source in member.sources] + ([stacking] if stacking else [])
 
 
-def volumes(claims: Iterable[str]) -> list[dict[str, Any]]:
+def build_claim_volumes(claims: Iterable[str]) -> list[dict[str, Any]]:
     """The claims as read-only volumes: so pods can share them, and the kubelet changes no file's owner."""
     return [
         {"name": f"claim-{i}", "persistentVolumeClaim": {"claimName": claim, "readOnly": True}}
@@ -83,7 +83,7 @@ def volumes(claims: Iterable[str]) -> list[dict[str, Any]]:
     ]
 
 
-def mounts(claims: Iterable[str]) -> list[dict[str, Any]]:
+def build_claim_mounts(claims: Iterable[str]) -> list[dict[str, Any]]:
     """Where they are mounted."""
     return [
         {"name": f"claim-{i}", "mountPath": f"{_CLAIMS}/{claim}", "readOnly": True} for i, claim in enumerate(claims)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ensemble_operator.api.ensemble import API_VERSION, InferenceEnsemble
-from ensemble_operator.manifests.names import digest
+from ensemble_operator.manifests.names import hash_json
 
 Object = dict[str, Any]
 
@@ -44,11 +44,11 @@ class Owner:
         return metadata | ({"annotations": dict(annotations)} if annotations else {})
 
 
-def config_map(metadata: Object, data: Mapping[str, str]) -> Object:
+def build_config_map(metadata: Object, data: Mapping[str, str]) -> Object:
     """An immutable ConfigMap: kubelets need not watch it."""
     return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "immutable": True, "data": dict(data)}
 
 
-def content_hash(data: Mapping[str, str]) -> str:
+def hash_config_data(data: Mapping[str, str]) -> str:
     """Hash of a ConfigMap's content, for its name."""
-    return digest(dict(data), 10)
+    return hash_json(dict(data), 10)

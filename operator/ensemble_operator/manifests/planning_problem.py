@@ -7,20 +7,20 @@ from dataclasses import replace
 
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.manifests.cascade_stages import member_loads, open_stages
-from ensemble_operator.manifests.fold_groups import possible_folds, with_common_seconds
+from ensemble_operator.manifests.cascade_stages import build_open_stages, get_member_loads
+from ensemble_operator.manifests.fold_groups import equalize_latencies, find_fusion_groups
 from ensemble_operator.planner.fold_parts import as_one
 from ensemble_operator.planner.pairs import pair_types, possible_pair_types
 from ensemble_operator.planner.problem import Fold, PlanMember, Problem
 from ensemble_operator.profiles.profile import Profile
-from ensemble_operator.profiles.table import ProfileTable, WantedPoints
+from ensemble_operator.profiles.table import ProfileRequest, ProfileTable
 from ensemble_runtime.config import DeviceKind, Hosting, Partition
 from ensemble_runtime.document_base import legacy_device_types
 from ensemble_runtime.errors import DeviceUnavailableError, ManifestError
 from ensemble_runtime.sizes import can_share_gpu_process
 
 
-def usable(spec: EnsembleSpec, devices: Sequence[Device]) -> tuple[Device, ...]:
+def select_usable_devices(spec: EnsembleSpec, devices: Sequence[Device]) -> tuple[Device, ...]:
     """The devices of this machine that the ensemble may use.
 
     Raises:
@@ -34,15 +34,15 @@ def usable(spec: EnsembleSpec, devices: Sequence[Device]) -> tuple[Device, ...]:
             raise DeviceUnavailableError(
                 f"spec.members[{i}]: '{member.name}' may run on {wanted}; no such device is here"
             )
-    return _most(spec, found)
+    return _limit_devices(spec, found)
 
 
-def _most(spec: EnsembleSpec, devices: Sequence[Device]) -> tuple[Device, ...]:
+def _limit_devices(spec: EnsembleSpec, devices: Sequence[Device]) -> tuple[Device, ...]:
     """Of more devices than `devices.max` the most capable: one for each member first, then whatever is best."""
     most = spec.devices.max
     if most is None or len(devices) <= most:
         return tuple(devices)
-    ranked = sorted(devices, key=lambda device: (_KINDS.index(device.kind), -device.memory_bytes))
+    ranked = sorted(devices, key=lambda device: (_KINDS_BY_SPEED.index(device.kind), -device.memory_bytes))
     needed = dict.fromkeys(
         next(device.name for device in ranked if device.kind in member.device_kinds) for member in spec.members
     )
@@ -52,23 +52,27 @@ def _most(spec: EnsembleSpec, devices: Sequence[Device]) -> tuple[Device, ...]:
     return tuple(device for device in devices if device.name in chosen)
 
 
-_KINDS = tuple(DeviceKind)
+_KINDS_BY_SPEED = tuple(DeviceKind)
 """By speed, the fastest first."""
 
 
-def wants(spec: EnsembleSpec, digests: Mapping[str, str], devices: Sequence[Device]) -> Iterator[WantedPoints]:
+def list_required_profiles(
+    spec: EnsembleSpec, digests: Mapping[str, str], devices: Sequence[Device]
+) -> Iterator[ProfileRequest]:
     """The profiles that planning needs: of every member on every type of device that it may run on."""
     for member in spec.members:
-        for device_type in _types(member, devices):
-            yield WantedPoints(digests[member.name], device_type, member.precision.value, member.batch_sizes)
+        for device_type in _list_device_types(member, devices):
+            yield ProfileRequest(digests[member.name], device_type, member.precision.value, member.batch_sizes)
 
 
-def pair_wants(spec: EnsembleSpec, digests: Mapping[str, str], devices: Sequence[Device]) -> Iterator[WantedPoints]:
+def list_required_pair_profiles(
+    spec: EnsembleSpec, digests: Mapping[str, str], devices: Sequence[Device]
+) -> Iterator[ProfileRequest]:
     """The same of members with `partition` on every type of a pair of devices."""
     for member in spec.members:
-        for device_type in _pairs(member, devices):
+        for device_type in _list_pair_types(member, devices):
             digest, precision = digests[member.name], member.precision.value
-            yield WantedPoints(digest, device_type, precision, member.batch_sizes, member.partition)
+            yield ProfileRequest(digest, device_type, precision, member.batch_sizes, member.partition)
 
 
 def build_problem(
@@ -85,7 +89,7 @@ def build_problem(
     Args:
         spec: The ensemble.
         digests: Model digest of each member.
-        devices: Those that the ensemble may use (see `usable`).
+        devices: Those that the ensemble may use (see `select_usable_devices`).
         profiles: All that is known; points of batch sizes that the member does not permit are left out.
         pairs: Members with `partition` may stand on two devices, where a profile tells what that costs.
         folds: Members of one architecture may be computed as one, where a profile tells the same.
@@ -94,15 +98,19 @@ def build_problem(
         ManifestError: A member has no profile on any device that it may run on.
     """
     members: Sequence[PlanMember] = ()
-    apart, loads = _apart(spec, devices), member_loads(spec)
+    apart, loads = _find_isolated_device_types(spec, devices), get_member_loads(spec)
     for i, member in enumerate(spec.members):
-        types = _types(member, devices)
-        known = {t: p for t in types if (p := _permitted(member, digests[member.name], t, profiles))}
+        types = _list_device_types(member, devices)
+        known = {t: p for t in types if (p := _get_allowed_profile(member, digests[member.name], t, profiles))}
         for device_type in known.keys() & apart:
             points = tuple(point.one_by_one() for point in known[device_type].points)
             known[device_type] = replace(known[device_type], points=points)
-        over_types = possible_pair_types(_able(member, devices)) if pairs and member.partition is not None else ()
-        split = ((t, _permitted(member, digests[member.name], t, profiles, member.partition)) for t in over_types)
+        over_types = (
+            possible_pair_types(_filter_devices(member, devices)) if pairs and member.partition is not None else ()
+        )
+        split = (
+            (t, _get_allowed_profile(member, digests[member.name], t, profiles, member.partition)) for t in over_types
+        )
         over = {t: p for t, p in split if p}
         if not known and not over:
             raise ManifestError(
@@ -110,27 +118,27 @@ def build_problem(
                 f"on {', '.join(types)}; add a ModelProfile for it"
             )
         members = (*members, PlanMember(member.name, known, over, loads.get(member.name, 1.0)))
-    alike = possible_folds(spec, digests, devices, profiles) if folds else ()
-    members, objective = with_common_seconds(members, alike), spec.objective
+    alike = find_fusion_groups(spec, digests, devices, profiles) if folds else ()
+    members, objective = equalize_latencies(members, alike), spec.objective
     return Problem(
         tuple(devices),
         tuple(members),
         objective,
-        _interference(spec, digests, profiles, devices),
+        _collect_interference(spec, digests, profiles, devices),
         node_cost=objective.node_cost,
         move_cost=objective.move_cost,
-        open_stages=open_stages(spec),
-        folds=tuple(_folds(members, alike)),
+        open_stages=build_open_stages(spec),
+        folds=tuple(_build_fused_groups(members, alike)),
     )
 
 
-def _folds(members: Sequence[PlanMember], names: Iterable[Sequence[str]]) -> Iterator[Fold]:
+def _build_fused_groups(members: Sequence[PlanMember], names: Iterable[Sequence[str]]) -> Iterator[Fold]:
     for alike in names:
         if (fold := as_one([member for member in members if member.name in alike])) is not None:
             yield fold
 
 
-def _apart(spec: EnsembleSpec, devices: Sequence[Device]) -> set[str]:
+def _find_isolated_device_types(spec: EnsembleSpec, devices: Sequence[Device]) -> set[str]:
     """Types of devices on which each cell has a process of its own, and one batch in flight."""
     if spec.serving.hosting is Hosting.ISOLATED or not all(x.fixed for x in (*spec.inputs, *spec.outputs)):
         return {device.type for device in devices}
@@ -139,20 +147,20 @@ def _apart(spec: EnsembleSpec, devices: Sequence[Device]) -> set[str]:
     }
 
 
-def _types(member: MemberSpec, devices: Sequence[Device]) -> tuple[str, ...]:
+def _list_device_types(member: MemberSpec, devices: Sequence[Device]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(device.type for device in devices if device.kind in member.device_kinds))
 
 
-def _pairs(member: MemberSpec, devices: Sequence[Device]) -> tuple[str, ...]:
+def _list_pair_types(member: MemberSpec, devices: Sequence[Device]) -> tuple[str, ...]:
     """Types of pairs of devices that a member may be partitioned over."""
-    return pair_types(_able(member, devices)) if member.partition is not None else ()
+    return pair_types(_filter_devices(member, devices)) if member.partition is not None else ()
 
 
-def _able(member: MemberSpec, devices: Sequence[Device]) -> tuple[Device, ...]:
+def _filter_devices(member: MemberSpec, devices: Sequence[Device]) -> tuple[Device, ...]:
     return tuple(device for device in devices if device.kind in member.device_kinds)
 
 
-def _permitted(
+def _get_allowed_profile(
     member: MemberSpec, digest: str, device_type: str, profiles: ProfileTable, partition: Partition | None = None
 ) -> Profile | None:
     profile = profiles.get(digest, device_type, member.precision.value, partition)
@@ -160,7 +168,7 @@ def _permitted(
     return replace(profile, points=points) if profile and points else None
 
 
-def _interference(
+def _collect_interference(
     spec: EnsembleSpec, digests: Mapping[str, str], profiles: ProfileTable, devices: Sequence[Device]
 ) -> dict[tuple[str, str, str], float]:
     types = {name: device.type for device in devices for name in legacy_device_types(device.type)}

@@ -9,10 +9,10 @@ from typing import Any
 from ensemble_operator.api.placement import Placement
 from ensemble_operator.inventory.pod_record import CONTAINER
 from ensemble_operator.manifests import model_volumes as models
-from ensemble_operator.manifests.model_volumes import CACHE, Fetch
-from ensemble_operator.manifests.names import shards_name, token_name
+from ensemble_operator.manifests.model_volumes import CACHE, FetchStep
+from ensemble_operator.manifests.names import make_shards_name, make_token_name
 from ensemble_operator.manifests.objects import Object
-from ensemble_operator.manifests.resources import Resources, binary
+from ensemble_operator.manifests.resources import Resources, format_memory
 from ensemble_operator.manifests.runtime_config import PORT
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.manifests.token import TOKEN_FOLDER
@@ -21,16 +21,16 @@ from ensemble_runtime.config import Serving
 CONFIG_FOLDER = "/etc/ensemble"
 CONFIG_FILE = "config.json"
 TERMINATION_LOG = "/dev/termination-log"
-LEAVE_SECONDS = 5
+PRE_STOP_SECONDS = 5
 """Seconds until endpoints are updated everywhere, so that a stopping pod gets no further requests."""
-_LEAVE = f"kill -s USR1 1; sleep {LEAVE_SECONDS}"
+_PRE_STOP_COMMAND = f"kill -s USR1 1; sleep {PRE_STOP_SECONDS}"
 """Meanwhile each answer closes its connection, so that no client sends a request on one that is about to close."""
 _SLACK_SECONDS = 5
 _STARTUP_PERIOD = 1
 GPU_TAINT = {"key": "nvidia.com/gpu", "operator": "Exists"}
 
 
-def pod_spec(
+def build_pod_spec(
     *,
     node: str | None,
     awaits: Mapping[str, str] | None = None,
@@ -41,7 +41,7 @@ def pod_spec(
     placement: Placement,
     settings: PodSettings,
     claims: tuple[str, ...] = (),
-    fetches: Iterable[Fetch] = (),
+    fetches: Iterable[FetchStep] = (),
     secret: str | None = None,
     uses_gpus: bool,
     claim_template: str | None = None,
@@ -64,7 +64,7 @@ def pod_spec(
         claim_template: ResourceClaimTemplate of the GPUs that are asked for one by one.
     """
     user = settings.user
-    own = _stated(resources.container(settings.rules), placement) | (
+    own = _override_resources(resources.container(settings.rules), placement) | (
         {"claims": [{"name": "gpus"}]} if claim_template else {}
     )
     spec: Object = {
@@ -76,9 +76,9 @@ def pod_spec(
             "fsGroupChangePolicy": "OnRootMismatch",
             "seccompProfile": {"type": "RuntimeDefault"},
         },
-        "tolerations": [dict(GPU_TAINT), *(_toleration(t) for t in placement.tolerations)],
+        "tolerations": [dict(GPU_TAINT), *(_dump_toleration(t) for t in placement.tolerations)],
         "containers": [
-            _container(
+            _build_container(
                 CONTAINER,
                 image,
                 settings,
@@ -94,26 +94,26 @@ def pod_spec(
             {"name": "tmp", "emptyDir": {}},
             {
                 "name": "shm",
-                "emptyDir": {"medium": "Memory", "sizeLimit": binary(resources.shared_memory_bytes)},
+                "emptyDir": {"medium": "Memory", "sizeLimit": format_memory(resources.shared_memory_bytes)},
             },
-            {"name": "cache", **_cache(settings)},
-            *models.volumes(claims),
+            {"name": "cache", **_build_cache_volume(settings)},
+            *models.build_claim_volumes(claims),
         ],
     }
     if awaits:
         spec["nodeSelector"] = {**awaits, **placement.node_selector}
     elif node is not None:
-        spec["affinity"] = _only_on(node)
+        spec["affinity"] = _build_node_affinity(node)
     if claim_template:
         spec["resourceClaims"] = [{"name": "gpus", "resourceClaimTemplateName": claim_template}]
     init = [
-        _container(
+        _build_container(
             f"fetch-{i}",
             image,
             settings,
             ["fetch", *settings.cache_options, f"{CONFIG_FOLDER}/{fetch.file}"],
             claims,
-            resources=_stated(resources.without_gpus().container(settings.rules), placement),
+            resources=_override_resources(resources.without_gpus().container(settings.rules), placement),
             secret=fetch.secret,
             uses_gpus=False,
         )
@@ -121,10 +121,10 @@ def pod_spec(
     ]
     if init:
         spec["initContainers"] = init
-    return spec | _passed_through(placement, settings)
+    return spec | _collect_placement_fields(placement, settings)
 
 
-def serving(spec: Object, limits: Serving) -> Object:
+def add_serving_settings(spec: Object, limits: Serving) -> Object:
     """The spec with port, probes, and a grace period for requests in flight."""
     container, *others = spec["containers"]
     drain = math.ceil(limits.drain_ms / 1000)
@@ -133,12 +133,14 @@ def serving(spec: Object, limits: Serving) -> Object:
     scheme: Object = {} if limits.tls is None else {"scheme": "HTTPS"}
     container = container | {
         "ports": [{"name": n, "containerPort": port, "protocol": "TCP"} for n, port in ports.items() if port],
-        "startupProbe": _probe("ready", scheme, period=_STARTUP_PERIOD, failures=math.ceil(startup / _STARTUP_PERIOD)),
-        "readinessProbe": _probe("ready", scheme, period=2, failures=2),
-        "livenessProbe": _probe("live", scheme, period=10, failures=3),
-        "lifecycle": {"preStop": {"exec": {"command": ["sh", "-c", _LEAVE]}}},
+        "startupProbe": _build_probe(
+            "ready", scheme, period=_STARTUP_PERIOD, failures=math.ceil(startup / _STARTUP_PERIOD)
+        ),
+        "readinessProbe": _build_probe("ready", scheme, period=2, failures=2),
+        "livenessProbe": _build_probe("live", scheme, period=10, failures=3),
+        "lifecycle": {"preStop": {"exec": {"command": ["sh", "-c", _PRE_STOP_COMMAND]}}},
     }
-    grace = LEAVE_SECONDS + drain + _SLACK_SECONDS
+    grace = PRE_STOP_SECONDS + drain + _SLACK_SECONDS
     return spec | {
         "containers": [container, *others],
         "restartPolicy": "Always",
@@ -146,14 +148,14 @@ def serving(spec: Object, limits: Serving) -> Object:
     }
 
 
-def among_shards(spec: Object, ensemble: str, pod: str) -> Object:
+def add_shard_settings(spec: Object, ensemble: str, pod: str) -> Object:
     """The spec with what a copy of several pods needs: a name in the network, and the token that they share."""
     container, *others = spec["containers"]
     mount = {"name": "token", "mountPath": TOKEN_FOLDER, "readOnly": True}
-    token = {"secretName": token_name(ensemble), "defaultMode": 0o440}
+    token = {"secretName": make_token_name(ensemble), "defaultMode": 0o440}
     return spec | {
         "hostname": pod,
-        "subdomain": shards_name(ensemble),
+        "subdomain": make_shards_name(ensemble),
         "containers": [container | {"volumeMounts": [*container["volumeMounts"], mount]}, *others],
         "volumes": [
             *spec["volumes"],
@@ -162,7 +164,7 @@ def among_shards(spec: Object, ensemble: str, pod: str) -> Object:
     }
 
 
-def _container(
+def _build_container(
     name: str,
     image: str,
     settings: PodSettings,
@@ -178,7 +180,7 @@ def _container(
         "image": image,
         "imagePullPolicy": settings.pull_policy,
         "command": ["ensemble-runtime", *command],
-        "env": _environment(uses_gpus=uses_gpus),
+        "env": _build_environment(uses_gpus=uses_gpus),
         **({"envFrom": [{"secretRef": {"name": secret}}]} if secret else {}),
         "resources": resources,
         "securityContext": {
@@ -187,17 +189,17 @@ def _container(
             "readOnlyRootFilesystem": True,
         },
         "terminationMessagePolicy": "FallbackToLogsOnError",
-        "volumeMounts": _mounts(claims),
+        "volumeMounts": _build_mounts(claims),
     }
 
 
-def _stated(resources: Object, placement: Placement) -> Object:
+def _override_resources(resources: Object, placement: Placement) -> Object:
     """A container's resources with those that the ensemble states."""
     stated = {"requests": placement.resources.requests, "limits": placement.resources.limits}
     return resources | {side: {**resources.get(side, {}), **given} for side, given in stated.items() if given}
 
 
-def _environment(*, uses_gpus: bool) -> list[Object]:
+def _build_environment(*, uses_gpus: bool) -> list[Object]:
     # No password file knows the user's number, and libraries ask for name and home.
     environment = {"HOME": "/tmp", "USER": "ensembles"}  # noqa: S108  # in the container, a volume of its own
     if not uses_gpus:
@@ -206,34 +208,34 @@ def _environment(*, uses_gpus: bool) -> list[Object]:
     return [{"name": name, "value": value} for name, value in environment.items()]
 
 
-def _mounts(claims: Iterable[str]) -> list[Object]:
+def _build_mounts(claims: Iterable[str]) -> list[Object]:
     return [
         {"name": "config", "mountPath": CONFIG_FOLDER, "readOnly": True},
         {"name": "tmp", "mountPath": "/tmp"},  # noqa: S108  # in the container
         {"name": "shm", "mountPath": "/dev/shm"},  # noqa: S108  # in the container
         {"name": "cache", "mountPath": CACHE},
-        *models.mounts(claims),
+        *models.build_claim_mounts(claims),
     ]
 
 
-def _cache(settings: PodSettings) -> Object:
+def _build_cache_volume(settings: PodSettings) -> Object:
     if settings.model_cache_claim is None:
         return {"emptyDir": {}}
     return {"persistentVolumeClaim": {"claimName": settings.model_cache_claim}}
 
 
-def _only_on(node: str) -> Object:
+def _build_node_affinity(node: str) -> Object:
     """By affinity rather than `nodeName`: the scheduler still decides, so that a pod waits where it does not fit."""
     term = {"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]}
     return {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}}
 
 
-def _toleration(toleration: Any) -> Object:
+def _dump_toleration(toleration: Any) -> Object:
     document: Object = toleration.model_dump(mode="json", by_alias=True, exclude_none=True)
     return document
 
 
-def _probe(path: str, scheme: Object, *, period: int, failures: int) -> Object:
+def _build_probe(path: str, scheme: Object, *, period: int, failures: int) -> Object:
     return {
         "httpGet": {"path": f"/v2/health/{path}", "port": "http", **scheme},
         "periodSeconds": period,
@@ -242,7 +244,7 @@ def _probe(path: str, scheme: Object, *, period: int, failures: int) -> Object:
     }
 
 
-def _passed_through(placement: Placement, settings: PodSettings) -> Object:
+def _collect_placement_fields(placement: Placement, settings: PodSettings) -> Object:
     account = placement.service_account_name or settings.service_account
     secrets = sorted({*placement.image_pull_secrets, *settings.pull_secrets})
     given = {

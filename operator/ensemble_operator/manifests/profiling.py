@@ -7,36 +7,36 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble, MemberSpec
-from ensemble_operator.inventory.cpu import GPU_BESIDE_MILLIS, GPU_MILLIS
+from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.gpu_labels import resource_of
+from ensemble_operator.inventory.gpu_labels import get_resource_name
 from ensemble_operator.manifests import labels, model_volumes
-from ensemble_operator.manifests.claim import claim_template
-from ensemble_operator.manifests.container_limits import MEMORY, Rules
-from ensemble_operator.manifests.fold_groups import may_be_fold
+from ensemble_operator.manifests.claim import build_claim_template
+from ensemble_operator.manifests.container_limits import MEMORY, ResourceLimits
+from ensemble_operator.manifests.fold_groups import can_be_fused
 from ensemble_operator.manifests.model_volumes import CACHE
-from ensemble_operator.manifests.names import digest as hashed
-from ensemble_operator.manifests.names import profiling_name
-from ensemble_operator.manifests.objects import Object, Owner, config_map
-from ensemble_operator.manifests.pod import CONFIG_FOLDER, TERMINATION_LOG, pod_spec
+from ensemble_operator.manifests.names import hash_json as hashed
+from ensemble_operator.manifests.names import make_profiling_name
+from ensemble_operator.manifests.objects import Object, Owner, build_config_map
+from ensemble_operator.manifests.pod import CONFIG_FOLDER, TERMINATION_LOG, build_pod_spec
 from ensemble_operator.manifests.resources import MIB, TORCH_BYTES, Resources
-from ensemble_operator.manifests.runtime_config import plain_device
+from ensemble_operator.manifests.runtime_config import to_runtime_device
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.planner.pairs import pair_type
 from ensemble_operator.profiles.profile import Point, Profile
-from ensemble_operator.profiles.table import known_size, measured_point
+from ensemble_operator.profiles.table import dump_known_point, parse_point
 from ensemble_runtime.config import DeviceKind, Member, TensorSpec, core_count
 from ensemble_runtime.sizes import GPU_CELL_BYTES
 from ensemble_runtime.termination_message import unpack
 
 REQUEST_FILE = "request.json"
 DEADLINE_SECONDS = 3600
-_SHARED_BYTES = 64 * MIB
-_LEAST_BYTES = 512 * MIB
+_SHARED_MEMORY_BYTES = 64 * MIB
+_MIN_MEMORY_BYTES = 512 * MIB
 """Less is not enough to measure anything: a quota below that refuses the pod."""
 
 
-def profiling_objects(
+def build_profiling_objects(
     ensemble: InferenceEnsemble,
     uid: str,
     member: MemberSpec,
@@ -69,14 +69,16 @@ def profiling_objects(
     type_ = device.type if second is None else pair_type(device.type, second.type)
     partition = None if second is None else member.partition
     what = digest or member.model.uri, type_, member.precision.value, node_kind
-    name = profiling_name(*what, partition, terms_of(ensemble.spec, member))
-    marks = labels.common(owner.name, labels.PROFILER)
+    name = make_profiling_name(*what, partition, hash_profiling_inputs(ensemble.spec, member))
+    marks = labels.build_common_labels(owner.name, labels.PROFILER)
     single = device.driver is not None
     image = settings.image(ensemble, [device])
-    spec = pod_spec(
+    spec = build_pod_spec(
         node=device.node,
         awaits=dict(device.awaits),
-        resources=_resources(device, settings.rules) if second is None else _of_both(device, second, settings.rules),
+        resources=_compute_device_resources(device, settings.rules)
+        if second is None
+        else _compute_pair_resources(device, second, settings.rules),
         image=image,
         command=[
             "profile" if second is None else "partition",
@@ -89,7 +91,7 @@ def profiling_objects(
         config_map=name,
         placement=ensemble.spec.placement,
         settings=settings,
-        claims=model_volumes.claims(member.sources),
+        claims=model_volumes.list_claims(member.sources),
         secret=next((s.secret_name for s in member.sources if s.secret_name), None),
         uses_gpus=device.kind is DeviceKind.GPU,
         claim_template=name if single else None,
@@ -102,20 +104,20 @@ def profiling_objects(
             {**ensemble.spec.placement.labels, **marks},
             {
                 **ensemble.spec.placement.annotations,
-                **labels.holding([device, *([second] if second else [])], []),
+                **labels.annotate_devices([device, *([second] if second else [])], []),
                 labels.ROW_BYTES: str(ensemble.spec.row_bytes),
             },
         ),
         "spec": spec | {"restartPolicy": "Never", "activeDeadlineSeconds": deadline_seconds},
     }
     sizes = tuple(point.batch_size for point in known) or tuple(batch_sizes or member.batch_sizes)
-    wanted = _request(ensemble, member, digest, device, second, sizes, known)
-    request = config_map(owner.metadata(name, marks), {REQUEST_FILE: wanted})
-    claim = [claim_template(owner.metadata(name, marks), [device], settings)] if single else []
+    wanted = _build_request(ensemble, member, digest, device, second, sizes, known)
+    request = build_config_map(owner.metadata(name, marks), {REQUEST_FILE: wanted})
+    claim = [build_claim_template(owner.metadata(name, marks), [device], settings)] if single else []
     return [request, *claim, pod]
 
 
-def terms_of(spec: EnsembleSpec, member: MemberSpec) -> str:
+def hash_profiling_inputs(spec: EnsembleSpec, member: MemberSpec) -> str:
     """Hash of all else that a measurement can fail by: where the file is, its tensors, what the pod runs under.
 
     Ensembles share a pod where it is the same; a mistake in one of them is not the others'.
@@ -125,21 +127,21 @@ def terms_of(spec: EnsembleSpec, member: MemberSpec) -> str:
         by_alias=True,
         exclude_defaults=True,
         include={"inputs": True, "outputs": True, "placement": True},
-        exclude={"placement": _WHERE},
+        exclude={"placement": _NODE_SELECTION_FIELDS},
     )
-    if own := member.model_dump(mode="json", by_alias=True, exclude_defaults=True, include=_OF_MODEL):
+    if own := member.model_dump(mode="json", by_alias=True, exclude_defaults=True, include=_MODEL_FIELDS):
         said["member"] = own
     files = [source.model_dump(mode="json", by_alias=True, exclude_defaults=True) for source in member.sources]
     return hashed([*files, said], 8)
 
 
-_OF_MODEL = {"inputs", "outputs", "classes", "rows_interact"}
+_MODEL_FIELDS = {"inputs", "outputs", "classes", "rows_interact"}
 """Of a member what its model is served with, and measured."""
-_WHERE = {"node_selector", "tolerations", "device_pinning"}
+_NODE_SELECTION_FIELDS = {"node_selector", "tolerations", "device_pinning"}
 """Of the placement what chooses among devices of one type."""
 
 
-def measured(message: str) -> tuple[Profile, ...]:
+def parse_profiles(message: str) -> tuple[Profile, ...]:
     """The profiles that a profiling pod's termination message holds, also one that was cut off in its course.
 
     Raises:
@@ -150,7 +152,7 @@ def measured(message: str) -> tuple[Profile, ...]:
     try:
         for record in unpack(message):
             key = (str(record["digest"]), str(record["deviceType"]), str(record["precision"]))
-            point = measured_point(record)
+            point = parse_point(record)
             points.setdefault(key, {})[point.batch_size] = point
             if "architecture" in record:
                 architectures[key[0]] = str(record["architecture"])
@@ -162,7 +164,7 @@ def measured(message: str) -> tuple[Profile, ...]:
     )
 
 
-def _request(
+def _build_request(
     ensemble: InferenceEnsemble,
     member: MemberSpec,
     digest: str | None,
@@ -171,59 +173,59 @@ def _request(
     sizes: tuple[int, ...],
     known: Sequence[Point],
 ) -> str:
-    model = model_volumes.in_pod(member.model)
+    model = model_volumes.resolve_source_in_pod(member.model)
     if not member.rows_interact:  # the digest of such a one is not its file's alone
         model = model.model_copy(update={"sha256": model.sha256 or digest})
-    prepare = model_volumes.in_pod(member.prepare) if member.prepare else None
-    said = {field: getattr(member, field) for field in _OF_MODEL}
+    prepare = model_volumes.resolve_source_in_pod(member.prepare) if member.prepare else None
+    said = {field: getattr(member, field) for field in _MODEL_FIELDS}
     plain = Member(name=member.name, model=model, precision=member.precision, prepare=prepare, **said)
     spec = ensemble.spec
-    inputs = [_tensor(tensor) for tensor in spec.inputs]
+    inputs = [_dump_tensor(tensor) for tensor in spec.inputs]
     both: dict[str, Any] = {
-        "devices": [_slot(each) for each in (device, second) if each is not None],
+        "devices": [_dump_device_slot(each) for each in (device, second) if each is not None],
         "batchSizes": list(sizes),
     }
     if second is None:
         members = [plain.model_dump(mode="json", by_alias=True, exclude_defaults=True)]
-        outputs = [_tensor(tensor) for tensor in spec.outputs]
+        outputs = [_dump_tensor(tensor) for tensor in spec.outputs]
         folds: dict[str, Any] = {}
-        if may_be_fold(spec, member, device.kind):
-            folds = {"folds": True, **({"known": [known_size(point) for point in known]} if known else {})}
+        if can_be_fused(spec, member, device.kind):
+            folds = {"folds": True, **({"known": [dump_known_point(point) for point in known]} if known else {})}
         return json.dumps({"members": members, "inputs": inputs, "outputs": outputs, **both, **folds})
     split = plain.model_copy(update={"partition": member.partition})
     wanted = split.model_dump(mode="json", by_alias=True, exclude_defaults=True)
     return json.dumps({"member": wanted, "inputs": inputs, **both, "chart": False})
 
 
-def _tensor(tensor: TensorSpec) -> dict[str, Any]:
+def _dump_tensor(tensor: TensorSpec) -> dict[str, Any]:
     unsaid = {field for field in ("classes", "examples") if not getattr(tensor, field)}
     return tensor.model_dump(mode="json", by_alias=True, exclude_none=True, exclude=unsaid)
 
 
-def _slot(device: Device) -> dict[str, Any]:
-    slot = plain_device(device)
+def _dump_device_slot(device: Device) -> dict[str, Any]:
+    slot = to_runtime_device(device)
     if device.kind is DeviceKind.CPU:
         slot = slot.model_copy(update={"cores": (), "memory_bytes": 1})  # what it needs is what is to be found out
     return slot.model_dump(mode="json", by_alias=True, exclude_defaults=True)
 
 
-def _resources(device: Device, rules: Rules) -> Resources:
+def _compute_device_resources(device: Device, rules: ResourceLimits) -> Resources:
     """The device; with a CPU device all the memory that comes with it and is permitted, since the need is not known."""
     if device.kind is DeviceKind.CPU:
-        most = max(_LEAST_BYTES, min(device.memory_bytes, rules.most.get(MEMORY, device.memory_bytes)))
-        return Resources(1000 * core_count(device.type), most // MIB * MIB, _SHARED_BYTES, (), True)
-    gpus = ((resource_of(device), 1),) if device.driver is None else ()
-    return Resources(GPU_MILLIS, GPU_CELL_BYTES + TORCH_BYTES, _SHARED_BYTES, gpus, False, memory_limited=False)
+        most = max(_MIN_MEMORY_BYTES, min(device.memory_bytes, rules.most.get(MEMORY, device.memory_bytes)))
+        return Resources(1000 * core_count(device.type), most // MIB * MIB, _SHARED_MEMORY_BYTES, (), True)
+    gpus = ((get_resource_name(device), 1),) if device.driver is None else ()
+    return Resources(GPU_MILLIS, GPU_CELL_BYTES + TORCH_BYTES, _SHARED_MEMORY_BYTES, gpus, False, memory_limited=False)
 
 
-def _of_both(device: Device, second: Device, rules: Rules) -> Resources:
+def _compute_pair_resources(device: Device, second: Device, rules: ResourceLimits) -> Resources:
     """A pair; both get cores of their own, as in serving, a GPU one for what drives it."""
-    cores = _resources(second, rules)
-    first = _resources(device, rules)
+    cores = _compute_device_resources(second, rules)
+    first = _compute_device_resources(device, rules)
     return Resources(
-        cpu_millis=cores.cpu_millis + (first.cpu_millis if device.kind is DeviceKind.CPU else GPU_BESIDE_MILLIS),
+        cpu_millis=cores.cpu_millis + (first.cpu_millis if device.kind is DeviceKind.CPU else GPU_EXCLUSIVE_MILLIS),
         memory_bytes=cores.memory_bytes + first.memory_bytes,
-        shared_memory_bytes=_SHARED_BYTES,
+        shared_memory_bytes=_SHARED_MEMORY_BYTES,
         gpus=first.gpus,
         exclusive=True,
     )

@@ -7,9 +7,9 @@ from collections import Counter
 from dataclasses import dataclass, replace
 from typing import Any
 
-from ensemble_operator.inventory.cpu import MILLIS, pod_millis
-from ensemble_operator.inventory.gpu_labels import resource_of
-from ensemble_operator.manifests.container_limits import CPU, MEMORY, Rules
+from ensemble_operator.inventory.cpu import MILLIS, compute_pod_millis
+from ensemble_operator.inventory.gpu_labels import get_resource_name
+from ensemble_operator.manifests.container_limits import CPU, MEMORY, ResourceLimits
 from ensemble_operator.manifests.labels import Cell
 from ensemble_operator.manifests.pod_plans import PodPlan
 from ensemble_operator.planner.plan import Plan
@@ -25,8 +25,8 @@ TORCH_BYTES = 512 * MIB
 SIMULATED_CELL_BYTES = 64 * MIB
 CONNECTION_BYTES = 64 * MIB
 """Of a head, for each connection to another shard: the batches on their way."""
-NO_RULES = Rules()
-_GATHER_BODIES = 2
+NO_LIMITS = ResourceLimits()
+_BUFFERED_BODIES = 2
 """Bodies that wait outside the arena, in largest ones."""
 
 
@@ -49,25 +49,25 @@ class Resources:
         """The same for a container that only fetches."""
         return replace(self, gpus=())
 
-    def container(self, rules: Rules = NO_RULES) -> dict[str, Any]:
+    def container(self, rules: ResourceLimits = NO_LIMITS) -> dict[str, Any]:
         """As a container spells it in a namespace with such rules."""
-        memory = {"memory": binary(self.memory_bytes)}
-        cpu = {"cpu": quantity(self.cpu_millis)}
+        memory = {"memory": format_memory(self.memory_bytes)}
+        cpu = {"cpu": format_cpu(self.cpu_millis)}
         gpus = {name: str(count) for name, count in self.gpus}
         limits: dict[str, str] = {}
         if self.exclusive:
             limits |= cpu
         elif CPU in rules.limited:
-            limits |= {"cpu": quantity(rules.limit(CPU, self.cpu_millis))}
+            limits |= {"cpu": format_cpu(rules.limit(CPU, self.cpu_millis))}
         if self.memory_limited:
             limits |= memory
         elif MEMORY in rules.limited:
-            limits |= {"memory": binary(rules.limit(MEMORY, self.memory_bytes))}
+            limits |= {"memory": format_memory(rules.limit(MEMORY, self.memory_bytes))}
         limits |= gpus
         return {"requests": cpu | memory | gpus} | ({"limits": limits} if limits else {})
 
 
-def resources(part: PodPlan, plan: Plan, config: RuntimeConfig, *, torch: bool) -> Resources:
+def compute_resources(part: PodPlan, plan: Plan, config: RuntimeConfig, *, torch: bool) -> Resources:
     """The resource requests of a pod.
 
     Args:
@@ -78,44 +78,44 @@ def resources(part: PodPlan, plan: Plan, config: RuntimeConfig, *, torch: bool) 
     """
     cores = sum(core_count(device.type) for device in part.of(DeviceKind.CPU))
     gpus = part.of(DeviceKind.GPU)
-    shared = _whole_mib(shared_memory_bound(config)) + MIB
-    cells = sum(host_bytes(cell, plan) for cell in part.cells)
+    shared = _round_up_to_mib(shared_memory_bound(config)) + MIB
+    cells = sum(get_host_bytes(cell, plan) for cell in part.cells)
     connections = CONNECTION_BYTES * sum(remote.connections for remote in config.remotes)
     gateways = config.serving.gateway_count
-    bodies = gateways * _GATHER_BODIES * config.serving.max_body_mib * MIB
+    bodies = gateways * _BUFFERED_BODIES * config.serving.max_body_mib * MIB
     own = PROCESSES_BYTES + (TORCH_BYTES if torch else 0)
-    anonymous = Counter(resource_of(device) for device in gpus if device.driver is None)
+    anonymous = Counter(get_resource_name(device) for device in gpus if device.driver is None)
     return Resources(
-        cpu_millis=pod_millis(cores, len(gpus)) + further_millis(gateways),
-        memory_bytes=_whole_mib(own + cells + connections + bodies + shared),
+        cpu_millis=compute_pod_millis(cores, len(gpus)) + compute_extra_gateway_millis(gateways),
+        memory_bytes=_round_up_to_mib(own + cells + connections + bodies + shared),
         shared_memory_bytes=shared,
         gpus=tuple(sorted(anonymous.items())),
         exclusive=bool(cores),
     )
 
 
-def further_millis(gateways: int) -> int:
+def compute_extra_gateway_millis(gateways: int) -> int:
     """Thousandths of a core for gateways beside the first, which has its part of what comes with the devices."""
     return MILLIS * (gateways - 1)
 
 
-def cell_bytes(cell: Cell, plan: Plan) -> int:
+def get_cell_bytes(cell: Cell, plan: Plan) -> int:
     """What a cell takes of its device, as it was profiled at its batch size."""
-    return _point(cell, plan).memory_bytes
+    return _get_point(cell, plan).memory_bytes
 
 
-def scarce_bytes(cell: Cell, plan: Plan) -> int:
+def get_incremental_bytes(cell: Cell, plan: Plan) -> int:
     """The same beyond what the device's earlier cells take: they have made the context that this one shares."""
-    point, first = _point(cell, plan), next(other for other in plan.cells if other[0] == cell[0])
+    point, first = _get_point(cell, plan), next(other for other in plan.cells if other[0] == cell[0])
     return point.memory_bytes - (0 if cell == first else point.context_bytes)
 
 
-def second_bytes(cell: Cell, plan: Plan) -> int:
+def get_second_device_bytes(cell: Cell, plan: Plan) -> int:
     """What a partitioned cell takes of the cores beside its device; 0 for others."""
-    return _point(cell, plan).second_bytes if plan.second(*cell[:2]) is not None else 0
+    return _get_point(cell, plan).second_bytes if plan.second(*cell[:2]) is not None else 0
 
 
-def _point(cell: Cell, plan: Plan) -> Point:
+def _get_point(cell: Cell, plan: Plan) -> Point:
     device, name, batch = cell
     member = next(member for member in plan.problem.members if member.name == name)
     point = member.profiles[device.type].at(batch)
@@ -123,27 +123,27 @@ def _point(cell: Cell, plan: Plan) -> Point:
     return point
 
 
-def host_bytes(cell: Cell, plan: Plan) -> int:
+def get_host_bytes(cell: Cell, plan: Plan) -> int:
     """What a cell takes of the node's main memory; weights pass through it on their way to a GPU."""
     match cell[0].kind:
         case DeviceKind.CPU:
-            return cell_bytes(cell, plan) + second_bytes(cell, plan)
+            return get_cell_bytes(cell, plan) + get_second_device_bytes(cell, plan)
         case DeviceKind.GPU:
-            return GPU_CELL_BYTES + cell_bytes(cell, plan) + second_bytes(cell, plan)
+            return GPU_CELL_BYTES + get_cell_bytes(cell, plan) + get_second_device_bytes(cell, plan)
         case DeviceKind.SIMULATED:
             return SIMULATED_CELL_BYTES
 
 
-def quantity(millis: int) -> str:
+def format_cpu(millis: int) -> str:
     """Thousandths of a core as Kubernetes writes them: 2 or 500m."""
     return str(millis // 1000) if millis % 1000 == 0 else f"{millis}m"
 
 
-def binary(size: int) -> str:
+def format_memory(size: int) -> str:
     """Whole MiB as Kubernetes writes them back: 6090Mi or 2Gi."""
     mib = size // MIB
     return f"{mib // 1024}Gi" if mib % 1024 == 0 else f"{mib}Mi"
 
 
-def _whole_mib(size: int) -> int:
+def _round_up_to_mib(size: int) -> int:
     return math.ceil(size / MIB) * MIB

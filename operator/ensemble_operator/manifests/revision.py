@@ -10,17 +10,17 @@ from collections.abc import Mapping
 from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.manifests.names import digest
+from ensemble_operator.manifests.names import hash_json
 from ensemble_operator.planner.plan import Plan
 
-TEMPLATE = 1
+POD_TEMPLATE_VERSION = 1
 """Raised by hand, and only when pods of an older operator must be replaced: it restarts every ensemble."""
 
-_MEMBER = {"name", "model", "weight", "precision", "shadow", "partition"} | {
+_MEMBER_FIELDS = {"name", "model", "weight", "precision", "shadow", "partition"} | {
     *("inputs", "outputs", "predictions", "classes", "rows_interact", "prepare"),
 }
 _WHOLE = ("restarted_at", "inputs", "outputs", "combination", "serving")
-_PLACEMENT = {
+_PLACEMENT_FIELDS = {
     "tolerations",
     "priority_class_name",
     "runtime_class_name",
@@ -33,7 +33,7 @@ _PLACEMENT = {
 }
 
 
-def revision(spec: EnsembleSpec, digests: Mapping[str, str]) -> str:
+def hash_pod_revision(spec: EnsembleSpec, digests: Mapping[str, str]) -> str:
     """Hash of all in the spec that a pod is made of, 10 hexadecimal digits.
 
     Fields with their default are left out, so that a field which a newer version adds changes nothing.
@@ -53,23 +53,24 @@ def revision(spec: EnsembleSpec, digests: Mapping[str, str]) -> str:
             "outputs": True,
             "combination": True,
             "serving": True,
-            "placement": _PLACEMENT,
+            "placement": _PLACEMENT_FIELDS,
         },
     )
     # How many rows come as far as each stage works through the plan alone, too.
     fields.get("combination", {}).get("cascade", {}).pop("reached", None)
     members = [
-        member.model_dump(mode="json", by_alias=True, exclude_defaults=True, include=_MEMBER) for member in spec.members
+        member.model_dump(mode="json", by_alias=True, exclude_defaults=True, include=_MEMBER_FIELDS)
+        for member in spec.members
     ]
     intent: dict[str, Any] = {
-        "template": TEMPLATE,
+        "template": POD_TEMPLATE_VERSION,
         "members": members,
         "digests": {member.name: digests[member.name] for member in spec.members},
         **{name: value for name, value in fields.items() if value != {}},
     }
-    return digest(intent, 10)
+    return hash_json(intent, 10)
 
 
-def copy_hash(plan: Plan, revision: str) -> str:
+def hash_replica(plan: Plan, revision: str) -> str:
     """What tells one generation of a copy's pods from the next, 8 hexadecimal digits."""
-    return digest([plan.digest, revision], 8)
+    return hash_json([plan.digest, revision], 8)

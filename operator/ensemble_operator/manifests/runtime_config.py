@@ -8,12 +8,12 @@ from dataclasses import dataclass
 
 from ensemble_operator.api.ensemble import InferenceEnsemble, MemberSpec
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.manifests.cascade_stages import staged
-from ensemble_operator.manifests.exposure import of_head, unexposed
-from ensemble_operator.manifests.fold_groups import folds_in_stages
-from ensemble_operator.manifests.model_volumes import in_pod
+from ensemble_operator.manifests.cascade_stages import apply_planned_stages
+from ensemble_operator.manifests.exposure import configure_head_serving, configure_shard_serving
+from ensemble_operator.manifests.fold_groups import split_groups_by_stage
+from ensemble_operator.manifests.model_volumes import resolve_source_in_pod
 from ensemble_operator.manifests.pod_plans import PodPlan
-from ensemble_operator.manifests.resources import cell_bytes, scarce_bytes, second_bytes
+from ensemble_operator.manifests.resources import get_cell_bytes, get_incremental_bytes, get_second_device_bytes
 from ensemble_operator.manifests.token import TOKEN_FILE
 from ensemble_operator.planner.plan import Plan
 from ensemble_runtime import config
@@ -30,7 +30,7 @@ from ensemble_runtime.config import (
 from ensemble_runtime.serving import MAX_DURATION_MS
 
 PORT = 8000
-_PATIENCE = 3
+_TIMEOUT_FACTOR = 3
 """A member counts as hung after so many times the plan's slowest batch, unless the manifest sets a timeout."""
 
 
@@ -54,7 +54,7 @@ class RemotePart:
         return [config.Cell(device=self.name, member=member, batch_size=size) for member, size in rows.items()]
 
 
-def runtime_config(
+def build_local_config(
     ensemble: InferenceEnsemble, digests: Mapping[str, str], plan: Plan, listen: Listen
 ) -> RuntimeConfig:
     """The configuration of the one runtime that serves the whole plan on this machine.
@@ -66,28 +66,28 @@ def runtime_config(
         listen: The address to serve on.
     """
     spec = ensemble.spec
-    combination = _staged(ensemble, plan)
+    combination = _build_combination(ensemble, plan)
     used = {device.name: device for device, _, _ in plan.cells}
     beside = [cores for (_, name), cores in plan.problem.companions.items() if name in used]
     return RuntimeConfig(
         name=ensemble.metadata.name,
-        members=tuple(plain_member(member, digests[member.name]) for member in spec.members),
+        members=tuple(to_runtime_member(member, digests[member.name]) for member in spec.members),
         inputs=spec.inputs,
         outputs=spec.outputs,
         combination=combination,
         devices=(
-            *(_with_stated_seconds(plain_device(device), plan) for device in used.values()),
-            *(plain_device(cores) for cores in beside),
+            *(_add_simulated_latencies(to_runtime_device(device), plan) for device in used.values()),
+            *(to_runtime_device(cores) for cores in beside),
         ),
-        cells=tuple(_cell(*cell, plan) for cell in plan.cells),
-        serving=_serving(spec.serving, plan),
+        cells=tuple(_build_cell(*cell, plan) for cell in plan.cells),
+        serving=_extend_member_timeout(spec.serving, plan),
         listen=listen,
-        folds=folds_in_stages(plan.problem.folded, combination),
+        folds=split_groups_by_stage(plan.problem.folded, combination),
         predicted_rows_per_second=plan.rate,
     )
 
 
-def head_config(
+def build_head_config(
     ensemble: InferenceEnsemble,
     digests: Mapping[str, str],
     plan: Plan,
@@ -103,48 +103,59 @@ def head_config(
         part: That of this pod.
         others: The other shards of the copy.
     """
-    spec, combination = ensemble.spec, _staged(ensemble, plan)
+    spec, combination = ensemble.spec, _build_combination(ensemble, plan)
     stacking = spec.combination.model
     return RuntimeConfig(
         name=ensemble.metadata.name,
-        members=tuple(_in_pod(plain_member(member, digests[member.name])) for member in spec.members),
+        members=tuple(
+            _resolve_member_in_pod(to_runtime_member(member, digests[member.name])) for member in spec.members
+        ),
         inputs=spec.inputs,
         outputs=spec.outputs,
-        combination=combination.model_copy(update={"model": in_pod(stacking) if stacking else None}),
-        devices=_slots(part, plan),
-        cells=(*(_cell(*cell, plan) for cell in part.cells), *(cell for other in others for cell in other.cells())),
+        combination=combination.model_copy(update={"model": resolve_source_in_pod(stacking) if stacking else None}),
+        devices=_build_slots(part, plan),
+        cells=(
+            *(_build_cell(*cell, plan) for cell in part.cells),
+            *(cell for other in others for cell in other.cells()),
+        ),
         remotes=tuple(Remote(name=other.name, url=other.url, token_file=TOKEN_FILE) for other in others),
-        serving=of_head(_serving(spec.serving, plan)),
-        listen=_ANYBODY,
-        folds=folds_in_stages(plan.problem.folded, combination),
+        serving=configure_head_serving(_extend_member_timeout(spec.serving, plan)),
+        listen=_ALL_ADDRESSES,
+        folds=split_groups_by_stage(plan.problem.folded, combination),
         predicted_rows_per_second=plan.rate,
     )
 
 
-def shard_config(ensemble: InferenceEnsemble, digests: Mapping[str, str], plan: Plan, part: PodPlan) -> RuntimeConfig:
+def build_shard_config(
+    ensemble: InferenceEnsemble, digests: Mapping[str, str], plan: Plan, part: PodPlan
+) -> RuntimeConfig:
     """The configuration of a pod that answers to its head: its own members, every one awaited; the head combines."""
     spec = ensemble.spec
     present = {name for _, name, _ in part.cells}
-    members = [plain_member(member, digests[member.name]) for member in spec.members if member.name in present]
-    folds = folds_in_stages(plan.problem.folded, _staged(ensemble, plan))
+    members = [to_runtime_member(member, digests[member.name]) for member in spec.members if member.name in present]
+    folds = split_groups_by_stage(plan.problem.folded, _build_combination(ensemble, plan))
     return RuntimeConfig(
         name=ensemble.metadata.name,
-        members=tuple(_of_shard(_in_pod(member), spec.combination.predictions) for member in members),
+        members=tuple(
+            _to_shard_member(_resolve_member_in_pod(member), spec.combination.predictions) for member in members
+        ),
         inputs=spec.inputs,
         outputs=spec.outputs,
-        devices=_slots(part, plan),
-        cells=tuple(_cell(*cell, plan) for cell in part.cells),
+        devices=_build_slots(part, plan),
+        cells=tuple(_build_cell(*cell, plan) for cell in part.cells),
         shard=config.Shard(
             token_file=TOKEN_FILE,
             predictions=spec.combination.predictions if any(member.classes for member in members) else None,
         ),
-        serving=unexposed(_serving(spec.serving, plan)).model_copy(update={"quorum": None, "gateways": None}),
-        listen=_ANYBODY,
+        serving=configure_shard_serving(_extend_member_timeout(spec.serving, plan)).model_copy(
+            update={"quorum": None, "gateways": None}
+        ),
+        listen=_ALL_ADDRESSES,
         folds=tuple(fold for fold in folds if fold[0] in present),
     )
 
 
-def plain_member(member: MemberSpec, digest: str) -> Member:
+def to_runtime_member(member: MemberSpec, digest: str) -> Member:
     """A member as the runtime knows it, pinned to a digest; with `prepare` the manifest itself pins both files."""
     return Member(
         name=member.name,
@@ -162,7 +173,7 @@ def plain_member(member: MemberSpec, digest: str) -> Member:
     )
 
 
-def plain_device(device: Device) -> config.Device:
+def to_runtime_device(device: Device) -> config.Device:
     """A device as the runtime knows it."""
     return config.Device(
         name=device.name,
@@ -174,36 +185,40 @@ def plain_device(device: Device) -> config.Device:
     )
 
 
-def _staged(ensemble: InferenceEnsemble, plan: Plan) -> Combination:
-    return staged(ensemble.spec.combination, {member.name: member.weight for member in ensemble.spec.members}, plan)
+def _build_combination(ensemble: InferenceEnsemble, plan: Plan) -> Combination:
+    return apply_planned_stages(
+        ensemble.spec.combination, {member.name: member.weight for member in ensemble.spec.members}, plan
+    )
 
 
-def _serving(serving: Serving, plan: Plan) -> Serving:
+def _extend_member_timeout(serving: Serving, plan: Plan) -> Serving:
     """What the manifest says; if not when a member hangs, then that its planned batches, at the least, are no hang."""
     profiles = {member.name: member.profiles for member in plan.problem.members}
     points = [profiles[member][device.type].at(size) for device, member, size in plan.cells]
-    seconds = math.ceil(_PATIENCE * max((point.whole_seconds for point in points if point is not None), default=0))
+    seconds = math.ceil(
+        _TIMEOUT_FACTOR * max((point.whole_seconds for point in points if point is not None), default=0)
+    )
     if serving.member_timeout_ms is not None or seconds <= serving.patience:
         return serving
     return Serving.model_validate(serving.model_dump() | {"member_timeout_ms": min(seconds * 1000, MAX_DURATION_MS)})
 
 
-_ANYBODY = Listen(host="::", port=PORT)
+_ALL_ADDRESSES = Listen(host="::", port=PORT)
 """At every address that a pod has, IPv4 or IPv6: which these are is not known before it runs."""
 
 
-def _in_pod(member: Member) -> Member:
-    prepare = in_pod(member.prepare) if member.prepare else None
-    return member.model_copy(update={"model": in_pod(member.model), "prepare": prepare})
+def _resolve_member_in_pod(member: Member) -> Member:
+    prepare = resolve_source_in_pod(member.prepare) if member.prepare else None
+    return member.model_copy(update={"model": resolve_source_in_pod(member.model), "prepare": prepare})
 
 
-def _of_shard(member: Member, combined: Predictions) -> Member:
+def _to_shard_member(member: Member, combined: Predictions) -> Member:
     """A member whose shard knows nothing of the combination: `predictions` stay where they have to be converted."""
     differing = None if member.predictions is combined else member.predictions
     return member.model_copy(update={"shadow": False, "predictions": differing})
 
 
-def _cell(device: Device, member: str, size: int, plan: Plan) -> config.Cell:
+def _build_cell(device: Device, member: str, size: int, plan: Plan) -> config.Cell:
     """A cell, on two devices if its device is a pair and its member uses both."""
     second = plan.second(device, member)
     counted = second is not None or device.kind is DeviceKind.GPU
@@ -212,25 +227,25 @@ def _cell(device: Device, member: str, size: int, plan: Plan) -> config.Cell:
         member=member,
         batch_size=size,
         second_device=None if second is None else second.name,
-        scarce_bytes=scarce_bytes((device, member, size), plan) if counted else None,
+        scarce_bytes=get_incremental_bytes((device, member, size), plan) if counted else None,
     )
 
 
-def _slots(part: PodPlan, plan: Plan) -> tuple[config.Device, ...]:
-    return tuple(_with_stated_seconds(_slot(device, part, plan), plan) for device in part.devices)
+def _build_slots(part: PodPlan, plan: Plan) -> tuple[config.Device, ...]:
+    return tuple(_add_simulated_latencies(_build_slot(device, part, plan), plan) for device in part.devices)
 
 
-def _slot(device: Device, part: PodPlan, plan: Plan) -> config.Device:
+def _build_slot(device: Device, part: PodPlan, plan: Plan) -> config.Device:
     """A device as a pod gets it: a core set with the memory that its cells were promised, a GPU with all of its own."""
-    slot = plain_device(device)
+    slot = to_runtime_device(device)
     if device.kind is DeviceKind.CPU:
-        promised = sum(cell_bytes(cell, plan) for cell in part.cells if cell[0].name == device.name)
-        promised += sum(second_bytes(cell, plan) for cell in part.cells if plan.second(*cell[:2]) == device)
+        promised = sum(get_cell_bytes(cell, plan) for cell in part.cells if cell[0].name == device.name)
+        promised += sum(get_second_device_bytes(cell, plan) for cell in part.cells if plan.second(*cell[:2]) == device)
         return slot.model_copy(update={"cores": (), "memory_bytes": max(1, promised)})
     return slot
 
 
-def _with_stated_seconds(device: config.Device, plan: Plan) -> config.Device:
+def _add_simulated_latencies(device: config.Device, plan: Plan) -> config.Device:
     """On a simulated device, what each of its members costs at every batch size that is known."""
     if device.kind is not DeviceKind.SIMULATED:
         return device

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from ensemble_operator.manifests import labels
-from ensemble_operator.manifests.names import shards_name
+from ensemble_operator.manifests.names import make_shards_name
 from ensemble_operator.manifests.objects import Object, Owner
 from ensemble_operator.manifests.runtime_config import PORT
 from ensemble_runtime.config import Serving
 
 
-def service(owner: Owner, revision: str, serving: Serving) -> Object:
+def build_service(owner: Owner, revision: str, serving: Serving) -> Object:
     """The Service of an ensemble, under its own name: never made anew, so that its address stays.
 
     Args:
@@ -19,43 +19,43 @@ def service(owner: Owner, revision: str, serving: Serving) -> Object:
         serving: The ensemble's: whether it is encrypted, and the ports that it has besides.
     """
     secure = serving.tls is not None
-    ports: list[Object] = [_PORT | ({"appProtocol": "https"} if secure else {})]
+    ports: list[Object] = [_HTTP_PORT | ({"appProtocol": "https"} if secure else {})]
     if serving.grpc_port:
-        ports.append(_GRPC | {"port": serving.grpc_port} | ({"appProtocol": "https"} if secure else {}))
+        ports.append(_GRPC_PORT | {"port": serving.grpc_port} | ({"appProtocol": "https"} if secure else {}))
     if serving.page_port:
-        ports.append(_PAGE | {"port": serving.page_port, "appProtocol": "https" if secure else "http"})
+        ports.append(_UI_PORT | {"port": serving.page_port, "appProtocol": "https" if secure else "http"})
     return {
         "apiVersion": "v1",
         "kind": "Service",
-        "metadata": owner.metadata(owner.name, labels.common(owner.name)),
+        "metadata": owner.metadata(owner.name, labels.build_common_labels(owner.name)),
         "spec": {
             "type": "ClusterIP",
-            "selector": labels.heads(owner.name) | {labels.REVISION: revision},
+            "selector": labels.select_heads(owner.name) | {labels.REVISION: revision},
             "ports": ports,
         },
     }
 
 
-def shards_service(owner: Owner) -> Object:
+def build_shards_service(owner: Owner) -> Object:
     """The headless Service that gives each shard a name: ``<pod>.<ensemble>-shards``, also before it is ready."""
     return {
         "apiVersion": "v1",
         "kind": "Service",
-        "metadata": owner.metadata(shards_name(owner.name), labels.common(owner.name)),
+        "metadata": owner.metadata(make_shards_name(owner.name), labels.build_common_labels(owner.name)),
         "spec": {
             "clusterIP": "None",
             "selector": {labels.ENSEMBLE: owner.name},
             "publishNotReadyAddresses": True,
-            "ports": [_PORT],
+            "ports": [_HTTP_PORT],
         },
     }
 
 
-def endpoint(owner: Owner, serving: Serving) -> str:
+def make_endpoint_url(owner: Owner, serving: Serving) -> str:
     """Where the ensemble answers within the cluster."""
     return f"{'http' if serving.tls is None else 'https'}://{owner.name}.{owner.namespace}.svc:{PORT}"
 
 
-_PORT = {"name": "http", "port": PORT, "targetPort": "http", "protocol": "TCP", "appProtocol": "http"}
-_GRPC = {"name": "grpc", "targetPort": "grpc", "protocol": "TCP", "appProtocol": "grpc"}
-_PAGE = {"name": "page", "targetPort": "page", "protocol": "TCP"}
+_HTTP_PORT = {"name": "http", "port": PORT, "targetPort": "http", "protocol": "TCP", "appProtocol": "http"}
+_GRPC_PORT = {"name": "grpc", "targetPort": "grpc", "protocol": "TCP", "appProtocol": "grpc"}
+_UI_PORT = {"name": "page", "targetPort": "page", "protocol": "TCP"}

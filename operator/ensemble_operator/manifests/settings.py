@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.slices import DRIVERS, DriverWords
-from ensemble_operator.manifests.container_limits import Rules
+from ensemble_operator.inventory.slices import DRIVERS, DriverSchema
+from ensemble_operator.manifests.container_limits import ResourceLimits
 from ensemble_operator.manifests.model_volumes import CACHE
 from ensemble_runtime.config import DeviceKind, ModelFormat
 
@@ -32,10 +32,10 @@ class PodSettings:
     """PersistentVolumeClaim of the model cache, in the ensemble's namespace; None: a volume that ends with the pod."""
     model_cache_mib: int = 0
     """Most that fetched models may take in it; 0: no limit."""
-    drivers: Mapping[str, DriverWords] = field(default_factory=lambda: DRIVERS)
+    drivers: Mapping[str, DriverSchema] = field(default_factory=lambda: DRIVERS)
     """Those of the GPUs that ResourceSlices tell of, by their names."""
     log_level: str = "INFO"
-    rules: Rules = field(default_factory=Rules)
+    rules: ResourceLimits = field(default_factory=ResourceLimits)
     """Those of the namespace that a pod is for."""
     user: int | None = USER
     """User and group of all containers, and of their volumes; None: those that the namespace gives them."""

@@ -7,12 +7,12 @@ from ensemble_operator.planner.way_in import carried, gateways_needed
 from ensemble_runtime.sizes import row_stride
 
 
-def gateways_for(spec: EnsembleSpec, rate: float) -> int:
+def count_required_gateways(spec: EnsembleSpec, rate: float) -> int:
     """How many a rate in rows a second takes, with requests as the objective has them."""
-    return gateways_needed(rate, *_rows(spec))
+    return gateways_needed(rate, *_get_request_size(spec))
 
 
-def way_in_limit(spec: EnsembleSpec, rate: float, gateways: int | None = None) -> str | None:
+def describe_gateway_bottleneck(spec: EnsembleSpec, rate: float, gateways: int | None = None) -> str | None:
     """What to tell where the gateways read less than a rate; None: they do not limit it.
 
     Args:
@@ -20,10 +20,10 @@ def way_in_limit(spec: EnsembleSpec, rate: float, gateways: int | None = None) -
         rate: Rows a second of one copy.
         gateways: How many it has; by default as many as in a cluster.
     """
-    gateways, each = gateways or spec.serving.gateway_count, carried(*_rows(spec))
+    gateways, each = gateways or spec.serving.gateway_count, carried(*_get_request_size(spec))
     if gateways * each >= rate:
         return None
-    needed, rows = gateways_for(spec, rate), spec.objective.request_rows
+    needed, rows = count_required_gateways(spec, rate), spec.objective.request_rows
     remedy = (
         f"{needed} would do, with cores of their own (serving.gateways)"
         if needed * each >= rate
@@ -35,6 +35,6 @@ def way_in_limit(spec: EnsembleSpec, rate: float, gateways: int | None = None) -
     )
 
 
-def _rows(spec: EnsembleSpec) -> tuple[int, int]:
+def _get_request_size(spec: EnsembleSpec) -> tuple[int, int]:
     """Bytes of a row, and rows of a request."""
     return sum(map(row_stride, spec.inputs)), spec.objective.request_rows

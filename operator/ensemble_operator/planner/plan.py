@@ -10,7 +10,7 @@ from typing import Any
 
 from ensemble_operator.api.objective import Goal
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.slot_numbers import home
+from ensemble_operator.inventory.slot_numbers import get_pod_group
 from ensemble_operator.planner.problem import Problem
 
 
@@ -182,7 +182,7 @@ def worth(plan: Plan) -> tuple[float, ...]:
 
 
 def _place(device: Device) -> str:
-    where = home(device)
+    where = get_pod_group(device)
     return where if where == device.node else f"{where}:{device.type}"
 
 

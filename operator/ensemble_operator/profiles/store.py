@@ -26,22 +26,22 @@ from urllib.parse import quote
 from pydantic import ConfigDict, Field, ValidationError
 
 from ensemble_operator.profiles.profile import Point, Profile
-from ensemble_operator.profiles.table import Key, ProfileTable, joined, key_of, table
+from ensemble_operator.profiles.table import ProfileKey, ProfileTable, build_table, get_key, merge_profiles
 from ensemble_runtime.config import BatchSize, Partition, Schema, Sha256
 from ensemble_runtime.document_base import legacy_device_types
 
 FORMAT_VERSION = 1
 """Of a file of profiles; one without it is of the first release, which is the same."""
 
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
-def default_root() -> Path:
+def get_default_root() -> Path:
     """Where profiles are kept: $XDG_CACHE_HOME/ensembles/profiles, by default under ~/.cache."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "ensembles" / "profiles"
 
 
-def cpu_model(cpuinfo: Path = Path("/proc/cpuinfo")) -> str:
+def read_cpu_model(cpuinfo: Path = Path("/proc/cpuinfo")) -> str:
     """What this machine's CPU is, e.g. 'AMD EPYC 7763 64-Core Processor (25-1-1)'; else the architecture.
 
     Family, model and stepping are added because virtual machines often call every CPU by the same name.
@@ -93,18 +93,18 @@ class ProfileStore:
 
         Args:
             root: The folder.
-            host: What CPU profiles are kept under (see `cpu_model`).
+            host: What CPU profiles are kept under (see `read_cpu_model`).
             row_bytes: Most bytes of a row that members are asked to predict.
         """
         self._root = root
         self._host = host
         self._size = "" if row_bytes is None else f".{row_bytes}B"
 
-    def load(self, keys: Iterable[Key]) -> ProfileTable:
+    def load(self, keys: Iterable[ProfileKey]) -> ProfileTable:
         """The profiles that are there, of these keys."""
         found = [stored for key in keys if (stored := self._read(*key))]
         factors = {(s.device_type, s.digest, other): factor for s in found for other, factor in s.interference.items()}
-        return ProfileTable(table(map(_profile, found)).profiles, factors)
+        return ProfileTable(build_table(map(_to_profile, found)).profiles, factors)
 
     def save(self, profile: Profile, interference: Mapping[str, float] | None = None) -> None:
         """Keep a profile; its points replace those of the same batch sizes, and its factors those of the same models.
@@ -115,19 +115,19 @@ class ProfileStore:
             profile: What the model costs.
             interference: Digest of another model -> rate side by side over rate one after the other.
         """
-        path = self._path(*key_of(profile))
+        path = self._path(*get_key(profile))
         path.parent.mkdir(parents=True, exist_ok=True)
-        with _turn(path.parent / ".lock"):
-            before = self._read(*key_of(profile))
+        with _lock(path.parent / ".lock"):
+            before = self._read(*get_key(profile))
             # What new points cost as a fold is unknown until that was measured, whatever is known of others.
-            both = joined(_profile(before), profile) if before else profile
+            both = merge_profiles(_to_profile(before), profile) if before else profile
             whole = replace(both, architecture=profile.architecture)
             factors = {**(before.interference if before else {}), **(interference or {})}
             replace_file(path, self._stored(whole, factors, before).model_dump_json(by_alias=True))
 
     def _stored(self, profile: Profile, factors: dict[str, float], before: _StoredProfile | None) -> _StoredProfile:
         unknown = (before.model_extra or {}) if before else {}
-        kept = {_point(stored): stored for stored in before.points} if before else {}
+        kept = {_to_point(stored): stored for stored in before.points} if before else {}
         return _StoredProfile(
             interference=factors,
             digest=profile.digest,
@@ -136,7 +136,7 @@ class ProfileStore:
             partition=profile.partition,
             architecture=profile.architecture,
             host=self._host_of(profile.device_type),
-            points=tuple(kept.get(point) or _stored_point(point) for point in profile.points),
+            points=tuple(kept.get(point) or _to_stored_point(point) for point in profile.points),
             **unknown,
         )
 
@@ -151,7 +151,7 @@ class ProfileStore:
         except FileNotFoundError:
             return None
         except (OSError, ValidationError) as error:
-            _log.warning("profile %s cannot be read and is measured anew: %s", path, str(error).splitlines()[0])
+            logger.warning("profile %s cannot be read and is measured anew: %s", path, str(error).splitlines()[0])
             return None
 
     def _kept_at(self, path: Path) -> Path | None:
@@ -179,12 +179,12 @@ class ProfileStore:
         return self._root / digest / f"{quote(place, safe=' ()@')}.{precision}{split}{self._size}.json"
 
 
-def _profile(stored: _StoredProfile) -> Profile:
-    points = tuple(sorted(map(_point, stored.points)))
+def _to_profile(stored: _StoredProfile) -> Profile:
+    points = tuple(sorted(map(_to_point, stored.points)))
     return Profile(stored.digest, stored.device_type, stored.precision, points, stored.partition, stored.architecture)
 
 
-def _point(stored: _StoredPoint) -> Point:
+def _to_point(stored: _StoredPoint) -> Point:
     return Point(
         stored.batch_size,
         stored.seconds,
@@ -197,7 +197,7 @@ def _point(stored: _StoredPoint) -> Point:
     )
 
 
-def _stored_point(point: Point) -> _StoredPoint:
+def _to_stored_point(point: Point) -> _StoredPoint:
     return _StoredPoint(
         batch_size=point.batch_size,
         seconds=point.seconds,
@@ -218,7 +218,7 @@ def replace_file(path: Path, text: str) -> None:
 
 
 @contextmanager
-def _turn(path: Path) -> Iterator[None]:
+def _lock(path: Path) -> Iterator[None]:
     """Wait for the other writers; the kernel ends the turn of one that dies."""
     with path.open("w") as file:
         fcntl.flock(file, fcntl.LOCK_EX)

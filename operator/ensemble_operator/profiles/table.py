@@ -14,14 +14,14 @@ from ensemble_runtime.document_base import legacy_device_types
 
 MIB = 2**20
 
-Key = tuple[str, str, str, Partition | None]
+ProfileKey = tuple[str, str, str, Partition | None]
 """Model digest, device type, precision; on a pair of devices also what the split is best at."""
-Together = tuple[str, str, str]
+InterferenceKey = tuple[str, str, str]
 """Device type, digest, digest."""
 
 
 @dataclass(frozen=True, slots=True)
-class WantedPoints:
+class ProfileRequest:
     """Points that a plan needs of one (model digest, device type, precision, partition)."""
 
     digest: str
@@ -33,7 +33,7 @@ class WantedPoints:
     """What was measured earlier: of these points only the costs as a fold are wanted, where they lack."""
 
     @property
-    def key(self) -> Key:
+    def key(self) -> ProfileKey:
         """Of the profile that has them."""
         return self.digest, self.device_type, self.precision, self.partition
 
@@ -42,8 +42,8 @@ class WantedPoints:
 class ProfileTable:
     """Profiles by key, and the interference of models on a device type."""
 
-    profiles: Mapping[Key, Profile] = field(default_factory=dict)
-    interference: Mapping[Together, float] = field(default_factory=dict)
+    profiles: Mapping[ProfileKey, Profile] = field(default_factory=dict)
+    interference: Mapping[InterferenceKey, float] = field(default_factory=dict)
     """Rate side by side over rate one after the other."""
 
     def get(self, digest: str, device_type: str, precision: str, partition: Partition | None = None) -> Profile | None:
@@ -58,15 +58,15 @@ class ProfileTable:
         """Both tables in one; where both have a point, the other's counts."""
         profiles = dict(self.profiles)
         for key, profile in other.profiles.items():
-            profiles[key] = joined(profiles[key], profile) if key in profiles else profile
+            profiles[key] = merge_profiles(profiles[key], profile) if key in profiles else profile
         return ProfileTable(profiles, {**self.interference, **other.interference})
 
-    def missing(self, wants: Iterable[WantedPoints]) -> tuple[WantedPoints, ...]:
+    def missing(self, wants: Iterable[ProfileRequest]) -> tuple[ProfileRequest, ...]:
         """What is wanted and not there, in the order given; each key once.
 
         Of sizes beyond a batch that takes long only the least is wanted, where a member permits no smaller one.
         """
-        missing: dict[Key, set[int]] = {}
+        missing: dict[ProfileKey, set[int]] = {}
         for want in wants:
             profile = self.get(*want.key)
             points = profile.points if profile else ()
@@ -74,30 +74,30 @@ class ProfileTable:
             most = min((p.batch_size for p in points if p.seconds >= LONG_BATCH_SECONDS), default=math.inf)
             if lacking := {size for size in want.batch_sizes if size < most or size == min(want.batch_sizes)} - there:
                 missing.setdefault(want.key, set()).update(lacking)
-        return tuple(WantedPoints(*key[:3], tuple(sorted(sizes)), key[3]) for key, sizes in missing.items())
+        return tuple(ProfileRequest(*key[:3], tuple(sorted(sizes)), key[3]) for key, sizes in missing.items())
 
 
-def table(profiles: Iterable[Profile]) -> ProfileTable:
+def build_table(profiles: Iterable[Profile]) -> ProfileTable:
     """A table of profiles; several of one key are joined, later points counting."""
     result = ProfileTable()
     for profile in profiles:
-        result = result.merge(ProfileTable({key_of(profile): profile}))
+        result = result.merge(ProfileTable({get_key(profile): profile}))
     return result
 
 
-def key_of(profile: Profile) -> Key:
+def get_key(profile: Profile) -> ProfileKey:
     """What a profile is of."""
     return profile.digest, profile.device_type, profile.precision, profile.partition
 
 
-def joined(old: Profile, new: Profile) -> Profile:
+def merge_profiles(old: Profile, new: Profile) -> Profile:
     """The points of two profiles of one key, by rising batch size; where both have one, the new counts."""
     points = {point.batch_size: point for point in (*old.points, *new.points)}
     architecture = new.architecture or old.architecture
     return replace(old, points=tuple(sorted(points.values())), architecture=architecture)
 
 
-def measured_point(record: Mapping[str, Any]) -> Point:
+def parse_point(record: Mapping[str, Any]) -> Point:
     """The point that a record of the runtime's commands `profile` and `partition` tells.
 
     Raises:
@@ -115,7 +115,7 @@ def measured_point(record: Mapping[str, Any]) -> Point:
     )
 
 
-def known_size(point: Point) -> dict[str, float]:
+def dump_known_point(point: Point) -> dict[str, float]:
     """A point as the runtime's command `profile` takes it for known."""
     of_gpu = {
         "uploadSeconds": point.upload_seconds,
@@ -130,7 +130,7 @@ def known_size(point: Point) -> dict[str, float]:
     }
 
 
-def stated(point: Point) -> dict[str, float]:
+def dump_manifest_point(point: Point) -> dict[str, float]:
     """A point as a ModelProfile document states it."""
     optional = {
         "secondMemoryMib": point.second_bytes / MIB,
@@ -143,7 +143,7 @@ def stated(point: Point) -> dict[str, float]:
     return found | {name: value for name, value in optional.items() if value}
 
 
-def written(documents: Iterable[ModelProfile]) -> ProfileTable:
+def parse_model_profiles(documents: Iterable[ModelProfile]) -> ProfileTable:
     """The table that ModelProfile documents state."""
     result = ProfileTable()
     for document in documents:
@@ -164,5 +164,5 @@ def written(documents: Iterable[ModelProfile]) -> ProfileTable:
         )
         profile = Profile(digest, device_type, precision, tuple(sorted(points)), spec.partition, spec.architecture)
         factors = {(device_type, digest, other.sha256): other.factor for other in spec.interference}
-        result = result.merge(ProfileTable({key_of(profile): profile}, factors))
+        result = result.merge(ProfileTable({get_key(profile): profile}, factors))
     return result

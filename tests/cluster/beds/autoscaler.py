@@ -18,8 +18,8 @@ from typing import Any, Self
 
 from beds.client import Manifest
 from beds.kwok import Kwok
-from ensemble_operator.inventory.node_record import amounts
-from ensemble_operator.inventory.pod_record import claimed
+from ensemble_operator.inventory.node_record import parse_resource_list
+from ensemble_operator.inventory.pod_record import parse_pod_usage
 
 _PERIOD = 0.2
 
@@ -79,7 +79,7 @@ class Autoscaler:
                 continue
             for group in self.groups:
                 reason = refusal(pod, group.template) or ""
-                room = Counter(amounts(group.template["status"]["allocatable"]))
+                room = Counter(parse_resource_list(group.template["status"]["allocatable"]))
                 if not reason and not _take(room, needs):
                     reason = "it is larger than a node"
                 if not reason and len(group.nodes) + sum(g is group for g, _ in planned) >= group.most:
@@ -154,7 +154,7 @@ def _unplaced(pod: Manifest) -> bool:
 
 def _requests(pod: Manifest) -> Mapping[str, int]:
     placed = {**pod, "spec": {**pod["spec"], "nodeName": "any"}}
-    use = claimed(placed)
+    use = parse_pod_usage(placed)
     return use.requests if use is not None else {}
 
 

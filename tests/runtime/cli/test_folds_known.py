@@ -21,11 +21,11 @@ from ensemble_operator.cli.output import Output
 from ensemble_operator.cli.plan_tables import plan_table
 from ensemble_operator.cli.planning_input import Prepared, prepare
 from ensemble_operator.cli.profile_report import show_profiles
-from ensemble_operator.inventory.local_devices import local_devices
+from ensemble_operator.inventory.local_devices import discover_local_devices
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
-from ensemble_operator.profiles.store import ProfileStore, cpu_model, default_root
-from ensemble_operator.profiles.table import table
+from ensemble_operator.profiles.store import ProfileStore, get_default_root, read_cpu_model
+from ensemble_operator.profiles.table import build_table
 from ensemble_runtime.config import DeviceKind
 
 SECONDS = {1: 1e-4, 8: 2e-4}
@@ -63,11 +63,11 @@ def manifest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     kinds = {"apiVersion": "ensembles.dev/v1alpha1", "kind": "InferenceEnsemble", "metadata": {"name": "folds"}}
     file = tmp_path / "folds.yaml"
     file.write_text(yaml.safe_dump({**kinds, "spec": spec}))
-    device = next(device for device in local_devices(1) if device.kind is DeviceKind.CPU)
+    device = next(device for device in discover_local_devices(1) if device.kind is DeviceKind.CPU)
     for path in paths:
         points = tuple(Point(size, seconds, 2**20) for size, seconds in SECONDS.items())
         known = Profile(sha256(path.read_bytes()).hexdigest(), device.type, "FP32", points)
-        ProfileStore(default_root(), cpu_model()).save(known)
+        ProfileStore(get_default_root(), read_cpu_model()).save(known)
     return file
 
 
@@ -103,8 +103,8 @@ def test_sizes_that_were_measured_for_others_are_measured_as_folds_as_well(manif
     """Or whose measurement somebody has cut short."""
     prepare(manifest, [])
     digest = sha256((manifest.parent / "0.onnx").read_bytes()).hexdigest()
-    store = ProfileStore(default_root(), cpu_model(), row_bytes=16)
-    device = next(device for device in local_devices(1) if device.kind is DeviceKind.CPU)
+    store = ProfileStore(get_default_root(), read_cpu_model(), row_bytes=16)
+    device = next(device for device in discover_local_devices(1) if device.kind is DeviceKind.CPU)
     store.save(Profile(digest, device.type, "FP32", (Point(64, 4e-4, 2**20),)))
     wanted = yaml.safe_load(manifest.read_text())
     for member in wanted["spec"]["members"]:
@@ -121,7 +121,7 @@ def what_was_the_fastest_before_is_served_on(known: Prepared) -> None:
         replace(profile, architecture=None, points=tuple(replace(p, further_seconds=0.0) for p in profile.points))
         for profile in known.profiles.profiles.values()
     )
-    before = replace(known, profiles=table(bare))
+    before = replace(known, profiles=build_table(bare))
     for plan in (make_plan(before.problem), make_plan(known.problem)):
         assert save_measured_plan(before, Measured(plan, 5.0))
         found = load_measured_plan(known)

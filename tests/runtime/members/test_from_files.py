@@ -25,7 +25,7 @@ from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.agreement import runnable
 from ensemble_operator.cli.common_signature import agree
 from ensemble_operator.cli.manifest_text import MemberText, manifest_text
-from ensemble_operator.manifests.runtime_config import plain_member
+from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_runtime.config import Device, Rule
 from ensemble_runtime.members.checks import warm_up
 from ensemble_runtime.members.describing import describe
@@ -44,7 +44,7 @@ def answer(path: Path, device: Device, rows: dict[str, Any], **shapes: tuple[int
     agreement = agree(found)
     written = MemberText("m", path.as_uri(), found[0].signature.format, "a" * 64, agreement.own[0])
     spec = load_manifest(manifest_text("e", agreement, [written], Rule.MEAN), folder="/").ensemble.spec
-    member = plain_member(spec.members[0], "")
+    member = to_runtime_member(spec.members[0], "")
     model = load_member(member, path, spec.inputs, spec.outputs, device, spec.combination.predictions)
     warm_up("m", model, spec.inputs, spec.outputs, 4)
     return model.predict([np.ascontiguousarray(rows[tensor.name], tensor.datatype.numpy) for tensor in spec.inputs])[0]

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 from sample_plans import SETTINGS, UID, cpu, make_ensemble, make_plan_on
 
-from ensemble_operator.manifests.deployment import copy_objects
+from ensemble_operator.manifests.deployment import build_replica_objects
 from ensemble_operator.manifests.token import TOKEN_FILE
 
 Serve = Callable[[dict[str, Any]], Any]
@@ -33,7 +33,7 @@ def pod_configs(weights: Weights, nodes: tuple[str, str, str]) -> list[dict[str,
     )
     devices = [cpu("cpu0", node, cores=1) for node in sorted(set(nodes))]
     cells = [(node, "cpu0", name, 8) for node, name in zip(nodes, NAMES, strict=True)]
-    objects = copy_objects(ensemble, UID, 0, make_plan_on(devices, cells), digests, SETTINGS)
+    objects = build_replica_objects(ensemble, UID, 0, make_plan_on(devices, cells), digests, SETTINGS)
     return [json.loads(o["data"]["config.json"]) for o in objects if o["kind"] == "ConfigMap"]
 
 

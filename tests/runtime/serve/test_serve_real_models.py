@@ -17,7 +17,7 @@ import onnxruntime
 import pytest
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.manifests.runtime_config import plain_member
+from ensemble_operator.manifests.runtime_config import to_runtime_member
 
 Arrays = dict[str, np.ndarray]
 OCR = "rapidocr_onnxruntime/models"
@@ -74,7 +74,7 @@ def test_a_real_model_answers_as_by_itself(serve: Callable[..., Any], tmp_path: 
     server = serve(
         {
             "name": "real",
-            "members": [plain_member(member, member.model.sha256 or "").model_dump(**plain)],
+            "members": [to_runtime_member(member, member.model.sha256 or "").model_dump(**plain)],
             "inputs": [tensor.model_dump(**plain) for tensor in spec.inputs],
             "outputs": [tensor.model_dump(**plain) for tensor in spec.outputs],
             "combination": spec.combination.model_dump(**plain),

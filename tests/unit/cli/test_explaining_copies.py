@@ -11,8 +11,8 @@ from sample_plans import DIGESTS, MIB, SETTINGS, UID, gpu, make_ensemble
 
 from ensemble_operator.cli.cluster_explain import show_explanation
 from ensemble_operator.cli.output import Output
-from ensemble_operator.manifests.cascade_stages import with_shares
-from ensemble_operator.manifests.deployment import copy_objects
+from ensemble_operator.manifests.cascade_stages import with_stage_ratios
+from ensemble_operator.manifests.deployment import build_replica_objects
 from ensemble_operator.manifests.planning_problem import build_problem
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
@@ -48,9 +48,9 @@ def test_a_cascade_is_explained_by_the_shares_that_its_pods_were_planned_by(caps
     table = ProfileTable(
         {(d, device.type, "FP32", None): Profile(d, device.type, "FP32", points) for d in DIGESTS.values()}
     )
-    plan = make_plan(build_problem(with_shares(ensemble.spec, (1.0, 0.1)), DIGESTS, [device], table))
+    plan = make_plan(build_problem(with_stage_ratios(ensemble.spec, (1.0, 0.1)), DIGESTS, [device], table))
 
-    pods = [o for o in copy_objects(ensemble, UID, 0, plan, DIGESTS, SETTINGS) if o["kind"] == "Pod"]
+    pods = [o for o in build_replica_objects(ensemble, UID, 0, plan, DIGESTS, SETTINGS) if o["kind"] == "Pod"]
     for pod in pods:
         pod["metadata"]["creationTimestamp"] = "2026-01-01T00:00:00Z"
     profiles = [

@@ -12,7 +12,7 @@ from ensemble_operator.cli.plan_tables import best_plans
 from ensemble_operator.cli.planning_input import Prepared, prepare, read_manifest
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.profiles.profile import Point, Profile
-from ensemble_operator.profiles.table import table
+from ensemble_operator.profiles.table import build_table
 from ensemble_runtime.config import DeviceKind
 
 
@@ -65,7 +65,9 @@ def test_members_on_two_devices_stay_there(prepared: Prepared, manifest: Path) -
         Device("cpu0", "local", DeviceKind.CPU, "cpu-1", 1000 << 20, cores=(0,)),
     )
     on_both = Profile("b" * 64, "A100:cpu-1", "FP32", (Point(1, 0.01, 50 << 20, 100 << 20),), split)
-    able = replace(prepared, ensemble=ensemble, devices=devices, profiles=prepared.profiles.merge(table([on_both])))
+    able = replace(
+        prepared, ensemble=ensemble, devices=devices, profiles=prepared.profiles.merge(build_table([on_both]))
+    )
     (plan,) = best_plans(able.problem)
     assert plan.problem.split == {"small"}
     assert save_measured_plan(able, Measured(plan, 1.0))

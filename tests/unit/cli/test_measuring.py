@@ -14,7 +14,7 @@ from ensemble_operator.manifests.planning_problem import build_problem
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.store import ProfileStore
-from ensemble_operator.profiles.table import WantedPoints, table
+from ensemble_operator.profiles.table import ProfileRequest, build_table
 from ensemble_runtime.config import DeviceKind, Partition, PartitionObjective
 from ensemble_runtime.errors import ModelInvalidError
 
@@ -39,11 +39,11 @@ def test_core_sets_are_measured_beside_the_others_and_the_last_look_counts(
         yield {"member": "big", "deviceType": "cpu-1", "batchSize": 1, "done": 0, "total": 2}
         yield from (result(1, 0.4), result(2, 0.5), result(1, 0.1), result(2, 0.2))
 
-    monkeypatch.setattr(measuring, "records", records)
+    monkeypatch.setattr(measuring, "run_runtime_command", records)
     spec = load_manifest(manifest.read_text(), folder="/").ensemble.spec
     gpu = Device("gpu0", "local", DeviceKind.GPU, "A100", 2**30, uuid="GPU-1")
     store = ProfileStore(tmp_path, "here")
-    want = WantedPoints(DIGEST, "cpu-1", "FP32", (1, 2))
+    want = ProfileRequest(DIGEST, "cpu-1", "FP32", (1, 2))
     digests = {"big": DIGEST, "small": "b" * 64}
     found = measuring.measure(spec, digests, [gpu, core_set(0), core_set(1)], [want], store)
     assert [[device["name"] for device in document["peers"]] for document in asked] == [["cpu0", "cpu1"]]
@@ -61,12 +61,12 @@ def test_of_two_members_of_one_file_the_one_is_measured_that_is_to_be_split(
         asked.append(document)
         yield result(1, 0.4) | {"secondBytes": 2}
 
-    monkeypatch.setattr(measuring, "records", records)
+    monkeypatch.setattr(measuring, "run_runtime_command", records)
     spec = load_manifest(manifest.read_text(), folder="/").ensemble.spec
     split = Partition(objective=PartitionObjective.MEMORY, latency_ms=50)
     big, small = spec.members
     spec = spec.model_copy(update={"members": (big, small.model_copy(update={"partition": split}))})
-    want = WantedPoints(DIGEST, "cpu-1:cpu-1", "FP32", (1,), split)
+    want = ProfileRequest(DIGEST, "cpu-1:cpu-1", "FP32", (1,), split)
     digests = {"big": DIGEST, "small": DIGEST}
     found = measuring.measure(spec, digests, [core_set(0), core_set(1)], [want], ProfileStore(tmp_path, "here"))
     (document,) = asked
@@ -81,18 +81,18 @@ def test_what_cannot_be_split_is_planned_whole_and_a_broken_model_is_an_error(
         yield from ()
         raise RuntimeCommandError(f"{command}: cannot be partitioned", ModelInvalidError.exit_code)
 
-    monkeypatch.setattr(measuring, "records", records)
+    monkeypatch.setattr(measuring, "run_runtime_command", records)
     spec = load_manifest(manifest.read_text(), folder="/").ensemble.spec
     split = Partition(objective=PartitionObjective.LATENCY)
     members = tuple(member.model_copy(update={"partition": split}) for member in spec.members)
     spec = spec.model_copy(update={"members": members})
     digests = {"big": DIGEST, "small": "b" * 64}
     cores, store = [core_set(0), core_set(1)], ProfileStore(tmp_path, "here")
-    pair = WantedPoints(DIGEST, "cpu-1:cpu-1", "FP32", (1,), split)
+    pair = ProfileRequest(DIGEST, "cpu-1:cpu-1", "FP32", (1,), split)
     assert not measuring.measure(spec, digests, cores, [pair], store).profiles
     assert "cannot be partitioned; the planner does without it" in capsys.readouterr().err
     with pytest.raises(RuntimeCommandError):
-        measuring.measure(spec, digests, cores, [WantedPoints(DIGEST, "cpu-1", "FP32", (1,))], store)
+        measuring.measure(spec, digests, cores, [ProfileRequest(DIGEST, "cpu-1", "FP32", (1,))], store)
 
 
 def test_pairs_are_measured_at_the_middle_of_their_batch_sizes_whatever_the_plan(
@@ -104,11 +104,11 @@ def test_pairs_are_measured_at_the_middle_of_their_batch_sizes_whatever_the_plan
         asked.append(document)
         yield {"digest": DIGEST, "other": "b" * 64, "factor": 0.9}
 
-    monkeypatch.setattr(measuring, "records", records)
+    monkeypatch.setattr(measuring, "run_runtime_command", records)
     spec = load_manifest(manifest.read_text(), folder="/").ensemble.spec
     digests = {"big": DIGEST, "small": "b" * 64}
     points = [Point(size, 0.01 * size**0.5, 1) for size in (1, 8, 16)]
-    profiles = table(Profile(digest, "cpu-1", "FP32", tuple(points)) for digest in digests.values())
+    profiles = build_table(Profile(digest, "cpu-1", "FP32", tuple(points)) for digest in digests.values())
     plan = make_plan(build_problem(spec, digests, [core_set(0)], profiles))
     assert plan.matrix == ((16, 16),)
     found = measuring.measure_pairs(spec, digests, profiles, plan, ProfileStore(tmp_path, "here"))

@@ -14,17 +14,19 @@ from rich.console import Console
 
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.plan_tables import best_plans, noting_interrupts, plan_table
-from ensemble_operator.inventory.simulated import simulated_devices
+from ensemble_operator.inventory.simulated import build_simulated_devices
 from ensemble_operator.manifests.planning_problem import build_problem
 from ensemble_operator.planner.problem import Problem
-from ensemble_operator.profiles.table import written
+from ensemble_operator.profiles.table import parse_model_profiles
 
 
 @pytest.fixture
 def problem(manifest: Path) -> Problem:
     read = load_manifest(manifest.read_text(), folder="/")
-    devices = simulated_devices(read.ensemble.spec.devices.simulated)
-    return build_problem(read.ensemble.spec, {"big": "a" * 64, "small": "b" * 64}, devices, written(read.profiles))
+    devices = build_simulated_devices(read.ensemble.spec.devices.simulated)
+    return build_problem(
+        read.ensemble.spec, {"big": "a" * 64, "small": "b" * 64}, devices, parse_model_profiles(read.profiles)
+    )
 
 
 def test_the_first_ctrl_c_is_noted_the_second_interrupts(capsys: pytest.CaptureFixture[str]) -> None:

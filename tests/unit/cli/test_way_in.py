@@ -34,7 +34,7 @@ def test_the_number_follows_from_plan_cores_and_memory(
 ) -> None:
     monkeypatch.setattr(
         way_in,
-        "local_devices",
+        "discover_local_devices",
         lambda _: tuple(Device(f"cpu{i}", "local", DeviceKind.CPU, "cpu-1", 2**30) for i in range(cores)),
     )
     quick = re.sub(r"seconds: [0-9.]+", "seconds: 0.0001", manifest.read_text())

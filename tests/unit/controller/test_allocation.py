@@ -13,7 +13,7 @@ from ensemble_operator.controller.allocation import Allocation, allocate
 from ensemble_operator.controller.copy_placement import Copy, Request, catalogue, solved
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory, Node, Taint
-from ensemble_operator.inventory.terms import Terms
+from ensemble_operator.inventory.terms import NodeConstraints
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import PlanMember, Problem
 from ensemble_operator.planner.solve import make_plan
@@ -465,7 +465,7 @@ def test_a_node_gives_away_its_last_core() -> None:
 def test_strict_pinning_takes_only_devices_that_can_be_asked_for() -> None:
     named = Node("b", True, devices=(Device("gpu-0", "b", DeviceKind.GPU, "big", 40 * GIB, uuid="GPU-1"),))
     there = cluster(node("a", 4), named)
-    found = allocate([want("x/a", 4, 4, terms=Terms(pinned=True))], there, solve)
+    found = allocate([want("x/a", 4, 4, terms=NodeConstraints(pinned=True))], there, solve)
     assert used(found, "x/a") == {("b", "gpu-0")}
 
 
@@ -473,8 +473,12 @@ def test_the_catalogue_names_each_kind_once_whoever_holds_it() -> None:
     there = cluster(
         node("a", 2, cores=4), node("b", 2), node("c", 1, "small", 16), node("d", 1, "x", excluded="Cordoned")
     )
-    assert [(d.type, d.node) for d in catalogue(there, Terms())] == [("cpu-1", "a"), ("big", "a"), ("small", "c")]
-    assert [d.type for d in catalogue(there, Terms(kinds=frozenset({DeviceKind.GPU})))] == ["big", "small"]
+    assert [(d.type, d.node) for d in catalogue(there, NodeConstraints())] == [
+        ("cpu-1", "a"),
+        ("big", "a"),
+        ("small", "c"),
+    ]
+    assert [d.type for d in catalogue(there, NodeConstraints(kinds=frozenset({DeviceKind.GPU})))] == ["big", "small"]
 
 
 @pytest.mark.parametrize("cores", [1, 2])
@@ -482,7 +486,10 @@ def test_cores_are_not_given_twice(cores: int) -> None:
     there = cluster(node("a", cores=4))
     requests = [want(f"x/{i}", 1, types=["cpu-1"]) for i in range(3)]
     other = dataclasses.replace(
-        want("x/wide", 1), terms=Terms(cores_per_device=cores), problem=problem((_on(f"cpu-{cores}", 1),)), priority=1
+        want("x/wide", 1),
+        terms=NodeConstraints(cores_per_device=cores),
+        problem=problem((_on(f"cpu-{cores}", 1),)),
+        priority=1,
     )
     found = allocate([*requests, other], there, solve)
     assert found.grants["x/wide"].plans

@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 
 from ensemble_operator.controller.allocation import Allocation, allocate
 from ensemble_operator.controller.copy_placement import Copy, Request
-from ensemble_operator.inventory.cpu import GPU_BESIDE_MILLIS, GPU_MILLIS, cores_of
+from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS, count_cores
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory, Node
-from ensemble_operator.inventory.terms import Terms
+from ensemble_operator.inventory.terms import NodeConstraints
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import PlanMember, Problem
 from ensemble_operator.planner.solve import make_plan
@@ -45,8 +45,8 @@ def _request(index: int, drawn: tuple[list[int], int, int, bool, int]) -> Reques
         PlanMember(f"m{i}", {t: Profile(f"m{i}", t, "FP32", (Point(1, s, size * GIB),)) for t, s in types.items()})
         for i, size in enumerate(sizes)
     )
-    terms = Terms(cores_per_device=cores)
-    host = {"gpu_millis": GPU_MILLIS, "gpu_beside_millis": GPU_BESIDE_MILLIS}
+    terms = NodeConstraints(cores_per_device=cores)
+    host = {"gpu_millis": GPU_MILLIS, "gpu_beside_millis": GPU_EXCLUSIVE_MILLIS}
     problem = Problem((Device("any", "any", DeviceKind.GPU, "any", GIB),), members)
     order = {"priority": priority, "created": f"{index:04}", "preempts": preempts}
     return Request(f"x/e{index}", problem, len(members), terms, copies, **order, **host)
@@ -92,7 +92,7 @@ def drivers(found: Allocation, node: str) -> int:
     total = 0
     for plan in (plan for grant in found.grants.values() for plan in grant.plans.values()):
         kinds = Counter(device.kind for device in used(plan) if device.node == node)
-        total += kinds[DeviceKind.GPU] * (GPU_BESIDE_MILLIS if kinds[DeviceKind.CPU] else GPU_MILLIS)
+        total += kinds[DeviceKind.GPU] * (GPU_EXCLUSIVE_MILLIS if kinds[DeviceKind.CPU] else GPU_MILLIS)
     return total
 
 
@@ -103,7 +103,7 @@ def assert_sound(requests: list[Request], there: Inventory, found: Allocation) -
     for node in there.nodes:
         here = [d for d in given_out if d.node == node.name]
         assert {d for d in here if d.kind is DeviceKind.GPU} <= set(node.devices)
-        assert sum(map(cores_of, here)) * 1000 + drivers(found, node.name) <= node.cpu_free_millis
+        assert sum(map(count_cores, here)) * 1000 + drivers(found, node.name) <= node.cpu_free_millis
         assert sum(d.memory_bytes for d in here if d.kind is DeviceKind.CPU) <= node.memory_free_bytes
     assert not set(found.free) & set(given_out)
     for request in requests:

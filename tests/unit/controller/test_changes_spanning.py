@@ -10,7 +10,7 @@ from sample_plans import DIGESTS, SETTINGS, UID, cpu, make_ensemble, make_plan_o
 from ensemble_operator.controller.changes import Changes, Existing, changes
 from ensemble_operator.controller.decision import Decision
 from ensemble_operator.controller.records import EnsembleRecord, OwnPod
-from ensemble_operator.manifests.revision import revision
+from ensemble_operator.manifests.revision import hash_pod_revision
 
 ENSEMBLE = make_ensemble()
 RECORD = EnsembleRecord(UID, "team", "trio", "2026-01-01T00:00:00Z", 1, False, "{}", "{}")
@@ -22,7 +22,7 @@ def decided(last_node: str, there: dict[str, OwnPod]) -> Changes:
     """One copy with its last member on that node."""
     devices = [cpu("cpu0", "a"), cpu("cpu0", "b")]
     plan = make_plan_on(devices, [*CELLS, (last_node, "cpu0", "three", 8)])
-    decision = Decision(digests=DIGESTS, revision=revision(ENSEMBLE.spec, DIGESTS), plans={0: plan})
+    decision = Decision(digests=DIGESTS, revision=hash_pod_revision(ENSEMBLE.spec, DIGESTS), plans={0: plan})
     return changes(RECORD, ENSEMBLE, decision, Existing(there, {}), SETTINGS, NOW)
 
 

@@ -10,10 +10,10 @@ from ensemble_operator.controller.decision import OVERVIEW
 from ensemble_operator.controller.missing_profiles import name_of
 from ensemble_operator.controller.records import record_of
 from ensemble_operator.controller.resource_kinds import ENSEMBLES, NODES, PODS, PROFILES, QUOTAS, REVISIONS, VOLUMES
-from ensemble_operator.manifests.deployment import copy_objects
-from ensemble_operator.manifests.edition import Failure, asked_hash, edition_object
+from ensemble_operator.manifests.deployment import build_replica_objects
+from ensemble_operator.manifests.edition import RolloutFailure, build_controller_revision, hash_desired_spec
 from ensemble_operator.manifests.objects import Owner
-from ensemble_operator.manifests.profiling import profiling_objects
+from ensemble_operator.manifests.profiling import build_profiling_objects
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_runtime.config import Partition, PartitionObjective
 
@@ -94,7 +94,7 @@ def pods_of(decider, decision, body):
     document = record_of(ENSEMBLES, body).manifest()
     made = []
     for copy, plan in decision.plans.items():
-        for one in copy_objects(
+        for one in build_replica_objects(
             InferenceEnsemble.model_validate(document), body["metadata"]["uid"], copy, plan, decision.digests, IMAGES
         ):
             if one["kind"] == "Pod":
@@ -291,7 +291,7 @@ def kept(body, decision, ordinal, served=True, failure=None):
     """The ControllerRevision that keeps what a body asks for."""
     owner = Owner("digits", "n", "uid-digits")
     told = {"served": served, "failure": failure, "accelerated": decision.accelerated}
-    made = edition_object(owner, spec_of(body), decision.digests, ordinal, **told)
+    made = build_controller_revision(owner, spec_of(body), decision.digests, ordinal, **told)
     made["metadata"] |= stamped("ControllerRevision", made["metadata"]["name"])["metadata"]
     return made
 
@@ -299,7 +299,7 @@ def kept(body, decision, ordinal, served=True, failure=None):
 def test_what_was_given_up_is_not_planned_but_what_served_before_as_it_runs(decider):
     before, after = ensemble(devices={"kinds": ["GPU"], "max": 1}), ensemble(member={"weight": 2.0}, replicas=2)
     first = decided(decider, before, profile(), node())
-    failed = Failure(asked_hash(spec_of(after)), "pod x was not ready")
+    failed = RolloutFailure(hash_desired_spec(spec_of(after)), "pod x was not ready")
     history = [kept(before, first, 1), kept(after, first, 2, served=False, failure=failed)]
     pods = pods_of(decider, first, before)
 
@@ -318,7 +318,7 @@ def test_what_is_ready_counts_for_more_than_what_is_new_when_it_goes_back(decide
     before = ensemble(devices={"kinds": ["GPU"], "max": 1})
     after = ensemble(devices={"kinds": ["GPU"], "max": 1}, objective={"goal": "FewestDevices", "rate": 1})
     first = decided(decider, before, profile(), node("x", 1))
-    failed = Failure(asked_hash(spec_of(after)), "late")
+    failed = RolloutFailure(hash_desired_spec(spec_of(after)), "late")
     history = [kept(before, first, 1), kept(after, first, 2, served=False, failure=failed)]
     (old,) = pods_of(decider, first, before)
     (new,) = pods_of(decider, decided(Decider(600 * 2**20, {}), before, profile(), node("y", 1)), before)
@@ -781,7 +781,7 @@ def test_a_pair_that_is_being_measured_is_waited_for(decider):
     first = decided(decider, body, gpu, cores, node(gpus=1))
     document = InferenceEnsemble.model_validate(record_of(ENSEMBLES, body).manifest())
     (missing,) = first.missing
-    made = profiling_objects(
+    made = build_profiling_objects(
         document, body["metadata"]["uid"], document.spec.members[0], missing.device, IMAGES, second=missing.second,
         digest=DIGEST,
     )  # fmt: skip
@@ -805,7 +805,7 @@ def test_the_runtime_is_told_of_the_second_device(decider):
     body, *profiles = partitioned()
     decision = decided(decider, body, *profiles, node())
     document = InferenceEnsemble.model_validate(record_of(ENSEMBLES, body).manifest())
-    config_map, *_ = copy_objects(document, "uid", 0, decision.plans[0], decision.digests, IMAGES)
+    config_map, *_ = build_replica_objects(document, "uid", 0, decision.plans[0], decision.digests, IMAGES)
     config = RuntimeConfig.model_validate_json(config_map["data"]["config.json"])
 
     (cell,) = config.cells

@@ -13,7 +13,7 @@ from ensemble_operator.controller.cluster_state import GIVEN_UP, REFUSED
 from ensemble_operator.controller.decide import Decider
 from ensemble_operator.controller.records import record_of
 from ensemble_operator.controller.resource_kinds import ENSEMBLES
-from ensemble_operator.manifests.deployment import copy_objects
+from ensemble_operator.manifests.deployment import build_replica_objects
 from ensemble_runtime.config import RuntimeConfig
 
 EDITS = {"edited": "abCdef", "added first": "gabcdef", "added between": "abgcdef", "added last": "abcdefg"}
@@ -55,7 +55,7 @@ def decided(*bodies):
 
 def made(decision, body, kind):
     manifest = InferenceEnsemble.model_validate(record_of(ENSEMBLES, body).manifest())
-    objects = copy_objects(manifest, body["metadata"]["uid"], 0, decision.plans[0], decision.digests, IMAGES)
+    objects = build_replica_objects(manifest, body["metadata"]["uid"], 0, decision.plans[0], decision.digests, IMAGES)
     return [one for one in objects if one["kind"] == kind]
 
 

@@ -9,7 +9,7 @@ from ensemble_operator.controller.history import entries, given_up, last_good
 from ensemble_operator.controller.progress import Progress
 from ensemble_operator.controller.records import record_of
 from ensemble_operator.controller.resource_kinds import REVISIONS
-from ensemble_operator.manifests.edition import Failure, asked_hash, edition_hash, restored
+from ensemble_operator.manifests.edition import RolloutFailure, hash_desired_spec, hash_spec_revision, restore_spec
 from ensemble_operator.manifests.objects import Owner
 
 OWNER = Owner("digits", "n", "uid")
@@ -51,7 +51,7 @@ class Book:
         return found
 
     def of(self, wanted):
-        return next((e for e in self.editions.values() if e.edition == edition_hash(wanted, DIGESTS)), None)
+        return next((e for e in self.editions.values() if e.edition == hash_spec_revision(wanted, DIGESTS)), None)
 
 
 @pytest.fixture
@@ -82,9 +82,9 @@ def test_what_is_late_is_given_up_where_something_served_before(book):
     book.note(spec(2.0), WAITING)
     book.note(spec(2.0), LATE)
 
-    failure = given_up(book.editions.values(), edition_hash(spec(2.0), DIGESTS), spec(2.0))
-    assert failure == Failure(asked_hash(spec(2.0)), "pod x was not ready")
-    assert last_good(book.editions.values(), edition_hash(spec(2.0), DIGESTS)) == book.of(spec())
+    failure = given_up(book.editions.values(), hash_spec_revision(spec(2.0), DIGESTS), spec(2.0))
+    assert failure == RolloutFailure(hash_desired_spec(spec(2.0)), "pod x was not ready")
+    assert last_good(book.editions.values(), hash_spec_revision(spec(2.0), DIGESTS)) == book.of(spec())
 
 
 def test_the_first_edition_is_never_given_up():
@@ -111,8 +111,8 @@ def test_what_has_served_is_not_given_up_when_a_pod_is_late_later(book):
 def test_what_was_given_up_is_tried_again_when_something_else_is_asked_for(book, change, again):
     book.note(spec(2.0), WAITING)
     book.note(spec(2.0), LATE)
-    edition = edition_hash(spec(2.0), DIGESTS)
-    assert edition_hash(spec(2.0, **change), DIGESTS) == edition
+    edition = hash_spec_revision(spec(2.0), DIGESTS)
+    assert hash_spec_revision(spec(2.0, **change), DIGESTS) == edition
 
     assert (given_up(book.editions.values(), edition, spec(2.0, **change)) is None) == again
     if again:
@@ -125,7 +125,7 @@ def test_going_back_leaves_both_as_they_are(book):
     book.note(spec(2.0), WAITING)
     book.note(spec(2.0), LATE)
     before = dict(book.editions)
-    rollback = Rollback(edition_hash(spec(2.0), DIGESTS), "late")
+    rollback = Rollback(hash_spec_revision(spec(2.0), DIGESTS), "late")
 
     for progress in (WAITING, LATE, COMPLETE):
         found = book.note(spec(), progress, rollback)
@@ -142,7 +142,7 @@ def test_what_is_asked_for_once_more_has_to_prove_itself_once_more(book):
     book.note(spec(), LATE)
 
     assert book.of(spec()).failure is not None
-    assert last_good(book.editions.values(), edition_hash(spec(), DIGESTS)) == book.of(spec(2.0))
+    assert last_good(book.editions.values(), hash_spec_revision(spec(), DIGESTS)) == book.of(spec(2.0))
 
 
 def test_few_are_kept_and_none_that_never_served(book):
@@ -171,15 +171,15 @@ def test_a_plan_that_is_only_shown_leaves_no_trace():
 
 def test_what_is_restored_has_its_members_and_the_present_replicas(book):
     present = spec(2.0, replicas=4, priority=7, rollout={"strategy": "Recreate"}, devices={"kinds": ["CPU"]})
-    back = EnsembleSpec.model_validate_json(restored(json.loads(book.of(spec()).content), present))
+    back = EnsembleSpec.model_validate_json(restore_spec(json.loads(book.of(spec()).content), present))
 
     assert back.members == spec().members and back.devices == spec().devices
     assert (back.replicas, back.priority, back.rollout) == (4, 7, present.rollout)
-    assert edition_hash(back, DIGESTS) == edition_hash(spec(), DIGESTS)
+    assert hash_spec_revision(back, DIGESTS) == hash_spec_revision(spec(), DIGESTS)
 
 
 def test_another_file_at_the_same_address_is_another_edition():
-    assert edition_hash(spec(), DIGESTS) != edition_hash(spec(), {"a": "b" * 64})
+    assert hash_spec_revision(spec(), DIGESTS) != hash_spec_revision(spec(), {"a": "b" * 64})
 
 
 @pytest.mark.parametrize("data", [None, {}, {"spec": {}}, {"spec": {}, "digests": 3}])

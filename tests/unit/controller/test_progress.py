@@ -93,7 +93,7 @@ def test_a_copy_that_waits_for_a_node_to_come_has_all_its_time_from_then_on():
     """With it a head that is there already: it cannot be ready before its shard is."""
     slot = Device("gpu10000", "a100/1", DeviceKind.GPU, "big", 1, awaits=(("pool", "a100"),))
     head = replace(pod(), placed_since=stamp(0))
-    shard = replace(pod(), node="", annotations=labels.holding([slot], []), ready_since="")
+    shard = replace(pod(), node="", annotations=labels.annotate_devices([slot], []), ready_since="")
     both = [WantedSet(0, "r", "p", ("head", "shard"), frozenset())]
 
     def late(seconds, shard):

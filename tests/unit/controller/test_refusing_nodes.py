@@ -8,7 +8,7 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests import labels
 from ensemble_runtime.config import DeviceKind
 
-ON_X = labels.holding([Device("gpu0", "x", DeviceKind.GPU, "big", 1)], [])
+ON_X = labels.annotate_devices([Device("gpu0", "x", DeviceKind.GPU, "big", 1)], [])
 
 
 def pod(uid="p", trouble="Unschedulable: 0/3 nodes are available", node="", phase="Pending", component="shard"):
@@ -62,7 +62,7 @@ def test_what_failed_beside_what_serves_is_not_tried_for_a_while():
 
 def test_a_pool_that_gives_no_node_is_a_fact_much_later():
     slot = Device("gpu10000", "a100/1", DeviceKind.GPU, "big", 1, awaits=(("pool", "a100"),))
-    waiting = dataclasses.replace(pod(), annotations=labels.holding([slot], []))
+    waiting = dataclasses.replace(pod(), annotations=labels.annotate_devices([slot], []))
     known = Refusals(600.0)
     assert known.seen([waiting], 0.0) == {}
     assert known.next_due() == 600.0
@@ -73,7 +73,7 @@ def test_a_pool_that_gives_no_node_is_a_fact_much_later():
 def test_a_change_that_no_node_comes_for_is_not_tried_beside_what_serves():
     slot = Device("gpu10000", "a100/1", DeviceKind.GPU, "big", 1, awaits=(("pool", "a100"),))
     marks = {"app.kubernetes.io/component": "shard", labels.COPY: "0"}
-    waiting = dataclasses.replace(pod(), labels=marks, annotations=labels.holding([slot], []))
+    waiting = dataclasses.replace(pod(), labels=marks, annotations=labels.annotate_devices([slot], []))
     serves = dataclasses.replace(pod("s", trouble=None, node="x", phase="Running"), labels=marks, ready=True)
     for copy, facts in (("0", {("e", "a100/*"), ("e", "")}), ("1", {("e", "a100/*")})):
         other = dataclasses.replace(serves, labels=marks | {labels.COPY: copy})

@@ -11,7 +11,7 @@ from ensemble_operator.controller.pod_rollout import Steps
 from ensemble_operator.controller.records import ContainerExit, EnsembleRecord, OwnPod
 from ensemble_operator.controller.status_report import Observed, View, status
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.manifests.deployment import copy_objects
+from ensemble_operator.manifests.deployment import build_replica_objects
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import PlanMember, Problem
@@ -45,7 +45,7 @@ DECISION = Decision(digests={"a": DIGEST}, revision="r", plans={0: plan()}, supp
 
 
 def pods(ready=True, trouble=None, ended=None):
-    made = copy_objects(ensemble(), "u", 0, plan(), {"a": DIGEST}, PodSettings("onnx", "full"))
+    made = build_replica_objects(ensemble(), "u", 0, plan(), {"a": DIGEST}, PodSettings("onnx", "full"))
     meta = made[-1]["metadata"]
     labels = {**meta["labels"], "ensembles.dev/revision": "r"}
     own = OwnPod(

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from ensemble_operator.inventory.product import usable_bytes
+from ensemble_operator.inventory.product import compute_usable_bytes
 from ensemble_runtime.config import Device, RuntimeConfig
 from ensemble_runtime.devices.slots import required_memory, resolve_slots
 from ensemble_runtime.errors import DeviceUnavailableError
@@ -98,7 +98,7 @@ def test_a_gpu_with_less_memory_than_planned(with_gpus: Bound) -> None:
 )
 def test_all_that_is_planned_with_is_free_on_an_idle_gpu(with_gpus: Bound, product: str, total: int, free: int) -> None:
     """As published by `nvidia-smi -q` of idle ones; 600 MiB is the operator's reserve."""
-    planned = usable_bytes(total * 2**20, 600 * 2**20) // 2**20
+    planned = compute_usable_bytes(total * 2**20, 600 * 2**20) // 2**20
     assert isinstance(with_gpus(gpu("gpu0", product, planned), mib=f"{total}/{free}"), list)
 
 

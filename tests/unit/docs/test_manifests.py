@@ -18,7 +18,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.cli import reference
-from ensemble_operator.inventory.static import static_inventory
+from ensemble_operator.inventory.static import parse_static_inventory
 from ensemble_runtime.config import RuntimeConfig
 
 OURS = {"InferenceEnsemble": InferenceEnsemble, "ModelProfile": ModelProfile}
@@ -66,7 +66,7 @@ def test_a_part_is_right(block: Block) -> None:
     if block.text.startswith("# values.yaml"):
         assert content.keys() <= yaml.safe_load((ROOT / "charts/ensembles/values.yaml").read_text()).keys()
     elif isinstance(content, list):
-        assert len(static_inventory({"nodes.yaml": block.text}).nodes) == len(content)
+        assert len(parse_static_inventory({"nodes.yaml": block.text}).nodes) == len(content)
     else:
         EnsembleSpec.model_validate_json(json.dumps(SMALLEST | content))
 

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_operator.inventory.gpu_labels import labelled, names, resource_of
-from ensemble_operator.inventory.node_record import node_record
+from ensemble_operator.inventory.gpu_labels import assign_slot_names, get_resource_name, offer_labelled_gpus
+from ensemble_operator.inventory.node_record import parse_node
 
 MIB = 2**20
 RESERVE = 600 * MIB
@@ -25,7 +25,7 @@ MIXED = {
 
 
 def test_free_is_what_is_allocatable_less_what_others_request(bodies: Any) -> None:
-    offer = labelled(node_record(bodies.node(gpus=4)), {"nvidia.com/gpu": 1}, (), RESERVE)
+    offer = offer_labelled_gpus(parse_node(bodies.node(gpus=4)), {"nvidia.com/gpu": 1}, (), RESERVE)
     assert [d.name for d in offer.devices] == ["gpu0", "gpu1", "gpu2"]
     device = offer.devices[0]
     assert (device.type, device.memory_bytes) == ("NVIDIA-A100-SXM4-40GB", 40360 * MIB)
@@ -33,18 +33,18 @@ def test_free_is_what_is_allocatable_less_what_others_request(bodies: Any) -> No
 
 
 def test_what_we_hold_keeps_its_name(bodies: Any) -> None:
-    offer = labelled(node_record(bodies.node(gpus=4)), {"nvidia.com/gpu": 2}, {"gpu3", "cpu0"}, RESERVE)
+    offer = offer_labelled_gpus(parse_node(bodies.node(gpus=4)), {"nvidia.com/gpu": 2}, {"gpu3", "cpu0"}, RESERVE)
     assert [d.name for d in offer.devices] == ["gpu0", "gpu3"]
 
 
 def test_gpus_that_went_bad_are_gone_even_if_held(bodies: Any) -> None:
-    offer = labelled(node_record(bodies.node(gpus=1)), {}, {"gpu0", "gpu1"}, RESERVE)
+    offer = offer_labelled_gpus(parse_node(bodies.node(gpus=1)), {}, {"gpu0", "gpu1"}, RESERVE)
     assert [d.name for d in offer.devices] == ["gpu0"]
 
 
 def test_a_broken_gpu_is_the_missing_one_and_its_name_is_not_reused(bodies: Any) -> None:
-    node = node_record(bodies.node(gpus=2))
-    assert [d.name for d in labelled(node, {}, {"gpu1"}, RESERVE, {"gpu0"}).devices] == ["gpu1", "gpu2"]
+    node = parse_node(bodies.node(gpus=2))
+    assert [d.name for d in offer_labelled_gpus(node, {}, {"gpu1"}, RESERVE, {"gpu0"}).devices] == ["gpu1", "gpu2"]
 
 
 def test_mig_single_is_like_whole_gpus_of_another_model(bodies: Any) -> None:
@@ -53,16 +53,16 @@ def test_mig_single_is_like_whole_gpus_of_another_model(bodies: Any) -> None:
         "nvidia.com/gpu.memory": "4864",
         "nvidia.com/mig.strategy": "single",
     }
-    offer = labelled(node_record(bodies.node(gpus=7, labels=labels)), {}, (), RESERVE)
+    offer = offer_labelled_gpus(parse_node(bodies.node(gpus=7, labels=labels)), {}, (), RESERVE)
     assert len(offer.devices) == 7
     assert offer.devices[0].type == "NVIDIA-A100-SXM4-40GB-MIG-1g.5gb"
-    assert resource_of(offer.devices[0]) == "nvidia.com/gpu"
+    assert get_resource_name(offer.devices[0]) == "nvidia.com/gpu"
 
 
 def test_mig_mixed_offers_each_profile_under_its_own_resource(bodies: Any) -> None:
     body = bodies.node(gpus=1, labels=MIXED, allocatable={"nvidia.com/mig-1g.5gb": "2", "nvidia.com/mig-3g.20gb": "1"})
-    offer = labelled(node_record(body), {"nvidia.com/mig-1g.5gb": 1}, {"mig-1g-5gb-1"}, RESERVE)
-    assert {(d.name, d.type, resource_of(d)) for d in offer.devices} == {
+    offer = offer_labelled_gpus(parse_node(body), {"nvidia.com/mig-1g.5gb": 1}, {"mig-1g-5gb-1"}, RESERVE)
+    assert {(d.name, d.type, get_resource_name(d)) for d in offer.devices} == {
         ("gpu0", "NVIDIA-A100-SXM4-40GB", "nvidia.com/gpu"),
         ("mig-1g-5gb-1", "NVIDIA-A100-SXM4-40GB-MIG-1g.5gb", "nvidia.com/mig-1g.5gb"),
         ("mig-3g-20gb-0", "NVIDIA-A100-SXM4-40GB-MIG-3g.20gb", "nvidia.com/mig-3g.20gb"),
@@ -82,14 +82,14 @@ def test_mig_mixed_offers_each_profile_under_its_own_resource(bodies: Any) -> No
 )
 def test_gpus_that_are_shared_are_refused_with_a_note(bodies: Any, labels: dict[str, str]) -> None:
     known = {"nvidia.com/gpu.product": "Tesla-T4", "nvidia.com/gpu.memory": "15360"} | labels
-    offer = labelled(node_record(bodies.node(gpus=4, labels=known)), {}, (), RESERVE)
+    offer = offer_labelled_gpus(parse_node(bodies.node(gpus=4, labels=known)), {}, (), RESERVE)
     assert offer.devices == ()
     assert "shared" in offer.notes[0]
 
 
 def test_renamed_shares_are_refused_too(bodies: Any) -> None:
     body = bodies.node(gpus=0, allocatable={"nvidia.com/gpu.shared": "8"})
-    offer = labelled(node_record(body), {}, (), RESERVE)
+    offer = offer_labelled_gpus(parse_node(body), {}, (), RESERVE)
     assert offer.devices == ()
     assert offer.notes[0].startswith("nvidia.com/gpu.shared: shared")
 
@@ -103,14 +103,14 @@ def test_renamed_shares_are_refused_too(bodies: Any) -> None:
     ],
 )
 def test_gpus_that_no_label_describes_are_refused_with_a_note(bodies: Any, labels: dict[str, str], word: str) -> None:
-    offer = labelled(node_record(bodies.node(gpus=1, labels=labels)), {}, (), RESERVE)
+    offer = offer_labelled_gpus(parse_node(bodies.node(gpus=1, labels=labels)), {}, (), RESERVE)
     assert offer.devices == ()
     assert word in offer.notes[0]
 
 
 @given(st.integers(0, 16), st.sets(st.integers(0, 30), max_size=16))
 def test_names_are_as_many_as_asked_for_and_those_held_come_first(count: int, held: set[int]) -> None:
-    got = names("gpu", count, {f"gpu{i}" for i in held})
+    got = assign_slot_names("gpu", count, {f"gpu{i}" for i in held})
     assert len(got) == len(set(got)) == count
     kept = [f"gpu{i}" for i in sorted(held)]
     assert set(kept[:count]) <= set(got)
@@ -122,6 +122,6 @@ def test_a_mig_profile_with_an_attribute_has_the_resource_of_the_device_plugin(b
     resource = "nvidia.com/mig-1g.10gb.me"
     told = {f"{resource}.{name}": value for name, value in {"memory": "9856", **labels}.items()}
     body = bodies.node(gpus=0, labels={"nvidia.com/gpu.product": "NVIDIA-H100", **told}, allocatable={resource: "1"})
-    (device,) = labelled(node_record(body), {}, (), RESERVE).devices
+    (device,) = offer_labelled_gpus(parse_node(body), {}, (), RESERVE).devices
     assert device.type == "NVIDIA-H100-MIG-1g.10gbme"
-    assert resource_of(device) == resource
+    assert get_resource_name(device) == resource

@@ -6,20 +6,20 @@ from typing import Any
 
 import pytest
 
-from ensemble_operator.inventory.claim_record import allocated, others_devices
-from ensemble_operator.inventory.offer import Offer
-from ensemble_operator.inventory.slices import DRIVERS, DriverWords, published, slice_record
-from ensemble_operator.inventory.taint_rule import taint_rule
+from ensemble_operator.inventory.claim_record import collect_foreign_devices, parse_claim_usage
+from ensemble_operator.inventory.offer import GpuOffer
+from ensemble_operator.inventory.slices import DRIVERS, DriverSchema, offer_published_gpus, parse_slice
+from ensemble_operator.inventory.taint_rule import parse_taint_rule
 
 MIB = 2**20
 
 
 def offers(slices: list[Any], claims: Any = (), held: dict[str, set[str]] | None = None, **more: Any) -> Any:
-    taken = others_devices(use for claim in claims if (use := allocated(claim)))
-    return published([slice_record(s) for s in slices], taken, held or {}, 600 * MIB, **more)
+    taken = collect_foreign_devices(use for claim in claims if (use := parse_claim_usage(claim)))
+    return offer_published_gpus([parse_slice(s) for s in slices], taken, held or {}, 600 * MIB, **more)
 
 
-def of(found: dict[str, Offer], node: str = "n") -> list[str]:
+def of(found: dict[str, GpuOffer], node: str = "n") -> list[str]:
     return [device.name for device in found[node].devices]
 
 
@@ -96,7 +96,7 @@ def test_a_device_taint_rule_evicts_and_keeps_new_pods_off(
 ) -> None:
     taint = {"key": "example.com/broken", "effect": "NoExecute"}
     spec = {"taint": taint} | ({"deviceSelector": selector} if selector is not None else {})
-    rule = taint_rule({"metadata": {"name": "r"}, "spec": spec})
+    rule = parse_taint_rule({"metadata": {"name": "r"}, "spec": spec})
     slices = [bodies.slice_([bodies.gpu("gpu-0"), bodies.gpu("gpu-1")])]
     assert of(offers(slices, held={"n": {"gpu-0", "gpu-1"}}, rules=[rule] if rule else [])) == left
 
@@ -158,5 +158,5 @@ def test_other_drivers_count_when_their_words_are_known(bodies: Any) -> None:
     gpu = bodies.gpu("gpu-0", attributes={"model": {"string": "LATEST-GPU-MODEL"}})
     slices = [bodies.slice_([gpu], driver="gpu.example.com")]
     assert offers(slices) == {}
-    words = {**DRIVERS, "gpu.example.com": DriverWords(product="model")}
+    words = {**DRIVERS, "gpu.example.com": DriverSchema(product="model")}
     assert offers(slices, drivers=words)["n"].devices[0].type == "LATEST-GPU-MODEL"

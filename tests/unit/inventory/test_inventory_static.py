@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from ensemble_operator.inventory.static import static_inventory
-from ensemble_operator.inventory.survey import inventory
+from ensemble_operator.inventory.static import parse_static_inventory
+from ensemble_operator.inventory.survey import build_inventory
 from ensemble_runtime.errors import ManifestError
 
 TEXT = """\
@@ -18,7 +18,7 @@ TEXT = """\
 
 
 def test_stated_nodes_need_no_leave_to_read_nodes() -> None:
-    a, b = inventory([], static=static_inventory({"nodes.yaml": TEXT})).nodes
+    a, b = build_inventory([], static=parse_static_inventory({"nodes.yaml": TEXT})).nodes
     assert [(d.name, d.type, d.memory_bytes >> 20) for d in a.devices] == [
         ("gpu0", "NVIDIA-A100-SXM4-40GB", 40360),
         ("gpu1", "NVIDIA-A100-SXM4-40GB", 40360),
@@ -42,7 +42,7 @@ def test_stated_nodes_need_no_leave_to_read_nodes() -> None:
 )
 def test_a_mistake_is_told_with_its_path(text: str, words: list[str]) -> None:
     with pytest.raises(ManifestError) as caught:
-        static_inventory({"nodes.yaml": text})
+        parse_static_inventory({"nodes.yaml": text})
     assert all(word in str(caught.value) for word in words), caught.value
 
 
@@ -56,10 +56,10 @@ def test_a_mistake_is_told_with_its_path(text: str, words: list[str]) -> None:
 )
 def test_a_mistake_in_a_pool_is_told_with_its_path(text: str, words: list[str]) -> None:
     with pytest.raises(ManifestError) as caught:
-        static_inventory({"nodes.yaml": TEXT, "pools.yaml": text})
+        parse_static_inventory({"nodes.yaml": TEXT, "pools.yaml": text})
     assert all(word in str(caught.value) for word in words), caught.value
 
 
 def test_the_key_is_named_where_it_is_missing() -> None:
     with pytest.raises(ManifestError, match=r"nodes\.yaml"):
-        static_inventory({"nodes": TEXT})
+        parse_static_inventory({"nodes": TEXT})

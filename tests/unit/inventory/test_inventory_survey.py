@@ -10,25 +10,25 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ensemble_operator.api.placement import Toleration
-from ensemble_operator.inventory.claim_record import allocated
-from ensemble_operator.inventory.cpu import cores_of, cpu_devices
+from ensemble_operator.inventory.claim_record import parse_claim_usage
+from ensemble_operator.inventory.cpu import build_cpu_devices, count_cores
 from ensemble_operator.inventory.node import Inventory, Node
-from ensemble_operator.inventory.node_record import node_record
-from ensemble_operator.inventory.pod_record import claimed, held_devices
-from ensemble_operator.inventory.slices import slice_record
-from ensemble_operator.inventory.static import static_inventory
-from ensemble_operator.inventory.survey import inventory
-from ensemble_operator.inventory.terms import Terms, leaves, refusal
+from ensemble_operator.inventory.node_record import parse_node
+from ensemble_operator.inventory.pod_record import collect_held_devices, parse_pod_usage
+from ensemble_operator.inventory.slices import parse_slice
+from ensemble_operator.inventory.static import parse_static_inventory
+from ensemble_operator.inventory.survey import build_inventory
+from ensemble_operator.inventory.terms import NodeConstraints, explain_unschedulable, must_leave
 
 
 def survey(nodes: list[Any], pods: Any = (), slices: Any = (), claims: Any = (), **more: Any) -> Inventory:
-    uses = [use for pod in pods if (use := claimed(pod))]
-    return inventory(
-        [node_record(node) for node in nodes],
+    uses = [use for pod in pods if (use := parse_pod_usage(pod))]
+    return build_inventory(
+        [parse_node(node) for node in nodes],
         uses,
-        [slice_record(s) for s in slices],
-        [use for claim in claims if (use := allocated(claim))],
-        held=held_devices(uses),
+        [parse_slice(s) for s in slices],
+        [use for claim in claims if (use := parse_claim_usage(claim))],
+        held=collect_held_devices(uses),
         **more,
     )
 
@@ -61,7 +61,7 @@ def test_slices_of_strangers_are_told_of_and_change_nothing(bodies: Any) -> None
 
 
 def test_what_a_person_states_counts_before_what_labels_tell(bodies: Any) -> None:
-    stated = static_inventory({"nodes.yaml": "- {name: n, gpus: {type: X, count: 1, memoryMib: 8192}}"})
+    stated = parse_static_inventory({"nodes.yaml": "- {name: n, gpus: {type: X, count: 1, memoryMib: 8192}}"})
     node = only(survey([bodies.node(cordoned=True)], static=stated))
     assert [(d.type, d.source) for d in node.devices] == [("X", "Static")]
     assert (node.excluded, node.cpu_free_millis) == ("Cordoned", 15900)
@@ -72,8 +72,8 @@ def test_what_a_person_states_counts_before_what_labels_tell(bodies: Any) -> Non
 )
 def test_a_node_that_takes_nothing_new_says_why(bodies: Any, change: dict[str, Any], reason: str | None) -> None:
     node = only(survey([bodies.node(**change)]))
-    assert node.excluded == refusal(node, Terms()) == reason
-    assert leaves(node, Terms()) == (reason == "NotReady")
+    assert node.excluded == explain_unschedulable(node, NodeConstraints()) == reason
+    assert must_leave(node, NodeConstraints()) == (reason == "NotReady")
 
 
 @pytest.mark.parametrize(
@@ -96,8 +96,8 @@ def test_taints_keep_off_and_evict_who_does_not_tolerate_them(
         {"key": "team", "value": "a", "effect": "NoExecute"},
     ]
     node = only(survey([bodies.node(taints=taints)]))
-    terms = Terms(tolerations=tuple(Toleration.model_validate(t) for t in tolerations))
-    assert (refusal(node, terms) is None, not leaves(node, terms)) == (enters, stays)
+    terms = NodeConstraints(tolerations=tuple(Toleration.model_validate(t) for t in tolerations))
+    assert (explain_unschedulable(node, terms) is None, not must_leave(node, terms)) == (enters, stays)
 
 
 @pytest.mark.parametrize(
@@ -116,16 +116,16 @@ def test_only_nodes_that_the_images_are_built_for_take_pods(
 ) -> None:
     labels = {"kubernetes.io/os": system, "kubernetes.io/arch": machine}
     one = bodies.node(gpus=None, labels={key: value for key, value in labels.items() if value})
-    reason = refusal(only(survey([one], platforms=platforms)), Terms())
+    reason = explain_unschedulable(only(survey([one], platforms=platforms)), NodeConstraints())
     assert (reason is None) == open_
     assert open_ or f"OtherPlatform: it is {system}/{machine}" in str(reason)
 
 
 def test_a_selector_chooses_nodes(bodies: Any) -> None:
     node = only(survey([bodies.node(labels={"zone": "a"})]))
-    assert refusal(node, Terms(node_selector={"zone": "a"})) is None
-    assert "zone" in str(refusal(node, Terms(node_selector={"zone": "b"})))
-    assert leaves(node, Terms(node_selector={"zone": "b"}))
+    assert explain_unschedulable(node, NodeConstraints(node_selector={"zone": "a"})) is None
+    assert "zone" in str(explain_unschedulable(node, NodeConstraints(node_selector={"zone": "b"})))
+    assert must_leave(node, NodeConstraints(node_selector={"zone": "b"}))
 
 
 def test_cores_are_what_other_pods_leave(bodies: Any) -> None:
@@ -134,12 +134,12 @@ def test_cores_are_what_other_pods_leave(bodies: Any) -> None:
         bodies.pod("b", requests={"cpu": "4"}, holds=[("n", "cpu0")]),
     ]
     node = only(survey([bodies.node()], pods))
-    devices = cpu_devices(node, 2)
+    devices = build_cpu_devices(node, 2)
     assert [d.name for d in devices] == [f"cpu{i}" for i in range(5)]  # 10.9 cores of 15.9
-    assert all((d.type, cores_of(d), d.uuid, d.cores) == ("cpu-2", 2, None, ()) for d in devices)
+    assert all((d.type, count_cores(d), d.uuid, d.cores) == ("cpu-2", 2, None, ()) for d in devices)
     assert sum(d.memory_bytes for d in devices) <= 56 * 2**30
-    assert [d.name for d in cpu_devices(node, 2, held={"cpu1", "gpu0"}, limit=2)] == ["cpu0", "cpu2"]
-    assert len(cpu_devices(node, 1, free_bytes=0)) == 0
+    assert [d.name for d in build_cpu_devices(node, 2, held={"cpu1", "gpu0"}, limit=2)] == ["cpu0", "cpu2"]
+    assert len(build_cpu_devices(node, 1, free_bytes=0)) == 0
 
 
 AMOUNTS = st.integers(0, 9)

@@ -7,12 +7,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ensemble_operator.inventory.node_record import NodeRecord
-from ensemble_operator.inventory.planned_nodes import arrivals, coming
-from ensemble_operator.inventory.pod_record import PodUse
+from ensemble_operator.inventory.planned_nodes import list_planned_nodes, reserve_new_nodes
+from ensemble_operator.inventory.pod_record import PodUsage
 from ensemble_operator.inventory.pool import StaticPool
-from ensemble_operator.inventory.slot_numbers import STEP, ordinal
-from ensemble_operator.inventory.terms import Terms, refusal
-from ensemble_operator.inventory.volume_record import volume_record
+from ensemble_operator.inventory.slot_numbers import SLOTS_PER_NODE, get_planned_node_number
+from ensemble_operator.inventory.terms import NodeConstraints, explain_unschedulable
+from ensemble_operator.inventory.volume_record import parse_volume
 
 GPU = "nvidia.com/gpu"
 
@@ -28,48 +28,48 @@ def node(name: str, gpus: int = 2, *, ready: bool = True, **labels: str) -> Node
     return NodeRecord(name, ready, False, (), {"pool": "a100", **labels}, there)
 
 
-def waiting(name: str, at: str, device: str, gpus: int = 1) -> PodUse:
-    return PodUse("n", name, "", {"cpu": 500, GPU: gpus}, ((at, device),))
+def waiting(name: str, at: str, device: str, gpus: int = 1) -> PodUsage:
+    return PodUsage("n", name, "", {"cpu": 500, GPU: gpus}, ((at, device),))
 
 
 def test_what_is_there_counts_against_the_pools_size() -> None:
-    found = coming([pool()], [node("here"), node("elsewhere", pool="l4")], [], 0)
+    found = list_planned_nodes([pool()], [node("here"), node("elsewhere", pool="l4")], [], 0)
     assert [(n.pool, len(n.devices), n.ready) for n in found] == [("a100", 2, True)] * 3
-    assert not coming([pool(maxNodes=1)], [node("here")], [], 0)
+    assert not list_planned_nodes([pool(maxNodes=1)], [node("here")], [], 0)
 
 
 def test_what_a_pod_waits_for_stays_at_any_size() -> None:
-    (first, *_) = coming([pool()], [], [], 0)
+    (first, *_) = list_planned_nodes([pool()], [], [], 0)
     pod = waiting("p", first.name, first.devices[0].name)
-    assert coming([pool(maxNodes=1)], [node("here")], [pod], 0) == (first,)
+    assert list_planned_nodes([pool(maxNodes=1)], [node("here")], [pod], 0) == (first,)
 
 
 def test_a_node_that_came_is_kept_for_the_pods_that_wait_for_it() -> None:
-    (first, *_) = coming([pool()], [], [], 0)
+    (first, *_) = list_planned_nodes([pool()], [], [], 0)
     pods = [waiting(name, first.name, first.devices[0].name, 2) for name in ("a", "b")]
-    assert not list(arrivals([pool()], [node("new", ready=False)], pods))
-    assert not list(arrivals([pool()], [node("small", gpus=1)], pods))
-    (taken,) = arrivals([pool()], [node("new")], pods)
+    assert not list(reserve_new_nodes([pool()], [node("new", ready=False)], pods))
+    assert not list(reserve_new_nodes([pool()], [node("small", gpus=1)], pods))
+    (taken,) = reserve_new_nodes([pool()], [node("new")], pods)
     assert (taken.node, taken.holds, taken.name) == ("new", None, "a")
-    there = PodUse("n", "c", "new", {GPU: 1})
-    assert not list(arrivals([pool()], [node("new")], [*pods, there]))
+    there = PodUsage("n", "c", "new", {GPU: 1})
+    assert not list(reserve_new_nodes([pool()], [node("new")], [*pods, there]))
 
 
 @given(st.lists(st.sampled_from(["a", "b", "c"]), max_size=12), st.integers(1, 3))
 def test_no_two_slots_of_the_cluster_have_one_number(order: list[str], kinds: int) -> None:
     """Pods take nodes to come one after the other; some get theirs, and their numbers stay taken."""
     pools = [pool(name, maxNodes=40) for name in "abc"[:kinds]]
-    pods: list[PodUse] = []
+    pods: list[PodUsage] = []
     for turn, name in enumerate(order):
-        offered = [n for n in coming(pools, [], pods, 0) if n.pool == name]
+        offered = [n for n in list_planned_nodes(pools, [], pods, 0) if n.pool == name]
         fresh = [n for n in offered if not any(at == n.name for pod in pods for at, _ in pod.holds or ())]
         if fresh:
             slot = fresh[0].devices[0].name
             landed = turn % 2 == 0
             pods.append(
-                PodUse("n", f"p{turn}", "real" if landed else "", {}, (("real" if landed else fresh[0].name, slot),))
+                PodUsage("n", f"p{turn}", "real" if landed else "", {}, (("real" if landed else fresh[0].name, slot),))
             )
-    numbers = [ordinal(slot) for pod in pods for _, slot in pod.holds or ()]
+    numbers = [get_planned_node_number(slot) for pod in pods for _, slot in pod.holds or ()]
     assert len(set(numbers)) == len(numbers)
     assert 0 not in numbers
 
@@ -95,12 +95,14 @@ def test_a_volume_binds_nodes_to_come_by_what_is_known_of_them(key: str, value: 
             },
         },
     }
-    volume = volume_record(body)
+    volume = parse_volume(body)
     assert volume is not None and volume.reach is not None
-    (first, *_) = coming([pool()], [], [], 0)
-    assert (refusal(first, Terms(volumes=(volume.reach,))) is None) is open_
+    (first, *_) = list_planned_nodes([pool()], [], [], 0)
+    assert (explain_unschedulable(first, NodeConstraints(volumes=(volume.reach,))) is None) is open_
 
 
-@pytest.mark.parametrize(("name", "number"), [("gpu0", 0), (f"gpu{STEP - 1}", 0), (f"cpu{3 * STEP + 2}", 3), ("x", 0)])
+@pytest.mark.parametrize(
+    ("name", "number"), [("gpu0", 0), (f"gpu{SLOTS_PER_NODE - 1}", 0), (f"cpu{3 * SLOTS_PER_NODE + 2}", 3), ("x", 0)]
+)
 def test_slots_tell_their_node_to_come(name: str, number: int) -> None:
-    assert ordinal(name) == number
+    assert get_planned_node_number(name) == number

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from ensemble_operator.inventory.runtime_command import RuntimeCommandError, records
+from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
 
 
 def test_a_failure_bears_the_runtimes_own_words_and_exit_code(tmp_path: Path) -> None:
     config = tmp_path / "config.json"
     config.write_text("{}")
     with pytest.raises(RuntimeCommandError) as caught:
-        list(records("serve", str(config)))
+        list(run_runtime_command("serve", str(config)))
     assert caught.value.exit_code == 65
     assert "members" in str(caught.value)
     assert "ensemble-runtime: " not in str(caught.value)
@@ -22,7 +22,7 @@ def test_a_failure_bears_the_runtimes_own_words_and_exit_code(tmp_path: Path) ->
 
 def test_a_command_that_is_not_known_is_a_failure_too() -> None:
     with pytest.raises(RuntimeCommandError) as caught:
-        list(records("dance"))
+        list(run_runtime_command("dance"))
     assert caught.value.exit_code == 2
     assert "dance" in str(caught.value)
 
@@ -33,7 +33,7 @@ def test_a_command_that_a_crash_ends_is_told_with_its_members(tmp_path: Path, mo
     stub.chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(stub))
     with pytest.raises(RuntimeCommandError) as caught:
-        list(records("lengths", document={"members": [{"name": "vit"}, {"name": "gru"}]}))
+        list(run_runtime_command("lengths", document={"members": [{"name": "vit"}, {"name": "gru"}]}))
     assert str(caught.value).startswith(
         "member 'vit' or member 'gru': the runtime was killed by signal 11 (Segmentation fault): a library crashed"
     )

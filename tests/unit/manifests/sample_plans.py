@@ -10,14 +10,14 @@ import yaml
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.manifests.budget import budget
-from ensemble_operator.manifests.deployment import copy_objects, spans_nodes
-from ensemble_operator.manifests.exposure import with_usual_ports
-from ensemble_operator.manifests.network import shards_policy
+from ensemble_operator.manifests.budget import build_disruption_budget
+from ensemble_operator.manifests.deployment import build_replica_objects, spans_nodes
+from ensemble_operator.manifests.exposure import with_default_ports
+from ensemble_operator.manifests.network import build_shard_network_policy
 from ensemble_operator.manifests.objects import Owner
-from ensemble_operator.manifests.pod_plans import pod_plans
-from ensemble_operator.manifests.revision import revision
-from ensemble_operator.manifests.service import service, shards_service
+from ensemble_operator.manifests.pod_plans import split_plan_by_pod
+from ensemble_operator.manifests.revision import hash_pod_revision
+from ensemble_operator.manifests.service import build_service, build_shards_service
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import PlanMember, Problem
@@ -102,12 +102,14 @@ def children(
     owner = Owner.of(ensemble, uid)
     plans = dict(copies if isinstance(copies, Mapping) else enumerate(copies))
     common = [
-        service(owner, revision(ensemble.spec, digests), with_usual_ports(ensemble.spec.serving)),
-        budget(owner, len(plans), sum(len(pod_plans(plan)) for plan in plans.values())),
+        build_service(owner, hash_pod_revision(ensemble.spec, digests), with_default_ports(ensemble.spec.serving)),
+        build_disruption_budget(owner, len(plans), sum(len(split_plan_by_pod(plan)) for plan in plans.values())),
     ]
     if spans_nodes(plans.values()):
-        common += [shards_service(owner), shards_policy(owner)]
-    made = [o for copy, plan in plans.items() for o in copy_objects(ensemble, uid, copy, plan, digests, settings)]
+        common += [build_shards_service(owner), build_shard_network_policy(owner)]
+    made = [
+        o for copy, plan in plans.items() for o in build_replica_objects(ensemble, uid, copy, plan, digests, settings)
+    ]
     # Copies with the same configuration share its ConfigMap.
     once = {(o["kind"], o["metadata"]["name"]): o for o in (*filter(None, common), *made)}
     return sorted(once.values(), key=lambda o: bool(o["kind"] == "Pod"))

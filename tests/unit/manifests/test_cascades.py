@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from sample_plans import DIGESTS, cpu, make_ensemble, make_plan
 
-from ensemble_operator.manifests.cascade_stages import member_loads, open_stages
-from ensemble_operator.manifests.runtime_config import runtime_config
+from ensemble_operator.manifests.cascade_stages import build_open_stages, get_member_loads
+from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_operator.planner.staging import with_loads
 from ensemble_runtime.combination import default_stages
 from ensemble_runtime.config import Listen, Rule
@@ -25,7 +25,7 @@ def test_the_cheapest_members_are_asked_first() -> None:
     """A batch of 1 costs as much as one of 8, so that `two` is the dearest a row."""
     ensemble = make_ensemble(outputs=SCORES, combination={"rule": "SoftVote", "cascade": ALWAYS})
     plan = make_plan([cpu("cpu0")], {("cpu0", m): 8 for m in DIGESTS})
-    cascade = runtime_config(ensemble, DIGESTS, plan, Listen()).combination.cascade
+    cascade = build_local_config(ensemble, DIGESTS, plan, Listen()).combination.cascade
     assert cascade is not None and sorted(name for stage in cascade.stages for name in stage) == sorted(DIGESTS)
     costs = {"one": 2.0, "two": 9.0, "three": 1.0}
     assert default_stages(Rule.SOFT_VOTE, dict.fromkeys(costs, 1.0), costs) == (("three", "one"), ("two",))
@@ -38,7 +38,7 @@ def test_stages_that_are_written_stay() -> None:
     stages = [["two"], ["one", "three"]]
     ensemble = make_ensemble(outputs=SCORES, combination={"cascade": ALWAYS | {"stages": stages}})
     plan = make_plan([cpu("cpu0")], {("cpu0", m): 8 for m in DIGESTS})
-    cascade = runtime_config(ensemble, DIGESTS, plan, Listen()).combination.cascade
+    cascade = build_local_config(ensemble, DIGESTS, plan, Listen()).combination.cascade
     assert cascade is not None and [list(stage) for stage in cascade.stages] == stages
 
 
@@ -46,18 +46,18 @@ def test_shares_are_the_loads_of_the_members_that_are_asked_there() -> None:
     """A member that no stage names is asked last; one that hardly any row comes to is planned for all the same."""
     cascade = ALWAYS | {"stages": [["two"], ["one"]], "reached": [1, 0.3, 0]}
     spec = make_ensemble(outputs=SCORES, combination={"cascade": cascade}).spec
-    assert member_loads(spec) == {"two": 1.0, "one": 0.3, "three": 0.001}
-    assert open_stages(spec) is None
+    assert get_member_loads(spec) == {"two": 1.0, "one": 0.3, "three": 0.001}
+    assert build_open_stages(spec) is None
 
 
 def test_the_runtime_gets_the_stages_that_were_planned() -> None:
     ensemble = make_ensemble(outputs=SCORES, combination={"cascade": ALWAYS | {"reached": [1, 0.2]}})
     plan = make_plan([cpu("cpu0")], {("cpu0", m): 8 for m in DIGESTS})
-    stages = open_stages(ensemble.spec)
-    assert stages is not None and stages.further == 0.2 and not member_loads(ensemble.spec)
+    stages = build_open_stages(ensemble.spec)
+    assert stages is not None and stages.further == 0.2 and not get_member_loads(ensemble.spec)
     problem = with_loads(plan.problem, [1.0 if member.name != "one" else 0.2 for member in plan.problem.members])
     planned = replace(plan, problem=replace(problem, open_stages=stages))
-    cascade = runtime_config(ensemble, DIGESTS, planned, Listen()).combination.cascade
+    cascade = build_local_config(ensemble, DIGESTS, planned, Listen()).combination.cascade
     assert cascade is not None and [set(stage) for stage in cascade.stages] == [{"two", "three"}, {"one"}]
     assert cascade.reached == (1.0, 0.2)
 

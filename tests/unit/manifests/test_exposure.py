@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from sample_plans import DIGESTS, SETTINGS, UID, children, cpu, gpu, make_ensemble, make_plan_on
 
-from ensemble_operator.manifests.runtime_config import runtime_config
+from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_runtime.config import Listen
 from ensemble_runtime.errors import ManifestError
 
@@ -82,4 +82,4 @@ def test_files_are_not_for_a_cluster(serving: dict[str, Any], field: str) -> Non
 def test_on_this_machine_the_manifest_is_served_as_it_is() -> None:
     ensemble = make_ensemble(serving={"tls": {"certificateFile": "a", "keyFile": "b"}})
     plan = make_plan_on([gpu("gpu0", "a")], [("a", "gpu0", m, 8) for m in DIGESTS])
-    assert runtime_config(ensemble, DIGESTS, plan, Listen()).serving == ensemble.spec.serving
+    assert build_local_config(ensemble, DIGESTS, plan, Listen()).serving == ensemble.spec.serving

@@ -11,18 +11,18 @@ import yaml
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.manifests.fold_groups import may_be_fold, possible_folds, with_fold_costs
+from ensemble_operator.manifests.fold_groups import add_missing_fusion_costs, can_be_fused, find_fusion_groups
 from ensemble_operator.manifests.planning_problem import build_problem
-from ensemble_operator.manifests.runtime_config import runtime_config
+from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
-from ensemble_operator.profiles.table import WantedPoints, table
+from ensemble_operator.profiles.table import ProfileRequest, build_table
 from ensemble_runtime.config import DeviceKind, Listen
 
 DIGESTS = {name: letter * 64 for name, letter in zip(("a", "b", "c", "d"), "abcd", strict=True)}
 CORE = Device("cpu0", "local", DeviceKind.CPU, "cpu-1", 2**30, cores=(0,))
 GPU = Device("gpu0", "local", DeviceKind.GPU, "A100", 2**34, uuid="GPU-1")
-KNOWN = table(
+KNOWN = build_table(
     Profile(
         digest,
         type_,
@@ -60,7 +60,7 @@ def spec(of_b: dict[str, Any] | None = None, **more: Any) -> EnsembleSpec:
 
 
 def groups(found: EnsembleSpec, *devices: Device) -> list[list[str]]:
-    return [list(names) for names in possible_folds(found, DIGESTS, devices, KNOWN)]
+    return [list(names) for names in find_fusion_groups(found, DIGESTS, devices, KNOWN)]
 
 
 def test_members_of_one_architecture_are_found_by_themselves() -> None:
@@ -86,34 +86,36 @@ PREPARE = {"prepare": {"uri": "https://h/resize.onnx", "format": "ONNX", "sha256
 def test_one_that_is_served_otherwise_is_none_of_them(of_b: dict[str, Any]) -> None:
     found = spec(of_b)
     digests = {member.name: member.digest or "" for member in found.members} if of_b is PREPARE else DIGESTS
-    known = table(replace(KNOWN.profiles[DIGESTS[n], "cpu-1", "FP32", None], digest=d) for n, d in digests.items())
-    assert possible_folds(found, digests, [CORE], known) == (("a", "c"),)
-    assert [member.name for member in found.members if may_be_fold(found, member, DeviceKind.CPU)] == ["a", "c", "d"]
+    known = build_table(
+        replace(KNOWN.profiles[DIGESTS[n], "cpu-1", "FP32", None], digest=d) for n, d in digests.items()
+    )
+    assert find_fusion_groups(found, digests, [CORE], known) == (("a", "c"),)
+    assert [member.name for member in found.members if can_be_fused(found, member, DeviceKind.CPU)] == ["a", "c", "d"]
 
 
 def test_what_folds_cost_is_missing_where_only_that_was_not_measured() -> None:
-    old = table(
+    old = build_table(
         Profile(digest, "cpu-1", "FP32", (Point(1, seconds, 2**20), Point(8, 0.05, 2**20)))
         for digest, seconds in ((DIGESTS["a"], 1e-4), (DIGESTS["b"], 1e-4), (DIGESTS["c"], 0.01))
     )
-    of_b, of_d = (WantedPoints(DIGESTS[name], "cpu-1", "FP32", (1,)) for name in "bd")
-    found = with_fold_costs(spec(), DIGESTS, [GPU, CORE], [of_b, of_d], old)
+    of_b, of_d = (ProfileRequest(DIGESTS[name], "cpu-1", "FP32", (1,)) for name in "bd")
+    found = add_missing_fusion_costs(spec(), DIGESTS, [GPU, CORE], [of_b, of_d], old)
     known = {name: old.profiles[DIGESTS[name], "cpu-1", "FP32", None].points for name in "ab"}
     assert found == (
         replace(of_b, known=known["b"]),  # both at once
         of_d,
-        WantedPoints(DIGESTS["a"], "cpu-1", "FP32", (), known=known["a"]),
+        ProfileRequest(DIGESTS["a"], "cpu-1", "FP32", (), known=known["a"]),
     )
-    assert with_fold_costs(spec(), DIGESTS, [GPU, CORE], (), KNOWN) == ()
+    assert add_missing_fusion_costs(spec(), DIGESTS, [GPU, CORE], (), KNOWN) == ()
 
 
 def test_on_a_gpu_members_of_some_milliseconds_may_gain_too() -> None:
-    old = table(
+    old = build_table(
         Profile(DIGESTS[name], type_, "FP32", (Point(1, seconds, 2**20),))
         for name, seconds in (("a", 5e-3), ("b", 5e-2))
         for type_ in ("cpu-1", "A100")
     )
-    found = with_fold_costs(spec(), DIGESTS, [GPU, CORE], (), old)
+    found = add_missing_fusion_costs(spec(), DIGESTS, [GPU, CORE], (), old)
     assert [(want.digest[0], want.device_type) for want in found] == [("a", "A100")]
 
 
@@ -131,7 +133,9 @@ def test_a_gpu_has_folds_where_its_members_share_a_process_and_their_rows() -> N
 def test_folds_on_a_gpu_have_one_context_and_their_rows_cross_once() -> None:
     """Of 100 MiB each, 60 of them the context."""
     point = Point(1, 1e-3, 100 * 2**20, 0, 2e-4, 1e-5, 60 * 2**20, further_seconds=1e-4)
-    known = table(replace(KNOWN.profiles[DIGESTS[name], "A100", "FP32", None], points=(point,)) for name in "abcd")
+    known = build_table(
+        replace(KNOWN.profiles[DIGESTS[name], "A100", "FP32", None], points=(point,)) for name in "abcd"
+    )
     (fold,) = build_problem(spec(), DIGESTS, [GPU], known, folds=True).folds
     (found,) = fold.profiles["A100"].points
     assert found.memory_bytes == (60 + 3 * 40) * 2**20 and found.context_bytes == 60 * 2**20
@@ -153,11 +157,11 @@ def test_where_stages_follow_from_the_plan_folds_are_of_one_all_the_same() -> No
     """Four members of one architecture, of which three are asked first."""
     asked = {"rule": "SoftVote", "cascade": {"sameAnswer": "Always"}}
     found = spec(combination=asked, outputs=[{"name": "y", "datatype": "FP32", "shape": [2]}])
-    alike = table(replace(profile, architecture="1" * 16) for profile in KNOWN.profiles.values())
+    alike = build_table(replace(profile, architecture="1" * 16) for profile in KNOWN.profiles.values())
     plan = make_plan(build_problem(found, DIGESTS, [CORE], alike, folds=True))
     assert plan.problem.folded == (("a", "b", "c", "d"),)
     metadata = {"apiVersion": "ensembles.dev/v1alpha1", "kind": "InferenceEnsemble", "metadata": {"name": "folds"}}
-    config = runtime_config(InferenceEnsemble(**metadata, spec=found), DIGESTS, plan, Listen())
+    config = build_local_config(InferenceEnsemble(**metadata, spec=found), DIGESTS, plan, Listen())
     assert config.combination.cascade is not None
     assert config.combination.cascade.stages == (("a", "b", "c"), ("d",))
     assert config.folds == (("a", "b", "c"),)
@@ -176,7 +180,7 @@ def test_a_fold_costs_its_first_member_and_the_further_part_of_the_others() -> N
 def test_members_of_one_architecture_are_one_whatever_moment_each_was_measured_at() -> None:
     """As one they carry as much as apart: by these figures more apart, each at the size that happened to do well."""
     looks = {"a": (1.5e-4, 1.3e-3), "b": (2e-4, 0.8e-3), "c": (1.5e-4, 1.3e-3), "d": (2e-4, 0.8e-3)}
-    known = table(
+    known = build_table(
         Profile(
             DIGESTS[name],
             "cpu-1",
@@ -199,7 +203,7 @@ def test_members_of_one_architecture_are_one_whatever_moment_each_was_measured_a
 
 def test_a_forest_with_far_more_trees_costs_its_own() -> None:
     seconds = {"a": 1e-4, "b": 1.2e-4, "c": 1.1e-4, "d": 2e-3}
-    known = table(
+    known = build_table(
         Profile(DIGESTS[name], "cpu-1", "FP32", (Point(1, own, 2**20, further_seconds=own),), architecture="1" * 16)
         for name, own in seconds.items()
     )

@@ -11,7 +11,7 @@ import pytest
 import yaml
 from sample_plans import DIGESTS, SETTINGS, UID, children, cpu, gpu, make_ensemble, make_plan, make_plan_on, simulated
 
-from ensemble_operator.manifests.profiling import profiling_objects
+from ensemble_operator.manifests.profiling import build_profiling_objects
 from ensemble_runtime.config import Partition
 
 GOLDEN = Path(__file__).parent / "golden"
@@ -77,18 +77,18 @@ def a_copy_on_two_nodes() -> Objects:
 
 def measuring_on_a_gpu() -> Objects:
     ensemble = make_ensemble(models={"one": {"uri": "s3://bucket/one.onnx", "secretName": "store"}})
-    return profiling_objects(ensemble, UID, ensemble.spec.members[0], gpu("gpu3"), SETTINGS, digest="a" * 64)
+    return build_profiling_objects(ensemble, UID, ensemble.spec.members[0], gpu("gpu3"), SETTINGS, digest="a" * 64)
 
 
 def measuring_on_cores() -> Objects:
     ensemble = make_ensemble(models={"one": {"uri": "pvc://shared/one.onnx"}})
-    return profiling_objects(ensemble, UID, ensemble.spec.members[0], cpu("cpu0"), SETTINGS, batch_sizes=[4])
+    return build_profiling_objects(ensemble, UID, ensemble.spec.members[0], cpu("cpu0"), SETTINGS, batch_sizes=[4])
 
 
 def measuring_on_a_pair() -> Objects:
     ensemble = make_ensemble(models={"one": {"uri": "s3://bucket/one.onnx", "secretName": "store"}})
     member = ensemble.spec.members[0].model_copy(update={"partition": Partition(objective="Memory", latency_ms=20)})
-    return profiling_objects(ensemble, UID, member, gpu("gpu3"), SETTINGS, second=cpu("cpu0"), digest="a" * 64)
+    return build_profiling_objects(ensemble, UID, member, gpu("gpu3"), SETTINGS, second=cpu("cpu0"), digest="a" * 64)
 
 
 CASES = (

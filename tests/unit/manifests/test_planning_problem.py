@@ -10,12 +10,17 @@ import yaml
 
 from ensemble_operator.api.manifest import Manifest, load_manifest
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.simulated import simulated_devices
-from ensemble_operator.manifests.planning_problem import build_problem, pair_wants, usable, wants
-from ensemble_operator.manifests.runtime_config import runtime_config
+from ensemble_operator.inventory.simulated import build_simulated_devices
+from ensemble_operator.manifests.planning_problem import (
+    build_problem,
+    list_required_pair_profiles,
+    list_required_profiles,
+    select_usable_devices,
+)
+from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
-from ensemble_operator.profiles.table import ProfileTable, table, written
+from ensemble_operator.profiles.table import ProfileTable, build_table, parse_model_profiles
 from ensemble_runtime.config import DeviceKind, Listen, Precision, RuntimeConfig
 from ensemble_runtime.errors import DeviceUnavailableError, ManifestError
 
@@ -44,7 +49,7 @@ def manifest(**spec: Any) -> Manifest:
 
 
 def known(*types: str) -> ProfileTable:
-    return table(
+    return build_table(
         Profile(digest, t, "FP32", (Point(1, 0.01, 2**20), Point(4, 0.02, 2**20), Point(8, 0.03, 2**20)))
         for digest in (A, B)
         for t in types
@@ -52,13 +57,13 @@ def known(*types: str) -> ProfileTable:
 
 
 def test_devices_of_kinds_that_may_not_serve_are_left_out() -> None:
-    assert usable(manifest(devices={"kinds": ["CPU"]}).ensemble.spec, [GPU, CPU]) == (CPU,)
-    assert usable(manifest().ensemble.spec, [GPU, CPU]) == (GPU, CPU)
+    assert select_usable_devices(manifest(devices={"kinds": ["CPU"]}).ensemble.spec, [GPU, CPU]) == (CPU,)
+    assert select_usable_devices(manifest().ensemble.spec, [GPU, CPU]) == (GPU, CPU)
 
 
 def test_a_member_without_any_device_is_named() -> None:
     with pytest.raises(DeviceUnavailableError, match=r"spec\.members\[0\]: 'one' may run on GPU; no such device"):
-        usable(manifest(devices={"kinds": ["GPU"]}).ensemble.spec, [CPU])
+        select_usable_devices(manifest(devices={"kinds": ["GPU"]}).ensemble.spec, [CPU])
 
 
 def test_the_manifest_says_what_nodes_and_moves_cost() -> None:
@@ -70,9 +75,9 @@ def test_the_manifest_says_what_nodes_and_moves_cost() -> None:
 def test_of_too_many_devices_the_most_capable_stay() -> None:
     small, large = (replace(GPU, name=f"gpu{i}", memory_bytes=i * 2**30) for i in (1, 2))
     found = [CPU, small, large]
-    assert usable(manifest(devices={"max": 2}).ensemble.spec, found) == (small, large)
-    assert usable(manifest(devices={"max": 1}).ensemble.spec, found) == (large,)
-    assert usable(manifest(devices={"max": 3}).ensemble.spec, found) == tuple(found)
+    assert select_usable_devices(manifest(devices={"max": 2}).ensemble.spec, found) == (small, large)
+    assert select_usable_devices(manifest(devices={"max": 1}).ensemble.spec, found) == (large,)
+    assert select_usable_devices(manifest(devices={"max": 3}).ensemble.spec, found) == tuple(found)
 
 
 def test_a_member_keeps_a_device_that_it_may_run_on() -> None:
@@ -80,9 +85,11 @@ def test_a_member_keeps_a_device_that_it_may_run_on() -> None:
     only_cpu = spec.members[1].model_copy(update={"device_kinds": (DeviceKind.CPU,)})
     spec = spec.model_copy(update={"members": (spec.members[0], only_cpu)})
     others = [replace(GPU, name=f"gpu{i}") for i in range(3)]
-    assert usable(spec, [*others, CPU]) == (others[0], CPU)
+    assert select_usable_devices(spec, [*others, CPU]) == (others[0], CPU)
     with pytest.raises(DeviceUnavailableError, match=r"spec\.devices\.max: 1; the members' deviceKinds need 2"):
-        usable(spec.model_copy(update={"devices": spec.devices.model_copy(update={"max": 1})}), [*others, CPU])
+        select_usable_devices(
+            spec.model_copy(update={"devices": spec.devices.model_copy(update={"max": 1})}), [*others, CPU]
+        )
 
 
 def test_profiles_are_wanted_once_for_each_type_that_may_run_the_member() -> None:
@@ -90,7 +97,7 @@ def test_profiles_are_wanted_once_for_each_type_that_may_run_the_member() -> Non
     spec = spec.model_copy(
         update={"members": (spec.members[0], spec.members[1].model_copy(update={"device_kinds": (DeviceKind.GPU,)}))}
     )
-    found = [(w.digest, w.device_type) for w in wants(spec, DIGESTS, [GPU, CPU, CPU])]
+    found = [(w.digest, w.device_type) for w in list_required_profiles(spec, DIGESTS, [GPU, CPU, CPU])]
     assert found == [(A, "A100"), (A, "cpu-1"), (B, "A100")]
 
 
@@ -117,7 +124,7 @@ def test_a_plan_becomes_a_configuration_that_serves_it() -> None:
     here = manifest()
     problem = build_problem(here.ensemble.spec, DIGESTS, [GPU, CPU], known("cpu-1"))
     plan = make_plan(problem)
-    config = runtime_config(here.ensemble, DIGESTS, plan, Listen(port=9000))
+    config = build_local_config(here.ensemble, DIGESTS, plan, Listen(port=9000))
     assert RuntimeConfig.model_validate_json(config.model_dump_json(by_alias=True)) == config
     assert [device.name for device in config.devices] == ["cpu0"]
     assert config.devices[0].cores == (0,)
@@ -137,16 +144,16 @@ def test_a_member_is_not_taken_for_hung_by_batches_as_long_as_the_plan_knows(
     serving: dict[str, int], seconds: float, patience: float
 ) -> None:
     here = manifest(serving=serving)
-    slow = table(Profile(digest, "cpu-1", "FP32", (Point(1, seconds, 2**20),)) for digest in (A, B))
+    slow = build_table(Profile(digest, "cpu-1", "FP32", (Point(1, seconds, 2**20),)) for digest in (A, B))
     problem = build_problem(here.ensemble.spec, DIGESTS, [CPU], slow)
-    config = runtime_config(here.ensemble, DIGESTS, make_plan(problem), Listen())
+    config = build_local_config(here.ensemble, DIGESTS, make_plan(problem), Listen())
     assert config.serving.patience == patience
 
 
 def apart(memory: int) -> ProfileTable:
     """Both members on the GPU, where copies take place beside other batches and 30 bytes are a context's."""
     point = Point(8, 0.03, memory, 0, 0.01, 0.01, 30)
-    return table(Profile(digest, "A100", "FP32", (point,)) for digest in (A, B))
+    return build_table(Profile(digest, "A100", "FP32", (point,)) for digest in (A, B))
 
 
 def test_members_of_a_gpu_are_booked_with_one_context() -> None:
@@ -155,7 +162,7 @@ def test_members_of_a_gpu_are_booked_with_one_context() -> None:
     spec = found.ensemble.spec
     small = replace(GPU, memory_bytes=170)
     plan = make_plan(build_problem(spec, DIGESTS, [small], apart(100)))
-    config = runtime_config(found.ensemble, DIGESTS, plan, Listen(port=0))
+    config = build_local_config(found.ensemble, DIGESTS, plan, Listen(port=0))
     assert sorted(cell.scarce_bytes or 0 for cell in config.cells) == [70, 100]
 
 
@@ -165,7 +172,9 @@ def test_members_that_cannot_share_a_process_have_a_context_each_and_wait_for_co
     script = {"model": spec.members[0].model.model_copy(update={"format": "TorchScript"})}
     members = [member.model_copy(update=script) for member in spec.members]
     strict = members[1].model_copy(update={"precision": Precision.FP32_STRICT})
-    profiles = apart(100).merge(table([Profile(A, "A100", "FP32Strict", (Point(8, 0.03, 100, 0, 0.01, 0.01, 30),))]))
+    profiles = apart(100).merge(
+        build_table([Profile(A, "A100", "FP32Strict", (Point(8, 0.03, 100, 0, 0.01, 0.01, 30),))])
+    )
     for others, point in (
         (members, Point(8, 0.03, 100, 0, 0.01, 0.01, 30)),
         ([members[0], strict], Point(8, 0.05, 100)),
@@ -177,10 +186,12 @@ def test_members_that_cannot_share_a_process_have_a_context_each_and_wait_for_co
 
 def test_simulated_devices_bear_their_stated_costs() -> None:
     here = manifest(devices={"simulated": [{"type": "A100", "count": 2, "memoryMib": 64}]})
-    devices = simulated_devices(here.ensemble.spec.devices.simulated)
+    devices = build_simulated_devices(here.ensemble.spec.devices.simulated)
     assert [(d.name, d.memory_bytes) for d in devices] == [("sim0", 64 * 2**20), ("sim1", 64 * 2**20)]
-    problem = build_problem(here.ensemble.spec, DIGESTS, usable(here.ensemble.spec, devices), known("A100"))
-    config = runtime_config(here.ensemble, DIGESTS, make_plan(problem), Listen())
+    problem = build_problem(
+        here.ensemble.spec, DIGESTS, select_usable_devices(here.ensemble.spec, devices), known("A100")
+    )
+    config = build_local_config(here.ensemble, DIGESTS, make_plan(problem), Listen())
     assert {device.kind for device in config.devices} == {DeviceKind.SIMULATED}
     for device in config.devices:
         placed = {cell.member for cell in config.cells if cell.device == device.name}
@@ -191,7 +202,7 @@ def test_simulated_devices_bear_their_stated_costs() -> None:
 
 def test_profiles_in_the_manifest_are_enough_to_plan() -> None:
     here = manifest(devices={"simulated": [{"type": "A100", "memoryMib": 64}]})
-    assert written(here.profiles).missing(wants(here.ensemble.spec, DIGESTS, [])) == ()
+    assert parse_model_profiles(here.profiles).missing(list_required_profiles(here.ensemble.spec, DIGESTS, [])) == ()
 
 
 def test_a_member_with_partition_may_stand_on_a_gpu_and_cores() -> None:
@@ -202,14 +213,14 @@ def test_a_member_with_partition_may_stand_on_a_gpu_and_cores() -> None:
     ]
     members[1] = type(members[1]).model_validate(members[1].model_dump(mode="json", by_alias=True) | partition)
     spec = plain.ensemble.spec.model_copy(update={"members": tuple(members)})
-    assert [want.device_type for want in pair_wants(spec, DIGESTS, (GPU, CPU))] == ["A100:cpu-1"]
+    assert [want.device_type for want in list_required_pair_profiles(spec, DIGESTS, (GPU, CPU))] == ["A100:cpu-1"]
     large = Profile(B, "A100", "FP32", (Point(1, 0.001, 2**40),))
     over = Profile(B, "A100:cpu-1", "FP32", (Point(1, 0.02, 2**20, 2**21),))
-    profiles = table([*(p for p in known("A100").profiles.values() if p.digest == A), large, over])
+    profiles = build_table([*(p for p in known("A100").profiles.values() if p.digest == A), large, over])
     problem = build_problem(spec, DIGESTS, (GPU, CPU), profiles, pairs=True)
     assert [set(member.pairs) for member in problem.members] == [set(), {"A100:cpu-1"}]
     ensemble = plain.ensemble.model_copy(update={"spec": spec})
-    config = runtime_config(ensemble, DIGESTS, make_plan(problem), Listen())
+    config = build_local_config(ensemble, DIGESTS, make_plan(problem), Listen())
     assert [(d.name, d.kind) for d in config.devices] == [("gpu0", DeviceKind.GPU), ("cpu0", DeviceKind.CPU)]
     assert {cell.member: cell.second_device for cell in config.cells} == {"one": None, "two": "cpu0"}
     assert {cell.member: cell.scarce_bytes for cell in config.cells} == {"one": 2**20, "two": 2**20}

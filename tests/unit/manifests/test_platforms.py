@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from sample_plans import DIGESTS, SETTINGS, UID, children, cpu, gpu, make_ensemble, make_plan, make_plan_on
 
-from ensemble_operator.manifests.profiling import profiling_objects
+from ensemble_operator.manifests.profiling import build_profiling_objects
 from ensemble_operator.manifests.settings import PodSettings
 
 Object = dict[str, Any]
@@ -26,7 +26,7 @@ def all_pods(settings: PodSettings = SETTINGS, **spec: Any) -> list[Object]:
     plan = make_plan([gpu("gpu0")], {("gpu0", m): 8 for m in DIGESTS})
     serving = children(ensemble, UID, [plan], DIGESTS, settings)
     return of_kind(
-        [*serving, *profiling_objects(ensemble, UID, ensemble.spec.members[0], gpu("gpu1"), settings)], "Pod"
+        [*serving, *build_profiling_objects(ensemble, UID, ensemble.spec.members[0], gpu("gpu1"), settings)], "Pod"
     )
 
 

@@ -157,6 +157,6 @@ def test_a_restarted_operator_reads_from_a_pod_what_it_runs(made: tuple[list[Pla
     found, objects = made
     for plan, pod in zip(found, of_kind(objects, "Pod"), strict=True):
         annotations = pod["metadata"]["annotations"]
-        assert set(labels.running(annotations)) == set(plan.cells)
-        assert set(labels.held(annotations)) == {d for d, _, _ in plan.cells}
+        assert set(labels.parse_cells(annotations)) == set(plan.cells)
+        assert set(labels.parse_devices(annotations)) == {d for d, _, _ in plan.cells}
         assert json.loads(annotations[labels.DEVICES])

@@ -10,12 +10,12 @@ import pytest
 from sample_plans import DIGESTS, SETTINGS, UID, children, cpu, gpu, make_ensemble, make_plan
 
 from ensemble_operator.manifests import labels
-from ensemble_operator.manifests.deployment import copy_objects
-from ensemble_operator.manifests.model_volumes import fetches
-from ensemble_operator.manifests.names import MAX_NAME, config_map_name, cut, pod_name
-from ensemble_operator.manifests.profiling import measured, profiling_objects
-from ensemble_operator.manifests.revision import revision
-from ensemble_operator.manifests.runtime_config import plain_member
+from ensemble_operator.manifests.deployment import build_replica_objects
+from ensemble_operator.manifests.model_volumes import plan_fetch_steps
+from ensemble_operator.manifests.names import MAX_NAME, append_suffix, make_config_map_name, make_pod_name
+from ensemble_operator.manifests.profiling import build_profiling_objects, parse_profiles
+from ensemble_operator.manifests.revision import hash_pod_revision
+from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.profiles.profile import Point
 from ensemble_runtime.config import Member
@@ -25,7 +25,7 @@ PLAN = make_plan([cpu("cpu0")], {("cpu0", m): 8 for m in DIGESTS})
 
 
 def of(**spec: Any) -> str:
-    return revision(make_ensemble(**spec).spec, DIGESTS)
+    return hash_pod_revision(make_ensemble(**spec).spec, DIGESTS)
 
 
 def test_what_comes_to_a_cascades_stages_is_a_matter_of_plans() -> None:
@@ -88,7 +88,7 @@ def test_what_a_member_says_of_its_model_is_a_new_revision(says: dict[str, Any])
 
 def test_another_file_at_the_same_address_is_a_new_revision() -> None:
     spec = make_ensemble().spec
-    assert revision(spec, DIGESTS) != revision(spec, DIGESTS | {"two": "d" * 64})
+    assert hash_pod_revision(spec, DIGESTS) != hash_pod_revision(spec, DIGESTS | {"two": "d" * 64})
 
 
 def behind(uri: str, sha256: str, **others: str) -> dict[str, Any]:
@@ -105,14 +105,14 @@ def test_what_prepares_a_member_comes_into_its_pods_and_makes_other_costs() -> N
     assert len({member.digest, other.digest, "a" * 64}) == 3
     assert member.digest is not None
     digests = DIGESTS | {"one": member.digest}
-    assert revision(ensemble.spec, digests) != revision(make_ensemble().spec, digests)
+    assert hash_pod_revision(ensemble.spec, digests) != hash_pod_revision(make_ensemble().spec, digests)
 
-    plain = plain_member(member, member.digest)
+    plain = to_runtime_member(member, member.digest)
     assert (plain.model.sha256, plain.prepare, plain.digest) == ("a" * 64, member.prepare, member.digest)
-    (fetch,) = fetches([plain])
+    (fetch,) = plan_fetch_steps([plain])
     assert [one["model"]["sha256"] for one in fetch.document()["members"]] == ["a" * 64, "e" * 64]
 
-    request, _ = profiling_objects(ensemble, UID, member, cpu("cpu0"), SETTINGS, digest=member.digest)
+    request, _ = build_profiling_objects(ensemble, UID, member, cpu("cpu0"), SETTINGS, digest=member.digest)
     (asked,) = json.loads(next(iter(request["data"].values())))["members"]
     assert (asked["model"]["sha256"], asked["prepare"]["sha256"]) == ("a" * 64, "e" * 64)
 
@@ -123,7 +123,9 @@ def test_rows_that_may_interact_cost_otherwise_and_are_measured_apart() -> None:
         spec = make_ensemble(models={"one": model}).spec.model_dump(mode="json", by_alias=True)
         ensemble = make_ensemble(members=[{**spec["members"][0], "rowsInteract": True}, *spec["members"][1:]])
         member = ensemble.spec.members[0]
-        request, _ = profiling_objects(ensemble, UID, member, cpu("cpu0"), SETTINGS, digest=member.digest or "b" * 64)
+        request, _ = build_profiling_objects(
+            ensemble, UID, member, cpu("cpu0"), SETTINGS, digest=member.digest or "b" * 64
+        )
         return member.digest, json.loads(next(iter(request["data"].values())))["members"][0]
 
     digest, pinned = asked(sha256="a" * 64)
@@ -136,8 +138,8 @@ def test_rows_that_may_interact_cost_otherwise_and_are_measured_apart() -> None:
 def test_a_graph_on_a_claim_is_mounted_where_its_member_runs() -> None:
     ensemble = make_ensemble(**behind("pvc://graphs/prepare.onnx", "e" * 64))
     objects = [
-        *profiling_objects(ensemble, UID, ensemble.spec.members[0], cpu("cpu0"), SETTINGS),
-        *copy_objects(ensemble, UID, 0, PLAN, DIGESTS, SETTINGS),
+        *build_profiling_objects(ensemble, UID, ensemble.spec.members[0], cpu("cpu0"), SETTINGS),
+        *build_replica_objects(ensemble, UID, 0, PLAN, DIGESTS, SETTINGS),
     ]
     pods = [one for one in objects if one["kind"] == "Pod"]
     assert len(pods) == 2
@@ -161,7 +163,7 @@ def test_an_upgrade_of_the_operator_keeps_every_pod() -> None:
 
 def test_another_copy_leaves_the_first_as_it_is() -> None:
     other = make_plan([cpu("cpu0", "node-b")], {("cpu0", m): 8 for m in DIGESTS})
-    one = copy_objects(make_ensemble(), UID, 0, PLAN, DIGESTS, SETTINGS)
+    one = build_replica_objects(make_ensemble(), UID, 0, PLAN, DIGESTS, SETTINGS)
     both = children(make_ensemble(), UID, {0: PLAN, 1: other}, DIGESTS, SETTINGS)
     assert all(o in both for o in one)
 
@@ -170,7 +172,7 @@ def test_the_service_keeps_its_name_and_selects_a_revision() -> None:
     (service,) = (o for o in children(make_ensemble(), UID, [PLAN], DIGESTS, SETTINGS) if o["kind"] == "Service")
     assert service["metadata"]["name"] == "trio"
     assert service["spec"]["selector"] == {labels.ENSEMBLE: "trio", labels.ROLE: "head", labels.REVISION: of()}
-    assert labels.selector(labels.heads("trio")) == "ensembles.dev/ensemble=trio,ensembles.dev/role=head"
+    assert labels.format_selector(labels.select_heads("trio")) == "ensembles.dev/ensemble=trio,ensembles.dev/role=head"
 
 
 def test_only_several_copies_have_a_budget() -> None:
@@ -189,12 +191,12 @@ def test_torch_or_a_gpu_needs_the_full_image() -> None:
 
 def test_long_names_end_in_a_hash_and_stay_apart() -> None:
     long = "a" * 62
-    made = {pod_name(f"{long}{c}", "0123abcd", 999, 31) for c in "ab"} | {
-        config_map_name(f"{long}{c}", "0" * 10) for c in "ab"
+    made = {make_pod_name(f"{long}{c}", "0123abcd", 999, 31) for c in "ab"} | {
+        make_config_map_name(f"{long}{c}", "0" * 10) for c in "ab"
     }
     assert len(made) == 4
     assert all(len(name) <= MAX_NAME for name in made)
-    assert cut("short", "-shards") == "short-shards"
+    assert append_suffix("short", "-shards") == "short-shards"
 
 
 def test_a_measurement_is_named_by_what_it_measures() -> None:
@@ -202,7 +204,9 @@ def test_a_measurement_is_named_by_what_it_measures() -> None:
 
     def name(**changes: Any) -> str:
         member = (changes.pop("of", ensemble)).spec.members[0]
-        return str(profiling_objects(ensemble, UID, member, cpu("cpu0"), SETTINGS, **changes)[0]["metadata"]["name"])
+        return str(
+            build_profiling_objects(ensemble, UID, member, cpu("cpu0"), SETTINGS, **changes)[0]["metadata"]["name"]
+        )
 
     assert name(digest="a" * 64) == name(digest="a" * 64, of=other)
     pair = name(digest="a" * 64, second=cpu("cpu1"))
@@ -214,7 +218,7 @@ def test_a_member_is_measured_as_it_is_served() -> None:
     says = {"inputs": {"x": "a"}, "outputs": {"y": "1"}, "classes": ["dog"], "rowsInteract": True}
     ensemble, plain = make_ensemble(outputs=outputs, says={"one": says}), make_ensemble(outputs=outputs)
     request, other = (
-        profiling_objects(each, UID, each.spec.members[0], cpu("cpu0"), SETTINGS)[0] for each in (ensemble, plain)
+        build_profiling_objects(each, UID, each.spec.members[0], cpu("cpu0"), SETTINGS)[0] for each in (ensemble, plain)
     )
     (member,) = json.loads(request["data"]["request.json"])["members"]
     assert {field: member[field] for field in says} == says
@@ -224,18 +228,18 @@ def test_a_member_is_measured_as_it_is_served() -> None:
 def test_a_termination_message_becomes_a_profile() -> None:
     record = {"digest": "a" * 64, "deviceType": "cpu-2", "precision": "FP32", "baselineBytes": 1}
     records = [record | {"batchSize": size, "seconds": size / 100, "memoryBytes": 10 * size} for size in (8, 1)]
-    (profile,) = measured(pack(records))
+    (profile,) = parse_profiles(pack(records))
     assert (profile.digest, profile.device_type, profile.precision) == ("a" * 64, "cpu-2", "FP32")
     assert profile.points == (Point(1, 0.01, 10), Point(8, 0.08, 80))
 
 
 def test_a_pairs_profile_tells_what_is_on_either_device() -> None:
     record = {"digest": "a" * 64, "deviceType": "cpu-2:cpu-1", "precision": "FP32", "batchSize": 1, "seconds": 0.01}
-    (profile,) = measured(pack([record | {"memoryBytes": 10, "secondBytes": 7}]))
+    (profile,) = parse_profiles(pack([record | {"memoryBytes": 10, "secondBytes": 7}]))
     assert (profile.device_type, profile.points) == ("cpu-2:cpu-1", (Point(1, 0.01, 10, 7),))
 
 
 @pytest.mark.parametrize("message", ["model https://h/m: the server answers 404", pack([{"digest": "a"}]), ""])
 def test_a_reason_is_no_profile(message: str) -> None:
     with pytest.raises(ValueError, match="no p"):
-        measured(message)
+        parse_profiles(message)

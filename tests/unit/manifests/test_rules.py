@@ -9,26 +9,28 @@ import pytest
 from sample_plans import SETTINGS, UID, cpu, gpu, make_ensemble
 
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.manifests.container_limits import Rules, of_limit_range, of_quota, together
-from ensemble_operator.manifests.profiling import profiling_objects
+from ensemble_operator.manifests.container_limits import ResourceLimits, merge_limits, parse_limit_range, parse_quota
+from ensemble_operator.manifests.profiling import build_profiling_objects
 
 MIB = 2**20
 
 
-def limit_range(**item: Any) -> Rules:
-    return of_limit_range({"spec": {"limits": [{"type": "Container", **item}]}})
+def limit_range(**item: Any) -> ResourceLimits:
+    return parse_limit_range({"spec": {"limits": [{"type": "Container", **item}]}})
 
 
-def quota(hard: dict[str, str], used: dict[str, str] | None = None, **spec: Any) -> Rules:
-    return of_quota({"spec": {"hard": hard, **spec}, "status": {"hard": hard, "used": used or {}}})
+def quota(hard: dict[str, str], used: dict[str, str] | None = None, **spec: Any) -> ResourceLimits:
+    return parse_quota({"spec": {"hard": hard, **spec}, "status": {"hard": hard, "used": used or {}}})
 
 
-def measuring(device: Device, *rules: Rules) -> dict[str, dict[str, str]]:
+def measuring(device: Device, *rules: ResourceLimits) -> dict[str, dict[str, str]]:
     """The resources of a pod that measures on a device."""
     ensemble = make_ensemble()
-    settings = replace(SETTINGS, rules=together(rules))
+    settings = replace(SETTINGS, rules=merge_limits(rules))
     (pod,) = (
-        o for o in profiling_objects(ensemble, UID, ensemble.spec.members[0], device, settings) if o["kind"] == "Pod"
+        o
+        for o in build_profiling_objects(ensemble, UID, ensemble.spec.members[0], device, settings)
+        if o["kind"] == "Pod"
     )
     (container,) = pod["spec"]["containers"]
     found: dict[str, dict[str, str]] = container["resources"]
@@ -54,7 +56,7 @@ def test_without_rules_nothing_is_limited_that_needs_no_limit() -> None:
         ),
     ],
 )
-def test_a_limit_is_stated_where_one_is_demanded(rules: Rules, cpu_limit: str) -> None:
+def test_a_limit_is_stated_where_one_is_demanded(rules: ResourceLimits, cpu_limit: str) -> None:
     found = measuring(gpu("gpu0"), rules)
     assert found["requests"]["cpu"] == "500m" and found["limits"]["cpu"] == cpu_limit
     assert "memory" in found["limits"]

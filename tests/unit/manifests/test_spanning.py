@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from sample_plans import DIGESTS, SETTINGS, UID, children, cpu, gpu, make_ensemble, make_plan_on
 
 from ensemble_operator.manifests import labels
-from ensemble_operator.manifests.deployment import copy_objects, spans_nodes
+from ensemble_operator.manifests.deployment import build_replica_objects, spans_nodes
 from ensemble_operator.manifests.objects import Owner
-from ensemble_operator.manifests.token import TOKEN_FILE, token_secret
+from ensemble_operator.manifests.token import TOKEN_FILE, build_token_secret
 from ensemble_runtime.config import RuntimeConfig
 
 Object = dict[str, Any]
@@ -29,7 +29,7 @@ def deployed(cells: list[tuple[str, int, str, int]], **changes: Any) -> list[tup
     devices = [gpu(f"gpu{i}", node) if i % 2 else cpu(f"cpu{i}", node) for node in "abc" for i in range(4)]
     named = [(node, f"gpu{i}" if i % 2 else f"cpu{i}", m, size) for node, i, m, size in cells]
     ensemble = make_ensemble(serving={"quorum": {"minMembers": 2, "deadlineMs": 5}}, **changes)
-    objects = copy_objects(ensemble, UID, 0, make_plan_on(devices, named), DIGESTS, SETTINGS)
+    objects = build_replica_objects(ensemble, UID, 0, make_plan_on(devices, named), DIGESTS, SETTINGS)
     configs = {o["metadata"]["name"]: o["data"]["config.json"] for o in objects if o["kind"] == "ConfigMap"}
     pods = [o for o in objects if o["kind"] == "Pod"]
     names = [pod["spec"]["volumes"][0]["configMap"]["name"] for pod in pods]
@@ -91,5 +91,5 @@ def test_a_shard_knows_what_a_missing_class_counts_as() -> None:
 
 def test_each_token_is_another() -> None:
     owner = Owner("trio", "team", UID)
-    one, other = (token_secret(owner)["stringData"]["token"] for _ in range(2))
+    one, other = (build_token_secret(owner)["stringData"]["token"] for _ in range(2))
     assert one != other and len(one) >= 40

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from ensemble_operator.profiles.profile import Point, Profile
-from ensemble_operator.profiles.store import ProfileStore, cpu_model, default_root
-from ensemble_operator.profiles.table import key_of
+from ensemble_operator.profiles.store import ProfileStore, get_default_root, read_cpu_model
+from ensemble_operator.profiles.table import get_key
 from ensemble_runtime.config import Partition, PartitionObjective
 
 A = "a" * 64
@@ -21,11 +21,11 @@ GPU = Profile(A, "NVIDIA-A100-SXM4-40GB", "FP16", (Point(1, 0.125, 1000, 0, 0.5,
 
 def test_what_is_saved_is_found_by_another_process_later(tmp_path: Path) -> None:
     ProfileStore(tmp_path, "EPYC").save(CPU)
-    known = ProfileStore(tmp_path, "EPYC").load([key_of(CPU), key_of(GPU)])
-    assert known.get(*key_of(CPU)) == CPU
-    assert known.get(*key_of(GPU)) is None
+    known = ProfileStore(tmp_path, "EPYC").load([get_key(CPU), get_key(GPU)])
+    assert known.get(*get_key(CPU)) == CPU
+    assert known.get(*get_key(GPU)) is None
     ProfileStore(tmp_path, "EPYC").save(GPU)
-    assert ProfileStore(tmp_path, "Xeon").load([key_of(GPU)]).get(*key_of(GPU)) == GPU
+    assert ProfileStore(tmp_path, "Xeon").load([get_key(GPU)]).get(*get_key(GPU)) == GPU
 
 
 def test_a_split_for_something_else_is_something_else(tmp_path: Path) -> None:
@@ -44,7 +44,7 @@ def test_points_are_added_and_replaced(tmp_path: Path) -> None:
     store = ProfileStore(tmp_path, "EPYC")
     store.save(CPU)
     store.save(Profile(A, "cpu-1", "FP32", (Point(2, 0.75, 3000), Point(4, 1.5, 4000))))
-    profile = store.load([key_of(CPU)]).get(*key_of(CPU))
+    profile = store.load([get_key(CPU)]).get(*get_key(CPU))
     assert profile is not None
     assert profile.points == (Point(1, 0.25, 1000), Point(2, 0.75, 3000), Point(4, 1.5, 4000))
 
@@ -54,17 +54,17 @@ def test_factors_are_kept_with_the_profile(tmp_path: Path) -> None:
     store.save(CPU, {"b" * 64: 0.9, "c" * 64: 1.1})
     store.save(CPU, {"c" * 64: 1.2})
     store.save(CPU)
-    factors = ProfileStore(tmp_path, "EPYC").load([key_of(CPU)]).interference
+    factors = ProfileStore(tmp_path, "EPYC").load([get_key(CPU)]).interference
     assert factors == {("cpu-1", CPU.digest, "b" * 64): 0.9, ("cpu-1", CPU.digest, "c" * 64): 1.2}
-    assert not ProfileStore(tmp_path, "Xeon").load([key_of(CPU)]).interference
+    assert not ProfileStore(tmp_path, "Xeon").load([get_key(CPU)]).interference
 
 
 def test_cores_of_another_cpu_are_another_thing_and_gpus_are_not(tmp_path: Path) -> None:
     ProfileStore(tmp_path, "EPYC 7763").save(CPU)
     ProfileStore(tmp_path, "EPYC 7763").save(GPU)
-    elsewhere = ProfileStore(tmp_path, "Xeon(R) w/ 8 cores").load([key_of(CPU), key_of(GPU)])
-    assert elsewhere.get(*key_of(CPU)) is None
-    assert elsewhere.get(*key_of(GPU)) == GPU
+    elsewhere = ProfileStore(tmp_path, "Xeon(R) w/ 8 cores").load([get_key(CPU), get_key(GPU)])
+    assert elsewhere.get(*get_key(CPU)) is None
+    assert elsewhere.get(*get_key(GPU)) == GPU
 
 
 @pytest.mark.parametrize("content", [b"", b"{", b"[]", b'{"digest": "a"}', b"\xff"])
@@ -76,10 +76,10 @@ def test_a_damaged_file_is_as_none_and_said_so(
     (path,) = tmp_path.rglob("*.json")
     path.write_bytes(content)
     with caplog.at_level(logging.WARNING):
-        assert store.load([key_of(CPU)]).get(*key_of(CPU)) is None
+        assert store.load([get_key(CPU)]).get(*get_key(CPU)) is None
     assert str(path) in caplog.text
     store.save(CPU)
-    assert store.load([key_of(CPU)]).get(*key_of(CPU)) == CPU
+    assert store.load([get_key(CPU)]).get(*get_key(CPU)) == CPU
 
 
 def test_writers_side_by_side_lose_nothing(tmp_path: Path) -> None:
@@ -88,7 +88,7 @@ def test_writers_side_by_side_lose_nothing(tmp_path: Path) -> None:
 
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(save, range(1, 33)))
-    profile = ProfileStore(tmp_path, "EPYC").load([key_of(CPU)]).get(*key_of(CPU))
+    profile = ProfileStore(tmp_path, "EPYC").load([get_key(CPU)]).get(*get_key(CPU))
     assert profile is not None
     assert [point.batch_size for point in profile.points] == list(range(1, 33))
     assert not list(tmp_path.rglob(".new-*"))
@@ -125,18 +125,18 @@ def test_the_cpu_says_what_it_is(tmp_path: Path) -> None:
     info = tmp_path / "cpuinfo"
     core = "processor : %d\ncpu family : 25\nmodel\t\t: 1\nmodel name\t: AMD EPYC 7763 64-Core Processor\nstepping: 2\n"
     info.write_text(core % 0 + core % 1)
-    assert cpu_model(info) == "AMD EPYC 7763 64-Core Processor (25-1-2)"
-    assert cpu_model(tmp_path / "none") != ""
+    assert read_cpu_model(info) == "AMD EPYC 7763 64-Core Processor (25-1-2)"
+    assert read_cpu_model(tmp_path / "none") != ""
 
 
 def test_the_cache_is_where_the_user_wants_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", "/elsewhere")
-    assert default_root() == Path("/elsewhere/ensembles/profiles")
+    assert get_default_root() == Path("/elsewhere/ensembles/profiles")
 
 
 def test_what_a_model_costs_is_kept_for_each_size_of_its_rows(tmp_path: Path) -> None:
     """Of 32 tokens less than of 512; what an earlier release kept is taken for that of the first size asked for."""
-    key = key_of(CPU)
+    key = get_key(CPU)
 
     def stored(row_bytes: int | None) -> ProfileStore:
         return ProfileStore(tmp_path, "EPYC", row_bytes)
@@ -157,4 +157,4 @@ def test_a_profile_is_read_where_nothing_can_be_written(tmp_path: Path, monkeypa
         raise PermissionError("read-only file system")
 
     monkeypatch.setattr(Path, "hardlink_to", refused)
-    assert ProfileStore(tmp_path, "EPYC", 512).load([key_of(CPU)]).get(*key_of(CPU)) == CPU
+    assert ProfileStore(tmp_path, "EPYC", 512).load([get_key(CPU)]).get(*get_key(CPU)) == CPU

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from ensemble_operator.api.manifest import load_profiles
 from ensemble_operator.profiles.profile import Point, Profile
-from ensemble_operator.profiles.table import WantedPoints, joined, table, written
+from ensemble_operator.profiles.table import ProfileRequest, build_table, merge_profiles, parse_model_profiles
 from ensemble_runtime.document_base import legacy_device_types
 
 A, B = "a" * 64, "b" * 64
@@ -23,7 +23,7 @@ profiles = st.builds(
     st.lists(points, min_size=1, max_size=4, unique_by=lambda p: p.batch_size).map(lambda p: tuple(sorted(p))),
 )
 wants = st.builds(
-    WantedPoints,
+    ProfileRequest,
     st.sampled_from([A, B]),
     st.sampled_from(["cpu-1", "A100"]),
     st.just("FP32"),
@@ -38,7 +38,7 @@ def test_most_device_types_have_had_one_name(device_type: str) -> None:
 
 def test_a_written_profile_is_found_under_the_present_name_of_its_device_type() -> None:
     """A driver that publishes ResourceSlices said `1g.10gb+me`, which became a hyphen."""
-    known = table([Profile(A, "H100-MIG-1g.10gb-me", "FP32", (Point(1, 0.5, 1),))])
+    known = build_table([Profile(A, "H100-MIG-1g.10gb-me", "FP32", (Point(1, 0.5, 1),))])
     assert known.get(A, "H100-MIG-1g.10gbme", "FP32") is not None
     assert known.get(A, "H100-MIG-1g.10gb", "FP32") is None
 
@@ -56,7 +56,7 @@ spec:
   - {{batchSize: 1, seconds: 0.002, memoryMib: 1}}
   interference: [{{sha256: {B}, factor: 0.9}}]
 """
-    known = written(load_profiles(text))
+    known = parse_model_profiles(load_profiles(text))
     profile = known.get(A, "A100", "FP32")
     assert profile is not None
     assert profile.points == (Point(1, 0.002, 2**20), Point(8, 0.004, 3 * 2**19))
@@ -67,28 +67,28 @@ spec:
 def test_the_other_table_counts_where_both_have_a_point() -> None:
     old = Profile(A, "cpu-1", "FP32", (Point(1, 1.0, 10), Point(2, 2.0, 20)))
     new = Profile(A, "cpu-1", "FP32", (Point(2, 5.0, 50),))
-    assert table([old]).merge(table([new])).get(A, "cpu-1", "FP32") == joined(old, new)
-    assert joined(old, new).points == (Point(1, 1.0, 10), Point(2, 5.0, 50))
+    assert build_table([old]).merge(build_table([new])).get(A, "cpu-1", "FP32") == merge_profiles(old, new)
+    assert merge_profiles(old, new).points == (Point(1, 1.0, 10), Point(2, 5.0, 50))
 
 
 def test_a_want_in_part_there_lacks_only_the_rest() -> None:
-    known = table([Profile(A, "cpu-1", "FP32", (Point(1, 0.3, 10), Point(4, 0.4, 20)))])
+    known = build_table([Profile(A, "cpu-1", "FP32", (Point(1, 0.3, 10), Point(4, 0.4, 20)))])
     asked = [
-        WantedPoints(A, "cpu-1", "FP32", (1, 2, 4, 8)),
-        WantedPoints(B, "cpu-1", "FP32", (1,)),
-        WantedPoints(A, "cpu-1", "FP32", (16,)),
+        ProfileRequest(A, "cpu-1", "FP32", (1, 2, 4, 8)),
+        ProfileRequest(B, "cpu-1", "FP32", (1,)),
+        ProfileRequest(A, "cpu-1", "FP32", (16,)),
     ]
     assert known.missing(asked) == (
-        WantedPoints(A, "cpu-1", "FP32", (2, 8, 16)),
-        WantedPoints(B, "cpu-1", "FP32", (1,)),
+        ProfileRequest(A, "cpu-1", "FP32", (2, 8, 16)),
+        ProfileRequest(B, "cpu-1", "FP32", (1,)),
     )
 
 
 def test_larger_batches_than_a_long_one_are_wanted_only_where_no_smaller_one_is_permitted() -> None:
-    known = table([Profile(A, "cpu-1", "FP32", (Point(1, 0.2, 10), Point(4, 0.7, 20)))])
+    known = build_table([Profile(A, "cpu-1", "FP32", (Point(1, 0.2, 10), Point(4, 0.7, 20)))])
 
     def missing(*sizes: int) -> list[tuple[int, ...]]:
-        return [want.batch_sizes for want in known.missing([WantedPoints(A, "cpu-1", "FP32", sizes)])]
+        return [want.batch_sizes for want in known.missing([ProfileRequest(A, "cpu-1", "FP32", sizes)])]
 
     assert missing(1, 2, 4, 8, 16) == [(2,)]
     assert missing(1, 4, 8) == missing(4, 8) == []
@@ -97,8 +97,8 @@ def test_larger_batches_than_a_long_one_are_wanted_only_where_no_smaller_one_is_
 
 @settings(deadline=None)
 @given(st.lists(profiles, max_size=6), st.lists(wants, max_size=4))
-def test_what_is_missing_is_what_is_wanted_and_not_there(known: list[Profile], asked: list[WantedPoints]) -> None:
-    all_known = table(known)
+def test_what_is_missing_is_what_is_wanted_and_not_there(known: list[Profile], asked: list[ProfileRequest]) -> None:
+    all_known = build_table(known)
     missing = {(w.digest, w.device_type, w.precision, size) for w in all_known.missing(asked) for size in w.batch_sizes}
     wanted = {(w.digest, w.device_type, w.precision, size) for w in asked for size in w.batch_sizes}
     there = {(p.digest, p.device_type, p.precision, point.batch_size) for p in known for point in p.points}
@@ -108,5 +108,5 @@ def test_what_is_missing_is_what_is_wanted_and_not_there(known: list[Profile], a
 @settings(deadline=None)
 @given(profiles, profiles)
 def test_joining_keeps_every_batch_size_once_and_in_order(one: Profile, other: Profile) -> None:
-    sizes = [point.batch_size for point in joined(one, other).points]
+    sizes = [point.batch_size for point in merge_profiles(one, other).points]
     assert sizes == sorted({point.batch_size for point in (*one.points, *other.points)})

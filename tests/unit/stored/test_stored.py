@@ -17,11 +17,11 @@ from ensemble_operator.cli.planning_input import Prepared, prepare
 from ensemble_operator.controller.edition_record import edition_record
 from ensemble_operator.controller.records import ProfileRecord, record_of
 from ensemble_operator.controller.resource_kinds import PROFILES
-from ensemble_operator.manifests.edition import asked_hash, edition_hash, restored
-from ensemble_operator.manifests.revision import revision
+from ensemble_operator.manifests.edition import hash_desired_spec, hash_spec_revision, restore_spec
+from ensemble_operator.manifests.revision import hash_pod_revision
 from ensemble_operator.profiles.profile import Point, Profile
-from ensemble_operator.profiles.store import ProfileStore, default_root
-from ensemble_operator.profiles.table import written
+from ensemble_operator.profiles.store import ProfileStore, get_default_root
+from ensemble_operator.profiles.table import parse_model_profiles
 from ensemble_runtime.config import ModelFormat, ModelSource, Partition, PartitionObjective
 from ensemble_runtime.members.storage import fetch
 
@@ -46,7 +46,7 @@ def prepared(release: Path) -> Prepared:
 def test_profiles_are_found(release: Path) -> None:
     split = Partition(objective=PartitionObjective.MEMORY, latency_ms=50)
     pair = "NVIDIA-A100-SXM4-40GB:cpu-1"
-    store = ProfileStore(default_root(), "EPYC (25-1-1)")
+    store = ProfileStore(get_default_root(), "EPYC (25-1-1)")
     found = store.load([(A, "cpu-1", "FP32", None), (B, pair, "FP32", split)])
     assert found.get(A, "cpu-1", "FP32", None) == Profile(
         A, "cpu-1", "FP32", (Point(1, 0.25, 1000), Point(8, 1.5, 2000))
@@ -57,8 +57,8 @@ def test_profiles_are_found(release: Path) -> None:
 
 def test_fields_of_a_later_release_survive_this_one(release: Path) -> None:
     """Two releases that share a home folder do not throw away what the other one knows."""
-    store = ProfileStore(default_root(), "EPYC (25-1-1)")
-    (path,) = default_root().glob(f"{A}/*.json")
+    store = ProfileStore(get_default_root(), "EPYC (25-1-1)")
+    (path,) = get_default_root().glob(f"{A}/*.json")
     document = json.loads(path.read_text())
     document |= {"formatVersion": 1, "energy": {"joules": 7}}
     document["points"][0]["watts"] = 11
@@ -78,7 +78,7 @@ def test_profiles_of_a_cluster_are_read_with_fields_of_a_later_release(release: 
     single, pair = (record_of(PROFILES, body) for body in bodies)
     assert isinstance(single, ProfileRecord) and isinstance(pair, ProfileRecord)
     assert single.uri == "https://nowhere/big"
-    found = written([single.document, pair.document])
+    found = parse_model_profiles([single.document, pair.document])
     assert found.get(A, "A100", "FP16", None) == Profile(
         A, "A100", "FP16", (Point(1, 0.01, 500 * MIB), Point(8, 0.04, 600 * MIB))
     )
@@ -104,9 +104,9 @@ def test_the_measured_plan_is_served(release: Path, prepared: Prepared) -> None:
 def test_an_upgrade_restarts_nothing_and_tries_nothing_again(release: Path, prepared: Prepared) -> None:
     """Pods, editions and failures are known by hashes of the spec."""
     spec, hashes = prepared.ensemble.spec, json.loads((release / "hashes.json").read_text())
-    assert revision(spec, prepared.digests) == hashes["revision"]
-    assert edition_hash(spec, prepared.digests) == hashes["edition"]
-    assert asked_hash(spec) == hashes["asked"]
+    assert hash_pod_revision(spec, prepared.digests) == hashes["revision"]
+    assert hash_spec_revision(spec, prepared.digests) == hashes["edition"]
+    assert hash_desired_spec(spec) == hashes["asked"]
 
 
 def test_an_edition_can_be_gone_back_to(release: Path, prepared: Prepared) -> None:
@@ -116,7 +116,7 @@ def test_an_edition_can_be_gone_back_to(release: Path, prepared: Prepared) -> No
     record = edition_record(body, "uid-1")
     assert record is not None and record.served and record.failure is not None
     assert (record.ordinal, record.digests) == (3, {"big": A, "small": B})
-    spec = EnsembleSpec.model_validate_json(restored(json.loads(record.content), prepared.ensemble.spec))
+    spec = EnsembleSpec.model_validate_json(restore_spec(json.loads(record.content), prepared.ensemble.spec))
     assert spec == prepared.ensemble.spec
 
 

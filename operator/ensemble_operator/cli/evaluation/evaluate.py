@@ -24,7 +24,7 @@ from ensemble_operator.cli.planning_input import prepare, read_manifest
 from ensemble_operator.cli.predicting import predict
 from ensemble_operator.cli.served_ensemble import Server
 from ensemble_operator.cli.tensors import Answer
-from ensemble_operator.inventory.runtime_command import records
+from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.combination import check_cascade
 from ensemble_runtime.config import Cascade, SameAnswer
@@ -166,7 +166,7 @@ def _evaluated(spec: EnsembleSpec, plan: Plan, answer: Answer, held: HeldOut, wa
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "arrays.npz"
         np.savez(file, allow_pickle=False, **arrays)
-        (found,) = records("evaluate", document=request | {"arrays": str(file)})
+        (found,) = run_runtime_command("evaluate", document=request | {"arrays": str(file)})
     if "cascade" in found and (refused := _refused(spec, Cascade(same_answer=SameAnswer.ALWAYS))):
         found["cascade"]["refused"] = refused
     return {"output": output.name, **found}
