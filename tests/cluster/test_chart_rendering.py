@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from beds.helm import CHART, Helm, HelmError, Object
-from ensemble_operator.controller.operator_settings import Settings, variable
+from ensemble_operator.controller.operator_settings import Settings, env_var_name
 from ensemble_operator.inventory.static import parse_static_inventory
 from ensemble_operator.manifests import labels
 
@@ -124,7 +124,7 @@ def test_the_environment_is_the_settings(helm: Helm, values: dict[str, Any]) -> 
     (deployment,) = of_kind(helm.template(values), "Deployment")
     env = {e["name"]: e["value"] for e in deployment["spec"]["template"]["spec"]["containers"][0]["env"]}
     ours = {name: value for name, value in env.items() if name.startswith("ENSEMBLES_")}
-    assert set(ours) == {variable(name) for name in Settings.model_fields}
+    assert set(ours) == {env_var_name(name) for name in Settings.model_fields}
     settings = Settings.from_environment(ours)
     assert settings.namespace == ("ensembles" if values.get("scope") == "Namespace" else "")
     if not values:

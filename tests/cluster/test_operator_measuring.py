@@ -12,7 +12,7 @@ from beds.controlplane import ControlPlane
 from beds.kwok import Kwok, gpu_node
 from beds.operating import A100, ENSEMBLES, Operator, Space, digest, ensemble, profile
 from beds.processes import wait_for
-from ensemble_operator.controller.missing_profiles import name_of
+from ensemble_operator.controller.missing_profiles import profiling_pod_name
 from ensemble_runtime.termination_message import pack
 
 pytestmark = pytest.mark.timeout(300)
@@ -247,7 +247,7 @@ def test_what_members_cost_as_folds_is_measured_while_they_serve(space: Space, o
         old = profile(name, space.namespace, "cpu-1", seconds=1e-4, memory_mib=10)
         old["metadata"]["labels"] = {"app.kubernetes.io/managed-by": "ensemble-operator"}
         if name == "two":  # as an operator names it, which then adds to it
-            old["metadata"]["name"] = name_of((digest(name), "cpu-1", "FP32", None))
+            old["metadata"]["name"] = profiling_pod_name((digest(name), "cpu-1", "FP32", None))
         space.plane.admin.apply(old)
     wanted = ensemble("folds", space.namespace, dict.fromkeys(names, 1.0), devices={"kinds": ["CPU"]})
     for member in wanted["spec"]["members"]:

@@ -10,8 +10,8 @@ import pytest
 
 from beds.controlplane import ControlPlane
 from beds.processes import wait_for
-from ensemble_operator.controller.crd_check import missing_fields
-from ensemble_operator.controller.kube import connected
+from ensemble_operator.controller.crd_check import find_missing_crd_fields
+from ensemble_operator.controller.kube import connect
 
 CRD = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/inferenceensembles.ensembles.dev"
 CRDS = Path(__file__).parents[2] / "crds"
@@ -23,8 +23,8 @@ def missing(control_plane: ControlPlane, monkeypatch: pytest.MonkeyPatch) -> Ite
     monkeypatch.setenv("KUBECONFIG", str(control_plane.kubeconfig()))
 
     async def look() -> tuple[str, ...]:
-        async with connected() as kube:
-            return await missing_fields(kube)
+        async with connect() as kube:
+            return await find_missing_crd_fields(kube)
 
     yield lambda: asyncio.run(look())
     control_plane.kubectl("apply", "--server-side", "--force-conflicts", "-f", str(CRDS))

@@ -9,13 +9,13 @@ import sys
 from importlib.metadata import version
 
 from ensemble_operator.controller.operator_process import run
-from ensemble_operator.controller.operator_settings import Settings, described
+from ensemble_operator.controller.operator_settings import Settings, describe_settings
 from ensemble_runtime.errors import EnsembleError
 
 
 def main() -> None:
     """Run until SIGTERM or SIGINT; the exit code tells why it ended."""
-    _parser().parse_args()
+    _build_parser().parse_args()
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # of the planning process; see `extras.start`
     try:
         asyncio.run(run(Settings.from_environment(os.environ)))
@@ -24,11 +24,11 @@ def main() -> None:
         sys.exit(error.exit_code)
 
 
-def _parser() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="ensemble-operator",
         description="Looks after the ensembles of a cluster. Its settings are environment variables:",
-        epilog=described(),
+        epilog=describe_settings(),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--version", action="version", version=version("ensemblectl"))

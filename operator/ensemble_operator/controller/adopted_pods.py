@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from ensemble_operator.controller.records import OwnPod
+from ensemble_operator.controller.records import ManagedPod
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.edition import SPEC_REVISION_LABEL
 
 
 @dataclass(frozen=True, slots=True)
-class Adopted:
+class AdoptedPod:
     """What the annotations of a pod say."""
 
     owner: str | None
@@ -37,16 +37,16 @@ class Adopted:
     """Of a cascade's head: the share of the rows at each stage that it was planned by."""
 
 
-def settled(pods: Iterable[Adopted], revision: str) -> frozenset[int]:
+def find_scheduled_replicas(pods: Iterable[AdoptedPod], revision: str) -> frozenset[int]:
     """The copies that have pods of this revision, each on its node."""
     there = [pod for pod in pods if pod.serving and pod.revision == revision]
     return frozenset(pod.copy for pod in there) - {pod.copy for pod in there if not pod.bound}
 
 
-def adopted(pod: OwnPod) -> Adopted | None:
+def adopt_pod(pod: ManagedPod) -> AdoptedPod | None:
     """What the annotations of a pod say; None if they are not as we write them."""
     try:
-        return Adopted(
+        return AdoptedPod(
             owner=pod.owner,
             copy=int(pod.labels.get(labels.COPY, 0)),
             revision=pod.labels.get(labels.REVISION, ""),
@@ -56,7 +56,9 @@ def adopted(pod: OwnPod) -> Adopted | None:
             serving=pod.labels.get("app.kubernetes.io/component") == labels.SERVING and not pod.deleting,
             bound=bool(pod.node),
             ready=pod.ready,
-            well=bool(pod.node) and not pod.deleting and (pod.ready or (pod.trouble is None and not _ended(pod))),
+            well=bool(pod.node)
+            and not pod.deleting
+            and (pod.ready or (pod.trouble is None and not _has_terminated(pod))),
             added=pod.added,
             devices=labels.parse_devices(pod.annotations, pod.node),
             running=labels.parse_cells(pod.annotations, pod.node),
@@ -66,5 +68,5 @@ def adopted(pod: OwnPod) -> Adopted | None:
         return None
 
 
-def _ended(pod: OwnPod) -> bool:
+def _has_terminated(pod: ManagedPod) -> bool:
     return pod.phase in ("Succeeded", "Failed")

@@ -16,18 +16,18 @@ from dataclasses import dataclass, field
 
 from ensemble_operator.controller.copy_placement import (
     Solve,
-    as_it_runs,
-    extras,
-    may_gain,
-    on_gpus,
-    solved,
-    starting_from,
-    within_limit,
+    can_improve,
+    find_extra_devices,
+    plan_as_running,
+    plan_on_devices,
+    restrict_to_gpus,
+    trim_to_limit,
+    warm_started,
 )
-from ensemble_operator.controller.ledger import Ledger, kind_of
-from ensemble_operator.controller.node_choice import place
-from ensemble_operator.controller.request import Copy, Placed, Request
-from ensemble_operator.controller.shortfall import shortfall
+from ensemble_operator.controller.ledger import Ledger, device_class
+from ensemble_operator.controller.node_choice import place_replica
+from ensemble_operator.controller.request import DeviceRequest, Replica, ReplicaPlacement
+from ensemble_operator.controller.shortfall import _explain_shortfall
 from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
@@ -36,11 +36,11 @@ from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError
 
-_GROWTH = 1.1
+_MIN_GAIN = 1.1
 """A copy that runs gets other devices only for this factor, for its pods have to start anew."""
 
 
-_NOT_ASKED = "; it ran on GPUs, and goes to cores only where spec.devices.kinds names CPU"
+_NO_CPU_FALLBACK = "; it ran on GPUs, and goes to cores only where spec.devices.kinds names CPU"
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,7 @@ class Grant:
     """Why copies are absent."""
     preempted_by: str | None = None
     """The ensemble that preempted this one."""
-    stranded: Mapping[int, Copy] = field(default_factory=dict)
+    stranded: Mapping[int, Replica] = field(default_factory=dict)
     """Waiting copies whose devices are gone, e.g. with a node, and what they held."""
 
 
@@ -73,7 +73,7 @@ class Allocation:
 
 
 def allocate(
-    requests: Iterable[Request], inventory: Inventory | Ledger, solve: Solve, busy: Iterable[Device] = ()
+    requests: Iterable[DeviceRequest], inventory: Inventory | Ledger, solve: Solve, busy: Iterable[Device] = ()
 ) -> Allocation:
     """Allocate the devices; the order of the requests plays no part.
 
@@ -84,21 +84,21 @@ def allocate(
         busy: Devices that other pods of ours hold: those that profile, or go away.
     """
     everything = Ledger(inventory) if isinstance(inventory, Inventory) else inventory
-    return _Round(sorted(requests, key=lambda r: r.rank), everything, solve, tuple(busy)).run()
+    return _Allocator(sorted(requests, key=lambda r: r.rank), everything, solve, tuple(busy)).run()
 
 
 @dataclass
-class _State:
+class _EnsembleState:
     """What an ensemble holds and gets in this round."""
 
-    request: Request
-    held: dict[int, Copy] = field(default_factory=dict)
-    placed: dict[int, Placed] = field(default_factory=dict)
+    request: DeviceRequest
+    held: dict[int, Replica] = field(default_factory=dict)
+    placed: dict[int, ReplicaPlacement] = field(default_factory=dict)
     kept: set[int] = field(default_factory=set)
     """Copies that stay on what they hold."""
     robbed: set[int] = field(default_factory=set)
     """Copies that have lost some of their devices to others."""
-    stranded: dict[int, Copy] = field(default_factory=dict)
+    stranded: dict[int, Replica] = field(default_factory=dict)
     waiting: str | None = None
     preempted_by: str | None = None
 
@@ -109,16 +109,16 @@ class _State:
         return Counter(node for nodes in (*holding, *(p.nodes for p in self.placed.values())) for node in nodes)
 
 
-class _Round:
+class _Allocator:
     """One round of allocation."""
 
-    def __init__(self, ranked: list[Request], everything: Ledger, solve: Solve, busy: tuple[Device, ...]) -> None:
+    def __init__(self, ranked: list[DeviceRequest], everything: Ledger, solve: Solve, busy: tuple[Device, ...]) -> None:
         self._solve = solve
         self._everything, self._free = everything, everything.clone()
-        for node, (gpus, cores) in _by_node(self._free.claim(busy)).items():
+        for node, (gpus, cores) in _count_by_node(self._free.claim(busy)).items():
             if cores:  # as in the pods of those that hold both
                 self._free.book(node, GPU_EXCLUSIVE_MILLIS * gpus, 0)
-        self._states = [_State(request) for request in ranked]
+        self._states = [_EnsembleState(request) for request in ranked]
 
     def run(self) -> Allocation:
         serving = [state for state in self._states if not state.request.dry]
@@ -137,7 +137,7 @@ class _Round:
         }
         return Allocation(grants, self._free)
 
-    def _claim_held(self, state: _State) -> None:
+    def _claim_held(self, state: _EnsembleState) -> None:
         """Give copies what they hold and can still use; by rank, should two hold the same device."""
         request, indices = state.request, state.request.indices
         for index, held in sorted(request.held.items()):
@@ -148,19 +148,19 @@ class _Round:
             got = self._free.claim(there)
             if any(self._everything.has(device) for device in {*there} - {*got}):
                 state.robbed.add(index)
-            state.held[index] = Copy(got, held.running, held.plan)
+            state.held[index] = Replica(got, held.running, held.plan)
             self._book(request, state.held[index].devices, 1)
 
-    def _may_stay(self, request: Request, device: Device, *, steady: bool) -> bool:
+    def _may_stay(self, request: DeviceRequest, device: Device, *, steady: bool) -> bool:
         node, terms = self._free.nodes.get(device.node), request.terms
         bound = device.uuid is not None or device.kind is not DeviceKind.GPU or not terms.pinned
         return node is not None and device.kind in terms.kinds and bound and not must_leave(node, terms, chosen=steady)
 
-    def _serve(self, state: _State, behind: list[_State]) -> None:
+    def _serve(self, state: _EnsembleState, behind: list[_EnsembleState]) -> None:
         """Serve every copy of an ensemble, those that run first."""
         request = state.request
         for index in sorted(request.indices, key=lambda i: (i not in state.held, i)):
-            held = state.held.pop(index, Copy((), {}))
+            held = state.held.pop(index, Replica((), {}))
             if index in request.stuck and (placed := self._unstuck(state, index, held)) is not None:
                 state.placed[index] = placed
                 continue
@@ -176,11 +176,13 @@ class _Round:
             if kept is None and state.waiting is not None and index not in request.held:
                 continue  # what one new copy cannot have, the next cannot either
             try:
-                placed = kept or self._find(state, on_gpus(request, index), index, held, behind)
+                placed = kept or self._find(state, restrict_to_gpus(request, index), index, held, behind)
             except EnsembleError as error:
-                state.waiting = shortfall(on_gpus(request, index), self._free, self._everything, error)
+                state.waiting = _explain_shortfall(
+                    restrict_to_gpus(request, index), self._free, self._everything, error
+                )
                 if index in request.accelerated:
-                    state.waiting += _NOT_ASKED
+                    state.waiting += _NO_CPU_FALLBACK
                 if index in request.held and index not in state.robbed:
                     state.stranded[index] = request.held[index]
                     self._take(request, held.devices)
@@ -191,16 +193,16 @@ class _Round:
             if kept is None:
                 self._free.start(placed.nodes, request.added)
 
-    def _unstuck(self, state: _State, index: int, held: Copy) -> Placed | None:
+    def _unstuck(self, state: _EnsembleState, index: int, held: Replica) -> ReplicaPlacement | None:
         """Another plan for a copy that waits for a node which does not take its pod: elsewhere, or with less of it.
 
         None where there is none: then it waits on, for the node may take it yet.
         """
-        request = on_gpus(state.request, index)
+        request = restrict_to_gpus(state.request, index)
         self._return(request, held.devices)
         for one in (request, dataclasses.replace(request, avoid=frozenset())):
             try:
-                placed = place(one, self._free, state.siblings, held.running, self._solve)
+                placed = place_replica(one, self._free, state.siblings, held.running, self._solve)
             except EnsembleError:
                 continue
             in_vain = any(self._free.nodes[n].pool is not None for n in placed.nodes & request.avoid)
@@ -211,44 +213,52 @@ class _Round:
         self._take(request, held.devices)
         return None
 
-    def _keep(self, request: Request, index: int, held: Copy) -> Placed | None:
+    def _keep(self, request: DeviceRequest, index: int, held: Replica) -> ReplicaPlacement | None:
         """Plan a copy on what it holds, or on that and what is free beside it; None where that does not do.
 
         One that has lost nothing stays as it is, though there be a better plan: to change it would end what serves.
         """
         whole = index in request.steady and len(held.devices) == len(request.held[index].devices)
-        if whole and (placed := as_it_runs(request, held, self._solve)) and self._may_run(request, index, held, placed):
+        if (
+            whole
+            and (placed := plan_as_running(request, held, self._solve))
+            and self._may_run(request, index, held, placed)
+        ):
             return placed
-        devices, bound = within_limit(request, held.devices), on_gpus(request, index)
-        for more in ((), extras(bound, self._free, devices)):
+        devices, bound = trim_to_limit(request, held.devices), restrict_to_gpus(request, index)
+        for more in ((), find_extra_devices(bound, self._free, devices)):
             try:
-                placed = solved(bound, (*devices, *more), held.running, self._solve)
+                placed = plan_on_devices(bound, (*devices, *more), held.running, self._solve)
             except EnsembleError:
                 continue
             if self._may_run(request, index, held, placed):
                 return placed
         return None
 
-    def _beside(self, state: _State, index: int, held: Copy, kept: Placed) -> Placed | None:
+    def _beside(
+        self, state: _EnsembleState, index: int, held: Replica, kept: ReplicaPlacement
+    ) -> ReplicaPlacement | None:
         """An equally good plan on free devices, where a running copy would otherwise have to stop for its change."""
         request = state.request
         if not request.aside or index in request.starting or kept.running == held.running:
             return None
         try:
-            placed = place(on_gpus(request, index), self._free, state.siblings, {}, self._solve)
+            placed = place_replica(restrict_to_gpus(request, index), self._free, state.siblings, {}, self._solve)
         except EnsembleError:
             return None
-        return placed if placed.merit >= kept.merit / _GROWTH else None
+        return placed if placed.merit >= kept.merit / _MIN_GAIN else None
 
-    def _may_run(self, request: Request, index: int, held: Copy, placed: Placed) -> bool:
+    def _may_run(self, request: DeviceRequest, index: int, held: Replica, placed: ReplicaPlacement) -> bool:
         """Leave out nodes that take no new pods."""
         closed = any(explain_unschedulable(self._free.nodes[node], request.terms) is not None for node in placed.nodes)
         return not closed or (index not in request.starting and placed.running.items() <= held.running.items())
 
-    def _find(self, state: _State, request: Request, index: int, held: Copy, behind: list[_State]) -> Placed:
-        solve = starting_from(request.replaced.get(index), self._solve)
+    def _find(
+        self, state: _EnsembleState, request: DeviceRequest, index: int, held: Replica, behind: list[_EnsembleState]
+    ) -> ReplicaPlacement:
+        solve = warm_started(request.replaced.get(index), self._solve)
         try:
-            return place(request, self._free, state.siblings, held.running, solve)
+            return place_replica(request, self._free, state.siblings, held.running, solve)
         except EnsembleError:
             if request.avoid:
                 return self._find(state, dataclasses.replace(request, avoid=frozenset()), index, held, behind)
@@ -257,18 +267,20 @@ class _Round:
                 raise
             return placed
 
-    def _preempt(self, state: _State, request: Request, held: Copy, behind: list[_State]) -> Placed | None:
+    def _preempt(
+        self, state: _EnsembleState, request: DeviceRequest, held: Replica, behind: list[_EnsembleState]
+    ) -> ReplicaPlacement | None:
         """Preempt copies of lower priority: the lowest and youngest first, and as few as possible."""
         lower = [other for other in behind if other.request.priority < request.priority]
         order = [(other, index) for other in reversed(lower) for index in sorted(other.held, reverse=True)]
 
-        def attempt(victims: list[tuple[_State, int]]) -> Placed | None:
+        def attempt(victims: list[tuple[_EnsembleState, int]]) -> ReplicaPlacement | None:
             ledger = self._free.clone()
             for other, index in victims:
                 ledger.give(other.held[index].devices)
-                _book(ledger, other.request, other.held[index].devices, -1)
+                _book_pod_overhead(ledger, other.request, other.held[index].devices, -1)
             try:
-                return place(request, ledger, state.siblings, held.running, self._solve)
+                return place_replica(request, ledger, state.siblings, held.running, self._solve)
             except EnsembleError:
                 return None
 
@@ -293,9 +305,9 @@ class _Round:
             self._return(other.request, other.held.pop(index).devices)
             other.preempted_by = request.key
             other.robbed.add(index)
-        return place(request, self._free, state.siblings, held.running, self._solve)
+        return place_replica(request, self._free, state.siblings, held.running, self._solve)
 
-    def _reserve(self, request: Request, behind: list[_State]) -> None:
+    def _reserve(self, request: DeviceRequest, behind: list[_EnsembleState]) -> None:
         """Reserve free devices for an ensemble that would fit if ensembles behind it gave up theirs."""
         if not any(other.held for other in behind):
             return  # no copy can spare anything
@@ -303,20 +315,20 @@ class _Round:
         for other in behind:
             for copy in other.held.values():
                 ledger.give(copy.devices)
-                _book(ledger, other.request, copy.devices, -1)
-        for most in _sizes(request.most):
+                _book_pod_overhead(ledger, other.request, copy.devices, -1)
+        for most in _doubling_sizes(request.most):
             try:
-                wanted = place(dataclasses.replace(request, most=most), ledger, {}, {}, self._solve)
+                wanted = place_replica(dataclasses.replace(request, most=most), ledger, {}, {}, self._solve)
             except EnsembleError:
                 continue
-            missing = Counter(map(kind_of, wanted.devices))
+            missing = Counter(map(device_class, wanted.devices))
             for node in sorted(self._free.nodes, key=lambda name: (name not in wanted.nodes, name)):
                 there = missing & self._free.kinds(node, request.terms)
                 self._free.take(self._free.draw(node, there, request.terms))
                 missing -= there
             return
 
-    def _improve(self, state: _State) -> None:
+    def _improve(self, state: _EnsembleState) -> None:
         """Plan one copy of an ensemble on free devices, if it gains enough by that.
 
         What it holds stays its own until it serves there.
@@ -326,52 +338,54 @@ class _Round:
             return
         for index in sorted(state.kept & request.steady):
             placed = state.placed[index]
-            if not request.shifted and not may_gain(request, self._free, placed):
+            if not request.shifted and not can_improve(request, self._free, placed):
                 continue
             try:
-                better = place(on_gpus(request, index), self._free, state.siblings, {}, self._solve, ahead=False)
+                better = place_replica(
+                    restrict_to_gpus(request, index), self._free, state.siblings, {}, self._solve, ahead=False
+                )
             except EnsembleError:
                 continue
-            if better.merit >= _GROWTH * placed.merit:
+            if better.merit >= _MIN_GAIN * placed.merit:
                 self._take(request, better.devices)
                 self._free.start(better.nodes, request.added)
                 state.placed[index] = better
                 return
 
-    def _rehearse(self, state: _State) -> None:
+    def _rehearse(self, state: _EnsembleState) -> None:
         """Plan copies of mode PlanOnly on what is left, without allocating it."""
         before, request = self._free, state.request
         self._free = before.clone()
         for index in sorted(request.indices):
             try:
-                placed = place(request, self._free, state.siblings, {}, self._solve)
+                placed = place_replica(request, self._free, state.siblings, {}, self._solve)
             except EnsembleError as error:
-                state.waiting = shortfall(request, self._free, self._everything, error)
+                state.waiting = _explain_shortfall(request, self._free, self._everything, error)
                 break
             state.placed[index] = placed
             self._take(request, placed.devices)
         self._free = before
 
-    def _take(self, request: Request, devices: tuple[Device, ...]) -> None:
+    def _take(self, request: DeviceRequest, devices: tuple[Device, ...]) -> None:
         self._free.take(devices)
         self._book(request, devices, 1)
 
-    def _return(self, request: Request, devices: tuple[Device, ...]) -> None:
+    def _return(self, request: DeviceRequest, devices: tuple[Device, ...]) -> None:
         self._free.give(devices)
         self._book(request, devices, -1)
 
-    def _book(self, request: Request, devices: tuple[Device, ...], sign: int) -> None:
-        _book(self._free, request, devices, sign)
+    def _book(self, request: DeviceRequest, devices: tuple[Device, ...], sign: int) -> None:
+        _book_pod_overhead(self._free, request, devices, sign)
 
 
-def _book(ledger: Ledger, request: Request, devices: tuple[Device, ...], sign: int) -> None:
+def _book_pod_overhead(ledger: Ledger, request: DeviceRequest, devices: tuple[Device, ...], sign: int) -> None:
     """What the pods on the devices' nodes want besides, one pod a node."""
-    for node, (gpus, cores) in _by_node(devices).items():
+    for node, (gpus, cores) in _count_by_node(devices).items():
         millis = request.pod_millis + request.host_millis(gpus, cores)
         ledger.book(node, sign * millis, sign * request.pod_bytes)
 
 
-def _by_node(devices: Iterable[Device]) -> dict[str, tuple[int, int]]:
+def _count_by_node(devices: Iterable[Device]) -> dict[str, tuple[int, int]]:
     """How many GPUs and CPU devices there are of each node."""
     found: dict[str, tuple[int, int]] = {}
     for device in devices:
@@ -380,7 +394,7 @@ def _by_node(devices: Iterable[Device]) -> dict[str, tuple[int, int]]:
     return found
 
 
-def _sizes(most: int) -> Iterator[int]:
+def _doubling_sizes(most: int) -> Iterator[int]:
     """1, 2, 4, ... and `most`."""
     size = 1
     while size < most:

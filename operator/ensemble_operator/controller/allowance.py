@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-class Allowance:
+class DeletionBudget:
     """How many pods a cycle may still delete."""
 
     def __init__(self, most: int) -> None:

@@ -6,7 +6,7 @@ import math
 from collections.abc import Hashable
 from dataclasses import dataclass
 
-_REMEMBERED_SECONDS = 600.0
+_RETENTION_SECONDS = 600.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ class Backoff:
     def look(self, now: float) -> None:
         """Everything whose pause is over now is being tried again; what failed long ago is forgotten."""
         self._looked = now
-        for key in [k for k, f in self._failures.items() if f.until + _REMEMBERED_SECONDS < now]:
+        for key in [k for k, f in self._failures.items() if f.until + _RETENTION_SECONDS < now]:
             del self._failures[key]
 
     def next_due(self) -> float:

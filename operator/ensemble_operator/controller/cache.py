@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from ensemble_operator.controller.records import record_of
+from ensemble_operator.controller.records import parse_record
 from ensemble_operator.controller.resource_kinds import Resource
 
-_REMEMBERED = 50_000
+_MAX_DELETED_UIDS = 50_000
 
 Key = tuple[Resource, str, str]
 """Kind, namespace ('' where there is none), name."""
@@ -27,10 +27,10 @@ class CachedObject:
     """What is kept of it; None: nothing, it is of no interest."""
 
 
-class Cache:
+class ObjectCache:
     """The latest record of each object. Resource versions order late and repeated events; a uid never comes back."""
 
-    def __init__(self, read: Callable[[Resource, Body], object | None] = record_of) -> None:
+    def __init__(self, read: Callable[[Resource, Body], object | None] = parse_record) -> None:
         """An empty cache; `read` makes a record of a body."""
         self._read = read
         self._seen: dict[Resource, dict[tuple[str, str], CachedObject]] = {}
@@ -59,7 +59,7 @@ class Cache:
     def drop(self, resource: Resource, namespace: str, name: str, uid: str) -> bool:
         """Take note that the object of this uid is gone; whether that matters."""
         self._gone[uid] = None
-        while len(self._gone) > _REMEMBERED:
+        while len(self._gone) > _MAX_DELETED_UIDS:
             self._gone.popitem(last=False)
         before = self._seen.get(resource, {}).get((namespace, name))
         if before is None or before.uid != uid:

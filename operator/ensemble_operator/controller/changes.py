@@ -10,11 +10,17 @@ from typing import Any
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.rollout import Strategy
 from ensemble_operator.controller.decision import Decision
-from ensemble_operator.controller.edition_record import EditionRecord
-from ensemble_operator.controller.history import entries
-from ensemble_operator.controller.pod_rollout import Removal, RunningPod, Steps, WantedSet, steps
-from ensemble_operator.controller.progress import Progress, progress
-from ensemble_operator.controller.records import DIGEST, ChildRecord, EnsembleRecord, OwnPod
+from ensemble_operator.controller.edition_record import SpecRevisionRecord
+from ensemble_operator.controller.history import update_history
+from ensemble_operator.controller.pod_rollout import (
+    DesiredPodSet,
+    PodRemoval,
+    RolloutStep,
+    RunningPod,
+    next_rollout_step,
+)
+from ensemble_operator.controller.progress import Progress, check_progress
+from ensemble_operator.controller.records import DIGEST, ChildRecord, EnsembleRecord, ManagedPod
 from ensemble_operator.controller.resource_kinds import (
     BUDGETS,
     BY_KIND,
@@ -48,16 +54,16 @@ ChildKey = tuple[Resource, str]
 
 
 @dataclass(frozen=True, slots=True)
-class Existing:
+class ObservedObjects:
     """The Kubernetes objects of an ensemble, as they were observed."""
 
-    pods: Mapping[str, OwnPod]
+    pods: Mapping[str, ManagedPod]
     """By name; those that serve, or are to."""
     children: Mapping[ChildKey, ChildRecord]
     """All else."""
     edited: frozenset[ChildKey] = frozenset()
     """Those that were edited since they were applied."""
-    editions: tuple[EditionRecord, ...] = ()
+    editions: tuple[SpecRevisionRecord, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,11 +81,11 @@ class Changes:
 
     apply: tuple[Object, ...] = ()
     """In this order: pods last, for they need the rest."""
-    remove: tuple[Removal, ...] = ()
+    remove: tuple[PodRemoval, ...] = ()
     """Pods."""
     delete: tuple[Deletion, ...] = ()
     """All else."""
-    steps: Steps = field(default_factory=Steps)
+    steps: RolloutStep = field(default_factory=RolloutStep)
     progress: Progress = field(default_factory=Progress)
     proven: bool = False
     """What is to run has served before: if its pods are late, that is due to where they were planned."""
@@ -87,11 +93,11 @@ class Changes:
     """Why the plans cannot be made into pods."""
 
 
-def changes(
+def compute_changes(
     record: EnsembleRecord,
     ensemble: InferenceEnsemble,
     decision: Decision,
-    there: Existing,
+    there: ObservedObjects,
     settings: PodSettings,
     now: datetime,
 ) -> Changes:
@@ -105,29 +111,31 @@ def changes(
         settings: The installation's part of pods.
         now: The time.
     """
-    running = [running_pod(name, pod, decision.away) for name, pod in there.pods.items()]
+    running = [to_running_pod(name, pod, decision.away) for name, pod in there.pods.items()]
     if decision.frozen:
-        return Changes(steps=_as_it_is(running))
+        return Changes(steps=_count_only(running))
     plans = {} if decision.dry else decision.plans
-    wanted = wanted_sets(ensemble, decision)
-    next_ = steps(wanted, running, _strategy(ensemble, decision), decision.stranded, decision.taken)
+    wanted = desired_pod_sets(ensemble, decision)
+    next_ = next_rollout_step(
+        wanted, running, _effective_strategy(ensemble, decision), decision.stranded, decision.taken
+    )
     owner = Owner.of(ensemble, record.uid)
-    present = _written(ensemble, decision, there)
+    present = _find_current_record(ensemble, decision, there)
     timeout = ensemble.spec.rollout.progress_timeout_seconds
-    far = progress(wanted, there.pods, present.created if present else None, timeout, now)
-    history = entries(owner, ensemble.spec, decision, there.editions, far)
+    far = check_progress(wanted, there.pods, present.created if present else None, timeout, now)
+    history = update_history(owner, ensemble.spec, decision, there.editions, far)
     objects: list[Object] = []
     try:
         for want in wanted:
-            if set(want.pods) & set(next_.create) or _lacks_config(want, ensemble.metadata.name, there):
+            if set(want.pods) & set(next_.create) or _is_config_missing(want, ensemble.metadata.name, there):
                 made = build_replica_objects(
                     ensemble, record.uid, want.copy, plans[want.copy], decision.digests, settings
                 )
                 objects += [o for o in made if o["kind"] != "Pod" or o["metadata"]["name"] in next_.create]
     except EnsembleError as error:
-        return Changes(steps=_as_it_is(running), problem=str(error))
-    shared = _shared(owner, decision, next_, wanted, there, with_default_ports(ensemble.spec.serving))
-    between = _between_shards(owner, plans.values(), there)
+        return Changes(steps=_count_only(running), problem=str(error))
+    shared = _shared_objects(owner, decision, next_, wanted, there, with_default_ports(ensemble.spec.serving))
+    between = _shard_objects(owner, plans.values(), there)
     # Made once, and left alone: who reads no Secrets cannot know whether it is there, so it is tried with new pods.
     token = [build_token_secret(owner)] if next_.create and spans_nodes(plans.values()) else []
     needed = {(o["kind"], o["metadata"]["name"]) for o in (*objects, *shared, *between)}
@@ -135,17 +143,17 @@ def changes(
         apply=tuple(
             sorted(
                 (
-                    *(o for o in map(marked, (*shared, *between)) if _differs(o, there)),
+                    *(o for o in map(with_digest, (*shared, *between)) if _needs_apply(o, there)),
                     *history.write,
                     *token,
-                    *(marked(o) if o["kind"] != "Pod" else o for o in objects),
+                    *(with_digest(o) if o["kind"] != "Pod" else o for o in objects),
                 ),
                 key=lambda o: bool(o["kind"] == "Pod"),
             )
         ),
         remove=next_.delete,
         delete=(
-            *_leftovers(ensemble.metadata.name, there, needed, keep_service=decision.suspended),
+            *_find_unused_objects(ensemble.metadata.name, there, needed, keep_service=decision.suspended),
             *(Deletion(REVISIONS, edition.name, "it is not gone back to") for edition in history.strike),
         ),
         steps=next_,
@@ -154,19 +162,21 @@ def changes(
     )
 
 
-def _strategy(ensemble: InferenceEnsemble, decision: Decision) -> Strategy:
+def _effective_strategy(ensemble: InferenceEnsemble, decision: Decision) -> Strategy:
     """The one asked for; but what was given up does not wait for deletions."""
     strategy = ensemble.spec.rollout.strategy
     return Strategy.ROLLING_UPDATE if decision.rollback and strategy is Strategy.ON_DELETE else strategy
 
 
-def _written(ensemble: InferenceEnsemble, decision: Decision, there: Existing) -> EditionRecord | None:
+def _find_current_record(
+    ensemble: InferenceEnsemble, decision: Decision, there: ObservedObjects
+) -> SpecRevisionRecord | None:
     """What is written down of the edition that is to run."""
     present = hash_spec_revision(ensemble.spec, decision.digests) if decision.revision is not None else None
     return next((e for e in there.editions if e.edition == present), None)
 
 
-def wanted_sets(ensemble: InferenceEnsemble, decision: Decision) -> tuple[WantedSet, ...]:
+def desired_pod_sets(ensemble: InferenceEnsemble, decision: Decision) -> tuple[DesiredPodSet, ...]:
     """The pods that are to serve, by copy."""
     if decision.dry or decision.revision is None:
         return ()
@@ -177,11 +187,11 @@ def wanted_sets(ensemble: InferenceEnsemble, decision: Decision) -> tuple[Wanted
             make_pod_name(ensemble.metadata.name, hash_, copy, part.index) for part in split_plan_by_pod(plan)
         )
         slots = frozenset((d.node, d.name) for d in plan.devices)
-        found.append(WantedSet(copy, decision.revision, plan.digest, names, slots))
+        found.append(DesiredPodSet(copy, decision.revision, plan.digest, names, slots))
     return tuple(found)
 
 
-def running_pod(name: str, pod: OwnPod, away: Container[str] = ()) -> RunningPod:
+def to_running_pod(name: str, pod: ManagedPod, away: Container[str] = ()) -> RunningPod:
     """A pod as the rollout sees it; `away`: nodes that are gone or not heard of."""
     try:
         devices = frozenset(
@@ -206,25 +216,25 @@ def running_pod(name: str, pod: OwnPod, away: Container[str] = ()) -> RunningPod
     )
 
 
-def marked(body: Object) -> Object:
+def with_digest(body: Object) -> Object:
     """The object with its own digest on it, so that it can be told whether it was made from another manifest."""
     metadata = body["metadata"]
     notes = {**metadata.get("annotations", {}), DIGEST: hash_json(body, 16)}
     return {**body, "metadata": {**metadata, "annotations": notes}}
 
 
-def _as_it_is(running: Iterable[RunningPod]) -> Steps:
+def _count_only(running: Iterable[RunningPod]) -> RolloutStep:
     """Nothing is to be done; only copies are counted."""
     ready = [pod for pod in running if pod.head and pod.ready and not pod.deleting]
-    return Steps(serving=ready[0].revision if ready else None, ready_copies=len({pod.copy for pod in ready}))
+    return RolloutStep(serving=ready[0].revision if ready else None, ready_copies=len({pod.copy for pod in ready}))
 
 
-def _shared(
+def _shared_objects(
     owner: Owner,
     decision: Decision,
-    now: Steps,
-    wanted: Sequence[WantedSet],
-    there: Existing,
+    now: RolloutStep,
+    wanted: Sequence[DesiredPodSet],
+    there: ObservedObjects,
     serving: Serving,
 ) -> list[Object]:
     """What all copies share: the Service, and the budget."""
@@ -236,19 +246,19 @@ def _shared(
     return [build_service(owner, now.serving or decision.revision, serving), *([found] if found else [])]
 
 
-def _between_shards(owner: Owner, plans: Iterable[Plan], there: Existing) -> list[Object]:
+def _shard_objects(owner: Owner, plans: Iterable[Plan], there: ObservedObjects) -> list[Object]:
     """The shards' headless Service and NetworkPolicy, while some copy spans nodes."""
     spans = spans_nodes(plans) or any(pod.labels.get(labels.ROLE) == labels.REMOTE for pod in there.pods.values())
     return [build_shards_service(owner), build_shard_network_policy(owner)] if spans else []
 
 
-def _differs(body: Object, there: Existing) -> bool:
+def _needs_apply(body: Object, there: ObservedObjects) -> bool:
     key = (BY_KIND[body["kind"]], body["metadata"]["name"])
     seen = there.children.get(key)
     return seen is None or key in there.edited or seen.digest != body["metadata"]["annotations"][DIGEST]
 
 
-def _lacks_config(want: WantedSet, name: str, there: Existing) -> bool:
+def _is_config_missing(want: DesiredPodSet, name: str, there: ObservedObjects) -> bool:
     """Whether a pod that runs as wanted has lost its ConfigMap."""
     hashes = [there.pods[pod].labels.get(labels.CONFIG) for pod in want.pods if pod in there.pods]
     return any(
@@ -256,7 +266,9 @@ def _lacks_config(want: WantedSet, name: str, there: Existing) -> bool:
     )
 
 
-def _leftovers(name: str, there: Existing, needed: set[tuple[str, str]], *, keep_service: bool) -> Iterable[Deletion]:
+def _find_unused_objects(
+    name: str, there: ObservedObjects, needed: set[tuple[str, str]], *, keep_service: bool
+) -> Iterable[Deletion]:
     """Objects that no pod needs; the Service stays while suspended, so that it keeps its address."""
     hashes = {pod.labels.get(labels.CONFIG, "") for pod in there.pods.values()}
     configs = {make_config_map_name(name, hash_) for hash_ in hashes if hash_}

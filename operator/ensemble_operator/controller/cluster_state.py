@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import Any
 
-from ensemble_operator.controller.edition_record import EditionRecord
-from ensemble_operator.controller.records import EnsembleRecord, OwnPod, PodRecord, ProfileRecord
+from ensemble_operator.controller.edition_record import SpecRevisionRecord
+from ensemble_operator.controller.records import EnsembleRecord, ManagedPod, PodRecord, ProfileRecord
 from ensemble_operator.controller.resource_kinds import (
     CLAIMS,
     CONFIG_MAPS,
@@ -35,7 +35,7 @@ LEARNT = ("", "learnt")
 REACHED = ("", "reached")
 """Key of what pods of cascades count: uid of an ensemble -> the share of the rows that comes to each stage."""
 
-Key = tuple[str, str]
+ObjectKey = tuple[str, str]
 """Namespace and name."""
 State = Mapping[Any, Any]
 """Records by (kind, namespace, name), and what was told of profiling."""
@@ -46,14 +46,14 @@ class ClusterState:
 
     def __init__(self, state: State) -> None:
         """Split the state by kind."""
-        kinds: dict[str, dict[Key, Any]] = defaultdict(dict)
+        kinds: dict[str, dict[ObjectKey, Any]] = defaultdict(dict)
         for key, record in state.items():
             if key not in (GIVEN_UP, REFUSED, LEARNT, REACHED):
                 kinds[key[0]][key[1], key[2]] = record
-        self.ensembles: dict[Key, EnsembleRecord] = kinds[ENSEMBLES.plural]
+        self.ensembles: dict[ObjectKey, EnsembleRecord] = kinds[ENSEMBLES.plural]
         self.nodes = tuple(kinds[NODES.plural].values())
-        self.pods: dict[Key, PodRecord] = kinds[PODS.plural]
-        self.own_pods: dict[str, dict[str, OwnPod]] = defaultdict(dict)
+        self.pods: dict[ObjectKey, PodRecord] = kinds[PODS.plural]
+        self.own_pods: dict[str, dict[str, ManagedPod]] = defaultdict(dict)
         for (namespace, name), pod in self.pods.items():
             if pod.own is not None:
                 self.own_pods[namespace][name] = pod.own
@@ -61,7 +61,7 @@ class ClusterState:
         self.slices = tuple(kinds[SLICES.plural].values())
         self.taint_rules = tuple(kinds[TAINT_RULES.plural].values())
         self.claims = tuple(kinds[CLAIMS.plural].values())
-        self.volumes: dict[Key, VolumeRecord] = {
+        self.volumes: dict[ObjectKey, VolumeRecord] = {
             (volume.namespace, volume.claim): volume for volume in kinds[VOLUMES.plural].values()
         }
         """By claim."""
@@ -86,17 +86,17 @@ class ClusterState:
             for namespace, found in profiles.items()
         }
         """By namespace, the digests of files by where they came from."""
-        self.editions: dict[str | None, list[EditionRecord]] = defaultdict(list)
+        self.editions: dict[str | None, list[SpecRevisionRecord]] = defaultdict(list)
         """By the uid of their ensemble."""
         for edition in kinds[REVISIONS.plural].values():
             self.editions[edition.owner].append(edition)
         self.reached: Mapping[str, tuple[float, ...]] = state.get(REACHED, {})
         """By the uid of an ensemble."""
         self.learnt: str = state.get(LEARNT, "")
-        self.static, self.fault = _static(kinds[CONFIG_MAPS.plural])
+        self.static, self.fault = _parse_static_inventory(kinds[CONFIG_MAPS.plural])
 
 
-def _static(maps: Mapping[Key, Mapping[str, str]]) -> tuple[StaticInventory | None, str | None]:
+def _parse_static_inventory(maps: Mapping[ObjectKey, Mapping[str, str]]) -> tuple[StaticInventory | None, str | None]:
     for (namespace, name), data in maps.items():
         try:
             return parse_static_inventory(data, f"ConfigMap {namespace}/{name}"), None

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Iterable
 
 
-async def gathered(most: int, jobs: Iterable[Awaitable[None]]) -> None:
+async def _run_bounded(most: int, jobs: Iterable[Awaitable[None]]) -> None:
     """Do all jobs, so many at once."""
     free = asyncio.Semaphore(most)
 
@@ -19,7 +19,7 @@ async def gathered(most: int, jobs: Iterable[Awaitable[None]]) -> None:
             group.create_task(one(job))
 
 
-async def together(jobs: Iterable[Awaitable[None]]) -> None:
+async def _run_all(jobs: Iterable[Awaitable[None]]) -> None:
     """Do all jobs at once and see them all to their end, then raise the first of their errors."""
     outcomes = await asyncio.gather(*jobs, return_exceptions=True)
     for outcome in outcomes:

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from functools import partial
 
 from ensemble_operator.api.objective import Goal
-from ensemble_operator.controller.ledger import Kind, Ledger, Offer, kind_of
-from ensemble_operator.controller.request import Copy, Placed, Request, Running
+from ensemble_operator.controller.ledger import DeviceClass, Ledger, Offer, device_class
+from ensemble_operator.controller.request import DeviceRequest, Replica, ReplicaPlacement, RunningCells
 from ensemble_operator.inventory.cpu import MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
@@ -25,21 +25,21 @@ from ensemble_runtime.errors import EnsembleError, OutOfMemoryError
 Solve = Callable[[Problem], Plan]
 """The planner; it refuses with an EnsembleError. It should cache its answers: the same problem comes again and
 again."""
-Fits = Callable[[Counter[Kind]], bool]
+FitCheck = Callable[[Counter[DeviceClass]], bool]
 """Whether a choice of devices has all that it needs besides."""
 
-CORES = "cpu-"
+_CPU_TYPE_PREFIX = "cpu-"
 """How types of CPU devices begin."""
-Distance = tuple[bool, int, int]
+_NodeRank = tuple[bool, int, int]
 
 _ZONE = "topology.kubernetes.io/zone"
-_TRIES = 4
+_MAX_CANDIDATES = 4
 """Choices of devices on one node that are planned, the most promising first."""
-_NEAR = 0.8
+_NEAR_BEST = 0.8
 """A choice of at least this part of the best rate will do, where it spreads copies or leaves less over."""
 
 
-def catalogue(inventory: Inventory, terms: NodeConstraints, ledger: Ledger | None = None) -> tuple[Device, ...]:
+def sample_devices(inventory: Inventory, terms: NodeConstraints, ledger: Ledger | None = None) -> tuple[Device, ...]:
     """One device of each kind that an ensemble may use, held by whomever: what its members have to be profiled on.
 
     Args:
@@ -47,18 +47,18 @@ def catalogue(inventory: Inventory, terms: NodeConstraints, ledger: Ledger | Non
         terms: What the ensemble asks of them.
         ledger: One from which nothing is taken, where it is there already.
     """
-    ledger, found = ledger or Ledger(inventory), dict[Kind, Device]()
+    ledger, found = ledger or Ledger(inventory), dict[DeviceClass, Device]()
     for node in inventory.nodes:
         if explain_unschedulable(node, terms) is None:
             kinds = ledger.kinds(node.name, terms)
             for device in ledger.draw(node.name, {kind: 1 for kind in kinds if kind not in found}, terms):
-                found[kind_of(device)] = device
+                found[device_class(device)] = device
     return tuple(found[kind] for kind in sorted(found))
 
 
-def solved(
-    request: Request, devices: Iterable[Device], running: Running, solve: Solve, *, fixed: bool = False
-) -> Placed:
+def plan_on_devices(
+    request: DeviceRequest, devices: Iterable[Device], running: RunningCells, solve: Solve, *, fixed: bool = False
+) -> ReplicaPlacement:
     """Plan a copy on these devices; `fixed`: as it runs, and not otherwise.
 
     Raises:
@@ -68,86 +68,86 @@ def solved(
     if not there:
         raise OutOfMemoryError("no device is free")
     plan = solve(dataclasses.replace(request.problem, devices=there, running=running, fixed=fixed))
-    return Placed(plan, tuple(sorted(plan.devices, key=lambda d: (d.node, d.name))))
+    return ReplicaPlacement(plan, tuple(sorted(plan.devices, key=lambda d: (d.node, d.name))))
 
 
-def starting_from(replaced: Copy | None, solve: Solve) -> Solve:
+def warm_started(replaced: Replica | None, solve: Solve) -> Solve:
     """The planner for a copy that takes the place of one on other devices: it changes only the cells that pay."""
     if replaced is None:
         return solve
     return lambda problem: solve(dataclasses.replace(problem, running=replaced.moved_to(problem.devices)))
 
 
-def as_it_runs(request: Request, held: Copy, solve: Solve) -> Placed | None:
+def plan_as_running(request: DeviceRequest, held: Replica, solve: Solve) -> ReplicaPlacement | None:
     """A copy that has all that it was given, as it was planned; None where its plan is unknown."""
     if not any(member.pairs for member in request.members):  # cells do not say which members are partitioned
         try:
-            return solved(request, held.devices, held.running, solve, fixed=True)
+            return plan_on_devices(request, held.devices, held.running, solve, fixed=True)
         except EnsembleError:
             pass  # e.g. a profile that it was planned by is gone
-    return None if held.plan is None else Placed(held.plan, held.plan.devices)
+    return None if held.plan is None else ReplicaPlacement(held.plan, held.plan.devices)
 
 
-def on_gpus(request: Request, index: int) -> Request:
+def restrict_to_gpus(request: DeviceRequest, index: int) -> DeviceRequest:
     """The request of a copy of which some members do not go from GPUs to cores."""
     names = request.accelerated.get(index)
     if not names:
         return request
-    members = tuple(_off_cores(member) if member.name in names else member for member in request.members)
+    members = tuple(_without_cpu_profiles(member) if member.name in names else member for member in request.members)
     alike = ([member for member in members if member.name in fold.members] for fold in request.problem.folds)
     folds = tuple(filter(None, map(as_one, alike)))
     return dataclasses.replace(request, problem=dataclasses.replace(request.problem, members=members, folds=folds))
 
 
-def _off_cores(member: PlanMember) -> PlanMember:
-    profiles = {type_: profile for type_, profile in member.profiles.items() if not type_.startswith(CORES)}
-    pairs = {type_: profile for type_, profile in member.pairs.items() if not type_.startswith(CORES)}
+def _without_cpu_profiles(member: PlanMember) -> PlanMember:
+    profiles = {type_: profile for type_, profile in member.profiles.items() if not type_.startswith(_CPU_TYPE_PREFIX)}
+    pairs = {type_: profile for type_, profile in member.pairs.items() if not type_.startswith(_CPU_TYPE_PREFIX)}
     return dataclasses.replace(member, profiles=profiles, pairs=pairs)
 
 
-def placed_on(
-    request: Request,
+def _place_on_offers(
+    request: DeviceRequest,
     ledger: Ledger,
     single: Mapping[str, Offer],
     offers: Mapping[str, Offer],
     siblings: Mapping[str, int],
-    running: Running,
+    running: RunningCells,
     solve: Solve,
-) -> Placed:
+) -> ReplicaPlacement:
     """Plan a copy on one of the nodes of `single`, or else on several of `offers`; other arguments as in `place`.
 
     Raises:
         EnsembleError: There is no room; the message is that of the choice that came nearest.
     """
-    alike = _alike(single)
-    worth = _worth(request.members, {kind for offer in alike for kind, _ in offer})
+    alike = _group_by_offer(single)
+    worth = _relative_speeds(request.members, {kind for offer in alike for kind, _ in offer})
     zones = {name: node.labels.get(_ZONE, "") for name, node in ledger.nodes.items()} if siblings else {}
     in_zone: Counter[str] = Counter()
     for node, count in siblings.items():
         in_zone[zones.get(node, "")] += count
     away = _NodeRanking(frozenset(node for node, _, _ in running), siblings, zones, in_zone)
     found, refusals = [], list[EnsembleError]()
-    for node, choice in _single(request, alike, away, worth):
+    for node, choice in _single_node_choices(request, alike, away, worth):
         try:
-            found.append((node, solved(request, ledger.draw(node, choice, request.terms), running, solve)))
+            found.append((node, plan_on_devices(request, ledger.draw(node, choice, request.terms), running, solve)))
         except EnsembleError as error:
             refusals.append(error)
     if found:
         best = max(placed.merit for _, placed in found)
-        near_enough = 1.0 if request.objective.goal is Goal.LOWEST_COST else _NEAR
+        near_enough = 1.0 if request.objective.goal is Goal.LOWEST_COST else _NEAR_BEST
         near = [(node, placed) for node, placed in found if placed.merit >= near_enough * best]
-        return min(near, key=lambda f: (away(f[0]), _total(offers[f[0]]) - len(f[1].devices), f[0]))[1]
-    total = _sum(alike if single is offers else _alike(offers))
-    worth = _worth(request.members, total)
-    for choice in _choices(request, total, worth, partial(_fits, request, total)):
+        return min(near, key=lambda f: (away(f[0]), _count_devices(offers[f[0]]) - len(f[1].devices), f[0]))[1]
+    total = _sum_offers(alike if single is offers else _group_by_offer(offers))
+    worth = _relative_speeds(request.members, total)
+    for choice in _device_choices(request, total, worth, partial(_fits_offer, request, total)):
         try:
-            return solved(request, _across(request, ledger, offers, choice, away), running, solve)
+            return plan_on_devices(request, _pick_across_nodes(request, ledger, offers, choice, away), running, solve)
         except EnsembleError as error:
             refusals.append(error)
     raise refusals[-1] if refusals else OutOfMemoryError("no device is free")
 
 
-def extras(request: Request, ledger: Ledger, kept: tuple[Device, ...]) -> tuple[Device, ...]:
+def find_extra_devices(request: DeviceRequest, ledger: Ledger, kept: tuple[Device, ...]) -> tuple[Device, ...]:
     """Free devices that a copy may have besides what it holds: on its own nodes, as many as its limit leaves."""
     drawn: list[Device] = []
     for node in sorted({device.node for device in kept}):
@@ -155,39 +155,41 @@ def extras(request: Request, ledger: Ledger, kept: tuple[Device, ...]) -> tuple[
             break
         if explain_unschedulable(ledger.nodes[node], request.terms) is None:
             kinds = ledger.kinds(node, request.terms)
-            worth = _worth(request.members, set(kinds))
+            worth = _relative_speeds(request.members, set(kinds))
             ordered = sorted((k for k in kinds if k in worth), key=lambda k: (-worth[k], k))
-            fits = partial(_room_for, request, ledger, node, kept)
-            drawn += ledger.draw(node, _filled(Counter(), kinds, ordered, limit, fits), request.terms)
+            fits = partial(_fits_node, request, ledger, node, kept)
+            drawn += ledger.draw(node, _fill_choice(Counter(), kinds, ordered, limit, fits), request.terms)
     return tuple(drawn)
 
 
-def within_limit(request: Request, devices: tuple[Device, ...]) -> tuple[Device, ...]:
+def trim_to_limit(request: DeviceRequest, devices: tuple[Device, ...]) -> tuple[Device, ...]:
     """As many of the devices as a copy may have, the most useful first."""
     if len(devices) <= request.most:
         return devices
-    kinds = Counter(map(kind_of, devices))
-    choice = next(_choices(request, kinds, _worth(request.members, set(kinds))), Counter[Kind]())
+    kinds = Counter(map(device_class, devices))
+    choice = next(
+        _device_choices(request, kinds, _relative_speeds(request.members, set(kinds))), Counter[DeviceClass]()
+    )
     kept = []
     for device in sorted(devices, key=lambda d: (d.node, d.name)):
-        if choice[kind_of(device)] > 0:
-            choice[kind_of(device)] -= 1
+        if choice[device_class(device)] > 0:
+            choice[device_class(device)] -= 1
             kept.append(device)
     return tuple(kept)
 
 
-def _worth(members: tuple[PlanMember, ...], kinds: Iterable[Kind]) -> dict[Kind, float]:
+def _relative_speeds(members: tuple[PlanMember, ...], kinds: Iterable[DeviceClass]) -> dict[DeviceClass, float]:
     """Speed of a device of each kind that can run any member: the members' mean, each against its fastest kind."""
-    speeds = {kind: [_speed(member, kind) for member in members] for kind in kinds}
+    speeds = {kind: [_throughput(member, kind) for member in members] for kind in kinds}
     fastest = [max((row[m] for row in speeds.values()), default=0.0) for m in range(len(members))]
     return {
         kind: sum(speed / best for speed, best in zip(row, fastest, strict=True) if best) / len(members)
         for kind, row in speeds.items()
-        if any(row) or any(_beside(member, kind) for member in members)
+        if any(row) or any(_can_pair_with(member, kind) for member in members)
     }
 
 
-def _speed(member: PlanMember, kind: Kind) -> float:
+def _throughput(member: PlanMember, kind: DeviceClass) -> float:
     """Rows per second of a member alone on a device, or over it and cores beside it; 0 where it does not run there."""
     profiles = [profile for type_, profile in member.pairs.items() if type_.startswith(f"{kind.type}:")]
     if kind.type in member.profiles:
@@ -196,13 +198,13 @@ def _speed(member: PlanMember, kind: Kind) -> float:
     return max((p.batch_size / p.device_seconds for p in points), default=0.0)
 
 
-def _share(member: PlanMember, kind: Kind) -> float:
+def _memory_fraction(member: PlanMember, kind: DeviceClass) -> float:
     """The part of a device's memory that a member takes at least; all of it where it does not run there."""
     points = member.profiles[kind.type].points if kind.type in member.profiles else ()
     return min((point.memory_bytes / kind.memory_bytes for point in points), default=1.0)
 
 
-def _beside(member: PlanMember, kind: Kind) -> bool:
+def _can_pair_with(member: PlanMember, kind: DeviceClass) -> bool:
     """Whether a member can be partitioned over some device and these cores."""
     return kind.kind is DeviceKind.CPU and any(type_.endswith(f":{kind.type}") for type_ in member.pairs)
 
@@ -221,77 +223,82 @@ class _NodeRanking:
     in_zone: Mapping[str, int]
     """How many of its like are in each."""
 
-    def __call__(self, node: str) -> Distance:
+    def __call__(self, node: str) -> _NodeRank:
         return node not in self.home, self.in_zone.get(self.zones.get(node, ""), 0), self.siblings.get(node, 0)
 
 
-def _single(
-    request: Request, alike: Mapping[Offer, list[str]], away: _NodeRanking, worth: Mapping[Kind, float]
-) -> Iterator[tuple[str, Counter[Kind]]]:
+def _single_node_choices(
+    request: DeviceRequest, alike: Mapping[Offer, list[str]], away: _NodeRanking, worth: Mapping[DeviceClass, float]
+) -> Iterator[tuple[str, Counter[DeviceClass]]]:
     """Choices on one node each, the most promising first: of the nodes that allow the same one, the best to take."""
-    best: dict[frozenset[tuple[Kind, int]], tuple[Distance, int, str]] = {}
+    best: dict[frozenset[tuple[DeviceClass, int]], tuple[_NodeRank, int, str]] = {}
     for offer, nodes in alike.items():
-        key = min((away(node), _total(offer), node) for node in nodes)
-        for choice in _choices(request, dict(offer), worth, partial(_fits, request, dict(offer))):
+        key = min((away(node), _count_devices(offer), node) for node in nodes)
+        for choice in _device_choices(request, dict(offer), worth, partial(_fits_offer, request, dict(offer))):
             chosen = frozenset(choice.items())
             best[chosen] = min(best.get(chosen, key), key)
     scored = sorted(
         ((node, Counter(dict(chosen)), distance) for chosen, (distance, _, node) in best.items()),
         key=lambda one: (-math.fsum(worth[kind] * count for kind, count in one[1].items()), one[2], one[0]),
     )
-    yield from ((node, choice) for node, choice, _ in scored[:_TRIES])
-    roomy = sorted(scored[_TRIES:], key=lambda one: (-_memory(one[1]), one[0]))
-    yield from ((node, choice) for node, choice, _ in roomy[:_TRIES])
+    yield from ((node, choice) for node, choice, _ in scored[:_MAX_CANDIDATES])
+    roomy = sorted(scored[_MAX_CANDIDATES:], key=lambda one: (-_total_memory(one[1]), one[0]))
+    yield from ((node, choice) for node, choice, _ in roomy[:_MAX_CANDIDATES])
 
 
-def _memory(choice: Mapping[Kind, int]) -> int:
+def _total_memory(choice: Mapping[DeviceClass, int]) -> int:
     return sum(kind.memory_bytes * count for kind, count in choice.items())
 
 
-def _any(_: Counter[Kind]) -> bool:
+def _always_fits(_: Counter[DeviceClass]) -> bool:
     return True
 
 
-def _split(choice: Mapping[Kind, int]) -> tuple[int, int]:
+def _count_gpus_and_cpus(choice: Mapping[DeviceClass, int]) -> tuple[int, int]:
     """How many devices of a choice are GPUs, and how many are CPU devices."""
     cores = sum(count for kind, count in choice.items() if kind.kind is DeviceKind.CPU)
     return sum(choice.values()) - cores, cores
 
 
-def _fits(request: Request, offer: Mapping[Kind, int], choice: Counter[Kind]) -> bool:
+def _fits_offer(request: DeviceRequest, offer: Mapping[DeviceClass, int], choice: Counter[DeviceClass]) -> bool:
     """Whether what a node offers has the cores that drive the GPUs of a choice, too."""
-    gpus, cores = _split(choice)
+    gpus, cores = _count_gpus_and_cpus(choice)
     millis = MILLIS * request.terms.cores_per_device
-    return not cores or cores * millis + request.host_millis(gpus, cores) <= _split(offer)[1] * millis
+    return not cores or cores * millis + request.host_millis(gpus, cores) <= _count_gpus_and_cpus(offer)[1] * millis
 
 
-def _room_for(request: Request, ledger: Ledger, node: str, kept: tuple[Device, ...], choice: Counter[Kind]) -> bool:
+def _fits_node(
+    request: DeviceRequest, ledger: Ledger, node: str, kept: tuple[Device, ...], choice: Counter[DeviceClass]
+) -> bool:
     """The same of a choice beside what a copy has on a node already."""
-    has = _split(Counter(kind_of(device) for device in kept if device.node == node))
-    gpus, cores = _split(choice)
+    has = _count_gpus_and_cpus(Counter(device_class(device) for device in kept if device.node == node))
+    gpus, cores = _count_gpus_and_cpus(choice)
     more = request.host_millis(has[0] + gpus, has[1] + cores) - request.host_millis(*has)
     return not more or ledger.room(node, MILLIS * request.terms.cores_per_device * cores + more, 0)
 
 
-def _choices(
-    request: Request, kinds: Mapping[Kind, int], worth: Mapping[Kind, float], fits: Fits = _any
-) -> Iterator[Counter[Kind]]:
+def _device_choices(
+    request: DeviceRequest,
+    kinds: Mapping[DeviceClass, int],
+    worth: Mapping[DeviceClass, float],
+    fits: FitCheck = _always_fits,
+) -> Iterator[Counter[DeviceClass]]:
     """Up to `most` devices such that every member has one that can run it: the fastest, then the largest.
 
     Where members have to share devices, also those that they fill least: cores may hold what a GPU does not.
     """
-    orders: list[Callable[[Kind], tuple[object, ...]]]
+    orders: list[Callable[[DeviceClass], tuple[object, ...]]]
     orders = [lambda k: (-worth[k], -k.memory_bytes, k), lambda k: (-k.memory_bytes, -worth[k], k)]
     if request.most < len(request.members):
-        filled = {kind: math.fsum(_share(member, kind) for member in request.members) for kind in worth}
+        filled = {kind: math.fsum(_memory_fraction(member, kind) for member in request.members) for kind in worth}
         orders.append(lambda k: (filled[k], -worth[k], k))
-    before: Counter[Kind] | None = None
+    before: Counter[DeviceClass] | None = None
     for order in orders:
         ordered = sorted((kind for kind in kinds if kind in worth), key=order)
-        choice = _cover(request, kinds, ordered, fits)
+        choice = _minimal_cover(request, kinds, ordered, fits)
         if choice is not None:
-            paired = _with_cores(request, choice, kinds, fits)
-            choice = _filled(choice, kinds, ordered, request.most, fits)
+            paired = _with_paired_cpus(request, choice, kinds, fits)
+            choice = _fill_choice(choice, kinds, ordered, request.most, fits)
             if choice != before:
                 yield choice
                 if paired is not None and paired != choice:
@@ -299,9 +306,13 @@ def _choices(
             before = choice
 
 
-def _with_cores(request: Request, choice: Counter[Kind], kinds: Mapping[Kind, int], fits: Fits) -> Counter[Kind] | None:
+def _with_paired_cpus(
+    request: DeviceRequest, choice: Counter[DeviceClass], kinds: Mapping[DeviceClass, int], fits: FitCheck
+) -> Counter[DeviceClass] | None:
     """The choice with cores for each device, so that members may be partitioned; None where none can or has room."""
-    cores = next((kind for kind in sorted(kinds) if any(_beside(member, kind) for member in request.members)), None)
+    cores = next(
+        (kind for kind in sorted(kinds) if any(_can_pair_with(member, kind) for member in request.members)), None
+    )
     if cores is None:
         return None
     paired = Counter(choice)
@@ -312,10 +323,12 @@ def _with_cores(request: Request, choice: Counter[Kind], kinds: Mapping[Kind, in
     return paired if paired.total() <= request.most and paired != choice else None
 
 
-def _cover(request: Request, kinds: Mapping[Kind, int], ordered: list[Kind], fits: Fits) -> Counter[Kind] | None:
+def _minimal_cover(
+    request: DeviceRequest, kinds: Mapping[DeviceClass, int], ordered: list[DeviceClass], fits: FitCheck
+) -> Counter[DeviceClass] | None:
     """As few devices as will do for every member to have one that can run it; None where that cannot be."""
-    choice: Counter[Kind] = Counter()
-    able = [[kind for kind in ordered if _speed(member, kind)] for member in request.members]
+    choice: Counter[DeviceClass] = Counter()
+    able = [[kind for kind in ordered if _throughput(member, kind)] for member in request.members]
     for kinds_of_member in sorted(able, key=len):
         if not any(choice[kind] for kind in kinds_of_member):
             left = (kind for kind in kinds_of_member if choice[kind] < kinds[kind])
@@ -326,9 +339,13 @@ def _cover(request: Request, kinds: Mapping[Kind, int], ordered: list[Kind], fit
     return choice
 
 
-def _filled(
-    choice: Counter[Kind], kinds: Mapping[Kind, int], ordered: list[Kind], most: int, fits: Fits
-) -> Counter[Kind]:
+def _fill_choice(
+    choice: Counter[DeviceClass],
+    kinds: Mapping[DeviceClass, int],
+    ordered: list[DeviceClass],
+    most: int,
+    fits: FitCheck,
+) -> Counter[DeviceClass]:
     """The choice, filled up to `most` devices."""
     full = Counter(choice)
     for kind in ordered:
@@ -339,13 +356,17 @@ def _filled(
     return +full
 
 
-def _across(
-    request: Request, ledger: Ledger, offers: Mapping[str, Offer], choice: Counter[Kind], away: _NodeRanking
+def _pick_across_nodes(
+    request: DeviceRequest,
+    ledger: Ledger,
+    offers: Mapping[str, Offer],
+    choice: Counter[DeviceClass],
+    away: _NodeRanking,
 ) -> list[Device]:
     """Devices of a choice: of nodes that are there, of those where the copy is, then of those that have the most."""
     missing, drawn, left = Counter(choice), list[Device](), dict(offers)
     while left and missing.total() > 0:
-        of = {node: _affordable(request, offer, missing) for node, offer in left.items()}
+        of = {node: _available_subset(request, offer, missing) for node, offer in left.items()}
         node = min(of, key=lambda n: (ledger.nodes[n].pool is not None, away(n)[0], -of[n].total(), away(n)[1], n))
         drawn += ledger.draw(node, of[node], request.terms)
         missing -= of[node]
@@ -353,37 +374,37 @@ def _across(
     return drawn
 
 
-def _affordable(request: Request, offer: Offer, missing: Counter[Kind]) -> Counter[Kind]:
+def _available_subset(request: DeviceRequest, offer: Offer, missing: Counter[DeviceClass]) -> Counter[DeviceClass]:
     """What of the devices that are missing a node offers, with the cores that drive its GPUs."""
     there = missing & Counter(dict(offer))
-    while not _fits(request, dict(offer), there):
+    while not _fits_offer(request, dict(offer), there):
         there -= Counter([next(kind for kind in there if kind.kind is DeviceKind.CPU)])
     return there
 
 
-def _alike(offers: Mapping[str, Offer]) -> dict[Offer, list[str]]:
+def _group_by_offer(offers: Mapping[str, Offer]) -> dict[Offer, list[str]]:
     alike: dict[Offer, list[str]] = {}
     for node, offer in offers.items():
         alike.setdefault(offer, []).append(node)
     return alike
 
 
-def _sum(alike: Mapping[Offer, list[str]]) -> Counter[Kind]:
-    total: Counter[Kind] = Counter()
+def _sum_offers(alike: Mapping[Offer, list[str]]) -> Counter[DeviceClass]:
+    total: Counter[DeviceClass] = Counter()
     for offer, nodes in alike.items():
         total.update({kind: count * len(nodes) for kind, count in offer})
     return total
 
 
-def _total(offer: Offer) -> int:
+def _count_devices(offer: Offer) -> int:
     return sum(count for _, count in offer)
 
 
-def may_gain(request: Request, ledger: Ledger, placed: Placed) -> bool:
+def can_improve(request: DeviceRequest, ledger: Ledger, placed: ReplicaPlacement) -> bool:
     """Whether free devices could serve a copy better than those that it has: there are more of them, or faster ones."""
     free = ledger.variety(request.terms, request.pod_millis, request.pod_bytes, request.gpu_millis)
-    has = Counter(map(kind_of, placed.devices))
-    worth = _worth(request.members, {*free, *has})
+    has = Counter(map(device_class, placed.devices))
+    worth = _relative_speeds(request.members, {*free, *has})
     useful = {kind: count for kind, count in free.items() if kind in worth}
     if not useful:
         return False

@@ -10,13 +10,13 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from ensemble_operator.controller.cluster_state import ClusterState, State
-from ensemble_operator.controller.decision_cache import DecisionCache
-from ensemble_operator.controller.decision_round import DecisionRound
+from ensemble_operator.controller.decision_cache import SchedulerCache
+from ensemble_operator.controller.decision_round import _SchedulingCycle
 from ensemble_operator.inventory.slices import DriverSchema
 from ensemble_operator.inventory.survey import LINUX
 
 
-class Decider:
+class Scheduler:
     """Decides, cycle after cycle."""
 
     def __init__(
@@ -34,7 +34,7 @@ class Decider:
             platforms: Those of the runtime's images.
             cache_claim: The claim of the model cache, which every pod mounts; empty: there is none.
         """
-        self._memory = DecisionCache(gpu_reserve_bytes, dra_drivers, platforms, cache_claim)
+        self._memory = SchedulerCache(gpu_reserve_bytes, dra_drivers, platforms, cache_claim)
 
     def __call__(self, state: State, until: float) -> dict[Any, Any]:
         """The decisions for all ensembles.
@@ -44,7 +44,7 @@ class Decider:
             until: When planning has to come to an end, of the monotonic clock.
         """
         self._memory.plan_until(until)
-        return DecisionRound(self._memory, ClusterState(state)).run()
+        return _SchedulingCycle(self._memory, ClusterState(state)).run()
 
 
 def make_decider(
@@ -52,6 +52,6 @@ def make_decider(
     dra_drivers: Mapping[str, DriverSchema],
     platforms: Collection[str] = LINUX,
     cache_claim: str = "",
-) -> Decider:
+) -> Scheduler:
     """What the worker process starts with."""
-    return Decider(gpu_reserve_bytes, dra_drivers, platforms, cache_claim)
+    return Scheduler(gpu_reserve_bytes, dra_drivers, platforms, cache_claim)

@@ -17,7 +17,7 @@ pair of devices also what the split is to be best at."""
 
 
 @dataclass(frozen=True, slots=True)
-class Missing:
+class MissingProfile:
     """A profile that an ensemble waits for."""
 
     want: ProfileKey
@@ -41,7 +41,7 @@ class Missing:
 
 
 @dataclass(frozen=True, slots=True)
-class Supply:
+class DeviceSupply:
     """What an ensemble's plan could choose from."""
 
     devices: int = 0
@@ -73,8 +73,8 @@ class Decision:
     rows: RowSize | None = None
     """Those that its models are measured with."""
     revision: str | None = None
-    missing: tuple[Missing, ...] = ()
-    beside: tuple[Missing, ...] = ()
+    missing: tuple[MissingProfile, ...] = ()
+    beside: tuple[MissingProfile, ...] = ()
     """Costs as folds that are measured beside what runs, and not waited for."""
     plans: Mapping[int, Plan] = field(default_factory=dict)
     """By the number of the copy."""
@@ -89,7 +89,7 @@ class Decision:
     """Copies that have lost devices and have no plan: what is left of them stays as it is."""
     taken: frozenset[tuple[str, str]] = frozenset()
     """Node and name of devices that these leave: others have them, or they are not what they were planned as."""
-    supply: Supply = Supply()
+    supply: DeviceSupply = DeviceSupply()
     """Of an ensemble that waits. It changes with every other ensemble: who has a plan is not to be looked at again."""
     carried: str | None = None
     """The spec that is carried out where that is not the one asked for, as canonical JSON."""
@@ -100,7 +100,7 @@ class Decision:
 
 
 @dataclass(frozen=True, slots=True)
-class Overview:
+class ClusterOverview:
     """The devices of the cluster."""
 
     devices: Mapping[tuple[str, str], int]

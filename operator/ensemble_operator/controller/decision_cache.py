@@ -10,17 +10,17 @@ from typing import Any, NamedTuple
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.profile import ModelProfile
-from ensemble_operator.controller.adopted_pods import Adopted, adopted
+from ensemble_operator.controller.adopted_pods import AdoptedPod, adopt_pod
 from ensemble_operator.controller.allocation import Grant
 from ensemble_operator.controller.cluster_state import ClusterState
 from ensemble_operator.controller.demand import Demand
-from ensemble_operator.controller.edition_record import EditionRecord
-from ensemble_operator.controller.fold_costs import without_folds
-from ensemble_operator.controller.held_devices import numbers_of
-from ensemble_operator.controller.parsed_ensembles import ParsedEnsembles
-from ensemble_operator.controller.records import EnsembleRecord, OwnPod, ProfileRecord
-from ensemble_operator.controller.request import Copy
-from ensemble_operator.controller.solver import Solver
+from ensemble_operator.controller.edition_record import SpecRevisionRecord
+from ensemble_operator.controller.fold_costs import profiles_without_fusion_costs
+from ensemble_operator.controller.held_devices import choose_replica_indices
+from ensemble_operator.controller.parsed_ensembles import EnsembleParser
+from ensemble_operator.controller.records import EnsembleRecord, ManagedPod, ProfileRecord
+from ensemble_operator.controller.request import Replica
+from ensemble_operator.controller.solver import CachingSolver
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import list_gpu_resources
 from ensemble_operator.inventory.node import Inventory
@@ -55,7 +55,7 @@ from ensemble_operator.profiles.table import ProfileTable, parse_model_profiles
 from ensemble_runtime.config import DeviceKind
 
 
-class Known(NamedTuple):
+class ProfileTables(NamedTuple):
     """The profiles that an ensemble is planned with."""
 
     table: ProfileTable
@@ -63,7 +63,7 @@ class Known(NamedTuple):
     """Of them those that lack what folds cost."""
 
 
-class DecisionCache:
+class SchedulerCache:
     """Results of earlier cycles, each valid as long as its inputs do not change."""
 
     def __init__(
@@ -84,12 +84,12 @@ class DecisionCache:
         self._platforms, self.cache_claim = platforms, cache_claim
         self._reserve = gpu_reserve_bytes
         self._drivers = {**DRIVERS, **dra_drivers}
-        self._solver = Solver()
+        self._solver = CachingSolver()
         self._waiting: set[str] = set()
         self._shapes: NodeShapes | None = None
-        self._parsed, self._restored = ParsedEnsembles(), ParsedEnsembles()
-        self._adopted: dict[str, tuple[OwnPod, Adopted | None]] = {}
-        self._granted: dict[str, tuple[str, dict[int, Copy]]] = {}
+        self._parsed, self._restored = EnsembleParser(), EnsembleParser()
+        self._adopted: dict[str, tuple[ManagedPod, AdoptedPod | None]] = {}
+        self._granted: dict[str, tuple[str, dict[int, Replica]]] = {}
         self._accelerated: dict[str, dict[int, frozenset[str]]] = {}
         """By copy, the members that run on GPUs, or ran there when it had devices last."""
         self._added: dict[str, tuple[int, int]] = {}
@@ -98,7 +98,7 @@ class DecisionCache:
         self._numbers: dict[str, frozenset[int]] = {}
         self._hashes: dict[str, tuple[object, tuple[str, str]]] = {}
         self._problems: dict[str, tuple[object, Problem]] = {}
-        self._tables: dict[str, tuple[tuple[ProfileRecord, ...], dict[RowSize, Known]]] = {}
+        self._tables: dict[str, tuple[tuple[ProfileRecord, ...], dict[RowSize, ProfileTables]]] = {}
 
     def spec_of(self, record: EnsembleRecord) -> EnsembleSpec | str:
         """The spec, or what is wrong with it."""
@@ -110,22 +110,22 @@ class DecisionCache:
         found = self._restored.of(record, document)
         return found if isinstance(found, str) else found.spec
 
-    def adopted(self, uid: str, pod: OwnPod) -> Adopted | None:
+    def adopted(self, uid: str, pod: ManagedPod) -> AdoptedPod | None:
         """What a pod of ours says of itself; None where it is not as we write it."""
         known = self._adopted.get(uid)
         if known is None or known[0] is not pod:
-            known = self._adopted[uid] = (pod, adopted(pod))
+            known = self._adopted[uid] = (pod, adopt_pod(pod))
         return known[1]
 
-    def profiles_of(self, namespace: str, records: tuple[ProfileRecord, ...], rows: RowSize) -> Known:
+    def profiles_of(self, namespace: str, records: tuple[ProfileRecord, ...], rows: RowSize) -> ProfileTables:
         """The profiles of a namespace that hold for such rows."""
         known = self._tables.get(namespace)
         if known is None or known[0] != records:
             known = self._tables[namespace] = (records, {})
         if rows not in known[1]:
             documents = select_profiles((record.document for record in records), rows)
-            table = parse_model_profiles(document for document in documents if not _outdated(document))
-            known[1][rows] = Known(table, without_folds(documents))
+            table = parse_model_profiles(document for document in documents if not _is_outdated(document))
+            known[1][rows] = ProfileTables(table, profiles_without_fusion_costs(documents))
         return known[1][rows]
 
     def problem_of(self, demand: Demand, devices: tuple[Device, ...], table: ProfileTable) -> Problem:
@@ -155,15 +155,15 @@ class DecisionCache:
         """Whether it found none in the last round that asked."""
         return uid in self._waiting
 
-    def numbers(self, uid: str, replicas: int, pods: Collection[Adopted]) -> frozenset[int]:
+    def numbers(self, uid: str, replicas: int, pods: Collection[AdoptedPod]) -> frozenset[int]:
         """The numbers of the copies that there are to be; an operator that starts takes them from the pods."""
         known = self._numbers.get(uid)
         if known is None or len(known) != replicas:
             known = known if known is not None else frozenset(pod.copy for pod in pods if pod.serving)
-            known = self._numbers[uid] = numbers_of(replicas, known, pods)
+            known = self._numbers[uid] = choose_replica_indices(replicas, known, pods)
         return known
 
-    def granted(self, uid: str) -> tuple[str, dict[int, Copy]] | None:
+    def granted(self, uid: str) -> tuple[str, dict[int, Replica]] | None:
         """What was granted in the last round, and for which edition."""
         return self._granted.get(uid)
 
@@ -173,10 +173,10 @@ class DecisionCache:
         copies = dict(grant.stranded)
         for index, plan in grant.plans.items():
             before = known.get(index)
-            copies[index] = before if before is not None and before.plan is plan else _copy_of(plan)
+            copies[index] = before if before is not None and before.plan is plan else _to_replica(plan)
         self.remember(uid, edition, copies)
 
-    def remember(self, uid: str, edition: str, copies: dict[int, Copy]) -> None:
+    def remember(self, uid: str, edition: str, copies: dict[int, Replica]) -> None:
         """The same of copies as they are."""
         _, known = self._granted.get(uid, ("", {}))
         if copies.keys() != known.keys() or any(copies[index] is not known[index] for index in copies):
@@ -184,7 +184,7 @@ class DecisionCache:
         self._granted[uid] = (edition, copies)
 
     def accelerated(
-        self, uid: str, held: Mapping[int, Copy] = MappingProxyType({}), editions: Iterable[EditionRecord] = ()
+        self, uid: str, held: Mapping[int, Replica] = MappingProxyType({}), editions: Iterable[SpecRevisionRecord] = ()
     ) -> Mapping[int, frozenset[str]]:
         """By copy, the members that run on GPUs, or ran there when it had devices last.
 
@@ -199,10 +199,10 @@ class DecisionCache:
         self._accelerate(uid, held)
         return self._accelerated[uid]
 
-    def _accelerate(self, uid: str, copies: Mapping[int, Copy]) -> None:
+    def _accelerate(self, uid: str, copies: Mapping[int, Replica]) -> None:
         """What is known of copies that have devices takes the place of what was."""
         known = self._accelerated.get(uid, {})
-        now = {index: members for index, copy in copies.items() if (members := _on_gpus(copy))}
+        now = {index: members for index, copy in copies.items() if (members := _gpu_members(copy))}
         self._accelerated[uid] = {index: known[index] for index in known.keys() - copies.keys()} | now
 
     def release(self, uid: str) -> None:
@@ -224,7 +224,7 @@ class DecisionCache:
         self._takers[record.uid] = taker = grant.preempted_by or still
         return taker
 
-    def added(self, namespace: str, pods: Iterable[Adopted]) -> tuple[int, int]:
+    def added(self, namespace: str, pods: Iterable[AdoptedPod]) -> tuple[int, int]:
         """What admission adds to a pod in a namespace, as its pods have it; while there are none, as the last had it.
 
         Thousandths of a core and bytes.
@@ -242,7 +242,7 @@ class DecisionCache:
         """The planner."""
         return self._solver(problem)
 
-    def survey(self, cluster: ClusterState, pods: Iterable[Adopted]) -> Inventory:
+    def survey(self, cluster: ClusterState, pods: Iterable[AdoptedPod]) -> Inventory:
         """What the cluster has; `pods`: those of ours."""
         broken = collect_broken_devices(cluster.uses)
         kept: dict[str, list[Device]] = defaultdict(list)
@@ -307,17 +307,17 @@ class DecisionCache:
             del self._adopted[uid]
 
 
-def _copy_of(plan: Plan) -> Copy:
+def _to_replica(plan: Plan) -> Replica:
     cells = {(device.node, device.name, member): size for device, member, size in plan.cells}
-    return Copy(plan.devices, cells, plan)
+    return Replica(plan.devices, cells, plan)
 
 
-def _on_gpus(copy: Copy) -> frozenset[str]:
+def _gpu_members(copy: Replica) -> frozenset[str]:
     """The members of a copy that have a cell on a GPU; those on planned nodes do not count."""
     gpus = {(d.node, d.name) for d in copy.devices if d.kind is DeviceKind.GPU and not d.awaits}
     return frozenset(member for node, device, member in copy.running if (node, device) in gpus)
 
 
-def _outdated(document: ModelProfile) -> bool:
+def _is_outdated(document: ModelProfile) -> bool:
     """Whether a pair was measured before profiles said for what: it may have been for something else."""
     return is_measured(document) and document.spec.partition is None and is_pair(document.spec.device_type)

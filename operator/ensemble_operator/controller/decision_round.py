@@ -11,27 +11,39 @@ from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.rollout import Mode, Strategy
-from ensemble_operator.controller.adopted_pods import Adopted, settled
+from ensemble_operator.controller.adopted_pods import AdoptedPod, find_scheduled_replicas
 from ensemble_operator.controller.allocation import Grant
-from ensemble_operator.controller.cluster_state import ClusterState, Key
-from ensemble_operator.controller.decision import OVERVIEW, Decision, Missing, Overview, Rollback, Supply
-from ensemble_operator.controller.decision_cache import DecisionCache
-from ensemble_operator.controller.demand import Demand, request_of, terms_of
-from ensemble_operator.controller.fold_costs import lacking_costs, next_one
-from ensemble_operator.controller.held_devices import held_by, left_of
-from ensemble_operator.controller.history import given_up, last_good
+from ensemble_operator.controller.cluster_state import ClusterState, ObjectKey
+from ensemble_operator.controller.decision import (
+    OVERVIEW,
+    ClusterOverview,
+    Decision,
+    DeviceSupply,
+    MissingProfile,
+    Rollback,
+)
+from ensemble_operator.controller.decision_cache import SchedulerCache
+from ensemble_operator.controller.demand import Demand, build_constraints, build_request
+from ensemble_operator.controller.fold_costs import assign_fusion_profiling, find_missing_fusion_costs
+from ensemble_operator.controller.held_devices import find_held_devices, find_stranded_replicas
+from ensemble_operator.controller.history import find_failure, find_last_good
 from ensemble_operator.controller.ledger import Ledger
-from ensemble_operator.controller.missing_profiles import Bench, Pair, free_pairs, missing_profiles
-from ensemble_operator.controller.offers import Offered, Offers
+from ensemble_operator.controller.missing_profiles import (
+    DevicePair,
+    ProfilingDevices,
+    find_free_pairs,
+    find_missing_profiles,
+)
+from ensemble_operator.controller.offers import AvailableDevices, DeviceCatalog
 from ensemble_operator.controller.pod_rollout import Slot
-from ensemble_operator.controller.pool_profiling import scouted, servable
+from ensemble_operator.controller.pool_profiling import is_servable, profiles_for_scale_up
 from ensemble_operator.controller.records import EnsembleRecord
-from ensemble_operator.controller.refusing_nodes import BESIDE
-from ensemble_operator.controller.request import Copy, Request
+from ensemble_operator.controller.refusing_nodes import NO_SURGE
+from ensemble_operator.controller.request import DeviceRequest, Replica
 from ensemble_operator.controller.rolling_allocation import allocate_rolling
 from ensemble_operator.controller.row_sizes import RowSizes
-from ensemble_operator.controller.shortfall import nothing_to_use
-from ensemble_operator.controller.stage_shares import moved
+from ensemble_operator.controller.shortfall import explain_no_devices
+from ensemble_operator.controller.stage_shares import have_ratios_drifted
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import GPU
 from ensemble_operator.inventory.planned_nodes import make_pool_wildcard
@@ -45,11 +57,11 @@ from ensemble_operator.profiles.table import ProfileTable
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError
 
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Edition:
+class _RollbackTarget:
     """An earlier spec that has served."""
 
     document: str
@@ -58,24 +70,24 @@ class Edition:
     digests: Mapping[str, str]
 
 
-class DecisionRound:
+class _SchedulingCycle:
     """One round of decisions."""
 
-    def __init__(self, memory: DecisionCache, cluster: ClusterState) -> None:
+    def __init__(self, memory: SchedulerCache, cluster: ClusterState) -> None:
         """`memory` is that of the rounds before."""
         self._memory, self._cluster = memory, cluster
         self._names = {"/".join(key) for key, record in cluster.ensembles.items() if not record.deleting}
         self._decisions: dict[Any, Any] = {}
         pods = {key: pod.own for key, pod in cluster.pods.items() if pod.own is not None}
-        self._pods: dict[Key, Adopted] = {
+        self._pods: dict[ObjectKey, AdoptedPod] = {
             key: adopted for key, pod in pods.items() if (adopted := memory.adopted(pod.uid, pod)) is not None
         }
         self._inventory = memory.survey(cluster, self._pods.values())
         self._everything = Ledger(self._inventory)
-        self._of_owner: dict[str | None, list[Adopted]] = defaultdict(list)
+        self._of_owner: dict[str | None, list[AdoptedPod]] = defaultdict(list)
         for _, pod in sorted(self._pods.items()):
             self._of_owner[pod.owner].append(pod)
-        in_namespace: dict[str, list[Adopted]] = defaultdict(list)
+        in_namespace: dict[str, list[AdoptedPod]] = defaultdict(list)
         for (namespace, _), pod in self._pods.items():
             in_namespace[namespace].append(pod)
         self._added = {
@@ -84,19 +96,19 @@ class DecisionRound:
         }
         self._held_devices = [device for _, pod in sorted(self._pods.items()) for device in pod.devices]
         self._rows = RowSizes(cluster, memory.spec_of)
-        self._offers = Offers(self._inventory, self._everything, self._held_devices)
+        self._offers = DeviceCatalog(self._inventory, self._everything, self._held_devices)
         memory.forget_all_but({r.uid for r in cluster.ensembles.values()}, {pod.uid for pod in pods.values()})
 
     def run(self) -> dict[Any, Any]:
         """The decision for each ensemble, and an overview."""
-        requests: dict[Key, tuple[Demand, Request]] = {}
+        requests: dict[ObjectKey, tuple[Demand, DeviceRequest]] = {}
         for key, record in sorted(self._cluster.ensembles.items()):
             if record.deleting:
                 continue
             try:
                 decision, asked = self._considered(key, record)
             except Exception as error:  # an error in one ensemble must not affect the others
-                _log.exception("an unexpected failure", extra={"ensemble": "/".join(key)})
+                logger.exception("an unexpected failure", extra={"ensemble": "/".join(key)})
                 decision, asked = Decision(frozen=True, waiting=f"an unexpected failure: {error!r}"), None
             self._decisions[key] = decision
             if asked is not None:
@@ -109,7 +121,9 @@ class DecisionRound:
         self._decisions[OVERVIEW] = self._overview()
         return self._decisions
 
-    def _considered(self, key: Key, record: EnsembleRecord) -> tuple[Decision, tuple[Demand, Request] | None]:
+    def _considered(
+        self, key: ObjectKey, record: EnsembleRecord
+    ) -> tuple[Decision, tuple[Demand, DeviceRequest] | None]:
         """Decisions that need no devices, and otherwise the demand for them."""
         spec = self._memory.spec_of(record)
         if isinstance(spec, str):
@@ -168,47 +182,52 @@ class DecisionRound:
         devices = (*(d for copy in demand.held.values() for d in copy.devices), *offer.kinds, *offer.ahead)
         kinds = tuple({(d.node, d.name): d for d in devices}.values())  # of one name as the inventory has it now
         if not kinds:
-            return replace(so_far, waiting=nothing_to_use(terms, self._everything)), None
+            return replace(so_far, waiting=explain_no_devices(terms, self._everything)), None
         try:
             problem = self._memory.problem_of(demand, kinds, table)
         except EnsembleError as error:
             return replace(so_far, frozen=True, waiting=str(error)), None
         if spec.devices.simulated:
             return self._simulated(so_far, demand, problem), None
-        return so_far, (demand, request_of(demand, problem))
+        return so_far, (demand, build_request(demand, problem))
 
     def _missing(
         self,
         record: EnsembleRecord,
         spec: EnsembleSpec,
         digests: Mapping[str, str],
-        offer: Offered,
+        offer: AvailableDevices,
         terms: NodeConstraints,
         table: ProfileTable,
         namespace: str,
-    ) -> tuple[tuple[Missing, ...], tuple[Missing, ...]]:
+    ) -> tuple[tuple[MissingProfile, ...], tuple[MissingProfile, ...]]:
         """The profiles that planning waits for, and with them those to measure ahead on nodes of pools."""
         unmeasured = self._cluster.given_up.get(namespace, {})
         there, pairs = self._cluster.own_pods.get(namespace, {}), self._pairs(record, spec, terms)
 
-        def lacking(devices: tuple[Device, ...]) -> tuple[Missing, ...]:
-            return missing_profiles(spec, digests, devices, table, unmeasured, there, pairs)
+        def lacking(devices: tuple[Device, ...]) -> tuple[MissingProfile, ...]:
+            return find_missing_profiles(spec, digests, devices, table, unmeasured, there, pairs)
 
-        waits, served = self._memory.waits(record.uid), servable(spec, offer)
-        ahead = scouted(offer, lacking, waits=waits) if waits or not served else ()
+        waits, served = self._memory.waits(record.uid), is_servable(spec, offer)
+        ahead = profiles_for_scale_up(offer, lacking, waits=waits) if waits or not served else ()
         needed = lacking(offer.kinds) if served else (*lacking(offer.kinds), *ahead)
         return needed, tuple({one.want: one for one in (*needed, *ahead)}.values())
 
     def _beside(
-        self, namespace: str, spec: EnsembleSpec, digests: Mapping[str, str], offer: Offered, known: ProfileTable
-    ) -> tuple[Missing, ...]:
+        self,
+        namespace: str,
+        spec: EnsembleSpec,
+        digests: Mapping[str, str],
+        offer: AvailableDevices,
+        known: ProfileTable,
+    ) -> tuple[MissingProfile, ...]:
         """What its members cost as folds, where that is not known."""
         given_up, pods = self._cluster.given_up.get(namespace, {}), self._cluster.own_pods.get(namespace, {})
-        return lacking_costs(spec, digests, offer.kinds, known, given_up, pods)
+        return find_missing_fusion_costs(spec, digests, offer.kinds, known, given_up, pods)
 
     def _demand(
         self,
-        key: Key,
+        key: ObjectKey,
         record: EnsembleRecord,
         spec: EnsembleSpec,
         digests: Mapping[str, str],
@@ -233,12 +252,12 @@ class DecisionRound:
             measuring: Whether a profile is missing that a lost plan may stand on next.
         """
         pods, refused = self._of_owner[record.uid], self._cluster.refused.get(record.uid, {})
-        avoid, alone = self._places(frozenset(refused) - {BESIDE}), BESIDE in refused
+        avoid, alone = self._places(frozenset(refused) - {NO_SURGE}), NO_SURGE in refused
         granted = self._memory.granted(record.uid)
         last = granted[1] if granted is not None and granted[0] == edition and not (alone and pods) else None
         numbers = self._memory.numbers(record.uid, spec.replicas, pods)
         lost = () if measuring else numbers  # meanwhile nothing takes the place of what runs
-        holding = held_by(pods, last, revision, edition, back=back or alone, anew=alone, copies=lost)
+        holding = find_held_devices(pods, last, revision, edition, back=back or alone, anew=alone, copies=lost)
         held = holding.copies
         news = held if last is None else {}  # what was granted is known to be on GPUs, or not
         left = self._cluster.left.get(key[0], {})
@@ -255,20 +274,20 @@ class DecisionRound:
             terms=replace(terms, gpus=left.get(GPU), millis=left.get("cpu")) if left else terms,
             held=held,
             changing=holding.changing & numbers,  # the others end
-            settled=settled(pods, revision),
+            settled=find_scheduled_replicas(pods, revision),
             steady=holding.steady,
             accelerated=self._memory.accelerated(record.uid, news, self._cluster.editions.get(record.uid, ())),
             avoid=avoid,
             stuck=self._stuck(record, held, avoid) if avoid else frozenset(),
             added=self._added[key[0]],
             reached=seen or next((shares for _, shares in sorted(planned_by.items()) if shares), ()),
-            shifted=bool(seen) and any(moved(planned_by.get(copy, ()), seen) for copy in held),
+            shifted=bool(seen) and any(have_ratios_drifted(planned_by.get(copy, ()), seen) for copy in held),
             alone=alone,
         )
 
     def _instead(
         self, record: EnsembleRecord, spec: EnsembleSpec, digests: Mapping[str, str]
-    ) -> tuple[Rollback | None, Edition | None]:
+    ) -> tuple[Rollback | None, _RollbackTarget | None]:
         """What served before, where that is to serve on: the new edition was given up, or waits for deletions.
 
         Strategy OnDelete waits until a user deletes pods. A copy that is lost with its node was not deleted by a user,
@@ -280,14 +299,14 @@ class DecisionRound:
         if not lost and not any(e.failure for e in editions):
             return None, None
         asked = hash_spec_revision(spec, digests)
-        failure, good = given_up(editions, asked, spec), last_good(editions, asked)
+        failure, good = find_failure(editions, asked, spec), find_last_good(editions, asked)
         if good is None:
             return None, None
         document = restore_spec(json.loads(good.content), spec)
         before = self._memory.restored(record, document)
         if isinstance(before, str):  # written by another operator
             return None, None
-        edition = Edition(document, before, good.digests)
+        edition = _RollbackTarget(document, before, good.digests)
         if failure is not None:
             return Rollback(asked, failure.message), edition
         # Once pods of the new edition are there, deletions have let it in.
@@ -295,7 +314,7 @@ class DecisionRound:
             hash_pod_revision(spec, digests)
         } else None
 
-    def _away(self, pods: Iterable[Adopted]) -> frozenset[str]:
+    def _away(self, pods: Iterable[AdoptedPod]) -> frozenset[str]:
         """Of the nodes that pods hold devices on, those that are gone or not heard of."""
         nodes = {d.node for pod in pods for d in pod.devices if d.kind is not DeviceKind.SIMULATED}
         there = self._everything.nodes
@@ -309,7 +328,7 @@ class DecisionRound:
             n.name for n in self._inventory.nodes if n.pool is not None and make_pool_wildcard(n.pool) in refused
         }
 
-    def _stuck(self, record: EnsembleRecord, held: Mapping[int, Copy], avoid: frozenset[str]) -> frozenset[int]:
+    def _stuck(self, record: EnsembleRecord, held: Mapping[int, Replica], avoid: frozenset[str]) -> frozenset[int]:
         """Copies that are planned on a node which takes no pod of them, and have none that runs there."""
         runs = {(pod.copy, d.node) for pod in self._of_owner[record.uid] if pod.ready for d in pod.devices}
         return frozenset(
@@ -318,17 +337,17 @@ class DecisionRound:
 
     def _simulated(self, so_far: Decision, demand: Demand, problem: Problem) -> Decision:
         """Simulated devices are unlimited: each copy has all of them."""
-        before = demand.held.get(0, Copy((), {}))
+        before = demand.held.get(0, Replica((), {}))
         try:
             plan = self._memory.solve(replace(problem, running=dict(before.running)))
         except EnsembleError as error:
             return replace(so_far, waiting=str(error))
         plans = dict.fromkeys(sorted(demand.numbers), plan)
         running = {(device.node, device.name, member): size for device, member, size in plan.cells}
-        self._memory.remember(demand.record.uid, demand.edition, {i: Copy((), running) for i in plans})
-        return replace(so_far, plans=plans, supply=Supply())
+        self._memory.remember(demand.record.uid, demand.edition, {i: Replica((), running) for i in plans})
+        return replace(so_far, plans=plans, supply=DeviceSupply())
 
-    def _decided(self, demand: Demand, request: Request, grant: Grant | None, *, frozen: bool) -> None:
+    def _decided(self, demand: Demand, request: DeviceRequest, grant: Grant | None, *, frozen: bool) -> None:
         before = self._decisions[demand.key]
         self._memory.note(demand.record.uid, waits=grant is not None and grant.waiting is not None)
         if grant is None or frozen:
@@ -337,13 +356,13 @@ class DecisionRound:
             return
         stranded, taken = frozenset[int](), frozenset[Slot]()
         if not request.dry:
-            stranded, taken = left_of(demand, grant, self._of_owner[demand.record.uid])
+            stranded, taken = find_stranded_replicas(demand, grant, self._of_owner[demand.record.uid])
             self._memory.grant(demand.record.uid, demand.edition, grant)
         self._decisions[demand.key] = replace(
             before,
             plans=grant.plans,
             waiting=grant.waiting,
-            supply=before.supply if grant.waiting is not None else Supply(),
+            supply=before.supply if grant.waiting is not None else DeviceSupply(),
             accelerated=self._memory.accelerated(demand.record.uid) if demand.spec.devices.kinds is None else {},
             preempted_by=self._memory.taker(demand.record, grant, self._names),
             stranded=stranded,
@@ -352,7 +371,7 @@ class DecisionRound:
 
     def _find_devices_to_measure_on(self, left: Ledger) -> None:
         """Give each missing profile a device, or none where none is free."""
-        bench, asked = Bench(left), dict[Key, NodeConstraints]()
+        bench, asked = ProfilingDevices(left), dict[ObjectKey, NodeConstraints]()
         for key, decision in self._decisions.items():
             spec = self._memory.spec_of(self._cluster.ensembles[key])
             if isinstance(spec, str) or spec.devices.simulated or not (decision.missing or decision.beside):
@@ -366,18 +385,18 @@ class DecisionRound:
                 first, second = (device, None) if device else bench.pair_for(place, one.want, terms) or (None, None)
                 found.append(replace(one, device=first, second=second))
             self._decisions[key] = replace(decision, missing=tuple(found))
-        self._decisions |= next_one(self._decisions, bench, asked)
+        self._decisions |= assign_fusion_profiling(self._decisions, bench, asked)
 
-    def _pairs(self, record: EnsembleRecord, spec: EnsembleSpec, terms: NodeConstraints) -> dict[str, Pair]:
+    def _pairs(self, record: EnsembleRecord, spec: EnsembleSpec, terms: NodeConstraints) -> dict[str, DevicePair]:
         """The pairs of devices that a member could be measured on now, or is."""
         if spec.devices.simulated or not any(member.partition for member in spec.members):
             return {}
         left = self._everything.clone()
         own = {(d.node, d.name) for pod in self._of_owner[record.uid] if not pod.serving for d in pod.devices}
         left.claim(d for d in self._held_devices if (d.node, d.name) not in own)
-        return free_pairs(left, terms)
+        return find_free_pairs(left, terms)
 
-    def _terms(self, key: Key, spec: EnsembleSpec) -> NodeConstraints:
+    def _terms(self, key: ObjectKey, spec: EnsembleSpec) -> NodeConstraints:
         """Which devices an ensemble may use, by what it says and by the volumes that its pods mount."""
         claims = {*list_ensemble_claims(spec), *([self._memory.cache_claim] if self._memory.cache_claim else [])}
         found = [volume for claim in sorted(claims) if (volume := self._cluster.volumes.get((key[0], claim)))]
@@ -385,9 +404,9 @@ class DecisionRound:
         ready = [pod for pod in self._of_owner[self._cluster.ensembles[key].uid] if pod.serving and pod.ready]
         if homes := sorted({d.node for pod in ready for d in pod.devices if d.kind is not DeviceKind.SIMULATED}):
             reaches += [restrict_to_nodes(volume.name, homes) for volume in found if volume.one_node]
-        return terms_of(spec, tuple(reaches))
+        return build_constraints(spec, tuple(reaches))
 
-    def _overview(self) -> Overview:
+    def _overview(self) -> ClusterOverview:
         used = {(d.node, d.name) for d in self._held_devices}
         tally = Counter(
             (d.type, "used" if (d.node, d.name) in used else "free")
@@ -396,6 +415,6 @@ class DecisionRound:
             if n.pool is None
         )
         notes = [f"{node.name}: {note}" for node in self._inventory.nodes for note in node.notes]
-        return Overview(
+        return ClusterOverview(
             dict(tally), (*([self._cluster.fault] if self._cluster.fault else []), *notes), self._memory.learnt
         )

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field, replace
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.placement import DevicePinning
 from ensemble_operator.api.rollout import Mode, Preemption, Replan, Strategy
-from ensemble_operator.controller.cluster_state import Key
+from ensemble_operator.controller.cluster_state import ObjectKey
 from ensemble_operator.controller.records import EnsembleRecord
-from ensemble_operator.controller.request import Copy, Request
+from ensemble_operator.controller.request import DeviceRequest, Replica
 from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS
 from ensemble_operator.inventory.terms import NodeConstraints
 from ensemble_operator.inventory.volume_record import NodeAffinity
@@ -23,7 +23,7 @@ from ensemble_runtime.config import DeviceKind
 class Demand:
     """What is known of an ensemble that needs devices."""
 
-    key: Key
+    key: ObjectKey
     record: EnsembleRecord
     """With the spec that is carried out."""
     spec: EnsembleSpec
@@ -32,7 +32,7 @@ class Demand:
     numbers: frozenset[int]
     """Of the copies that there are to be."""
     terms: NodeConstraints
-    held: Mapping[int, Copy]
+    held: Mapping[int, Replica]
     """By copy, what it holds under its present revision, or under an older one."""
     changing: frozenset[int]
     """Copies that are held under an older revision."""
@@ -56,7 +56,7 @@ class Demand:
     """Whether nothing is to start beside what it has: that was tried, and failed."""
 
 
-def terms_of(spec: EnsembleSpec, volumes: tuple[NodeAffinity, ...] = ()) -> NodeConstraints:
+def build_constraints(spec: EnsembleSpec, volumes: tuple[NodeAffinity, ...] = ()) -> NodeConstraints:
     """Which devices an ensemble may use; `volumes`: where those can be used that it mounts."""
     return NodeConstraints(
         kinds=frozenset(spec.devices.effective_kinds),
@@ -69,13 +69,13 @@ def terms_of(spec: EnsembleSpec, volumes: tuple[NodeAffinity, ...] = ()) -> Node
     )
 
 
-def request_of(demand: Demand, problem: Problem) -> Request:
+def build_request(demand: Demand, problem: Problem) -> DeviceRequest:
     """The request for devices; copies keep what they hold where that suffices."""
     spec = demand.spec
     gpus_only = DeviceKind.CPU not in demand.terms.kinds
     # Cores beside the device of a partitioned member are a device of the copy, too.
     most = spec.devices.max or len(spec.members) + sum(bool(member.pairs) for member in problem.members)
-    return Request(
+    return DeviceRequest(
         key="/".join(demand.key),
         problem=problem,
         most=most,
@@ -95,28 +95,28 @@ def request_of(demand: Demand, problem: Problem) -> Request:
         steady=demand.steady,
         aside=spec.rollout.strategy is Strategy.ROLLING_UPDATE and not demand.alone,
         replans=spec.rollout.replan is Replan.WHEN_FREE and not demand.alone,
-        accelerated=_off_cores(demand) if spec.devices.kinds is None else {},
+        accelerated=_gpu_only_members(demand) if spec.devices.kinds is None else {},
         avoid=demand.avoid,
         stuck=demand.stuck,
-        added=_with_gateways(demand),
+        added=_pod_overhead(demand),
         shifted=demand.shifted,
     )
 
 
-def _with_gateways(demand: Demand) -> tuple[int, int]:
+def _pod_overhead(demand: Demand) -> tuple[int, int]:
     """What a pod requests besides: for containers that others add, and for gateways beside the first."""
     (millis, size), serving = demand.added, demand.spec.serving
     others = serving.gateway_count - 1
     return millis + compute_extra_gateway_millis(serving.gateway_count), size + others * 2 * serving.max_body_mib * MIB
 
 
-def _off_cores(demand: Demand) -> dict[int, frozenset[str]]:
+def _gpu_only_members(demand: Demand) -> dict[int, frozenset[str]]:
     """By copy, the members that stay off cores: an edit may have bound some of them to these."""
     able = {member.name for member in demand.spec.members if DeviceKind.GPU in member.device_kinds}
     return {copy: members & able for copy, members in demand.accelerated.items() if members & able}
 
 
-def beside(demand: Demand, request: Request) -> Request:
+def _surge_request(demand: Demand, request: DeviceRequest) -> DeviceRequest:
     """The request with copies of an older revision planned on other devices than they hold, without preemption."""
     kept = {copy: held for copy, held in request.held.items() if copy not in demand.changing}
     replaced = {copy: held for copy, held in request.held.items() if copy in demand.changing}

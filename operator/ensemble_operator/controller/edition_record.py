@@ -17,7 +17,7 @@ from ensemble_operator.manifests.edition import (
 
 
 @dataclass(frozen=True, slots=True)
-class EditionRecord:
+class SpecRevisionRecord:
     """An edition as it is kept."""
 
     owner: str | None
@@ -35,7 +35,7 @@ class EditionRecord:
     """By copy, the members that run on GPUs, or ran there last."""
 
 
-def edition_record(body: Mapping[str, Any], owner: str | None) -> EditionRecord | None:
+def parse_spec_revision(body: Mapping[str, Any], owner: str | None) -> SpecRevisionRecord | None:
     """What is kept of a ControllerRevision; None where it is not as we write it, or goes away."""
     meta, data = body["metadata"], body.get("data") or {}
     notes = meta.get("annotations") or {}
@@ -53,4 +53,6 @@ def edition_record(body: Mapping[str, Any], owner: str | None) -> EditionRecord 
         return None
     ordinal, served = int(body.get("revision", 0)), notes.get(SERVED_ANNOTATION) == "true"
     created = meta["creationTimestamp"]
-    return EditionRecord(owner, meta["name"], edition, ordinal, created, content, digests, served, failure, accelerated)
+    return SpecRevisionRecord(
+        owner, meta["name"], edition, ordinal, created, content, digests, served, failure, accelerated
+    )

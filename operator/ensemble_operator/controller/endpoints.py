@@ -29,7 +29,7 @@ class Heartbeat:
 
 
 @asynccontextmanager
-async def doors(
+async def serve_health_and_metrics(
     *, liveness_port: int, metrics_port: int, fault: Callable[[], str | None], registry: CollectorRegistry
 ) -> AsyncIterator[tuple[int, int]]:
     """Serve /healthz and /metrics meanwhile; gives the ports that they are at.

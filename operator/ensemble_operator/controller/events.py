@@ -10,11 +10,11 @@ from ensemble_operator.controller.kube import MANAGER
 from ensemble_operator.controller.records import EnsembleRecord
 from ensemble_operator.controller.resource_kinds import ENSEMBLES
 
-_LONGEST = 1024
+_MAX_MESSAGE_LENGTH = 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Notice:
+class Event:
     """Something to tell the user of an ensemble."""
 
     kind: Literal["Normal", "Warning"]
@@ -22,7 +22,7 @@ class Notice:
     message: str
 
 
-def event(ensemble: EnsembleRecord, notice: Notice, now: str, first: str, count: int) -> dict[str, Any]:
+def _build_event_object(ensemble: EnsembleRecord, notice: Event, now: str, first: str, count: int) -> dict[str, Any]:
     """The Event object; the same notice about the same ensemble always has the same name.
 
     Args:
@@ -47,7 +47,7 @@ def event(ensemble: EnsembleRecord, notice: Notice, now: str, first: str, count:
         },
         "type": notice.kind,
         "reason": notice.reason,
-        "message": notice.message[:_LONGEST],
+        "message": notice.message[:_MAX_MESSAGE_LENGTH],
         "source": {"component": MANAGER},
         "firstTimestamp": first,
         "lastTimestamp": now,
@@ -55,15 +55,15 @@ def event(ensemble: EnsembleRecord, notice: Notice, now: str, first: str, count:
     }
 
 
-class Journal:
+class EventDeduplicator:
     """Deduplicates Events."""
 
     def __init__(self, quiet_seconds: float = 600.0, most: int = 10_000) -> None:
         """`quiet_seconds`: how long the same is not repeated; `most`: how many notices are remembered."""
         self._quiet, self._most = quiet_seconds, most
-        self._said: dict[tuple[str, Notice], tuple[float, str, int]] = {}
+        self._said: dict[tuple[str, Event], tuple[float, str, int]] = {}
 
-    def admit(self, ensemble: EnsembleRecord, notice: Notice, seconds: float, now: str) -> dict[str, Any] | None:
+    def admit(self, ensemble: EnsembleRecord, notice: Event, seconds: float, now: str) -> dict[str, Any] | None:
         """The Event to write; None where the same was said just now.
 
         Args:
@@ -80,4 +80,4 @@ class Journal:
         self._said[key] = (seconds, first, count + 1)
         while len(self._said) > self._most:
             del self._said[next(iter(self._said))]
-        return event(ensemble, notice, now, first, count + 1)
+        return _build_event_object(ensemble, notice, now, first, count + 1)

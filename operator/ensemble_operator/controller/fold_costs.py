@@ -8,9 +8,9 @@ from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.profile import ModelProfile
-from ensemble_operator.controller.decision import Decision, Missing
-from ensemble_operator.controller.missing_profiles import Bench, name_of
-from ensemble_operator.controller.records import OwnPod
+from ensemble_operator.controller.decision import Decision, MissingProfile
+from ensemble_operator.controller.missing_profiles import ProfilingDevices, profiling_pod_name
+from ensemble_operator.controller.records import ManagedPod
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.terms import NodeConstraints
 from ensemble_operator.manifests.fitting_profiles import is_measured
@@ -19,21 +19,21 @@ from ensemble_operator.manifests.profiling import hash_profiling_inputs
 from ensemble_operator.profiles.table import ProfileTable, parse_model_profiles
 
 
-def without_folds(documents: Sequence[ModelProfile]) -> ProfileTable:
+def profiles_without_fusion_costs(documents: Sequence[ModelProfile]) -> ProfileTable:
     """The profiles that an operator measured and that know nothing of folds; what somebody wrote stays as it is."""
     ours = parse_model_profiles(document for document in documents if is_measured(document))
     every = parse_model_profiles(documents).profiles
     return ProfileTable({key: profile for key, profile in ours.profiles.items() if every[key].architecture is None})
 
 
-def lacking_costs(
+def find_missing_fusion_costs(
     spec: EnsembleSpec,
     digests: Mapping[str, str],
     devices: tuple[Device, ...],
     known: ProfileTable,
     given_up: Mapping[str, str],
-    pods: Mapping[str, OwnPod],
-) -> tuple[Missing, ...]:
+    pods: Mapping[str, ManagedPod],
+) -> tuple[MissingProfile, ...]:
     """The members of an ensemble whose costs as folds are to be measured.
 
     Args:
@@ -50,14 +50,14 @@ def lacking_costs(
     for want in add_missing_fusion_costs(spec, digests, devices, (), known):
         asked = (member for member in spec.members if digests[member.name] == want.digest)
         member = next(member for member in asked if member.precision == want.precision)
-        name = name_of(want.key, hash_profiling_inputs(spec, member))
-        one = Missing(want.key, member.name, None, given_up.get(name), name in pods, pod=name, known=want.known)
+        name = profiling_pod_name(want.key, hash_profiling_inputs(spec, member))
+        one = MissingProfile(want.key, member.name, None, given_up.get(name), name in pods, pod=name, known=want.known)
         found.append(one)
     return tuple(found)
 
 
-def next_one(
-    decisions: Mapping[Any, Decision], bench: Bench, terms: Mapping[Any, NodeConstraints]
+def assign_fusion_profiling(
+    decisions: Mapping[Any, Decision], bench: ProfilingDevices, terms: Mapping[Any, NodeConstraints]
 ) -> dict[Any, Decision]:
     """The decision that gets a device to measure such costs on; none while others are measured, or none is free.
 

@@ -7,15 +7,15 @@ from collections.abc import Collection, Container, Iterable, Mapping
 from dataclasses import dataclass
 from itertools import count, islice
 
-from ensemble_operator.controller.adopted_pods import Adopted
+from ensemble_operator.controller.adopted_pods import AdoptedPod
 from ensemble_operator.controller.allocation import Grant
-from ensemble_operator.controller.arrived_nodes import landed
+from ensemble_operator.controller.arrived_nodes import resolve_planned_nodes
 from ensemble_operator.controller.demand import Demand
 from ensemble_operator.controller.pod_rollout import Slot
-from ensemble_operator.controller.request import Copy
+from ensemble_operator.controller.request import Replica
 
 
-def numbers_of(replicas: int, known: Collection[int], pods: Iterable[Adopted]) -> frozenset[int]:
+def choose_replica_indices(replicas: int, known: Collection[int], pods: Iterable[AdoptedPod]) -> frozenset[int]:
     """The numbers of the copies that there are to be: of too many those go first that do not serve, then the highest.
 
     Args:
@@ -30,26 +30,26 @@ def numbers_of(replicas: int, known: Collection[int], pods: Iterable[Adopted]) -
 
 
 @dataclass(frozen=True, slots=True)
-class Holding:
+class HeldDevices:
     """What each copy holds."""
 
-    copies: Mapping[int, Copy]
+    copies: Mapping[int, Replica]
     changing: frozenset[int]
     """Those that hold it under an older revision."""
     steady: frozenset[int]
     """Those that were planned by the present edition."""
 
 
-def held_by(
-    pods: Iterable[Adopted],
-    granted: Mapping[int, Copy] | None,
+def find_held_devices(
+    pods: Iterable[AdoptedPod],
+    granted: Mapping[int, Replica] | None,
     revision: str,
     edition: str,
     *,
     back: bool,
     anew: bool,
     copies: Container[int],
-) -> Holding:
+) -> HeldDevices:
     """What each copy holds.
 
     Args:
@@ -62,9 +62,9 @@ def held_by(
         copies: Those that take up what their pods hold where what was granted last is lost.
     """
     pods = tuple(pods)
-    held = landed(granted, pods) if granted is not None else {}
+    held = resolve_planned_nodes(granted, pods) if granted is not None else {}
     changing, steady = set[int](), set(held)
-    sets: dict[int, dict[tuple[str, str], list[Adopted]]] = defaultdict(lambda: defaultdict(list))
+    sets: dict[int, dict[tuple[str, str], list[AdoptedPod]]] = defaultdict(lambda: defaultdict(list))
     for pod in pods:
         if pod.serving and pod.copy not in held and (granted is None or pod.copy in copies):
             sets[pod.copy][pod.revision, pod.plan].append(pod)
@@ -80,15 +80,17 @@ def held_by(
             ),
         )
         cells = {(d.node, d.name, member): size for pod in own for d, member, size in pod.running}
-        held[copy] = Copy(tuple(d for pod in own for d in pod.devices), cells)
+        held[copy] = Replica(tuple(d for pod in own for d in pod.devices), cells)
         if of[0] != revision:
             changing.add(copy)
         elif all(pod.edition in ("", edition) for pod in own):
             steady.add(copy)
-    return Holding(held, frozenset(changing), frozenset(steady))
+    return HeldDevices(held, frozenset(changing), frozenset(steady))
 
 
-def left_of(demand: Demand, grant: Grant, pods: Iterable[Adopted]) -> tuple[frozenset[int], frozenset[Slot]]:
+def find_stranded_replicas(
+    demand: Demand, grant: Grant, pods: Iterable[AdoptedPod]
+) -> tuple[frozenset[int], frozenset[Slot]]:
     """Copies without a plan of which something stays, and the devices that they leave all the same.
 
     One that is being replaced may lose what its new pods hold: the old ones, which are not planned with, serve on.

@@ -18,20 +18,20 @@ import kopf
 from kopf._cogs.clients import errors, watching
 
 _GONE = 410
-_PAUSES = (0.2, 0.5, 1.0, 2.0, 3.0, 5.0, 8.0, 10.0, 10.0, 15.0, 30.0)
+_RETRY_DELAYS = (0.2, 0.5, 1.0, 2.0, 3.0, 5.0, 8.0, 10.0, 10.0, 15.0, 30.0)
 
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 _kopfs = watching.continuous_watch
 
 
-class Pauses:
+class EndlessBackoff:
     """Seconds between attempts; they never end, for a watch that is given up ends the operator."""
 
     def __iter__(self) -> Iterator[float]:
         """From the first."""
-        yield from _PAUSES
+        yield from _RETRY_DELAYS
         while True:
-            yield _PAUSES[-1]
+            yield _RETRY_DELAYS[-1]
 
 
 class NoDiffBase(kopf.DiffBaseStorage):
@@ -64,7 +64,7 @@ def outlast_errors(broken: Callable[[], None]) -> None:
     Args:
         broken: Called for each watch that ended so; what was deleted before the next one began goes unreported.
     """
-    pauses: dict[object, Iterator[float]] = defaultdict(lambda: iter(Pauses()))
+    pauses: dict[object, Iterator[float]] = defaultdict(lambda: iter(EndlessBackoff()))
 
     async def watch(**arguments: Any) -> AsyncIterator[Any]:
         resource = arguments["resource"]
@@ -76,7 +76,7 @@ def outlast_errors(broken: Callable[[], None]) -> None:
         except (watching.WatchingError, errors.APIError) as error:
             if isinstance(error, errors.APIError) and error.status != _GONE:
                 raise
-            _log.warning("a watch of %s begins anew: %s", resource, error)
+            logger.warning("a watch of %s begins anew: %s", resource, error)
             await asyncio.sleep(next(pauses[resource]))
         broken()
 

@@ -8,15 +8,15 @@ from typing import Any, Literal
 
 from ensemble_operator.api.status import ConditionType
 
-Said = Literal["True", "False", "Unknown"]
+ConditionStatus = Literal["True", "False", "Unknown"]
 
 
 @dataclass(frozen=True, slots=True)
-class Aspect:
+class Condition:
     """One condition, without what only time adds."""
 
     type: ConditionType
-    status: Said
+    status: ConditionStatus
     reason: str
     message: str = ""
 
@@ -24,14 +24,14 @@ class Aspect:
 DERIVED = (ConditionType.UP_TO_DATE, ConditionType.RECONCILING, ConditionType.STALLED, ConditionType.CONTESTED)
 """Conditions that are no Events: others tell the same, or every ensemble has them at once."""
 
-_AT_REST = ("Complete", "Waiting", "Suspended", "PlanOnly")
+_STEADY_REASONS = ("Complete", "Waiting", "Suspended", "PlanOnly")
 """Reasons for which nothing changes, as intended."""
-_LONGEST = 4096
-_BLOCKED = ("UpgradeBlocked", "ProgressDeadlineExceeded", "RolledBack")
+_MAX_MESSAGE_LENGTH = 4096
+_STALLED_REASONS = ("UpgradeBlocked", "ProgressDeadlineExceeded", "RolledBack")
 """Reasons for which nothing changes until a user acts."""
 
 
-def outcome(aspects: Iterable[Aspect]) -> list[Aspect]:
+def derive_kstatus(aspects: Iterable[Condition]) -> list[Condition]:
     """UpToDate, and while it is False either Reconciling or Stalled: what kstatus goes by.
 
     Args:
@@ -41,27 +41,27 @@ def outcome(aspects: Iterable[Aspect]) -> list[Aspect]:
     accepted, planned = by_type[ConditionType.ACCEPTED], by_type[ConditionType.PLANNED]
     moving, degraded = by_type[ConditionType.PROGRESSING], by_type[ConditionType.DEGRADED]
     if accepted.status != "True":
-        return _not_yet(accepted, stalled=True)
+        return _out_of_date(accepted, stalled=True)
     if planned.status != "True" and planned.reason != "Suspended":
-        return _not_yet(planned, stalled=planned.reason == "NotServable")
+        return _out_of_date(planned, stalled=planned.reason == "NotServable")
     if degraded.reason == "ApiError":
-        return _not_yet(degraded, stalled=False)
-    if moving.status == "False" and moving.reason in _AT_REST:
-        return [Aspect(ConditionType.UP_TO_DATE, "True", "AsAskedFor")]
+        return _out_of_date(degraded, stalled=False)
+    if moving.status == "False" and moving.reason in _STEADY_REASONS:
+        return [Condition(ConditionType.UP_TO_DATE, "True", "AsAskedFor")]
     why = degraded if degraded.status == "True" and degraded.message else moving
-    return _not_yet(why, stalled=moving.status == "False" and moving.reason in _BLOCKED)
+    return _out_of_date(why, stalled=moving.status == "False" and moving.reason in _STALLED_REASONS)
 
 
-def _not_yet(why: Aspect, *, stalled: bool) -> list[Aspect]:
+def _out_of_date(why: Condition, *, stalled: bool) -> list[Condition]:
     also = ConditionType.STALLED if stalled else ConditionType.RECONCILING
     return [
-        Aspect(ConditionType.UP_TO_DATE, "False", why.reason, why.message),
-        Aspect(also, "True", why.reason, why.message),
+        Condition(ConditionType.UP_TO_DATE, "False", why.reason, why.message),
+        Condition(also, "True", why.reason, why.message),
     ]
 
 
-def timed(
-    aspects: Iterable[Aspect], before: Iterable[Mapping[str, Any]], generation: int, now: str, *, answers: bool
+def serialize_conditions(
+    aspects: Iterable[Condition], before: Iterable[Mapping[str, Any]], generation: int, now: str, *, answers: bool
 ) -> list[dict[str, Any]]:
     """Conditions as they are written; the time of the last transition stays as long as the status of a condition does.
 
@@ -78,8 +78,8 @@ def timed(
             "type": a.type.value,
             "status": a.status,
             "reason": a.reason,
-            "message": a.message[:_LONGEST],
-            "observedGeneration": generation if answers else _spoken_of(a, old.get(a.type.value), generation),
+            "message": a.message[:_MAX_MESSAGE_LENGTH],
+            "observedGeneration": generation if answers else _observed_generation(a, old.get(a.type.value), generation),
             "lastTransitionTime": old[a.type.value]["lastTransitionTime"]
             if a.type.value in old and old[a.type.value]["status"] == a.status
             else now,
@@ -88,7 +88,7 @@ def timed(
     ]
 
 
-def _spoken_of(aspect: Aspect, before: Mapping[str, Any] | None, generation: int) -> int:
+def _observed_generation(aspect: Condition, before: Mapping[str, Any] | None, generation: int) -> int:
     """The generation that a condition speaks of while nothing answers that is as the present one asks.
 
     Ready speaks of the last one that served: what serves on while an edit is carried out, or after it failed, is no

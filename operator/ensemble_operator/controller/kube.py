@@ -23,18 +23,18 @@ from ensemble_runtime.errors import EnsembleError
 MANAGER = "ensemble-operator"
 
 _IN_CLUSTER = "KUBERNETES_SERVICE_HOST"
-_PAGE = 500
+_PAGE_SIZE = 500
 _REQUEST_SECONDS = 20.0
-_ATTEMPTS = 6
-_FIRST_PAUSE = 0.1
-_LONGEST_PAUSE = 5.0
-_LONGEST_ASKED = 30.0
+_MAX_ATTEMPTS = 6
+_INITIAL_BACKOFF = 0.1
+_MAX_BACKOFF = 5.0
+_MAX_RETRY_AFTER = 30.0
 FORBIDDEN = 403
 _NOT_FOUND, _CONFLICT, _GONE, _TOO_MANY = 404, 409, 410, 429
 
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-Answer = TypeVar("Answer")
+_Result = TypeVar("Answer")
 Body = dict[str, Any]
 
 
@@ -61,7 +61,7 @@ class Listing:
     """Resource version of the moment."""
 
 
-class Kube:
+class KubeClient:
     """A connection to the API server. Every request is bounded in time, and repeated after a while if that may help."""
 
     def __init__(self, client: ApiClient, observe: Callable[[str, str, int], None] = lambda *_: None) -> None:
@@ -88,11 +88,11 @@ class Kube:
             except KubeError as error:
                 if error.status != _GONE:
                     raise
-                _log.info("a listing took too long and starts anew", extra={"kind": resource.kind})
+                logger.info("a listing took too long and starts anew", extra={"kind": resource.kind})
 
     async def _pages(self, resource: Resource, namespace: str, selector: str) -> Listing:
         items: list[Body] = []
-        query = {"limit": str(_PAGE)} | ({"labelSelector": selector} if selector else {})
+        query = {"limit": str(_PAGE_SIZE)} | ({"labelSelector": selector} if selector else {})
         while True:
             page = await self._request("list", "GET", resource, resource.path(namespace), query)
             items += page.get("items") or ()
@@ -138,7 +138,7 @@ class Kube:
             await self._request("list", "GET", resource, resource.path(namespace), {"limit": "1"})
         except KubeError as error:
             if error.status == FORBIDDEN:
-                _log.warning("no right to list %s: pods are made as if there were none", resource.plural)
+                logger.warning("no right to list %s: pods are made as if there were none", resource.plural)
                 return False
             raise
         return True
@@ -256,16 +256,16 @@ class Kube:
         body: Body | None = None,
     ) -> Body:
         """One request, repeated with growing, jittered pauses while the server is busy or away."""
-        for attempt in range(1, _ATTEMPTS + 1):
+        for attempt in range(1, _MAX_ATTEMPTS + 1):
             if method != "GET" and resource is not LEASES and not self.may_write():
                 raise KubeError(f"{verb} {resource.kind} {path}: not before the operator's Lease is renewed", 0)
             status, answer, asked = await self._attempt(method, path, query or {}, body)
             self._observe(verb, resource.kind, status)
             if 200 <= status < 300:
                 return answer
-            if attempt == _ATTEMPTS or not _worthwhile(status, method, body):
+            if attempt == _MAX_ATTEMPTS or not _should_retry(status, method, body):
                 break
-            pause = min(_LONGEST_PAUSE, _FIRST_PAUSE * 2**attempt) * random.uniform(0.5, 1.0)
+            pause = min(_MAX_BACKOFF, _INITIAL_BACKOFF * 2**attempt) * random.uniform(0.5, 1.0)
             await asyncio.sleep(max(pause, asked))
         raise KubeError(f"{verb} {resource.kind} {path}: {answer.get('message', 'no answer')}", status)
 
@@ -287,7 +287,7 @@ class Kube:
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             return 0, {"message": f"no answer from the API server: {error or type(error).__name__}"}, 0.0
         try:
-            return response.status, json.loads(text), _seconds(response.headers.get("Retry-After"))
+            return response.status, json.loads(text), _parse_retry_after(response.headers.get("Retry-After"))
         except ValueError:
             return response.status, {"message": text[:200].decode(errors="replace")}, 0.0
 
@@ -295,7 +295,7 @@ class Kube:
 _APPLY = {"fieldManager": MANAGER, "force": "true"}
 
 
-async def answered(ask: Callable[[], Awaitable[Answer]], seconds: float = 5.0) -> Answer:
+async def retry_until_available(ask: Callable[[], Awaitable[_Result]], seconds: float = 5.0) -> _Result:
     """What the server answers as soon as it does, however long it is away or busy.
 
     Args:
@@ -311,22 +311,22 @@ async def answered(ask: Callable[[], Awaitable[Answer]], seconds: float = 5.0) -
         except KubeError as error:
             if not error.passing:
                 raise
-            _log.warning("waits for the API server: %s", error)
+            logger.warning("waits for the API server: %s", error)
         await asyncio.sleep(seconds)
 
 
-def _worthwhile(status: int, method: str, body: Body | None) -> bool:
+def _should_retry(status: int, method: str, body: Body | None) -> bool:
     """Whether the same request may succeed later. Two patches may meet by chance; a name or a uid stays another's."""
     by_chance = method == "PATCH" and "uid" not in (body or {}).get("metadata", {})
     return status in (0, _TOO_MANY) or status >= 500 or (status == _CONFLICT and by_chance)
 
 
-def _seconds(text: str | None) -> float:
-    return min(_LONGEST_ASKED, float(text)) if text and text.isdigit() else 0.0
+def _parse_retry_after(text: str | None) -> float:
+    return min(_MAX_RETRY_AFTER, float(text)) if text and text.isdigit() else 0.0
 
 
 @asynccontextmanager
-async def connected(observe: Callable[[str, str, int], None] = lambda *_: None) -> AsyncIterator[Kube]:
+async def connect(observe: Callable[[str, str, int], None] = lambda *_: None) -> AsyncIterator[KubeClient]:
     """A connection by the pod's own service account, or by KUBECONFIG where that is set."""
     configuration = Configuration()
     if "KUBECONFIG" not in os.environ and _IN_CLUSTER in os.environ:
@@ -336,4 +336,4 @@ async def connected(observe: Callable[[str, str, int], None] = lambda *_: None) 
     configuration.connection_pool_maxsize = 32
     async with ApiClient(configuration) as client:
         client.user_agent = MANAGER
-        yield Kube(client, observe)
+        yield KubeClient(client, observe)

@@ -15,30 +15,30 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
 
-from ensemble_operator.controller.kube import FORBIDDEN, Kube, KubeError
+from ensemble_operator.controller.kube import FORBIDDEN, KubeClient, KubeError
 from ensemble_operator.controller.resource_kinds import LEASES
 from ensemble_runtime.errors import EnsembleError
 
-CLUSTER, NAMESPACE = "ensemble-operator-cluster", "ensemble-operator"
+CLUSTER_LEASE, NAMESPACE_LEASE = "ensemble-operator-cluster", "ensemble-operator"
 """Names of the Leases: of the whole cluster, and of the namespace that they are in."""
-HOME = "kube-system"
+DEFAULT_LEASE_NAMESPACE = "kube-system"
 """Where the Lease of the whole cluster is by default: operators of several releases have to find the same one."""
-WAITS = "ensembles.dev/waits"
+STANDBY_ANNOTATION = "ensembles.dev/waits"
 """Annotation of a Lease: who would look after its scope as well, and when it said so."""
 
-_LASTS_SECONDS = 15
-_TURN_SECONDS = 3.0
-_HANDOVER_SECONDS = 2 * _TURN_SECONDS
+_LEASE_SECONDS = 15
+_RENEW_SECONDS = 3.0
+_HANDOVER_SECONDS = 2 * _RENEW_SECONDS
 """Who takes a namespace over lets an operator of the whole cluster see that before it acts."""
-_PATIENCE_SECONDS = 30.0
+_STANDBY_AFTER_SECONDS = 30.0
 """A successor waits for less than that; who waits for longer is a second operator."""
-_SAID_SECONDS = 20.0
+_ANNOUNCE_SECONDS = 20.0
 """Between one announcement and the next; after three that are missing, none counts as waiting."""
 
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
-class DeposedError(EnsembleError):
+class LeadershipLostError(EnsembleError):
     """Another operator has taken over."""
 
 
@@ -50,7 +50,7 @@ class Renewal:
     since: float
 
 
-class Renewals:
+class RenewalTracker:
     """Tells whether renewed values still change, by a monotonic clock."""
 
     def __init__(self) -> None:
@@ -77,7 +77,12 @@ class LeaderElection:
     """The Lease of an operator's scope, and what else is to be known of other operators."""
 
     def __init__(
-        self, kube: Kube, identity: str, namespace: str = "", home: str = HOME, beat: Callable[[], None] = lambda: None
+        self,
+        kube: KubeClient,
+        identity: str,
+        namespace: str = "",
+        home: str = DEFAULT_LEASE_NAMESPACE,
+        beat: Callable[[], None] = lambda: None,
     ) -> None:
         """Nothing is asked for yet.
 
@@ -89,8 +94,8 @@ class LeaderElection:
             beat: Called while it waits.
         """
         self._kube, self._identity, self._beat = kube, identity, beat
-        self._namespace, self._name = (namespace, NAMESPACE) if namespace else (home, CLUSTER)
-        self._renewals = Renewals()
+        self._namespace, self._name = (namespace, NAMESPACE_LEASE) if namespace else (home, CLUSTER_LEASE)
+        self._renewals = RenewalTracker()
         self._until = math.inf
         self._said = -math.inf
         self.elsewhere: frozenset[str] = frozenset()
@@ -115,7 +120,7 @@ class LeaderElection:
         except KubeError as error:
             if error.status != FORBIDDEN:
                 raise
-            _log.warning("no right to Leases, so that a second operator would go unnoticed: %s", error)
+            logger.warning("no right to Leases, so that a second operator would go unnoticed: %s", error)
             return
         self._until, began, told = -math.inf, time.monotonic(), ""
         while not self.holds():
@@ -128,7 +133,7 @@ class LeaderElection:
                     if error.status != FORBIDDEN:
                         raise
                     self._until = math.inf
-                    _log.warning(
+                    logger.warning(
                         "may not write the Lease %s, so that a second operator would go unnoticed; the chart's "
                         "`settings.leaseNamespace` names another namespace for it: %s",
                         *(self._lease, error),
@@ -136,14 +141,14 @@ class LeaderElection:
                     return
             else:
                 if holder != told:
-                    _log.warning("waits: %s looks after the ensembles, by Lease %s", holder, self._lease)
-                if found is not None and time.monotonic() > began + _PATIENCE_SECONDS:
+                    logger.warning("waits: %s looks after the ensembles, by Lease %s", holder, self._lease)
+                if found is not None and time.monotonic() > began + _STANDBY_AFTER_SECONDS:
                     await self._announce([found])
                 await asyncio.sleep(1.0)
             told = holder
             if not self.holds():
                 found = await self._kube.named(LEASES, self._namespace, self._name)
-        if self._name == NAMESPACE and told != self._identity:
+        if self._name == NAMESPACE_LEASE and told != self._identity:
             await asyncio.sleep(_HANDOVER_SECONDS)
         await self._look_around()
 
@@ -151,20 +156,20 @@ class LeaderElection:
         """Renew the Lease until cancelled.
 
         Raises:
-            DeposedError: Another operator has taken over.
+            LeadershipLostError: Another operator has taken over.
         """
         while self._until < math.inf:
-            await asyncio.sleep(_TURN_SECONDS)
+            await asyncio.sleep(_RENEW_SECONDS)
             try:
                 found = await self._kube.named(LEASES, self._namespace, self._name)
                 holder = self._holder(found)
                 if holder not in ("", self._identity):
-                    raise DeposedError(f"{holder} has taken over the Lease {self._lease}")
+                    raise LeadershipLostError(f"{holder} has taken over the Lease {self._lease}")
                 await self._take(found)
                 self._listen(found)
                 await self._look_around()
             except KubeError as error:
-                _log.warning("cannot renew the Lease: %s", error)
+                logger.warning("cannot renew the Lease: %s", error)
         await asyncio.Event().wait()
 
     async def end(self) -> None:
@@ -176,7 +181,7 @@ class LeaderElection:
             if found is not None and self._holder(found) == self._identity:
                 await self._write(found, "")
         except KubeError as error:
-            _log.info("leaves its Lease to run out: %s", error)
+            logger.info("leaves its Lease to run out: %s", error)
 
     @property
     def _lease(self) -> str:
@@ -187,7 +192,7 @@ class LeaderElection:
         if lease is None:
             return ""
         spec = lease.get("spec") or {}
-        holder, lasts = str(spec.get("holderIdentity") or ""), float(spec.get("leaseDurationSeconds") or _LASTS_SECONDS)
+        holder, lasts = str(spec.get("holderIdentity") or ""), float(spec.get("leaseDurationSeconds") or _LEASE_SECONDS)
         said = f"{holder} {spec.get('renewTime')}"
         return holder if self._renewals.fresh(lease["metadata"]["uid"], said, time.monotonic(), lasts) else ""
 
@@ -200,7 +205,7 @@ class LeaderElection:
             if error.status != 409:
                 raise
         else:
-            self._until = asked + _LASTS_SECONDS
+            self._until = asked + _LEASE_SECONDS
 
     async def _write(self, found: Mapping[str, Any] | None, holder: str) -> None:
         """Only where the Lease is as it was seen, or is not there."""
@@ -208,19 +213,19 @@ class LeaderElection:
         if found is not None:
             metadata |= {key: found["metadata"][key] for key in ("uid", "resourceVersion")}
         renewed = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
-        spec = {"holderIdentity": holder, "leaseDurationSeconds": _LASTS_SECONDS, "renewTime": renewed}
+        spec = {"holderIdentity": holder, "leaseDurationSeconds": _LEASE_SECONDS, "renewTime": renewed}
         body = {"apiVersion": LEASES.api_version, "kind": LEASES.kind, "metadata": metadata, "spec": spec}
         await self._kube.apply(body, manager=self._identity, force=found is not None)
 
     async def _look_around(self) -> None:
         """An operator of the whole cluster leaves the namespaces alone that have one of their own."""
-        if self._name != CLUSTER:
+        if self._name != CLUSTER_LEASE:
             return
-        leases = await self._kube.everywhere(LEASES, NAMESPACE)
+        leases = await self._kube.everywhere(LEASES, NAMESPACE_LEASE)
         others = [lease for lease in leases if self._holder(lease) not in ("", self._identity)]
         elsewhere = frozenset(lease["metadata"]["namespace"] for lease in others)
         if elsewhere != self.elsewhere:
-            _log.info("other operators look after the namespaces: %s", ", ".join(sorted(elsewhere)) or "none")
+            logger.info("other operators look after the namespaces: %s", ", ".join(sorted(elsewhere)) or "none")
             self.elsewhere = elsewhere
             self.changed()
         if others:
@@ -228,23 +233,23 @@ class LeaderElection:
 
     async def _announce(self, leases: Sequence[Mapping[str, Any]]) -> None:
         """Tell those who hold these Leases that there is another operator for their ensembles."""
-        if (now := time.monotonic()) < self._said + _SAID_SECONDS:
+        if (now := time.monotonic()) < self._said + _ANNOUNCE_SECONDS:
             return
         self._said = now
         for lease in leases:
             metadata = {key: lease["metadata"][key] for key in ("name", "namespace", "uid")}
-            metadata["annotations"] = {WAITS: f"{self._identity} {datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"}
+            metadata["annotations"] = {STANDBY_ANNOTATION: f"{self._identity} {datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"}
             body = {"apiVersion": LEASES.api_version, "kind": LEASES.kind, "metadata": metadata}
             try:
                 await self._kube.apply(body, manager="ensemble-operator-waits")
             except KubeError as error:
-                _log.info("cannot announce this standby operator: %s", error)
+                logger.info("cannot announce this standby operator: %s", error)
 
     def _listen(self, found: Mapping[str, Any] | None) -> None:
         """Whether another operator has said lately that it would look after this scope as well."""
-        said = ((found or {}).get("metadata", {}).get("annotations") or {}).get(WAITS, "")
+        said = ((found or {}).get("metadata", {}).get("annotations") or {}).get(STANDBY_ANNOTATION, "")
         contested, other = None, said.partition(" ")[0]
-        lately = self._renewals.fresh(WAITS, said, time.monotonic(), 3 * _SAID_SECONDS, at_first=False)
+        lately = self._renewals.fresh(STANDBY_ANNOTATION, said, time.monotonic(), 3 * _ANNOUNCE_SECONDS, at_first=False)
         if lately and other not in ("", self._identity):
             contested = (
                 f"{self._identity} looks after it, by Lease {self._lease}; {other} would as well, and leaves it alone"

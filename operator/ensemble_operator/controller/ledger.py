@@ -17,7 +17,7 @@ from ensemble_runtime.document_base import legacy_device_types
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Kind:
+class DeviceClass:
     """What makes devices interchangeable, but for the node."""
 
     kind: DeviceKind
@@ -27,13 +27,13 @@ class Kind:
     """Whether it can be asked for by name."""
 
 
-Offer = frozenset[tuple[Kind, int]]
+Offer = frozenset[tuple[DeviceClass, int]]
 """How many devices of each kind a node offers; nodes with equal offers are as good as each other."""
 
 
-def kind_of(device: Device) -> Kind:
+def device_class(device: Device) -> DeviceClass:
     """The kind of a device."""
-    return Kind(device.kind, device.type, device.memory_bytes, device.uuid is not None)
+    return DeviceClass(device.kind, device.type, device.memory_bytes, device.uuid is not None)
 
 
 class Ledger:
@@ -42,14 +42,14 @@ class Ledger:
     def __init__(self, inventory: Inventory) -> None:
         self.nodes: Mapping[str, Node] = {node.name: node for node in inventory.nodes}
         self._gpus = {node.name: {device.name: device for device in node.devices} for node in inventory.nodes}
-        self._kinds = {node.name: _counted(node.devices) for node in inventory.nodes}
+        self._kinds = {node.name: _count_by_class(node.devices) for node in inventory.nodes}
         self._millis = {node.name: node.cpu_free_millis for node in inventory.nodes}
         self._bytes = {node.name: node.memory_free_bytes for node in inventory.nodes}
         self._pods = {node.name: node.pods_free for node in inventory.nodes}
         self._cpu_names: dict[str, set[str]] = {node.name: set() for node in inventory.nodes}
         self._offers: dict[Hashable, dict[str, Offer]] = {}
         self._stale: dict[Hashable, set[str]] = {}
-        self._variety: dict[Hashable, Counter[Kind]] = {}
+        self._variety: dict[Hashable, Counter[DeviceClass]] = {}
 
     def clone(self) -> Ledger:
         """A ledger to try things on."""
@@ -78,7 +78,7 @@ class Ledger:
                     continue
                 self.take([device])
                 got.append(device)
-            elif (there := self._gpus[device.node].get(device.name)) is not None and _same(there, device):
+            elif (there := self._gpus[device.node].get(device.name)) is not None and _is_same_gpu(there, device):
                 self.take([there])
                 got.append(there)
         return tuple(got)
@@ -96,7 +96,7 @@ class Ledger:
                 self._cpu_names[device.node].add(device.name)
             else:
                 del self._gpus[device.node][device.name]
-                self._kinds[device.node][kind_of(device)] -= 1
+                self._kinds[device.node][device_class(device)] -= 1
             self._changed(device.node)
 
     def give(self, devices: Iterable[Device]) -> None:
@@ -107,7 +107,7 @@ class Ledger:
                 self._cpu_names[device.node].discard(device.name)
             else:
                 self._gpus[device.node][device.name] = device
-                kinds, kind = self._kinds[device.node], kind_of(device)
+                kinds, kind = self._kinds[device.node], device_class(device)
                 kinds[kind] = kinds.get(kind, 0) + 1
             self._changed(device.node)
 
@@ -133,12 +133,12 @@ class Ledger:
 
     def kinds(
         self, node: str, terms: NodeConstraints, millis: int = 0, size: int = 0, gpu_millis: int = 0
-    ) -> Counter[Kind]:
+    ) -> Counter[DeviceClass]:
         """How many devices of each kind are free on a node, after so many thousandths of cores and bytes for a pod.
 
         Of GPUs at most as many as there are `gpu_millis` thousandths of a core for.
         """
-        found: Counter[Kind] = Counter()
+        found: Counter[DeviceClass] = Counter()
         left = self._millis[node] if terms.millis is None else min(self._millis[node], terms.millis)
         most = [max(0, left - millis) // gpu_millis] if gpu_millis else []
         most += [terms.gpus] if terms.gpus is not None else []
@@ -154,7 +154,7 @@ class Ledger:
             cores = (left - millis) // (MILLIS * terms.cores_per_device)
             count = min(cores, (self._bytes[node] - size) // memory)
             if count > 0:
-                found[Kind(DeviceKind.CPU, f"cpu-{terms.cores_per_device}", memory)] = count
+                found[DeviceClass(DeviceKind.CPU, f"cpu-{terms.cores_per_device}", memory)] = count
         return found
 
     def offers(
@@ -179,11 +179,11 @@ class Ledger:
         self._stale[key].clear()
         return {name: offer for name, offer in offers.items() if name not in avoid} if avoid else offers
 
-    def variety(self, terms: NodeConstraints, millis: int, size: int, gpu_millis: int = 0) -> Counter[Kind]:
+    def variety(self, terms: NodeConstraints, millis: int, size: int, gpu_millis: int = 0) -> Counter[DeviceClass]:
         """How many devices of each kind all nodes that are there offer together; arguments as in `offers`."""
         key = (terms.key, millis, size, gpu_millis)
         if key not in self._variety:
-            found: Counter[Kind] = Counter()
+            found: Counter[DeviceClass] = Counter()
             offers = self.offers(terms, millis, size, gpu_millis)
             there = Counter(offer for name, offer in offers.items() if self.nodes[name].pool is None)
             for offer, nodes in there.items():
@@ -191,7 +191,7 @@ class Ledger:
             self._variety[key] = found
         return self._variety[key]
 
-    def draw(self, node: str, wanted: Mapping[Kind, int], terms: NodeConstraints) -> list[Device]:
+    def draw(self, node: str, wanted: Mapping[DeviceClass, int], terms: NodeConstraints) -> list[Device]:
         """Free devices of the kinds wanted, lowest names first; they are not taken yet."""
         drawn: list[Device] = []
         for kind, count in sorted(wanted.items()):
@@ -201,8 +201,8 @@ class Ledger:
                 room = {"free_millis": count * cores * MILLIS, "free_bytes": count * kind.memory_bytes}
                 drawn += build_cpu_devices(own, cores, **room, held=held, limit=count)
             else:
-                alike = (device for device in self._gpus[node].values() if kind_of(device) == kind)
-                drawn += sorted(alike, key=lambda device: _natural(device.name))[:count]
+                alike = (device for device in self._gpus[node].values() if device_class(device) == kind)
+                drawn += sorted(alike, key=lambda device: _natural_sort_key(device.name))[:count]
         return drawn
 
     def free_gpus(self) -> tuple[Device, ...]:
@@ -219,20 +219,20 @@ class Ledger:
         self._bytes[device.node] += sign * device.memory_bytes
 
 
-def _counted(devices: Iterable[Device]) -> dict[Kind, int]:
-    found: dict[Kind, int] = {}
+def _count_by_class(devices: Iterable[Device]) -> dict[DeviceClass, int]:
+    found: dict[DeviceClass, int] = {}
     for device in devices:
-        kind = kind_of(device)
+        kind = device_class(device)
         found[kind] = found.get(kind, 0) + 1
     return found
 
 
-def _same(there: Device, device: Device) -> bool:
+def _is_same_gpu(there: Device, device: Device) -> bool:
     """Whether it is the GPU that was given, and not another that bears its name by now."""
     alike = device.type == there.type or device.type in legacy_device_types(there.type)
     return alike and device.uuid == there.uuid
 
 
-def _natural(name: str) -> tuple[str, int]:
+def _natural_sort_key(name: str) -> tuple[str, int]:
     stem = re.sub(r"\d+$", "", name)
     return stem, int(name[len(stem) :] or 0)

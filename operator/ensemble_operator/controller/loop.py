@@ -14,27 +14,33 @@ from datetime import UTC, datetime
 from typing import Any
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.controller.allowance import Allowance
+from ensemble_operator.controller.allowance import DeletionBudget
 from ensemble_operator.controller.backoff import Backoff
-from ensemble_operator.controller.cache import Cache
-from ensemble_operator.controller.changes import Changes, changes
+from ensemble_operator.controller.cache import ObjectCache
+from ensemble_operator.controller.changes import Changes, compute_changes
 from ensemble_operator.controller.cluster_state import GIVEN_UP, LEARNT, REACHED, REFUSED
-from ensemble_operator.controller.concurrency import gathered, together
-from ensemble_operator.controller.decision import OVERVIEW, Decision, Overview
-from ensemble_operator.controller.kube import FORBIDDEN, Kube, KubeError, answered
+from ensemble_operator.controller.concurrency import _run_all, _run_bounded
+from ensemble_operator.controller.decision import OVERVIEW, ClusterOverview, Decision
+from ensemble_operator.controller.kube import FORBIDDEN, KubeClient, KubeError, retry_until_available
 from ensemble_operator.controller.lease import LeaderElection
-from ensemble_operator.controller.namespace_rules import settings_in
-from ensemble_operator.controller.object_writer import Writer
+from ensemble_operator.controller.namespace_rules import namespace_pod_settings
+from ensemble_operator.controller.object_writer import ObjectWriter
 from ensemble_operator.controller.operator_metrics import Metrics
 from ensemble_operator.controller.operator_settings import Settings
-from ensemble_operator.controller.parsed_ensembles import ParsedEnsembles
+from ensemble_operator.controller.parsed_ensembles import EnsembleParser
 from ensemble_operator.controller.planning_process import DecisionError, PlanningProcess
-from ensemble_operator.controller.pod_rollout import within
+from ensemble_operator.controller.pod_rollout import select_removals
 from ensemble_operator.controller.pool_store import PoolStore
-from ensemble_operator.controller.profiling_pods import Place, Profiling, Waiting, carry_out, with_refused
+from ensemble_operator.controller.profiling_pods import (
+    Place,
+    ProfilingManager,
+    ProfilingRequest,
+    apply_profiling_actions,
+    with_api_errors,
+)
 from ensemble_operator.controller.records import ChildRecord, EnsembleRecord
-from ensemble_operator.controller.refusing_nodes import Refusals
-from ensemble_operator.controller.reporting import Reporter
+from ensemble_operator.controller.refusing_nodes import NodeRejections
+from ensemble_operator.controller.reporting import StatusReporter
 from ensemble_operator.controller.resource_kinds import (
     CLAIMS,
     CONFIG_MAPS,
@@ -49,32 +55,32 @@ from ensemble_operator.controller.resource_kinds import (
     VOLUMES,
     Resource,
 )
-from ensemble_operator.controller.snapshots import OWNED, Snapshot, take_snapshots
-from ensemble_operator.controller.status_report import Observed, View
+from ensemble_operator.controller.snapshots import _OWNED_RESOURCES, EnsembleSnapshot, take_snapshots
+from ensemble_operator.controller.status_report import RuntimeStats, StatusInput
 from ensemble_operator.inventory.slices import DRIVERS
 from ensemble_operator.inventory.static import NODES_KEY
 from ensemble_operator.manifests.settings import USER, PodSettings
 
 _DECIDING = (ENSEMBLES, PROFILES, NODES, VOLUMES, QUOTAS, PODS, SLICES, TAINT_RULES, CLAIMS, REVISIONS)
 """The kinds that decisions are made from."""
-_AT_ONCE = 16
+_MAX_CONCURRENT = 16
 """Ensembles that are acted on side by side."""
-_ACTING_SECONDS = 2.0
+_APPLY_SECONDS = 2.0
 """Time to act in one cycle; what is begun is finished."""
-_QUOTA = "exceeded quota"
+_QUOTA_ERROR = "exceeded quota"
 """In the words of the API server."""
 
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
-class Loop:
+class Reconciler:
     """Reconciles all ensembles. `poke` it when something has changed; `run` is the loop itself."""
 
     def __init__(
         self,
         settings: Settings,
-        kube: Kube,
-        cache: Cache,
+        kube: KubeClient,
+        cache: ObjectCache,
         worker: PlanningProcess,
         metrics: Metrics,
         sources: Mapping[Resource, str],
@@ -108,15 +114,15 @@ class Loop:
         )
         self._dirty = asyncio.Event()
         self._first, self._stale = True, False
-        self._done: dict[str, Snapshot] = {}
+        self._done: dict[str, EnsembleSnapshot] = {}
         self._acted: dict[str, float] = {}
         self._due: dict[str, float] = {}
-        self._writer = Writer(kube, cache, self.poke)
+        self._writer = ObjectWriter(kube, cache, self.poke)
         self._pool_notes = PoolStore(settings, cache, self._writer)
-        self._reporter = Reporter(kube, cache)
-        self._parsed, self._profiling = ParsedEnsembles(), Profiling()
-        self._backoff, self._refusals = Backoff(), Refusals(settings.node_patience_seconds)
-        self._observed: dict[str, Observed] = {}
+        self._reporter = StatusReporter(kube, cache)
+        self._parsed, self._profiling = EnsembleParser(), ProfilingManager()
+        self._backoff, self._refusals = Backoff(), NodeRejections(settings.node_patience_seconds)
+        self._observed: dict[str, RuntimeStats] = {}
         self._resting = (self._backoff, self._profiling.backoff, self._refusals)
 
     def poke(self) -> None:
@@ -128,7 +134,7 @@ class Loop:
         self._stale = True
         self.poke()
 
-    def saw(self, uid: str, observed: Observed) -> None:
+    def saw(self, uid: str, observed: RuntimeStats) -> None:
         """What the pods of an ensemble report of themselves."""
         if self._observed.get(uid) != observed:
             self._observed[uid] = observed
@@ -136,7 +142,7 @@ class Loop:
 
     async def run(self) -> None:
         """Run until cancelled."""
-        await answered(self.list_all)
+        await retry_until_available(self.list_all)
         listed = time.monotonic()
         while True:
             self._beat()
@@ -144,11 +150,11 @@ class Loop:
                 await self.cycle()
             except DecisionError as error:
                 self._metrics.errors.labels("decision").inc()
-                _log.error("no decision: %s", error)
+                logger.error("no decision: %s", error)
                 self._backoff.failed("decision", str(error), time.monotonic())
             except KubeError as error:
                 self._metrics.errors.labels("api").inc()
-                _log.warning("reconcile cycle aborted: %s", error)
+                logger.warning("reconcile cycle aborted: %s", error)
                 self._backoff.failed("cycle", str(error), time.monotonic())
             self._beat()
             await self._rest(listed + self._settings.resync_seconds)
@@ -158,7 +164,7 @@ class Loop:
                     await self.list_all()
                 except KubeError as error:  # the watches still tell what happens; the next resync is near
                     self._metrics.errors.labels("resync").inc()
-                    _log.warning("cannot list everything anew: %s", error)
+                    logger.warning("cannot list everything anew: %s", error)
 
     async def _rest(self, resync: float) -> None:
         """Sleep until something changes, a pause of something that failed is over, or all is to be listed again."""
@@ -206,25 +212,25 @@ class Loop:
         with self._metrics.planning.time():
             decisions = await self._worker.decide(state, self._settings.plan_seconds)
         self._beat()
-        decisions = with_refused(decisions, lambda place: self._backoff.told(("profiling", *place)))
+        decisions = with_api_errors(decisions, lambda place: self._backoff.told(("profiling", *place)))
         edited, contested = self._writer.edited, self._election.contested
         snapshots = take_snapshots(self._cache, decisions, state, edited, self._observed, contested)
-        allowance = Allowance(0 if self._first else self._settings.max_pod_changes)
+        allowance = DeletionBudget(0 if self._first else self._settings.max_pod_changes)
         waiting = [snapshot for snapshot in snapshots if self._calls(snapshot)]
         waiting.sort(key=lambda snapshot: self._acted.get(snapshot.record.uid, 0.0))
-        until = time.monotonic() + _ACTING_SECONDS
-        await gathered(_AT_ONCE, (self._guarded(snapshot, allowance, until) for snapshot in waiting))
+        until = time.monotonic() + _APPLY_SECONDS
+        await _run_bounded(_MAX_CONCURRENT, (self._guarded(snapshot, allowance, until) for snapshot in waiting))
         try:
             await self._measure(snapshots, allowance)
         except Exception as error:  # it costs no ensemble that serves anything
             self._metrics.errors.labels("unexpected").inc()
             self._backoff.failed("measuring", repr(error), time.monotonic())
-            _log.exception("an unexpected failure")
+            logger.exception("an unexpected failure")
         if self._first or allowance.short:
             self.poke()
         self._first = False
         self._forget()
-        overview: Overview = decisions[OVERVIEW]
+        overview: ClusterOverview = decisions[OVERVIEW]
         await self._pool_notes.keep(overview.learnt)
         self._metrics.show_devices(overview.devices)
         self._metrics.show_ensembles(self._reporter.conditions())
@@ -254,7 +260,7 @@ class Loop:
             state[CONFIG_MAPS.plural, *place] = {NODES_KEY: data.get(NODES_KEY, "")} if blind else dict(data)
         return state
 
-    def _calls(self, snapshot: Snapshot) -> bool:
+    def _calls(self, snapshot: EnsembleSnapshot) -> bool:
         """Whether there may be something to do: it is not as it was left, or time is over for one of its pods.
 
         While it rests after a failure it is left alone.
@@ -263,7 +269,7 @@ class Loop:
         called = self._done.get(uid) != snapshot or self._due.get(uid, math.inf) <= now
         return called and not self._backoff.waits(uid, now)
 
-    async def _guarded(self, snapshot: Snapshot, allowance: Allowance, until: float) -> None:
+    async def _guarded(self, snapshot: EnsembleSnapshot, allowance: DeletionBudget, until: float) -> None:
         """Act on one ensemble; whatever is wrong with it, the others do not suffer.
 
         Past `until` it is left to the next cycle, which decides anew: a thousand ensembles that come at once do not
@@ -278,17 +284,17 @@ class Loop:
         except Exception as error:
             self._metrics.errors.labels("unexpected").inc()
             self._backoff.failed(snapshot.record.uid, repr(error), time.monotonic())
-            _log.exception("an unexpected failure", extra=_about(snapshot.record, snapshot.decision))
+            logger.exception("an unexpected failure", extra=_log_fields(snapshot.record, snapshot.decision))
 
-    async def _act(self, snapshot: Snapshot, allowance: Allowance) -> None:
+    async def _act(self, snapshot: EnsembleSnapshot, allowance: DeletionBudget) -> None:
         """Reconcile one ensemble by one step, and write its status."""
         record, uid = snapshot.record, snapshot.record.uid
         ensemble = self._ensemble(record, snapshot.decision) if snapshot.decision.fault is None else None
         now = Changes()
         if ensemble is not None:
             moment = datetime.now(UTC)
-            settings = settings_in(record.namespace, self._pod_settings, self._cache)
-            now = changes(record, ensemble, snapshot.decision, snapshot.there, settings, moment)
+            settings = namespace_pod_settings(record.namespace, self._pod_settings, self._cache)
+            now = compute_changes(record, ensemble, snapshot.decision, snapshot.there, settings, moment)
         self._due[uid] = time.monotonic() + now.progress.due if now.progress.due is not None else math.inf
         if now.progress.late is not None and now.steps.ready_copies and now.proven:  # others are rolled back
             self._refusals.beside(uid, now.progress.late, time.monotonic())
@@ -299,14 +305,14 @@ class Loop:
             complete = await self._carry_out(snapshot, now, allowance)
         except KubeError as error:
             problem = str(error)
-            if error.status == FORBIDDEN and _QUOTA in problem:
+            if error.status == FORBIDDEN and _QUOTA_ERROR in problem:
                 self._refusals.beside(uid, problem, time.monotonic())
             self._metrics.errors.labels("ensemble").inc()
             self._backoff.failed(uid, problem, time.monotonic())
-            _log.warning("cannot carry out: %s", problem, extra=_about(record, snapshot.decision))
+            logger.warning("cannot carry out: %s", problem, extra=_log_fields(record, snapshot.decision))
         try:
             await self._reporter.report(
-                View(
+                StatusInput(
                     record,
                     ensemble,
                     snapshot.decision,
@@ -320,7 +326,7 @@ class Loop:
         except KubeError as error:
             self._metrics.errors.labels("status").inc()
             self._backoff.failed(uid, str(error), time.monotonic())
-            _log.warning("cannot write the status: %s", error, extra=_about(record, snapshot.decision))
+            logger.warning("cannot write the status: %s", error, extra=_log_fields(record, snapshot.decision))
             written = False
         self._done.pop(uid, None)
         if problem is None and written:
@@ -328,25 +334,25 @@ class Loop:
             if complete:
                 self._done[uid] = snapshot
 
-    async def _carry_out(self, snapshot: Snapshot, now: Changes, allowance: Allowance) -> bool:
+    async def _carry_out(self, snapshot: EnsembleSnapshot, now: Changes, allowance: DeletionBudget) -> bool:
         """Apply and delete; whether all of it could be done in this cycle."""
         record, complete = snapshot.record, True
-        await together(self._writer.apply(body) for body in now.apply if body["kind"] != "Pod")
+        await _run_all(self._writer.apply(body) for body in now.apply if body["kind"] != "Pod")
         pods = {body["metadata"]["name"]: body for body in now.apply if body["kind"] == "Pod"}
         for name in [name for name in pods if self._backoff.waits(("pod", record.uid, name), time.monotonic())]:
             del pods[name]
             complete = False
         for name in pods:
-            _log.info("creates pod %s", name, extra=_about(record, snapshot.decision))
-        await together(map(self._writer.apply, pods.values()))
+            logger.info("creates pod %s", name, extra=_log_fields(record, snapshot.decision))
+        await _run_all(map(self._writer.apply, pods.values()))
         if self._first:
             return complete and not (now.remove or now.delete)
         granted = allowance.take(len(now.remove))
-        for removal in within(granted, now.remove):
+        for removal in select_removals(granted, now.remove):
             pod = removal.pod
             if pod.ended:
                 self._backoff.failed(("pod", record.uid, pod.name), "ended", time.monotonic())
-            _log.info("deletes pod %s: %s", pod.name, removal.reason, extra=_about(record, snapshot.decision))
+            logger.info("deletes pod %s: %s", pod.name, removal.reason, extra=_log_fields(record, snapshot.decision))
             await self._writer.delete(PODS, record.namespace, pod.name, pod.uid)
         for deletion in now.delete:
             seen = self._cache.get(deletion.resource, record.namespace, deletion.name)
@@ -354,16 +360,18 @@ class Loop:
                 await self._writer.delete(deletion.resource, record.namespace, deletion.name, seen.uid)
         return complete and granted == len(now.remove)
 
-    async def _measure(self, snapshots: list[Snapshot], allowance: Allowance) -> None:
+    async def _measure(self, snapshots: list[EnsembleSnapshot], allowance: DeletionBudget) -> None:
         """Start and finish what measures missing profiles."""
         waiting = [
-            Waiting(snapshot.record, self._ensemble(snapshot.record, snapshot.decision), snapshot.decision)
+            ProfilingRequest(snapshot.record, self._ensemble(snapshot.record, snapshot.decision), snapshot.decision)
             for snapshot in snapshots
             if snapshot.decision.missing or snapshot.decision.beside
         ]
         elsewhere, now = self._election.elsewhere, time.monotonic()
         actions = self._profiling.actions(waiting, self._cache, self._pod_settings, now, elsewhere)
-        await carry_out(actions, self._writer, self._unmeasured, self._rests, None if self._first else allowance)
+        await apply_profiling_actions(
+            actions, self._writer, self._unmeasured, self._rests, None if self._first else allowance
+        )
 
     def _rests(self, place: Place) -> bool:
         """Whether something of a measurement was refused, and its pause is not over."""
@@ -372,7 +380,7 @@ class Loop:
     def _unmeasured(self, place: Place, error: KubeError, *, pod: bool) -> None:
         """Something of a measurement was refused; it is tried again after a pause, which for a pod itself is long."""
         self._metrics.errors.labels("profiling").inc()
-        _log.warning("cannot measure: %s", error, extra={"pod": "/".join(place)})
+        logger.warning("cannot measure: %s", error, extra={"pod": "/".join(place)})
         if pod:
             self._profiling.refused(place, str(error), time.monotonic())
         else:
@@ -393,10 +401,10 @@ class Loop:
                 del memory[uid]
         self._parsed.forget_all_but(alive)
         self._reporter.forget_all_but(alive)
-        self._writer.forget_all_but({(r, *key) for r in OWNED for key in self._cache.all(r)})
+        self._writer.forget_all_but({(r, *key) for r in _OWNED_RESOURCES for key in self._cache.all(r)})
 
 
-def _about(record: EnsembleRecord, decision: Decision) -> dict[str, str]:
+def _log_fields(record: EnsembleRecord, decision: Decision) -> dict[str, str]:
     """What every line of the log about an ensemble says."""
     hashes = sorted({plan.digest for plan in decision.plans.values()})
     return {"ensemble": f"{record.namespace}/{record.name}", "plan": ",".join(hashes)}

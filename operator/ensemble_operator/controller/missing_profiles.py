@@ -6,10 +6,10 @@ from collections.abc import Container, Iterable, Mapping
 from itertools import pairwise
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.controller.decision import Missing, ProfileKey
+from ensemble_operator.controller.decision import MissingProfile, ProfileKey
 from ensemble_operator.controller.ledger import Ledger
-from ensemble_operator.controller.pending_pods import pool_of
-from ensemble_operator.controller.records import OwnPod
+from ensemble_operator.controller.pending_pods import awaited_pool
+from ensemble_operator.controller.records import ManagedPod
 from ensemble_operator.inventory.cpu import MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.terms import NodeConstraints, explain_unschedulable
@@ -21,32 +21,32 @@ from ensemble_operator.profiles.table import ProfileTable
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.sizes import GPU_CELL_BYTES
 
-Pair = tuple[Device, Device]
+DevicePair = tuple[Device, Device]
 """Of one node, the scarce one first."""
 Place = tuple[str, str]
 """Namespace and name."""
 
 
-def name_of(want: ProfileKey, terms: str = "") -> str:
+def profiling_pod_name(want: ProfileKey, terms: str = "") -> str:
     """Name of the pod that measures a profile under such terms."""
     model, device_type, precision, partition = want
     return make_profiling_name(model, device_type, precision, "", partition, terms)
 
 
-def kept_as(want: ProfileKey, row_bytes: int | None) -> str:
+def model_profile_name(want: ProfileKey, row_bytes: int | None) -> str:
     """Name of the ModelProfile that was measured with such rows; the first release did not note them."""
-    return name_of(want, "" if row_bytes is None else f"{row_bytes}B")
+    return profiling_pod_name(want, "" if row_bytes is None else f"{row_bytes}B")
 
 
-def missing_profiles(
+def find_missing_profiles(
     spec: EnsembleSpec,
     digests: Mapping[str, str],
     devices: Iterable[Device],
     table: ProfileTable,
     given_up: Mapping[str, str],
-    pods: Mapping[str, OwnPod],
+    pods: Mapping[str, ManagedPod],
     pairs: Container[str],
-) -> tuple[Missing, ...]:
+) -> tuple[MissingProfile, ...]:
     """Members without a single usable point on a type that they may run on, or on a pair that they may share.
 
     Whole cells need profiles of every type; pairs are measured where there is one, and are not waited for otherwise.
@@ -61,7 +61,7 @@ def missing_profiles(
         pods: Pods of ours in its namespace.
         pairs: Types of pairs of which one is free, or being measured on.
     """
-    found: dict[ProfileKey, Missing] = {}
+    found: dict[ProfileKey, MissingProfile] = {}
     for member in spec.members:
         digest = digests.get(member.name)
         able = [device for device in devices if device.kind in member.device_kinds]
@@ -71,18 +71,20 @@ def missing_profiles(
             profile = table.get(digest, type_, member.precision.value, partition) if digest else None
             if profile is None or not any(p.batch_size in member.batch_sizes for p in profile.points):
                 want = (digest or member.model.uri, type_, member.precision.value, partition)
-                name = name_of(want, hash_profiling_inputs(spec, member))
+                name = profiling_pod_name(want, hash_profiling_inputs(spec, member))
                 pod = pods.get(name)
-                pool = pool_of(pod) if pod is not None else None
+                pool = awaited_pool(pod) if pod is not None else None
                 trouble = pod.trouble if pod is not None and pool is None else None
-                one = Missing(want, member.name, None, given_up.get(name), pod is not None, trouble, pool, pod=name)
+                one = MissingProfile(
+                    want, member.name, None, given_up.get(name), pod is not None, trouble, pool, pod=name
+                )
                 found.setdefault(want, one)
     return tuple(found.values())
 
 
-def free_pairs(left: Ledger, terms: NodeConstraints) -> dict[str, Pair]:
+def find_free_pairs(left: Ledger, terms: NodeConstraints) -> dict[str, DevicePair]:
     """Of each type of pairs the first that is free; a GPU's has a core for itself besides. No node comes for a pair."""
-    found: dict[str, Pair] = {}
+    found: dict[str, DevicePair] = {}
     for name, node in sorted(left.nodes.items()):
         if node.pool is not None or explain_unschedulable(node, terms) is not None:
             continue
@@ -96,14 +98,14 @@ def free_pairs(left: Ledger, terms: NodeConstraints) -> dict[str, Pair]:
     return found
 
 
-class Bench:
+class ProfilingDevices:
     """Assigns free devices to measurements: each device once, and one device to a profile."""
 
     def __init__(self, left: Ledger) -> None:
         """`left`: devices that are free and that no ensemble waits for."""
         self._left = left.clone()
         self._chosen: dict[Place, Device] = {}
-        self._pairs: dict[Place, Pair] = {}
+        self._pairs: dict[Place, DevicePair] = {}
 
     def device_for(
         self, place: Place, want: ProfileKey, kinds: Iterable[Device], terms: NodeConstraints
@@ -128,9 +130,9 @@ class Bench:
         device = self._free(want[1], terms)
         return device if device is not None and not device.awaits else None
 
-    def pair_for(self, place: Place, want: ProfileKey, terms: NodeConstraints) -> Pair | None:
+    def pair_for(self, place: Place, want: ProfileKey, terms: NodeConstraints) -> DevicePair | None:
         """The same of a pair; None also where the profile is of a single device."""
-        if place not in self._pairs and (pair := free_pairs(self._left, terms).get(want[1])) is not None:
+        if place not in self._pairs and (pair := find_free_pairs(self._left, terms).get(want[1])) is not None:
             self._left.take(pair)
             self._pairs[place] = pair
         return self._pairs.get(place)

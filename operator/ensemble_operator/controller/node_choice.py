@@ -7,23 +7,23 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping
 
 from ensemble_operator.api.objective import Goal
-from ensemble_operator.controller.copy_placement import Solve, placed_on
+from ensemble_operator.controller.copy_placement import Solve, _place_on_offers
 from ensemble_operator.controller.ledger import Ledger, Offer
-from ensemble_operator.controller.request import Placed, Request, Running
+from ensemble_operator.controller.request import DeviceRequest, ReplicaPlacement, RunningCells
 from ensemble_runtime.errors import EnsembleError
 
 _Offers = Mapping[str, Offer]
 
 
-def place(
-    request: Request,
+def place_replica(
+    request: DeviceRequest,
     ledger: Ledger,
     siblings: Mapping[str, int],
-    running: Running,
+    running: RunningCells,
     solve: Solve,
     *,
     ahead: bool = True,
-) -> Placed:
+) -> ReplicaPlacement:
     """Find devices for a copy that holds none, and plan it on them: on nodes to come only where no others will do.
 
     Args:
@@ -42,12 +42,12 @@ def place(
         request.terms, request.pod_millis + millis, request.pod_bytes + size, request.gpu_millis, request.avoid
     )
 
-    def attempt(single: _Offers, several: _Offers) -> Placed:
-        return placed_on(request, ledger, single, several, siblings, running, solve)
+    def attempt(single: _Offers, several: _Offers) -> ReplicaPlacement:
+        return _place_on_offers(request, ledger, single, several, siblings, running, solve)
 
     there = {node: offer for node, offer in offers.items() if ledger.nodes[node].pool is None}
     by_price = request.objective.goal is Goal.LOWEST_COST
-    if by_price and (cheapest := _cheapest(ledger, offers if ahead else there, attempt)) is not None:
+    if by_price and (cheapest := _place_cheapest(ledger, offers if ahead else there, attempt)) is not None:
         return cheapest
     if len(there) == len(offers):
         return attempt(offers, offers)
@@ -59,7 +59,9 @@ def place(
         return attempt({node: offer for node, offer in offers.items() if node not in there}, offers)
 
 
-def _cheapest(ledger: Ledger, offers: _Offers, attempt: Callable[[_Offers, _Offers], Placed]) -> Placed | None:
+def _place_cheapest(
+    ledger: Ledger, offers: _Offers, attempt: Callable[[_Offers, _Offers], ReplicaPlacement]
+) -> ReplicaPlacement | None:
     """The cheapest plan on nodes of one price; of equal ones that on nodes that are there."""
     alike: dict[tuple[str, float], dict[str, Offer]] = defaultdict(dict)
     for name, offer in offers.items():
@@ -71,10 +73,10 @@ def _cheapest(ledger: Ledger, offers: _Offers, attempt: Callable[[_Offers, _Offe
             found.append(attempt(group, group))
         except EnsembleError:
             continue
-    return min(found, key=lambda placed: _expense(placed, ledger), default=None)
+    return min(found, key=lambda placed: _hourly_cost(placed, ledger), default=None)
 
 
-def _expense(placed: Placed, ledger: Ledger) -> float:
+def _hourly_cost(placed: ReplicaPlacement, ledger: Ledger) -> float:
     """What a copy costs an hour: a node that comes for it alone as a whole, of others its devices' share."""
     total = 0.0
     for name in placed.nodes:

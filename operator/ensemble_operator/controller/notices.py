@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from ensemble_operator.api.status import ConditionType
-from ensemble_operator.controller.events import Notice
+from ensemble_operator.controller.events import Event
 
-_WISHED: Mapping[ConditionType, str] = {
+_HEALTHY_STATUS: Mapping[ConditionType, str] = {
     ConditionType.ACCEPTED: "True",
     ConditionType.PROFILED: "True",
     ConditionType.PLANNED: "True",
@@ -20,49 +20,51 @@ _WISHED: Mapping[ConditionType, str] = {
 }
 """Conditions that are told of, and what each is to be. Others follow from them."""
 
-_PATIENT = {"AwaitingNodes", "Profiling", "SchedulingGated", "Starting", "Waiting"}
+_TRANSIENT_REASONS = {"AwaitingNodes", "Profiling", "SchedulingGated", "Starting", "Waiting"}
 """Reasons that resolve themselves."""
-_COMING = {"NotReady", "FewerCopies"}
+_STARTUP_REASONS = {"NotReady", "FewerCopies"}
 """The same, unless copies served before that do not now."""
-_GIVEN_UP = {"ProgressDeadlineExceeded", "UpgradeBlocked"}
+_STALLED_REASONS = {"ProgressDeadlineExceeded", "UpgradeBlocked"}
 """Reasons for which a change does not go on, though nothing else is wrong."""
-_EACH = {"ApiError", "ProfilingFailed"}
+_PER_MESSAGE_REASONS = {"ApiError", "ProfilingFailed"}
 """Reasons of which every message is news: each is another refusal."""
 
-Condition = Mapping[str, Any]
+_RawCondition = Mapping[str, Any]
 
 
-def notices(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[Notice]:
+def events_for_transitions(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[Event]:
     """An Event for each condition that is not what it was; of a new ensemble only for what is wrong or awaited."""
     old = {c["type"]: c for c in before.get("conditions") or ()}
     fewer = (after.get("readyReplicas") or 0) < (before.get("readyReplicas") or 0)
     found = []
     for condition in after["conditions"]:
-        if condition["type"] not in _WISHED or _said(condition) == _said(old.get(condition["type"])):
+        if condition["type"] not in _HEALTHY_STATUS or _transition_key(condition) == _transition_key(
+            old.get(condition["type"])
+        ):
             continue
-        severe = _severe(condition, fewer=fewer)
-        if condition["type"] not in old and not severe and (_as_wished(condition) or condition["status"] != "False"):
+        severe = _is_warning(condition, fewer=fewer)
+        if condition["type"] not in old and not severe and (_is_healthy(condition) or condition["status"] != "False"):
             continue
         text = condition["message"] or condition["type"]
-        found.append(Notice("Warning" if severe else "Normal", condition["reason"], text))
+        found.append(Event("Warning" if severe else "Normal", condition["reason"], text))
     return found
 
 
-def _said(condition: Condition | None) -> tuple[str, ...]:
+def _transition_key(condition: _RawCondition | None) -> tuple[str, ...]:
     if condition is None:
         return ()
-    message = (condition["message"],) if condition["reason"] in _EACH else ()
+    message = (condition["message"],) if condition["reason"] in _PER_MESSAGE_REASONS else ()
     return condition["status"], condition["reason"], *message
 
 
-def _as_wished(condition: Condition) -> bool:
-    return bool(_WISHED[ConditionType(condition["type"])] == condition["status"])
+def _is_healthy(condition: _RawCondition) -> bool:
+    return bool(_HEALTHY_STATUS[ConditionType(condition["type"])] == condition["status"])
 
 
-def _severe(condition: Condition, *, fewer: bool) -> bool:
+def _is_warning(condition: _RawCondition, *, fewer: bool) -> bool:
     kind, reason = ConditionType(condition["type"]), condition["reason"]
     if kind is ConditionType.PROGRESSING:
-        return reason in _GIVEN_UP and condition["status"] == "False"
-    if kind is ConditionType.SUSPENDED or _as_wished(condition) or condition["status"] == "Unknown":
+        return reason in _STALLED_REASONS and condition["status"] == "False"
+    if kind is ConditionType.SUSPENDED or _is_healthy(condition) or condition["status"] == "Unknown":
         return False
-    return reason not in _PATIENT and (reason not in _COMING or fewer)
+    return reason not in _TRANSIENT_REASONS and (reason not in _STARTUP_REASONS or fewer)

@@ -5,25 +5,25 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ensemble_operator.controller.cache import Cache
-from ensemble_operator.controller.kube import Kube, KubeError
-from ensemble_operator.controller.records import ChildRecord, content_of
+from ensemble_operator.controller.cache import ObjectCache
+from ensemble_operator.controller.kube import KubeClient, KubeError
+from ensemble_operator.controller.records import ChildRecord, content_hash
 from ensemble_operator.controller.resource_kinds import BUDGETS, BY_KIND, PODS, POLICIES, SECRETS, SERVICES, Resource
 
-_NAMED_BY_USERS = (SERVICES, BUDGETS, POLICIES)
+_USER_NAMED_RESOURCES = (SERVICES, BUDGETS, POLICIES)
 """Bear the ensemble's name, which an object of another owner may bear as well."""
 
-Place = tuple[Resource, str, str]
+ResourceKey = tuple[Resource, str, str]
 """Kind, namespace, name."""
 
 
-class Writer:
+class ObjectWriter:
     """Writes objects, and keeps what they held when they were applied."""
 
-    def __init__(self, kube: Kube, cache: Cache, changed: Callable[[], None]) -> None:
+    def __init__(self, kube: KubeClient, cache: ObjectCache, changed: Callable[[], None]) -> None:
         """`cache` is told what came of each write, and `changed` is called then."""
         self._kube, self._cache, self._changed = kube, cache, changed
-        self._applied: dict[Place, str] = {}
+        self._applied: dict[ResourceKey, str] = {}
 
     async def apply(self, body: dict[str, Any]) -> None:
         """Make an object what it is here; a Secret only where there is none of its name.
@@ -35,12 +35,12 @@ class Writer:
         if resource is SECRETS:
             await self._kube.create(body)
             return
-        if resource in _NAMED_BY_USERS:
+        if resource in _USER_NAMED_RESOURCES:
             await self._refuse_foreign(resource, body)
         result = await self._kube.apply(body)
         self._cache.observe(resource, result)
         if resource is not PODS:  # from the answer itself: a watch may have told of it, or of a later edit, before
-            self._applied[resource, meta["namespace"], meta["name"]] = content_of(result)
+            self._applied[resource, meta["namespace"], meta["name"]] = content_hash(result)
         self._changed()
 
     async def delete(self, resource: Resource, namespace: str, name: str, uid: str, *, at_once: bool = False) -> None:
@@ -57,7 +57,7 @@ class Writer:
             self._cache.drop(resource, namespace, name, uid)
         self._changed()
 
-    def edited(self, place: Place, child: ChildRecord) -> bool:
+    def edited(self, place: ResourceKey, child: ChildRecord) -> bool:
         """Whether an object was changed since it was applied.
 
         What an earlier operator applied counts as changed if another client has written to it since.
@@ -66,7 +66,7 @@ class Writer:
             self._applied[place] = child.content
         return self._applied.get(place) != child.content
 
-    def forget_all_but(self, there: set[Place]) -> None:
+    def forget_all_but(self, there: set[ResourceKey]) -> None:
         """Forget what is gone."""
         for place in self._applied.keys() - there:
             del self._applied[place]

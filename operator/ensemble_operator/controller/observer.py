@@ -17,25 +17,25 @@ from typing import Any
 import aiohttp
 
 from ensemble_operator.controller.backoff import Backoff
-from ensemble_operator.controller.cache import Cache
-from ensemble_operator.controller.records import COMPONENT, OwnPod
+from ensemble_operator.controller.cache import ObjectCache
+from ensemble_operator.controller.records import COMPONENT, ManagedPod
 from ensemble_operator.controller.resource_kinds import PODS
-from ensemble_operator.controller.stage_shares import StageShares
-from ensemble_operator.controller.status_report import Observed
+from ensemble_operator.controller.stage_shares import StageRatioTracker
+from ensemble_operator.controller.status_report import RuntimeStats
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.runtime_config import PORT
 
 _PERIOD_SECONDS = 60.0
-_ANSWER_SECONDS = 2.0
-_AT_ONCE = 8
-_FIRST_PAUSE, _LONGEST_PAUSE = 60.0, 3600.0
-_DIGITS = 2
+_TIMEOUT_SECONDS = 2.0
+_MAX_CONCURRENT = 8
+_INITIAL_BACKOFF, _MAX_BACKOFF = 60.0, 3600.0
+_RATE_DIGITS = 2
 
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class LastReport:
+class PodSample:
     """What a pod told last."""
 
     pod: str
@@ -50,21 +50,21 @@ class LastReport:
     """Whether it has widened the thresholds of its cascade."""
 
 
-class Observer:
+class PodObserver:
     """Asks all ready pods, again and again."""
 
-    def __init__(self, cache: Cache, tell: Callable[[str, Observed], None], port: int = PORT) -> None:
+    def __init__(self, cache: ObjectCache, tell: Callable[[str, RuntimeStats], None], port: int = PORT) -> None:
         """`tell` is given an ensemble's uid and what its pods report; `port` is theirs."""
         self._cache, self._tell, self._port = cache, tell, port
-        self._backoff = Backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
-        self._sights: dict[str, LastReport] = {}
-        self._shares = StageShares()
+        self._backoff = Backoff(_INITIAL_BACKOFF, _MAX_BACKOFF)
+        self._sights: dict[str, PodSample] = {}
+        self._shares = StageRatioTracker()
         self._told: set[str] = set()
         """The ensembles of which something was told last."""
 
     async def run(self) -> None:
         """Ask until cancelled."""
-        timeout = aiohttp.ClientTimeout(total=_ANSWER_SECONDS)
+        timeout = aiohttp.ClientTimeout(total=_TIMEOUT_SECONDS)
         async with aiohttp.ClientSession(timeout=timeout) as session:
             while True:
                 await asyncio.sleep(_PERIOD_SECONDS)
@@ -75,13 +75,13 @@ class Observer:
         pods = {
             name: record.own
             for (_, name), record in self._cache.all(PODS).items()
-            if record.own is not None and _serves(record.own)
+            if record.own is not None and _is_serving(record.own)
         }
         now = time.monotonic()
         self._backoff.look(now)
-        free = asyncio.Semaphore(_AT_ONCE)
+        free = asyncio.Semaphore(_MAX_CONCURRENT)
 
-        async def one(name: str, pod: OwnPod) -> None:
+        async def one(name: str, pod: ManagedPod) -> None:
             async with free:
                 await self._ask(session, name, pod)
 
@@ -89,31 +89,31 @@ class Observer:
         alive = {pod.uid for pod in pods.values()}
         for uid in self._sights.keys() - alive:
             del self._sights[uid]
-        by_owner: dict[str, list[tuple[OwnPod, LastReport]]] = defaultdict(list)
+        by_owner: dict[str, list[tuple[ManagedPod, PodSample]]] = defaultdict(list)
         for pod in pods.values():
             if pod.owner is not None and pod.uid in self._sights:
                 by_owner[pod.owner].append((pod, self._sights[pod.uid]))
         self._shares.forget_all_but({pod.owner for pod in pods.values() if pod.owner is not None}, alive)
         for owner in self._told - by_owner.keys():
-            self._tell(owner, Observed())
+            self._tell(owner, RuntimeStats())
         for owner, sights in by_owner.items():
-            self._tell(owner, replace(seen_together(sights), reached=self._shares.of(owner)))
+            self._tell(owner, replace(aggregate_samples(sights), reached=self._shares.of(owner)))
         self._told = set(by_owner)
 
-    async def _ask(self, session: aiohttp.ClientSession, name: str, pod: OwnPod) -> None:
+    async def _ask(self, session: aiohttp.ClientSession, name: str, pod: ManagedPod) -> None:
         host = f"[{pod.address}]" if ":" in pod.address else pod.address
         root = f"http://{host}:{pod.labels.get(labels.METRICS_PORT, self._port)}/v2"
         before = self._sights.get(pod.uid)
         try:
             if before is None:
                 uuids = {
-                    d["name"]: d["uuid"] for d in await _json(session, f"{root}/ensemble/devices") if d.get("uuid")
+                    d["name"]: d["uuid"] for d in await _get_json(session, f"{root}/ensemble/devices") if d.get("uuid")
                 }
             else:
                 uuids = before.uuids
             head = pod.labels.get(labels.ROLE) == labels.HEAD
             model = pod.labels.get(labels.ENSEMBLE, "")
-            stats = await _json(session, f"{root}/models/{model}/stats") if head else {"model_stats": []}
+            stats = await _get_json(session, f"{root}/models/{model}/stats") if head else {"model_stats": []}
             rows = float(sum(entry["inference_count"] for entry in stats["model_stats"]))
             stages = [int(one["inference_count"]) for entry in stats["model_stats"] for one in entry.get("stages", ())]
             drifted = any((entry.get("cascade") or {}).get("widened") for entry in stats["model_stats"])
@@ -121,32 +121,32 @@ class Observer:
             self._backoff.failed(pod.uid, str(error), time.monotonic())
             if before is not None:
                 self._sights[pod.uid] = replace(before, rate=None)
-            _log.debug("status request to pod %s failed: %r", name, error)
+            logger.debug("status request to pod %s failed: %r", name, error)
             return
         self._backoff.worked(pod.uid)
         if stages and pod.owner is not None and self._shares.count(pod.owner, pod.uid, stages):
             shares = ", ".join(f"{share:.1%}" for share in self._shares.of(pod.owner))
-            _log.info("plans of %s count on these parts of the rows at its stages: %s", model, shares)
+            logger.info("plans of %s count on these parts of the rows at its stages: %s", model, shares)
         moment = time.monotonic()
         grown = before is not None and head and moment > before.moment and rows >= before.rows
         rate = (rows - before.rows) / (moment - before.moment) if before is not None and grown else None
-        self._sights[pod.uid] = LastReport(name, uuids, rows, moment, rate, drifted)
+        self._sights[pod.uid] = PodSample(name, uuids, rows, moment, rate, drifted)
 
 
-def seen_together(sights: Iterable[tuple[OwnPod, LastReport]]) -> Observed:
+def aggregate_samples(sights: Iterable[tuple[ManagedPod, PodSample]]) -> RuntimeStats:
     """What the pods of an ensemble report; the rate in few digits, for each change of it is a write."""
     found = list(sights)
     uuids = {(sight.pod, slot): uuid for _, sight in found for slot, uuid in sight.uuids.items()}
     rates = [sight.rate for _, sight in found if sight.rate is not None]
-    rate = float(f"{sum(rates):.{_DIGITS}g}") if rates else None
-    return Observed(uuids, rate, drifted=any(sight.drifted for _, sight in found))
+    rate = float(f"{sum(rates):.{_RATE_DIGITS}g}") if rates else None
+    return RuntimeStats(uuids, rate, drifted=any(sight.drifted for _, sight in found))
 
 
-def _serves(pod: OwnPod) -> bool:
+def _is_serving(pod: ManagedPod) -> bool:
     return pod.ready and not pod.deleting and bool(pod.address) and pod.labels.get(COMPONENT) == labels.SERVING
 
 
-async def _json(session: aiohttp.ClientSession, url: str) -> Any:
+async def _get_json(session: aiohttp.ClientSession, url: str) -> Any:
     async with session.get(url) as answer:
         answer.raise_for_status()
         return await answer.json(content_type=None)

@@ -9,7 +9,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, Proc
 
 from ensemble_operator.api.status import ConditionType
 
-_SECONDS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
+_DURATION_BUCKETS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
 
 
 class Metrics:
@@ -22,12 +22,17 @@ class Metrics:
         def named(name: str) -> str:
             return f"ensembles_operator_{name}"
 
-        self.cycles = Histogram(named("reconcile_seconds"), "Time of a cycle", buckets=_SECONDS, registry=self.registry)
+        self.cycles = Histogram(
+            named("reconcile_seconds"), "Time of a cycle", buckets=_DURATION_BUCKETS, registry=self.registry
+        )
         self.errors = Counter(
             named("reconcile_errors"), "Failures in cycles, by what failed", ["what"], registry=self.registry
         )
         self.planning = Histogram(
-            named("planning_seconds"), "Time of deciding within a cycle", buckets=_SECONDS, registry=self.registry
+            named("planning_seconds"),
+            "Time of deciding within a cycle",
+            buckets=_DURATION_BUCKETS,
+            registry=self.registry,
         )
         self.requests = Counter(
             named("api_requests"), "Requests to the API server", ["verb", "kind", "status"], registry=self.registry
@@ -62,7 +67,9 @@ class Metrics:
     def show_devices(self, counts: Mapping[tuple[str, str], int]) -> None:
         """Show how many devices there are, by type and by 'used' or 'free'."""
         kinds = {kind for kind, _ in counts}
-        _show(self._devices, {(kind, use): counts.get((kind, use), 0) for kind in kinds for use in ("used", "free")})
+        _set_gauge(
+            self._devices, {(kind, use): counts.get((kind, use), 0) for kind in kinds for use in ("used", "free")}
+        )
 
     def show_ensembles(self, conditions: Iterable[Mapping[str, str]]) -> None:
         """Show how many ensembles have which condition; each is told as condition type -> status."""
@@ -70,10 +77,10 @@ class Metrics:
         for kind in ConditionType:
             for status in ("True", "False", "Unknown"):
                 tally.setdefault((kind.value, status), 0)
-        _show(self._ensembles, tally)
+        _set_gauge(self._ensembles, tally)
 
 
-def _show(gauge: Gauge, tally: Mapping[tuple[str, str], int]) -> None:
+def _set_gauge(gauge: Gauge, tally: Mapping[tuple[str, str], int]) -> None:
     gauge.clear()
     for labels, count in tally.items():
         gauge.labels(*labels).set(count)

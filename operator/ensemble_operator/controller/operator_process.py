@@ -17,15 +17,15 @@ from typing import Any
 
 import kopf
 
-from ensemble_operator.controller.cache import Cache
-from ensemble_operator.controller.crd_check import watch_schemas
+from ensemble_operator.controller.cache import ObjectCache
+from ensemble_operator.controller.crd_check import monitor_crds
 from ensemble_operator.controller.decide import make_decider
-from ensemble_operator.controller.endpoints import Heartbeat, doors
-from ensemble_operator.controller.kopf_watches import NoDiffBase, Pauses, login, outlast_errors
-from ensemble_operator.controller.kube import Kube, answered, connected
-from ensemble_operator.controller.lease import HOME, LeaderElection
-from ensemble_operator.controller.loop import Loop
-from ensemble_operator.controller.observer import Observer
+from ensemble_operator.controller.endpoints import Heartbeat, serve_health_and_metrics
+from ensemble_operator.controller.kopf_watches import EndlessBackoff, NoDiffBase, login, outlast_errors
+from ensemble_operator.controller.kube import KubeClient, connect, retry_until_available
+from ensemble_operator.controller.lease import DEFAULT_LEASE_NAMESPACE, LeaderElection
+from ensemble_operator.controller.loop import Reconciler
+from ensemble_operator.controller.observer import PodObserver
 from ensemble_operator.controller.operator_metrics import Metrics
 from ensemble_operator.controller.operator_settings import Settings
 from ensemble_operator.controller.planning_process import PlanningProcess
@@ -51,13 +51,13 @@ from ensemble_operator.controller.resource_kinds import (
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.logs import JsonFormatter
 
-OURS = "app.kubernetes.io/part-of=ensembles"
+PART_OF_SELECTOR = "app.kubernetes.io/part-of=ensembles"
 """What the operator makes bears this label, and a static inventory has to: nothing else of these kinds is watched."""
-_PATIENCE_SECONDS = 180.0
+_LIVENESS_SECONDS = 180.0
 """Longer than planning and a round of retries against a server that is away."""
 _MIB = 2**20
 
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 class OperatorError(EnsembleError):
@@ -71,48 +71,51 @@ async def run(settings: Settings) -> None:
         KubeError: The API server refuses what the operator needs.
         OperatorError: A part of it has ended by itself.
     """
-    _set_up_logs(settings)
-    metrics, cache, pulse = Metrics(), Cache(), Heartbeat(_PATIENCE_SECONDS)
+    _configure_logging(settings)
+    metrics, cache, pulse = Metrics(), ObjectCache(), Heartbeat(_LIVENESS_SECONDS)
     reserve, claim = settings.gpu_reserve_mib * _MIB, settings.model_cache_claim
     worker = PlanningProcess(partial(make_decider, reserve, settings.dra_drivers, settings.platforms, claim))
     async with (
-        connected(partial(_asked, metrics, pulse)) as kube,
-        doors(
+        connect(partial(_record_request, metrics, pulse)) as kube,
+        serve_health_and_metrics(
             liveness_port=settings.liveness_port,
             metrics_port=settings.metrics_port,
             fault=pulse.fault,
             registry=metrics.registry,
         ) as ports,
     ):
-        _log.info("starts", extra={"livenessPort": ports[0], "metricsPort": ports[1]})
-        home, identity = settings.lease_namespace or HOME, os.environ.get("HOSTNAME") or socket.gethostname()
+        logger.info("starts", extra={"livenessPort": ports[0], "metricsPort": ports[1]})
+        home, identity = (
+            settings.lease_namespace or DEFAULT_LEASE_NAMESPACE,
+            os.environ.get("HOSTNAME") or socket.gethostname(),
+        )
         election = LeaderElection(kube, identity, settings.namespace, home, pulse.beat)
-        await answered(election.begin)
+        await retry_until_available(election.begin)
         kube.may_write = election.holds
         renewal = asyncio.create_task(election.keep())
-        sources = await answered(partial(sources_of, kube, settings))
-        loop = Loop(settings, kube, cache, worker, metrics, sources, pulse.beat, election)
+        sources = await retry_until_available(partial(discover_resources, kube, settings))
+        loop = Reconciler(settings, kube, cache, worker, metrics, sources, pulse.beat, election)
         outlast_errors(loop.relist)
         try:
-            await _until_one_ends(
+            await _run_until_first_exit(
                 kopf.operator(
-                    registry=registered(sources, partial(_noted, cache, loop, metrics)),
+                    registry=build_registry(sources, partial(_handle_event, cache, loop, metrics)),
                     settings=kopf_settings(sources),
                     standalone=True,
                     clusterwide=not settings.namespace,
                     namespaces=[settings.namespace] if settings.namespace else [],
                 ),
                 loop.run(),
-                Observer(cache, loop.saw).run(),
-                watch_schemas(kube, metrics),
-                _joined(renewal),
+                PodObserver(cache, loop.saw).run(),
+                monitor_crds(kube, metrics),
+                _await_task(renewal),
             )
         finally:
             worker.close()
             await election.end()
 
 
-async def sources_of(kube: Kube, settings: Settings) -> dict[Resource, str]:
+async def discover_resources(kube: KubeClient, settings: Settings) -> dict[Resource, str]:
     """The kinds that can be looked at, each with the selector of its labels.
 
     Raises:
@@ -121,7 +124,7 @@ async def sources_of(kube: Kube, settings: Settings) -> dict[Resource, str]:
     if not await kube.served(ENSEMBLES):
         raise OperatorError("the API server does not serve inferenceensembles.ensembles.dev/v1alpha1: install the CRDs")
     sources = dict.fromkeys((PROFILES, PODS, ENSEMBLES), "")
-    sources |= dict.fromkeys((CONFIG_MAPS, SERVICES, BUDGETS, POLICIES, REVISIONS), OURS)
+    sources |= dict.fromkeys((CONFIG_MAPS, SERVICES, BUDGETS, POLICIES, REVISIONS), PART_OF_SELECTOR)
     for resource in (LIMIT_RANGES, QUOTAS):
         if await kube.permitted(resource, settings.namespace):
             sources[resource] = ""
@@ -130,24 +133,24 @@ async def sources_of(kube: Kube, settings: Settings) -> dict[Resource, str]:
         if await kube.permitted(VOLUMES):
             sources[VOLUMES] = ""
         if await kube.served(SLICES):
-            sources |= {SLICES: "", CLAIMS: "", TEMPLATES: OURS}
+            sources |= {SLICES: "", CLAIMS: "", TEMPLATES: PART_OF_SELECTOR}
             if await kube.served(TAINT_RULES) and await kube.permitted(TAINT_RULES):
                 sources[TAINT_RULES] = ""
     return sources
 
 
-def registered(sources: Mapping[Resource, str], note: Any) -> kopf.OperatorRegistry:
+def build_registry(sources: Mapping[Resource, str], note: Any) -> kopf.OperatorRegistry:
     """The handlers; `note` is given a kind and a raw event."""
     registry = kopf.OperatorRegistry()
     kopf.on.login(registry=registry)(login)  # else kopf imports another client for it
     for resource in sources:
         kopf.on.event(resource.group, resource.version, resource.plural, id=resource.plural, registry=registry)(
-            _handler(resource, note)
+            _make_handler(resource, note)
         )
     return registry
 
 
-def _handler(kind: Resource, note: Any) -> Any:
+def _make_handler(kind: Resource, note: Any) -> Any:
     async def take_note(event: Mapping[str, Any], **_: Any) -> None:
         note(kind, event)
 
@@ -161,7 +164,7 @@ def kopf_settings(sources: Mapping[Resource, str]) -> kopf.OperatorSettings:
     settings.scanning.disabled = True
     settings.networking.request_timeout = 30
     settings.networking.connect_timeout = 10
-    settings.networking.error_backoffs = Pauses()
+    settings.networking.error_backoffs = EndlessBackoff()
     settings.watching.connect_timeout = 10
     settings.watching.chunk_size = 500
     settings.queueing.idle_timeout = 1
@@ -172,7 +175,9 @@ def kopf_settings(sources: Mapping[Resource, str]) -> kopf.OperatorSettings:
     return settings
 
 
-def _noted(cache: Cache, loop: Loop, metrics: Metrics, resource: Resource, event: Mapping[str, Any]) -> None:
+def _handle_event(
+    cache: ObjectCache, loop: Reconciler, metrics: Metrics, resource: Resource, event: Mapping[str, Any]
+) -> None:
     metrics.events.labels(resource.kind).inc()
     metrics.last_event.labels(resource.kind).set(time.time())
     take = cache.forget if event["type"] == "DELETED" else cache.observe
@@ -180,17 +185,17 @@ def _noted(cache: Cache, loop: Loop, metrics: Metrics, resource: Resource, event
         loop.poke()
 
 
-def _asked(metrics: Metrics, pulse: Heartbeat, verb: str, kind: str, status: int) -> None:
+def _record_request(metrics: Metrics, pulse: Heartbeat, verb: str, kind: str, status: int) -> None:
     """Each attempt at a request is a sign of life: a server that is away is no reason to restart the operator."""
     metrics.request(verb, kind, status)
     pulse.beat()
 
 
-async def _joined(task: asyncio.Task[None]) -> None:
+async def _await_task(task: asyncio.Task[None]) -> None:
     await task
 
 
-async def _until_one_ends(*jobs: Coroutine[Any, Any, None]) -> None:
+async def _run_until_first_exit(*jobs: Coroutine[Any, Any, None]) -> None:
     """Run all; when one ends, by order or by failure, the others do too."""
     tasks = [asyncio.create_task(job) for job in jobs]
     done, rest = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -202,7 +207,7 @@ async def _until_one_ends(*jobs: Coroutine[Any, Any, None]) -> None:
         task.result()
 
 
-def _set_up_logs(settings: Settings) -> None:
+def _configure_logging(settings: Settings) -> None:
     handler = logging.StreamHandler()
     if settings.log_format == "json":
         handler.setFormatter(JsonFormatter())

@@ -113,29 +113,29 @@ class Settings(BaseModel):
             SettingsError: One line for each variable that is missing or wrong.
         """
         given = {
-            name: value for name in cls.model_fields if (value := environment.get(variable(name), "").strip()) != ""
+            name: value for name in cls.model_fields if (value := environment.get(env_var_name(name), "").strip()) != ""
         }
         try:
             return cls.model_validate(given)
         except ValidationError as error:
-            lines = [f"{variable(str(e['loc'][0]))}: {_reason(e['type'], e['msg'])}" for e in error.errors()]
+            lines = [f"{env_var_name(str(e['loc'][0]))}: {_format_reason(e['type'], e['msg'])}" for e in error.errors()]
             raise SettingsError("\n".join(lines)) from None
 
 
-def described() -> str:
+def describe_settings() -> str:
     """Each variable with its default and its meaning, for people."""
     lines = []
     for name, field in Settings.model_fields.items():
         default = "required" if field.is_required() else f"default: {field.default}" if field.default != "" else ""
         text = f"{field.description} {f'({default})' if default else ''}".rstrip()
-        lines += [variable(name), *textwrap.wrap(text, 76, initial_indent="    ", subsequent_indent="    ")]
+        lines += [env_var_name(name), *textwrap.wrap(text, 76, initial_indent="    ", subsequent_indent="    ")]
     return "\n".join(lines)
 
 
-def variable(name: str) -> str:
+def env_var_name(name: str) -> str:
     """The environment variable of a setting."""
     return PREFIX + name.upper()
 
 
-def _reason(kind: str, message: str) -> str:
+def _format_reason(kind: str, message: str) -> str:
     return "missing" if kind == "missing" else message.lower()

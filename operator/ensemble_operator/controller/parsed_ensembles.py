@@ -12,7 +12,7 @@ from ensemble_operator.api.faults import explain
 from ensemble_operator.controller.records import EnsembleRecord
 
 
-class ParsedEnsembles:
+class EnsembleParser:
     """By uid, the last document and what it says."""
 
     def __init__(self) -> None:
@@ -24,7 +24,7 @@ class ParsedEnsembles:
         document = record.document if document is None else document
         known = self._known.get(record.uid)
         if known is None or known[0] != document:
-            known = self._known[record.uid] = (document, _parse(replace(record, document=document)))
+            known = self._known[record.uid] = (document, _parse_ensemble(replace(record, document=document)))
         return known[1]
 
     def forget_all_but(self, uids: Container[str]) -> None:
@@ -33,7 +33,7 @@ class ParsedEnsembles:
             del self._known[uid]
 
 
-def _parse(record: EnsembleRecord) -> InferenceEnsemble | str:
+def _parse_ensemble(record: EnsembleRecord) -> InferenceEnsemble | str:
     try:
         return InferenceEnsemble.model_validate(record.manifest())
     except ValidationError as error:

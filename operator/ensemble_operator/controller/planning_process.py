@@ -13,7 +13,7 @@ from collections.abc import Callable, Hashable, Mapping
 from multiprocessing.connection import Connection
 from typing import Any
 
-from ensemble_operator.controller.state_sync import Delta, difference, follow
+from ensemble_operator.controller.state_sync import Delta, apply_delta, compute_delta
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.parent import die_with_spawner
 
@@ -21,10 +21,10 @@ Decide = Callable[[Mapping[Any, Any], float], Mapping[Any, Any]]
 """From the state and the moment (of the monotonic clock) by which planning has to end to the decisions."""
 
 _GRACE_SECONDS = 30.0
-_ROUNDS = 100
+_FULL_GC_INTERVAL = 100
 """So many pass between searches for garbage in all that is known: to search it in each costs a third of deciding."""
 
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 class DecisionError(EnsembleError):
@@ -64,7 +64,7 @@ class PlanningProcess:
 
     def _ask(self, state: dict[Any, Any], seconds: float) -> Mapping[Any, Any]:
         connection = self._started()
-        connection.send((difference(self._known, state), seconds))
+        connection.send((compute_delta(self._known, state), seconds))
         self._known = state
         if not connection.poll(seconds + _GRACE_SECONDS):
             self.close()
@@ -75,7 +75,7 @@ class PlanningProcess:
         if isinstance(answer, str):
             self.close()
             raise DecisionError(f"planning failed: {answer}")
-        follow(self._decisions, answer)
+        apply_delta(self._decisions, answer)
         return dict(self._decisions)
 
     def _started(self) -> Connection:
@@ -109,18 +109,18 @@ def _serve(connection: Connection, make: Callable[[], Decide]) -> None:
             delta, seconds = connection.recv()
         except EOFError:
             return
-        follow(state, delta)
+        apply_delta(state, delta)
         try:
             decisions = dict(decide(state, time.monotonic() + seconds))
         except Exception as error:  # whatever it was, the operator has to hear of it
             traceback.print_exc()
             connection.send(f"{type(error).__name__}: {error}")
             continue
-        answer: Delta[Any, Any] = difference(told, decisions)
+        answer: Delta[Any, Any] = compute_delta(told, decisions)
         connection.send(answer)
         told = decisions
         rounds += 1
-        if rounds % _ROUNDS == 0:
+        if rounds % _FULL_GC_INTERVAL == 0:
             gc.unfreeze()
             gc.collect()
         gc.freeze()

@@ -18,7 +18,7 @@ Slot = tuple[str, str]
 
 
 @dataclass(frozen=True, slots=True)
-class WantedSet:
+class DesiredPodSet:
     """The pods that are to serve one copy."""
 
     copy: int
@@ -55,7 +55,7 @@ class RunningPod:
 
 
 @dataclass(frozen=True, slots=True)
-class Removal:
+class PodRemoval:
     """A pod to delete, and why."""
 
     pod: RunningPod
@@ -63,11 +63,11 @@ class Removal:
 
 
 @dataclass(frozen=True, slots=True)
-class Steps:
+class RolloutStep:
     """What to do now; the next cycle sees what came of it."""
 
     create: tuple[str, ...] = ()
-    delete: tuple[Removal, ...] = ()
+    delete: tuple[PodRemoval, ...] = ()
     serving: str | None = None
     """The revision that the Service is to lead to."""
     ready_copies: int = 0
@@ -77,13 +77,13 @@ class Steps:
     """What has to go before what replaces it can start, for there is no room for both."""
 
 
-def steps(
-    wanted: Sequence[WantedSet],
+def next_rollout_step(
+    wanted: Sequence[DesiredPodSet],
     pods: Iterable[RunningPod],
     strategy: Strategy,
     stranded: frozenset[int] = frozenset(),
     taken: frozenset[Slot] = frozenset(),
-) -> Steps:
+) -> RolloutStep:
     """What to do now.
 
     Args:
@@ -99,25 +99,25 @@ def steps(
     for pod in there:
         of_copy[pod.copy].append(pod)
     copies = {want.copy for want in wanted}
-    whole = {copy for copy in copies | stranded if any(pod.head and _ready(pod) for pod in of_copy[copy])}
+    whole = {copy for copy in copies | stranded if any(pod.head and _is_ready(pod) for pod in of_copy[copy])}
     waiting = not copies <= whole  # some copy does not serve; another is not taken down for its sake
     create: list[str] = []
-    delete = [Removal(pod, "it ended, and is made anew") for pod in there if pod.ended and not pod.deleting]
+    delete = [PodRemoval(pod, "it ended, and is made anew") for pod in there if pod.ended and not pod.deleting]
     blocked: str | None = None
     crowded: list[str] = []
-    serving = _serving(wanted, there) if wanted or stranded else None
-    needed = {slot for want in wanted if not _whole(want, there) for slot in want.devices}
+    serving = _serving_revision(wanted, there) if wanted or stranded else None
+    needed = {slot for want in wanted if not _is_set_ready(want, there) for slot in want.devices}
     for want in wanted:
-        others = [pod for pod in of_copy[want.copy] if not pod.ended and not _belongs(pod, want)]
+        others = [pod for pod in of_copy[want.copy] if not pod.ended and not _is_in_set(pod, want)]
         going = [pod for pod in others if not pod.deleting]
-        if _whole(want, of_copy[want.copy]):
+        if _is_set_ready(want, of_copy[want.copy]):
             # What the Service still leads to serves until it leads to the new: no copy less meanwhile.
             kept = [p for p in going if p.ready and p.revision == serving != want.revision and not p.devices & needed]
-            delete += [Removal(pod, "replaced by a set that is ready") for pod in going if pod not in kept]
+            delete += [PodRemoval(pod, "replaced by a set that is ready") for pod in going if pod not in kept]
             continue
         if strategy is not Strategy.ON_DELETE:
             # What waits for a node would make the autoscaler add one in vain.
-            delete += [Removal(pod, "it has no node, and is not needed") for pod in going if not pod.placed]
+            delete += [PodRemoval(pod, "it has no node, and is not needed") for pod in going if not pod.placed]
             going = [pod for pod in going if pod.placed]
         blocking = [pod for pod in others if pod.sick or pod.devices & want.devices or pod.name in want.pods]
         of_sets = {(pod.revision, pod.plan) for pod in blocking}
@@ -129,37 +129,37 @@ def steps(
         elif in_the_way or (going and strategy is Strategy.RECREATE):
             leaving = going if strategy is Strategy.RECREATE else in_the_way
             crowded += [pod.name for pod in in_the_way]
-            serves = any(pod.head and _ready(pod) for pod in leaving)
+            serves = any(pod.head and _is_ready(pod) for pod in leaving)
             if strategy is Strategy.RECREATE or not waiting or not serves:
-                delete += [Removal(pod, "what replaces it needs its devices") for pod in leaving]
+                delete += [PodRemoval(pod, "what replaces it needs its devices") for pod in leaving]
                 waiting |= serves
         elif not blocking:
             create += [name for name in want.pods if name not in present]
     surplus = [pod for pod in there if pod.copy not in copies and not pod.deleting and not pod.ended]
     stays = {pod.name for pod in surplus if pod.copy in stranded and not pod.sick and not pod.devices & taken}
-    delete += [Removal(pod, "this copy is not wanted") for pod in surplus if pod.name not in stays]
+    delete += [PodRemoval(pod, "this copy is not wanted") for pod in surplus if pod.name not in stays]
     first = f"strategy {strategy} takes {', '.join(crowded)} down first" if crowded else None
-    return Steps(tuple(create), tuple(delete), serving, len(whole), blocked, first)
+    return RolloutStep(tuple(create), tuple(delete), serving, len(whole), blocked, first)
 
 
-def within(budget: int, removals: Sequence[Removal]) -> tuple[Removal, ...]:
+def select_removals(budget: int, removals: Sequence[PodRemoval]) -> tuple[PodRemoval, ...]:
     """The removals that a cycle may do: those of pods that do not serve anyway come first."""
     return tuple(sorted(removals, key=lambda r: (r.pod.ready, r.pod.name))[:budget])
 
 
-def _ready(pod: RunningPod) -> bool:
+def _is_ready(pod: RunningPod) -> bool:
     return pod.ready and not pod.deleting
 
 
-def _whole(want: WantedSet, pods: Iterable[RunningPod]) -> bool:
-    return set(want.pods) <= {pod.name for pod in pods if _ready(pod) and _belongs(pod, want)}
+def _is_set_ready(want: DesiredPodSet, pods: Iterable[RunningPod]) -> bool:
+    return set(want.pods) <= {pod.name for pod in pods if _is_ready(pod) and _is_in_set(pod, want)}
 
 
-def _belongs(pod: RunningPod, want: WantedSet) -> bool:
+def _is_in_set(pod: RunningPod, want: DesiredPodSet) -> bool:
     return pod.name in want.pods and (pod.revision, pod.plan) == (want.revision, want.plan)
 
 
-def _serving(wanted: Sequence[WantedSet], pods: Sequence[RunningPod]) -> str | None:
+def _serving_revision(wanted: Sequence[DesiredPodSet], pods: Sequence[RunningPod]) -> str | None:
     """The revision with the most ready copies; where none is, of those that answer still as they leave.
 
     Of equals the wanted one. A Service leads to pods that leave only while it has no others.

@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ensemble_operator.api.ensemble import EnsembleSpec
-from ensemble_operator.controller.decision import Missing
-from ensemble_operator.controller.offers import Offered
+from ensemble_operator.controller.decision import MissingProfile
+from ensemble_operator.controller.offers import AvailableDevices
 from ensemble_operator.inventory.device import Device
 
-Lacking = Callable[[tuple[Device, ...]], tuple[Missing, ...]]
+_FindMissing = Callable[[tuple[Device, ...]], tuple[MissingProfile, ...]]
 """The profiles that an ensemble lacks of such devices."""
 
 
-def servable(spec: EnsembleSpec, offer: Offered) -> bool:
+def is_servable(spec: EnsembleSpec, offer: AvailableDevices) -> bool:
     """Whether each member has a device among those that are there."""
     return all(any(device.kind in member.device_kinds for device in offer.kinds) for member in spec.members)
 
 
-def scouted(offer: Offered, lacking: Lacking, *, waits: bool) -> tuple[Missing, ...]:
+def profiles_for_scale_up(offer: AvailableDevices, lacking: _FindMissing, *, waits: bool) -> tuple[MissingProfile, ...]:
     """What is to be measured on nodes to come: of one type of device at a time, the cheapest first.
 
     Args:
@@ -26,7 +26,7 @@ def scouted(offer: Offered, lacking: Lacking, *, waits: bool) -> tuple[Missing, 
         lacking: Tells what it lacks.
         waits: Whether it found no room with all that is known: then the next type is tried.
     """
-    in_vain: tuple[Missing, ...] = ()
+    in_vain: tuple[MissingProfile, ...] = ()
     for device in sorted(offer.ahead, key=lambda device: (device.price, device.type)):
         found = lacking((device,))
         if any(missing.given_up is None for missing in found):

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import logging
 
-from ensemble_operator.controller.cache import Cache
+from ensemble_operator.controller.cache import ObjectCache
 from ensemble_operator.controller.kube import KubeError
-from ensemble_operator.controller.object_writer import Writer
+from ensemble_operator.controller.object_writer import ObjectWriter
 from ensemble_operator.controller.operator_settings import Settings
 from ensemble_operator.controller.records import ChildRecord
 from ensemble_operator.controller.resource_kinds import CONFIG_MAPS
 
-KEY = "learnt.json"
+_POOL_STORE_KEY = "learnt.json"
 
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 class PoolStore:
     """Reads and writes it."""
 
-    def __init__(self, settings: Settings, cache: Cache, writer: Writer) -> None:
+    def __init__(self, settings: Settings, cache: ObjectCache, writer: ObjectWriter) -> None:
         """Nothing is written yet."""
         self._namespace = settings.static_namespace or settings.namespace
         self._name = f"{settings.static_inventory}-learnt"
@@ -31,7 +31,7 @@ class PoolStore:
         """What was kept last; empty where there is nothing."""
         seen = self._cache.get(CONFIG_MAPS, self._namespace, self._name)
         record = seen.record if seen is not None else None
-        return record.data.get(KEY, "") if isinstance(record, ChildRecord) else ""
+        return record.data.get(_POOL_STORE_KEY, "") if isinstance(record, ChildRecord) else ""
 
     async def keep(self, learnt: str) -> None:
         """Write it down where it is news; what is refused is not tried again until there is other news."""
@@ -42,7 +42,7 @@ class PoolStore:
         metadata = {"name": self._name, "namespace": self._namespace, "labels": marks}
         try:
             await self._writer.apply(
-                {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {KEY: learnt}}
+                {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {_POOL_STORE_KEY: learnt}}
             )
         except KubeError as error:
-            _log.warning("cannot keep what was learnt of node pools: %s", error)
+            logger.warning("cannot keep what was learnt of node pools: %s", error)

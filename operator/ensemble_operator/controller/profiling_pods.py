@@ -8,15 +8,15 @@ from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
 from ensemble_operator.api.ensemble import MAX_BATCH_SIZES, InferenceEnsemble
-from ensemble_operator.controller.allowance import Allowance
+from ensemble_operator.controller.allowance import DeletionBudget
 from ensemble_operator.controller.backoff import Backoff
-from ensemble_operator.controller.cache import Cache
-from ensemble_operator.controller.decision import Decision, Missing
+from ensemble_operator.controller.cache import ObjectCache
+from ensemble_operator.controller.decision import Decision, MissingProfile
 from ensemble_operator.controller.kube import KubeError
-from ensemble_operator.controller.missing_profiles import kept_as
-from ensemble_operator.controller.namespace_rules import settings_in
-from ensemble_operator.controller.object_writer import Writer
-from ensemble_operator.controller.records import COMPONENT, URI, ChildRecord, EnsembleRecord, OwnPod, ProfileRecord
+from ensemble_operator.controller.missing_profiles import model_profile_name
+from ensemble_operator.controller.namespace_rules import namespace_pod_settings
+from ensemble_operator.controller.object_writer import ObjectWriter
+from ensemble_operator.controller.records import COMPONENT, URI, ChildRecord, EnsembleRecord, ManagedPod, ProfileRecord
 from ensemble_operator.controller.resource_kinds import CONFIG_MAPS, NODES, PODS, PROFILES, TEMPLATES, Resource
 from ensemble_operator.inventory.node_record import NodeRecord
 from ensemble_operator.manifests import labels
@@ -27,16 +27,16 @@ from ensemble_operator.planner.pairs import is_pair
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.table import dump_manifest_point, get_key, merge_profiles, parse_model_profiles
 
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
-_FIRST_PAUSE, _LONGEST_PAUSE = 30.0, 3600.0
+_INITIAL_BACKOFF, _MAX_BACKOFF = 30.0, 3600.0
 
 Object = dict[str, Any]
 Place = tuple[str, str]
 """Namespace and name of a profiling pod."""
 
 
-class Refused(Protocol):
+class ErrorCallback(Protocol):
     """Told what the API server refused of a measurement."""
 
     def __call__(self, place: Place, error: KubeError, *, pod: bool) -> None:
@@ -44,7 +44,7 @@ class Refused(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Waiting:
+class ProfilingRequest:
     """An ensemble that waits for profiles."""
 
     record: EnsembleRecord
@@ -53,7 +53,7 @@ class Waiting:
 
 
 @dataclass(frozen=True, slots=True)
-class Removed:
+class ProfilingDeletion:
     """An object to delete."""
 
     resource: Resource
@@ -65,20 +65,20 @@ class Removed:
 
 
 @dataclass(frozen=True, slots=True)
-class Actions:
+class ProfilingActions:
     """What to do now: first keep, then apply, then delete."""
 
     keep: tuple[tuple[Place, Object], ...]
     """ModelProfiles, each with the pod that measured it."""
     apply: tuple[Object, ...]
-    delete: tuple[Removed, ...]
+    delete: tuple[ProfilingDeletion, ...]
 
 
-class Profiling:
+class ProfilingManager:
     """Keeps which measurements failed; all else is read anew in each cycle."""
 
     def __init__(self) -> None:
-        self.backoff = Backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
+        self.backoff = Backoff(_INITIAL_BACKOFF, _MAX_BACKOFF)
 
     def given_up(self, now: float) -> dict[Place, str]:
         """What is not tried now, and what its last attempt said."""
@@ -90,12 +90,12 @@ class Profiling:
 
     def actions(
         self,
-        waiting: Iterable[Waiting],
-        cache: Cache,
+        waiting: Iterable[ProfilingRequest],
+        cache: ObjectCache,
         settings: PodSettings,
         now: float,
         elsewhere: Container[str] = (),
-    ) -> Actions:
+    ) -> ProfilingActions:
         """What to apply and to delete now.
 
         Args:
@@ -112,16 +112,18 @@ class Profiling:
             and record.own.labels.get(COMPONENT) == labels.PROFILER
             and place[0] not in elsewhere
         }
-        wanted, apply = self._wanted(waiting, there, lambda namespace: settings_in(namespace, settings, cache), now)
+        wanted, apply = self._wanted(
+            waiting, there, lambda namespace: namespace_pod_settings(namespace, settings, cache), now
+        )
         nodes = {name: node for (_, name), node in cache.all(NODES).items()}
         keep: list[tuple[Place, Object]] = []
-        delete: list[Removed] = []
+        delete: list[ProfilingDeletion] = []
         for place, pod in sorted(there.items()):
-            if _lost(pod, nodes):
-                delete.append(Removed(PODS, *place, pod.uid, lost=True))
+            if _is_lost(pod, nodes):
+                delete.append(ProfilingDeletion(PODS, *place, pod.uid, lost=True))
                 # Made for a device of that node, and never changed: the next measurement makes another.
                 claim = cache.get(TEMPLATES, *place)
-                delete += [Removed(TEMPLATES, *place, claim.uid)] if claim is not None else []
+                delete += [ProfilingDeletion(TEMPLATES, *place, claim.uid)] if claim is not None else []
                 continue
             if pod.deleting:
                 continue
@@ -129,25 +131,25 @@ class Profiling:
                 keep += [(place, body) for body in self._results(place, pod, wanted.get(place), cache, now)]
             elif place in wanted:
                 continue
-            delete.append(Removed(PODS, *place, pod.uid))
+            delete.append(ProfilingDeletion(PODS, *place, pod.uid))
         for resource in (CONFIG_MAPS, TEMPLATES):
             for place, child in sorted(cache.all(resource).items()):
                 if place[0] in elsewhere:
                     continue
-                if _is_profilers(child) and place not in there and place not in wanted:
+                if _is_profiling_object(child) and place not in there and place not in wanted:
                     seen = cache.get(resource, *place)
-                    delete += [Removed(resource, *place, seen.uid)] if seen is not None else []
-        return Actions(tuple(keep), tuple(apply), tuple(delete))
+                    delete += [ProfilingDeletion(resource, *place, seen.uid)] if seen is not None else []
+        return ProfilingActions(tuple(keep), tuple(apply), tuple(delete))
 
     def _wanted(
         self,
-        waiting: Iterable[Waiting],
-        there: Mapping[Place, OwnPod],
+        waiting: Iterable[ProfilingRequest],
+        there: Mapping[Place, ManagedPod],
         settings: Callable[[str], PodSettings],
         now: float,
-    ) -> tuple[dict[Place, tuple[Waiting, Missing]], list[Object]]:
+    ) -> tuple[dict[Place, tuple[ProfilingRequest, MissingProfile]], list[Object]]:
         """The pods that are wanted, each with an ensemble and what of it is missing; and what makes those that lack."""
-        wanted: dict[Place, tuple[Waiting, Missing]] = {}
+        wanted: dict[Place, tuple[ProfilingRequest, MissingProfile]] = {}
         apply: list[Object] = []
         for one in waiting:
             for missing in (*one.decision.missing, *one.decision.beside):
@@ -174,7 +176,7 @@ class Profiling:
                     )
         return wanted, apply
 
-    def _in_vain(self, place: Place, pod: OwnPod | None, now: float) -> bool:
+    def _in_vain(self, place: Place, pod: ManagedPod | None, now: float) -> bool:
         """Whether a measurement that nobody waits for is to rest: a pod that does not run holds devices in vain."""
         if pod is not None and pod.trouble is not None and not pod.done and not self.backoff.waits(place, now):
             self._put_off(place, pod.trouble, now)
@@ -183,10 +185,15 @@ class Profiling:
     def _put_off(self, place: Place, why: str, now: float) -> None:
         """Try a measurement again later; no condition tells of one that nobody waits for."""
         self.backoff.failed(place, why, now)
-        _log.warning("measures what a member costs as a fold later: %s", why, extra={"pod": "/".join(place)})
+        logger.warning("measures what a member costs as a fold later: %s", why, extra={"pod": "/".join(place)})
 
     def _results(
-        self, place: Place, pod: OwnPod, wanted: tuple[Waiting, Missing] | None, cache: Cache, now: float
+        self,
+        place: Place,
+        pod: ManagedPod,
+        wanted: tuple[ProfilingRequest, MissingProfile] | None,
+        cache: ObjectCache,
+        now: float,
     ) -> list[Object]:
         """The ModelProfiles that a pod which has ended leaves; where it leaves none, that is remembered."""
         message = pod.ended.message if pod.ended is not None else pod.trouble or "it ended without a word"
@@ -200,7 +207,7 @@ class Profiling:
             return []
         self.backoff.worked(place)
         uri = partition = None
-        rows = _noted(pod, profiles)
+        rows = _annotated_rows(pod, profiles)
         if wanted is not None:
             one, missing = wanted
             rows = one.decision.rows or rows
@@ -210,10 +217,10 @@ class Profiling:
         # Of a pair only who waits for it knows what the split was to be best at.
         kept = [replace(profile, partition=partition) for profile in profiles]
         kept = [profile for profile in kept if profile.partition or not is_pair(profile.device_type)]
-        return [_kept(cache, place[0], profile, rows, uri) for profile in kept]
+        return [_merge_with_stored(cache, place[0], profile, rows, uri) for profile in kept]
 
 
-def with_refused(decisions: Mapping[Any, Any], told: Callable[[Place], str | None]) -> Mapping[Any, Any]:
+def with_api_errors(decisions: Mapping[Any, Any], told: Callable[[Place], str | None]) -> Mapping[Any, Any]:
     """Decisions whose missing profiles say so where they were measured and could not be written.
 
     Args:
@@ -230,13 +237,15 @@ def with_refused(decisions: Mapping[Any, Any], told: Callable[[Place], str | Non
     return found
 
 
-def _noted(pod: OwnPod, profiles: Iterable[Profile]) -> RowSize | None:
+def _annotated_rows(pod: ManagedPod, profiles: Iterable[Profile]) -> RowSize | None:
     """The rows that a pod says it measured with; one of the first release does not."""
     size = labels.parse_row_bytes(pod.annotations)
     return RowSize(size, frozenset(profile.digest for profile in profiles)) if size is not None else None
 
 
-def _kept(cache: Cache, namespace: str, profile: Profile, rows: RowSize | None, uri: str | None) -> Object:
+def _merge_with_stored(
+    cache: ObjectCache, namespace: str, profile: Profile, rows: RowSize | None, uri: str | None
+) -> Object:
     """The ModelProfile of a measurement, with the points that were measured before at other ensembles' batch sizes.
 
     Args:
@@ -247,7 +256,7 @@ def _kept(cache: Cache, namespace: str, profile: Profile, rows: RowSize | None, 
         uri: Where the file came from, if that is to tell members without a digest which file they have.
     """
     row_bytes = rows.row_bytes if rows is not None else None
-    names = dict.fromkeys(kept_as(get_key(profile), size) for size in (row_bytes, None))
+    names = dict.fromkeys(model_profile_name(get_key(profile), size) for size in (row_bytes, None))
     seen = [found.record for name in names if (found := cache.get(PROFILES, namespace, name)) is not None]
     records = [record for record in seen if isinstance(record, ProfileRecord)]
     before = parse_model_profiles(select_profiles((record.document for record in records), rows or RowSize(0))).get(
@@ -256,10 +265,10 @@ def _kept(cache: Cache, namespace: str, profile: Profile, rows: RowSize | None, 
     both = merge_profiles(before, profile) if before is not None else profile
     whole = both if len(both.points) <= MAX_BATCH_SIZES else profile
     # Where a file is known to come from: other members may be told by it.
-    return model_profile(namespace, whole, row_bytes, uri or next((r.uri for r in records if r.uri), None))
+    return build_model_profile(namespace, whole, row_bytes, uri or next((r.uri for r in records if r.uri), None))
 
 
-def model_profile(namespace: str, profile: Profile, row_bytes: int | None, uri: str | None) -> Object:
+def build_model_profile(namespace: str, profile: Profile, row_bytes: int | None, uri: str | None) -> Object:
     """The object that keeps a profile. It has no owner, so that it outlives the ensemble that needed it first.
 
     Args:
@@ -272,7 +281,7 @@ def model_profile(namespace: str, profile: Profile, row_bytes: int | None, uri: 
     if profile.partition is not None:
         split["partition"] = profile.partition.model_dump(mode="json", by_alias=True, exclude_none=True)
     metadata: Object = {
-        "name": kept_as(get_key(profile), row_bytes),
+        "name": model_profile_name(get_key(profile), row_bytes),
         "namespace": namespace,
         "labels": {"app.kubernetes.io/managed-by": labels.MANAGER, "app.kubernetes.io/part-of": "ensembles"},
     }
@@ -292,7 +301,7 @@ def model_profile(namespace: str, profile: Profile, row_bytes: int | None, uri: 
     }
 
 
-def _lost(pod: OwnPod, nodes: Mapping[str, NodeRecord]) -> bool:
+def _is_lost(pod: ManagedPod, nodes: Mapping[str, NodeRecord]) -> bool:
     """Whether a pod cannot finish its measurement: its node is away, or was cordoned before the pod was scheduled.
 
     Args:
@@ -312,16 +321,16 @@ def _lost(pod: OwnPod, nodes: Mapping[str, NodeRecord]) -> bool:
     return node is None or not node.ready or (node.cordoned and not pod.node)
 
 
-def _is_profilers(child: ChildRecord) -> bool:
+def _is_profiling_object(child: ChildRecord) -> bool:
     return child.component == labels.PROFILER and not child.deleting
 
 
-async def carry_out(
-    actions: Actions,
-    writer: Writer,
-    refused: Refused,
+async def apply_profiling_actions(
+    actions: ProfilingActions,
+    writer: ObjectWriter,
+    refused: ErrorCallback,
     rests: Callable[[Place], bool],
-    allowance: Allowance | None = None,
+    allowance: DeletionBudget | None = None,
 ) -> None:
     """Do it; whatever is refused, the rest is done.
 
@@ -353,7 +362,7 @@ async def carry_out(
     wanted = [removed for removed in actions.delete if (removed.namespace, removed.name) not in held]
     for removed in wanted[: allowance.take(len(wanted))]:
         if removed.lost:
-            _log.warning("gives up pod %s/%s: its node is away", removed.namespace, removed.name)
+            logger.warning("gives up pod %s/%s: its node is away", removed.namespace, removed.name)
         at = removed.resource, removed.namespace, removed.name, removed.uid
         try:
             await writer.delete(*at, at_once=removed.lost)

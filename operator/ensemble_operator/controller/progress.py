@@ -6,9 +6,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 
-from ensemble_operator.controller.pending_pods import is_gated, pool_of
-from ensemble_operator.controller.pod_rollout import WantedSet
-from ensemble_operator.controller.records import OwnPod
+from ensemble_operator.controller.pending_pods import awaited_pool, is_gated
+from ensemble_operator.controller.pod_rollout import DesiredPodSet
+from ensemble_operator.controller.records import ManagedPod
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,8 +23,8 @@ class Progress:
     """Seconds from now until the next pod is late."""
 
 
-def progress(
-    wanted: Iterable[WantedSet], pods: Mapping[str, OwnPod], began: str | None, timeout: float, now: datetime
+def check_progress(
+    wanted: Iterable[DesiredPodSet], pods: Mapping[str, ManagedPod], began: str | None, timeout: float, now: datetime
 ) -> Progress:
     """Whether pods become ready in time.
 
@@ -45,9 +45,9 @@ def progress(
     ready = [pod for pod in found.values() if pod.ready]
     if not names or len(ready) == len(names):
         return Progress(complete=bool(names))
-    start = _moment(began, now)
-    last = max([start, *(_moment(pod.ready_since, start) for pod in ready)])
-    waiting = {name: since for want in wanted for name, since in _waiting(want, found, last)}
+    start = _parse_time(began, now)
+    last = max([start, *(_parse_time(pod.ready_since, start) for pod in ready)])
+    waiting = {name: since for want in wanted for name, since in _unready_pods(want, found, last)}
     if not waiting:
         return Progress()
     slowest = min(waiting, key=lambda name: (waiting[name], name))
@@ -58,19 +58,21 @@ def progress(
     return Progress(late=f"pod {slowest} was not ready within {timeout:g} s: {why}")
 
 
-def _waiting(want: WantedSet, pods: Mapping[str, OwnPod], last: datetime) -> Iterator[tuple[str, datetime]]:
+def _unready_pods(
+    want: DesiredPodSet, pods: Mapping[str, ManagedPod], last: datetime
+) -> Iterator[tuple[str, datetime]]:
     """The pods of a copy that are not ready, each with the moment from which its time runs."""
     own = {name: pods[name] for name in want.pods if name in pods}
-    if any(pool_of(pod) is not None or is_gated(pod) for pod in own.values()):
+    if any(awaited_pool(pod) is not None or is_gated(pod) for pod in own.values()):
         return
-    whole = max((_moment(pod.placed_since, last) for pod in own.values()), default=last)
+    whole = max((_parse_time(pod.placed_since, last) for pod in own.values()), default=last)
     for name, pod in own.items():
         if pod.phase == "Failed" or pod.bereft:
             yield name, last
         elif not pod.ready:
-            yield name, max(last, whole, _moment(pod.created, last), _moment(pod.ready_since, last))
+            yield name, max(last, whole, _parse_time(pod.created, last), _parse_time(pod.ready_since, last))
 
 
-def _moment(written: str | None, otherwise: datetime) -> datetime:
+def _parse_time(written: str | None, otherwise: datetime) -> datetime:
     """A time as Kubernetes writes it."""
     return datetime.fromisoformat(written) if written else otherwise

@@ -12,7 +12,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from ensemble_operator.api.profile import ModelProfile
-from ensemble_operator.controller.edition_record import EditionRecord, edition_record
+from ensemble_operator.controller.edition_record import SpecRevisionRecord, parse_spec_revision
 from ensemble_operator.controller.resource_kinds import (
     CHILDREN,
     CLAIMS,
@@ -44,7 +44,7 @@ COMPONENT = "app.kubernetes.io/component"
 URI = "ensembles.dev/uri"
 """Annotation of a ModelProfile: where the measured file came from, which gives unpinned members their digest."""
 
-_log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 Body = Mapping[str, Any]
 
@@ -89,7 +89,7 @@ class ContainerExit:
 
 
 @dataclass(frozen=True, slots=True)
-class OwnPod:
+class ManagedPod:
     """A pod of ours."""
 
     uid: str
@@ -126,7 +126,7 @@ class PodRecord:
     """A pod: what it takes of its node, and all else where it is ours."""
 
     use: PodUsage | None
-    own: OwnPod | None
+    own: ManagedPod | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,30 +147,30 @@ class ChildRecord:
     """Of a ConfigMap that is not ours: the static inventory."""
 
 
-def record_of(resource: Resource, body: Body) -> object | None:
+def parse_record(resource: Resource, body: Body) -> object | None:
     """What to keep of an object; None where it is of no interest, or cannot be read."""
-    reader = _READERS.get(resource)
+    reader = _PARSERS.get(resource)
     try:
         return reader(body) if reader else None
     except (LookupError, TypeError, ArithmeticError, ValueError, AttributeError) as error:
         # Whatever one object says, the others are there.
         name = "/".join(filter(None, (body["metadata"].get("namespace"), body["metadata"]["name"])))
-        _log.warning("%s %s is passed over, for it cannot be read: %r", resource.kind, name, error)
+        logger.warning("%s %s is passed over, for it cannot be read: %r", resource.kind, name, error)
         return None
 
 
-def canonical(value: object) -> str:
+def to_canonical_json(value: object) -> str:
     """JSON with one spelling."""
     return json.dumps(value, sort_keys=True, separators=(",", ":"))
 
 
-def content_of(body: Body) -> str:
+def content_hash(body: Body) -> str:
     """Hash of what a child says, leaving out what the server adds to its metadata and all status."""
     said = {key: value for key, value in body.items() if key not in ("metadata", "status")}
-    return hashlib.sha256(canonical([said, body["metadata"].get("labels")]).encode()).hexdigest()[:16]
+    return hashlib.sha256(to_canonical_json([said, body["metadata"].get("labels")]).encode()).hexdigest()[:16]
 
 
-def _ensemble(body: Body) -> EnsembleRecord:
+def _parse_ensemble(body: Body) -> EnsembleRecord:
     meta = body["metadata"]
     return EnsembleRecord(
         uid=meta["uid"],
@@ -179,12 +179,12 @@ def _ensemble(body: Body) -> EnsembleRecord:
         created=meta["creationTimestamp"],
         generation=meta["generation"],
         deleting="deletionTimestamp" in meta,
-        document=canonical(body.get("spec") or {}),
-        status=canonical(body.get("status") or {}),
+        document=to_canonical_json(body.get("spec") or {}),
+        status=to_canonical_json(body.get("status") or {}),
     )
 
 
-def _profile(body: Body) -> ProfileRecord | None:
+def _parse_profile(body: Body) -> ProfileRecord | None:
     meta = body["metadata"]
     try:
         # The API server has checked the names of the fields: one that is unknown here is a later release's.
@@ -193,36 +193,36 @@ def _profile(body: Body) -> ProfileRecord | None:
         problem = error.errors()[0]
         where = ".".join(map(str, problem["loc"]))
         name = f"{meta['namespace']}/{meta['name']}"
-        _log.warning("ModelProfile %s is passed over: %s: %s", name, where, problem["msg"], extra={"profile": name})
+        logger.warning("ModelProfile %s is passed over: %s: %s", name, where, problem["msg"], extra={"profile": name})
         return None
     return ProfileRecord(document, (meta.get("annotations") or {}).get(URI))
 
 
-def _pod(body: Body) -> PodRecord | None:
+def _parse_pod(body: Body) -> PodRecord | None:
     use = parse_pod_usage(body)
-    own = _own(body, sick=use is not None and bool(use.broken)) if _ours(body) else None
+    own = _parse_managed_pod(body, sick=use is not None and bool(use.broken)) if _is_managed(body) else None
     return PodRecord(use, own) if use or own else None
 
 
-def _ours(body: Body) -> bool:
+def _is_managed(body: Body) -> bool:
     return (body["metadata"].get("labels") or {}).get("app.kubernetes.io/managed-by") == MANAGER
 
 
-def _owner(meta: Body) -> str | None:
+def _owner_uid(meta: Body) -> str | None:
     return next((o["uid"] for o in meta.get("ownerReferences") or () if o.get("controller")), None)
 
 
-def _own(body: Body, *, sick: bool) -> OwnPod:
+def _parse_managed_pod(body: Body, *, sick: bool) -> ManagedPod:
     meta, status = body["metadata"], body.get("status") or {}
     conditions = {c["type"]: c for c in status.get("conditions") or ()}
     placed = conditions.get("PodScheduled", {})
     # Kubernetes calls an init container started as soon as it runs, also where it runs anew after a failure.
     before = [c if c.get("ready") else {**c, "started": False} for c in status.get("initContainerStatuses") or ()]
     containers = [*before, *(status.get("containerStatuses") or ())]
-    return OwnPod(
+    return ManagedPod(
         uid=meta["uid"],
         created=meta["creationTimestamp"],
-        owner=_owner(meta),
+        owner=_owner_uid(meta),
         labels=dict(meta.get("labels") or {}),
         annotations={k: v for k, v in (meta.get("annotations") or {}).items() if k.startswith("ensembles.dev/")},
         node=body["spec"].get("nodeName") or "",
@@ -230,59 +230,63 @@ def _own(body: Body, *, sick: bool) -> OwnPod:
         phase=status.get("phase") or "Pending",
         ready=conditions.get("Ready", {}).get("status") == "True",
         deleting="deletionTimestamp" in meta,
-        trouble=_trouble(status, conditions, containers),
-        ended=_ended(containers),
+        trouble=_pod_problem(status, conditions, containers),
+        ended=_last_exit(containers),
         ready_since=conditions.get("Ready", {}).get("lastTransitionTime") or "",
         placed_since=(placed.get("lastTransitionTime") or "") if placed.get("status") == "True" else "",
         sick=sick,
-        done=status.get("phase") in ("Succeeded", "Failed") or _runtime_over(body["spec"], containers),
+        done=status.get("phase") in ("Succeeded", "Failed") or _has_runtime_exited(body["spec"], containers),
         added=compute_injected_requests(body),
-        bereft=any(_end(container).get("exitCode") == ModelEvictedError.exit_code for container in containers),
+        bereft=any(
+            _last_termination(container).get("exitCode") == ModelEvictedError.exit_code for container in containers
+        ),
     )
 
 
-def _runtime_over(spec: Body, containers: list[Body]) -> bool:
+def _has_runtime_exited(spec: Body, containers: list[Body]) -> bool:
     """Whether the runtime has ended and is not started again."""
     states = [container.get("state") or {} for container in containers if container["name"] == CONTAINER]
     return spec.get("restartPolicy") == "Never" and any("terminated" in state for state in states)
 
 
-_KILLED = 128
+_SIGNAL_EXIT_CODE = 128
 """And above: exit codes of processes that a signal has ended."""
-_REASON = "ensemble-runtime: "
+_ERROR_PREFIX = "ensemble-runtime: "
 """How the line begins in which the runtime says why it ends."""
-_HARMLESS = {"ContainerCreating", "PodInitializing"}
+_STARTUP_REASONS = {"ContainerCreating", "PodInitializing"}
 
 
-def _trouble(status: Body, conditions: Mapping[str, Body], containers: list[Body]) -> str | None:
-    told = next((told for told in map(_trouble_of, containers) if told is not None), None)
+def _pod_problem(status: Body, conditions: Mapping[str, Body], containers: list[Body]) -> str | None:
+    told = next((told for told in map(_container_problem, containers) if told is not None), None)
     if told is not None:
         return told
     if status.get("phase") == "Failed":
-        return _said({"reason": status.get("reason") or "Failed", "message": status.get("message")})
+        return _format_reason({"reason": status.get("reason") or "Failed", "message": status.get("message")})
     scheduled = conditions.get("PodScheduled", {})
-    return _said(scheduled) if scheduled.get("status") == "False" else None
+    return _format_reason(scheduled) if scheduled.get("status") == "False" else None
 
 
-def _trouble_of(container: Body) -> str | None:
+def _container_problem(container: Body) -> str | None:
     """Why a container does not run or runs anew, with the words of the one before it that failed."""
     state = container.get("state") or {}
     waiting, end = state.get("waiting") or {}, state.get("terminated") or {}
     if not end and not container.get("started"):
         end = (container.get("lastState") or {}).get("terminated") or {}
-    waits = waiting.get("reason") not in (None, *_HARMLESS)
+    waits = waiting.get("reason") not in (None, *_STARTUP_REASONS)
     if not end.get("exitCode"):
-        return _said(waiting) if waits else None
+        return _format_reason(waiting) if waits else None
     word = (waiting if waits else end).get("reason") or "Error"
     told = f"container {container['name']} ended with {end['exitCode']}"
     lines = (end.get("message") or "").strip().splitlines()
-    if lines and end["exitCode"] < _KILLED:  # a killed process logs no reason; what it logged before explains nothing
+    if (
+        lines and end["exitCode"] < _SIGNAL_EXIT_CODE
+    ):  # a killed process logs no reason; what it logged before explains nothing
         # Progress is on another stream, and may come after the reason.
-        told += ": " + next((line for line in reversed(lines) if line.startswith(_REASON)), lines[-1])
-    return _said({"reason": word, "message": told})
+        told += ": " + next((line for line in reversed(lines) if line.startswith(_ERROR_PREFIX)), lines[-1])
+    return _format_reason({"reason": word, "message": told})
 
 
-def _end(container: Body) -> Body:
+def _last_termination(container: Body) -> Body:
     """How a container that does not run ended last."""
     state = container.get("state") or {}
     waits = (container.get("lastState") or {}).get("terminated") if "waiting" in state else None
@@ -290,11 +294,11 @@ def _end(container: Body) -> Body:
     return end
 
 
-def _said(part: Body) -> str:
+def _format_reason(part: Body) -> str:
     return ": ".join(str(part[key])[:1024] for key in ("reason", "message") if part.get(key))
 
 
-def _ended(containers: list[Body]) -> ContainerExit | None:
+def _last_exit(containers: list[Body]) -> ContainerExit | None:
     """The runtime where it has ended, else whatever container ended last."""
     ends = [
         (container["name"] == CONTAINER, end.get("finishedAt") or "", container["name"], end)
@@ -311,37 +315,37 @@ def _ended(containers: list[Body]) -> ContainerExit | None:
     return ContainerExit(name, int(end.get("exitCode", 0)), str(end.get("message") or end.get("reason") or "")[:8192])
 
 
-def _child(body: Body) -> ChildRecord:
+def _parse_child(body: Body) -> ChildRecord:
     meta = body["metadata"]
     return ChildRecord(
-        owner=_owner(meta),
+        owner=_owner_uid(meta),
         digest=(meta.get("annotations") or {}).get(DIGEST),
-        content=content_of(body),
+        content=content_hash(body),
         deleting="deletionTimestamp" in meta,
         component=(meta.get("labels") or {}).get(COMPONENT, ""),
-        foreign=any(map(_foreign, meta.get("managedFields") or ())),
-        data={} if _ours(body) else dict(body.get("data") or {}),
+        foreign=any(map(_is_foreign_manager, meta.get("managedFields") or ())),
+        data={} if _is_managed(body) else dict(body.get("data") or {}),
     )
 
 
-def _foreign(entry: Body) -> bool:
-    """Whether an entry of `managedFields` is another client's, and of fields that `content_of` is made from."""
+def _is_foreign_manager(entry: Body) -> bool:
+    """Whether an entry of `managedFields` is another client's, and of fields that `content_hash` is made from."""
     fields = entry.get("fieldsV1") or {}
     said = (fields.keys() - {"f:metadata", "f:status"}) | (fields.get("f:metadata") or {}).keys() & {"f:labels"}
     return entry.get("manager") != MANAGER and not entry.get("subresource") and bool(said)
 
 
-def _edition(body: Body) -> EditionRecord | None:
-    return edition_record(body, _owner(body["metadata"]))
+def _parse_revision(body: Body) -> SpecRevisionRecord | None:
+    return parse_spec_revision(body, _owner_uid(body["metadata"]))
 
 
-_READERS: dict[Resource, Callable[[Body], object | None]] = {
-    **dict.fromkeys(CHILDREN, _child),
-    ENSEMBLES: _ensemble,
-    PROFILES: _profile,
+_PARSERS: dict[Resource, Callable[[Body], object | None]] = {
+    **dict.fromkeys(CHILDREN, _parse_child),
+    ENSEMBLES: _parse_ensemble,
+    PROFILES: _parse_profile,
     NODES: parse_node,
-    PODS: _pod,
-    REVISIONS: _edition,
+    PODS: _parse_pod,
+    REVISIONS: _parse_revision,
     SLICES: parse_slice,
     VOLUMES: parse_volume,
     CLAIMS: parse_claim_usage,

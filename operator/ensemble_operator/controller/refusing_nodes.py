@@ -11,38 +11,38 @@ import math
 from collections.abc import Iterable
 
 from ensemble_operator.controller.backoff import Backoff
-from ensemble_operator.controller.pending_pods import pool_of
-from ensemble_operator.controller.records import OwnPod
+from ensemble_operator.controller.pending_pods import awaited_pool
+from ensemble_operator.controller.records import ManagedPod
 from ensemble_operator.inventory.planned_nodes import make_pool_wildcard
 from ensemble_operator.manifests import labels
 
-_PATIENCE_SECONDS = 5.0
+_GRACE_SECONDS = 5.0
 """Seconds before a refusal counts: what blocks a new pod is often about to end."""
-_FIRST_PAUSE, _LONGEST_PAUSE = 120.0, 3600.0
-_ADMISSION = frozenset({"UnexpectedAdmissionError", "TopologyAffinityError", "AdmissionError", "NodeAffinity"})
+_INITIAL_BACKOFF, _MAX_BACKOFF = 120.0, 3600.0
+_ADMISSION_REASONS = frozenset({"UnexpectedAdmissionError", "TopologyAffinityError", "AdmissionError", "NodeAffinity"})
 """Reasons of kubelets, besides OutOfcpu, OutOfpods and their like."""
 
-BESIDE = ""
+NO_SURGE = ""
 """Instead of a node: nothing is to start beside what the ensemble has, wherever that be."""
 
-Fact = tuple[str, str]
+RejectionKey = tuple[str, str]
 """Uid of an ensemble, and a node."""
 
 
-class Refusals:
+class NodeRejections:
     """Refusals by pod and node. Times are in seconds of a monotonic clock."""
 
     def __init__(self, pool_seconds: float = 600.0) -> None:
         """`pool_seconds`: how long pods wait for a node of a pool before others are tried."""
         self._pool_seconds = pool_seconds
-        self._backoff = Backoff(_FIRST_PAUSE, _LONGEST_PAUSE)
+        self._backoff = Backoff(_INITIAL_BACKOFF, _MAX_BACKOFF)
         self._since: dict[str, float] = {}
         """By the uid of a pod, when it was first seen refused."""
         self._dues: dict[str, float] = {}
         """The same of when that counts."""
         self._told: set[str] = set()
 
-    def seen(self, pods: Iterable[OwnPod], now: float) -> dict[Fact, str]:
+    def seen(self, pods: Iterable[ManagedPod], now: float) -> dict[RejectionKey, str]:
         """Who is not to be planned where, and why.
 
         Args:
@@ -52,17 +52,19 @@ class Refusals:
         self._backoff.look(now)
         pods = tuple(pods)
         served = {(pod.owner, pod.labels.get(labels.COPY)) for pod in pods if pod.ready and not pod.deleting}
-        refused = {pod.uid: pod for pod in pods if pod.owner is not None and (is_refused(pod) or awaits(pod))}
+        refused = {
+            pod.uid: pod for pod in pods if pod.owner is not None and (is_rejected(pod) or is_awaiting_node(pod))
+        }
         self._since = {uid: self._since.get(uid, now) for uid in refused}
         self._dues = {uid: self._due(uid, pod) for uid, pod in refused.items()}
         self._told &= refused.keys()
-        found: dict[Fact, str] = {}
+        found: dict[RejectionKey, str] = {}
         for uid, pod in refused.items():
             if now < self._dues[uid]:
                 continue
             # An edit that no node comes for takes the place of what serves, as where there is no room beside it.
-            replaces = awaits(pod) and (pod.owner, pod.labels.get(labels.COPY)) in served
-            for node in _homes(pod) | ({BESIDE} if replaces else set()):
+            replaces = is_awaiting_node(pod) and (pod.owner, pod.labels.get(labels.COPY)) in served
+            for node in _target_nodes(pod) | ({NO_SURGE} if replaces else set()):
                 fact = (str(pod.owner), node)
                 found[fact] = pod.trouble or ""
                 if uid not in self._told:
@@ -73,37 +75,37 @@ class Refusals:
 
     def beside(self, uid: str, why: str, now: float) -> None:
         """What was to start beside the pods of an ensemble does not: it is not ready in time, or a quota forbids it."""
-        if not self._backoff.waits((uid, BESIDE), now):
-            self._backoff.failed((uid, BESIDE), why, now)
+        if not self._backoff.waits((uid, NO_SURGE), now):
+            self._backoff.failed((uid, NO_SURGE), why, now)
 
     def next_due(self) -> float:
         """When something else is to be said, if no pod changes; infinity where nothing is."""
         waits = (due for uid, due in self._dues.items() if uid not in self._told)
         return min([self._backoff.next_due(), *waits], default=math.inf)
 
-    def _due(self, uid: str, pod: OwnPod) -> float:
+    def _due(self, uid: str, pod: ManagedPod) -> float:
         """A kubelet's word is its last; the scheduler tries again."""
-        patience = self._pool_seconds if awaits(pod) else 0.0 if pod.node else _PATIENCE_SECONDS
+        patience = self._pool_seconds if is_awaiting_node(pod) else 0.0 if pod.node else _GRACE_SECONDS
         return self._since[uid] + patience
 
 
-def is_refused(pod: OwnPod) -> bool:
+def is_rejected(pod: ManagedPod) -> bool:
     """Whether a pod cannot start on its node: the scheduler finds no room for it, or the kubelet did not admit it."""
     reason = (pod.trouble or "").partition(":")[0]
     if pod.deleting or pod.labels.get("app.kubernetes.io/component") != labels.SERVING:
         return False
     if not pod.node:
-        return reason == "Unschedulable" and pool_of(pod) is None
-    return pod.phase == "Failed" and (reason in _ADMISSION or reason.startswith("OutOf"))
+        return reason == "Unschedulable" and awaited_pool(pod) is None
+    return pod.phase == "Failed" and (reason in _ADMISSION_REASONS or reason.startswith("OutOf"))
 
 
-def awaits(pod: OwnPod) -> bool:
+def is_awaiting_node(pod: ManagedPod) -> bool:
     """Whether a pod waits for a node that is to come."""
-    return not pod.deleting and pool_of(pod) is not None
+    return not pod.deleting and awaited_pool(pod) is not None
 
 
-def _homes(pod: OwnPod) -> frozenset[str]:
-    if (pool := pool_of(pod)) is not None:
+def _target_nodes(pod: ManagedPod) -> frozenset[str]:
+    if (pool := awaited_pool(pod)) is not None:
         return frozenset({make_pool_wildcard(pool)})
     try:
         return frozenset({pod.node} if pod.node else {device.node for device in labels.parse_devices(pod.annotations)})

@@ -10,22 +10,22 @@ from datetime import UTC, datetime
 from typing import Any
 
 from ensemble_operator.api.remedies import advised
-from ensemble_operator.controller.cache import Cache
-from ensemble_operator.controller.events import Journal, Notice
-from ensemble_operator.controller.kube import Kube, KubeError
-from ensemble_operator.controller.notices import notices
-from ensemble_operator.controller.records import EnsembleRecord, canonical
+from ensemble_operator.controller.cache import ObjectCache
+from ensemble_operator.controller.events import Event, EventDeduplicator
+from ensemble_operator.controller.kube import KubeClient, KubeError
+from ensemble_operator.controller.notices import events_for_transitions
+from ensemble_operator.controller.records import EnsembleRecord, to_canonical_json
 from ensemble_operator.controller.resource_kinds import ENSEMBLES
-from ensemble_operator.controller.status_report import View, conditions_of, status
+from ensemble_operator.controller.status_report import StatusInput, compute_status, condition_statuses
 
 
-class Reporter:
+class StatusReporter:
     """Writes statuses and Events, and keeps the conditions of every ensemble."""
 
-    def __init__(self, kube: Kube, cache: Cache) -> None:
+    def __init__(self, kube: KubeClient, cache: ObjectCache) -> None:
         """`cache` knows the statuses as they are, and is told of those that are written."""
         self._kube, self._cache = kube, cache
-        self._journal = Journal()
+        self._journal = EventDeduplicator()
         self._conditions: dict[str, dict[str, str]] = {}
 
     def conditions(self) -> Iterable[Mapping[str, str]]:
@@ -37,7 +37,7 @@ class Reporter:
         for uid in self._conditions.keys() - uids:
             del self._conditions[uid]
 
-    async def report(self, view: View) -> None:
+    async def report(self, view: StatusInput) -> None:
         """Write an ensemble's status and Events if they have changed.
 
         Raises:
@@ -48,11 +48,11 @@ class Reporter:
         written = seen.record.status if seen is not None and isinstance(seen.record, EnsembleRecord) else record.status
         before: dict[str, Any] = json.loads(written)
         now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-        after = status(view, before, now)
+        after = compute_status(view, before, now)
         said = after["conditions"]
         after["conditions"] = [c | {"message": advised(c["reason"], c["message"])} for c in said]
-        self._conditions[record.uid] = conditions_of(after)
-        if canonical(after) == written:
+        self._conditions[record.uid] = condition_statuses(after)
+        if to_canonical_json(after) == written:
             return
         body = {
             "apiVersion": ENSEMBLES.api_version,
@@ -64,15 +64,15 @@ class Reporter:
             result = await self._kube.apply_status(body)
         except KubeError as error:
             if not error.passing:  # it would go unnoticed otherwise
-                await self._tell(record, Notice("Warning", "StatusRefused", str(error)), now)
+                await self._tell(record, Event("Warning", "StatusRefused", str(error)), now)
             raise
         if result is None:
             return
         self._cache.observe(ENSEMBLES, result)
-        for notice in notices(before, after):
+        for notice in events_for_transitions(before, after):
             await self._tell(record, notice, now)
 
-    async def _tell(self, record: EnsembleRecord, notice: Notice, now: str) -> None:
+    async def _tell(self, record: EnsembleRecord, notice: Event, now: str) -> None:
         event = self._journal.admit(record, notice, time.monotonic(), now)
         if event is not None:
             with contextlib.suppress(KubeError):  # an Event is a courtesy

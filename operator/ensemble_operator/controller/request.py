@@ -11,22 +11,22 @@ from ensemble_operator.inventory.terms import NodeConstraints
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import PlanMember, Problem
 
-Running = Mapping[tuple[str, str, str], int]
+RunningCells = Mapping[tuple[str, str, str], int]
 """(node, device, member) -> batch size."""
-_PAID = 1e-3
+_NOMINAL_PRICE = 1e-3
 """What a device without a price counts for beside those that have one."""
 
 
 @dataclass(frozen=True, slots=True)
-class Copy:
+class Replica:
     """What one copy of an ensemble holds."""
 
     devices: tuple[Device, ...]
-    running: Running
+    running: RunningCells
     plan: Plan | None = field(default=None, compare=False)
     """As it was decided, where that is remembered."""
 
-    def moved_to(self, devices: Iterable[Device]) -> Running:
+    def moved_to(self, devices: Iterable[Device]) -> RunningCells:
         """Its cells on other devices of the same types, as far as there are some."""
         free: dict[str, list[Device]] = {}
         for device in devices:
@@ -41,7 +41,7 @@ class Copy:
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class DeviceRequest:
     """A request for the devices of an ensemble."""
 
     key: str
@@ -69,9 +69,9 @@ class Request:
     """The same where it has."""
     pod_bytes: int = 0
     """Memory that each of its pods requests besides its CPU devices."""
-    held: Mapping[int, Copy] = field(default_factory=dict)
+    held: Mapping[int, Replica] = field(default_factory=dict)
     """By the number of the copy, what runs or is about to."""
-    replaced: Mapping[int, Copy] = field(default_factory=dict)
+    replaced: Mapping[int, Replica] = field(default_factory=dict)
     """The same of an older revision, which goes on while the new one starts on other devices."""
     starting: frozenset[int] = frozenset()
     """Those of them whose pods have still to start, so that their nodes have to be open."""
@@ -119,7 +119,7 @@ class Request:
 
 
 @dataclass(frozen=True, slots=True)
-class Placed:
+class ReplicaPlacement:
     """A copy that has a plan, and the devices that its cells are on."""
 
     plan: Plan
@@ -131,7 +131,7 @@ class Placed:
         return frozenset(device.node for device in self.devices)
 
     @property
-    def running(self) -> Running:
+    def running(self) -> RunningCells:
         """Its cells."""
         return {(device.node, device.name, member): batch for device, member, batch in self.plan.cells}
 
@@ -142,7 +142,7 @@ class Placed:
         if goal is Goal.FEWEST_DEVICES:
             return 1 / len(self.devices)
         if goal is Goal.LOWEST_COST:
-            return 1 / (plan.price + _PAID * len(self.devices))
+            return 1 / (plan.price + _NOMINAL_PRICE * len(self.devices))
         if plan.goodput is not None:
             return plan.goodput
         return 1 / plan.p99_seconds if plan.p99_seconds is not None else plan.rate

@@ -7,15 +7,15 @@ from dataclasses import dataclass
 
 from ensemble_operator.api.rollout import Strategy
 from ensemble_operator.controller.allocation import Allocation, allocate
-from ensemble_operator.controller.cluster_state import Key
+from ensemble_operator.controller.cluster_state import ObjectKey
 from ensemble_operator.controller.copy_placement import Solve
-from ensemble_operator.controller.demand import Demand, beside
+from ensemble_operator.controller.demand import Demand, _surge_request
 from ensemble_operator.controller.ledger import Ledger
-from ensemble_operator.controller.request import Request
+from ensemble_operator.controller.request import DeviceRequest
 from ensemble_operator.inventory.device import Device
 from ensemble_runtime.config import DeviceKind
 
-_ROUNDS = 3
+_MAX_ATTEMPTS = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,12 +23,15 @@ class RollingAllocation:
     """The allocation of all devices."""
 
     allocation: Allocation
-    frozen: frozenset[Key]
+    frozen: frozenset[ObjectKey]
     """Ensembles for whose new revision there is no room in any way: what they hold is theirs."""
 
 
 def allocate_rolling(
-    requests: Mapping[Key, tuple[Demand, Request]], everything: Ledger, solve: Solve, taken: Iterable[Device]
+    requests: Mapping[ObjectKey, tuple[Demand, DeviceRequest]],
+    everything: Ledger,
+    solve: Solve,
+    taken: Iterable[Device],
 ) -> RollingAllocation:
     """Hand out the devices.
 
@@ -47,14 +50,14 @@ def allocate_rolling(
         for key, (demand, _) in requests.items()
         if demand.changing and demand.spec.rollout.strategy is not Strategy.RECREATE and not demand.alone
     }
-    frozen: set[Key] = set()
-    for _ in range(_ROUNDS):
+    frozen: set[ObjectKey] = set()
+    for _ in range(_MAX_ATTEMPTS):
         asked = [
-            beside(demand, request) if key in aside else request
+            _surge_request(demand, request) if key in aside else request
             for key, (demand, request) in requests.items()
             if key not in frozen
         ]
-        allocation = allocate(asked, everything, solve, _busy(asked, ours))
+        allocation = allocate(asked, everything, solve, _busy_devices(asked, ours))
         short = {
             key
             for key, (demand, request) in requests.items()
@@ -68,7 +71,7 @@ def allocate_rolling(
     return RollingAllocation(allocation, frozenset(frozen))
 
 
-def _busy(asked: Iterable[Request], ours: Mapping[Key, Device]) -> tuple[Device, ...]:
+def _busy_devices(asked: Iterable[DeviceRequest], ours: Mapping[ObjectKey, Device]) -> tuple[Device, ...]:
     """Devices of our pods that no copy is planned on: of pods that go away, that are replaced, that profile."""
     held = {(d.node, d.name) for request in asked for copy in request.held.values() for d in copy.devices}
     return tuple(device for slot, device in ours.items() if slot not in held)

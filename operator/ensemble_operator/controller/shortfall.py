@@ -5,18 +5,18 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 
-from ensemble_operator.controller.ledger import Kind, Ledger, Offer
-from ensemble_operator.controller.request import Request
+from ensemble_operator.controller.ledger import DeviceClass, Ledger, Offer
+from ensemble_operator.controller.request import DeviceRequest
 from ensemble_operator.inventory.terms import NodeConstraints, explain_unschedulable
 from ensemble_operator.planner.problem import PlanMember
 from ensemble_runtime.errors import EnsembleError, OutOfMemoryError
 
 _GIB = 2**30
-_NOTES = 3
-_DRIVES = "each GPU takes a core besides in a pod that has CPU devices, and half a one in a pod that has none"
+_MAX_NOTES = 3
+_HOST_CPU_NOTE = "each GPU takes a core besides in a pod that has CPU devices, and half a one in a pod that has none"
 
 
-def shortfall(request: Request, free: Ledger, everything: Ledger, error: EnsembleError) -> str:
+def _explain_shortfall(request: DeviceRequest, free: Ledger, everything: Ledger, error: EnsembleError) -> str:
     """What a copy needs and what the cluster has.
 
     Args:
@@ -25,26 +25,28 @@ def shortfall(request: Request, free: Ledger, everything: Ledger, error: Ensembl
         everything: All devices, free or held.
         error: What the planner said of the choice that came nearest.
     """
-    there = _usable(request, everything)
+    there = _usable_offers(request, everything)
     if not there or not all(member.profiles or member.pairs for member in request.members):
-        return nothing_to_use(request.terms, everything, request.pod_millis, request.pod_bytes)
+        return explain_no_devices(request.terms, everything, request.pod_millis, request.pod_bytes)
     if not isinstance(error, OutOfMemoryError):
         return str(error)
-    size, count = _needs(request, {kind for kinds in there for kind, _ in kinds})
+    size, count = _estimate_need(request, {kind for kinds in there for kind, _ in kinds})
     if size == 0:
         return str(error)
     if count > request.most:
-        limit = f"spec.devices.max permits {_devices(request.most)}; the members need {count} of {_gib(size)}"
+        limit = (
+            f"spec.devices.max permits {_format_devices(request.most)}; the members need {count} of {_format_gib(size)}"
+        )
         return f"{limit}: raise it, or permit smaller batch sizes"
-    left = _usable(request, free)
-    enough, _, best = max((_describe(kinds, size) for kinds in left), default=(0, 0, "no free device"))
-    held = _total(there) - _total(left)
-    others = f"; {_devices(held)} that it may use {'is' if held == 1 else 'are'} taken" if held > 0 else ""
-    drives = f"; {_DRIVES}" if enough >= count and request.gpu_beside_millis else ""
-    return f"needs {_devices(count)} of {_gib(size)}, the best node has {best}{others}{drives}"
+    left = _usable_offers(request, free)
+    enough, _, best = max((_describe_offer(kinds, size) for kinds in left), default=(0, 0, "no free device"))
+    held = _count_offered(there) - _count_offered(left)
+    others = f"; {_format_devices(held)} that it may use {'is' if held == 1 else 'are'} taken" if held > 0 else ""
+    drives = f"; {_HOST_CPU_NOTE}" if enough >= count and request.gpu_beside_millis else ""
+    return f"needs {_format_devices(count)} of {_format_gib(size)}, the best node has {best}{others}{drives}"
 
 
-def nothing_to_use(terms: NodeConstraints, everything: Ledger, millis: int = 0, size: int = 0) -> str:
+def explain_no_devices(terms: NodeConstraints, everything: Ledger, millis: int = 0, size: int = 0) -> str:
     """Why no node has a device for an ensemble: how many are refused for which reason, and what the others' GPUs lack.
 
     Args:
@@ -61,7 +63,7 @@ def nothing_to_use(terms: NodeConstraints, everything: Ledger, millis: int = 0, 
         reason = explain_unschedulable(node, terms)
         word, _, detail = (reason or "").partition(": ")
         if node.pool is not None:
-            pools[node.pool] = _refused(word or "NoRoom", 0, {detail} - {""})
+            pools[node.pool] = _format_rejection(word or "NoRoom", 0, {detail} - {""})
         elif reason is not None:
             refused[word] += 1
             details[word] |= {detail} - {""}
@@ -71,25 +73,27 @@ def nothing_to_use(terms: NodeConstraints, everything: Ledger, millis: int = 0, 
             notes += [f"{name}: {note}" for note in node.notes]
     parts = ["no node has a device that it may use"]
     if refused:
-        parts.append("nodes refused: " + ", ".join(_refused(*one, details[one[0]]) for one in sorted(refused.items())))
+        parts.append(
+            "nodes refused: " + ", ".join(_format_rejection(*one, details[one[0]]) for one in sorted(refused.items()))
+        )
     if pools:
         parts.append("pools refused: " + ", ".join(f"{pool} {reason}" for pool, reason in sorted(pools.items())))
     limits = [f"{terms.gpus} GPUs"] if terms.gpus is not None else []
     limits += [f"{terms.millis / 1000:g} cores"] if terms.millis is not None else []
     if limits:
         parts.append(f"quotas leave its namespace {' and '.join(limits)}")
-    more = [f"and {len(notes) - _NOTES} more nodes with such notes"] if len(notes) > _NOTES else []
-    return "; ".join([*parts, *notes[:_NOTES], *more])
+    more = [f"and {len(notes) - _MAX_NOTES} more nodes with such notes"] if len(notes) > _MAX_NOTES else []
+    return "; ".join([*parts, *notes[:_MAX_NOTES], *more])
 
 
-def _refused(word: str, count: int, details: set[str]) -> str:
+def _format_rejection(word: str, count: int, details: set[str]) -> str:
     """How many nodes for one reason, with what is behind it: 3 NotSelected (pool is not gpu)."""
-    told = "; ".join(sorted(details)[:_NOTES])
+    told = "; ".join(sorted(details)[:_MAX_NOTES])
     many = f"{count} {word}" if count else word
     return f"{many} ({told})" if told else many
 
 
-def _usable(request: Request, ledger: Ledger) -> Counter[Offer]:
+def _usable_offers(request: DeviceRequest, ledger: Ledger) -> Counter[Offer]:
     """What nodes offer of what the ensemble can use, and how many nodes offer just that."""
     found: Counter[Offer] = Counter()
     offers = Counter(ledger.offers(request.terms, request.pod_millis, request.pod_bytes, request.gpu_millis).values())
@@ -100,13 +104,13 @@ def _usable(request: Request, ledger: Ledger) -> Counter[Offer]:
     return found
 
 
-def _total(offers: Counter[Offer]) -> int:
+def _count_offered(offers: Counter[Offer]) -> int:
     return sum(count * nodes for offer, nodes in offers.items() for _, count in offer)
 
 
-def _needs(request: Request, kinds: set[Kind]) -> tuple[int, int]:
+def _estimate_need(request: DeviceRequest, kinds: set[DeviceClass]) -> tuple[int, int]:
     """Bytes and number of devices that hold the members at their smallest batch sizes: first fit, largest first."""
-    least = sorted((_least(member, kinds) for member in request.members), reverse=True)
+    least = sorted((_min_memory(member, kinds) for member in request.members), reverse=True)
     roomy = sorted(kind.memory_bytes for kind in kinds if kind.memory_bytes >= least[0])
     size = roomy[0] if roomy else least[0]
     free: list[int] = []
@@ -119,24 +123,24 @@ def _needs(request: Request, kinds: set[Kind]) -> tuple[int, int]:
     return size, len(free)
 
 
-def _least(member: PlanMember, kinds: set[Kind]) -> int:
+def _min_memory(member: PlanMember, kinds: set[DeviceClass]) -> int:
     sizes = (p.memory_bytes for kind in kinds if (f := member.profiles.get(kind.type)) for p in f.points)
     return min(sizes, default=0)
 
 
-def _describe(offer: Offer, size: int) -> tuple[int, int, str]:
+def _describe_offer(offer: Offer, size: int) -> tuple[int, int, str]:
     """How many devices of a node are large enough, its largest device, and both in words."""
     enough = sum(count for kind, count in offer if kind.memory_bytes >= size)
     largest = max(kind.memory_bytes for kind, _ in offer)
     count = enough or sum(c for kind, c in offer if kind.memory_bytes == largest)
-    return enough, largest, f"{count} of {_gib(largest)}"
+    return enough, largest, f"{count} of {_format_gib(largest)}"
 
 
-def _devices(count: int) -> str:
+def _format_devices(count: int) -> str:
     return f"{count} device" if count == 1 else f"{count} devices"
 
 
-def _gib(size: int) -> str:
+def _format_gib(size: int) -> str:
     """Bytes in GiB: 40 GiB, 0.5 GiB."""
     value = size / _GIB
     return f"{math.ceil(value * 10) / 10:g} GiB"

@@ -20,10 +20,10 @@ from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.planner.staging import with_loads
 from ensemble_runtime.errors import EnsembleError
 
-_REMEMBERED = 20_000
+_MAX_CACHED_PLANS = 20_000
 
 
-class Solver:
+class CachingSolver:
     """Plans problems until a deadline; after it the first plan that fits is taken."""
 
     def __init__(self) -> None:
@@ -38,7 +38,7 @@ class Solver:
         Raises:
             EnsembleError: There is none; a like problem is refused again without a search.
         """
-        exact = _exact(problem)
+        exact = _exact_key(problem)
         if (known := self._named.pop(exact, None)) is not None:
             self._named[exact] = known
             return known[1]
@@ -61,20 +61,20 @@ class Solver:
             bottleneck_member=members[found.bottleneck_member],
         )
         self._named[exact] = (problem, plan)
-        while len(self._named) > _REMEMBERED:
+        while len(self._named) > _MAX_CACHED_PLANS:
             del self._named[next(iter(self._named))]
         return plan
 
     def _solved(self, problem: Problem) -> Plan:
-        plain = _plain(problem)
-        key = _key(plain)
+        plain = _canonicalize(problem)
+        key = _canonical_key(plain)
         known = self._plain.pop(key, None)
         if known is None:
             known = self._search(plain)
             if isinstance(known, Plan) and time.monotonic() >= self.until:
                 return known  # cut short: with more time there may be a better one
         self._plain[key] = known
-        while len(self._plain) > _REMEMBERED:
+        while len(self._plain) > _MAX_CACHED_PLANS:
             del self._plain[next(iter(self._plain))]
         if isinstance(known, EnsembleError):
             raise known.with_traceback(None)
@@ -87,7 +87,7 @@ class Solver:
             return error
 
 
-def _plain(problem: Problem) -> Problem:
+def _canonicalize(problem: Problem) -> Problem:
     """The problem with canonical names."""
     nodes: dict[str, str] = {}
     by_price = problem.objective.goal is Goal.LOWEST_COST
@@ -122,7 +122,7 @@ def _plain(problem: Problem) -> Problem:
     )
 
 
-def _key(problem: Problem) -> Hashable:
+def _canonical_key(problem: Problem) -> Hashable:
     """All that the planner makes use of."""
     return (
         tuple((d.node, d.kind, d.type, d.memory_bytes, d.price) for d in problem.devices),
@@ -136,8 +136,8 @@ def _key(problem: Problem) -> Hashable:
     )
 
 
-def _exact(problem: Problem) -> Hashable:
-    """As `_key`, with the names. Members are compared by identity: repeated requests carry the same objects."""
+def _exact_key(problem: Problem) -> Hashable:
+    """As `_canonical_key`, with the names. Members are compared by identity: repeated requests carry the same objects."""
     running = frozenset(problem.running.items())
     return problem.devices, id(problem.members), problem.objective, running, problem.open_stages, problem.fixed
 

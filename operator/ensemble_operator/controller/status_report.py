@@ -8,11 +8,17 @@ from typing import Any
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.status import ConditionType
-from ensemble_operator.controller.changes import Changes, Existing, wanted_sets
-from ensemble_operator.controller.decision import Decision, Missing
-from ensemble_operator.controller.kstatus import Aspect, Said, outcome, timed
-from ensemble_operator.controller.pending_pods import GATED, is_gated, pool_of, waits_for_nodes, waits_for_queue
-from ensemble_operator.controller.records import EnsembleRecord, OwnPod
+from ensemble_operator.controller.changes import Changes, ObservedObjects, desired_pod_sets
+from ensemble_operator.controller.decision import Decision, MissingProfile
+from ensemble_operator.controller.kstatus import Condition, ConditionStatus, derive_kstatus, serialize_conditions
+from ensemble_operator.controller.pending_pods import (
+    GATED,
+    awaited_pool,
+    describe_gated_pods,
+    describe_node_wait,
+    is_gated,
+)
+from ensemble_operator.controller.records import EnsembleRecord, ManagedPod
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.names import hash_json
 from ensemble_operator.manifests.objects import Owner
@@ -20,7 +26,7 @@ from ensemble_operator.manifests.service import make_endpoint_url
 from ensemble_operator.manifests.way_in import describe_gateway_bottleneck
 from ensemble_operator.planner.plan import Plan
 
-_WISHED: Mapping[ConditionType, Said] = {
+_HEALTHY_STATUS: Mapping[ConditionType, ConditionStatus] = {
     ConditionType.ACCEPTED: "True",
     ConditionType.PROFILED: "True",
     ConditionType.PLANNED: "True",
@@ -31,17 +37,17 @@ _WISHED: Mapping[ConditionType, Said] = {
 }
 """What each condition is to be, those first whose failure explains the others."""
 
-_DRIFT = (
+_DRIFT_MESSAGE = (
     "fewer answers of the cascade than asked for have the whole ensemble's class: its thresholds are wider now, and "
     "more members are asked; `ensemblectl evaluate --write` finds new ones from rows as they come today"
 )
 _DIGITS = 4
 _LONGEST = 4096
-_ROWS = 4096  # the CRD permits no more, and would refuse the status as a whole
+_MAX_MATRIX_ROWS = 4096  # the CRD permits no more, and would refuse the status as a whole
 
 
 @dataclass(frozen=True, slots=True)
-class Observed:
+class RuntimeStats:
     """What pods report of themselves."""
 
     uuids: Mapping[tuple[str, str], str] = field(default_factory=dict)
@@ -55,23 +61,23 @@ class Observed:
 
 
 @dataclass(frozen=True, slots=True)
-class View:
+class StatusInput:
     """All that a status is made from."""
 
     record: EnsembleRecord
     ensemble: InferenceEnsemble | None
     """None: the spec is refused."""
     decision: Decision
-    there: Existing
+    there: ObservedObjects
     changes: Changes
     problem: str | None = None
     """What the API server refused."""
-    observed: Observed = Observed()
+    observed: RuntimeStats = RuntimeStats()
     contested: str | None = None
     """Another operator that would manage it."""
 
 
-def status(view: View, before: Mapping[str, Any], now: str) -> dict[str, Any]:
+def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> dict[str, Any]:
     """The status; where nothing changed it is the one before.
 
     Args:
@@ -79,30 +85,30 @@ def status(view: View, before: Mapping[str, Any], now: str) -> dict[str, Any]:
         before: The status as it is now.
         now: The time, as Kubernetes writes it.
     """
-    aspects = _aspects(view)
-    aspects += outcome(aspects)
+    aspects = _base_conditions(view)
+    aspects += derive_kstatus(aspects)
     if view.contested is not None:
-        aspects.append(Aspect(ConditionType.CONTESTED, "True", "AnotherOperator", view.contested))
+        aspects.append(Condition(ConditionType.CONTESTED, "True", "AnotherOperator", view.contested))
     if view.observed.drifted:
-        aspects.append(Aspect(ConditionType.DRIFTED, "True", "AgreementLost", _DRIFT))
+        aspects.append(Condition(ConditionType.DRIFTED, "True", "AgreementLost", _DRIFT_MESSAGE))
     ensemble, decision = view.ensemble, view.decision
     plans = decision.plans
     written = {
         "observedGeneration": view.record.generation,
-        "conditions": timed(
-            aspects, before.get("conditions") or (), view.record.generation, now, answers=_answers(view)
+        "conditions": serialize_conditions(
+            aspects, before.get("conditions") or (), view.record.generation, now, answers=_is_current_spec_serving(view)
         ),
         "replicas": len({pod.labels.get(labels.COPY) for pod in view.there.pods.values() if not pod.deleting}),
         "readyReplicas": view.changes.steps.ready_copies,
         "selector": labels.format_selector(labels.select_heads(view.record.name)),
-        "reason": _reason(aspects),
+        "reason": _summary_reason(aspects),
         "plan": _plan_hash(plans),
-        "rate": _rounded(sum(plan.rate for plan in plans.values())) if plans else None,
-        "observedRate": _rounded(view.observed.rate),
+        "rate": _round_significant(sum(plan.rate for plan in plans.values())) if plans else None,
+        "observedRate": _round_significant(view.observed.rate),
         "bottleneck": _bottleneck(plans, ensemble),
-        "devices": len(_devices(plans)) if plans else 0,
-        "nodes": len({node for node, _ in _devices(plans)}) if plans else 0,
-        "members": _members(view) if ensemble is not None else None,
+        "devices": len(_planned_devices(plans)) if plans else 0,
+        "nodes": len({node for node, _ in _planned_devices(plans)}) if plans else 0,
+        "members": _ready_members(view) if ensemble is not None else None,
         "matrix": _matrix(view),
         "endpoints": [make_endpoint_url(Owner.of(ensemble, view.record.uid), ensemble.spec.serving)]
         if ensemble and view.changes.steps.ready_copies
@@ -117,77 +123,79 @@ def status(view: View, before: Mapping[str, Any], now: str) -> dict[str, Any]:
     return {name: value for name, value in written.items() if value is not None and value != []}
 
 
-_BACK = "what served before goes on, until the spec is changed"
+_ROLLBACK_MESSAGE = "what served before goes on, until the spec is changed"
 
 
-def conditions_of(written: Mapping[str, Any]) -> dict[str, str]:
+def condition_statuses(written: Mapping[str, Any]) -> dict[str, str]:
     """Condition type -> status."""
     return {c["type"]: c["status"] for c in written.get("conditions") or ()}
 
 
-def _aspects(view: View) -> list[Aspect]:
+def _base_conditions(view: StatusInput) -> list[Condition]:
     decision = view.decision
     if decision.fault is not None:
-        refused = Aspect(ConditionType.ACCEPTED, "False", "Invalid", decision.fault)
-        unknown = [Aspect(kind, "Unknown", "NotAccepted") for kind in (ConditionType.PROFILED, ConditionType.PLANNED)]
-        return [refused, *unknown, *_running(view)]
-    accepted = Aspect(ConditionType.ACCEPTED, "True", "Valid")
-    return [accepted, _profiled(decision), _planned(view), *_running(view)]
+        refused = Condition(ConditionType.ACCEPTED, "False", "Invalid", decision.fault)
+        unknown = [
+            Condition(kind, "Unknown", "NotAccepted") for kind in (ConditionType.PROFILED, ConditionType.PLANNED)
+        ]
+        return [refused, *unknown, *_pod_conditions(view)]
+    accepted = Condition(ConditionType.ACCEPTED, "True", "Valid")
+    return [accepted, _profiled_condition(decision), _planned_condition(view), *_pod_conditions(view)]
 
 
-def _profiled(decision: Decision) -> Aspect:
+def _profiled_condition(decision: Decision) -> Condition:
     kind = ConditionType.PROFILED
     if decision.suspended:
-        return Aspect(kind, "Unknown", "Suspended")
+        return Condition(kind, "Unknown", "Suspended")
     if not decision.missing:
-        return Aspect(kind, "True", "Measured")
+        return Condition(kind, "True", "Measured")
     failed = [m for m in decision.missing if m.given_up is not None]
     if failed:
-        told = "; ".join(f"{_measuring(m)}: {m.given_up}" for m in failed)
-        return Aspect(kind, "False", "ProfilingFailed", told)
+        told = "; ".join(f"{_describe_profiling_pod(m)}: {m.given_up}" for m in failed)
+        return Condition(kind, "False", "ProfilingFailed", told)
     stuck = [m for m in decision.missing if m.trouble is not None]
     if stuck:
-        told = "; ".join(f"{_measuring(m)}: {m.trouble}" for m in stuck)
-        return Aspect(kind, "False", _word(stuck[0].trouble or ""), told)
+        told = "; ".join(f"{_describe_profiling_pod(m)}: {m.trouble}" for m in stuck)
+        return Condition(kind, "False", _extract_reason(stuck[0].trouble or ""), told)
     waits = ", ".join(f"{m.member} on {m.want[1]}" for m in decision.missing)
     if not any(m.device or m.measuring for m in decision.missing):
-        return Aspect(kind, "False", "NoDeviceToMeasureOn", f"no device is free to measure {waits}")
-    if awaited := _awaited_to_measure(decision):
-        return Aspect(kind, "False", "AwaitingNodes", awaited)
-    return Aspect(kind, "False", "Profiling", f"measures {waits}")
+        return Condition(kind, "False", "NoDeviceToMeasureOn", f"no device is free to measure {waits}")
+    if awaited := _describe_profiling_wait(decision):
+        return Condition(kind, "False", "AwaitingNodes", awaited)
+    return Condition(kind, "False", "Profiling", f"measures {waits}")
 
 
-def _awaited_to_measure(decision: Decision) -> str | None:
+def _describe_profiling_wait(decision: Decision) -> str | None:
     """Which nodes are to come for measurements."""
     waits = [f"pool {m.awaits}, to measure {m.member} on {m.want[1]}" for m in decision.missing if m.awaits is not None]
     return f"waits for a node of {', and of '.join(waits)}" if waits else None
 
 
-def _measuring(missing: Missing) -> str:
+def _describe_profiling_pod(missing: MissingProfile) -> str:
     return f"pod {missing.pod}, which measures {missing.member} on {missing.want[1]}"
 
 
-def _planned(view: View) -> Aspect:
+def _planned_condition(view: StatusInput) -> Condition:
     kind, decision = ConditionType.PLANNED, view.decision
     if decision.suspended:
-        return Aspect(kind, "False", "Suspended")
+        return Condition(kind, "False", "Suspended")
     if view.changes.problem is not None:
-        return Aspect(kind, "False", "NotServable", view.changes.problem)
+        return Condition(kind, "False", "NotServable", view.changes.problem)
     if decision.preempted_by is not None and decision.waiting is None:
-        return Aspect(kind, "False", "Preempted", f"{decision.preempted_by} has taken its devices")
+        return Condition(kind, "False", "Preempted", f"{decision.preempted_by} has taken its devices")
     if decision.waiting is not None:
         if decision.frozen and (decision.missing or decision.revision is None):
-            return Aspect(kind, "Unknown", "Waiting", decision.waiting)
+            return Condition(kind, "Unknown", "Waiting", decision.waiting)
         if decision.frozen and decision.revision is not None:
-            return Aspect(kind, "False", "UpgradeBlocked", decision.waiting)
+            return Condition(kind, "False", "UpgradeBlocked", decision.waiting)
         reason = "Preempted" if decision.preempted_by else "DoesNotFit"
         by = f"{decision.preempted_by} has taken its devices; " if decision.preempted_by else ""
-        return Aspect(kind, "False", reason, by + decision.waiting)
+        return Condition(kind, "False", reason, by + decision.waiting)
     copies = len(decision.plans)
-    return Aspect(kind, "True", "Planned", f"{copies} {'copy' if copies == 1 else 'copies'}")
+    return Condition(kind, "True", "Planned", f"{copies} {'copy' if copies == 1 else 'copies'}")
 
 
-def _running(view: View) -> list[Aspect]:
+def _pod_conditions(view: StatusInput) -> list[Condition]:
     """Progressing, Ready, Degraded and Suspended: what the pods show."""
     decision, now, pods = view.decision, view.changes.steps, view.there.pods
     suspended = decision.suspended or decision.dry
@@ -196,34 +204,34 @@ def _running(view: View) -> list[Aspect]:
         reason = "Suspended" if decision.suspended else "PlanOnly"
         going = len(pods)
         aspects.append(
-            Aspect(ConditionType.PROGRESSING, "True", "Stopping", f"{going} pods are ending")
+            Condition(ConditionType.PROGRESSING, "True", "Stopping", f"{going} pods are ending")
             if going
-            else Aspect(ConditionType.PROGRESSING, "False", reason)
+            else Condition(ConditionType.PROGRESSING, "False", reason)
         )
-        aspects.append(Aspect(ConditionType.READY, "False", reason))
-        aspects.append(Aspect(ConditionType.DEGRADED, "False", reason))
+        aspects.append(Condition(ConditionType.READY, "False", reason))
+        aspects.append(Condition(ConditionType.DEGRADED, "False", reason))
     else:
         wanted = (
             view.ensemble.spec.replicas if view.ensemble else len({p.labels.get(labels.COPY) for p in pods.values()})
         )
-        aspects += [_progressing(view), _ready(now.ready_copies, wanted), _degraded(view)]
-    off = Aspect(ConditionType.SUSPENDED, "False", "Serving" if not decision.dry else "PlanOnly")
-    aspects.append(Aspect(ConditionType.SUSPENDED, "True", "Suspended") if decision.suspended else off)
+        aspects += [_progressing_condition(view), _ready_condition(now.ready_copies, wanted), _degraded_condition(view)]
+    off = Condition(ConditionType.SUSPENDED, "False", "Serving" if not decision.dry else "PlanOnly")
+    aspects.append(Condition(ConditionType.SUSPENDED, "True", "Suspended") if decision.suspended else off)
     return aspects
 
 
-def _progressing(view: View) -> Aspect:
+def _progressing_condition(view: StatusInput) -> Condition:
     kind, decision, changes = ConditionType.PROGRESSING, view.decision, view.changes
     if changes.steps.blocked is not None:
-        return Aspect(kind, "False", "UpgradeBlocked", changes.steps.blocked)
+        return Condition(kind, "False", "UpgradeBlocked", changes.steps.blocked)
     if decision.fault is not None or decision.frozen:
-        awaited = _awaited_to_measure(decision)
-        return Aspect(kind, "True", "AwaitingNodes", awaited) if awaited else Aspect(kind, "False", "Waiting")
+        awaited = _describe_profiling_wait(decision)
+        return Condition(kind, "True", "AwaitingNodes", awaited) if awaited else Condition(kind, "False", "Waiting")
     if changes.progress.late is not None:
-        return Aspect(kind, "False", "ProgressDeadlineExceeded", changes.progress.late)
+        return Condition(kind, "False", "ProgressDeadlineExceeded", changes.progress.late)
     if changes.steps.crowded is not None:
-        return Aspect(kind, "True", "UpgradeBlocked", f"no room beside what runs: {changes.steps.crowded}")
-    wanted = {name for want in (_sets(view)) for name in want.pods}
+        return Condition(kind, "True", "UpgradeBlocked", f"no room beside what runs: {changes.steps.crowded}")
+    wanted = {name for want in (_desired_sets(view)) for name in want.pods}
     ready = {
         name for name in wanted if (pod := view.there.pods.get(name)) is not None and pod.ready and not pod.deleting
     }
@@ -234,70 +242,74 @@ def _progressing(view: View) -> Aspect:
     ]
     if ready == wanted and not others:
         if decision.rollback is not None:
-            return Aspect(kind, "False", "RolledBack", "what served before serves")
-        return Aspect(kind, "False", "Complete" if wanted else "Waiting")
-    if awaited := waits_for_nodes(view.there.pods):
-        return Aspect(kind, "True", "AwaitingNodes", awaited)
-    if queued := waits_for_queue(view.there.pods):
-        return Aspect(kind, "True", GATED, queued)
+            return Condition(kind, "False", "RolledBack", "what served before serves")
+        return Condition(kind, "False", "Complete" if wanted else "Waiting")
+    if awaited := describe_node_wait(view.there.pods):
+        return Condition(kind, "True", "AwaitingNodes", awaited)
+    if queued := describe_gated_pods(view.there.pods):
+        return Condition(kind, "True", GATED, queued)
     if decision.rollback is not None:
-        return Aspect(kind, "True", "RollingBack", f"{len(ready)} of {len(wanted)} pods that served before are ready")
+        return Condition(
+            kind, "True", "RollingBack", f"{len(ready)} of {len(wanted)} pods that served before are ready"
+        )
     if others:
-        return Aspect(
+        return Condition(
             kind, "True", "Replacing", f"{len(ready)} of {len(wanted)} pods are ready, {len(others)} are to go"
         )
-    return Aspect(kind, "True", "Starting", f"{len(ready)} of {len(wanted)} pods are ready")
+    return Condition(kind, "True", "Starting", f"{len(ready)} of {len(wanted)} pods are ready")
 
 
-def _sets(view: View) -> Sequence[Any]:
-    return wanted_sets(view.ensemble, view.decision) if view.ensemble is not None else ()
+def _desired_sets(view: StatusInput) -> Sequence[Any]:
+    return desired_pod_sets(view.ensemble, view.decision) if view.ensemble is not None else ()
 
 
-def _ready(ready: int, wanted: int) -> Aspect:
+def _ready_condition(ready: int, wanted: int) -> Condition:
     kind = ConditionType.READY
     if wanted == 0:
-        return Aspect(kind, "False", "NoCopies", "spec.replicas is 0")
+        return Condition(kind, "False", "NoCopies", "spec.replicas is 0")
     if ready == 0:
-        return Aspect(kind, "False", "NotReady", f"0 of {wanted} copies serve")
-    return Aspect(kind, "True", "Serving", f"{ready} of {wanted} copies serve")
+        return Condition(kind, "False", "NotReady", f"0 of {wanted} copies serve")
+    return Condition(kind, "True", "Serving", f"{ready} of {wanted} copies serve")
 
 
-def _degraded(view: View) -> Aspect:
+def _degraded_condition(view: StatusInput) -> Condition:
     kind = ConditionType.DEGRADED
     if view.problem is not None:
-        return Aspect(kind, "True", "ApiError", view.problem)
-    started = ((name, pod) for name, pod in view.there.pods.items() if pool_of(pod) is None and not is_gated(pod))
+        return Condition(kind, "True", "ApiError", view.problem)
+    started = ((name, pod) for name, pod in view.there.pods.items() if awaited_pool(pod) is None and not is_gated(pod))
     troubles = sorted((name, pod.trouble) for name, pod in started if pod.trouble and not pod.deleting)
     if troubles:
         name, trouble = troubles[0]
-        return Aspect(kind, "True", _word(trouble), f"pod {name}: {trouble}")
+        return Condition(kind, "True", _extract_reason(trouble), f"pod {name}: {trouble}")
     if view.changes.progress.late is not None:
-        return Aspect(kind, "True", "ProgressDeadlineExceeded", view.changes.progress.late)
+        return Condition(kind, "True", "ProgressDeadlineExceeded", view.changes.progress.late)
     if view.decision.rollback is not None:
-        return Aspect(kind, "True", "RolledBack", f"{view.decision.rollback.message}; {_BACK}")
+        return Condition(kind, "True", "RolledBack", f"{view.decision.rollback.message}; {_ROLLBACK_MESSAGE}")
     wanted = view.ensemble.spec.replicas if view.ensemble else 0
     served = view.changes.steps.ready_copies
     if 0 < served < wanted:
-        return Aspect(kind, "True", "FewerCopies", f"{served} of {wanted} copies serve")
-    return Aspect(kind, "False", "AsPlanned")
+        return Condition(kind, "True", "FewerCopies", f"{served} of {wanted} copies serve")
+    return Condition(kind, "False", "AsPlanned")
 
 
-def _word(trouble: str) -> str:
+def _extract_reason(trouble: str) -> str:
     """The reason at the head of what Kubernetes says, as a condition may have it."""
     word = trouble.partition(":")[0].strip()
     return word if word.isalnum() else "PodTrouble"
 
 
-def _reason(aspects: Iterable[Aspect]) -> str | None:
+def _summary_reason(aspects: Iterable[Condition]) -> str | None:
     by_type = {aspect.type: aspect for aspect in aspects}
-    wrong = (by_type[kind] for kind, wished in _WISHED.items() if kind in by_type and by_type[kind].status != wished)
+    wrong = (
+        by_type[kind] for kind, wished in _HEALTHY_STATUS.items() if kind in by_type and by_type[kind].status != wished
+    )
     first = next(wrong, None)
     return first.reason if first else None
 
 
-def _answers(view: View) -> bool:
+def _is_current_spec_serving(view: StatusInput) -> bool:
     """Whether some copy answers that is as it is asked for."""
-    decision, wanted = view.decision, {name for want in _sets(view) for name in want.pods}
+    decision, wanted = view.decision, {name for want in _desired_sets(view) for name in want.pods}
     if decision.rollback is not None or decision.carried is not None or decision.revision is None:
         return False
     heads = {
@@ -308,7 +320,7 @@ def _answers(view: View) -> bool:
     return bool(heads if decision.frozen else heads & wanted) and view.changes.steps.serving == decision.revision
 
 
-def _devices(plans: Mapping[int, Plan]) -> set[tuple[str, str]]:
+def _planned_devices(plans: Mapping[int, Plan]) -> set[tuple[str, str]]:
     return {(device.node, device.name) for plan in plans.values() for device in plan.devices}
 
 
@@ -326,7 +338,7 @@ def _bottleneck(plans: Mapping[int, Plan], ensemble: InferenceEnsemble | None) -
     return f"{slowest.bottleneck}: {slowest.bottleneck_member}" + (f"; the way in is {way_in}" if way_in else "")
 
 
-def _members(view: View) -> str:
+def _ready_members(view: StatusInput) -> str:
     """Members of the copy that is furthest along whose pods are ready, of all."""
     assert view.ensemble is not None
     ready = 0
@@ -341,14 +353,14 @@ def _members(view: View) -> str:
     return f"{ready}/{len(view.ensemble.spec.members)}"
 
 
-def _cells(pod: OwnPod) -> tuple[labels.Cell, ...]:
+def _cells(pod: ManagedPod) -> tuple[labels.Cell, ...]:
     try:
         return labels.parse_cells(pod.annotations, pod.node)
     except ValueError:
         return ()
 
 
-def _matrix(view: View) -> list[dict[str, Any]]:
+def _matrix(view: StatusInput) -> list[dict[str, Any]]:
     rows: dict[tuple[int, str, str], dict[str, Any]] = {}
     for copy, plan in sorted(view.decision.plans.items()):
         for device, member, batch in plan.cells:
@@ -360,18 +372,18 @@ def _matrix(view: View) -> list[dict[str, Any]]:
                 "cells": [],
             }
             row = rows.setdefault((copy, device.node, device.name), fresh)
-            uuid = device.uuid or _uuid(view, copy, device.node, device.name)
+            uuid = device.uuid or _find_uuid(view, copy, device.node, device.name)
             row |= {"uuid": uuid} if uuid else {}
             row["cells"].append({"member": member, "batchSize": batch})
-    return [rows[key] for key in sorted(rows)][:_ROWS]
+    return [rows[key] for key in sorted(rows)][:_MAX_MATRIX_ROWS]
 
 
-def _uuid(view: View, copy: int, node: str, device: str) -> str | None:
+def _find_uuid(view: StatusInput, copy: int, node: str, device: str) -> str | None:
     pods = (n for n, p in view.there.pods.items() if p.labels.get(labels.COPY) == str(copy) and p.node == node)
     return next((u for pod in pods if (u := view.observed.uuids.get((pod, device)))), None)
 
 
-def _last_failure(pods: Mapping[str, OwnPod]) -> dict[str, Any] | None:
+def _last_failure(pods: Mapping[str, ManagedPod]) -> dict[str, Any] | None:
     """How a container ended that ended badly."""
     for name, pod in sorted(pods.items()):
         if pod.ended is not None and pod.ended.exit_code != 0:
@@ -385,7 +397,7 @@ def _inventory(decision: Decision) -> dict[str, Any]:
     return {"devices": supply.devices, "free": supply.free, "sources": list(supply.sources)}
 
 
-def _rounded(value: float | None) -> float | None:
+def _round_significant(value: float | None) -> float | None:
     """Few digits: what is beyond says nothing, and would make for writes. Whole numbers as the API server has them."""
     if value is None:
         return None

@@ -10,7 +10,7 @@ import pytest
 
 from ensemble_operator.api.objective import Goal, Objective
 from ensemble_operator.controller.allocation import Allocation, allocate
-from ensemble_operator.controller.copy_placement import Copy, Request, catalogue, solved
+from ensemble_operator.controller.copy_placement import DeviceRequest, Replica, plan_on_devices, sample_devices
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory, Node, Taint
 from ensemble_operator.inventory.terms import NodeConstraints
@@ -54,22 +54,22 @@ def problem(members: tuple[PlanMember, ...], objective: Objective = Objective())
     return Problem(gpus("any", 1), members, objective, node_cost=objective.node_cost, move_cost=objective.move_cost)
 
 
-def want(key: str, *sizes: float, types: Iterable[str] = SPEED, **more: Any) -> Request:
+def want(key: str, *sizes: float, types: Iterable[str] = SPEED, **more: Any) -> DeviceRequest:
     members = tuple(member(f"m{i}", gib, types) for i, gib in enumerate(sizes))
     asked = problem(members, more.pop("objective", Objective()))
-    return Request(key, asked, **({"most": len(members)} | more))
+    return DeviceRequest(key, asked, **({"most": len(members)} | more))
 
 
-def holding(request: Request, plans: Mapping[int, Plan]) -> Request:
+def holding(request: DeviceRequest, plans: Mapping[int, Plan]) -> DeviceRequest:
     """The request in the next round, when what was planned runs."""
     held = {}
     for index, plan in plans.items():
         devices = {(d.node, d.name): d for d, _, _ in plan.cells}
-        held[index] = Copy(tuple(devices.values()), {(d.node, d.name, m): b for d, m, b in plan.cells})
+        held[index] = Replica(tuple(devices.values()), {(d.node, d.name, m): b for d, m, b in plan.cells})
     return dataclasses.replace(request, held=held, steady=frozenset(held))
 
 
-def then(requests: Iterable[Request], before: Allocation) -> list[Request]:
+def then(requests: Iterable[DeviceRequest], before: Allocation) -> list[DeviceRequest]:
     return [holding(r, before.grants[r.key].plans) if r.key in before.grants else r for r in requests]
 
 
@@ -101,14 +101,14 @@ def test_copies_spread_over_zones_before_they_spread_over_nodes() -> None:
 @pytest.mark.parametrize(("cost", "nodes"), [(0.0, {"n1", "n2"}), (1.0, {"n1"})])
 def test_dear_nodes_are_not_crossed_to(cost: float, nodes: set[str]) -> None:
     request = want("x/a", 10, most=2, objective=Objective(node_cost=cost))
-    assert solved(request, [*gpus("n1", 1), *gpus("n2", 1)], {}, solve).nodes == nodes
+    assert plan_on_devices(request, [*gpus("n1", 1), *gpus("n2", 1)], {}, solve).nodes == nodes
 
 
 @pytest.mark.parametrize(("cost", "moved"), [(0.0, True), (1.0, False)])
 def test_dear_moves_are_not_made(cost: float, moved: bool) -> None:
     request = want("x/a", 10, most=2, objective=Objective(move_cost=cost))
     running = {("n1", "gpu0", "m0"): 8}
-    assert (solved(request, gpus("n1", 2), running, solve).running != running) is moved
+    assert (plan_on_devices(request, gpus("n1", 2), running, solve).running != running) is moved
 
 
 def test_no_more_devices_than_the_limit_and_by_default_none_beyond_the_members() -> None:
@@ -133,7 +133,7 @@ def test_the_fast_type_is_preferred_and_the_large_one_taken_where_it_has_to_be()
 
 def test_a_member_that_only_runs_on_cores_gets_cores() -> None:
     members = (member("m0", 4, ["big"]), member("m1", 2, ["big"]), member("m2", 1, ["cpu-1"]))
-    found = allocate([Request("x/a", problem(members), most=3)], cluster(node("a", 8, cores=4)), solve)
+    found = allocate([DeviceRequest("x/a", problem(members), most=3)], cluster(node("a", 8, cores=4)), solve)
     devices = found.grants["x/a"].plans[0].problem.devices
     assert sorted(d.type for d in devices) == ["big", "big", "cpu-1"]
 
@@ -141,7 +141,7 @@ def test_a_member_that_only_runs_on_cores_gets_cores() -> None:
 def test_members_that_have_to_share_one_device_go_to_cores_if_no_gpu_holds_them_all() -> None:
     large, small = member("m0", 30, ["big"]), member("m0", 1, ["cpu-1"])
     both = [PlanMember(name, {**large.profiles, **small.profiles}) for name in ("m0", "m1")]
-    found = allocate([Request("x/a", problem(tuple(both)), most=1)], cluster(node("a", 1, cores=4)), solve)
+    found = allocate([DeviceRequest("x/a", problem(tuple(both)), most=1)], cluster(node("a", 1, cores=4)), solve)
     assert {name[:3] for _, name in used(found, "x/a")} == {"cpu"}
 
 
@@ -176,7 +176,7 @@ def test_two_rounds_with_nothing_new_give_the_same() -> None:
         assert plans[0] == plans[1]
 
 
-def holders(there: Inventory, *requests: Request) -> list[Request]:
+def holders(there: Inventory, *requests: DeviceRequest) -> list[DeviceRequest]:
     return then(requests, allocate(requests, there, solve))
 
 
@@ -369,7 +369,7 @@ def test_what_ran_on_gpus_waits_for_gpus_unless_cores_were_asked_for() -> None:
 def test_a_better_plan_does_not_end_a_copy_that_has_lost_nothing() -> None:
     """Since it was planned, other profiles came, or another planner: that is no reason to end what serves."""
     request, there = want("x/a", 4), cluster(node("a", 1))
-    running = dataclasses.replace(request, held={0: Copy(gpus("a", 1), {("a", "gpu0", "m0"): 1})})
+    running = dataclasses.replace(request, held={0: Replica(gpus("a", 1), {("a", "gpu0", "m0"): 1})})
     steady = dataclasses.replace(running, steady=frozenset({0}))
     assert [batch for *_, batch in allocate([steady], there, solve).grants["x/a"].plans[0].cells] == [1]
     assert [batch for *_, batch in allocate([running], there, solve).grants["x/a"].plans[0].cells] == [8]
@@ -424,10 +424,10 @@ def test_pods_need_room_besides_their_devices() -> None:
         assert [len(two.grants[key].plans) for key in ("x/a", "x/b")] == served
 
 
-def both(key: str, **more: Any) -> Request:
+def both(key: str, **more: Any) -> DeviceRequest:
     """A member that needs a GPU, and one that needs a core."""
     members = (_on("big", 1), dataclasses.replace(_on("cpu-1", 1), name="m1"))
-    return Request(key, problem(members), 2, gpu_millis=500, gpu_beside_millis=1000, **more)
+    return DeviceRequest(key, problem(members), 2, gpu_millis=500, gpu_beside_millis=1000, **more)
 
 
 def test_a_gpu_takes_a_core_in_a_pod_that_has_cores_and_half_a_one_in_others() -> None:
@@ -451,7 +451,7 @@ def test_a_copy_that_runs_gets_a_core_only_where_its_gpu_keeps_one() -> None:
     quick = dataclasses.replace(both("x/a"), problem=problem((member("m0", 1), member("m1", 1))), most=2)
     for cores, more in ((1, 0), (2, 1)):
         there = cluster(node("a", 1, cores=cores))
-        running = holding(quick, {0: solved(quick, gpus("a", 1), {}, solve).plan})
+        running = holding(quick, {0: plan_on_devices(quick, gpus("a", 1), {}, solve).plan})
         found = allocate([running], there, solve)
         assert sum(name.startswith("cpu") for _, name in used(found, "x/a")) <= more
 
@@ -473,12 +473,15 @@ def test_the_catalogue_names_each_kind_once_whoever_holds_it() -> None:
     there = cluster(
         node("a", 2, cores=4), node("b", 2), node("c", 1, "small", 16), node("d", 1, "x", excluded="Cordoned")
     )
-    assert [(d.type, d.node) for d in catalogue(there, NodeConstraints())] == [
+    assert [(d.type, d.node) for d in sample_devices(there, NodeConstraints())] == [
         ("cpu-1", "a"),
         ("big", "a"),
         ("small", "c"),
     ]
-    assert [d.type for d in catalogue(there, NodeConstraints(kinds=frozenset({DeviceKind.GPU})))] == ["big", "small"]
+    assert [d.type for d in sample_devices(there, NodeConstraints(kinds=frozenset({DeviceKind.GPU})))] == [
+        "big",
+        "small",
+    ]
 
 
 @pytest.mark.parametrize("cores", [1, 2])

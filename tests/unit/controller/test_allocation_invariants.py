@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ensemble_operator.controller.allocation import Allocation, allocate
-from ensemble_operator.controller.copy_placement import Copy, Request
+from ensemble_operator.controller.copy_placement import DeviceRequest, Replica
 from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS, count_cores
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory, Node
@@ -38,7 +38,7 @@ def _node(index: int, drawn: tuple[int, str, int]) -> Node:
     return Node(name, True, None, devices, millis, memory, millis, memory)
 
 
-def _request(index: int, drawn: tuple[list[int], int, int, bool, int]) -> Request:
+def _request(index: int, drawn: tuple[list[int], int, int, bool, int]) -> DeviceRequest:
     sizes, copies, priority, preempts, cores = drawn
     types = {t: seconds for t, (_, seconds) in TYPES.items()} | {f"cpu-{cores}": 0.3}
     members = tuple(
@@ -49,7 +49,7 @@ def _request(index: int, drawn: tuple[list[int], int, int, bool, int]) -> Reques
     host = {"gpu_millis": GPU_MILLIS, "gpu_beside_millis": GPU_EXCLUSIVE_MILLIS}
     problem = Problem((Device("any", "any", DeviceKind.GPU, "any", GIB),), members)
     order = {"priority": priority, "created": f"{index:04}", "preempts": preempts}
-    return Request(f"x/e{index}", problem, len(members), terms, copies, **order, **host)
+    return DeviceRequest(f"x/e{index}", problem, len(members), terms, copies, **order, **host)
 
 
 NODES = st.lists(
@@ -69,12 +69,12 @@ def used(plan: Plan) -> set[Device]:
     return {device for device, _, _ in plan.cells}
 
 
-def holding(requests: list[Request], before: Allocation) -> list[Request]:
+def holding(requests: list[DeviceRequest], before: Allocation) -> list[DeviceRequest]:
     return [
         dataclasses.replace(
             request,
             held={
-                i: Copy(tuple(used(plan)), {(d.node, d.name, m): b for d, m, b in plan.cells})
+                i: Replica(tuple(used(plan)), {(d.node, d.name, m): b for d, m, b in plan.cells})
                 for i, plan in before.grants[request.key].plans.items()
             },
             steady=frozenset(before.grants[request.key].plans),
@@ -96,7 +96,7 @@ def drivers(found: Allocation, node: str) -> int:
     return total
 
 
-def assert_sound(requests: list[Request], there: Inventory, found: Allocation) -> None:
+def assert_sound(requests: list[DeviceRequest], there: Inventory, found: Allocation) -> None:
     """No device twice, no device that is not there, no more cores and memory than the node has, no limit exceeded."""
     given_out = [device for grant in found.grants.values() for plan in grant.plans.values() for device in used(plan)]
     assert max(Counter((d.node, d.name) for d in given_out).values(), default=1) == 1
@@ -116,7 +116,7 @@ def assert_sound(requests: list[Request], there: Inventory, found: Allocation) -
 @settings(max_examples=30, deadline=None)
 @given(st.data(), NODES, REQUESTS)
 def test_no_device_is_given_twice_and_order_plays_no_part(
-    data: st.DataObject, there: Inventory, requests: list[Request]
+    data: st.DataObject, there: Inventory, requests: list[DeviceRequest]
 ) -> None:
     found = allocate(requests, there, solve)
     assert_sound(requests, there, found)
@@ -125,7 +125,7 @@ def test_no_device_is_given_twice_and_order_plays_no_part(
 
 @settings(max_examples=30, deadline=None)
 @given(NODES, REQUESTS)
-def test_who_comes_first_is_served_first(there: Inventory, requests: list[Request]) -> None:
+def test_who_comes_first_is_served_first(there: Inventory, requests: list[DeviceRequest]) -> None:
     """One that waits would not fit either if only those that rank before it were there."""
     found = allocate(requests, there, solve)
     ranked = sorted(requests, key=lambda r: r.rank)
@@ -136,7 +136,9 @@ def test_who_comes_first_is_served_first(there: Inventory, requests: list[Reques
 
 @settings(max_examples=20, deadline=None)
 @given(NODES, REQUESTS)
-def test_what_runs_stays_where_it_is_and_nothing_new_changes_nothing(there: Inventory, requests: list[Request]) -> None:
+def test_what_runs_stays_where_it_is_and_nothing_new_changes_nothing(
+    there: Inventory, requests: list[DeviceRequest]
+) -> None:
     peaceful = [dataclasses.replace(request, preempts=False) for request in requests]
     first = allocate(peaceful, there, solve)
     second = allocate(holding(peaceful, first), there, solve)
@@ -151,7 +153,7 @@ def test_what_runs_stays_where_it_is_and_nothing_new_changes_nothing(there: Inve
 @settings(max_examples=20, deadline=None)
 @given(NODES, REQUESTS, REQUEST)
 def test_a_newcomer_takes_nothing_from_anybody_unless_it_may(
-    there: Inventory, requests: list[Request], drawn: tuple[list[int], int, int, bool, int]
+    there: Inventory, requests: list[DeviceRequest], drawn: tuple[list[int], int, int, bool, int]
 ) -> None:
     peaceful = [dataclasses.replace(request, preempts=False) for request in requests]
     running = holding(peaceful, allocate(peaceful, there, solve))

@@ -1,7 +1,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_operator.controller.cache import Cache
+from ensemble_operator.controller.cache import ObjectCache
 from ensemble_operator.controller.resource_kinds import NODES, SERVICES
 
 
@@ -14,7 +14,7 @@ def thing(name, uid, version, said="x"):
 
 
 def test_only_what_matters_is_news():
-    cache = Cache(read)
+    cache = ObjectCache(read)
 
     assert cache.observe(SERVICES, thing("a", "1", 1))
     assert not cache.observe(SERVICES, thing("a", "1", 2)), "a heartbeat"
@@ -24,7 +24,7 @@ def test_only_what_matters_is_news():
 
 
 def test_what_is_of_no_interest_is_no_news():
-    cache = Cache(read)
+    cache = ObjectCache(read)
 
     assert not cache.observe(SERVICES, thing("a", "1", 1, None))
     assert cache.all(SERVICES) == {}
@@ -32,7 +32,7 @@ def test_what_is_of_no_interest_is_no_news():
 
 
 def test_late_news_of_what_is_gone_does_not_bring_it_back():
-    cache = Cache(read)
+    cache = ObjectCache(read)
     cache.observe(SERVICES, thing("a", "1", 1))
     cache.forget(SERVICES, thing("a", "1", 2))
 
@@ -42,7 +42,7 @@ def test_late_news_of_what_is_gone_does_not_bring_it_back():
 
 
 def test_a_list_removes_what_it_lacks_but_nothing_that_is_younger():
-    cache = Cache(read)
+    cache = ObjectCache(read)
     cache.observe(SERVICES, thing("old", "1", 3))
     cache.observe(SERVICES, thing("young", "2", 9))
 
@@ -51,7 +51,7 @@ def test_a_list_removes_what_it_lacks_but_nothing_that_is_younger():
 
 
 def test_the_deletion_of_a_namesake_is_not_its_own():
-    cache = Cache(read)
+    cache = ObjectCache(read)
     cache.observe(SERVICES, thing("a", "2", 5))
 
     assert not cache.forget(SERVICES, thing("a", "1", 4))
@@ -62,7 +62,7 @@ def test_the_deletion_of_a_namesake_is_not_its_own():
 def test_the_end_is_the_same_in_whatever_order_watch_and_list_arrive(order, listed_at):
     """Six events of one object: made, changed four times, gone; and one list between them."""
     events = [("seen", version) for version in range(1, 6)] + [("gone", 6)]
-    cache = Cache(read)
+    cache = ObjectCache(read)
     for place, i in enumerate(order):
         if place == listed_at:
             cache.replace(SERVICES, [thing("a", "1", 3, "3")], 3)
@@ -80,7 +80,7 @@ def test_one_object_that_cannot_be_read_hides_no_other(caplog):
             "status": {"allocatable": {"cpu": cpu}},
         }
 
-    cache = Cache()
+    cache = ObjectCache()
 
     assert cache.replace(NODES, [node("odd", "1.2.3"), node("good", "2")], 2)
     assert list(cache.all(NODES)) == [("", "good")] and "Node odd is passed over" in caplog.text

@@ -7,9 +7,9 @@ from typing import Any
 
 from sample_plans import DIGESTS, SETTINGS, UID, cpu, make_ensemble, make_plan_on
 
-from ensemble_operator.controller.changes import Changes, Existing, changes
+from ensemble_operator.controller.changes import Changes, ObservedObjects, compute_changes
 from ensemble_operator.controller.decision import Decision
-from ensemble_operator.controller.records import EnsembleRecord, OwnPod
+from ensemble_operator.controller.records import EnsembleRecord, ManagedPod
 from ensemble_operator.manifests.revision import hash_pod_revision
 
 ENSEMBLE = make_ensemble()
@@ -18,20 +18,20 @@ NOW = datetime(2026, 1, 1, tzinfo=UTC)
 CELLS = [("a", "cpu0", "one", 8), ("a", "cpu0", "two", 8)]
 
 
-def decided(last_node: str, there: dict[str, OwnPod]) -> Changes:
+def decided(last_node: str, there: dict[str, ManagedPod]) -> Changes:
     """One copy with its last member on that node."""
     devices = [cpu("cpu0", "a"), cpu("cpu0", "b")]
     plan = make_plan_on(devices, [*CELLS, (last_node, "cpu0", "three", 8)])
     decision = Decision(digests=DIGESTS, revision=hash_pod_revision(ENSEMBLE.spec, DIGESTS), plans={0: plan})
-    return changes(RECORD, ENSEMBLE, decision, Existing(there, {}), SETTINGS, NOW)
+    return compute_changes(RECORD, ENSEMBLE, decision, ObservedObjects(there, {}), SETTINGS, NOW)
 
 
-def running(made: Changes) -> dict[str, OwnPod]:
+def running(made: Changes) -> dict[str, ManagedPod]:
     """The pods that a decision makes, as they are seen once they run."""
     found = {}
     for pod in of_kind(made, "Pod"):
         meta = pod["metadata"]
-        found[meta["name"]] = OwnPod(
+        found[meta["name"]] = ManagedPod(
             uid=meta["name"],
             created="2026-01-01T00:00:00Z",
             owner=UID,

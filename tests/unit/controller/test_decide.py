@@ -5,10 +5,10 @@ import pytest
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.controller.cluster_state import GIVEN_UP, REACHED, REFUSED
-from ensemble_operator.controller.decide import Decider
+from ensemble_operator.controller.decide import Scheduler
 from ensemble_operator.controller.decision import OVERVIEW
-from ensemble_operator.controller.missing_profiles import name_of
-from ensemble_operator.controller.records import record_of
+from ensemble_operator.controller.missing_profiles import profiling_pod_name
+from ensemble_operator.controller.records import parse_record
 from ensemble_operator.controller.resource_kinds import ENSEMBLES, NODES, PODS, PROFILES, QUOTAS, REVISIONS, VOLUMES
 from ensemble_operator.manifests.deployment import build_replica_objects
 from ensemble_operator.manifests.edition import RolloutFailure, build_controller_revision, hash_desired_spec
@@ -74,7 +74,7 @@ def cluster(*bodies, given_up=None, refused=None, reached=()):
     for body in bodies:
         resource = kinds[body["kind"]]
         namespace = body["metadata"]["namespace"] if resource.namespaced else ""
-        record = record_of(resource, body)
+        record = parse_record(resource, body)
         if record is not None:
             state[resource.plural, namespace, body["metadata"]["name"]] = record
     return state
@@ -86,12 +86,12 @@ def decided(decider, *bodies, name="digits", **rest):
 
 @pytest.fixture
 def decider():
-    return Decider(600 * 2**20, {})
+    return Scheduler(600 * 2**20, {})
 
 
 def pods_of(decider, decision, body):
     """The pods that come of a decision, as the API server would have them."""
-    document = record_of(ENSEMBLES, body).manifest()
+    document = parse_record(ENSEMBLES, body).manifest()
     made = []
     for copy, plan in decision.plans.items():
         for one in build_replica_objects(
@@ -213,7 +213,7 @@ def test_a_new_operator_decides_as_the_pods_are(decider):
     body = ensemble(replicas=2)
     first = decided(decider, body, profile(), node("x"), node("y"))
     pods = pods_of(decider, first, body)
-    again = decided(Decider(600 * 2**20, {}), body, profile(), node("x"), node("y"), node("w", 8), *pods)
+    again = decided(Scheduler(600 * 2**20, {}), body, profile(), node("x"), node("y"), node("w", 8), *pods)
 
     assert {i: p.digest for i, p in again.plans.items()} == {i: p.digest for i, p in first.plans.items()}
 
@@ -227,8 +227,8 @@ def test_a_new_revision_is_planned_beside_the_old_where_there_is_room_and_on_its
     def slots(decision):
         return {(d.node, d.name) for d, _, _ in decision.plans[0].cells}
 
-    beside = decided(Decider(600 * 2**20, {}), changed, profile(), node(gpus=2), *pods)
-    instead = decided(Decider(600 * 2**20, {}), changed, profile(), node(gpus=1), *pods)
+    beside = decided(Scheduler(600 * 2**20, {}), changed, profile(), node(gpus=2), *pods)
+    instead = decided(Scheduler(600 * 2**20, {}), changed, profile(), node(gpus=1), *pods)
 
     assert not slots(beside) & slots(first)
     assert slots(instead) == slots(first)
@@ -258,7 +258,7 @@ def test_after_an_edit_nothing_starts_on_a_cordoned_node(decider, cordoned):
     rest, pods, nodes = cordoned
     changed = ensemble(**rest, combination={"rule": "Median"})
     assert homes(decided(decider, changed, profile(), *nodes, *pods)) == {"open"}
-    alone = decided(Decider(600 * 2**20, {}), changed, profile(), nodes[0], *pods)
+    alone = decided(Scheduler(600 * 2**20, {}), changed, profile(), nodes[0], *pods)
     assert alone.frozen and not alone.plans
 
 
@@ -284,7 +284,7 @@ def test_a_new_revision_that_fits_nowhere_leaves_what_runs(decider):
 
 
 def spec_of(body):
-    return InferenceEnsemble.model_validate(record_of(ENSEMBLES, body).manifest()).spec
+    return InferenceEnsemble.model_validate(parse_record(ENSEMBLES, body).manifest()).spec
 
 
 def kept(body, decision, ordinal, served=True, failure=None):
@@ -303,7 +303,7 @@ def test_what_was_given_up_is_not_planned_but_what_served_before_as_it_runs(deci
     history = [kept(before, first, 1), kept(after, first, 2, served=False, failure=failed)]
     pods = pods_of(decider, first, before)
 
-    for later in (decider, Decider(600 * 2**20, {})):
+    for later in (decider, Scheduler(600 * 2**20, {})):
         back = decided(later, after, profile(), node(), *history, *pods)
         assert back.rollback.message == "pod x was not ready" and back.revision == first.revision
         assert back.plans[0].digest == first.plans[0].digest
@@ -321,11 +321,11 @@ def test_what_is_ready_counts_for_more_than_what_is_new_when_it_goes_back(decide
     failed = RolloutFailure(hash_desired_spec(spec_of(after)), "late")
     history = [kept(before, first, 1), kept(after, first, 2, served=False, failure=failed)]
     (old,) = pods_of(decider, first, before)
-    (new,) = pods_of(decider, decided(Decider(600 * 2**20, {}), before, profile(), node("y", 1)), before)
+    (new,) = pods_of(decider, decided(Scheduler(600 * 2**20, {}), before, profile(), node("y", 1)), before)
     old["status"]["conditions"] = [{"type": "Ready", "status": "True"}]
     new["metadata"]["creationTimestamp"] = "2026-01-01T01:00:00Z"
 
-    back = decided(Decider(600 * 2**20, {}), after, profile(), node("x", 1), node("y", 1), *history, old, new)
+    back = decided(Scheduler(600 * 2**20, {}), after, profile(), node("x", 1), node("y", 1), *history, old, new)
     assert {d.node for d, _, _ in back.plans[0].cells} == {"x"}
 
 
@@ -346,7 +346,7 @@ def test_the_copy_whose_gpu_broke_moves_and_the_other_stays(decider):
     assert [d.name for plan in first.plans.values() for d, _, _ in plan.cells] == ["gpu0", "gpu1"]
     health = {"name": "nvidia.com/gpu", "resources": [{"resourceID": "GPU-a", "health": "Unhealthy"}]}
     pods[0]["status"]["containerStatuses"] = [{"name": "runtime", "allocatedResourcesStatus": [health]}]
-    for later in (decider, Decider(600 * 2**20, {})):
+    for later in (decider, Scheduler(600 * 2**20, {})):
         again = decided(later, body, profile(), node(gpus=1), node("spare", gpus=1), *pods)
         assert [(d.node, d.name) for plan in again.plans.values() for d, _, _ in plan.cells] == [
             ("spare", "gpu0"),
@@ -379,7 +379,7 @@ def test_devices_that_vanish_for_a_moment_move_nothing_and_are_not_reassigned(de
     first = decided(decider, body, profile(), cheap, node(gpus=2))
     pods = ready(pods_of(decider, first, body))
     other = ensemble("other", devices={"kinds": ["GPU"], "max": 1})
-    for later in (decider, Decider(600 * 2**20, {})):
+    for later in (decider, Scheduler(600 * 2**20, {})):
         for there in (bare(), node(gpus=0), node(gpus=2)):
             state = cluster(body, other, profile(), cheap, there, node("spare", gpus=1), *pods)
             found = later(state, time.monotonic() + 20)
@@ -402,7 +402,7 @@ def test_what_lost_its_gpus_waits_for_gpus_and_goes_to_cores_only_where_they_wer
     cheap["metadata"]["name"] = "cheap"
     cheap["spec"]["points"] = [{"batchSize": 1, "seconds": 0.1, "memoryMib": 1024}]
     for choice in ({}, {"kinds": ["GPU", "CPU"]}):
-        body, later = ensemble(devices=choice | {"max": 1}), Decider(600 * 2**20, {})
+        body, later = ensemble(devices=choice | {"max": 1}), Scheduler(600 * 2**20, {})
         known = (profile(), cheap)
         pods = ready(pods_of(later, decided(later, body, *known, node("x", gpus=1)), body))
         cores = node("y", gpus=0)
@@ -428,14 +428,14 @@ def test_a_new_operator_that_finds_neither_gpus_nor_pods_waits_for_gpus(decider,
     edited = ensemble(devices={"max": 1}, combination={"rule": "Median"})
     bound = ensemble(member={"deviceKinds": ["CPU"]}, devices={"max": 1})
     for asked in (body, edited):
-        later = Decider(600 * 2**20, {})
+        later = Scheduler(600 * 2**20, {})
         lost = decided(later, asked, *known, there, history)
         assert not lost.plans and "names CPU" in lost.waiting
         back = decided(later, asked, *known, node(), history)
         assert {d.type for d in back.plans[0].devices} == {A100}
-    free = decided(Decider(600 * 2**20, {}), bound, *known, there, history)
+    free = decided(Scheduler(600 * 2**20, {}), bound, *known, there, history)
     assert {d.type for d in free.plans[0].devices} == {"cpu-1"}, "it was asked for"
-    never = decided(Decider(600 * 2**20, {}), body, *known, there)
+    never = decided(Scheduler(600 * 2**20, {}), body, *known, there)
     assert {d.type for d in never.plans[0].devices} == {"cpu-1"}, "it never ran on one"
 
 
@@ -463,7 +463,7 @@ def test_a_proxy_in_one_pod_counts_for_what_others_are_planned_on(decider):
     assert len(cores_of(first)) == 2
     pods = pods_of(decider, first, meshed)
     for found, left in ((pods, 2), (with_proxy(pods), 1)):
-        later = decided(Decider(600 * 2**20, {}), meshed, other, profile(kind="cpu-1"), four, *found, name="other")
+        later = decided(Scheduler(600 * 2**20, {}), meshed, other, profile(kind="cpu-1"), four, *found, name="other")
         assert len(cores_of(later)) == left
 
 
@@ -474,7 +474,7 @@ def test_cores_that_a_manifest_asks_for_besides_its_devices_are_no_others(decide
     greedy, other = on_cores("greedy", **spread), on_cores("other", **spread)
     pods = pods_of(decider, decided(decider, greedy, profile(kind="cpu-1"), eight, name="greedy"), greedy)
     pods[0]["spec"]["containers"][0]["resources"]["requests"]["cpu"] = "7"
-    later = decided(Decider(600 * 2**20, {}), greedy, other, profile(kind="cpu-1"), eight, *pods, name="other")
+    later = decided(Scheduler(600 * 2**20, {}), greedy, other, profile(kind="cpu-1"), eight, *pods, name="other")
     assert len(cores_of(later)) == 1
 
 
@@ -513,9 +513,9 @@ def test_a_node_that_takes_no_more_pods_gets_none(decider):
     spec = {"nodeName": "x", "containers": [{"name": "c"}]}
     theirs = stamped("Pod", "theirs", spec=spec, status={"phase": "Running"})
     assert homes(decided(decider, body, profile(), full)) == {"x"}
-    crowded = decided(Decider(600 * 2**20, {}), body, profile(), full, theirs)
+    crowded = decided(Scheduler(600 * 2**20, {}), body, profile(), full, theirs)
     assert not crowded.plans
-    assert homes(decided(Decider(600 * 2**20, {}), body, profile(), full, node("y"), theirs)) == {"y"}
+    assert homes(decided(Scheduler(600 * 2**20, {}), body, profile(), full, node("y"), theirs)) == {"y"}
 
 
 def volume(zone, claim="models"):
@@ -534,9 +534,9 @@ def test_a_pod_goes_where_its_volume_is(claim):
     model = {"uri": "pvc://models/a.onnx", "format": "ONNX", "sha256": DIGEST}
     body = ensemble(member={"model": model})
     for zone in ("x", "y"):
-        later = Decider(600 * 2**20, {}, cache_claim="cache" if claim == "cache" else "")
+        later = Scheduler(600 * 2**20, {}, cache_claim="cache" if claim == "cache" else "")
         assert homes(decided(later, body, profile(), *nodes, volume(zone, claim))) == {zone}
-    nowhere = decided(Decider(600 * 2**20, {}), body, profile(), *nodes, volume("z"))
+    nowhere = decided(Scheduler(600 * 2**20, {}), body, profile(), *nodes, volume("z"))
     assert "2 VolumeElsewhere" in nowhere.waiting
 
 
@@ -548,7 +548,7 @@ def test_a_disk_that_one_node_has_at_a_time_keeps_an_edit_where_the_disk_is(deci
     changed = ensemble(member={"model": model}, combination={"rule": "Median"})
     for modes, places in ((["ReadWriteMany"], {"x", "y"}), (["ReadWriteOnce"], {"x"})):
         disk = stamped("PersistentVolume", "disk", spec={"claimRef": claim, "accessModes": modes})
-        later = Decider(600 * 2**20, {})
+        later = Scheduler(600 * 2**20, {})
         served = ready(pods_of(later, decided(later, body, profile(), nodes[0], disk), body))
         assert homes(decided(later, changed, profile(), *nodes, disk, *served)) <= places
         assert places == {"x"} or homes(decided(later, changed, profile(), *nodes, disk, *served)) == {"y"}
@@ -568,7 +568,7 @@ def test_what_does_not_come_up_beside_what_serves_is_let_go_of(decider):
     nodes = [node("x", gpus=1), node("y")]
     assert homes(decided(decider, body, profile(), *nodes, *served, *late)) == {"y"}, "it has time"
     failed = {("uid-digits", ""): "pod y was not ready within 900 s"}
-    for later in (decider, Decider(600 * 2**20, {})):
+    for later in (decider, Scheduler(600 * 2**20, {})):
         for pods in ([*served, *late], served):
             again = decided(later, body, profile(), *nodes, *pods, refused=failed)
             assert again.plans[0].digest == first.plans[0].digest
@@ -583,9 +583,9 @@ def test_an_edit_that_a_quota_permits_no_pods_for_takes_the_place_of_what_runs(d
     def slots(decision):
         return {(d.node, d.name) for d, _, _ in decision.plans[0].cells}
 
-    assert slots(decided(Decider(600 * 2**20, {}), changed, profile(), node(), *pods)) != slots(first)
+    assert slots(decided(Scheduler(600 * 2**20, {}), changed, profile(), node(), *pods)) != slots(first)
     full = {("uid-digits", ""): "exceeded quota"}
-    assert slots(decided(Decider(600 * 2**20, {}), changed, profile(), node(), *pods, refused=full)) == slots(first)
+    assert slots(decided(Scheduler(600 * 2**20, {}), changed, profile(), node(), *pods, refused=full)) == slots(first)
 
 
 def test_an_edit_does_not_take_an_ensemble_from_its_gpu_to_free_cores(decider):
@@ -594,9 +594,9 @@ def test_an_edit_does_not_take_an_ensemble_from_its_gpu_to_free_cores(decider):
     known = (profile(), cheap)
     for choice, kinds in (({}, {A100}), ({"kinds": ["GPU", "CPU"]}, {"cpu-1"})):
         body = ensemble(devices=choice | {"max": 1})
-        pods = ready(pods_of(decider, decided(Decider(600 * 2**20, {}), body, *known, node(gpus=1)), body))
+        pods = ready(pods_of(decider, decided(Scheduler(600 * 2**20, {}), body, *known, node(gpus=1)), body))
         changed = ensemble(devices=choice | {"max": 1}, combination={"rule": "Median"})
-        after = decided(Decider(600 * 2**20, {}), changed, *known, node(gpus=1), *pods)
+        after = decided(Scheduler(600 * 2**20, {}), changed, *known, node(gpus=1), *pods)
         assert {d.type for d in after.plans[0].devices} == kinds
 
 
@@ -606,7 +606,7 @@ def test_no_more_is_planned_than_the_quotas_of_a_namespace_leave(decider):
     for used, devices in ((0, 2), (1, 1), (2, 0)):
         hard = {"requests.nvidia.com/gpu": "2"}
         quota = stamped("ResourceQuota", "q", spec={"hard": hard}, status={"used": dict.fromkeys(hard, str(used))})
-        found = decided(Decider(600 * 2**20, {}), body, profile(), node(gpus=4), quota)
+        found = decided(Scheduler(600 * 2**20, {}), body, profile(), node(gpus=4), quota)
         assert sum(len(plan.devices) for plan in found.plans.values()) == devices
     assert "quotas leave its namespace 0 GPUs" in found.waiting
 
@@ -636,10 +636,10 @@ def test_a_copy_that_gave_way_to_another_is_not_stranded(decider):
         robbed = decided(decider, mine, urgent, profile(), node(gpus=1), *pods)
         assert robbed.preempted_by == "n/urgent" and robbed.waiting and not robbed.stranded
     pods += pods_of(decider, decided(decider, mine, urgent, profile(), node(gpus=1), *pods, name="urgent"), urgent)
-    restarted = decided(Decider(600 * 2**20, {}), mine, urgent, profile(), node(gpus=1), *pods)
+    restarted = decided(Scheduler(600 * 2**20, {}), mine, urgent, profile(), node(gpus=1), *pods)
     assert not restarted.plans and not restarted.stranded
     told = mine | {"status": {"preemptedBy": "n/urgent"}}
-    later = Decider(600 * 2**20, {})
+    later = Scheduler(600 * 2**20, {})
     assert decided(later, told, urgent, profile(), node(gpus=1), *pods).preempted_by == "n/urgent"
     again = decided(later, told, urgent, profile(), node(gpus=2), *pods)
     assert again.plans and again.preempted_by is None
@@ -656,7 +656,7 @@ def test_of_too_many_copies_those_that_serve_stay(decider):
     serves = [pod for pod in ready(pods) if pod["metadata"]["labels"]["ensembles.dev/copy"] == "1"]
     starts = [pod for pod in pods if pod["metadata"]["labels"]["ensembles.dev/copy"] == "0"]
     one = ensemble(devices={"kinds": ["GPU"], "max": 1}, replicas=1)
-    for later in (decider, Decider(600 * 2**20, {})):
+    for later in (decider, Scheduler(600 * 2**20, {})):
         assert decided(later, one, profile(), node(), *starts, *serves).plans.keys() == {1}
         assert decided(later, one, profile(), node(), *serves).plans.keys() == {1}
         assert decided(later, body, profile(), node(), *serves).plans.keys() == {0, 1}
@@ -674,7 +674,7 @@ def test_another_reserve_of_memory_leaves_what_runs(decider):
     """What a pod says of its GPU is then not what the inventory says of it."""
     body = ensemble(devices={"kinds": ["GPU"], "max": 1})
     first = decided(decider, body, profile(), node())
-    again = decided(Decider(900 * 2**20, {}), body, profile(), node(), *pods_of(decider, first, body))
+    again = decided(Scheduler(900 * 2**20, {}), body, profile(), node(), *pods_of(decider, first, body))
 
     assert not again.frozen and again.plans[0].digest == first.plans[0].digest
 
@@ -748,7 +748,11 @@ def test_a_split_for_something_else_is_another_measurement(decider):
     (missing,) = decided(decider, body, gpu, cores, pair, node()).missing
     assert missing.want[-1] == MEMORY
     quick = Partition(objective=PartitionObjective.LATENCY)
-    assert name_of(missing.want) != name_of((*missing.want[:3], quick)) != name_of((*missing.want[:3], None))
+    assert (
+        profiling_pod_name(missing.want)
+        != profiling_pod_name((*missing.want[:3], quick))
+        != profiling_pod_name((*missing.want[:3], None))
+    )
 
     pair["spec"]["partition"] = {"objective": "Memory", "latencyMs": 50}
     assert not decided(decider, body, gpu, cores, pair, node()).missing
@@ -779,7 +783,7 @@ def test_a_pair_that_does_not_exist_is_not_waited_for(decider):
 def test_a_pair_that_is_being_measured_is_waited_for(decider):
     body, gpu, cores, _ = partitioned()
     first = decided(decider, body, gpu, cores, node(gpus=1))
-    document = InferenceEnsemble.model_validate(record_of(ENSEMBLES, body).manifest())
+    document = InferenceEnsemble.model_validate(parse_record(ENSEMBLES, body).manifest())
     (missing,) = first.missing
     made = build_profiling_objects(
         document, body["metadata"]["uid"], document.spec.members[0], missing.device, IMAGES, second=missing.second,
@@ -804,7 +808,7 @@ def test_the_runtime_is_told_of_the_second_device(decider):
 
     body, *profiles = partitioned()
     decision = decided(decider, body, *profiles, node())
-    document = InferenceEnsemble.model_validate(record_of(ENSEMBLES, body).manifest())
+    document = InferenceEnsemble.model_validate(parse_record(ENSEMBLES, body).manifest())
     config_map, *_ = build_replica_objects(document, "uid", 0, decision.plans[0], decision.digests, IMAGES)
     config = RuntimeConfig.model_validate_json(config_map["data"]["config.json"])
 
@@ -822,7 +826,7 @@ def test_a_partitioned_ensemble_stays_where_it_is_and_keeps_its_core(decider):
     pods = pods_of(decider, first, body)
     other = ensemble("other", {"model": MODEL | {"sha256": "b" * 64}}, devices={"kinds": ["CPU"]}, replicas=3)
     cheap = profile(kind="cpu-1", digest="b" * 64)
-    anew = Decider(600 * 2**20, {})
+    anew = Scheduler(600 * 2**20, {})
     decisions = anew(cluster(body, other, *profiles, cheap, there, *pods), time.monotonic() + 20)
 
     assert decisions["n", "digits"].plans[0].digest == first.plans[0].digest
@@ -869,7 +873,7 @@ def test_a_cascade_is_planned_anew_when_other_rows_come_to_its_stages(decider):
 
     # Its pods say what they were planned by, to an operator that has not counted anything yet, too.
     there = [*known, node(gpus=8), *pods_of(decider, anew, body)]
-    for operator in (decider, Decider(600 * 2**20, {})):
+    for operator in (decider, Scheduler(600 * 2**20, {})):
         for seen in ((), (1.0, 0.055)):
             settled = decided(operator, body, *there, reached=seen)
             assert settled.plans[0].digest == anew.plans[0].digest
@@ -878,4 +882,4 @@ def test_a_cascade_is_planned_anew_when_other_rows_come_to_its_stages(decider):
 def test_shares_of_other_stages_are_passed_over(decider):
     body, known = staged(reached=[1, 0.05])
     stated = decided(decider, body, *known, node(gpus=4))
-    assert decided(Decider(600 * 2**20, {}), body, *known, node(gpus=4), reached=(1, 0.9, 0.8)).plans == stated.plans
+    assert decided(Scheduler(600 * 2**20, {}), body, *known, node(gpus=4), reached=(1, 0.9, 0.8)).plans == stated.plans

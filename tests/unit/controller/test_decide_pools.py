@@ -14,11 +14,11 @@ from sample_objects import IMAGES, KINDS, L4, Body, ensemble, node, pool, profil
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.cli.cluster_explain import _copies
-from ensemble_operator.controller.changes import Existing, changes
+from ensemble_operator.controller.changes import ObservedObjects, compute_changes
 from ensemble_operator.controller.cluster_state import GIVEN_UP, LEARNT, REFUSED
-from ensemble_operator.controller.decide import Decider
+from ensemble_operator.controller.decide import Scheduler
 from ensemble_operator.controller.decision import OVERVIEW, Decision
-from ensemble_operator.controller.records import record_of
+from ensemble_operator.controller.records import parse_record
 from ensemble_operator.controller.resource_kinds import CONFIG_MAPS, ENSEMBLES, PODS
 
 
@@ -27,7 +27,7 @@ class Cluster:
 
     def __init__(self, *bodies: Body, pools: tuple[Body, ...]) -> None:
         self.bodies = {(body["kind"], body["metadata"]["name"]): body for body in bodies}
-        self.pools, self.decider = list(pools), Decider(600 * 2**20, {})
+        self.pools, self.decider = list(pools), Scheduler(600 * 2**20, {})
         self.learnt, self.made = "", 0
         self.service: Body = {}
         self.refused: dict[tuple[str, str], str] = {}
@@ -40,7 +40,7 @@ class Cluster:
         for body in self.bodies.values():
             resource = KINDS[body["kind"]]
             namespace = "n" if resource.namespaced else ""
-            state[resource.plural, namespace, body["metadata"]["name"]] = record_of(resource, body)
+            state[resource.plural, namespace, body["metadata"]["name"]] = parse_record(resource, body)
         state[CONFIG_MAPS.plural, "n", "pools"] = {"pools.yaml": json.dumps(self.pools)}
         decisions = self.decider(state, time.monotonic() + 20)
         self.learnt = decisions[OVERVIEW].learnt
@@ -51,10 +51,12 @@ class Cluster:
         """Make and delete pods until there is nothing to do; the names of those that were made."""
         made: list[str] = []
         while True:
-            record = record_of(ENSEMBLES, self.bodies["InferenceEnsemble", name])
+            record = parse_record(ENSEMBLES, self.bodies["InferenceEnsemble", name])
             manifest = InferenceEnsemble.model_validate(record.manifest())
-            there = Existing({pod["metadata"]["name"]: record_of(PODS, pod).own for pod in self.pods(name)}, {})
-            now = changes(record, manifest, self.decide(name), there, IMAGES, datetime.now(UTC))
+            there = ObservedObjects(
+                {pod["metadata"]["name"]: parse_record(PODS, pod).own for pod in self.pods(name)}, {}
+            )
+            now = compute_changes(record, manifest, self.decide(name), there, IMAGES, datetime.now(UTC))
             pods = [one for one in now.apply if one["kind"] == "Pod"]
             (self.service,) = (one for one in now.apply if (one["kind"], one["metadata"]["name"]) == ("Service", name))
             if not pods and not now.remove:
@@ -101,7 +103,7 @@ def test_pods_stay_on_the_node_that_came_for_them(restarted: bool) -> None:
     assert cluster.carry_out() == []
     cluster.bind("new")
     if restarted:
-        cluster.decider = Decider(600 * 2**20, {})
+        cluster.decider = Scheduler(600 * 2**20, {})
     assert cluster.carry_out() == []
     assert homes(cluster.decide()) == {"new"}
 
@@ -198,7 +200,7 @@ def test_what_a_pool_has_is_learnt_from_a_node_that_was_there(restarted: bool) -
     assert homes(cluster.decide()) == {"first"}
     del cluster.bodies["Node", "first"]
     if restarted:
-        cluster.decider = Decider(600 * 2**20, {})
+        cluster.decider = Scheduler(600 * 2**20, {})
     assert homes(cluster.decide()) == {"a100/1"}
 
 

@@ -4,7 +4,7 @@ import aiohttp
 import pytest
 from prometheus_client import CollectorRegistry
 
-from ensemble_operator.controller.endpoints import Heartbeat, doors
+from ensemble_operator.controller.endpoints import Heartbeat, serve_health_and_metrics
 
 
 @pytest.mark.parametrize(
@@ -16,7 +16,10 @@ def test_the_probe_fails_when_the_loop_has_not_turned_for_too_long(patience, sta
         pulse.beat()
         registry = CollectorRegistry()
         async with (
-            doors(liveness_port=0, metrics_port=0, fault=pulse.fault, registry=registry) as (port, _),
+            serve_health_and_metrics(liveness_port=0, metrics_port=0, fault=pulse.fault, registry=registry) as (
+                port,
+                _,
+            ),
             aiohttp.ClientSession() as session,
             session.get(f"http://127.0.0.1:{port}/healthz") as answer,
         ):

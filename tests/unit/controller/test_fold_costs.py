@@ -5,11 +5,11 @@ import json
 import pytest
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.controller.cache import Cache
-from ensemble_operator.controller.decision import Decision, Missing
-from ensemble_operator.controller.missing_profiles import name_of
-from ensemble_operator.controller.profiling_pods import Profiling, Waiting
-from ensemble_operator.controller.records import record_of
+from ensemble_operator.controller.cache import ObjectCache
+from ensemble_operator.controller.decision import Decision, MissingProfile
+from ensemble_operator.controller.missing_profiles import profiling_pod_name
+from ensemble_operator.controller.profiling_pods import ProfilingManager, ProfilingRequest
+from ensemble_operator.controller.records import parse_record
 from ensemble_operator.controller.resource_kinds import ENSEMBLES, PODS, PROFILES
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.settings import PodSettings
@@ -35,10 +35,10 @@ def waiting():
     tensor = {"datatype": "FP32", "shape": [4]}
     members = [{"name": n, "model": {"uri": URI, "format": "ONNX", "sha256": DIGEST}} for n in ("a", "b")]
     spec = {"members": members, "inputs": [{"name": "x", **tensor}], "outputs": [{"name": "y", **tensor}]}
-    record = record_of(ENSEMBLES, stamped("InferenceEnsemble", "folds", spec=spec | {"devices": {"kinds": ["CPU"]}}))
-    lacks = Missing(WANT, "a", CORE, pod=POD, known=(Point(1, 1e-4, 2**20), Point(8, 2e-4, 2**20)))
+    record = parse_record(ENSEMBLES, stamped("InferenceEnsemble", "folds", spec=spec | {"devices": {"kinds": ["CPU"]}}))
+    lacks = MissingProfile(WANT, "a", CORE, pod=POD, known=(Point(1, 1e-4, 2**20), Point(8, 2e-4, 2**20)))
     decision = Decision(beside=(lacks,), digests={"a": DIGEST, "b": DIGEST})
-    return Waiting(record, InferenceEnsemble.model_validate(record.manifest()), decision)
+    return ProfilingRequest(record, InferenceEnsemble.model_validate(record.manifest()), decision)
 
 
 def pod(**status):
@@ -47,41 +47,41 @@ def pod(**status):
 
 
 def test_only_what_is_not_known_is_asked_for(waiting):
-    apply = Profiling().actions([waiting], Cache(), IMAGES, 0.0).apply
+    apply = ProfilingManager().actions([waiting], ObjectCache(), IMAGES, 0.0).apply
     (request,) = [json.loads(one["data"]["request.json"]) for one in apply if one["kind"] == "ConfigMap"]
     assert request["folds"] and request["batchSizes"] == [1, 8]
     assert request["known"][1] == {"batchSize": 8, "seconds": 2e-4, "memoryBytes": 2**20, "furtherSeconds": 0.0}
 
 
 def test_a_pod_that_finds_no_room_is_taken_back_and_not_made_again_at_once(waiting):
-    cache, profiling = Cache(), Profiling()
+    cache, profiling = ObjectCache(), ProfilingManager()
     reason = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "0/1 nodes"}
     cache.observe(PODS, pod(phase="Pending", conditions=[reason]))
     assert [removed.name for removed in profiling.actions([waiting], cache, IMAGES, 0.0).delete] == [POD]
     assert ("n", POD) in profiling.given_up(1.0)
-    assert not profiling.actions([waiting], Cache(), IMAGES, 1.0).apply
-    assert profiling.actions([waiting], Cache(), IMAGES, 3600.0).apply
+    assert not profiling.actions([waiting], ObjectCache(), IMAGES, 1.0).apply
+    assert profiling.actions([waiting], ObjectCache(), IMAGES, 3600.0).apply
 
 
 def test_why_nothing_came_of_it_is_in_the_log(waiting, caplog):
-    cache = Cache()
+    cache = ObjectCache()
     ended = {"name": "runtime", "state": {"terminated": {"exitCode": 2, "message": "known: an unknown field"}}}
     cache.observe(PODS, pod(phase="Failed", containerStatuses=[ended]))
-    assert not Profiling().actions([waiting], cache, IMAGES, 0.0).keep
+    assert not ProfilingManager().actions([waiting], cache, IMAGES, 0.0).keep
     assert "as a fold later: known: an unknown field" in caplog.text
 
 
 def test_what_it_finds_is_added_to_the_profile_which_still_says_where_the_file_is_from(waiting):
-    cache = Cache()
+    cache = ObjectCache()
     points = [{"batchSize": 1, "seconds": 1e-4, "memoryMib": 1}, {"batchSize": 64, "seconds": 1e-3, "memoryMib": 1}]
     spec = {"model": {"sha256": DIGEST}, "deviceType": "cpu-1", "points": points}
     notes = {"annotations": {"ensembles.dev/uri": URI}}
-    cache.observe(PROFILES, stamped("ModelProfile", name_of(WANT), metadata=notes, spec=spec))
+    cache.observe(PROFILES, stamped("ModelProfile", profiling_pod_name(WANT), metadata=notes, spec=spec))
     found = {"digest": DIGEST, "deviceType": "cpu-1", "precision": "FP32", "architecture": "1" * 16}
     message = pack([found | {"batchSize": 1, "seconds": 1e-4, "memoryBytes": 2**20, "furtherSeconds": 3e-5}])
     ended = {"name": "runtime", "state": {"terminated": {"exitCode": 0, "message": message}}}
     cache.observe(PODS, pod(phase="Succeeded", containerStatuses=[ended]))
-    ((_, kept),) = Profiling().actions([waiting], cache, IMAGES, 0.0).keep
+    ((_, kept),) = ProfilingManager().actions([waiting], cache, IMAGES, 0.0).keep
     assert kept["spec"]["architecture"] == "1" * 16
     assert [point.get("furtherSeconds") for point in kept["spec"]["points"]] == [3e-5, None]
     assert kept["metadata"]["annotations"]["ensembles.dev/uri"] == URI

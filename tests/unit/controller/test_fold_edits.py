@@ -10,8 +10,8 @@ from sample_objects import A100, IMAGES, KINDS, ensemble, node, profile, stamped
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.controller.cluster_state import GIVEN_UP, REFUSED
-from ensemble_operator.controller.decide import Decider
-from ensemble_operator.controller.records import record_of
+from ensemble_operator.controller.decide import Scheduler
+from ensemble_operator.controller.records import parse_record
 from ensemble_operator.controller.resource_kinds import ENSEMBLES
 from ensemble_operator.manifests.deployment import build_replica_objects
 from ensemble_runtime.config import RuntimeConfig
@@ -49,12 +49,12 @@ def decided(*bodies):
     state = {GIVEN_UP: {}, REFUSED: {}}
     for body in bodies:
         kind = KINDS[body["kind"]]
-        state[kind.plural, "n" if kind.namespaced else "", body["metadata"]["name"]] = record_of(kind, body)
-    return Decider(600 * 2**20, {})(state, time.monotonic() + 20)["n", "digits"]
+        state[kind.plural, "n" if kind.namespaced else "", body["metadata"]["name"]] = parse_record(kind, body)
+    return Scheduler(600 * 2**20, {})(state, time.monotonic() + 20)["n", "digits"]
 
 
 def made(decision, body, kind):
-    manifest = InferenceEnsemble.model_validate(record_of(ENSEMBLES, body).manifest())
+    manifest = InferenceEnsemble.model_validate(parse_record(ENSEMBLES, body).manifest())
     objects = build_replica_objects(manifest, body["metadata"]["uid"], 0, decision.plans[0], decision.digests, IMAGES)
     return [one for one in objects if one["kind"] == kind]
 

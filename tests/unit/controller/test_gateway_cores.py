@@ -7,19 +7,19 @@ import time
 import pytest
 from sample_objects import KINDS, Body, ensemble, node, profile
 
-from ensemble_operator.controller.decide import Decider
+from ensemble_operator.controller.decide import Scheduler
 from ensemble_operator.controller.decision import Decision
-from ensemble_operator.controller.records import record_of
+from ensemble_operator.controller.records import parse_record
 
 
 def decided(*bodies: Body) -> Decision:
     state = {}
     for body in bodies:
         resource = KINDS[body["kind"]]
-        record = record_of(resource, body)
+        record = parse_record(resource, body)
         assert record is not None
         state[resource.plural, "n" if resource.namespaced else "", body["metadata"]["name"]] = record
-    return Decider(600 * 2**20, {})(state, time.monotonic() + 20)["n", "digits"]
+    return Scheduler(600 * 2**20, {})(state, time.monotonic() + 20)["n", "digits"]
 
 
 @pytest.mark.parametrize(("gateways", "fits"), [(None, True), (8, True), (9, False)])

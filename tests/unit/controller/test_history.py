@@ -4,10 +4,10 @@ import pytest
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.controller.decision import Decision, Rollback
-from ensemble_operator.controller.edition_record import EditionRecord
-from ensemble_operator.controller.history import entries, given_up, last_good
+from ensemble_operator.controller.edition_record import SpecRevisionRecord
+from ensemble_operator.controller.history import find_failure, find_last_good, update_history
 from ensemble_operator.controller.progress import Progress
-from ensemble_operator.controller.records import record_of
+from ensemble_operator.controller.records import parse_record
 from ensemble_operator.controller.resource_kinds import REVISIONS
 from ensemble_operator.manifests.edition import RolloutFailure, hash_desired_spec, hash_spec_revision, restore_spec
 from ensemble_operator.manifests.objects import Owner
@@ -29,21 +29,21 @@ def spec(weight=1.0, **rest):
     return EnsembleSpec.model_validate(document)
 
 
-def seen(body) -> EditionRecord:
+def seen(body) -> SpecRevisionRecord:
     """What is kept of an object once the API server has it."""
     made = {"creationTimestamp": "2026-01-01T00:00:00Z", "uid": body["metadata"]["name"], "resourceVersion": "1"}
-    return record_of(REVISIONS, {**body, "metadata": body["metadata"] | made})
+    return parse_record(REVISIONS, {**body, "metadata": body["metadata"] | made})
 
 
 class Book:
     """The history of an ensemble, as the operator keeps it."""
 
     def __init__(self):
-        self.editions: dict[str, EditionRecord] = {}
+        self.editions: dict[str, SpecRevisionRecord] = {}
 
     def note(self, wanted, progress, rollback=None, **decision):
         decided = Decision(revision="r", digests=DIGESTS, plans={0: None}, rollback=rollback, **decision)
-        found = entries(OWNER, wanted, decided, self.editions.values(), progress)
+        found = update_history(OWNER, wanted, decided, self.editions.values(), progress)
         for edition in found.strike:
             del self.editions[edition.name]
         for body in found.write:
@@ -82,9 +82,9 @@ def test_what_is_late_is_given_up_where_something_served_before(book):
     book.note(spec(2.0), WAITING)
     book.note(spec(2.0), LATE)
 
-    failure = given_up(book.editions.values(), hash_spec_revision(spec(2.0), DIGESTS), spec(2.0))
+    failure = find_failure(book.editions.values(), hash_spec_revision(spec(2.0), DIGESTS), spec(2.0))
     assert failure == RolloutFailure(hash_desired_spec(spec(2.0)), "pod x was not ready")
-    assert last_good(book.editions.values(), hash_spec_revision(spec(2.0), DIGESTS)) == book.of(spec())
+    assert find_last_good(book.editions.values(), hash_spec_revision(spec(2.0), DIGESTS)) == book.of(spec())
 
 
 def test_the_first_edition_is_never_given_up():
@@ -114,7 +114,7 @@ def test_what_was_given_up_is_tried_again_when_something_else_is_asked_for(book,
     edition = hash_spec_revision(spec(2.0), DIGESTS)
     assert hash_spec_revision(spec(2.0, **change), DIGESTS) == edition
 
-    assert (given_up(book.editions.values(), edition, spec(2.0, **change)) is None) == again
+    assert (find_failure(book.editions.values(), edition, spec(2.0, **change)) is None) == again
     if again:
         book.note(spec(2.0, **change), WAITING)  # struck out
         book.note(spec(2.0, **change), WAITING)  # and begun anew
@@ -142,7 +142,7 @@ def test_what_is_asked_for_once_more_has_to_prove_itself_once_more(book):
     book.note(spec(), LATE)
 
     assert book.of(spec()).failure is not None
-    assert last_good(book.editions.values(), hash_spec_revision(spec(), DIGESTS)) == book.of(spec(2.0))
+    assert find_last_good(book.editions.values(), hash_spec_revision(spec(), DIGESTS)) == book.of(spec(2.0))
 
 
 def test_few_are_kept_and_none_that_never_served(book):
@@ -185,4 +185,4 @@ def test_another_file_at_the_same_address_is_another_edition():
 @pytest.mark.parametrize("data", [None, {}, {"spec": {}}, {"spec": {}, "digests": 3}])
 def test_a_controller_revision_that_is_not_as_we_write_it_is_passed_over(data):
     body = {"metadata": {"name": "x", "creationTimestamp": "t", "labels": {"ensembles.dev/edition": "e"}}, "data": data}
-    assert record_of(REVISIONS, body) is None
+    assert parse_record(REVISIONS, body) is None

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from ensemble_operator.api.status import ConditionType
-from ensemble_operator.controller.kstatus import Aspect, outcome, timed
+from ensemble_operator.controller.kstatus import Condition, derive_kstatus, serialize_conditions
 
 HEALTH = Path(__file__).parents[3] / "examples" / "argocd" / "health.lua"
 WELL = {
@@ -45,14 +45,14 @@ CASES = [
 def aspects(change):
     told = WELL | change
     return [
-        Aspect(ConditionType(kind), status, reason, "a pod" if kind == "Degraded" else "")
+        Condition(ConditionType(kind), status, reason, "a pod" if kind == "Degraded" else "")
         for kind, (status, reason) in told.items()
     ]
 
 
 def written(change, generation=2):
     found = aspects(change)
-    return timed([*found, *outcome(found)], (), generation, "now", answers=True)
+    return serialize_conditions([*found, *derive_kstatus(found)], (), generation, "now", answers=True)
 
 
 @pytest.mark.parametrize(("change", "said", "reason", "health"), CASES)
@@ -83,7 +83,9 @@ def test_ready_speaks_of_the_last_generation_that_served():
     """`kubectl wait` takes a condition for an answer only where it is of the present generation."""
 
     def ready(generation, before=(), status="True", **rest):
-        (condition,) = timed([Aspect(ConditionType.READY, status, "r")], before, generation, "now", **rest)
+        (condition,) = serialize_conditions(
+            [Condition(ConditionType.READY, status, "r")], before, generation, "now", **rest
+        )
         return condition
 
     first = ready(1, answers=True)

@@ -4,7 +4,7 @@ import pytest
 from aiohttp import web
 from kubernetes.aio.client import ApiClient, Configuration
 
-from ensemble_operator.controller.kube import Kube, KubeError, answered
+from ensemble_operator.controller.kube import KubeClient, KubeError, retry_until_available
 from ensemble_operator.controller.operator_process import kopf_settings
 from ensemble_operator.controller.resource_kinds import PODS
 
@@ -32,7 +32,7 @@ class Server:
             configuration = Configuration(host=f"http://127.0.0.1:{runner.addresses[0][1]}")
             try:
                 async with ApiClient(configuration) as client:
-                    return await snapshot(Kube(client, lambda *told: self.counted.append(told)))
+                    return await snapshot(KubeClient(client, lambda *told: self.counted.append(told)))
             finally:
                 await runner.cleanup()
 
@@ -118,10 +118,10 @@ def test_a_server_that_is_away_is_waited_for_and_one_that_refuses_is_not():
             raise answer
         return answer
 
-    assert asyncio.run(answered(ask, 0.0)) == "here"
+    assert asyncio.run(retry_until_available(ask, 0.0)) == "here"
     answers[:] = [KubeError("no", 403)]
     with pytest.raises(KubeError, match="no"):
-        asyncio.run(answered(ask, 0.0))
+        asyncio.run(retry_until_available(ask, 0.0))
 
 
 def test_watches_are_never_given_up():

@@ -6,14 +6,14 @@ from collections import Counter
 
 import pytest
 
-from ensemble_operator.controller.cache import Cache
-from ensemble_operator.controller.decide import Decider
+from ensemble_operator.controller.cache import ObjectCache
+from ensemble_operator.controller.decide import Scheduler
 from ensemble_operator.controller.kube import KubeError, Listing
-from ensemble_operator.controller.loop import Loop
+from ensemble_operator.controller.loop import Reconciler
 from ensemble_operator.controller.operator_metrics import Metrics
 from ensemble_operator.controller.operator_settings import Settings
 from ensemble_operator.controller.resource_kinds import ENSEMBLES, NODES, PODS, PROFILES
-from ensemble_operator.controller.status_report import Observed
+from ensemble_operator.controller.status_report import RuntimeStats
 from ensemble_runtime.termination_message import pack
 
 A100 = "NVIDIA-A100-SXM4-40GB"
@@ -67,7 +67,7 @@ class Here:
     """Decides in this process."""
 
     def __init__(self):
-        self.decider = Decider(600 * 2**20, {})
+        self.decider = Scheduler(600 * 2**20, {})
 
     async def decide(self, state, seconds):
         return self.decider(state, time.monotonic() + seconds)
@@ -102,7 +102,7 @@ def profile():
 async def started(cluster):
     """A loop that has listed everything."""
     settings = Settings(runtime_image_onnx="onnx", runtime_image_full="full")
-    loop = Loop(settings, cluster, Cache(), Here(), Metrics(), SOURCES)
+    loop = Reconciler(settings, cluster, ObjectCache(), Here(), Metrics(), SOURCES)
     await loop.list_all()
     return loop
 
@@ -207,13 +207,13 @@ def test_what_pods_count_of_a_cascade_brings_others_in_their_place(stages):
             return {name for kind, name in cluster.there if kind == "Pod"}
 
         (serving,) = await pods()
-        loop.saw("digits", Observed(reached=(1.0, 0.9)))
+        loop.saw("digits", RuntimeStats(reached=(1.0, 0.9)))
         assert await pods() == {serving}, "that is no other plan's worth"
-        loop.saw("digits", Observed(reached=(1.0, 0.05)))
+        loop.saw("digits", RuntimeStats(reached=(1.0, 0.05)))
         (anew,) = await pods()
         assert anew != serving
         assert cluster.there["Pod", anew]["metadata"]["annotations"]["ensembles.dev/reached"] == "[1.0,0.05]"
-        loop.saw("digits", Observed(rate=10.0, reached=(1.0, 0.05)))
+        loop.saw("digits", RuntimeStats(rate=10.0, reached=(1.0, 0.05)))
         assert await pods() == {anew}
 
     asyncio.run(play())

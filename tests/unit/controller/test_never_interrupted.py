@@ -12,11 +12,11 @@ import pytest
 from sample_objects import A100, IMAGES, KINDS, L4, Body, ensemble, node, pool, profile, stamped
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.controller.changes import Existing, changes
+from ensemble_operator.controller.changes import ObservedObjects, compute_changes
 from ensemble_operator.controller.cluster_state import GIVEN_UP, LEARNT, REFUSED
-from ensemble_operator.controller.decide import Decider
+from ensemble_operator.controller.decide import Scheduler
 from ensemble_operator.controller.decision import OVERVIEW
-from ensemble_operator.controller.records import record_of
+from ensemble_operator.controller.records import parse_record
 from ensemble_operator.controller.resource_kinds import CONFIG_MAPS, ENSEMBLES, PODS
 
 GPU = "nvidia.com/gpu"
@@ -32,7 +32,7 @@ class Storm:
         self.random, self.made = random.Random(seed), 0
         self.objects: dict[tuple[str, str], Body] = {}
         self.services: dict[str, Body] = {}
-        self.decider, self.learnt = Decider(600 * 2**20, {}), ""
+        self.decider, self.learnt = Scheduler(600 * 2**20, {}), ""
         slow = profile("cpu-1")
         slow["spec"]["points"] = [{"batchSize": 1, "seconds": 0.1, "memoryMib": 512}]
         self.put(profile(), slow, node("n0"), node("n1"))
@@ -61,16 +61,18 @@ class Storm:
         """What the operator does once; the reasons for which it ends ready pods, by their ensemble."""
         state: dict[Any, Any] = {GIVEN_UP: {}, REFUSED: {}, LEARNT: self.learnt}
         for (kind, name), body in self.objects.items():
-            state[KINDS[kind].plural, "n" if KINDS[kind].namespaced else "", name] = record_of(KINDS[kind], body)
+            state[KINDS[kind].plural, "n" if KINDS[kind].namespaced else "", name] = parse_record(KINDS[kind], body)
         state[CONFIG_MAPS.plural, "n", "pools"] = {"pools.yaml": json.dumps([pool()])}
         decisions = self.decider(state, time.monotonic() + 20)
         self.learnt = decisions[OVERVIEW].learnt
         ended: dict[str, set[str]] = {}
         for body in self.all("InferenceEnsemble"):
-            name, record = body["metadata"]["name"], record_of(ENSEMBLES, body)
+            name, record = body["metadata"]["name"], parse_record(ENSEMBLES, body)
             manifest = InferenceEnsemble.model_validate(record.manifest())
-            there = Existing({pod["metadata"]["name"]: record_of(PODS, pod).own for pod in self.pods(name)}, {})
-            now = changes(record, manifest, decisions["n", name], there, IMAGES, NOW)
+            there = ObservedObjects(
+                {pod["metadata"]["name"]: parse_record(PODS, pod).own for pod in self.pods(name)}, {}
+            )
+            now = compute_changes(record, manifest, decisions["n", name], there, IMAGES, NOW)
             for removal in now.remove:
                 del self.objects["Pod", removal.pod.name]
                 ended.setdefault(name, set()).update({removal.reason} if removal.pod.ready else ())
@@ -114,7 +116,7 @@ class Storm:
                 status = home["status"] | {"allocatable": home["status"]["allocatable"] | {GPU: count}}
                 self.put(home | {"status": status})
             case "restart":
-                self.decider = Decider(600 * 2**20, {})
+                self.decider = Scheduler(600 * 2**20, {})
             case "cordon":
                 self.put(home | {"spec": {"unschedulable": self.random.random() < 0.5}})
             case "node_comes" if any("nodeSelector" in pod["spec"] for pod in self.all("Pod")):

@@ -3,7 +3,7 @@
 import pytest
 
 from ensemble_operator.api.remedies import REMEDIES, advised, unadvised
-from ensemble_operator.controller.notices import notices
+from ensemble_operator.controller.notices import events_for_transitions
 
 
 def status(ready=0, **conditions):
@@ -17,7 +17,7 @@ def status(ready=0, **conditions):
 
 
 def told(before, after):
-    return [(notice.kind, notice.reason) for notice in notices(before, after)]
+    return [(notice.kind, notice.reason) for notice in events_for_transitions(before, after)]
 
 
 STARTS = status(

@@ -2,8 +2,8 @@ import asyncio
 
 import pytest
 
-from ensemble_operator.controller.cache import Cache
-from ensemble_operator.controller.object_writer import Writer
+from ensemble_operator.controller.cache import ObjectCache
+from ensemble_operator.controller.object_writer import ObjectWriter
 from ensemble_operator.controller.resource_kinds import PODS, SERVICES
 
 LEAVES = {"name": "p", "namespace": "n", "uid": "u", "deletionTimestamp": "2026-01-01T00:00:00Z"}
@@ -29,9 +29,9 @@ class Answers:
     ],
 )
 def test_what_the_answer_to_a_deletion_says_is_known_at_once(answer, there):
-    cache = Cache(lambda _, body: body["said"])
+    cache = ObjectCache(lambda _, body: body["said"])
     cache.observe(PODS, {"metadata": LEAVES | {"resourceVersion": "1"}, "said": "it is here"})
-    writer = Writer(Answers(answer), cache, lambda: None)
+    writer = ObjectWriter(Answers(answer), cache, lambda: None)
 
     asyncio.run(writer.delete(PODS, "n", "p", "u"))
 
@@ -56,7 +56,7 @@ def is_edited(writer, cache):
 
 @pytest.mark.parametrize("meanwhile", [[], [(1, "head")], [(1, "head"), (2, "nobody")], [(2, "nobody")]])
 def test_an_edit_is_noticed_whenever_the_watch_tells_of_it(meanwhile):
-    cache = Cache()
+    cache = ObjectCache()
 
     class Server:
         async def named(self, *_):
@@ -67,7 +67,7 @@ def test_an_edit_is_noticed_whenever_the_watch_tells_of_it(meanwhile):
                 cache.observe(SERVICES, service(*told))
             return service(1, "head")
 
-    writer = Writer(Server(), cache, lambda: None)
+    writer = ObjectWriter(Server(), cache, lambda: None)
 
     asyncio.run(writer.apply(SERVICE))
 
@@ -78,9 +78,9 @@ def test_an_edit_is_noticed_whenever_the_watch_tells_of_it(meanwhile):
 
 @pytest.mark.parametrize(("managers", "edited"), [((), False), (("ensemble-operator",), False), (("kubectl",), True)])
 def test_an_operator_that_starts_notices_what_was_edited_before(managers, edited):
-    cache = Cache()
+    cache = ObjectCache()
     cache.observe(SERVICES, service(1, "head", *managers))
-    writer = Writer(None, cache, lambda: None)
+    writer = ObjectWriter(None, cache, lambda: None)
 
     assert is_edited(writer, cache) == edited
     assert is_edited(writer, cache) == edited

@@ -5,10 +5,10 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from ensemble_operator.controller.cache import Cache
-from ensemble_operator.controller.observer import Observer
+from ensemble_operator.controller.cache import ObjectCache
+from ensemble_operator.controller.observer import PodObserver
 from ensemble_operator.controller.resource_kinds import PODS
-from ensemble_operator.controller.status_report import Observed
+from ensemble_operator.controller.status_report import RuntimeStats
 
 
 def pod(name, ready="True"):
@@ -71,7 +71,7 @@ def test_it_tells_the_gpu_behind_each_slot_and_the_rows_that_were_served(address
 
     async def snapshot():
         async with Runtime(address) as runtime:
-            cache, one = Cache(), pod("one")
+            cache, one = ObjectCache(), pod("one")
             one["status"]["podIP"] = address
             cache.observe(PODS, one)
 
@@ -79,7 +79,7 @@ def test_it_tells_the_gpu_behind_each_slot_and_the_rows_that_were_served(address
                 runtime.rows += 1000
                 await asyncio.sleep(0.05)
 
-            await look(Observer(cache, lambda *seen: told.append(seen), runtime.port), 2, serve)
+            await look(PodObserver(cache, lambda *seen: told.append(seen), runtime.port), 2, serve)
             assert runtime.asked == ["devices", "stats", "stats"], "devices do not change while a pod lives"
 
     asyncio.run(snapshot())
@@ -92,14 +92,14 @@ def test_it_tells_of_a_cascade_that_has_widened_its_thresholds():
     told = []
 
     async def snapshot():
-        cache = Cache()
+        cache = ObjectCache()
         cache.observe(PODS, pod("one"))
         async with Runtime() as runtime:
 
             async def drift():
                 runtime.more = {"cascade": {"widened": 0.25 if runtime.more else 0.0}}
 
-            await look(Observer(cache, lambda _, seen: told.append(seen.drifted), runtime.port), 3, drift)
+            await look(PodObserver(cache, lambda _, seen: told.append(seen.drifted), runtime.port), 3, drift)
 
     asyncio.run(snapshot())
     assert told == [False, False, True]
@@ -109,10 +109,10 @@ def test_what_no_pod_tells_any_more_is_not_told_either():
     told = []
 
     async def snapshot():
-        cache = Cache()
+        cache = ObjectCache()
         cache.observe(PODS, pod("one"))
         async with Runtime() as runtime:
-            observer = Observer(cache, lambda _, seen: told.append(seen), runtime.port)
+            observer = PodObserver(cache, lambda _, seen: told.append(seen), runtime.port)
 
             async def serve():
                 runtime.rows += 1000
@@ -125,7 +125,7 @@ def test_what_no_pod_tells_any_more_is_not_told_either():
 
     asyncio.run(snapshot())
     uuids = {("one", "gpu0"): "GPU-1"}
-    assert told[1].rate > 0 and told[2:] == [Observed(uuids), Observed()]
+    assert told[1].rate > 0 and told[2:] == [RuntimeStats(uuids), RuntimeStats()]
 
 
 @pytest.mark.parametrize("ready", ["True", "False"])
@@ -133,9 +133,9 @@ def test_who_does_not_answer_or_is_not_ready_is_left_alone(ready):
     told = []
 
     async def snapshot():
-        cache = Cache()
+        cache = ObjectCache()
         cache.observe(PODS, pod("one", ready))
-        await look(Observer(cache, lambda *seen: told.append(seen), 9), 3, lambda: asyncio.sleep(0))
+        await look(PodObserver(cache, lambda *seen: told.append(seen), 9), 3, lambda: asyncio.sleep(0))
 
     asyncio.run(snapshot())
     assert told == []
@@ -146,7 +146,7 @@ def test_it_tells_how_many_rows_come_to_each_stage_of_a_cascade():
 
     async def snapshot():
         async with Runtime() as runtime:
-            cache = Cache()
+            cache = ObjectCache()
             cache.observe(PODS, pod("one"))
             counts = iter([(900_000, 90_000), (1_000_000, 110_000)])
 
@@ -154,7 +154,7 @@ def test_it_tells_how_many_rows_come_to_each_stage_of_a_cascade():
                 runtime.stages = [{"members": ["a"], "inference_count": n} for n in next(counts, (0, 0))]
 
             await serve()
-            await look(Observer(cache, lambda _, seen: told.append(seen.reached), runtime.port), 2, serve)
+            await look(PodObserver(cache, lambda _, seen: told.append(seen.reached), runtime.port), 2, serve)
 
     asyncio.run(snapshot())
     assert told == [(), (1.0, 0.2)], "what came before it looked first may be long ago"

@@ -1,6 +1,6 @@
 import pytest
 
-from ensemble_operator.controller.operator_settings import Settings, SettingsError, variable
+from ensemble_operator.controller.operator_settings import Settings, SettingsError, env_var_name
 
 IMAGES = {
     "ENSEMBLES_RUNTIME_IMAGE_ONNX": "registry/runtime:onnx",
@@ -45,4 +45,4 @@ def test_every_fault_is_told_at_once_by_the_name_of_its_variable():
 
 def test_every_setting_says_what_it_is_for():
     assert all(field.description for field in Settings.model_fields.values())
-    assert variable("log_level") == "ENSEMBLES_LOG_LEVEL"
+    assert env_var_name("log_level") == "ENSEMBLES_LOG_LEVEL"

@@ -1,6 +1,6 @@
 import pytest
 
-from ensemble_operator.controller.records import record_of
+from ensemble_operator.controller.records import parse_record
 from ensemble_operator.controller.resource_kinds import PODS
 
 FAILED = {"exitCode": 66, "reason": "Error", "message": "starts\nHTTP 404\n", "finishedAt": "2026-01-01T00:00:00Z"}
@@ -22,7 +22,7 @@ def trouble(container, kind="initContainerStatuses"):
         "spec": {"nodeName": "node"},
         "status": {"phase": "Pending", kind: [container]},
     }
-    return record_of(PODS, body).own.trouble
+    return parse_record(PODS, body).own.trouble
 
 
 @pytest.mark.parametrize(

@@ -2,8 +2,8 @@
 
 import pytest
 
-from ensemble_operator.controller.cache import Cache
-from ensemble_operator.controller.profiling_pods import Profiling
+from ensemble_operator.controller.cache import ObjectCache
+from ensemble_operator.controller.profiling_pods import ProfilingManager
 from ensemble_operator.controller.resource_kinds import NODES, PODS
 from ensemble_operator.manifests.settings import PodSettings
 
@@ -28,11 +28,11 @@ def pod(bound=True, phase="Running", deleting=False):
 
 def given_up(one, *nodes):
     """Of the pods that are deleted, which are so without waiting for their node."""
-    cache = Cache()
+    cache = ObjectCache()
     for each in nodes:
         cache.observe(NODES, each)
     cache.observe(PODS, one)
-    return [removed.lost for removed in Profiling().actions([], cache, IMAGES, 0.0).delete]
+    return [removed.lost for removed in ProfilingManager().actions([], cache, IMAGES, 0.0).delete]
 
 
 @pytest.mark.parametrize(

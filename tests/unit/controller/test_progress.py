@@ -3,9 +3,9 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from ensemble_operator.controller.pod_rollout import WantedSet
-from ensemble_operator.controller.progress import Progress, progress
-from ensemble_operator.controller.records import OwnPod
+from ensemble_operator.controller.pod_rollout import DesiredPodSet
+from ensemble_operator.controller.progress import Progress, check_progress
+from ensemble_operator.controller.records import ManagedPod
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests import labels
 from ensemble_runtime.config import DeviceKind
@@ -19,18 +19,18 @@ def stamp(seconds):
 
 
 def wanted(*names):
-    return [WantedSet(i, "r", "p", (name,), frozenset()) for i, name in enumerate(names)]
+    return [DesiredPodSet(i, "r", "p", (name,), frozenset()) for i, name in enumerate(names)]
 
 
 def pod(created=0, ready_since=None, phase="Running", trouble=None, **rest):
     ready = ready_since is not None
     since = stamp(ready_since) if ready else stamp(created)
-    return OwnPod("u", stamp(created), "e", {}, {}, "n", "", phase, ready, False, trouble, None, since, **rest)
+    return ManagedPod("u", stamp(created), "e", {}, {}, "n", "", phase, ready, False, trouble, None, since, **rest)
 
 
 def after(seconds, pods, *names, began=0):
     names = names or tuple(pods)
-    return progress(
+    return check_progress(
         wanted(*names), pods, stamp(began) if began is not None else None, TIMEOUT, START + timedelta(seconds=seconds)
     )
 
@@ -42,7 +42,7 @@ def test_what_is_ready_is_complete_and_waits_for_nothing():
 
 
 def test_nothing_wanted_is_not_complete():
-    assert not progress([], {}, stamp(0), TIMEOUT, START).complete
+    assert not check_progress([], {}, stamp(0), TIMEOUT, START).complete
 
 
 def test_what_is_not_ready_in_time_is_late_and_says_why():
@@ -94,11 +94,11 @@ def test_a_copy_that_waits_for_a_node_to_come_has_all_its_time_from_then_on():
     slot = Device("gpu10000", "a100/1", DeviceKind.GPU, "big", 1, awaits=(("pool", "a100"),))
     head = replace(pod(), placed_since=stamp(0))
     shard = replace(pod(), node="", annotations=labels.annotate_devices([slot], []), ready_since="")
-    both = [WantedSet(0, "r", "p", ("head", "shard"), frozenset())]
+    both = [DesiredPodSet(0, "r", "p", ("head", "shard"), frozenset())]
 
     def late(seconds, shard):
         now = START + timedelta(seconds=seconds)
-        return progress(both, {"head": head, "shard": shard}, stamp(0), TIMEOUT, now)
+        return check_progress(both, {"head": head, "shard": shard}, stamp(0), TIMEOUT, now)
 
     assert late(5000, shard) == Progress()
     assert late(5000, replace(shard, annotations={}, trouble="SchedulingGated: it is blocked")) == Progress()

@@ -9,13 +9,13 @@ import pytest
 from sample_objects import A100, IMAGES, KINDS, Body, ensemble, node, profile
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.controller.cache import Cache
+from ensemble_operator.controller.cache import ObjectCache
 from ensemble_operator.controller.cluster_state import GIVEN_UP, REFUSED
-from ensemble_operator.controller.decide import Decider
+from ensemble_operator.controller.decide import Scheduler
 from ensemble_operator.controller.decision import Decision
-from ensemble_operator.controller.missing_profiles import kept_as
-from ensemble_operator.controller.profiling_pods import Profiling, Waiting
-from ensemble_operator.controller.records import EnsembleRecord, record_of
+from ensemble_operator.controller.missing_profiles import model_profile_name
+from ensemble_operator.controller.profiling_pods import ProfilingManager, ProfilingRequest
+from ensemble_operator.controller.records import EnsembleRecord, parse_record
 from ensemble_operator.controller.resource_kinds import ENSEMBLES, PODS, PROFILES
 from ensemble_runtime.termination_message import pack
 
@@ -35,7 +35,7 @@ def measured(row_bytes: int | None = None, seconds: float = 0.01, sizes: tuple[i
     """The profile that an operator has measured; that of the first release noted no size."""
     body = profile()
     body["metadata"] |= {"labels": {"app.kubernetes.io/managed-by": "ensemble-operator"}}
-    body["metadata"]["name"] = kept_as(WANT, row_bytes)
+    body["metadata"]["name"] = model_profile_name(WANT, row_bytes)
     body["spec"]["points"] = [{"batchSize": size, "seconds": seconds, "memoryMib": 1024} for size in sizes]
     body["spec"] |= {"rowBytes": row_bytes} if row_bytes else {}
     return body
@@ -45,10 +45,10 @@ def decide(*bodies: Body) -> dict[str, Decision]:
     state: dict[Any, Any] = {GIVEN_UP: {}, REFUSED: {}}
     for body in (node("node", gpus=4), *bodies):
         resource, meta = KINDS[body["kind"]], body["metadata"]
-        state[resource.plural, meta["namespace"] if resource.namespaced else "", meta["name"]] = record_of(
+        state[resource.plural, meta["namespace"] if resource.namespaced else "", meta["name"]] = parse_record(
             resource, body
         )
-    decisions = Decider(600 * 2**20, {})(state, time.monotonic() + 20)
+    decisions = Scheduler(600 * 2**20, {})(state, time.monotonic() + 20)
     return {body["metadata"]["name"]: decisions["n", body["metadata"]["name"]] for body in bodies if "Ens" in str(body)}
 
 
@@ -95,10 +95,10 @@ def test_what_somebody_wrote_holds_for_any_rows_unless_it_says_otherwise() -> No
 
 def kept(one: Body, decision: Decision, *profiles: Body) -> Body:
     """The ModelProfile that comes of a measurement of a batch of 64 rows, as an ensemble waits for it."""
-    record = record_of(ENSEMBLES, one)
+    record = parse_record(ENSEMBLES, one)
     assert isinstance(record, EnsembleRecord)
-    waiting = Waiting(record, InferenceEnsemble.model_validate(record.manifest()), decision)
-    cache, profiling = Cache(), Profiling()
+    waiting = ProfilingRequest(record, InferenceEnsemble.model_validate(record.manifest()), decision)
+    cache, profiling = ObjectCache(), ProfilingManager()
     for each in profiles:
         cache.observe(PROFILES, each)
     (pod,) = [body for body in profiling.actions([waiting], cache, IMAGES, 0.0).apply if body["kind"] == "Pod"]
@@ -116,7 +116,7 @@ def kept(one: Body, decision: Decision, *profiles: Body) -> Body:
 def test_a_measurement_says_of_which_rows_it_is_and_keeps_what_was_known_of_them() -> None:
     others = texts("others", LONG, sizes=(64,))
     found = kept(others, decide(others, measured())["others"], measured())
-    assert found["spec"]["rowBytes"] == 8 * LONG and found["metadata"]["name"] == kept_as(WANT, 8 * LONG)
+    assert found["spec"]["rowBytes"] == 8 * LONG and found["metadata"]["name"] == model_profile_name(WANT, 8 * LONG)
     assert [point["batchSize"] for point in found["spec"]["points"]] == [1, 8, 64]
 
 

@@ -3,7 +3,7 @@ import time
 
 import pytest
 
-from ensemble_operator.controller.solver import Solver
+from ensemble_operator.controller.solver import CachingSolver
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.planner.problem import Fold, PlanMember, Problem
 from ensemble_operator.planner.solve import make_plan
@@ -29,7 +29,7 @@ def problem(*names, node="a", members=("x", "y"), memory=4 * GIB):
 
 
 def solver(seconds=30.0):
-    made = Solver()
+    made = CachingSolver()
     made.until = time.monotonic() + seconds
     return made
 

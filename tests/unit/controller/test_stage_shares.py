@@ -7,12 +7,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_operator.controller.stage_shares import ENOUGH, StageShares, moved
+from ensemble_operator.controller.stage_shares import MIN_ROWS, StageRatioTracker, have_ratios_drifted
 
 
-def told(*counts: tuple[int, ...], shares: StageShares | None = None) -> tuple[float, ...]:
+def told(*counts: tuple[int, ...], shares: StageRatioTracker | None = None) -> tuple[float, ...]:
     """What is known after a pod has counted so many rows more at a time."""
-    shares, total = shares or StageShares(), np.zeros(len(counts[0]), np.int64)
+    shares, total = shares or StageRatioTracker(), np.zeros(len(counts[0]), np.int64)
     shares.count("e", "pod", total.tolist())
     for rows in counts:
         total += rows
@@ -21,14 +21,14 @@ def told(*counts: tuple[int, ...], shares: StageShares | None = None) -> tuple[f
 
 
 def test_a_few_rows_say_nothing() -> None:
-    assert told((ENOUGH - 1, 10)) == ()
-    assert told((ENOUGH - 1, 10), (1, 0)) == (1.0, 0.001)
+    assert told((MIN_ROWS - 1, 10)) == ()
+    assert told((MIN_ROWS - 1, 10), (1, 0)) == (1.0, 0.001)
 
 
 @given(st.integers(0, 10**6), st.floats(0.01, 0.99))
 def test_chance_moves_nothing(seed: int, share: float) -> None:
     random = np.random.default_rng(seed)
-    counts = [(ENOUGH, int(random.binomial(ENOUGH, share))) for _ in range(20)]
+    counts = [(MIN_ROWS, int(random.binomial(MIN_ROWS, share))) for _ in range(20)]
     assert told(*counts) == told(counts[0]) == (1.0, pytest.approx(share, abs=0.03))
 
 
@@ -37,21 +37,25 @@ def test_chance_moves_nothing(seed: int, share: float) -> None:
     [(0.2, 0.4, True), (0.2, 0.22, False), (0.9, 0.5, True), (0.02, 0.06, True), (0.001, 0.0011, False)],
 )
 def test_what_matters_is_how_much_of_a_stages_work_changes(before: float, after: float, matters: bool) -> None:
-    rows = 100 * ENOUGH
-    shares = StageShares()
+    rows = 100 * MIN_ROWS
+    shares = StageRatioTracker()
     known = told((rows, round(before * rows)), (rows, round(after * rows)), shares=shares)
     assert known == (1.0, after if matters else before)
-    assert moved((1.0, before), (1.0, after)) is matters
+    assert have_ratios_drifted((1.0, before), (1.0, after)) is matters
 
 
 def test_who_was_planned_without_shares_was_planned_for_all_rows() -> None:
-    assert moved((), (1.0, 0.5)) and not moved((), (1.0, 0.9)) and moved((1.0, 0.2, 0.1), (1.0, 0.2))
+    assert (
+        have_ratios_drifted((), (1.0, 0.5))
+        and not have_ratios_drifted((), (1.0, 0.9))
+        and have_ratios_drifted((1.0, 0.2, 0.1), (1.0, 0.2))
+    )
 
 
 @given(st.lists(st.lists(st.integers(0, 10**7), min_size=1, max_size=4), max_size=12))
 def test_whatever_pods_count_shares_fall_from_1(counts: list[list[int]]) -> None:
     """Gateways start anew, and others take over with other stages."""
-    shares = StageShares()
+    shares = StageRatioTracker()
     for i, rows in enumerate(counts):
         shares.count("e", f"pod-{i % 2}", rows)
         known = shares.of("e")
@@ -59,7 +63,7 @@ def test_whatever_pods_count_shares_fall_from_1(counts: list[list[int]]) -> None
 
 
 def test_what_is_gone_is_forgotten() -> None:
-    shares = StageShares()
-    assert told((ENOUGH, 0), shares=shares)
+    shares = StageRatioTracker()
+    assert told((MIN_ROWS, 0), shares=shares)
     shares.forget_all_but((), ())
     assert shares.of("e") == ()

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ensemble_operator.controller.planning_process import DecisionError, PlanningProcess
-from ensemble_operator.controller.state_sync import difference, follow
+from ensemble_operator.controller.state_sync import apply_delta, compute_delta
 
 MAPPINGS = st.dictionaries(st.integers(0, 5), st.text(max_size=2), max_size=6)
 
@@ -17,14 +17,14 @@ MAPPINGS = st.dictionaries(st.integers(0, 5), st.text(max_size=2), max_size=6)
 def test_who_follows_the_differences_has_the_same(states):
     mirror, before = {}, {}
     for state in states:
-        follow(mirror, difference(before, state))
+        apply_delta(mirror, compute_delta(before, state))
         before = state
         assert mirror == state
 
 
 @given(MAPPINGS)
 def test_nothing_travels_when_nothing_changed(state):
-    assert not difference(state, dict(state)).changed
+    assert not compute_delta(state, dict(state)).changed
 
 
 @pytest.fixture

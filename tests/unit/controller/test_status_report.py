@@ -4,12 +4,12 @@ from dataclasses import replace
 import pytest
 
 from ensemble_operator.api.status import EnsembleStatus
-from ensemble_operator.controller.changes import Changes, Existing
-from ensemble_operator.controller.decision import Decision, Missing, Rollback, Supply
-from ensemble_operator.controller.notices import notices
-from ensemble_operator.controller.pod_rollout import Steps
-from ensemble_operator.controller.records import ContainerExit, EnsembleRecord, OwnPod
-from ensemble_operator.controller.status_report import Observed, View, status
+from ensemble_operator.controller.changes import Changes, ObservedObjects
+from ensemble_operator.controller.decision import Decision, DeviceSupply, MissingProfile, Rollback
+from ensemble_operator.controller.notices import events_for_transitions
+from ensemble_operator.controller.pod_rollout import RolloutStep
+from ensemble_operator.controller.records import ContainerExit, EnsembleRecord, ManagedPod
+from ensemble_operator.controller.status_report import RuntimeStats, StatusInput, compute_status
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.deployment import build_replica_objects
 from ensemble_operator.manifests.settings import PodSettings
@@ -41,25 +41,27 @@ def plan():
     return Plan(problem, ((8,),), ((1.0,),), ((1.0,),), 812.34567, 812.4, 400.0, "gpu0", "a")
 
 
-DECISION = Decision(digests={"a": DIGEST}, revision="r", plans={0: plan()}, supply=Supply(2, 1, ("Labels",)))
+DECISION = Decision(digests={"a": DIGEST}, revision="r", plans={0: plan()}, supply=DeviceSupply(2, 1, ("Labels",)))
 
 
 def pods(ready=True, trouble=None, ended=None):
     made = build_replica_objects(ensemble(), "u", 0, plan(), {"a": DIGEST}, PodSettings("onnx", "full"))
     meta = made[-1]["metadata"]
     labels = {**meta["labels"], "ensembles.dev/revision": "r"}
-    own = OwnPod(
+    own = ManagedPod(
         "p", "t", "u", labels, meta["annotations"], "node", "10.0.0.1", "Running", ready, False, trouble, ended
     )
-    from ensemble_operator.controller.changes import wanted_sets
+    from ensemble_operator.controller.changes import desired_pod_sets
 
-    (name,) = wanted_sets(ensemble(), DECISION)[0].pods
+    (name,) = desired_pod_sets(ensemble(), DECISION)[0].pods
     return {name: own}
 
 
 def view(decision=DECISION, there=None, ready=1, **rest):
-    there = Existing(pods() if there is None else there, {})
-    return View(RECORD, ensemble(), decision, there, Changes(steps=Steps(serving="r", ready_copies=ready)), **rest)
+    there = ObservedObjects(pods() if there is None else there, {})
+    return StatusInput(
+        RECORD, ensemble(), decision, there, Changes(steps=RolloutStep(serving="r", ready_copies=ready)), **rest
+    )
 
 
 def conditions(written):
@@ -79,7 +81,7 @@ def conditions(written):
 def test_gateways_that_read_less_than_the_devices_compute_are_named(rate, says, told):
     asked = type(ensemble()).model_validate(RECORD.manifest() | {"spec": SPEC | says})
     quick = replace(DECISION, plans={0: replace(plan(), rate=rate)})
-    written = status(replace(view(quick), ensemble=asked), {}, NOW)
+    written = compute_status(replace(view(quick), ensemble=asked), {}, NOW)
 
     device, _, way_in = written["bottleneck"].partition("; the way in is the bottleneck for requests of 1 row: ")
     assert device == "gpu0: a"
@@ -87,7 +89,7 @@ def test_gateways_that_read_less_than_the_devices_compute_are_named(rate, says, 
 
 
 def test_all_is_well():
-    written = status(view(), {}, NOW)
+    written = compute_status(view(), {}, NOW)
 
     assert conditions(written) == {
         "Accepted": ("True", "Valid"),
@@ -112,19 +114,19 @@ def test_all_is_well():
 
 
 def test_an_edit_is_not_ready_before_something_of_it_serves():
-    before = status(view(), {}, NOW)
+    before = compute_status(view(), {}, NOW)
     edited = replace(RECORD, generation=4)
     new = replace(DECISION, revision="s")
 
     def generation(decision, serving="r"):
-        now = View(
+        now = StatusInput(
             edited,
             ensemble(),
             decision,
-            Existing(pods(), {}),
-            Changes(steps=Steps(serving=serving, ready_copies=1)),
+            ObservedObjects(pods(), {}),
+            Changes(steps=RolloutStep(serving=serving, ready_copies=1)),
         )
-        (ready,) = (c for c in status(now, before, LATER)["conditions"] if c["type"] == "Ready")
+        (ready,) = (c for c in compute_status(now, before, LATER)["conditions"] if c["type"] == "Ready")
         assert ready["status"] == "True"
         return ready["observedGeneration"]
 
@@ -136,7 +138,7 @@ def test_an_edit_is_not_ready_before_something_of_it_serves():
 
 def test_the_real_device_behind_a_slot_and_the_observed_rate_are_shown():
     (name,) = pods()
-    written = status(view(observed=Observed({(name, "gpu0"): "GPU-7"}, 512.0)), {}, NOW)
+    written = compute_status(view(observed=RuntimeStats({(name, "gpu0"): "GPU-7"}, 512.0)), {}, NOW)
 
     assert written["matrix"][0]["uuid"] == "GPU-7" and written["observedRate"] == 512.0
 
@@ -144,25 +146,25 @@ def test_the_real_device_behind_a_slot_and_the_observed_rate_are_shown():
 def test_whole_rates_are_written_as_the_api_server_gives_them_back():
     """Go writes 1234.0 as 1234; statuses are compared as text."""
     fast = replace(DECISION, plans={0: replace(plan(), rate=1234.4)})
-    written = json.dumps(status(view(fast, observed=Observed({}, 512.0)), {}, NOW))
+    written = json.dumps(compute_status(view(fast, observed=RuntimeStats({}, 512.0)), {}, NOW))
 
     assert '"rate": 1234,' in written and '"observedRate": 512,' in written
 
 
 def test_the_same_state_gives_the_same_status_and_times_stay_until_a_condition_turns():
-    first = status(view(), {}, NOW)
-    assert status(view(), first, LATER) == first
+    first = compute_status(view(), {}, NOW)
+    assert compute_status(view(), first, LATER) == first
 
-    turned = status(view(there=pods(ready=False), ready=0), first, LATER)
+    turned = compute_status(view(there=pods(ready=False), ready=0), first, LATER)
     times = {c["type"]: c["lastTransitionTime"] for c in turned["conditions"]}
     assert times["Ready"] == LATER and times["Accepted"] == NOW
-    assert [n.reason for n in notices(first, turned)] == ["Starting", "NotReady"]
-    assert notices(first, first) == []
+    assert [n.reason for n in events_for_transitions(first, turned)] == ["Starting", "NotReady"]
+    assert events_for_transitions(first, first) == []
 
 
 def test_a_status_stays_within_what_the_crd_permits():
     many = dict.fromkeys(range(5000), plan())
-    written = status(view(replace(DECISION, plans=many, waiting="no" * 5000)), {}, NOW)
+    written = compute_status(view(replace(DECISION, plans=many, waiting="no" * 5000)), {}, NOW)
 
     assert len(written["matrix"]) == 4096
     assert all(len(c["message"]) <= 4096 for c in written["conditions"])
@@ -178,17 +180,17 @@ def test_a_status_stays_within_what_the_crd_permits():
         (Decision(frozen=True, waiting="no inventory"), "Planned", ("Unknown", "Waiting")),
         (Decision(suspended=True), "Suspended", ("True", "Suspended")),
         (
-            replace(DECISION, plans={}, frozen=True, missing=(Missing((DIGEST, "T4", "FP32", None), "a", GPU),)),
+            replace(DECISION, plans={}, frozen=True, missing=(MissingProfile((DIGEST, "T4", "FP32", None), "a", GPU),)),
             "Profiled",
             ("False", "Profiling"),
         ),
         (
-            replace(DECISION, missing=(Missing((DIGEST, "T4", "FP32", None), "a", None),)),
+            replace(DECISION, missing=(MissingProfile((DIGEST, "T4", "FP32", None), "a", None),)),
             "Profiled",
             ("False", "NoDeviceToMeasureOn"),
         ),
         (
-            replace(DECISION, plans={}, missing=(Missing((DIGEST, "T4", "FP32", None), "a", None, "404"),)),
+            replace(DECISION, plans={}, missing=(MissingProfile((DIGEST, "T4", "FP32", None), "a", None, "404"),)),
             "Profiled",
             ("False", "ProfilingFailed"),
         ),
@@ -196,7 +198,7 @@ def test_a_status_stays_within_what_the_crd_permits():
             replace(
                 DECISION,
                 plans={},
-                missing=(Missing((DIGEST, "T4", "FP32", None), "a", GPU, trouble="ErrImagePull: no"),),
+                missing=(MissingProfile((DIGEST, "T4", "FP32", None), "a", GPU, trouble="ErrImagePull: no"),),
             ),
             "Profiled",
             ("False", "ErrImagePull"),
@@ -204,7 +206,7 @@ def test_a_status_stays_within_what_the_crd_permits():
     ],
 )
 def test_what_is_not_as_wished_is_the_reason(decision, condition, expected):
-    written = status(view(decision, there={}, ready=0), {}, NOW)
+    written = compute_status(view(decision, there={}, ready=0), {}, NOW)
 
     assert conditions(written)[condition] == expected
     assert written["reason"] == expected[1]
@@ -215,17 +217,19 @@ def test_a_pods_trouble_and_its_last_failure_are_told_and_the_failure_outlives_t
     failing = pods(
         ready=False, trouble="CrashLoopBackOff: back-off", ended=ContainerExit("runtime", 70, "does not fit")
     )
-    written = status(view(there=failing, ready=0), {}, NOW)
+    written = compute_status(view(there=failing, ready=0), {}, NOW)
 
     (name,) = failing
     assert conditions(written)["Degraded"] == ("True", "CrashLoopBackOff")
     assert written["lastFailure"] == {"pod": name, "container": "runtime", "exitCode": 70, "message": "does not fit"}
-    assert status(view(), written, LATER)["lastFailure"] == written["lastFailure"]
+    assert compute_status(view(), written, LATER)["lastFailure"] == written["lastFailure"]
 
 
 def test_the_pod_that_cannot_measure_is_named_with_what_keeps_it():
-    missing = (Missing((DIGEST, "T4", "FP32", None), "a", GPU, trouble="ErrImagePull: no such host", pod="profile-x"),)
-    written = status(view(replace(DECISION, plans={}, missing=missing), there={}, ready=0), {}, NOW)
+    missing = (
+        MissingProfile((DIGEST, "T4", "FP32", None), "a", GPU, trouble="ErrImagePull: no such host", pod="profile-x"),
+    )
+    written = compute_status(view(replace(DECISION, plans={}, missing=missing), there={}, ready=0), {}, NOW)
 
     (profiled,) = (c for c in written["conditions"] if c["type"] == "Profiled")
     assert profiled["message"].startswith("pod profile-x, ")
@@ -233,16 +237,18 @@ def test_the_pod_that_cannot_measure_is_named_with_what_keeps_it():
 
 
 def test_a_measurement_that_waits_for_a_node_to_come_is_in_no_trouble():
-    missing = (Missing((DIGEST, "T4", "FP32", None), "a", GPU, measuring=True, awaits="t4"),)
-    written = status(view(replace(DECISION, plans={}, missing=missing, frozen=True), there={}, ready=0), {}, NOW)
+    missing = (MissingProfile((DIGEST, "T4", "FP32", None), "a", GPU, measuring=True, awaits="t4"),)
+    written = compute_status(
+        view(replace(DECISION, plans={}, missing=missing, frozen=True), there={}, ready=0), {}, NOW
+    )
 
     assert conditions(written)["Profiled"] == ("False", "AwaitingNodes")
     assert conditions(written)["Progressing"] == ("True", "AwaitingNodes")
 
 
 def test_what_is_frozen_keeps_what_was_said_of_it():
-    before = status(view(), {}, NOW)
-    after = status(view(Decision(fault="wrong", frozen=True)), before, LATER)
+    before = compute_status(view(), {}, NOW)
+    after = compute_status(view(Decision(fault="wrong", frozen=True)), before, LATER)
 
     assert {k: after[k] for k in ("plan", "rate", "matrix", "members")} == {
         k: before[k] for k in ("plan", "rate", "matrix", "members")
@@ -250,8 +256,10 @@ def test_what_is_frozen_keeps_what_was_said_of_it():
 
 
 def test_a_cascade_that_drifted_is_a_condition_and_an_event_until_it_holds_again():
-    before = status(view(), {}, NOW)
-    drifted = status(view(observed=Observed(drifted=True)), before, LATER)
+    before = compute_status(view(), {}, NOW)
+    drifted = compute_status(view(observed=RuntimeStats(drifted=True)), before, LATER)
     assert conditions(drifted)["Drifted"] == ("True", "AgreementLost")
-    assert [(notice.kind, notice.reason) for notice in notices(before, drifted)] == [("Warning", "AgreementLost")]
-    assert "Drifted" not in conditions(status(view(), drifted, LATER))
+    assert [(notice.kind, notice.reason) for notice in events_for_transitions(before, drifted)] == [
+        ("Warning", "AgreementLost")
+    ]
+    assert "Drifted" not in conditions(compute_status(view(), drifted, LATER))

@@ -14,8 +14,8 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.measured_plans import load_measured_plan
 from ensemble_operator.cli.planning_input import Prepared, prepare
-from ensemble_operator.controller.edition_record import edition_record
-from ensemble_operator.controller.records import ProfileRecord, record_of
+from ensemble_operator.controller.edition_record import parse_spec_revision
+from ensemble_operator.controller.records import ProfileRecord, parse_record
 from ensemble_operator.controller.resource_kinds import PROFILES
 from ensemble_operator.manifests.edition import hash_desired_spec, hash_spec_revision, restore_spec
 from ensemble_operator.manifests.revision import hash_pod_revision
@@ -75,7 +75,7 @@ def test_profiles_of_a_cluster_are_read_with_fields_of_a_later_release(release: 
     bodies = json.loads((release / "profiles.json").read_text())
     bodies[0]["spec"] |= {"energy": {"joules": 7}}
     bodies[0]["spec"]["points"][0]["watts"] = 11
-    single, pair = (record_of(PROFILES, body) for body in bodies)
+    single, pair = (parse_record(PROFILES, body) for body in bodies)
     assert isinstance(single, ProfileRecord) and isinstance(pair, ProfileRecord)
     assert single.uri == "https://nowhere/big"
     found = parse_model_profiles([single.document, pair.document])
@@ -113,7 +113,7 @@ def test_an_edition_can_be_gone_back_to(release: Path, prepared: Prepared) -> No
     body: dict[str, Any] = json.loads((release / "edition.json").read_text())
     notes = body["metadata"]["annotations"]
     notes["ensembles.dev/failure"] = json.dumps(json.loads(notes["ensembles.dev/failure"]) | {"ofALaterRelease": 1})
-    record = edition_record(body, "uid-1")
+    record = parse_spec_revision(body, "uid-1")
     assert record is not None and record.served and record.failure is not None
     assert (record.ordinal, record.digests) == (3, {"big": A, "small": B})
     spec = EnsembleSpec.model_validate_json(restore_spec(json.loads(record.content), prepared.ensemble.spec))
