@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 import yaml
 from models import CLASSES
 
-from ensemble_operator.cli.planning_input import prepare
+from ensemble_operator.cli.planning_input import prepare_planning
 from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_operator.planner.solve import make_plan
 from ensemble_runtime.config import Listen, RuntimeConfig
@@ -50,5 +50,5 @@ def planned(
     with TemporaryDirectory() as folder:
         manifest = Path(folder) / "ensemble.yaml"
         manifest.write_text(yaml.safe_dump({**document, "spec": spec}))
-        prepared = prepare(manifest, [])
+        prepared = prepare_planning(manifest, [])
     return build_local_config(prepared.ensemble, prepared.digests, make_plan(prepared.problem), Listen())

@@ -6,19 +6,19 @@ from pathlib import Path
 
 from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.planning_input import read_manifest
-from ensemble_operator.cli.served_ensemble import Server, find
+from ensemble_operator.cli.served_ensemble import ServedModel, discover_model
 
 
-def server_at(address: str, port: int) -> Server:
+def resolve_server(address: str, port: int) -> ServedModel:
     """The server at a URL; or, given a manifest, the one on this machine that serves it.
 
     Raises:
         EnsembleError: The manifest is wrong, or no such ensemble is served there.
     """
     if "://" in address:
-        return find(address)
+        return discover_model(address)
     if not Path(address).exists():
         raise DataError(f"got '{address}', expected http://HOST:PORT or the file of a manifest; there is no such file")
     ensemble = read_manifest(Path(address)).ensemble
     scheme = "http" if ensemble.spec.serving.tls is None else "https"
-    return find(f"{scheme}://127.0.0.1:{port}", ensemble.metadata.name)
+    return discover_model(f"{scheme}://127.0.0.1:{port}", ensemble.metadata.name)

@@ -18,7 +18,7 @@ from ensemble_runtime.model_description import (
 
 
 @dataclass(frozen=True)
-class Model:
+class InspectedModel:
     """A file that can be run, and what came of it."""
 
     file: str
@@ -42,7 +42,7 @@ class Model:
 
 
 @dataclass(frozen=True)
-class Tensor:
+class EnsembleTensor:
     """An input or output of the ensemble."""
 
     name: str
@@ -56,7 +56,7 @@ class Tensor:
 
 
 @dataclass(frozen=True)
-class Own:
+class MemberOverrides:
     """What one member has otherwise than the ensemble."""
 
     inputs: Mapping[str, str] = field(default_factory=dict)
@@ -67,18 +67,18 @@ class Own:
 
 
 @dataclass(frozen=True)
-class Agreement:
+class EnsembleSignature:
     """What the manifest is to say of all members, and of each."""
 
-    inputs: tuple[Tensor, ...]
-    outputs: tuple[Tensor, ...]
+    inputs: tuple[EnsembleTensor, ...]
+    outputs: tuple[EnsembleTensor, ...]
     predictions: Predictions
     remark: str
     """Why these predictions, where that was a choice."""
-    own: tuple[Own, ...]
+    own: tuple[MemberOverrides, ...]
 
 
-def runnable(described: DescribedModel) -> Model:
+def require_runnable(described: DescribedModel) -> InspectedModel:
     """A described file as one that can be a member.
 
     Raises:
@@ -86,7 +86,7 @@ def runnable(described: DescribedModel) -> Model:
     """
     if described.refused is not None or described.signature is None or described.sample is None:
         raise ModelInvalidError(f"{described.file}: {described.refused}")
-    return Model(
+    return InspectedModel(
         described.file,
         described.signature,
         described.sample,

@@ -14,11 +14,11 @@ from urllib3.exceptions import HTTPError
 
 from ensemble_operator.cli.command_errors import ClusterConfigError, ServerRefusedError, ServerUnreachableError
 
-Body = Mapping[str, Any]
+KubeObject = Mapping[str, Any]
 
-_ENSEMBLES = "/apis/ensembles.dev/v1alpha1"
-_PAGE = 500
-_SECONDS = 20.0
+_API_PREFIX = "/apis/ensembles.dev/v1alpha1"
+_PAGE_SIZE = 500
+_TIMEOUT_SECONDS = 20.0
 
 
 @dataclass(frozen=True)
@@ -28,13 +28,13 @@ class Cluster:
     client: ApiClient
     namespace: str
 
-    def ensembles(self, name: str | None = None) -> list[Body]:
+    def ensembles(self, name: str | None = None) -> list[KubeObject]:
         """The ensembles of the namespace, or the one of this name.
 
         Raises:
             EnsembleError: There is none of that name, the cluster cannot be reached, or it refuses.
         """
-        path = f"{_ENSEMBLES}/namespaces/{self.namespace}/inferenceensembles"
+        path = f"{_API_PREFIX}/namespaces/{self.namespace}/inferenceensembles"
         return list(self._items(path)) if name is None else [self._get(f"{path}/{name}")]
 
     def restart(self, name: str, moment: str) -> None:
@@ -43,32 +43,32 @@ class Cluster:
         Raises:
             EnsembleError: There is none of that name, the cluster cannot be reached, or it refuses.
         """
-        path = f"{_ENSEMBLES}/namespaces/{self.namespace}/inferenceensembles/{name}"
+        path = f"{_API_PREFIX}/namespaces/{self.namespace}/inferenceensembles/{name}"
         self._ask("PATCH", path, {"fieldManager": "ensemblectl-restart"}, {"spec": {"restartedAt": moment}})
 
-    def profiles(self) -> list[Body]:
+    def profiles(self) -> list[KubeObject]:
         """The ModelProfiles of the namespace."""
-        return list(self._items(f"{_ENSEMBLES}/namespaces/{self.namespace}/modelprofiles"))
+        return list(self._items(f"{_API_PREFIX}/namespaces/{self.namespace}/modelprofiles"))
 
-    def nodes(self) -> list[Body]:
+    def nodes(self) -> list[KubeObject]:
         """All nodes."""
         return list(self._items("/api/v1/nodes"))
 
-    def pods(self, labels: str = "", *, everywhere: bool = False) -> list[Body]:
+    def pods(self, labels: str = "", *, everywhere: bool = False) -> list[KubeObject]:
         """Pods of the namespace, or of all, that bear these labels."""
         scope = "" if everywhere else f"/namespaces/{self.namespace}"
         return list(self._items(f"/api/v1{scope}/pods", labels))
 
-    def slices(self) -> list[Body]:
+    def slices(self) -> list[KubeObject]:
         """All ResourceSlices; none where the cluster does not know of them."""
         return list(self._items("/apis/resource.k8s.io/v1/resourceslices", optional=True))
 
-    def claims(self) -> list[Body]:
+    def claims(self) -> list[KubeObject]:
         """All ResourceClaims; none where the cluster does not know of them."""
         return list(self._items("/apis/resource.k8s.io/v1/resourceclaims", optional=True))
 
-    def _items(self, path: str, labels: str = "", *, optional: bool = False) -> Iterator[Body]:
-        query = {"limit": str(_PAGE)} | ({"labelSelector": labels} if labels else {})
+    def _items(self, path: str, labels: str = "", *, optional: bool = False) -> Iterator[KubeObject]:
+        query = {"limit": str(_PAGE_SIZE)} | ({"labelSelector": labels} if labels else {})
         while True:
             page = self._get(path, query, optional=optional)
             yield from page.get("items") or ()
@@ -85,7 +85,7 @@ class Cluster:
         method: str,
         path: str,
         query: Mapping[str, str] | None = None,
-        body: Body | None = None,
+        body: KubeObject | None = None,
         *,
         optional: bool = False,
     ) -> Any:
@@ -99,7 +99,7 @@ class Cluster:
             auth_settings=["BearerToken"],
         )
         try:
-            response = self.client.call_api(*request, _request_timeout=_SECONDS)
+            response = self.client.call_api(*request, _request_timeout=_TIMEOUT_SECONDS)
             content = response.read()
         except (HTTPError, ApiException, OSError) as error:
             where = self.client.configuration.host
@@ -107,7 +107,7 @@ class Cluster:
         if response.status == 404 and optional:
             return {}
         if response.status != 200:
-            raise ServerRefusedError(f"the cluster says {response.status}: {_message(content)}")
+            raise ServerRefusedError(f"the cluster says {response.status}: {_error_message(content)}")
         return json.loads(content)
 
 
@@ -128,13 +128,13 @@ def connect(context: str | None, namespace: str | None) -> Cluster:
     except config.ConfigException as error:
         if context is not None:
             raise ClusterConfigError(f"context '{context}': {error}") from error
-        return Cluster(_inside(configuration, error), namespace or "default")
+        return Cluster(_in_cluster_client(configuration, error), namespace or "default")
     chosen = next((c for c in contexts if c["name"] == context), current)
     configuration.retries = False
     return Cluster(ApiClient(configuration), namespace or chosen["context"].get("namespace") or "default")
 
 
-def _inside(configuration: Configuration, reason: Exception) -> ApiClient:
+def _in_cluster_client(configuration: Configuration, reason: Exception) -> ApiClient:
     try:
         config.load_incluster_config(client_configuration=configuration)
     except config.ConfigException:
@@ -142,7 +142,7 @@ def _inside(configuration: Configuration, reason: Exception) -> ApiClient:
     return ApiClient(configuration)
 
 
-def _message(content: bytes) -> str:
+def _error_message(content: bytes) -> str:
     try:
         return str(json.loads(content)["message"])
     except (ValueError, KeyError, TypeError):

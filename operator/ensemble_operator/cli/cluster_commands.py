@@ -6,20 +6,20 @@ from typing import Annotated
 
 import typer
 
-from ensemble_operator.cli.options import Form
-from ensemble_operator.cli.output import Output
+from ensemble_operator.cli.options import OutputOption
+from ensemble_operator.cli.output import OutputFormat
 
-Namespace = Annotated[
+NamespaceOption = Annotated[
     str | None, typer.Option("--namespace", "-n", help="Namespace; by default that of the kubeconfig's context.")
 ]
-Context = Annotated[str | None, typer.Option(help="Context of the kubeconfig; by default the current one.")]
+ContextOption = Annotated[str | None, typer.Option(help="Context of the kubeconfig; by default the current one.")]
 
 
 def status(
     name: Annotated[str | None, typer.Argument(metavar="[NAME]", help="An ensemble; without it all.")] = None,
-    namespace: Namespace = None,
-    context: Context = None,
-    output: Form = Output.TABLE,
+    namespace: NamespaceOption = None,
+    context: ContextOption = None,
+    output: OutputOption = OutputFormat.TABLE,
 ) -> None:
     """Show how ensembles of a cluster fare: conditions, devices, predicted and observed rate, last failure.
 
@@ -35,7 +35,7 @@ def status(
     show_status(connect(context, namespace), name, output)
 
 
-def inventory(context: Context = None, output: Form = Output.TABLE) -> None:
+def inventory(context: ContextOption = None, output: OutputOption = OutputFormat.TABLE) -> None:
     """Show what a cluster has for ensembles: devices of every node, who holds them, and what is not offered, and why.
 
     Needs leave to read nodes and the pods of all namespaces. A static inventory is not looked at.
@@ -48,9 +48,9 @@ def inventory(context: Context = None, output: Form = Output.TABLE) -> None:
 
 def explain(
     name: Annotated[str, typer.Argument(metavar="NAME", help="An ensemble.")],
-    namespace: Namespace = None,
-    context: Context = None,
-    output: Form = Output.TABLE,
+    namespace: NamespaceOption = None,
+    context: ContextOption = None,
+    output: OutputOption = OutputFormat.TABLE,
 ) -> None:
     """Show the plan that an ensemble of a cluster runs, with its reasons, and why what waits is waiting."""
     from ensemble_operator.cli.cluster import connect
@@ -61,8 +61,8 @@ def explain(
 
 def restart(
     name: Annotated[str, typer.Argument(metavar="NAME", help="An ensemble.")],
-    namespace: Namespace = None,
-    context: Context = None,
+    namespace: NamespaceOption = None,
+    context: ContextOption = None,
 ) -> None:
     """Make all pods of an ensemble anew, as `kubectl rollout restart` does: the new beside the old where there is room.
 
@@ -79,7 +79,7 @@ def restart(
     typer.echo(f"{name} restarts", err=True)
 
 
-def add_to(app: typer.Typer) -> None:
+def add_cluster_commands(app: typer.Typer) -> None:
     """Make these commands commands of an application."""
     for command in (status, inventory, explain, restart):
         app.command()(command)

@@ -13,11 +13,11 @@ from pydantic import ValidationError
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.api.remedies import REMEDIES, unadvised
-from ensemble_operator.cli.cluster import Body, Cluster
-from ensemble_operator.cli.cluster_inventory import survey
-from ensemble_operator.cli.cluster_status import stale
-from ensemble_operator.cli.explaining import explained, explained_table
-from ensemble_operator.cli.output import Output, emit
+from ensemble_operator.cli.cluster import Cluster, KubeObject
+from ensemble_operator.cli.cluster_inventory import read_inventory
+from ensemble_operator.cli.cluster_status import is_stale
+from ensemble_operator.cli.explaining import explanation_document, render_explanation
+from ensemble_operator.cli.output import OutputFormat, emit
 from ensemble_operator.inventory.cpu import compute_memory_per_core
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests import labels
@@ -37,53 +37,57 @@ if TYPE_CHECKING:
     from rich.console import RenderableType
 
 Cells = dict[tuple[str, str, str], int]
-_URI = "ensembles.dev/uri"
-_AS_WISHED = {"Degraded": "False", "Progressing": "False", "Suspended": "False", "Contested": "False"}
+_URI_ANNOTATION = "ensembles.dev/uri"
+_HEALTHY_STATUS = {"Degraded": "False", "Progressing": "False", "Suspended": "False", "Contested": "False"}
 """What these conditions are when nothing is to be explained; others are then True."""
-_SUMMARIES = ("UpToDate", "Reconciling", "Stalled")
+_SUMMARY_CONDITIONS = ("UpToDate", "Reconciling", "Stalled")
 """Conditions that say again what the others do."""
 
 
-def show_explanation(cluster: Cluster, name: str, output: Output) -> None:
+def show_explanation(cluster: Cluster, name: str, output: OutputFormat) -> None:
     """Print why an ensemble is not as wished, if so, and the plan of each of its copies with its reasons.
 
     Raises:
         EnsembleError: There is none of that name, or the cluster cannot be asked.
     """
     (body,) = cluster.ensembles(name)
-    reasons = [*_unwished(body)]
+    reasons = [*_describe_problems(body)]
     plans: dict[int, Plan] = {}
     pods = cluster.pods(f"{labels.ENSEMBLE}={name},app.kubernetes.io/component={labels.SERVING}")
-    for copy, (devices, cells, reached) in sorted(_copies(pods).items()):
+    for copy, (devices, cells, reached) in sorted(_read_replicas(pods).items()):
         try:
-            plans[copy] = running_plan(_problem(cluster, body, devices, reached), cells)
+            plans[copy] = reconstruct_plan(_build_problem(cluster, body, devices, reached), cells)
         except EnsembleError as error:
             reasons.append(f"copy {copy} cannot be explained: {error}")
     if not pods and (body.get("status") or {}).get("matrix"):
-        plans[0] = running_plan(*_planned(cluster, body))
+        plans[0] = reconstruct_plan(*_read_status_matrix(cluster, body))
     if not plans and not reasons:
         reasons.append("it has no pods")
-    remedies = [*dict.fromkeys(REMEDIES[c["reason"]] for c in _wrong(body) if c["reason"] in REMEDIES)]
-    copies = [{"copy": c, **explained(p)} for c, p in plans.items()]
+    remedies = [*dict.fromkeys(REMEDIES[c["reason"]] for c in _unhealthy_conditions(body) if c["reason"] in REMEDIES)]
+    copies = [{"copy": c, **explanation_document(p)} for c, p in plans.items()]
     document = {"name": name, "reasons": reasons, "copies": copies, "toDo": remedies}
-    emit(output, document, lambda: _table(body, reasons, plans, remedies))
+    emit(output, document, lambda: _render(body, reasons, plans, remedies))
 
 
-def _unwished(body: Body) -> Iterator[str]:
-    if stale(body):
+def _describe_problems(body: KubeObject) -> Iterator[str]:
+    if is_stale(body):
         yield "the operator has not seen this spec yet"
-    for condition in _wrong(body):
+    for condition in _unhealthy_conditions(body):
         said = unadvised(condition["reason"], condition.get("message", ""))
         yield f"{condition['type']} is {condition['status']}, {condition['reason']}: {said}"
 
 
-def _wrong(body: Body) -> list[Mapping[str, str]]:
+def _unhealthy_conditions(body: KubeObject) -> list[Mapping[str, str]]:
     """The conditions that are not as wished."""
     conditions = (body.get("status") or {}).get("conditions") or ()
-    return [c for c in conditions if c["type"] not in _SUMMARIES and c["status"] != _AS_WISHED.get(c["type"], "True")]
+    return [
+        c
+        for c in conditions
+        if c["type"] not in _SUMMARY_CONDITIONS and c["status"] != _HEALTHY_STATUS.get(c["type"], "True")
+    ]
 
 
-def _copies(pods: list[Body]) -> dict[int, tuple[tuple[Device, ...], Cells, tuple[float, ...]]]:
+def _read_replicas(pods: list[KubeObject]) -> dict[int, tuple[tuple[Device, ...], Cells, tuple[float, ...]]]:
     """By copy, the devices that its pods hold, the cells that they run, and the shares of a cascade's rows.
 
     Of the newest plan where there are two.
@@ -104,7 +108,7 @@ def _copies(pods: list[Body]) -> dict[int, tuple[tuple[Device, ...], Cells, tupl
     return found
 
 
-def running_plan(problem: Problem, cells: Cells) -> Plan:
+def reconstruct_plan(problem: Problem, cells: Cells) -> Plan:
     """The plan that cells are. Cores without any are the second device of a member with `partition`."""
     paired = with_pairs(problem, frozenset(member.name for member in problem.members if member.pairs))
     busy = {place[:2] for place in cells}
@@ -112,9 +116,9 @@ def running_plan(problem: Problem, cells: Cells) -> Plan:
     return given_plan(paired if paired is not None and idle else problem, cells)
 
 
-def _planned(cluster: Cluster, body: Body) -> tuple[Problem, Cells]:
+def _read_status_matrix(cluster: Cluster, body: KubeObject) -> tuple[Problem, Cells]:
     """What the status says is planned, where no pod says it: mode PlanOnly."""
-    nodes = {node.name: node for node in survey(cluster, cluster.pods(everywhere=True)).nodes}
+    nodes = {node.name: node for node in read_inventory(cluster, cluster.pods(everywhere=True)).nodes}
     devices, cells = [], Cells()
     for row in body["status"]["matrix"]:
         node, cores = nodes.get(row["node"]), re.fullmatch(r"cpu-(\d+)", row["type"])
@@ -127,12 +131,14 @@ def _planned(cluster: Cluster, body: Body) -> tuple[Problem, Cells]:
         elif row["device"] in known:
             devices.append(known[row["device"]])
         cells |= {(node.name, row["device"], cell["member"]): cell["batchSize"] for cell in row["cells"]}
-    return _problem(cluster, body, tuple(devices)), cells
+    return _build_problem(cluster, body, tuple(devices)), cells
 
 
-def _problem(cluster: Cluster, body: Body, devices: tuple[Device, ...], reached: tuple[float, ...] = ()) -> Problem:
-    spec = with_stage_ratios(_spec(body), reached)
-    profiles = list(_profiles(cluster))
+def _build_problem(
+    cluster: Cluster, body: KubeObject, devices: tuple[Device, ...], reached: tuple[float, ...] = ()
+) -> Problem:
+    spec = with_stage_ratios(_parse_spec(body), reached)
+    profiles = list(_list_profiles(cluster))
     by_uri = {uri: profile.spec.model.sha256 for profile, uri in profiles if uri}
     digests = {m.name: d for m in spec.members if (d := m.digest or by_uri.get(m.model.uri)) is not None}
     if lacking := [m.name for m in spec.members if m.name not in digests]:
@@ -141,7 +147,7 @@ def _problem(cluster: Cluster, body: Body, devices: tuple[Device, ...], reached:
     return build_problem(spec, digests, devices, known, pairs=True, folds=True)
 
 
-def _spec(body: Body) -> EnsembleSpec:
+def _parse_spec(body: KubeObject) -> EnsembleSpec:
     metadata = {key: body["metadata"][key] for key in ("name", "namespace")}
     document = {**body, "metadata": metadata, "status": None}
     try:
@@ -150,16 +156,16 @@ def _spec(body: Body) -> EnsembleSpec:
         raise ManifestError(f"this version does not understand the manifest: {error.errors()[0]['msg']}") from error
 
 
-def _profiles(cluster: Cluster) -> Iterator[tuple[ModelProfile, str | None]]:
+def _list_profiles(cluster: Cluster) -> Iterator[tuple[ModelProfile, str | None]]:
     for body in cluster.profiles():
         try:
             profile = ModelProfile.model_validate_json(json.dumps({k: v for k, v in body.items() if k != "status"}))
         except ValidationError:
             continue  # the operator passes it over too, and says so in its log
-        yield profile, (body["metadata"].get("annotations") or {}).get(_URI)
+        yield profile, (body["metadata"].get("annotations") or {}).get(_URI_ANNOTATION)
 
 
-def _table(body: Body, reasons: list[str], plans: Mapping[int, Plan], remedies: list[str]) -> RenderableType:
+def _render(body: KubeObject, reasons: list[str], plans: Mapping[int, Plan], remedies: list[str]) -> RenderableType:
     from rich.console import Group
     from rich.text import Text
 
@@ -171,7 +177,7 @@ def _table(body: Body, reasons: list[str], plans: Mapping[int, Plan], remedies: 
             "",
             Text(title, style="bold"),
             "",
-            explained_table(plan, way_in=describe_gateway_bottleneck(_spec(body), plan.rate)),
+            render_explanation(plan, way_in=describe_gateway_bottleneck(_parse_spec(body), plan.rate)),
         ]
     to_do = [Text(f"- {remedy}") for remedy in remedies] or [Text("Nothing: it is as asked for, or on its way there.")]
     parts += ["", Text("What to do", style="bold"), *to_do]

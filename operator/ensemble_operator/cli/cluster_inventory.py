@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from ensemble_operator.cli.cluster import Body, Cluster
-from ensemble_operator.cli.output import Output, emit, grid
+from ensemble_operator.cli.cluster import Cluster, KubeObject
+from ensemble_operator.cli.output import OutputFormat, emit, titled_table
 from ensemble_operator.inventory.claim_record import parse_claim_usage
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory, Node
@@ -26,18 +26,18 @@ Holders = dict[tuple[str, str], str]
 """(node, device) -> namespace/name of the ensemble that holds it."""
 
 
-def show_inventory(cluster: Cluster, output: Output) -> None:
+def show_inventory(cluster: Cluster, output: OutputFormat) -> None:
     """Print every node with its devices, who holds them, and why others are not offered.
 
     Raises:
         EnsembleError: The cluster cannot be asked, or does not let this user read nodes.
     """
     pods = cluster.pods(everywhere=True)
-    found, holders = survey(cluster, pods), _holders(pods)
-    emit(output, [_document(node, holders) for node in found.nodes], lambda: _table(found, holders))
+    found, holders = read_inventory(cluster, pods), _find_holders(pods)
+    emit(output, [_node_document(node, holders) for node in found.nodes], lambda: _render(found, holders))
 
 
-def survey(cluster: Cluster, pods: Iterable[Body]) -> Inventory:
+def read_inventory(cluster: Cluster, pods: Iterable[KubeObject]) -> Inventory:
     """What the cluster has, as the operator sees it but for a static inventory."""
     uses = [use for pod in pods if (use := parse_pod_usage(pod)) is not None]
     claims = [taken for claim in cluster.claims() if (taken := parse_claim_usage(claim)) is not None]
@@ -45,11 +45,11 @@ def survey(cluster: Cluster, pods: Iterable[Body]) -> Inventory:
     slices = [parse_slice(s) for s in cluster.slices()]
     broken = collect_broken_devices(uses)
     return build_inventory(
-        nodes, uses, slices, claims, held=collect_held_devices(uses), broken=broken, kept=_kept(pods, broken)
+        nodes, uses, slices, claims, held=collect_held_devices(uses), broken=broken, kept=_gpus_in_use(pods, broken)
     )
 
 
-def _kept(pods: Iterable[Body], broken: Mapping[str, Collection[str]]) -> dict[str, list[Device]]:
+def _gpus_in_use(pods: Iterable[KubeObject], broken: Mapping[str, Collection[str]]) -> dict[str, list[Device]]:
     """By node, the sound GPUs that ready pods of ensembles hold, whatever their nodes tell of them now."""
     found: dict[str, list[Device]] = {}
     for pod in pods:
@@ -62,7 +62,7 @@ def _kept(pods: Iterable[Body], broken: Mapping[str, Collection[str]]) -> dict[s
     return found
 
 
-def _holders(pods: Iterable[Body]) -> Holders:
+def _find_holders(pods: Iterable[KubeObject]) -> Holders:
     holders: Holders = {}
     for pod in pods:
         if (use := parse_pod_usage(pod)) is not None and use.holds is not None:
@@ -71,7 +71,7 @@ def _holders(pods: Iterable[Body]) -> Holders:
     return holders
 
 
-def _document(node: Node, holders: Holders) -> dict[str, Any]:
+def _node_document(node: Node, holders: Holders) -> dict[str, Any]:
     return {
         "name": node.name,
         "ready": node.ready,
@@ -80,13 +80,13 @@ def _document(node: Node, holders: Holders) -> dict[str, Any]:
         "source": node.source.value,
         "coresFree": node.cpu_free_millis / 1000,
         "memoryFreeMib": node.memory_free_bytes // _MIB,
-        "devices": [_device(device, holders) for device in node.devices],
-        "cpuDevicesHeldBy": dict(sorted(_cpu_devices(node, holders).items())),
+        "devices": [_device_document(device, holders) for device in node.devices],
+        "cpuDevicesHeldBy": dict(sorted(_count_cpu_devices(node, holders).items())),
         "notes": list(node.notes),
     }
 
 
-def _device(device: Device, holders: Holders) -> dict[str, Any]:
+def _device_document(device: Device, holders: Holders) -> dict[str, Any]:
     return {
         "name": device.name,
         "type": device.type,
@@ -96,25 +96,25 @@ def _device(device: Device, holders: Holders) -> dict[str, Any]:
     }
 
 
-def _cpu_devices(node: Node, holders: Holders) -> Counter[str]:
+def _count_cpu_devices(node: Node, holders: Holders) -> Counter[str]:
     """How many CPU devices of the node each ensemble holds."""
     gpus = {device.name for device in node.devices}
     return Counter(holder for (name, device), holder in holders.items() if name == node.name and device not in gpus)
 
 
-def _table(found: Inventory, holders: Holders) -> RenderableType:
+def _render(found: Inventory, holders: Holders) -> RenderableType:
     from rich.console import Group
 
     columns = ["node", "state", "from", "type", "held by", "devices", "free", "MiB each", "cores", "MiB"]
-    rows = [row for node in found.nodes for row in _rows(node, holders)]
+    rows = [row for node in found.nodes for row in _node_rows(node, holders)]
     notes = [f"{node.name}: {note}" for node in found.nodes for note in node.notes]
     total = sum(len(node.devices) for node in found.nodes)
     held = sum((d.node, d.name) in holders for node in found.nodes for d in node.devices)
     title = f"{len(found.nodes)} nodes, {total} GPUs, {total - held} of them free for ensembles"
-    return Group(grid(title, columns, rows, left=5), *notes)
+    return Group(titled_table(title, columns, rows, left=5), *notes)
 
 
-def _rows(node: Node, holders: Holders) -> list[list[str]]:
+def _node_rows(node: Node, holders: Holders) -> list[list[str]]:
     """A line for each type of device of a node, or one without."""
     taints = [str(taint) for taint in node.taints]
     state = ", ".join([node.excluded or "Ready", *taints])

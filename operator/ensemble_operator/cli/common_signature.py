@@ -8,9 +8,9 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
-from ensemble_operator.cli.agreement import Agreement, Model, Own, Tensor
-from ensemble_operator.cli.class_names import in_common, one_order
-from ensemble_operator.cli.model_outputs import class_labels, is_label, kind_of, predicted
+from ensemble_operator.cli.agreement import EnsembleSignature, EnsembleTensor, InspectedModel, MemberOverrides
+from ensemble_operator.cli.class_names import merge_class_orders, reconcile_class_names
+from ensemble_operator.cli.model_outputs import _is_label, _label_outputs, _prediction_kind, _select_outputs
 from ensemble_runtime.config import Datatype, ModelFormat, Precision, Predictions, Rule
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.model_description import (
@@ -20,60 +20,60 @@ from ensemble_runtime.model_description import (
 )
 
 
-def agree(models: Sequence[Model]) -> Agreement:
+def infer_signature(models: Sequence[InspectedModel]) -> EnsembleSignature:
     """Find what models have in common.
 
     Raises:
         ModelInvalidError: They cannot be one ensemble; the message names a file that differs, and in what.
     """
-    inputs, input_names = _inputs(models)
-    chosen = [predicted(model) for model in models]
-    kinds = [kind_of(model.sample.outputs[places[0]]) for model, places in zip(models, chosen, strict=True)]
-    models, classes, own_classes, assumed = _with_all_classes(models, [places[0] for places in chosen])
-    labels = [] if Predictions.VALUES in kinds else class_labels(models, chosen)
-    outputs, output_names = _outputs(
+    inputs, input_names = _infer_inputs(models)
+    chosen = [_select_outputs(model) for model in models]
+    kinds = [_prediction_kind(model.sample.outputs[places[0]]) for model, places in zip(models, chosen, strict=True)]
+    models, classes, own_classes, assumed = _align_classes(models, [places[0] for places in chosen])
+    labels = [] if Predictions.VALUES in kinds else _label_outputs(models, chosen)
+    outputs, output_names = _infer_outputs(
         models, [[*places, *more] for places, more in zip(chosen, labels or [()] * len(models), strict=True)]
     )
     outputs = (
         replace(outputs[0], classes=classes, remark="; ".join(filter(None, (outputs[0].remark, assumed)))),
         *outputs[1:],
     )
-    if labels or all(is_label(model.sample.outputs[places[0]]) for model, places in zip(models, chosen, strict=True)):
+    if labels or all(_is_label(model.sample.outputs[places[0]]) for model, places in zip(models, chosen, strict=True)):
         outputs = (*outputs[:-1], replace(outputs[-1], rule=Rule.HARD_VOTE))
-    predictions, remark = _predictions(models, outputs[0], kinds)
+    predictions, remark = _infer_predictions(models, outputs[0], kinds)
     own = tuple(
-        Own(
+        MemberOverrides(
             inputs=names,
             outputs=others,
             predictions=kind if kind is not predictions and predictions is Predictions.PROBABILITIES else None,
-            precision=precision_of(model),
+            precision=infer_precision(model),
             classes=theirs,
         )
         for model, names, others, kind, theirs in zip(
             models, input_names, output_names, kinds, own_classes, strict=True
         )
     )
-    return Agreement(inputs, outputs, predictions, remark, own)
+    return EnsembleSignature(inputs, outputs, predictions, remark, own)
 
 
-def _inputs(models: Sequence[Model]) -> tuple[tuple[Tensor, ...], list[dict[str, str]]]:
+def _infer_inputs(models: Sequence[InspectedModel]) -> tuple[tuple[EnsembleTensor, ...], list[dict[str, str]]]:
     if any(tensor.name == "input_ids" for model in models for tensor in model.inputs):
-        _one_vocabulary(models)
-    _alike(models, [len(model.inputs) for model in models], "takes", lambda count: f"{count} inputs")
-    names = _commonest(tuple(str(x.name) for x in model.inputs) for model in models)
-    placed = [_in_order(model, names) for model in models]
+        _require_shared_vocabulary(models)
+    _require_equal(models, [len(model.inputs) for model in models], "takes", lambda count: f"{count} inputs")
+    names = _most_common(tuple(str(x.name) for x in model.inputs) for model in models)
+    placed = [_match_inputs(model, names) for model in models]
     tensors = []
     for i, name in enumerate(names):
         column = [model.inputs[places[i]] for model, places in zip(models, placed, strict=True)]
-        tensors.append(_tensor(models, column, name, "takes", _guessed(models, column, names)))
+        tensors.append(_merge_tensors(models, column, name, "takes", _name_mismatch_comment(models, column, names)))
     maps = [
-        _said([tensor.name for tensor in tensors], [x.name for x in model.inputs], places)
+        _name_mapping([tensor.name for tensor in tensors], [x.name for x in model.inputs], places)
         for model, places in zip(models, placed, strict=True)
     ]
     return tuple(tensors), maps
 
 
-def _one_vocabulary(models: Sequence[Model]) -> None:
+def _require_shared_vocabulary(models: Sequence[InspectedModel]) -> None:
     """Refuse language models that cannot share tokens.
 
     Raises:
@@ -90,7 +90,9 @@ def _one_vocabulary(models: Sequence[Model]) -> None:
         )
 
 
-def _guessed(models: Sequence[Model], column: Sequence[TensorSignature], names: Sequence[str]) -> str:
+def _name_mismatch_comment(
+    models: Sequence[InspectedModel], column: Sequence[TensorSignature], names: Sequence[str]
+) -> str:
     """Tells of an input that a model calls otherwise than the ensemble, though it has the names of the others."""
     for model, tensor in zip(models, column, strict=True):
         if tensor.name not in names and {x.name for x in model.inputs} & {*names}:
@@ -98,7 +100,7 @@ def _guessed(models: Sequence[Model], column: Sequence[TensorSignature], names: 
     return ""
 
 
-def _in_order(model: Model, names: Sequence[str]) -> list[int]:
+def _match_inputs(model: InspectedModel, names: Sequence[str]) -> list[int]:
     """The places of a model's inputs in the order of the ensemble's: by name; by position where no name is known."""
     theirs = [str(x.name) for x in model.inputs]
     if not set(theirs) & set(names):
@@ -109,48 +111,48 @@ def _in_order(model: Model, names: Sequence[str]) -> list[int]:
     return [theirs.index(name) if name in theirs else left[0] for name in names]
 
 
-def _with_all_classes(
-    models: Sequence[Model], places: Sequence[int]
-) -> tuple[Sequence[Model], tuple[str, ...], list[tuple[str, ...]], str]:
+def _align_classes(
+    models: Sequence[InspectedModel], places: Sequence[int]
+) -> tuple[Sequence[InspectedModel], tuple[str, ...], list[tuple[str, ...]], str]:
     """The models as if each had all classes, what these are, each model's own where they are others, and a remark."""
     found = [model.sample.outputs[place] for model, place in zip(models, places, strict=True)]
-    theirs, assumed = in_common([x.classes for x in found], [(x.shape or (0,))[-1] for x in found])
-    classes, own = one_order(theirs)
+    theirs, assumed = reconcile_class_names([x.classes for x in found], [(x.shape or (0,))[-1] for x in found])
+    classes, own = merge_class_orders(theirs)
     remark = assumed if classes or not any(theirs) else ""
     if not any(own):
         return models, classes, own, remark
-    widened = [_widened(model, place, len(classes)) for model, place in zip(models, places, strict=True)]
+    widened = [_with_class_count(model, place, len(classes)) for model, place in zip(models, places, strict=True)]
     return widened, classes, own, remark
 
 
-def _widened(model: Model, place: int, classes: int) -> Model:
+def _with_class_count(model: InspectedModel, place: int, classes: int) -> InspectedModel:
     outputs = list(model.sample.outputs)
     outputs[place] = outputs[place].model_copy(update={"shape": (*(outputs[place].shape or ())[:-1], classes)})
     return replace(model, sample=model.sample.model_copy(update={"outputs": tuple(outputs)}))
 
 
-def _outputs(
-    models: Sequence[Model], chosen: Sequence[Sequence[int]]
-) -> tuple[tuple[Tensor, ...], list[dict[str, str]]]:
-    _alike(models, [len(places) for places in chosen], "puts out", lambda count: f"{count} predictions")
+def _infer_outputs(
+    models: Sequence[InspectedModel], chosen: Sequence[Sequence[int]]
+) -> tuple[tuple[EnsembleTensor, ...], list[dict[str, str]]]:
+    _require_equal(models, [len(places) for places in chosen], "puts out", lambda count: f"{count} predictions")
     named = [
         tuple(str(model.sample.outputs[p].name or "") for p in places)
         for model, places in zip(models, chosen, strict=True)
     ]
     known = [names for names in named if all(names)]
-    names = _commonest(known) if known else ()
+    names = _most_common(known) if known else ()
     tensors, maps = [], []
     for i in range(len(chosen[0])):
         column = [model.sample.outputs[places[i]] for model, places in zip(models, chosen, strict=True)]
-        name = names[i] if names else _made_up_name(column, i)
-        left_out = _left_out(models, chosen)
-        tensors.append(_tensor(models, column, name, "puts out", left_out if i == 0 else ""))
+        name = names[i] if names else _default_output_name(column, i)
+        left_out = _unused_outputs_comment(models, chosen)
+        tensors.append(_merge_tensors(models, column, name, "puts out", left_out if i == 0 else ""))
     for model, places in zip(models, chosen, strict=True):
-        maps.append(_said([tensor.name for tensor in tensors], [x.name for x in model.sample.outputs], places))
+        maps.append(_name_mapping([tensor.name for tensor in tensors], [x.name for x in model.sample.outputs], places))
     return tuple(tensors), maps
 
 
-def _said(ours: Sequence[str], theirs: Sequence[str | None], places: Sequence[int]) -> dict[str, str]:
+def _name_mapping(ours: Sequence[str], theirs: Sequence[str | None], places: Sequence[int]) -> dict[str, str]:
     """What a member has to say of its tensors, so that each of ours is found at its place among theirs.
 
     Nothing where names decide alone; nor where no name is shared and the order is the same, or begins so in a tuple.
@@ -161,25 +163,25 @@ def _said(ours: Sequence[str], theirs: Sequence[str | None], places: Sequence[in
     return {name: theirs[i] or str(i) for name, i in zip(ours, places, strict=True) if name != theirs[i]}
 
 
-def _left_out(models: Sequence[Model], chosen: Sequence[Sequence[int]]) -> str:
+def _unused_outputs_comment(models: Sequence[InspectedModel], chosen: Sequence[Sequence[int]]) -> str:
     """What the first model puts out besides."""
     outputs = models[0].sample.outputs
     others = [x.name or f"output {i}" for i, x in enumerate(outputs) if i not in chosen[0]]
     return f"the models also put out {', '.join(others[:5])}, left out here" if others else ""
 
 
-def _made_up_name(column: Sequence[SampleOutput], place: int) -> str:
+def _default_output_name(column: Sequence[SampleOutput], place: int) -> str:
     if place:
         return f"output_{place}"
-    kinds = {kind_of(output) for output in column}
+    kinds = {_prediction_kind(output) for output in column}
     return {Predictions.PROBABILITIES: "probabilities", Predictions.LOGITS: "logits"}.get(
         next(iter(kinds)) if len(kinds) == 1 else Predictions.PROBABILITIES, "output"
     )
 
 
-def _tensor(
-    models: Sequence[Model], column: Sequence[TensorSignature], name: str, verb: str, remark: str = ""
-) -> Tensor:
+def _merge_tensors(
+    models: Sequence[InspectedModel], column: Sequence[TensorSignature], name: str, verb: str, remark: str = ""
+) -> EnsembleTensor:
     """One input or output of all models.
 
     Raises:
@@ -190,33 +192,33 @@ def _tensor(
         if not tensor.shape:
             raise ModelInvalidError(f"{model.file}: '{tensor.name}' has no batch axis; every row needs its own")
         rows.append(tensor.shape[1:])
-    as_given = [row for model, row in zip(models, rows, strict=True) if verb == "takes" and not _reshapes(model)]
+    as_given = [row for model, row in zip(models, rows, strict=True) if verb == "takes" and not _can_reshape(model)]
     shape = _common_shape(rows, as_given)
     if shape is None:
-        _alike(models, rows, verb, lambda row: f"'{name}' of shape {list(row)}")
+        _require_equal(models, rows, verb, lambda row: f"'{name}' of shape {list(row)}")
         raise AssertionError("shapes that are alike have one in common")
     datatypes = [tensor.datatype or Datatype.FP32 for tensor in column]
-    _alike(models, list(map(_sort, datatypes)), verb, lambda sort: f"{sort} as '{name}'")
+    _require_equal(models, list(map(_datatype_family, datatypes)), verb, lambda sort: f"{sort} as '{name}'")
     longest = None
     if -1 in shape:
-        longest = min(filter(None, (_longest(model.sample, verb) for model in models)), default=None)
+        longest = min(filter(None, (_max_length(model.sample, verb) for model in models)), default=None)
         remark = "; ".join(filter(None, (remark, "-1: any length up to maxLength, the same for all rows of a request")))
     examples = next((tensor.examples for tensor in column if tensor.examples), ())
-    return Tensor(_wire(name), _commonest(datatypes), shape, longest, remark, examples=examples)
+    return EnsembleTensor(_sanitize_name(name), _most_common(datatypes), shape, longest, remark, examples=examples)
 
 
-def _longest(sample: Sample, verb: str) -> int | None:
+def _max_length(sample: Sample, verb: str) -> int | None:
     """What a manifest allows; of answers to sound nothing is known, and `up` finds it."""
     if sample.samples is None:
         return sample.max_length
     return sample.samples if verb == "takes" else None
 
 
-def _sort(datatype: Datatype) -> str:
+def _datatype_family(datatype: Datatype) -> str:
     return "text" if datatype is Datatype.BYTES else "fractions" if datatype.fractions else "whole numbers"
 
 
-def _reshapes(model: Model) -> bool:
+def _can_reshape(model: InspectedModel) -> bool:
     """Whether the runtime adds and drops axes of length 1 for a model: only an ONNX file states its shapes."""
     return model.signature.format is ModelFormat.ONNX
 
@@ -233,15 +235,17 @@ def _common_shape(rows: Sequence[tuple[int, ...]], as_given: Sequence[tuple[int,
     if any(len(sizes) > 1 for sizes in fixed):
         return None
     sizes = iter([next(iter(sizes), -1) for sizes in fixed])
-    return tuple(1 if size == 1 else next(sizes) for size in _commonest(as_given or rows))
+    return tuple(1 if size == 1 else next(sizes) for size in _most_common(as_given or rows))
 
 
-def _wire(name: str) -> str:
+def _sanitize_name(name: str) -> str:
     """A model's name for a tensor as one that a manifest takes."""
     return re.sub(r"[^A-Za-z0-9_.:/-]+", "_", name)[:128] or "tensor"
 
 
-def _predictions(models: Sequence[Model], output: Tensor, kinds: Sequence[Predictions]) -> tuple[Predictions, str]:
+def _infer_predictions(
+    models: Sequence[InspectedModel], output: EnsembleTensor, kinds: Sequence[Predictions]
+) -> tuple[Predictions, str]:
     """What the ensemble's predictions are, and why where that is a choice.
 
     Raises:
@@ -249,7 +253,9 @@ def _predictions(models: Sequence[Model], output: Tensor, kinds: Sequence[Predic
     """
     if Predictions.PROBABILITIES in kinds:
         plain = [kind is Predictions.VALUES for kind in kinds]
-        _alike(models, plain, "puts out", lambda x: f"{'numbers that do not' if x else 'probabilities that'} sum to 1")
+        _require_equal(
+            models, plain, "puts out", lambda x: f"{'numbers that do not' if x else 'probabilities that'} sum to 1"
+        )
         return Predictions.PROBABILITIES, ""
     if Predictions.LOGITS in kinds:
         return Predictions.LOGITS, "scores of classes: each member gets a softmax. For plain numbers say Values"
@@ -257,7 +263,7 @@ def _predictions(models: Sequence[Model], output: Tensor, kinds: Sequence[Predic
     return Predictions.VALUES, "plain numbers. For scores of classes say Logits" if several else ""
 
 
-def precision_of(model: Model) -> Precision:
+def infer_precision(model: InspectedModel) -> Precision:
     """ONNX Runtime computes in the type that the graph takes and gives."""
     types = {tensor.datatype for tensor in (*model.signature.inputs, *(model.signature.outputs or ()))}
     half = model.signature.format is ModelFormat.ONNX and Datatype.FP16 in types
@@ -267,18 +273,20 @@ def precision_of(model: Model) -> Precision:
 _Value = TypeVar("_Value", bound=Hashable)
 
 
-def _commonest(values: Iterable[_Value]) -> _Value:
+def _most_common(values: Iterable[_Value]) -> _Value:
     """The first of those that most have."""
     return Counter(values).most_common(1)[0][0]
 
 
-def _alike(models: Sequence[Model], values: Sequence[_Value], verb: str, say: Callable[[_Value], str]) -> None:
+def _require_equal(
+    models: Sequence[InspectedModel], values: Sequence[_Value], verb: str, say: Callable[[_Value], str]
+) -> None:
     """Refuse models that differ in something, naming the first that has it otherwise than most.
 
     Raises:
         ModelInvalidError: One does.
     """
-    usual = _commonest(values)
+    usual = _most_common(values)
     for model, value in zip(models, values, strict=True):
         if value != usual:
             other = models[list(values).index(usual)].file

@@ -10,11 +10,11 @@ from urllib.parse import urlsplit
 from ensemble_operator.cli.command_errors import ServerRefusedError, ServerUnreachableError
 from ensemble_operator.cli.tensors import HEADER_LENGTH
 
-_MAX_HEAD = 65_536
+_MAX_HEADER_BYTES = 65_536
 
 
 @dataclass(frozen=True, slots=True)
-class Reply:
+class RawResponse:
     """An answer as it came."""
 
     status: int
@@ -31,12 +31,12 @@ class Connection(asyncio.Protocol):
     def __init__(self) -> None:
         self._buffer = bytearray()
         self._transport: asyncio.Transport | None = None
-        self._waiter: asyncio.Future[Reply] | None = None
-        self._head: Reply | None = None
+        self._waiter: asyncio.Future[RawResponse] | None = None
+        self._head: RawResponse | None = None
         self._body_at = 0
         self._end = 0
 
-    async def request(self, data: bytes) -> Reply:
+    async def request(self, data: bytes) -> RawResponse:
         """Send a whole request and wait for its answer.
 
         Raises:
@@ -69,10 +69,10 @@ class Connection(asyncio.Protocol):
         self._buffer += data
         if self._head is None:
             at = self._buffer.find(b"\r\n\r\n")
-            if at < 0 and len(self._buffer) <= _MAX_HEAD:
+            if at < 0 and len(self._buffer) <= _MAX_HEADER_BYTES:
                 return
             try:
-                self._head, length = _parse(bytes(self._buffer[: max(at, 0)]))
+                self._head, length = _parse_headers(bytes(self._buffer[: max(at, 0)]))
             except (ValueError, LookupError):
                 self._fail(ServerRefusedError("the answer is not HTTP/1.1 with a Content-Length"))
                 self.close()
@@ -83,7 +83,7 @@ class Connection(asyncio.Protocol):
             del self._buffer[: self._end]
             self._head = None
             if self._waiter is not None and not self._waiter.done():
-                self._waiter.set_result(Reply(head.status, body, head.header_length, head.retry_after))
+                self._waiter.set_result(RawResponse(head.status, body, head.header_length, head.retry_after))
 
     def _fail(self, error: Exception) -> None:
         if self._waiter is not None and not self._waiter.done():
@@ -106,11 +106,11 @@ async def connect(base: str) -> Connection:
     return connection
 
 
-def _parse(head: bytes) -> tuple[Reply, int]:
+def _parse_headers(head: bytes) -> tuple[RawResponse, int]:
     status_line, *lines = head.decode("latin-1").split("\r\n")
     headers = {name.strip().lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
     header_length, retry_after = headers.get(HEADER_LENGTH.lower()), headers.get("retry-after")
-    reply = Reply(
+    reply = RawResponse(
         int(status_line.split(" ")[1]),
         b"",
         None if header_length is None else int(header_length),

@@ -8,40 +8,40 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ensemble_operator.cli.options import (
-    Address,
-    Columns,
-    Decimal,
-    Encoding,
-    Form,
-    Manifest,
-    PixelScale,
-    Port,
-    ProfileFiles,
-    Resize,
-    Scale,
+    AddressArgument,
+    ColumnsOption,
+    DecimalOption,
+    EncodingOption,
+    ManifestArgument,
+    OutputOption,
+    PixelRange,
+    PixelsOption,
+    PortOption,
+    ProfilesOption,
+    ResizeOption,
 )
-from ensemble_operator.cli.output import Output
-from ensemble_operator.cli.pages import checked
+from ensemble_operator.cli.output import OutputFormat
+from ensemble_operator.cli.pages import check_html_path
 
 if TYPE_CHECKING:
-    from ensemble_operator.cli.data.inputs import Reading
+    from ensemble_operator.cli.data.inputs import DataOptions
 
 
-def add_to(app: typer.Typer) -> None:
+def add_data_commands(app: typer.Typer) -> None:
     """Add these commands to an application."""
     for command in (predict, evaluate, bench):
         app.command()(command)
 
 
 def predict(
-    address: Address,
+    address: AddressArgument,
     data: Annotated[
         Path,
         typer.Option(
             help="Rows: .npy, .npz, .csv, .tsv, .parquet, .json, .jsonl, a folder of images, or - for standard input."
         ),
     ],
-    port: Port = 8000,
+    port: PortOption = 8000,
     rows: Annotated[int, typer.Option(min=1, max=65_536, help="Most rows of one request.")] = 256,
     members: Annotated[bool, typer.Option("--members", help="Also what each member put out.")] = False,
     disagreement: Annotated[bool, typer.Option("--disagreement", help="Also how much the members disagree.")] = False,
@@ -51,12 +51,12 @@ def predict(
             help="Write the outputs to a file instead of stdout: .npz, .npy, .csv, .tsv, .parquet, .json, .jsonl."
         ),
     ] = None,
-    columns: Columns = "",
-    decimal: Decimal = None,
-    encoding: Encoding = None,
-    pixels: PixelScale = None,
-    resize: Resize = False,
-    output: Form = Output.TABLE,
+    columns: ColumnsOption = "",
+    decimal: DecimalOption = None,
+    encoding: EncodingOption = None,
+    pixels: PixelsOption = None,
+    resize: ResizeOption = False,
+    output: OutputOption = OutputFormat.TABLE,
 ) -> None:
     """Predict the rows of a file with an ensemble that is being served.
 
@@ -72,7 +72,7 @@ def predict(
     """
     from ensemble_operator.cli.predict import show_predictions
 
-    reading = _reading(columns, decimal, encoding, pixels, resize=resize)
+    reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
     wanted = {name: True for name, flag in (("return_members", members), ("disagreement", disagreement)) if flag}
     show_predictions(
         address, port, data, reading=reading, rows_per_request=rows, parameters=wanted, save=save, output=output
@@ -80,7 +80,7 @@ def predict(
 
 
 def evaluate(
-    file: Manifest,
+    file: ManifestArgument,
     data: Annotated[
         Path, typer.Option(help="Held-out rows, in any form that `predict` takes; no model was trained on them.")
     ],
@@ -92,9 +92,10 @@ def evaluate(
             "compared with the whole ensemble.",
         ),
     ] = None,
-    profiles: ProfileFiles = None,
+    profiles: ProfilesOption = None,
     html: Annotated[
-        Path | None, typer.Option(callback=checked, help="Also write the evaluation as one HTML page with charts.")
+        Path | None,
+        typer.Option(callback=check_html_path, help="Also write the evaluation as one HTML page with charts."),
     ] = None,
     agreement: Annotated[
         float | None,
@@ -111,12 +112,12 @@ def evaluate(
             "--write", help="Put into the manifest the cascade, and weights, if they do better beyond chance."
         ),
     ] = False,
-    columns: Columns = "",
-    decimal: Decimal = None,
-    encoding: Encoding = None,
-    pixels: PixelScale = None,
-    resize: Resize = False,
-    output: Form = Output.TABLE,
+    columns: ColumnsOption = "",
+    decimal: DecimalOption = None,
+    encoding: EncodingOption = None,
+    pixels: PixelsOption = None,
+    resize: ResizeOption = False,
+    output: OutputOption = OutputFormat.TABLE,
 ) -> None:
     """Show what each member is worth: how right it is, and the ensemble without it.
 
@@ -133,15 +134,15 @@ def evaluate(
 
         ensemblectl evaluate ensemble.yaml --data rows.npz --agreement 0.995 --write
     """
-    from ensemble_operator.cli.evaluation.evaluate import asks_for_cascade, show_evaluation
+    from ensemble_operator.cli.evaluation.evaluate import has_tunable_cascade, run_evaluation
 
-    if write and labels is None and agreement is None and not asks_for_cascade(file):
+    if write and labels is None and agreement is None and not has_tunable_cascade(file):
         raise typer.BadParameter(
             "weights are found by labels, a cascade by an agreement; say which: --labels or --agreement",
             param_hint="--write",
         )
-    reading = _reading(columns, decimal, encoding, pixels, resize=resize)
-    show_evaluation(
+    reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
+    run_evaluation(
         file,
         profiles or [],
         data,
@@ -155,12 +156,12 @@ def evaluate(
 
 
 def bench(
-    address: Address,
-    port: Port = 8000,
+    address: AddressArgument,
+    port: PortOption = 8000,
     connections: Annotated[int, typer.Option("--connections", "-c", min=1, max=4096, help="Requests in flight.")] = 16,
     rows: Annotated[int, typer.Option("--rows", "-r", min=1, max=65_536, help="Rows of each request.")] = 1,
     seconds: Annotated[float, typer.Option("--seconds", "-s", min=0.1, max=3600, help="How long to measure.")] = 5.0,
-    output: Form = Output.TABLE,
+    output: OutputOption = OutputFormat.TABLE,
 ) -> None:
     """Put load on an ensemble that is being served, and report throughput and latency.
 
@@ -174,18 +175,20 @@ def bench(
 
         ensemblectl bench http://127.0.0.1:8000 -c 8 -r 64 -s 10 -o json
     """
-    from ensemble_operator.cli.bench import show_load
+    from ensemble_operator.cli.bench import run_bench
 
-    show_load(address, port, connections=connections, rows=rows, seconds=seconds, output=output)
+    run_bench(address, port, connections=connections, rows=rows, seconds=seconds, output=output)
 
 
-def _reading(columns: str, decimal: str | None, encoding: str | None, pixels: Scale | None, *, resize: bool) -> Reading:
+def _data_options(
+    columns: str, decimal: str | None, encoding: str | None, pixels: PixelRange | None, *, resize: bool
+) -> DataOptions:
     """What the options say of the data."""
     from ensemble_operator.cli.data.images import Pixels
-    from ensemble_operator.cli.data.inputs import Reading
-    from ensemble_operator.cli.data.reading import Spelling
+    from ensemble_operator.cli.data.inputs import DataOptions
+    from ensemble_operator.cli.data.reading import TextFormat
 
     if decimal not in (None, ".", ","):
         raise typer.BadParameter(f"got '{decimal}', expected . or ,", param_hint="--decimal")
     chosen = tuple(name.strip() for name in columns.split(",") if name.strip())
-    return Reading(chosen, Spelling(encoding, decimal), Pixels(pixels.value) if pixels else None, resize)
+    return DataOptions(chosen, TextFormat(encoding, decimal), Pixels(pixels.value) if pixels else None, resize)

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 _MB = 1e6
 
 
-def digests_of(members: Sequence[Member]) -> dict[str, str]:
+def fetch_digests(members: Sequence[Member]) -> dict[str, str]:
     """Fetch the members' models; returns the digest of each, by the member's name.
 
     Raises:
@@ -40,7 +40,7 @@ def fetch_missing(members: Iterable[Member]) -> None:
         _fetch(remote, "--missing")
 
 
-def loaded_by(ensemble: InferenceEnsemble, digests: Mapping[str, str], plan: Plan) -> list[Member]:
+def members_to_load(ensemble: InferenceEnsemble, digests: Mapping[str, str], plan: Plan) -> list[Member]:
     """The members whose models a plan's real devices will load, and the one that combines them."""
     real = {name for device, name, _ in plan.cells if device.kind is not DeviceKind.SIMULATED}
     stacking = ensemble.spec.combination.model
@@ -58,10 +58,10 @@ def _fetch(members: Sequence[Member], *options: str) -> dict[str, str]:
             if "sha256" in record:
                 digests[record["member"]] = record["sha256"]
             else:
-                bar.update(task, completed=record["bytes"], total=record["ofBytes"], detail=_detail(record))
+                bar.update(task, completed=record["bytes"], total=record["ofBytes"], detail=_format_progress(record))
     return digests
 
 
-def _detail(record: dict[str, Any]) -> str:
+def _format_progress(record: dict[str, Any]) -> str:
     known = f" of {record['ofBytes'] / _MB:,.0f}" if record["ofBytes"] else ""
     return f"{record['member']}: {record['bytes'] / _MB:,.0f}{known} MB"

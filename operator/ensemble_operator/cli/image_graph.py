@@ -8,15 +8,15 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from ensemble_operator.cli.agreement import Agreement, Model
-from ensemble_operator.cli.common_signature import agree, precision_of
-from ensemble_operator.cli.image_scaling import as_published, scaled_to, whole
-from ensemble_operator.cli.normalization import MEAN_AND_DEVIATION, Normalize
+from ensemble_operator.cli.agreement import EnsembleSignature, InspectedModel
+from ensemble_operator.cli.common_signature import infer_precision, infer_signature
+from ensemble_operator.cli.image_scaling import _rescale_preprocessing, _resize, _resize_as_published
+from ensemble_operator.cli.normalization import MEAN_AND_STD, Normalization
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.model_description import ChannelValues, ImagePreprocessing, TensorSignature
 
-_NAME = re.compile(r"prepare-image-\d+x\d+-[a-z0-9-]+\.onnx")
+_GRAPH_FILE_NAME = re.compile(r"prepare-image-\d+x\d+-[a-z0-9-]+\.onnx")
 
 
 @dataclass(frozen=True)
@@ -25,7 +25,7 @@ class ImageGraph:
 
     height: int
     width: int
-    trained_with: Normalize | ImagePreprocessing
+    trained_with: Normalization | ImagePreprocessing
     """What the pixels were; or all that the model's publisher did, which is then done here."""
     channels_last: bool
 
@@ -33,7 +33,7 @@ class ImageGraph:
     def file(self) -> str:
         """Its name, which says all of it."""
         last = "-channels-last" if self.channels_last else ""
-        return f"prepare-image-{self.height}x{self.width}-{_named(self.trained_with)}{last}.onnx"
+        return f"prepare-image-{self.height}x{self.width}-{_preprocessing_slug(self.trained_with)}{last}.onnx"
 
     def content(self) -> bytes:
         """The file: always the same bytes."""
@@ -41,8 +41,8 @@ class ImageGraph:
         from onnx import TensorProto, helper, numpy_helper
 
         told = self.trained_with
-        mean, deviation = (np.array(values, np.float32) for values in _mean_and_deviation(told))
-        scaling = whole(self.height, self.width) if isinstance(told, Normalize) else as_published(told)
+        mean, deviation = (np.array(values, np.float32) for values in _mean_and_std(told))
+        scaling = _resize(self.height, self.width) if isinstance(told, Normalization) else _resize_as_published(told)
         constants = {
             **scaling.constants,
             "mean": (255 * mean).reshape(3, 1, 1),
@@ -72,18 +72,18 @@ class ImageGraph:
         return content
 
 
-def _mean_and_deviation(trained_with: Normalize | ImagePreprocessing) -> tuple[ChannelValues, ChannelValues]:
-    if isinstance(trained_with, Normalize):
-        return MEAN_AND_DEVIATION[trained_with]
+def _mean_and_std(trained_with: Normalization | ImagePreprocessing) -> tuple[ChannelValues, ChannelValues]:
+    if isinstance(trained_with, Normalization):
+        return MEAN_AND_STD[trained_with]
     return trained_with.mean, trained_with.deviation
 
 
-def _named(trained_with: Normalize | ImagePreprocessing) -> str:
+def _preprocessing_slug(trained_with: Normalization | ImagePreprocessing) -> str:
     """What the pixels were in a word, or as figures where there is none; and how a publisher scales and cuts."""
-    if isinstance(trained_with, Normalize):
+    if isinstance(trained_with, Normalization):
         return trained_with
-    numbers = _mean_and_deviation(trained_with)
-    known = next((name for name, values in MEAN_AND_DEVIATION.items() if values == numbers), None)
+    numbers = _mean_and_std(trained_with)
+    known = next((name for name, values in MEAN_AND_STD.items() if values == numbers), None)
     parts = (
         f"of-{trained_with.shortest}" if trained_with.shortest else "whole",
         "even" if trained_with.halves_to_even else "",
@@ -95,12 +95,12 @@ def _named(trained_with: Normalize | ImagePreprocessing) -> str:
 
 def is_image_graph(path: Path) -> bool:
     """Whether a file among models is one that was written here, and no member."""
-    return _NAME.fullmatch(path.name) is not None
+    return _GRAPH_FILE_NAME.fullmatch(path.name) is not None
 
 
-def agree_on_images(
-    models: Sequence[Model], size: int, normalize: Normalize | None
-) -> tuple[Agreement, tuple[ImageGraph, ...]]:
+def infer_image_signature(
+    models: Sequence[InspectedModel], size: int, normalize: Normalization | None
+) -> tuple[EnsembleSignature, tuple[ImageGraph, ...]]:
     """What models have in common that all take images, and the graph that makes each do so.
 
     Args:
@@ -111,15 +111,17 @@ def agree_on_images(
     Raises:
         ModelInvalidError: One takes no colour images, or does not tell which; or they cannot be one ensemble.
     """
-    behind = [_behind_graph(model, size, normalize) for model in models]
-    agreement = agree([model for model, _ in behind])
+    behind = [_with_image_input(model, size, normalize) for model in models]
+    agreement = infer_signature([model for model, _ in behind])
     remark = "any size up to maxLength" if size == -1 else "with shape [-1, -1, 3] images of any size"
     image = replace(agreement.inputs[0], remark=f"RGB from 0 to 255; {remark}")
-    own = tuple(replace(o, precision=precision_of(m)) for o, m in zip(agreement.own, models, strict=True))
+    own = tuple(replace(o, precision=infer_precision(m)) for o, m in zip(agreement.own, models, strict=True))
     return replace(agreement, inputs=(image,), own=own), tuple(graph for _, graph in behind)
 
 
-def _behind_graph(model: Model, size: int, normalize: Normalize | None) -> tuple[Model, ImageGraph]:
+def _with_image_input(
+    model: InspectedModel, size: int, normalize: Normalization | None
+) -> tuple[InspectedModel, ImageGraph]:
     """A model as one that takes square images of a size, and the graph that makes it so.
 
     Raises:
@@ -138,11 +140,13 @@ def _behind_graph(model: Model, size: int, normalize: Normalize | None) -> tuple
     image = TensorSignature(name="image", datatype=Datatype.UINT8, shape=(-1, size, size, 3))
     signature = model.signature.model_copy(update={"inputs": (image,)})
     sample = model.sample.model_copy(update={"inputs": (image.shape,), "max_length": None})
-    graph = _graph(model, row[:2] if last else row[1:], size, normalize, last)
+    graph = _choose_graph(model, row[:2] if last else row[1:], size, normalize, last)
     return replace(model, signature=signature, sample=sample), graph
 
 
-def _graph(model: Model, taken: Sequence[int], size: int, normalize: Normalize | None, last: bool) -> ImageGraph:
+def _choose_graph(
+    model: InspectedModel, taken: Sequence[int], size: int, normalize: Normalization | None, last: bool
+) -> ImageGraph:
     told = model.images
     if normalize is None and told is None:
         raise ModelInvalidError(
@@ -153,7 +157,7 @@ def _graph(model: Model, taken: Sequence[int], size: int, normalize: Normalize |
         height, width = (
             usual if own == -1 else own for own, usual in zip(taken, (told.height, told.width), strict=True)
         )
-        return ImageGraph(height, width, scaled_to(told, height, width), last)
+        return ImageGraph(height, width, _rescale_preprocessing(told, height, width), last)
     if size == -1 and -1 in taken:
         raise ModelInvalidError(f"{model.file}: takes images of any size itself; say which it is to get: --image N")
     height, width = (size if own == -1 else own for own in taken)
@@ -180,6 +184,6 @@ def write_graphs(graphs: Iterable[ImageGraph], folder: Path) -> None:
             raise ModelUnavailableError(f"{path}: {error.strerror}") from error
 
 
-def digest_of(graph: ImageGraph) -> str:
+def graph_digest(graph: ImageGraph) -> str:
     """SHA-256 of its file."""
     return hashlib.sha256(graph.content()).hexdigest()

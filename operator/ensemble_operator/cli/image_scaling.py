@@ -13,14 +13,14 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class Scaling:
+class _Subgraph:
     """A part of a graph."""
 
     nodes: Sequence[Any]
     constants: Mapping[str, NDArray[Any]]
 
 
-def whole(height: int, width: int, *, scaled: str = "scaled", **how: Any) -> Scaling:
+def _resize(height: int, width: int, *, scaled: str = "scaled", **how: Any) -> _Subgraph:
     """All of an image, squeezed where it has another form."""
     import numpy as np
     from onnx import helper
@@ -31,10 +31,10 @@ def whole(height: int, width: int, *, scaled: str = "scaled", **how: Any) -> Sca
         helper.make_node("Concat", ["rows", "plane"], ["size"], axis=0),
         helper.make_node("Resize", ["colours", "", "", "size"], [scaled], **{"mode": "linear", "antialias": 1, **how}),
     ]
-    return Scaling(nodes, {"plane": np.array([3, height, width], np.int64)})
+    return _Subgraph(nodes, {"plane": np.array([3, height, width], np.int64)})
 
 
-def scaled_to(images: ImagePreprocessing, height: int, width: int) -> ImagePreprocessing:
+def _rescale_preprocessing(images: ImagePreprocessing, height: int, width: int) -> ImagePreprocessing:
     """The same for a model that was exported for another size: it sees as much of each image."""
     if images.shortest is None:
         return images.model_copy(update={"height": height, "width": width})
@@ -42,25 +42,25 @@ def scaled_to(images: ImagePreprocessing, height: int, width: int) -> ImagePrepr
     return images.model_copy(update={"height": height, "width": width, "shortest": shortest})
 
 
-def as_published(images: ImagePreprocessing) -> Scaling:
+def _resize_as_published(images: ImagePreprocessing) -> _Subgraph:
     """What a publisher's own code does, up to single steps of 256: it rounds to such, as this does."""
     import numpy as np
     from onnx import helper
 
     how = {"mode": "cubic", "cubic_coeff_a": -0.5} if images.cubic else {"mode": "linear"}
     if images.shortest is None:
-        scaling = whole(images.height, images.width, scaled="smooth", **how)
+        scaling = _resize(images.height, images.width, scaled="smooth", **how)
     else:
-        scaling = _middle(images, images.shortest, how)
+        scaling = _resize_and_center_crop(images, images.shortest, how)
     nodes = [
         helper.make_node("Round", ["smooth"], ["whole"]),
         helper.make_node("Clip", ["whole", "black", "white"], ["scaled"]),
     ]
     ends = {"black": np.array(0, np.float32), "white": np.array(255, np.float32)}
-    return Scaling([*scaling.nodes, *nodes], {**scaling.constants, **ends})
+    return _Subgraph([*scaling.nodes, *nodes], {**scaling.constants, **ends})
 
 
-def _middle(images: ImagePreprocessing, shortest: int, how: Mapping[str, Any]) -> Scaling:
+def _resize_and_center_crop(images: ImagePreprocessing, shortest: int, how: Mapping[str, Any]) -> _Subgraph:
     """The shorter side is scaled to a length, the other with it; then the middle is cut out."""
     import numpy as np
     from onnx import TensorProto, helper
@@ -92,4 +92,4 @@ def _middle(images: ImagePreprocessing, shortest: int, how: Mapping[str, Any]) -
         "two": np.array([2], np.float32 if images.halves_to_even else np.int64),
         "plane": np.array([2, 3], np.int64),
     }
-    return Scaling(nodes, constants)
+    return _Subgraph(nodes, constants)

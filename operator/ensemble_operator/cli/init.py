@@ -14,15 +14,28 @@ from pydantic import TypeAdapter, ValidationError
 
 from ensemble_operator.api.ensemble import ServiceName
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.agreement import Model, runnable
-from ensemble_operator.cli.common_signature import agree
-from ensemble_operator.cli.fetching import digests_of
-from ensemble_operator.cli.image_graph import ImageGraph, agree_on_images, digest_of, is_image_graph, write_graphs
-from ensemble_operator.cli.manifest_text import MemberText, manifest_text
-from ensemble_operator.cli.model_files import addresses, ensemble_name, manifest_folder, member_names, model_files, uri
-from ensemble_operator.cli.normalization import Normalize
+from ensemble_operator.cli.agreement import InspectedModel, require_runnable
+from ensemble_operator.cli.common_signature import infer_signature
+from ensemble_operator.cli.fetching import fetch_digests
+from ensemble_operator.cli.image_graph import (
+    ImageGraph,
+    graph_digest,
+    infer_image_signature,
+    is_image_graph,
+    write_graphs,
+)
+from ensemble_operator.cli.manifest_text import MemberEntry, render_manifest
+from ensemble_operator.cli.model_files import (
+    derive_ensemble_name,
+    derive_member_names,
+    file_uri,
+    find_model_files,
+    manifest_folder,
+    split_paths_and_uris,
+)
+from ensemble_operator.cli.normalization import Normalization
 from ensemble_operator.cli.output import note, progress
-from ensemble_operator.cli.text_input import agree_on_text
+from ensemble_operator.cli.text_input import infer_text_signature
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_runtime.config import MAX_MEMBERS, Member, ModelFormat, ModelSource, Rule
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
@@ -30,12 +43,12 @@ from ensemble_runtime.model_description import DescribedModel, DescriptionReques
 
 
 @dataclass(frozen=True)
-class ImagesWanted:
+class ImageOptions:
     """What an ensemble takes that takes images as they are."""
 
     size: int
     """Height and width; -1: any."""
-    normalize: Normalize | None
+    normalize: Normalization | None
     """What all models were trained with; by default what the publisher of each tells."""
 
 
@@ -45,7 +58,7 @@ def write_manifest(
     name: str | None,
     rule: Rule,
     shapes: Mapping[str, Sequence[int]],
-    images: ImagesWanted | None = None,
+    images: ImageOptions | None = None,
     text: bool = False,
 ) -> None:
     """Print the manifest of the ensemble that some model files can be.
@@ -64,12 +77,12 @@ def write_manifest(
     """
     if name is not None:
         _check_name(name)
-    paths, remote = addresses(typed)
-    files, found = model_files(paths)
+    paths, remote = split_paths_and_uris(typed)
+    files, found = find_model_files(paths)
     files = (*(path for path in files if not is_image_graph(path)), *remote)
     if len(files) > MAX_MEMBERS:
         raise ManifestError(f"{len(files)} files, an ensemble has at most {MAX_MEMBERS} members")
-    models = list(_models({path: remote.get(path, str(path)) for path in files}, found, shapes, text))
+    models = list(_inspect_models({path: remote.get(path, str(path)) for path in files}, found, shapes, text))
     if not models:
         raise ModelInvalidError("none of these files can be a member")
     folder, alike = manifest_folder(), [model for _, model, _ in models]
@@ -77,32 +90,34 @@ def write_manifest(
         note("the models were trained with images that were prepared in different ways; --image any does it for each")
     graphs: tuple[ImageGraph, ...] = ()
     if images:
-        agreement, graphs = agree_on_images(alike, images.size, images.normalize)
+        agreement, graphs = infer_image_signature(alike, images.size, images.normalize)
     else:
-        agreement = agree_on_text(alike, shapes) if text else agree(alike)
-    prepared = [(uri(folder / graph.file, folder), digest_of(graph), ModelFormat.ONNX) for graph in graphs]
-    prepared += [_tokenizer(model.tokenizer, folder) for model in alike if text and model.tokenizer]
-    names = member_names([path for path, _, _ in models])
+        agreement = infer_text_signature(alike, shapes) if text else infer_signature(alike)
+    prepared = [(file_uri(folder / graph.file, folder), graph_digest(graph), ModelFormat.ONNX) for graph in graphs]
+    prepared += [_tokenizer_source(model.tokenizer, folder) for model in alike if text and model.tokenizer]
+    names = derive_member_names([path for path, _, _ in models])
     members = [
-        MemberText(member, remote.get(path) or uri(path, folder), model.signature.format, digest, own, prepare)
+        MemberEntry(member, remote.get(path) or file_uri(path, folder), model.signature.format, digest, own, prepare)
         for member, (path, model, digest), own, prepare in zip_longest(names, models, agreement.own, prepared)
     ]
-    folds = _alike([model.architecture for model in alike])
-    written = manifest_text(name or ensemble_name([path for path, _, _ in models]), agreement, members, rule, folds)
+    folds = _count_same_architecture([model.architecture for model in alike])
+    written = render_manifest(
+        name or derive_ensemble_name([path for path, _, _ in models]), agreement, members, rule, folds
+    )
     # What the rule cannot do with these outputs is told.
     load_manifest(written, folder=str(folder), source="the manifest")
     write_graphs(graphs, folder)
     sys.stdout.write(written)
 
 
-def _tokenizer(found: TokenizerInfo, folder: Path) -> tuple[str, str, ModelFormat]:
+def _tokenizer_source(found: TokenizerInfo, folder: Path) -> tuple[str, str, ModelFormat]:
     """What a manifest of this folder says of a tokenizer."""
     address = urlsplit(found.uri)
-    here = uri(Path(unquote(address.path)), folder) if address.scheme == "file" else found.uri
+    here = file_uri(Path(unquote(address.path)), folder) if address.scheme == "file" else found.uri
     return here, found.sha256, ModelFormat.TOKENIZER
 
 
-def _alike(architectures: Sequence[str | None]) -> list[int]:
+def _count_same_architecture(architectures: Sequence[str | None]) -> list[int]:
     """How many members are folds of one model, for each model that there are folds of, most first."""
     return [count for _, count in Counter(filter(None, architectures)).most_common() if count > 1]
 
@@ -116,7 +131,7 @@ def _check_name(name: str) -> None:
         ) from error
 
 
-def rule_named(text: str) -> Rule:
+def parse_rule(text: str) -> Rule:
     """A combination rule by its name, in any case.
 
     Raises:
@@ -130,16 +145,16 @@ def rule_named(text: str) -> Rule:
     return rules[text.lower()]
 
 
-def _models(
+def _inspect_models(
     files: Mapping[Path, str], found: frozenset[Path], shapes: Mapping[str, Sequence[int]], text: bool
-) -> Iterator[tuple[Path, Model, str]]:
+) -> Iterator[tuple[Path, InspectedModel, str]]:
     """Each file with what is known of it, and its digest; what a folder has besides models is left out, and told."""
     remote = [
         Member(name=f"model-{i}", model=ModelSource(uri=file, format=ModelFormat.ONNX))
         for i, file in enumerate(files.values())
         if "://" in file
     ]
-    digests = digests_of(remote) if remote else {}
+    digests = fetch_digests(remote) if remote else {}
     request = DescriptionRequest(
         files=tuple(files.values()),
         digests={member.model.uri: digests[member.name] for member in remote},
@@ -156,4 +171,4 @@ def _models(
             if described.refused is not None and path in found:
                 note(f"left out: {path}: {described.refused}")
                 continue
-            yield path, runnable(described), described.sha256 or ""
+            yield path, require_runnable(described), described.sha256 or ""

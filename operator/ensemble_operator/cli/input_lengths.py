@@ -19,7 +19,7 @@ from ensemble_runtime.config import Schema, TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
 
 
-def with_known_lengths(spec: EnsembleSpec, digests: Mapping[str, str], devices: Sequence[Device]) -> EnsembleSpec:
+def apply_length_limits(spec: EnsembleSpec, digests: Mapping[str, str], devices: Sequence[Device]) -> EnsembleSpec:
     """The ensemble with inputs no longer than all its members take. What was found is kept beside the profiles.
 
     Args:
@@ -33,31 +33,31 @@ def with_known_lengths(spec: EnsembleSpec, digests: Mapping[str, str], devices: 
     """
     if all(tensor.fixed for tensor in spec.inputs):
         return spec
-    files = {member.name: _file(spec, member, digests[member.name]) for member in spec.members}
+    files = {member.name: _lengths_path(spec, member, digests[member.name]) for member in spec.members}
     for device in devices:
-        unknown = [m for m in spec.members if device.kind in m.device_kinds and _read(files[m.name]) is None]
+        unknown = [m for m in spec.members if device.kind in m.device_kinds and _read_lengths(files[m.name]) is None]
         if unknown:
             request = {
-                "members": [_json(to_runtime_member(member, digests[member.name])) for member in unknown],
-                "inputs": [_json(tensor) for tensor in spec.inputs],
-                "outputs": [_json(tensor) for tensor in spec.outputs],
-                "device": _json(to_runtime_device(device)),
+                "members": [_dump(to_runtime_member(member, digests[member.name])) for member in unknown],
+                "inputs": [_dump(tensor) for tensor in spec.inputs],
+                "outputs": [_dump(tensor) for tensor in spec.outputs],
+                "device": _dump(to_runtime_device(device)),
             }
             for record in run_runtime_command("lengths", document=request):
-                _keep(files[record["member"]], record)
-        if all(_read(file) is not None for file in files.values()):
+                _save_lengths(files[record["member"]], record)
+        if all(_read_lengths(file) is not None for file in files.values()):
             break
-    known = {name: found for name, file in files.items() if (found := _read(file)) is not None}
+    known = {name: found for name, file in files.items() if (found := _read_lengths(file)) is not None}
     if not known:
         return spec
     member = min(known, key=lambda name: int(known[name]["maxLength"]))
     longest = int(known[member]["maxLength"])
-    inputs = tuple(_shortened(i, tensor, member, longest) for i, tensor in enumerate(spec.inputs))
-    outputs = tuple(_as_long_as(tensor, known.values()) for tensor in spec.outputs)
+    inputs = tuple(_with_input_limit(i, tensor, member, longest) for i, tensor in enumerate(spec.inputs))
+    outputs = tuple(_with_output_length(tensor, known.values()) for tensor in spec.outputs)
     return spec.model_copy(update={"inputs": inputs, "outputs": outputs})
 
 
-def _as_long_as(spec: TensorSpec, known: Iterable[Mapping[str, Any]]) -> TensorSpec:
+def _with_output_length(spec: TensorSpec, known: Iterable[Mapping[str, Any]]) -> TensorSpec:
     """An output with room for what the longest rows give, unless the manifest says how much that is."""
     lengths = [found["outputs"][spec.name] for found in known if spec.name in (found["outputs"] or ())]
     if not lengths or "max_length" in spec.model_fields_set:
@@ -65,7 +65,7 @@ def _as_long_as(spec: TensorSpec, known: Iterable[Mapping[str, Any]]) -> TensorS
     return spec.model_copy(update={"max_length": max(1, *lengths)})
 
 
-def _shortened(index: int, spec: TensorSpec, member: str, longest: int) -> TensorSpec:
+def _with_input_limit(index: int, spec: TensorSpec, member: str, longest: int) -> TensorSpec:
     if spec.fixed or spec.max_length <= longest:
         return spec
     if "max_length" in spec.model_fields_set:
@@ -77,15 +77,15 @@ def _shortened(index: int, spec: TensorSpec, member: str, longest: int) -> Tenso
     return spec.model_copy(update={"max_length": longest})
 
 
-def _file(spec: EnsembleSpec, member: MemberSpec, digest: str) -> Path:
+def _lengths_path(spec: EnsembleSpec, member: MemberSpec, digest: str) -> Path:
     plain = to_runtime_member(member, digest)
     said = plain.model_dump(mode="json", exclude={"name", "weight", "shadow", "model"}, exclude_defaults=True)
-    tensors = [[_json(tensor) for tensor in tensors] for tensors in (spec.inputs, spec.outputs)]
+    tensors = [[_dump(tensor) for tensor in tensors] for tensors in (spec.inputs, spec.outputs)]
     key = json.dumps([digest, member.model.format.value, said, tensors], sort_keys=True)
     return get_default_root().parent / "lengths" / hashlib.sha256(key.encode()).hexdigest()
 
 
-def _read(file: Path) -> dict[str, Any] | None:
+def _read_lengths(file: Path) -> dict[str, Any] | None:
     try:
         found: dict[str, Any] = json.loads(file.read_text())
     except (OSError, ValueError):
@@ -93,11 +93,11 @@ def _read(file: Path) -> dict[str, Any] | None:
     return found
 
 
-def _keep(file: Path, record: Mapping[str, Any]) -> None:
+def _save_lengths(file: Path, record: Mapping[str, Any]) -> None:
     with suppress(OSError):  # then it is found again the next time
         file.parent.mkdir(parents=True, exist_ok=True)
         replace_file(file, json.dumps({name: record[name] for name in ("maxLength", "outputs")}))
 
 
-def _json(document: Schema) -> dict[str, Any]:
+def _dump(document: Schema) -> dict[str, Any]:
     return document.model_dump(mode="json", by_alias=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import typer
 
-from ensemble_operator.cli.cluster_commands import add_to
+from ensemble_operator.cli.cluster_commands import add_cluster_commands
 from ensemble_operator.cli.main import run
 
 app = typer.Typer(
@@ -15,7 +15,7 @@ app = typer.Typer(
     context_settings={"help_option_names": ["-h", "--help"]},
     help="Look at the ensembles of a cluster.",
 )
-add_to(app)
+add_cluster_commands(app)
 
 
 def main() -> None:

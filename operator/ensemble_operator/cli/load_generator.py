@@ -12,22 +12,22 @@ from typing import TYPE_CHECKING, Any
 
 from ensemble_operator.cli.command_errors import ServerRefusedError
 from ensemble_operator.cli.connection import connect
-from ensemble_operator.cli.served_ensemble import RETRY, Server, told
-from ensemble_operator.cli.tensors import encode
+from ensemble_operator.cli.served_ensemble import RETRY_STATUSES, ServedModel, format_http_error
+from ensemble_operator.cli.tensors import encode_request
 from ensemble_runtime.config import Datatype
 
 if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
-_WARM_UP_SHARE = 0.2
-_REQUESTS, _REQUEST_BYTES = 8, 32 * 2**20
+_WARM_UP_RATIO = 0.2
+_MAX_DISTINCT_REQUESTS, _MAX_REQUEST_BYTES = 8, 32 * 2**20
 """So many different ones are sent in turn, within so many bytes; from few strange rows no cascade suspects a drift."""
 _VARIABLE_DIMENSION = 16
 _TEXT_BYTES = 256
-_LONGEST_PAUSE_SECONDS = 1.0
+_MAX_BACKOFF_SECONDS = 1.0
 _TICK_SECONDS = 0.1
-_PATIENCE_SECONDS = 60.0
+_GRACE_SECONDS = 60.0
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,7 @@ class Load:
 
 
 @dataclass(frozen=True)
-class Result:
+class LoadResult:
     """The answers within the measured time."""
 
     load: Load
@@ -79,7 +79,7 @@ class Result:
 
 
 @dataclass
-class _Tally:
+class _Recorder:
     """Counts the answers that come while the pipeline is full.
 
     That is when the warm-up is over and as many answers came as requests are in flight; the rate before does not last.
@@ -105,7 +105,7 @@ class _Tally:
             self.begin = now
 
 
-def put_load(server: Server, load: Load, tick: Callable[[float], None] = lambda _: None) -> Result:
+def generate_load(server: ServedModel, load: Load, tick: Callable[[float], None] = lambda _: None) -> LoadResult:
     """Send requests of random rows until the time is over.
 
     Args:
@@ -122,60 +122,60 @@ def put_load(server: Server, load: Load, tick: Callable[[float], None] = lambda 
     except ExceptionGroup as group:  # what one connection meets, the others meet too
         raise group.exceptions[0] from None
     except TimeoutError:
-        message = f"{server.base}: not enough answers within {_PATIENCE_SECONDS:g} s more than the time to measure"
+        message = f"{server.base}: not enough answers within {_GRACE_SECONDS:g} s more than the time to measure"
         raise ServerRefusedError(message) from None
 
 
-async def _run(server: Server, load: Load, tick: Callable[[float], None]) -> Result:
-    requests = _requests(server, load.rows)
+async def _run(server: ServedModel, load: Load, tick: Callable[[float], None]) -> LoadResult:
+    requests = _build_requests(server, load.rows)
     start = time.perf_counter()
-    expected = load.seconds * (1 + _WARM_UP_SHARE)
-    tally = _Tally(load, start + load.seconds * _WARM_UP_SHARE)
-    async with asyncio.timeout(expected + _PATIENCE_SECONDS), asyncio.TaskGroup() as group:
-        group.create_task(_tell(start, expected, tally, tick))
+    expected = load.seconds * (1 + _WARM_UP_RATIO)
+    tally = _Recorder(load, start + load.seconds * _WARM_UP_RATIO)
+    async with asyncio.timeout(expected + _GRACE_SECONDS), asyncio.TaskGroup() as group:
+        group.create_task(_report_progress(start, expected, tally, tick))
         for connection in range(load.connections):
             own = islice(cycle(requests), connection % len(requests), None)
             group.create_task(_send(server, own, tally))
     if not tally.latencies:
         raise ServerRefusedError(f"no answer within {load.seconds:g} s; measure for longer")
-    return Result(load, len(tally.latencies), tally.refused, tuple(sorted(tally.latencies)))
+    return LoadResult(load, len(tally.latencies), tally.refused, tuple(sorted(tally.latencies)))
 
 
-def _requests(server: Server, rows: int) -> list[bytes]:
+def _build_requests(server: ServedModel, rows: int) -> list[bytes]:
     """Several, for in a cascade it depends on the rows who is asked."""
 
     def request(seed: int) -> bytes:
-        return encode(server, random_rows(server, rows, seed), slice(None), {})
+        return encode_request(server, random_rows(server, rows, seed), slice(None), {})
 
     first = request(0)
-    return [first, *map(request, range(1, min(_REQUESTS, _REQUEST_BYTES // len(first))))]
+    return [first, *map(request, range(1, min(_MAX_DISTINCT_REQUESTS, _MAX_REQUEST_BYTES // len(first))))]
 
 
-async def _send(server: Server, requests: Iterator[bytes], tally: _Tally) -> None:
+async def _send(server: ServedModel, requests: Iterator[bytes], tally: _Recorder) -> None:
     connection = await connect(server.base)
     try:
         for request in requests:
             if (sent := time.perf_counter()) >= tally.end:
                 break
             reply = await connection.request(request)
-            if reply.status in RETRY:
+            if reply.status in RETRY_STATUSES:
                 tally.refused += 1
-                await asyncio.sleep(min(reply.retry_after or _TICK_SECONDS, _LONGEST_PAUSE_SECONDS))
+                await asyncio.sleep(min(reply.retry_after or _TICK_SECONDS, _MAX_BACKOFF_SECONDS))
             elif reply.status != 200:
-                raise ServerRefusedError(told(reply.status, reply.body))
+                raise ServerRefusedError(format_http_error(reply.status, reply.body))
             else:
                 tally.answered(sent, time.perf_counter())
     finally:
         connection.close()
 
 
-async def _tell(start: float, expected: float, tally: _Tally, tick: Callable[[float], None]) -> None:
+async def _report_progress(start: float, expected: float, tally: _Recorder, tick: Callable[[float], None]) -> None:
     while (now := time.perf_counter()) < tally.end:
         tick(min((now - start) / expected, 1.0))
         await asyncio.sleep(_TICK_SECONDS)
 
 
-def random_rows(server: Server, rows: int, seed: int = 0) -> dict[str, NDArray[np.generic]]:
+def random_rows(server: ServedModel, rows: int, seed: int = 0) -> dict[str, NDArray[np.generic]]:
     """Rows for every input, the same each time: fractions, words, or 0 and 1, which index anything."""
     import numpy as np
 

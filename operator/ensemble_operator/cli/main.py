@@ -6,28 +6,25 @@ import math
 import sys
 from importlib.metadata import version
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
-from ensemble_operator.cli.cluster_commands import add_to as add_cluster_commands
-from ensemble_operator.cli.data_commands import add_to as add_data_commands
-from ensemble_operator.cli.normalization import Normalize
+from ensemble_operator.cli.cluster_commands import add_cluster_commands
+from ensemble_operator.cli.data_commands import add_data_commands
+from ensemble_operator.cli.normalization import Normalization
 from ensemble_operator.cli.options import (
-    Form,
-    Manifest,
-    Port,
-    ProfileFiles,
-    Split,
-    device_changes,
-    image_size,
+    ManifestArgument,
+    OutputOption,
+    PartitionGoal,
+    PortOption,
+    ProfilesOption,
+    parse_device_changes,
+    parse_image_size,
 )
-from ensemble_operator.cli.output import Output, note
-from ensemble_operator.cli.pages import checked
+from ensemble_operator.cli.output import OutputFormat, note
+from ensemble_operator.cli.pages import check_html_path
 from ensemble_runtime.errors import EnsembleError
-
-if TYPE_CHECKING:
-    pass
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -47,16 +44,16 @@ app = typer.Typer(
 )
 
 
-def _tell_version(wanted: bool) -> None:
+def _print_version(wanted: bool) -> None:
     if wanted:
         sys.stdout.write(f"{version('ensemblectl')}\n")
         raise typer.Exit
 
 
 @app.callback()
-def options(
+def global_options(
     _: Annotated[
-        bool, typer.Option("--version", callback=_tell_version, is_eager=True, help="Print the version, and exit.")
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version, and exit.")
     ] = False,
 ) -> None:
     """What holds for all commands."""
@@ -91,7 +88,7 @@ def init(
         ),
     ] = None,
     normalize: Annotated[
-        Normalize | None,
+        Normalization | None,
         typer.Option(
             case_sensitive=False,
             help="With --image: what the pixels were while the models were trained; by default what the "
@@ -130,8 +127,8 @@ def init(
 
         ensemblectl init rerankers/ --text --shape text=2 > ensemble.yaml
     """
-    from ensemble_operator.cli.init import ImagesWanted, rule_named, write_manifest
-    from ensemble_operator.cli.partition import shapes
+    from ensemble_operator.cli.init import ImageOptions, parse_rule, write_manifest
+    from ensemble_operator.cli.partition import parse_shapes
 
     if image is None and normalize is not None:
         raise typer.BadParameter(
@@ -139,8 +136,8 @@ def init(
         )
     if text and image is not None:
         raise typer.BadParameter("an ensemble takes either images or text", param_hint="--text")
-    images = None if image is None else ImagesWanted(image_size(image), normalize)
-    write_manifest(files, name=name, rule=rule_named(rule), shapes=shapes(shape or []), images=images, text=text)
+    images = None if image is None else ImageOptions(parse_image_size(image), normalize)
+    write_manifest(files, name=name, rule=parse_rule(rule), shapes=parse_shapes(shape or []), images=images, text=text)
 
 
 @app.command()
@@ -172,14 +169,14 @@ def export(
 
 @app.command()
 def up(
-    file: Manifest,
-    port: Port = 8000,
+    file: ManifestArgument,
+    port: PortOption = 8000,
     host: Annotated[
         str, typer.Option(help="Address to listen on; 0.0.0.0 for all, :: for those of IPv6 besides.")
     ] = "127.0.0.1",
-    profiles: ProfileFiles = None,
+    profiles: ProfilesOption = None,
     verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Show the runtime's own log on stderr.")] = False,
-    output: Form = Output.TABLE,
+    output: OutputOption = OutputFormat.TABLE,
 ) -> None:
     """Serve an ensemble on this machine until Ctrl-C.
 
@@ -200,8 +197,8 @@ def up(
 
 @app.command()
 def plan(
-    file: Manifest,
-    profiles: ProfileFiles = None,
+    file: ManifestArgument,
+    profiles: ProfilesOption = None,
     measure: Annotated[
         bool, typer.Option("--measure", help="Try the best three plans live; `plan` and `up` then use the fastest.")
     ] = False,
@@ -217,9 +214,9 @@ def plan(
         typer.Option(min=0, help="End the search after so many seconds with the best so far; it may find less then."),
     ] = None,
     html: Annotated[
-        Path | None, typer.Option(callback=checked, help="Also write the plan as one HTML page with charts.")
+        Path | None, typer.Option(callback=check_html_path, help="Also write the plan as one HTML page with charts.")
     ] = None,
-    output: Form = Output.TABLE,
+    output: OutputOption = OutputFormat.TABLE,
 ) -> None:
     """Show which device would run which member at which batch size, and how fast that is.
 
@@ -244,7 +241,7 @@ def plan(
     """
     from ensemble_operator.cli.plan_report import show_plan
 
-    change = device_changes(what_if)
+    change = parse_device_changes(what_if)
     if measure and change:
         raise typer.BadParameter(
             "devices that are not there cannot be measured; leave out --measure", param_hint="--what-if"
@@ -255,13 +252,13 @@ def plan(
 
 @app.command()
 def profile(
-    file: Manifest,
-    profiles: ProfileFiles = None,
+    file: ManifestArgument,
+    profiles: ProfilesOption = None,
     refresh: Annotated[bool, typer.Option("--refresh", help="Measure again what was measured before.")] = False,
     pairs: Annotated[
         bool, typer.Option("--pairs", help="Also the interference of members that the plan co-locates on a device.")
     ] = False,
-    output: Form = Output.TABLE,
+    output: OutputOption = OutputFormat.TABLE,
 ) -> None:
     """Measure what each member costs on each type of device here, at each batch size.
 
@@ -285,9 +282,9 @@ def profile(
 def partition(
     file: Annotated[Path, typer.Argument(metavar="FILE.onnx", help="The model.")],
     objective: Annotated[
-        Split,
+        PartitionGoal,
         typer.Option(case_sensitive=False, help="The least time, or the least memory on the first device in time."),
-    ] = Split.LATENCY,
+    ] = PartitionGoal.LATENCY,
     latency_ms: Annotated[
         float | None, typer.Option("--latency-ms", min=0.001, help="Most that a batch may take; Memory needs it.")
     ] = None,
@@ -309,9 +306,10 @@ def partition(
         typer.Option(metavar="INPUT=N,N", help="An input's shape, where the model leaves more open than the rows."),
     ] = None,
     html: Annotated[
-        Path | None, typer.Option(callback=checked, help="Also write the schedule as one HTML page with charts.")
+        Path | None,
+        typer.Option(callback=check_html_path, help="Also write the schedule as one HTML page with charts."),
     ] = None,
-    output: Form = Output.TABLE,
+    output: OutputOption = OutputFormat.TABLE,
 ) -> None:
     """Show how two devices would share one recurrent ONNX model, operator by operator.
 
@@ -326,16 +324,16 @@ def partition(
 
         ensemblectl partition model.onnx --devices gpu,cpu --shape x=1,64,256 --html partition.html
     """
-    from ensemble_operator.cli.partition import Question, shapes, show_partition
+    from ensemble_operator.cli.partition import PartitionOptions, parse_shapes, show_partition
     from ensemble_runtime.config import Partition, PartitionObjective
 
-    if objective is Split.MEMORY and latency_ms is None:
+    if objective is PartitionGoal.MEMORY and latency_ms is None:
         raise typer.BadParameter("objective Memory needs --latency-ms", param_hint="--objective")
     names = devices.split(",")
     if len(names) != 2:
         raise typer.BadParameter(f"got '{devices}', expected two, e.g. gpu,cpu", param_hint="--devices")
     wanted = Partition(objective=PartitionObjective[objective.name], latency_ms=latency_ms)
-    question = Question(file, wanted, (names[0], names[1]), simulated_gpu, rows, shapes(shape or []))
+    question = PartitionOptions(file, wanted, (names[0], names[1]), simulated_gpu, rows, parse_shapes(shape or []))
     show_partition(question, html=html, output=output)
 
 

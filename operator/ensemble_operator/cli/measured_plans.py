@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 from pydantic import ConfigDict, ValidationError
 
 from ensemble_operator.api.objective import Goal
-from ensemble_operator.cli.output import figure, note
-from ensemble_operator.cli.plan_facts import hash_of
-from ensemble_operator.cli.planning_input import Prepared
+from ensemble_operator.cli.output import format_number, note
+from ensemble_operator.cli.plan_facts import stable_hash
+from ensemble_operator.cli.planning_input import PlanningInput
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.store import get_default_root, replace_file
 from ensemble_runtime.config import BatchSize, Schema
@@ -25,13 +25,13 @@ from ensemble_runtime.errors import EnsembleError
 if TYPE_CHECKING:
     from ensemble_operator.planner.plan import Plan
 
-_SERVED = ("members", "inputs", "outputs", "combination", "objective", "serving")
+_SPEC_FIELDS = ("members", "inputs", "outputs", "combination", "objective", "serving")
 FORMAT_VERSION = 1
 """Of a file that holds a plan; one without it is of the first release, which is the same."""
 
 
 @dataclass(frozen=True)
-class Measured:
+class MeasuredPlan:
     """A plan, and what it was seen to reach."""
 
     plan: Plan
@@ -62,14 +62,14 @@ class _StoredPlans(Schema):
     cells: tuple[_Cell, ...]
 
 
-def save_measured_plan(prepared: Prepared, measured: Measured) -> bool:
+def save_measured_plan(prepared: PlanningInput, measured: MeasuredPlan) -> bool:
     """Note a plan as the one to serve; returns whether it was: only where the fastest is what the manifest asks for."""
     plan = measured.plan
     if plan.problem.objective.goal is not Goal.THROUGHPUT:
         return False
     cells = tuple(_Cell(node=d.node, device=d.name, member=name, batch_size=batch) for d, name, batch in plan.cells)
     split = tuple(sorted(plan.problem.split)) if plan.problem.companions else None
-    path = _path(prepared)
+    path = _plan_path(prepared)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         stored = _StoredPlans(rate=measured.rate, split=split, folds=plan.problem.folded, cells=cells)
@@ -80,20 +80,20 @@ def save_measured_plan(prepared: Prepared, measured: Measured) -> bool:
     return True
 
 
-def load_measured_plan(prepared: Prepared) -> Measured | None:
+def load_measured_plan(prepared: PlanningInput) -> MeasuredPlan | None:
     """The plan that was the fastest when `--measure` asked the same, which is told on stderr; None if it never did."""
     from ensemble_operator.planner.folds import with_folds
     from ensemble_operator.planner.given import given_plan
     from ensemble_operator.planner.pairs import with_pairs
 
-    path = _path(prepared)
+    path = _plan_path(prepared)
     try:
         noted = _StoredPlans.model_validate_json(path.read_bytes())
         problem = with_folds(prepared.problem, noted.folds)
         if noted.split is not None:
             problem = with_pairs(problem, frozenset(noted.split)) or problem
         cells = {(cell.node, cell.device, cell.member): cell.batch_size for cell in noted.cells}
-        found = Measured(given_plan(problem, cells), noted.rate)
+        found = MeasuredPlan(given_plan(problem, cells), noted.rate)
     except FileNotFoundError:
         return None
     except (OSError, ValidationError, EnsembleError) as error:
@@ -101,28 +101,32 @@ def load_measured_plan(prepared: Prepared) -> Measured | None:
         return None
     note(
         f"plan {found.plan.digest}, which `ensemblectl plan --measure` found to be the fastest: "
-        f"{figure(found.rate)} rows/s measured"
+        f"{format_number(found.rate)} rows/s measured"
     )
     return found
 
 
-def _path(prepared: Prepared) -> Path:
-    return get_default_root().parent / "plans" / f"{hash_of(_facts(prepared))}.json"
+def _plan_path(prepared: PlanningInput) -> Path:
+    return get_default_root().parent / "plans" / f"{stable_hash(_cache_key(prepared))}.json"
 
 
-def _facts(prepared: Prepared) -> list[Any]:
+def _cache_key(prepared: PlanningInput) -> list[Any]:
     """All that a plan, and what it reaches, depends on."""
     problem = prepared.problem
     return [
-        {name: getattr(prepared.ensemble.spec, name) for name in _SERVED},
+        {name: getattr(prepared.ensemble.spec, name) for name in _SPEC_FIELDS},
         sorted(prepared.digests.items()),
         problem.devices,
-        [sorted(_costs(profiles)) for member in problem.members for profiles in (member.profiles, member.pairs)],
+        [
+            sorted(_unfused_profiles(profiles))
+            for member in problem.members
+            for profiles in (member.profiles, member.pairs)
+        ],
         sorted(problem.interference.items()),
     ]
 
 
-def _costs(profiles: Mapping[str, Profile]) -> Iterator[tuple[str, Profile]]:
+def _unfused_profiles(profiles: Mapping[str, Profile]) -> Iterator[tuple[str, Profile]]:
     """Without what folds cost: that is measured later, too, and what was the fastest before need not be lost by it."""
     for type_, profile in profiles.items():
         points = tuple(replace(point, further_seconds=0.0) for point in profile.points)

@@ -23,11 +23,13 @@ from ensemble_operator.manifests.runtime_config import to_runtime_device, to_run
 from ensemble_operator.profiles.store import get_default_root
 from ensemble_runtime.config import DeviceKind, Member
 
-_NO_MATTER = {"name", "weight", "shadow", "partition"}
+_IRRELEVANT_FIELDS = {"name", "weight", "shadow", "partition"}
 """What a member may change without being another one to its model."""
 
 
-def check(spec: EnsembleSpec, digests: Mapping[str, str], devices: Sequence[Device], measured: Collection[str]) -> None:
+def check_members(
+    spec: EnsembleSpec, digests: Mapping[str, str], devices: Sequence[Device], measured: Collection[str]
+) -> None:
     """Check the members that real devices may serve, unless they are known to fit.
 
     Args:
@@ -39,24 +41,24 @@ def check(spec: EnsembleSpec, digests: Mapping[str, str], devices: Sequence[Devi
     Raises:
         RuntimeCommandError: A model contradicts the manifest.
     """
-    notes = {member.name: _note(spec, member, digests[member.name]) for member in spec.members}
+    notes = {member.name: _member_marker(spec, member, digests[member.name]) for member in spec.members}
     alone = [digest for digest in measured if list(digests.values()).count(digest) == 1]
-    _keep(notes[name] for name, digest in digests.items() if digest in alone)
+    _touch_markers(notes[name] for name, digest in digests.items() if digest in alone)
     unknown = [member for member in spec.members if not notes[member.name].exists()]
     with progress(quiet=not unknown) as bar:
         task = bar.add_task("checking", total=len(unknown), detail="")
-        for device, size, members in _places(unknown, devices):
+        for device, size, members in _group_by_device(unknown, devices):
             request = {
-                "members": [_json(to_runtime_member(member, digests[member.name])) for member in members],
-                "inputs": [_json(tensor) for tensor in spec.inputs],
-                "outputs": [_json(tensor) for tensor in spec.outputs],
-                "device": _json(to_runtime_device(device)),
+                "members": [_dump_any(to_runtime_member(member, digests[member.name])) for member in members],
+                "inputs": [_dump_any(tensor) for tensor in spec.inputs],
+                "outputs": [_dump_any(tensor) for tensor in spec.outputs],
+                "device": _dump_any(to_runtime_device(device)),
                 "batchSize": size,
             }
             for record in run_runtime_command("check", document=request):
                 bar.update(task, advance=1, detail=record["member"])
                 if record["checked"]:
-                    _keep([notes[record["member"]]])
+                    _touch_markers([notes[record["member"]]])
     _check_stacking(spec, devices)
 
 
@@ -68,21 +70,23 @@ def _check_stacking(spec: EnsembleSpec, devices: Sequence[Device]) -> None:
         return
     features = spec.combination.stacked_input(spec.outputs, sum(not member.shadow for member in spec.members))
     request = {
-        "members": [_json(Member(name=STACKING, model=source))],
-        "inputs": [_json(features)],
-        "outputs": [_json(tensor) for tensor in spec.outputs],
-        "device": _json(to_runtime_device(device)),
+        "members": [_dump_any(Member(name=STACKING, model=source))],
+        "inputs": [_dump_any(features)],
+        "outputs": [_dump_any(tensor) for tensor in spec.outputs],
+        "device": _dump_any(to_runtime_device(device)),
     }
     local = Path(unquote(source.uri.removeprefix("file://")))
     status = local.stat() if source.sha256 is None and local.is_file() else None
-    note = _noted(
+    note = _marker_path(
         [request["members"], request["inputs"], request["outputs"], status and (status.st_mtime_ns, status.st_size)]
     )
     if not note.exists() and all(record["checked"] for record in run_runtime_command("check", document=request)):
-        _keep([note])
+        _touch_markers([note])
 
 
-def _places(members: Sequence[MemberSpec], devices: Sequence[Device]) -> list[tuple[Device, int, list[MemberSpec]]]:
+def _group_by_device(
+    members: Sequence[MemberSpec], devices: Sequence[Device]
+) -> list[tuple[Device, int, list[MemberSpec]]]:
     """The members by the first device that may run them and the least batch that they may have."""
     places: dict[tuple[str, int], tuple[Device, int, list[MemberSpec]]] = {}
     for member in members:
@@ -93,26 +97,26 @@ def _places(members: Sequence[MemberSpec], devices: Sequence[Device]) -> list[tu
     return list(places.values())
 
 
-def _note(spec: EnsembleSpec, member: MemberSpec, digest: str) -> Path:
+def _member_marker(spec: EnsembleSpec, member: MemberSpec, digest: str) -> Path:
     """The file that is there if a model was found to do what these parts of a manifest say."""
-    said = to_runtime_member(member, digest).model_dump(mode="json", exclude=_NO_MATTER, exclude_defaults=True)
+    said = to_runtime_member(member, digest).model_dump(mode="json", exclude=_IRRELEVANT_FIELDS, exclude_defaults=True)
     said["model"] = {"sha256": digest, "format": member.model.format.value, "pickle": member.model.allow_pickle}
-    tensors = [[_json(tensor) for tensor in tensors] for tensors in (spec.inputs, spec.outputs)]
-    return _noted([said, tensors])
+    tensors = [[_dump_any(tensor) for tensor in tensors] for tensors in (spec.inputs, spec.outputs)]
+    return _marker_path([said, tensors])
 
 
-def _noted(facts: Sequence[Any]) -> Path:
+def _marker_path(facts: Sequence[Any]) -> Path:
     key = json.dumps(facts, sort_keys=True)
     return get_default_root().parent / "checked" / hashlib.sha256(key.encode()).hexdigest()
 
 
-def _keep(notes: Iterable[Path]) -> None:
+def _touch_markers(notes: Iterable[Path]) -> None:
     for note in notes:
         with suppress(OSError):  # then it is checked again the next time
             note.parent.mkdir(parents=True, exist_ok=True)
             note.touch()
 
 
-def _json(document: Any) -> dict[str, Any]:
+def _dump_any(document: Any) -> dict[str, Any]:
     plain: dict[str, Any] = document.model_dump(mode="json", by_alias=True)
     return plain

@@ -17,17 +17,17 @@ if TYPE_CHECKING:
     from rich.progress import Progress
     from rich.table import Table
 
-_WIDTH_OF_PIPES = 10_000
+_PIPE_WIDTH = 10_000
 """Programs read lines, and no lines of lines."""
-_WIDTH_OF_PICTURES = 160
+_PIPE_CHART_WIDTH = 160
 
 _PADDING = 3
 """Columns of the terminal between two of a table."""
-_LEAST_WORDS = 12
+_MIN_TEXT_WIDTH = 12
 """Columns of the terminal in which words can still be read."""
 
 
-class Output(StrEnum):
+class OutputFormat(StrEnum):
     """How data is written."""
 
     TABLE = "table"
@@ -35,7 +35,7 @@ class Output(StrEnum):
     YAML = "yaml"
 
 
-def emit(output: Output, document: Any, render: Callable[[], RenderableType]) -> None:
+def emit(output: OutputFormat, document: Any, render: Callable[[], RenderableType]) -> None:
     """Write data to stdout.
 
     Args:
@@ -43,31 +43,31 @@ def emit(output: Output, document: Any, render: Callable[[], RenderableType]) ->
         document: The data as plain values; in YAML a list becomes one document an item.
         render: Makes the table; called only for it.
     """
-    if output is Output.JSON:
-        sys.stdout.write(as_json(document, indent=2) + "\n")
-    elif output is Output.YAML:
+    if output is OutputFormat.JSON:
+        sys.stdout.write(to_json(document, indent=2) + "\n")
+    elif output is OutputFormat.YAML:
         import yaml
 
         documents = document if isinstance(document, list) else [document]
         yaml.safe_dump_all(documents, sys.stdout, sort_keys=False, allow_unicode=True)
     else:
-        _stdout().print(render())
+        _stdout_console().print(render())
     sys.stdout.flush()
 
 
-def as_json(document: Any, indent: int | None = None) -> str:
+def to_json(document: Any, indent: int | None = None) -> str:
     """Plain values as JSON, which has no NaN and no infinity: they are null."""
     try:
         return json.dumps(document, indent=indent, allow_nan=False)
     except ValueError:
-        return json.dumps(_finite(document), indent=indent, allow_nan=False)
+        return json.dumps(_replace_non_finite(document), indent=indent, allow_nan=False)
 
 
-def _finite(value: Any) -> Any:
+def _replace_non_finite(value: Any) -> Any:
     if isinstance(value, dict):
-        return {key: _finite(item) for key, item in value.items()}
+        return {key: _replace_non_finite(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_finite(item) for item in value]
+        return [_replace_non_finite(item) for item in value]
     return None if isinstance(value, float) and not math.isfinite(value) else value
 
 
@@ -77,7 +77,7 @@ def note(message: str) -> None:
     sys.stderr.flush()
 
 
-def log(message: str) -> None:
+def note_if_no_tty(message: str) -> None:
     """Say what begins, where no bar can show it since stderr is no terminal."""
     if not sys.stderr.isatty():
         note(message)
@@ -93,16 +93,16 @@ def progress(*, quiet: bool = False) -> Progress:
     return Progress(*columns, console=console, transient=True, disable=quiet or not console.is_terminal)
 
 
-def grid(title: str, columns: Sequence[str], rows: Sequence[Sequence[str]], *, left: int = 1) -> RenderableType:
+def titled_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[str]], *, left: int = 1) -> RenderableType:
     """A table under a title: words in the first `left` columns, figures in the others; no head without names."""
     from rich.console import Group
     from rich.text import Text
 
-    return Group(Text(title, style="bold"), _Grid(columns, rows, left))
+    return Group(Text(title, style="bold"), _ResponsiveTable(columns, rows, left))
 
 
 @dataclass(frozen=True, slots=True)
-class _Grid:
+class _ResponsiveTable:
     """A table as wide as its terminal lets it be.
 
     Where that is too narrow, heads and sentences go on in the next line, then names, but never figures and the first
@@ -157,7 +157,7 @@ class _Grid:
         total = 0
         for i, column in enumerate(self.columns):
             widest = max([cell_len(row[i]) for row in self.rows] + [len(word) for word in column.split()], default=0)
-            total += _PADDING + (widest if whole[i] else min(widest, _LEAST_WORDS))
+            total += _PADDING + (widest if whole[i] else min(widest, _MIN_TEXT_WIDTH))
         return total
 
     def _lists(self) -> Iterator[RenderableType]:
@@ -172,30 +172,30 @@ def natural_width(shown: RenderableType) -> int:
     """Columns of a terminal in which everything has a line to itself."""
     from rich.console import Console
 
-    return Console(width=_WIDTH_OF_PIPES).measure(shown).maximum
+    return Console(width=_PIPE_WIDTH).measure(shown).maximum
 
 
-def fits(shown: RenderableType) -> bool:
+def fits_stdout(shown: RenderableType) -> bool:
     """Whether stdout is wide enough for it; of a pipe, whether people would still look at it."""
-    console = _stdout()
-    return natural_width(shown) <= (console.width if console.is_terminal else _WIDTH_OF_PICTURES)
+    console = _stdout_console()
+    return natural_width(shown) <= (console.width if console.is_terminal else _PIPE_CHART_WIDTH)
 
 
-def coloured() -> bool:
+def has_colour() -> bool:
     """Whether colours can say something on stdout."""
-    console = _stdout()
+    console = _stdout_console()
     return console.is_terminal and console.color_system is not None and not console.no_color
 
 
-def figure(value: float) -> str:
+def format_number(value: float) -> str:
     """A figure of three digits or more, grouped by thousands: 0.0123, 4.57, 12,345."""
     if value == 0 or abs(value) >= 100:
         return f"{value:,.0f}"
     return f"{value:.3g}"
 
 
-def _stdout() -> Console:
+def _stdout_console() -> Console:
     from rich.console import Console
 
     console = Console(highlight=False)
-    return console if console.is_terminal else Console(highlight=False, width=_WIDTH_OF_PIPES)
+    return console if console.is_terminal else Console(highlight=False, width=_PIPE_WIDTH)

@@ -9,7 +9,7 @@ from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.output import note
 
 
-def checked(file: Path | None) -> Path | None:
+def check_html_path(file: Path | None) -> Path | None:
     """A page's place, looked at before the work.
 
     Raises:
@@ -23,7 +23,7 @@ def checked(file: Path | None) -> Path | None:
     return file
 
 
-def save_page(file: Path, text: str) -> None:
+def save_html(file: Path, text: str) -> None:
     """Write a page.
 
     Raises:

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ensemble_operator.cli.output import Output, emit, figure, grid, log, progress
-from ensemble_operator.cli.pages import save_page
-from ensemble_operator.cli.partition_chart import gantt
-from ensemble_operator.cli.partition_page import above_best, page
+from ensemble_operator.cli.output import OutputFormat, emit, format_number, note_if_no_tty, progress, titled_table
+from ensemble_operator.cli.pages import save_html
+from ensemble_operator.cli.partition_chart import render_gantt
+from ensemble_operator.cli.partition_page import format_gap, render_partition_html
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.local_devices import discover_local_devices
 from ensemble_operator.inventory.runtime_command import run_runtime_command
@@ -22,7 +22,7 @@ from ensemble_runtime.errors import DeviceUnavailableError, ManifestError, Model
 
 
 @dataclass(frozen=True)
-class Question:
+class PartitionOptions:
     """What to partition."""
 
     file: Path
@@ -35,14 +35,14 @@ class Question:
     shapes: Mapping[str, tuple[int, ...]]
 
 
-def show_partition(question: Question, *, html: Path | None, output: Output) -> None:
+def show_partition(question: PartitionOptions, *, html: Path | None, output: OutputFormat) -> None:
     """Measure a model on two devices, find who computes what, and print the schedule.
 
     Raises:
         EnsembleError: The model or a device cannot be used, or no schedule is as quick as it is to be.
     """
-    request = _request(question)
-    log("measuring operators, then looking for a schedule")
+    request = _build_request(question)
+    note_if_no_tty("measuring operators, then looking for a schedule")
     found: dict[str, Any] = {}
     with progress() as bar:
         task = bar.add_task("partitioning", total=None, detail="measuring operators")
@@ -54,37 +54,39 @@ def show_partition(question: Question, *, html: Path | None, output: Output) -> 
             bar.update(task, completed=record["measured"], total=record["of"] + 1)
             bar.update(task, detail="looking for a schedule, and trying it" if whole else "measuring operators")
     if html is not None:
-        save_page(html, page(question.file.name, found))
-    emit(output, found, lambda: _shown(question.file.name, found))
+        save_html(html, render_partition_html(question.file.name, found))
+    emit(output, found, lambda: _render(question.file.name, found))
 
 
-def _request(question: Question) -> dict[str, Any]:
+def _build_request(question: PartitionOptions) -> dict[str, Any]:
     if not question.file.is_file():
         raise ModelUnavailableError(f"{question.file}: no such file")
     source = ModelSource(uri=question.file.resolve().as_uri(), format=ModelFormat.ONNX)
     member = Member(name="model", model=source, partition=question.partition)
-    devices = [device.model_dump(mode="json", by_alias=True) for device in map(to_runtime_device, _devices(question))]
+    devices = [
+        device.model_dump(mode="json", by_alias=True) for device in map(to_runtime_device, _select_devices(question))
+    ]
     return {
         "member": member.model_dump(mode="json", by_alias=True),
         "batchSizes": [question.rows],
         "shapes": question.shapes,
         "devices": devices,
-        "simulated": None if question.simulated is None else _costs(question.simulated),
+        "simulated": None if question.simulated is None else _parse_simulated_costs(question.simulated),
     }
 
 
-def _devices(question: Question) -> tuple[Device, Device]:
+def _select_devices(question: PartitionOptions) -> tuple[Device, Device]:
     here = discover_local_devices(1)
     if question.simulated is not None:
         memory = 16 * 2**30
-        return Device("gpu", "local", DeviceKind.SIMULATED, "simulated-gpu", memory), _named(
+        return Device("gpu", "local", DeviceKind.SIMULATED, "simulated-gpu", memory), _find_device(
             here, question.devices[1], ()
         )
-    first = _named(here, question.devices[0], ())
-    return first, _named(here, question.devices[1], (first.name,))
+    first = _find_device(here, question.devices[0], ())
+    return first, _find_device(here, question.devices[1], (first.name,))
 
 
-def _named(devices: Sequence[Device], name: str, taken: Sequence[str]) -> Device:
+def _find_device(devices: Sequence[Device], name: str, taken: Sequence[str]) -> Device:
     """The device of a name, or the first of a kind that is not taken."""
     for device in devices:
         if device.name == name or (device.kind.value.lower() == name and device.name not in taken):
@@ -95,7 +97,7 @@ def _named(devices: Sequence[Device], name: str, taken: Sequence[str]) -> Device
     )
 
 
-def _costs(text: str) -> dict[str, Any]:
+def _parse_simulated_costs(text: str) -> dict[str, Any]:
     """`speedup=8,LSTM=2,latencyUs=15` as a document; names of operators are speed-ups of their own."""
     found: dict[str, Any] = {}
     for part in filter(None, text.split(",")):
@@ -113,35 +115,37 @@ def _costs(text: str) -> dict[str, Any]:
     return found
 
 
-def _shown(name: str, found: Mapping[str, Any]) -> Any:
+def _render(name: str, found: Mapping[str, Any]) -> Any:
     from rich.console import Group
     from rich.text import Text
 
     devices = [f"{device['name']} ({device['type']})" for device in found["devices"]]
     rows = [
-        _row(f"all on {device}", base)
+        _schedule_row(f"all on {device}", base)
         for device, base in zip(devices, found["baselines"], strict=True)
         if base is not None
     ]
-    rows.append(_row("chosen", found["choice"]))
-    told = _compared(found)
+    rows.append(_schedule_row("chosen", found["choice"]))
+    told = _describe_speedups(found)
     if "gap" in found:
-        told.append(above_best(found["gap"]))
+        told.append(format_gap(found["gap"]))
     columns = ["schedule", "time steps a chunk", "ms", f"MiB on {devices[0]}", f"MiB on {devices[1]}"]
-    curve = [[figure(point["makespanMs"]), figure(point["scarceBytes"] / MIB)] for point in found["curve"]]
+    curve = [
+        [format_number(point["makespanMs"]), format_number(point["scarceBytes"] / MIB)] for point in found["curve"]
+    ]
     parts = [
-        grid(f"{name}, {found['objective']}, {found['batchSize']} row(s)", columns, rows, left=2),
+        titled_table(f"{name}, {found['objective']}, {found['batchSize']} row(s)", columns, rows, left=2),
         Text("; ".join(told)),
         Text(),
-        gantt(found),
-        grid(f"Memory on {devices[0]} against latency", ["ms", "MiB"], curve, left=0),
+        render_gantt(found),
+        titled_table(f"Memory on {devices[0]} against latency", ["ms", "MiB"], curve, left=0),
     ]
     if found["simulated"]:
         parts.append(Text(f"{devices[0]} is simulated: its costs were stated, not measured."))
     return Group(*parts)
 
 
-def _compared(found: Mapping[str, Any]) -> list[str]:
+def _describe_speedups(found: Mapping[str, Any]) -> list[str]:
     """What was found against the quicker device alone, where one has room for all of it and computes it."""
     best = min((base["makespanMs"] for base in found["baselines"] if base is not None), default=None)
     first, second = (device["type"] for device in found["devices"])
@@ -157,19 +161,19 @@ def _compared(found: Mapping[str, Any]) -> list[str]:
     if best is not None:
         told = [f"{faster(found['choice']['makespanMs'])} of the quicker device alone"]
     if "measuredMs" in found:
-        told.append(f"run as chosen: {figure(found['measuredMs'])} ms{times(found['measuredMs'])}")
+        told.append(f"run as chosen: {format_number(found['measuredMs'])} ms{times(found['measuredMs'])}")
     if "threadsMs" in found:
-        told.append(f"whole, by threads on both: {figure(found['threadsMs'])} ms{times(found['threadsMs'])}")
+        told.append(f"whole, by threads on both: {format_number(found['threadsMs'])} ms{times(found['threadsMs'])}")
     return told
 
 
-def _row(title: str, point: Mapping[str, Any]) -> list[str]:
+def _schedule_row(title: str, point: Mapping[str, Any]) -> list[str]:
     steps = {None: "not opened", 0: "whole directions"}.get(point["timeSteps"], str(point["timeSteps"]))
     sizes = (point["makespanMs"], point["scarceBytes"] / MIB, point["otherBytes"] / MIB)
-    return [title, steps, *map(figure, sizes)]
+    return [title, steps, *map(format_number, sizes)]
 
 
-def shapes(texts: Sequence[str]) -> dict[str, tuple[int, ...]]:
+def parse_shapes(texts: Sequence[str]) -> dict[str, tuple[int, ...]]:
     """`x=1,64,256` as sizes by input.
 
     Raises:

@@ -6,40 +6,40 @@ from collections.abc import Mapping, Sequence
 from html import escape
 from typing import Any
 
-from ensemble_operator.cli.partition_chart import colour, operator
+from ensemble_operator.cli.partition_chart import _colour, _operator_name
 from ensemble_operator.planner.page_parts import html_page, svg, table
 
-_WIDTH, _LANE, _LETTER = 1000, 34, 7.5
-_MOST_NAMES = 24
+_WIDTH, _LANE_HEIGHT, _CHARACTER_WIDTH = 1000, 34, 7.5
+_MAX_LEGEND_ROWS = 24
 _MIB = 2**20
 
 
-def page(name: str, found: Mapping[str, Any]) -> str:
+def render_partition_html(name: str, found: Mapping[str, Any]) -> str:
     """A schedule as HTML."""
     devices = [f"{device['name']} ({device['type']})" for device in found["devices"]]
     schedules = [
         (f"all on {device}", base) for device, base in zip(devices, found["baselines"], strict=True) if base is not None
     ]
     lines = [
-        (escape(title), f"{point['makespanMs']:.3f}", *_sizes(point))
+        (escape(title), f"{point['makespanMs']:.3f}", *_format_memory(point))
         for title, point in [*schedules, ("chosen", found["choice"])]
     ]
     measured = {"measuredMs": "chosen, as measured", "threadsMs": "whole, by threads on both, as measured"}
     lines += [(title, f"{found[key]:.3f}", "", "") for key, title in measured.items() if key in found]
-    remarks = [f"{above_best(found['gap'])}."] if "gap" in found else []
+    remarks = [f"{format_gap(found['gap'])}."] if "gap" in found else []
     if found["simulated"]:
         remarks.append(f"{devices[0]} is simulated: its costs were stated, not measured.")
     heads = ["schedule", "ms", f"MiB on {devices[0]}", f"MiB on {devices[1]}"]
     sections = [
         ("What it takes", table(heads, lines)),
-        ("Schedule", _bars(devices, found) + _legend(devices, found)),
-        ("Memory on the first device against latency", _curve(found["curve"])),
+        ("Schedule", _schedule_chart(devices, found) + _legend(devices, found)),
+        ("Memory on the first device against latency", _memory_chart(found["curve"])),
     ]
     intro = f"{found['objective']}, {found['batchSize']} row(s)"
     return html_page(f"Partition of {name}", intro, sections, remarks, _STYLE)
 
 
-def _sizes(point: Mapping[str, Any]) -> tuple[str, str]:
+def _format_memory(point: Mapping[str, Any]) -> tuple[str, str]:
     return f"{point['scarceBytes'] / _MIB:.2f}", f"{point['otherBytes'] / _MIB:.2f}"
 
 
@@ -47,58 +47,58 @@ def _legend(devices: Sequence[str], found: Mapping[str, Any]) -> str:
     """The operators that take the most time, with their colours."""
     times: dict[str, list[float]] = {}
     for one in found["bars"]:
-        times.setdefault(operator(one["name"]), [0.0, 0.0])[one["device"]] += one["endMs"] - one["startMs"]
+        times.setdefault(_operator_name(one["name"]), [0.0, 0.0])[one["device"]] += one["endMs"] - one["startMs"]
     longest = sorted(times.items(), key=lambda entry: -sum(entry[1]))
     lines = [
-        (f'<i class="swatch" style="background:{colour(name)}"></i>{escape(name)}', *(f"{ms:.3f}" for ms in spent))
-        for name, spent in longest[:_MOST_NAMES]
+        (f'<i class="swatch" style="background:{_colour(name)}"></i>{escape(name)}', *(f"{ms:.3f}" for ms in spent))
+        for name, spent in longest[:_MAX_LEGEND_ROWS]
     ]
-    rest = f"<p>and {len(longest) - _MOST_NAMES:,} shorter ones</p>" if len(longest) > _MOST_NAMES else ""
+    rest = f"<p>and {len(longest) - _MAX_LEGEND_ROWS:,} shorter ones</p>" if len(longest) > _MAX_LEGEND_ROWS else ""
     return table(["operator", *(f"ms on {device}" for device in devices)], lines) + rest
 
 
-def above_best(gap: Mapping[str, Any]) -> str:
+def format_gap(gap: Mapping[str, Any]) -> str:
     """How far a schedule is from the best."""
     return f"{gap['fraction']:.2%} above the {'proven best' if gap['proven'] else 'best that was found'}"
 
 
-def _bars(devices: Sequence[str], found: Mapping[str, Any]) -> str:
+def _schedule_chart(devices: Sequence[str], found: Mapping[str, Any]) -> str:
     end = max(found["choice"]["makespanMs"], 1e-9)
     scale = _WIDTH / end
     parts = []
     for device, name in enumerate(devices):
-        top = device * 2 * _LANE
+        top = device * 2 * _LANE_HEIGHT
         parts.append(f'<text x="0" y="{top + 11}">{escape(name)}</text>')
         for bar in found["bars"]:
             if bar["device"] == device:
                 width = max((bar["endMs"] - bar["startMs"]) * scale, 0.2)
                 told = f"{bar['name']}: {bar['startMs']:.3f} to {bar['endMs']:.3f} ms"
                 parts.append(
-                    f'<rect x="{bar["startMs"] * scale:.2f}" y="{top + 16}" width="{width:.2f}" height="{_LANE}" '
-                    f'fill="{colour(bar["name"])}"><title>{escape(told)}</title></rect>'
+                    f'<rect x="{bar["startMs"] * scale:.2f}" y="{top + 16}" width="{width:.2f}" height="{_LANE_HEIGHT}" '
+                    f'fill="{_colour(bar["name"])}"><title>{escape(told)}</title></rect>'
                 )
-                if width > _LETTER * len(bar["name"]):
-                    middle = (bar["startMs"] * scale + width / 2, top + 16 + _LANE / 2 + 4)
+                if width > _CHARACTER_WIDTH * len(bar["name"]):
+                    middle = (bar["startMs"] * scale + width / 2, top + 16 + _LANE_HEIGHT / 2 + 4)
                     parts.append(
                         f'<text class="on" x="{middle[0]:.1f}" y="{middle[1]}" text-anchor="middle">'
                         f"{escape(bar['name'])}</text>"
                     )
     for transfer in found["transfers"]:
-        ends = (_LANE + 16, 2 * _LANE + 16)
+        ends = (_LANE_HEIGHT + 16, 2 * _LANE_HEIGHT + 16)
         y1, y2 = ends if transfer["from"] == 0 else ends[::-1]
         told = f"{transfer['name']}: {transfer['bytes']:,} bytes"
         parts.append(
             f'<line x1="{transfer["startMs"] * scale:.2f}" y1="{y1}" x2="{transfer["endMs"] * scale:.2f}" y2="{y2}">'
             f"<title>{escape(told)}</title></line>"
         )
-    height = 4 * _LANE + 4
+    height = 4 * _LANE_HEIGHT + 4
     parts.append(
         f'<text x="0" y="{height}">0</text><text x="{_WIDTH}" y="{height}" text-anchor="end">{end:.3f} ms</text>'
     )
     return svg(_WIDTH, height + 4, parts, "What each device computes when")
 
 
-def _curve(points: Sequence[Mapping[str, Any]]) -> str:
+def _memory_chart(points: Sequence[Mapping[str, Any]]) -> str:
     """Bytes on the scarce device against the makespan."""
     height, left = 260, 60
     last = max(point["makespanMs"] for point in points)

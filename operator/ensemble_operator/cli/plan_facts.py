@@ -13,7 +13,7 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic_core import PydanticUndefined, to_json
 
-_FIRST = {
+_FIRST_RELEASE_FIELDS = {
     "Combination": {"rule", "predictions", "trim", "model"},
     "Device": {"name", "node", "kind", "type", "memory_bytes", "cores", "uuid", "source", "driver"},
     "MemberSpec": {"name", "model", "weight", "precision", "shadow", "partition", "batch_sizes", "device_kinds"},
@@ -40,40 +40,40 @@ _FIRST = {
 """The fields of the first release, by class: they count whatever they hold. Never changed."""
 
 
-def hash_of(facts: object) -> str:
+def stable_hash(facts: object) -> str:
     """SHA-256 of models, data classes, and collections and plain values of these."""
-    return hashlib.sha256(to_json(_plain(facts))).hexdigest()
+    return hashlib.sha256(to_json(_to_plain(facts))).hexdigest()
 
 
-def _plain(value: Any, written: Any = MISSING) -> object:
+def _to_plain(value: Any, written: Any = MISSING) -> object:
     """Plain data; `written` is the value as its model writes it, e.g. 30 as 30.0 where a field is a float."""
     if isinstance(value, BaseModel):
         written = value.model_dump(mode="json") if written is MISSING else written
-        return {name: _plain(getattr(value, name), written[name]) for name in _telling(value)}
+        return {name: _to_plain(getattr(value, name), written[name]) for name in _hashed_fields(value)}
     if is_dataclass(value) and not isinstance(value, type):
-        return {name: _plain(getattr(value, name)) for name in _telling(value)}
+        return {name: _to_plain(getattr(value, name)) for name in _hashed_fields(value)}
     if isinstance(value, Mapping):
-        return {key: _plain(inner, MISSING if written is MISSING else written[key]) for key, inner in value.items()}
+        return {key: _to_plain(inner, MISSING if written is MISSING else written[key]) for key, inner in value.items()}
     if isinstance(value, (list, tuple)):
-        return [_plain(inner, MISSING if written is MISSING else written[i]) for i, inner in enumerate(value)]
+        return [_to_plain(inner, MISSING if written is MISSING else written[i]) for i, inner in enumerate(value)]
     return value if written is MISSING else written
 
 
-def _telling(value: Any) -> list[str]:
+def _hashed_fields(value: Any) -> list[str]:
     """The fields that count."""
-    first = _FIRST.get(type(value).__name__, set())
-    return [name for name, default in _defaults(value) if name in first or getattr(value, name) != default]
+    first = _FIRST_RELEASE_FIELDS.get(type(value).__name__, set())
+    return [name for name, default in _field_defaults(value) if name in first or getattr(value, name) != default]
 
 
-def _defaults(value: Any) -> Iterator[tuple[str, object]]:
+def _field_defaults(value: Any) -> Iterator[tuple[str, object]]:
     """Every field with its default."""
     if isinstance(value, BaseModel):
         for name, field in type(value).model_fields.items():
             default = field.get_default(call_default_factory=True, validated_data={})
             yield name, MISSING if default is PydanticUndefined else default
     else:
-        yield from ((field.name, _default(field)) for field in fields(value))
+        yield from ((field.name, _dataclass_default(field)) for field in fields(value))
 
 
-def _default(field: Field[Any]) -> object:
+def _dataclass_default(field: Field[Any]) -> object:
     return field.default if field.default_factory is MISSING else field.default_factory()

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 
-from ensemble_operator.cli.output import coloured, figure, fits, grid, note, progress
+from ensemble_operator.cli.output import fits_stdout, format_number, has_colour, note, progress, titled_table
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -19,7 +19,9 @@ if TYPE_CHECKING:
     from ensemble_operator.planner.problem import Problem
 
 
-def best_plans(problem: Problem, count: int = 1, *, anytime: bool = False, seconds: float = math.inf) -> list[Plan]:
+def find_best_plans(
+    problem: Problem, count: int = 1, *, anytime: bool = False, seconds: float = math.inf
+) -> list[Plan]:
     """The best few different plans, best first.
 
     Args:
@@ -34,11 +36,11 @@ def best_plans(problem: Problem, count: int = 1, *, anytime: bool = False, secon
     from ensemble_operator.planner.solve import candidates
 
     until = time.monotonic() + seconds
-    with progress() as bar, noting_interrupts() if anytime else nullcontext(_never) as interrupted:
+    with progress() as bar, defer_first_interrupt() if anytime else nullcontext(_never) as interrupted:
         task = bar.add_task("planning", detail="")
 
         def tell(at: Progress) -> None:
-            detail = f"{figure(at.rate)} rows/s, at most {figure(at.bound)} possible"
+            detail = f"{format_number(at.rate)} rows/s, at most {format_number(at.bound)} possible"
             bar.update(task, completed=at.evaluated, total=at.of, detail=detail)
 
         def stop() -> bool:
@@ -52,7 +54,7 @@ def _never() -> bool:
 
 
 @contextmanager
-def noting_interrupts() -> Iterator[Callable[[], bool]]:
+def defer_first_interrupt() -> Iterator[Callable[[], bool]]:
     """Within the context, the first Ctrl-C is only noted; gives the question whether it came. The second interrupts."""
     came = False
 
@@ -70,7 +72,7 @@ def noting_interrupts() -> Iterator[Callable[[], bool]]:
         signal.signal(signal.SIGINT, before)
 
 
-def plan_table(plan: Plan, measured: float | None = None) -> RenderableType:
+def render_plan(plan: Plan, measured: float | None = None) -> RenderableType:
     """The allocation matrix, and what it promises.
 
     Args:
@@ -79,42 +81,45 @@ def plan_table(plan: Plan, measured: float | None = None) -> RenderableType:
     """
     from rich.console import Group
 
-    return Group(_picture(plan), "\n".join(f"{name + ':':<12} {value}" for name, value in _figures(plan, measured)))
+    return Group(
+        _render_allocation(plan),
+        "\n".join(f"{name + ':':<12} {value}" for name, value in _summary_lines(plan, measured)),
+    )
 
 
-def _figures(plan: Plan, measured: float | None) -> Iterator[tuple[str, str]]:
-    yield "predicted", f"{figure(plan.rate)} rows/s, within {plan.gap:.1%} of the best possible"
+def _summary_lines(plan: Plan, measured: float | None) -> Iterator[tuple[str, str]]:
+    yield "predicted", f"{format_number(plan.rate)} rows/s, within {plan.gap:.1%} of the best possible"
     if measured is not None:
-        yield "measured", f"{figure(measured)} rows/s, {measured / plan.rate:.0%} of the prediction"
-    yield "baseline", f"{figure(plan.baseline_rate)} rows/s with the best batch sizes and one worker a member"
+        yield "measured", f"{format_number(measured)} rows/s, {measured / plan.rate:.0%} of the prediction"
+    yield "baseline", f"{format_number(plan.baseline_rate)} rows/s with the best batch sizes and one worker a member"
     yield "gain", f"{plan.gain:.2f}x"
     for fold in plan.problem.folded:
         yield "as one", f"{', '.join(fold)}: {len(fold)} folds of one model"
     yield "bottleneck", f"device {plan.bottleneck}, member {plan.bottleneck_member}"
     if plan.members_per_row < len(plan.problem.members):
-        yield "cascade", f"a row sees {figure(plan.members_per_row)} of {len(plan.problem.members)} members"
+        yield "cascade", f"a row sees {format_number(plan.members_per_row)} of {len(plan.problem.members)} members"
     if plan.p99_seconds is not None:
-        yield "p99", f"{figure(plan.p99_seconds * 1000)} ms, predicted"
+        yield "p99", f"{format_number(plan.p99_seconds * 1000)} ms, predicted"
     if plan.goodput is not None:
-        yield "goodput", f"{figure(plan.goodput)} rows/s, predicted"
+        yield "goodput", f"{format_number(plan.goodput)} rows/s, predicted"
     if plan.fewest_devices is not None:
         yield "fewest", f"no plan meets the rate with less than {plan.fewest_devices} devices"
 
 
-def _picture(plan: Plan) -> RenderableType:
+def _render_allocation(plan: Plan) -> RenderableType:
     """The matrix: a heat map on a coloured terminal, figures elsewhere, and a line a worker where it is too wide."""
     from rich.text import Text
 
     from ensemble_operator.planner.render import terminal
 
     heat = Text.from_markup(terminal(plan))
-    if coloured() and fits(heat):
+    if has_colour() and fits_stdout(heat):
         title = f"Batch sizes, on the colour of their share of time; device {plan.bottleneck} is the bottleneck\n\n"
         return Text.assemble((title, "bold"), heat, "\n")
-    return matrix if fits(matrix := _matrix(plan)) else _cells(plan)
+    return matrix if fits_stdout(matrix := _matrix_table(plan)) else _cells_table(plan)
 
 
-def _matrix(plan: Plan) -> RenderableType:
+def _matrix_table(plan: Plan) -> RenderableType:
     """Devices x members: batch size, and the share of the device's time."""
     names = [member.name for member in plan.problem.members]
     rows = [
@@ -125,10 +130,10 @@ def _matrix(plan: Plan) -> RenderableType:
         ]
         for device, batches, shares in zip(plan.problem.devices, plan.matrix, plan.shares, strict=True)
     ]
-    return grid("Batch sizes (share of time); * bottleneck", ["device", "type", *names], rows, left=2)
+    return titled_table("Batch sizes (share of time); * bottleneck", ["device", "type", *names], rows, left=2)
 
 
-def _cells(plan: Plan) -> RenderableType:
+def _cells_table(plan: Plan) -> RenderableType:
     """One line a worker, where the matrix would be too wide."""
     rows = [
         [device.name + (" *" if device.name == plan.bottleneck else ""), member.name, str(batch), f"{share:.0%}"]
@@ -136,4 +141,4 @@ def _cells(plan: Plan) -> RenderableType:
         for member, batch, share in zip(plan.problem.members, batches, shares, strict=True)
         if batch
     ]
-    return grid("Workers; * bottleneck", ["device", "member", "batch size", "share of time"], rows, left=2)
+    return titled_table("Workers; * bottleneck", ["device", "member", "batch size", "share of time"], rows, left=2)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from ensemble_operator.cli.served_ensemble import Server
+from ensemble_operator.cli.served_ensemble import ServedModel
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -14,12 +14,12 @@ if TYPE_CHECKING:
     Rows = slice | NDArray[Any]
     """Places of rows, as an array is asked for them."""
 
-_SECONDS = 3.0
+_TARGET_SECONDS = 3.0
 """What all requests at a time should take by the plan's rate: a tenth of the usual limit, since machines do more."""
-_BYTES = 2**24
+_MAX_REQUEST_BYTES = 2**24
 
 
-def portions(server: Server, arrays: Arrays, rows: int, most: int, at_a_time: int) -> list[Rows]:
+def split_rows(server: ServedModel, arrays: Arrays, rows: int, most: int, at_a_time: int) -> list[Rows]:
     """The rows of each request.
 
     Args:
@@ -32,12 +32,12 @@ def portions(server: Server, arrays: Arrays, rows: int, most: int, at_a_time: in
     import numpy as np
 
     promised = server.predicted_rows_per_second
-    in_time = most if promised is None else int(promised * _SECONDS / at_a_time)
-    groups = _of_one_shape(arrays, rows)
+    in_time = most if promised is None else int(promised * _TARGET_SECONDS / at_a_time)
+    groups = _group_by_shape(arrays, rows)
     found: list[Rows] = []
     for places in groups:
-        first = sum(_bytes(array[places[0]]) for array in arrays.values())
-        size = max(1, min(most, server.max_rows, in_time, _BYTES // max(first, 1)))
+        first = sum(_row_bytes(array[places[0]]) for array in arrays.values())
+        size = max(1, min(most, server.max_rows, in_time, _MAX_REQUEST_BYTES // max(first, 1)))
         starts = range(0, len(places), size)
         if len(groups) == 1:
             found += [slice(start, min(start + size, rows)) for start in starts]
@@ -46,7 +46,7 @@ def portions(server: Server, arrays: Arrays, rows: int, most: int, at_a_time: in
     return found
 
 
-def _of_one_shape(arrays: Arrays, rows: int) -> list[range | list[int]]:
+def _group_by_shape(arrays: Arrays, rows: int) -> list[range | list[int]]:
     """Places of rows that can share a request."""
     ragged = [array for array in arrays.values() if is_ragged(array)]
     if not ragged:
@@ -62,5 +62,5 @@ def is_ragged(array: NDArray[Any]) -> bool:
     return array.dtype == object and array.ndim == 1 and len(array) > 0 and hasattr(array[0], "shape")
 
 
-def _bytes(row: Any) -> int:
+def _row_bytes(row: Any) -> int:
     return int(getattr(row, "nbytes", 0))

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 from ensemble_operator.cli.command_errors import DataError, ServerRefusedError
 from ensemble_operator.cli.connection import Connection, connect
-from ensemble_operator.cli.portions import portions
-from ensemble_operator.cli.served_ensemble import RETRY, Server, told
-from ensemble_operator.cli.tensors import Answer, checked, decode, encode
+from ensemble_operator.cli.portions import split_rows
+from ensemble_operator.cli.served_ensemble import RETRY_STATUSES, ServedModel, format_http_error
+from ensemble_operator.cli.tensors import InferenceResult, decode_response, encode_request, validate_inputs
 
 if TYPE_CHECKING:
     import numpy as np
@@ -21,19 +21,19 @@ if TYPE_CHECKING:
     Arrays = Mapping[str, NDArray[np.generic]]
 
 _CONNECTIONS = 4
-_MOST_REFUSALS = 100
-_PAUSE_SECONDS = 0.1
-_LONGEST_PAUSE_SECONDS = 5.0
+_MAX_ATTEMPTS = 100
+_BACKOFF_SECONDS = 0.1
+_MAX_BACKOFF_SECONDS = 5.0
 
 
 def predict(
-    server: Server,
+    server: ServedModel,
     arrays: Arrays,
     *,
     rows_per_request: int,
     parameters: Mapping[str, object],
     tick: Callable[[int, int], None] = lambda done, of: None,
-) -> Answer:
+) -> InferenceResult:
     """Predict all rows, over a few connections at once.
 
     Args:
@@ -51,23 +51,23 @@ def predict(
         ServerRefusedError: A request failed.
         ServerUnreachableError: The connection broke.
     """
-    fitting, rows = checked(server, arrays)
-    parts = portions(server, fitting, rows, rows_per_request, _CONNECTIONS)
+    fitting, rows = validate_inputs(server, arrays)
+    parts = split_rows(server, fitting, rows, rows_per_request, _CONNECTIONS)
     try:
         answers = asyncio.run(_gather(server, fitting, parts, parameters, lambda done: tick(done, rows)))
     except ExceptionGroup as group:  # what one connection meets, the others meet too
         raise group.exceptions[0] from None
-    return _in_order(_joined(answers), parts)
+    return _restore_order(_concatenate(answers), parts)
 
 
 async def _gather(
-    server: Server,
+    server: ServedModel,
     arrays: Arrays,
     parts: list[Rows],
     parameters: Mapping[str, object],
     tick: Callable[[int], None],
-) -> list[Answer]:
-    answers: list[Answer | None] = [None] * len(parts)
+) -> list[InferenceResult]:
+    answers: list[InferenceResult | None] = [None] * len(parts)
     waiting = iter(range(len(parts)))
     done = 0
 
@@ -76,8 +76,8 @@ async def _gather(
         connection = await connect(server.base)
         try:
             for i in waiting:
-                answers[i] = await _ask(connection, encode(server, arrays, parts[i], parameters))
-                done += _count(parts[i])
+                answers[i] = await _ask(connection, encode_request(server, arrays, parts[i], parameters))
+                done += _row_count(parts[i])
                 tick(done)
         finally:
             connection.close()
@@ -88,18 +88,18 @@ async def _gather(
     return [answer for answer in answers if answer is not None]
 
 
-async def _ask(connection: Connection, request: bytes) -> Answer:
-    for _ in range(_MOST_REFUSALS):
+async def _ask(connection: Connection, request: bytes) -> InferenceResult:
+    for _ in range(_MAX_ATTEMPTS):
         reply = await connection.request(request)
         if reply.status == 200:
-            return decode(reply.body, reply.header_length)
-        if reply.status not in RETRY:
+            return decode_response(reply.body, reply.header_length)
+        if reply.status not in RETRY_STATUSES:
             break
-        await asyncio.sleep(min(reply.retry_after or _PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS))
-    raise ServerRefusedError(told(reply.status, reply.body))
+        await asyncio.sleep(min(reply.retry_after or _BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS))
+    raise ServerRefusedError(format_http_error(reply.status, reply.body))
 
 
-def _joined(answers: list[Answer]) -> Answer:
+def _concatenate(answers: list[InferenceResult]) -> InferenceResult:
     import numpy as np
 
     if len({tuple(answer.outputs) for answer in answers}) != 1:
@@ -113,18 +113,18 @@ def _joined(answers: list[Answer]) -> Answer:
     parameters: dict[str, Any] = {}
     for answer in answers:
         parameters.update(answer.parameters)
-    return Answer(outputs, parameters)
+    return InferenceResult(outputs, parameters)
 
 
-def _count(rows: Rows) -> int:
+def _row_count(rows: Rows) -> int:
     return rows.stop - rows.start if isinstance(rows, slice) else len(rows)
 
 
-def _in_order(answer: Answer, parts: Sequence[Rows]) -> Answer:
+def _restore_order(answer: InferenceResult, parts: Sequence[Rows]) -> InferenceResult:
     """The answer in the order of the rows, where those of one size were asked for together."""
     import numpy as np
 
     if isinstance(parts[0], slice):
         return answer
     order = np.argsort(np.concatenate([np.asarray(part) for part in parts]))
-    return Answer({name: array[order] for name, array in answer.outputs.items()}, answer.parameters)
+    return InferenceResult({name: array[order] for name, array in answer.outputs.items()}, answer.parameters)

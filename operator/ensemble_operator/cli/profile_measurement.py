@@ -7,7 +7,7 @@ from itertools import combinations
 from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
-from ensemble_operator.cli.output import log, note, progress
+from ensemble_operator.cli.output import note, note_if_no_tty, progress
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
 from ensemble_operator.manifests.fold_groups import can_be_fused
@@ -28,7 +28,7 @@ from ensemble_runtime.config import DeviceKind, Schema
 from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
 
 
-def measure(
+def measure_profiles(
     spec: EnsembleSpec,
     digests: Mapping[str, str],
     devices: Sequence[Device],
@@ -42,19 +42,19 @@ def measure(
             split, is only left out there; one of which just its costs as a fold are missing is planned without them.
     """
     found: dict[tuple[ProfileRequest, int], Profile] = {}
-    names = dict.fromkeys(_member_of(want, spec, digests).name for want in missing)
+    names = dict.fromkeys(_member_for(want, spec, digests).name for want in missing)
     with progress() as bar:
         total = sum(len(want.batch_sizes) + sum(not p.further_seconds for p in want.known) for want in missing)
         task = bar.add_task("profiling", total=total, detail="", visible=bool(total))
         for want in missing:
-            member = _member_of(want, spec, digests)
+            member = _member_for(want, spec, digests)
             bar.update(task, detail=f"{member.name} on {want.device_type}")
             try:
-                for profile in _measured(spec, member, devices, want):
+                for profile in _profile_member(spec, member, devices, want):
                     store.save(profile)
                     found[want, profile.points[0].batch_size] = profile
                     if len(found) == 1:  # not before it is seen that a model does what the manifest says
-                        log(f"profiling {', '.join(names)}")
+                        note_if_no_tty(f"profiling {', '.join(names)}")
                     bar.update(task, completed=len(found))
             except RuntimeCommandError as error:
                 # What cannot be split is whole on its devices: there it is seen whether the model is broken.
@@ -65,7 +65,7 @@ def measure(
     return build_table(found.values())
 
 
-def _member_of(want: ProfileRequest, spec: EnsembleSpec, digests: Mapping[str, str]) -> MemberSpec:
+def _member_for(want: ProfileRequest, spec: EnsembleSpec, digests: Mapping[str, str]) -> MemberSpec:
     """A member that needs it: of two members of one file one may be whole, or split for something else."""
     return next(
         member
@@ -75,7 +75,7 @@ def _member_of(want: ProfileRequest, spec: EnsembleSpec, digests: Mapping[str, s
     )
 
 
-def measure_pairs(
+def measure_interference(
     spec: EnsembleSpec,
     digests: Mapping[str, str],
     profiles: ProfileTable,
@@ -91,7 +91,7 @@ def measure_pairs(
     members = {member.name: member for member in spec.members}
     wanted = [
         (device, pair, sizes)
-        for device, pair, sizes in _together(plan)
+        for device, pair, sizes in _colocated_pairs(plan)
         if (device.type, *(digests[name] for name in pair)) not in profiles.interference
     ]
     with progress() as bar:
@@ -99,10 +99,10 @@ def measure_pairs(
         for device, pair, sizes in wanted:
             bar.update(task, detail=f"{' and '.join(pair)} on {device.type}")
             request = {
-                "members": [_json(to_runtime_member(members[name], digests[name])) for name in pair],
-                "inputs": [_json(tensor) for tensor in spec.inputs],
-                "outputs": [_json(tensor) for tensor in spec.outputs],
-                "device": _json(to_runtime_device(device)),
+                "members": [_dump(to_runtime_member(members[name], digests[name])) for name in pair],
+                "inputs": [_dump(tensor) for tensor in spec.inputs],
+                "outputs": [_dump(tensor) for tensor in spec.outputs],
+                "device": _dump(to_runtime_device(device)),
                 "batchSizes": sizes,
                 "pairs": [pair],
             }
@@ -115,7 +115,7 @@ def measure_pairs(
     return ProfileTable({}, factors)
 
 
-def _together(plan: Plan) -> Iterator[tuple[Device, tuple[str, str], dict[str, int]]]:
+def _colocated_pairs(plan: Plan) -> Iterator[tuple[Device, tuple[str, str], dict[str, int]]]:
     """Each pair of members that shares a device of a type, once, with the middle batch size of each there."""
     seen: set[tuple[str, str, str]] = set()
     folds = {name: fold for fold in plan.problem.folded for name in fold}
@@ -129,23 +129,23 @@ def _together(plan: Plan) -> Iterator[tuple[Device, tuple[str, str], dict[str, i
                 yield device, pair, {name: sizes[name] for name in pair}
 
 
-def _measured(
+def _profile_member(
     spec: EnsembleSpec, member: MemberSpec, devices: Sequence[Device], want: ProfileRequest
 ) -> Iterator[Profile]:
     """Profiles of one point each, as the runtime measures them: of one batch size the last counts."""
     device = next((d for d in devices if d.type == want.device_type), None)
     if device is None:
-        yield from _partitioned(spec, member, pair_of(devices, want.device_type), want)
+        yield from _profile_partitioned(spec, member, pair_of(devices, want.device_type), want)
         return
     request = {
-        "members": [_json(to_runtime_member(member, want.digest))],
-        "inputs": [_json(tensor) for tensor in spec.inputs],
-        "outputs": [_json(tensor) for tensor in spec.outputs],
-        "devices": [_json(to_runtime_device(device))],
+        "members": [_dump(to_runtime_member(member, want.digest))],
+        "inputs": [_dump(tensor) for tensor in spec.inputs],
+        "outputs": [_dump(tensor) for tensor in spec.outputs],
+        "devices": [_dump(to_runtime_device(device))],
         "batchSizes": [*want.batch_sizes, *(point.batch_size for point in want.known)],
         "folds": bool(want.known) or can_be_fused(spec, member, device.kind),
         "known": [dump_known_point(point) for point in want.known],
-        "peers": [_json(to_runtime_device(other)) for other in devices if other.cores and other.node == device.node],
+        "peers": [_dump(to_runtime_device(other)) for other in devices if other.cores and other.node == device.node],
     }
     for record in run_runtime_command("profile", document=request):
         if "seconds" in record:
@@ -153,14 +153,14 @@ def _measured(
             yield Profile(want.digest, want.device_type, want.precision, points, architecture=architecture)
 
 
-def _partitioned(
+def _profile_partitioned(
     spec: EnsembleSpec, member: MemberSpec, pair: tuple[Device, Device], want: ProfileRequest
 ) -> Iterator[Profile]:
     """The same of a member that a pair of devices shares."""
     request = {
-        "member": _json(to_runtime_member(member, want.digest)),
-        "inputs": [_json(tensor) for tensor in spec.inputs],
-        "devices": [_json(to_runtime_device(device)) for device in pair],
+        "member": _dump(to_runtime_member(member, want.digest)),
+        "inputs": [_dump(tensor) for tensor in spec.inputs],
+        "devices": [_dump(to_runtime_device(device)) for device in pair],
         "batchSizes": want.batch_sizes,
         "chart": False,
     }
@@ -168,5 +168,5 @@ def _partitioned(
         yield Profile(want.digest, want.device_type, want.precision, (parse_point(record),), want.partition)
 
 
-def _json(document: Schema) -> dict[str, Any]:
+def _dump(document: Schema) -> dict[str, Any]:
     return document.model_dump(mode="json", by_alias=True)

@@ -9,15 +9,15 @@ from typing import Any
 from rich.console import Group, RenderableType
 
 from ensemble_operator.api.ensemble import API_VERSION
-from ensemble_operator.cli.output import Output, emit, figure, grid
-from ensemble_operator.cli.planning_input import Prepared, prepare, with_interference
+from ensemble_operator.cli.output import OutputFormat, emit, format_number, titled_table
+from ensemble_operator.cli.planning_input import PlanningInput, prepare_planning, with_interference
 from ensemble_operator.planner.pairs import pair_types
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.store import read_cpu_model
 from ensemble_operator.profiles.table import MIB, InterferenceKey, dump_manifest_point
 
 
-def show_profiles(file: Path, profiles: Sequence[Path], *, refresh: bool, pairs: bool, output: Output) -> None:
+def show_profiles(file: Path, profiles: Sequence[Path], *, refresh: bool, pairs: bool, output: OutputFormat) -> None:
     """Measure what is missing, and print all that is known of the members on the devices here.
 
     Args:
@@ -30,22 +30,24 @@ def show_profiles(file: Path, profiles: Sequence[Path], *, refresh: bool, pairs:
     Raises:
         EnsembleError: Something is wrong or missing, or a member cannot be measured.
     """
-    prepared = prepare(file, profiles, refresh=refresh)
+    prepared = prepare_planning(file, profiles, refresh=refresh)
     if pairs:
         prepared = with_interference(prepared)
-    known = list(_known(prepared))
+    known = list(_known_profiles(prepared))
     as_folds = any(point.further_seconds for _, profile in known for point in profile.points)
-    rows = [_row(name, profile.device_type, point, as_folds) for name, profile in known for point in profile.points]
+    rows = [
+        _point_row(name, profile.device_type, point, as_folds) for name, profile in known for point in profile.points
+    ]
     columns = ["member", "device type", "batch size", "ms a batch", "rows/s", "MiB"]
     columns += ["ms a further fold"] if as_folds else []
     factors = prepared.profiles.interference
 
     def tables() -> RenderableType:
-        costs = grid(f"What the members of '{prepared.ensemble.metadata.name}' cost", columns, rows, left=2)
+        costs = titled_table(f"What the members of '{prepared.ensemble.metadata.name}' cost", columns, rows, left=2)
         together = [_pair_row(prepared, key, factor) for key, factor in factors.items()]
         title = "Rate side by side over rate one after the other"
         return (
-            Group(costs, grid(title, ["member", "beside", "device type", "factor"], together, left=3))
+            Group(costs, titled_table(title, ["member", "beside", "device type", "factor"], together, left=3))
             if together
             else costs
         )
@@ -53,19 +55,19 @@ def show_profiles(file: Path, profiles: Sequence[Path], *, refresh: bool, pairs:
     emit(output, [_document(name, profile, factors, prepared.row_bytes) for name, profile in known], tables)
 
 
-def _row(member: str, device_type: str, point: Point, as_folds: bool) -> list[str]:
+def _point_row(member: str, device_type: str, point: Point, as_folds: bool) -> list[str]:
     figures = (point.whole_seconds * 1000, point.batch_size / point.device_seconds, point.memory_bytes / MIB)
-    further = figure(point.further_seconds * 1000) if point.further_seconds else ""
-    return [member, device_type, str(point.batch_size), *map(figure, figures), *([further] if as_folds else [])]
+    further = format_number(point.further_seconds * 1000) if point.further_seconds else ""
+    return [member, device_type, str(point.batch_size), *map(format_number, figures), *([further] if as_folds else [])]
 
 
-def _pair_row(prepared: Prepared, key: InterferenceKey, factor: float) -> list[str]:
+def _pair_row(prepared: PlanningInput, key: InterferenceKey, factor: float) -> list[str]:
     device_type, one, other = key
     names = {digest: name for name, digest in prepared.digests.items()}
     return [names.get(one, one[:12]), names.get(other, other[:12]), device_type, f"{factor:.2f}"]
 
 
-def _known(prepared: Prepared) -> Iterator[tuple[str, Profile]]:
+def _known_profiles(prepared: PlanningInput) -> Iterator[tuple[str, Profile]]:
     types = dict.fromkeys((*(device.type for device in prepared.devices), *pair_types(prepared.devices)))
     for member in prepared.ensemble.spec.members:
         for device_type in types:

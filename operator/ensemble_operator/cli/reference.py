@@ -29,10 +29,10 @@ Node = Mapping[str, Any]
 
 def render() -> str:
     """The whole page."""
-    return "\n".join([_HEADER, *(line for crd in crds().values() for line in _resource(crd))])
+    return "\n".join([_HEADER, *(line for crd in crds().values() for line in _resource_lines(crd))])
 
 
-def _resource(crd: Node) -> Iterator[str]:
+def _resource_lines(crd: Node) -> Iterator[str]:
     spec = crd["spec"]
     names, version = spec["names"], spec["versions"][0]
     yield f"## {names['kind']}"
@@ -44,11 +44,16 @@ def _resource(crd: Node) -> Iterator[str]:
         if part in schema["properties"]:
             yield "| field | type | default | meaning |"
             yield "| --- | --- | --- | --- |"
-            for path, node, required in _fields(part, schema["properties"][part]):
-                cells = (f"`{path}`", _type(node), _default(node, required=required), _meaning(node))
+            for path, node, required in _walk_fields(part, schema["properties"][part]):
+                cells = (
+                    f"`{path}`",
+                    _format_type(node),
+                    _format_default(node, required=required),
+                    _format_description(node),
+                )
                 yield f"| {' | '.join(cells)} |"
             yield ""
-            rules = [rule for _, rule in _rules(part, schema["properties"][part])]
+            rules = [rule for _, rule in _walk_rules(part, schema["properties"][part])]
             if rules:
                 yield "Besides:"
                 yield ""
@@ -56,37 +61,37 @@ def _resource(crd: Node) -> Iterator[str]:
                 yield ""
 
 
-def _fields(path: str, node: Node) -> Iterator[tuple[str, Node, bool]]:
+def _walk_fields(path: str, node: Node) -> Iterator[tuple[str, Node, bool]]:
     """Every field below a node, parents first."""
     required = node.get("required", ())
     for name, child in node.get("properties", {}).items():
         yield f"{path}.{name}", child, name in required
-        yield from _fields(f"{path}.{name}[]" if "items" in child else f"{path}.{name}", child.get("items", child))
+        yield from _walk_fields(f"{path}.{name}[]" if "items" in child else f"{path}.{name}", child.get("items", child))
 
 
-def _rules(path: str, node: Node) -> Iterator[tuple[str, str]]:
+def _walk_rules(path: str, node: Node) -> Iterator[tuple[str, str]]:
     """What holds between fields, by where it is said."""
     for rule in node.get("x-kubernetes-validations", ()):
-        yield path, f"`{path}`: {_cell(rule.get('message', rule['rule']))}"
+        yield path, f"`{path}`: {_escape_cell(rule.get('message', rule['rule']))}"
     for name, child in node.get("properties", {}).items():
-        yield from _rules(f"{path}.{name}", child)
+        yield from _walk_rules(f"{path}.{name}", child)
     if "items" in node:
-        yield from _rules(f"{path}[]", node["items"])
+        yield from _walk_rules(f"{path}[]", node["items"])
 
 
-def _type(node: Node) -> str:
+def _format_type(node: Node) -> str:
     if "enum" in node:
         return ", ".join(f"`{choice}`" for choice in node["enum"])
     if "items" in node:
-        return f"list of {_type(node['items'])}"
+        return f"list of {_format_type(node['items'])}"
     if isinstance(node.get("additionalProperties"), Mapping):
-        return f"map of {_type(node['additionalProperties'])}"
+        return f"map of {_format_type(node['additionalProperties'])}"
     if node.get("x-kubernetes-int-or-string"):
         return "string or integer"
     return str(node.get("format") or node.get("type", "any"))
 
 
-def _default(node: Node, *, required: bool) -> str:
+def _format_default(node: Node, *, required: bool) -> str:
     if required:
         return "required"
     if "default" not in node or node["default"] == {}:
@@ -94,12 +99,12 @@ def _default(node: Node, *, required: bool) -> str:
     return f"`{node['default']}`"
 
 
-def _meaning(node: Node) -> str:
+def _format_description(node: Node) -> str:
     bounds = [text.format(node[key]) for key, text in _BOUNDS if key in node]
-    return _cell(node.get("description", "")) + (f" ({'; '.join(bounds)})" if bounds else "")
+    return _escape_cell(node.get("description", "")) + (f" ({'; '.join(bounds)})" if bounds else "")
 
 
-def _cell(text: str) -> str:
+def _escape_cell(text: str) -> str:
     return " ".join(text.split()).replace("|", "\\|")
 
 

@@ -68,7 +68,7 @@ class RuntimeProcess:
             task = bar.add_task("loading", total=total, detail=f"0 of {total} cells")
             while not is_ready(self.url, own=True):
                 self._check_alive()
-                ready = _cells_ready(self.url)
+                ready = _count_ready_cells(self.url)
                 bar.update(task, completed=ready, detail=f"{ready} of {total} cells")
                 time.sleep(_POLL_SECONDS)
 
@@ -109,24 +109,24 @@ def require_free_port(host: str, port: int) -> None:
 
 
 @contextmanager
-def stopped_by_sigterm() -> Iterator[None]:
+def raise_on_sigterm() -> Iterator[None]:
     """Within the context SIGTERM ends the main thread's work as an exception does, so that it tidies up."""
-    before = signal.signal(signal.SIGTERM, _stop)
+    before = signal.signal(signal.SIGTERM, _raise_terminated)
     try:
         yield
     finally:
         signal.signal(signal.SIGTERM, before)
 
 
-class Stopped(BaseException):
+class Terminated(BaseException):
     """SIGTERM came."""
 
 
-def _stop(*_: Any) -> None:
-    raise Stopped
+def _raise_terminated(*_: Any) -> None:
+    raise Terminated
 
 
-def _cells_ready(url: str) -> int:
+def _count_ready_cells(url: str) -> int:
     try:
         model = get_json(url, "/v2/models/stats")["model_stats"][0]
         return sum(cell["state"] == "Ready" for cell in model["cells"])

@@ -15,17 +15,17 @@ from urllib.parse import quote, urlsplit
 from ensemble_operator.cli.command_errors import DataError, ServerRefusedError, ServerUnreachableError
 from ensemble_runtime.config import Datatype
 
-KEY = "ENSEMBLES_KEY"
+API_KEY_VARIABLE = "ENSEMBLES_KEY"
 """The environment variable with the key that servers ask for: options stand in the list of processes."""
 
-RETRY = frozenset((HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE))
+RETRY_STATUSES = frozenset((HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE))
 """There was no room for a request; `Retry-After` says when to try again."""
 
 _TIMEOUT_SECONDS = 10.0
 
 
 @dataclass(frozen=True)
-class Tensor:
+class TensorMetadata:
     """An input or output as the server describes it, without the batch axis; -1 is variable."""
 
     name: str
@@ -40,13 +40,13 @@ class Tensor:
 
 
 @dataclass(frozen=True)
-class Server:
+class ServedModel:
     """An ensemble that is being served."""
 
     base: str
     """http://host:port"""
     model: str
-    inputs: tuple[Tensor, ...]
+    inputs: tuple[TensorMetadata, ...]
     max_rows: int
     """Most rows of one request."""
     predicted_rows_per_second: float | None
@@ -62,7 +62,7 @@ class Server:
         return f"/v2/models/{quote(self.model)}/infer"
 
 
-def find(url: str, model: str | None = None) -> Server:
+def discover_model(url: str, model: str | None = None) -> ServedModel:
     """Ask a server what it serves.
 
     Args:
@@ -74,23 +74,23 @@ def find(url: str, model: str | None = None) -> Server:
         ServerUnreachableError: There is no answer.
         ServerRefusedError: It does not serve this, or does not speak the protocol.
     """
-    base, named = _split(url)
+    base, named = _split_url(url)
     model = model or named or _only_model(base)
     path = f"/v2/models/{quote(model)}"
     metadata, settings = get_json(base, path), get_json(base, f"{path}/config")
     try:
         facts = {name: value.get("string_value") for name, value in settings.get("parameters", {}).items()}
-        inputs = tuple(_tensor(document, facts) for document in metadata["inputs"])
+        inputs = tuple(_parse_tensor(document, facts) for document in metadata["inputs"])
         promises = (facts.get(f"predicted_{name}") for name in ("rows_per_second", "members_per_row"))
         rate, members = (float(promise) if promise else None for promise in promises)
         told = ((name.partition(".")[2], text) for name, text in facts.items() if name.startswith("classes."))
         classes = {output: tuple(json.loads(text or "[]")) for output, text in told}
-        return Server(base, model, inputs, int(settings["max_batch_size"]), rate, members, classes)
+        return ServedModel(base, model, inputs, int(settings["max_batch_size"]), rate, members, classes)
     except (LookupError, TypeError, ValueError, AttributeError) as error:
         raise ServerRefusedError(f"{base}{path}: the answer is not a model's metadata ({error!r})") from error
 
 
-def asked_members(server: Server) -> tuple[int, int]:
+def cascade_counts(server: ServedModel) -> tuple[int, int]:
     """Of a cascade, since its start: the rows that came, and how often a member was asked for one; else zeros."""
     path = f"/v2/models/{quote(server.model)}/stats"
     status, body = _get(server.base, path)
@@ -102,12 +102,12 @@ def asked_members(server: Server) -> tuple[int, int]:
         return 0, 0  # another server, which may have other statistics
 
 
-def _tensor(document: Mapping[str, Any], facts: Mapping[str, str | None]) -> Tensor:
+def _parse_tensor(document: Mapping[str, Any], facts: Mapping[str, str | None]) -> TensorMetadata:
     name, shape = document["name"], tuple(document["shape"][1:])
     bounds = (facts.get(f"{bound}.{name}") for bound in ("max_length", "max_bytes"))
     longest, most = (int(bound) if bound else None for bound in bounds)
     examples = tuple(json.loads(facts.get(f"examples.{name}") or "[]"))
-    return Tensor(name, Datatype(document["datatype"]), shape, longest, most, examples)
+    return TensorMetadata(name, Datatype(document["datatype"]), shape, longest, most, examples)
 
 
 def get_json(base: str, path: str) -> Any:
@@ -119,22 +119,22 @@ def get_json(base: str, path: str) -> Any:
     """
     status, body = _get(base, path)
     if status != 200:
-        raise ServerRefusedError(f"GET {base}{path}: {told(status, body)}")
+        raise ServerRefusedError(f"GET {base}{path}: {format_http_error(status, body)}")
     try:
         return json.loads(body)
     except ValueError as error:
         raise ServerRefusedError(f"GET {base}{path}: the answer is no JSON; is this an inference server?") from error
 
 
-def authorization() -> dict[str, str]:
+def auth_headers() -> dict[str, str]:
     """The header with the key of the environment, if there is one.
 
     Raises:
         DataError: It can be no key.
     """
-    key = os.environ.get(KEY, "").strip()
+    key = os.environ.get(API_KEY_VARIABLE, "").strip()
     if not (key.isascii() and key.isprintable()) or " " in key:
-        raise DataError(f"{KEY}: expected one word of printable characters")
+        raise DataError(f"{API_KEY_VARIABLE}: expected one word of printable characters")
     return {"Authorization": f"Bearer {key}"} if key else {}
 
 
@@ -147,12 +147,14 @@ def is_ready(base: str, *, own: bool = False) -> bool:
         return False
 
 
-def told(status: int, body: bytes) -> str:
+def format_http_error(status: int, body: bytes) -> str:
     """What a refusal says, and what to do where it is about a key."""
-    return f"{status} {reason(body)}" + (f"; set {KEY} to it" if status == HTTPStatus.UNAUTHORIZED else "")
+    return f"{status} {_error_message(body)}" + (
+        f"; set {API_KEY_VARIABLE} to it" if status == HTTPStatus.UNAUTHORIZED else ""
+    )
 
 
-def reason(body: bytes) -> str:
+def _error_message(body: bytes) -> str:
     """What an answer says of its failure."""
     try:
         return str(json.loads(body)["error"])
@@ -160,7 +162,7 @@ def reason(body: bytes) -> str:
         return body[:200].decode(errors="replace")
 
 
-def _split(url: str) -> tuple[str, str | None]:
+def _split_url(url: str) -> tuple[str, str | None]:
     parts = urlsplit(url)
     steps = [step for step in parts.path.split("/") if step]
     if parts.scheme not in ("http", "https") or not parts.netloc or not (not steps or steps[:2] == ["v2", "models"]):
@@ -176,7 +178,7 @@ def _only_model(base: str) -> str:
 
 
 def _get(base: str, path: str, context: ssl.SSLContext | None = None) -> tuple[int, bytes]:
-    parts, headers = urlsplit(base), authorization()
+    parts, headers = urlsplit(base), auth_headers()
     connection = (
         HTTPSConnection(parts.netloc, timeout=_TIMEOUT_SECONDS, context=context)
         if parts.scheme == "https"

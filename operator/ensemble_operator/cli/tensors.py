@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 from ensemble_operator.cli.command_errors import DataError, ServerRefusedError
 from ensemble_operator.cli.portions import is_ragged
-from ensemble_operator.cli.served_ensemble import Server, Tensor, authorization
+from ensemble_operator.cli.served_ensemble import ServedModel, TensorMetadata, auth_headers
 from ensemble_runtime.config import Datatype
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 HEADER_LENGTH = "Inference-Header-Content-Length"
 
 
-def checked(server: Server, arrays: Arrays) -> tuple[Arrays, int]:
+def validate_inputs(server: ServedModel, arrays: Arrays) -> tuple[Arrays, int]:
     """The arrays in the server's types, and how many rows they have.
 
     Raises:
@@ -35,12 +35,14 @@ def checked(server: Server, arrays: Arrays) -> tuple[Arrays, int]:
     if len(arrays) == len(known) == 1:  # a lone array needs no name
         arrays = dict(zip(known, arrays.values(), strict=True))
     if arrays.keys() != known:
-        raise DataError(f"data: got {_names(arrays)}, expected the inputs of '{server.model}': {_names(known)}")
+        raise DataError(
+            f"data: got {_format_names(arrays)}, expected the inputs of '{server.model}': {_format_names(known)}"
+        )
     out = {}
     for tensor in server.inputs:
         array = arrays[tensor.name]
         if is_ragged(array):
-            out[tensor.name] = _each(tensor, array)
+            out[tensor.name] = _cast_ragged(tensor, array)
             continue
         fits = array.ndim == len(tensor.shape) + 1 and all(
             want in (-1, have) for want, have in zip(tensor.shape, array.shape[1:], strict=True)
@@ -55,17 +57,19 @@ def checked(server: Server, arrays: Arrays) -> tuple[Arrays, int]:
     return out, rows.pop()
 
 
-def _each(tensor: Tensor, array: NDArray[Any]) -> NDArray[Any]:
+def _cast_ragged(tensor: TensorMetadata, array: NDArray[Any]) -> NDArray[Any]:
     """Rows of shapes of their own, each in the server's type."""
     import numpy as np
 
     rows = np.empty(len(array), object)
     for place, row in enumerate(array):
-        rows[place] = checked(Server("", "", (tensor,), 1, None), {tensor.name: row[None]})[0][tensor.name][0]
+        rows[place] = validate_inputs(ServedModel("", "", (tensor,), 1, None), {tensor.name: row[None]})[0][
+            tensor.name
+        ][0]
     return rows
 
 
-def _cast(tensor: Tensor, array: NDArray[np.generic]) -> NDArray[np.generic]:
+def _cast(tensor: TensorMetadata, array: NDArray[np.generic]) -> NDArray[np.generic]:
     """The array in the server's type, with the same values; floats may lose digits, but not become infinite."""
     import numpy as np
 
@@ -88,7 +92,7 @@ def _cast(tensor: Tensor, array: NDArray[np.generic]) -> NDArray[np.generic]:
     return cast
 
 
-def _bytes(datatype: Datatype, array: NDArray[Any]) -> bytes:
+def _encode_tensor(datatype: Datatype, array: NDArray[Any]) -> bytes:
     """An array as a binary tensor has it."""
     if datatype not in (Datatype.BYTES, Datatype.BF16):
         return array.tobytes()
@@ -102,7 +106,7 @@ def _bytes(datatype: Datatype, array: NDArray[Any]) -> bytes:
         raise DataError(f"data: {error.object[:40]!r} is no text that can be sent: it has half a character") from None
 
 
-def encode(server: Server, arrays: Arrays, rows: Rows, parameters: Mapping[str, object]) -> bytes:
+def encode_request(server: ServedModel, arrays: Arrays, rows: Rows, parameters: Mapping[str, object]) -> bytes:
     """An HTTP request for some rows of the inputs, as binary tensors."""
     import numpy as np
 
@@ -111,14 +115,14 @@ def encode(server: Server, arrays: Arrays, rows: Rows, parameters: Mapping[str, 
         part = arrays[tensor.name][rows]
         if is_ragged(part):
             part = np.stack(list(part))
-        tensors.append(_bytes(tensor.datatype, part))
+        tensors.append(_encode_tensor(tensor.datatype, part))
         size = {"binary_data_size": len(tensors[-1])}
         shape = list(part.shape)
         described.append({"name": tensor.name, "datatype": tensor.datatype.value, "shape": shape, "parameters": size})
     document = {"parameters": {"binary_data_output": True, **parameters}, "inputs": described}
     header = json.dumps(document, separators=(",", ":")).encode()
     body = header + b"".join(tensors)
-    key = "".join(f"{name}: {value}\r\n" for name, value in authorization().items())
+    key = "".join(f"{name}: {value}\r\n" for name, value in auth_headers().items())
     head = (
         f"POST {server.infer_path} HTTP/1.1\r\nHost: {urlsplit(server.base).netloc}\r\n{key}"
         f"Content-Type: application/octet-stream\r\n{HEADER_LENGTH}: {len(header)}\r\n"
@@ -128,14 +132,14 @@ def encode(server: Server, arrays: Arrays, rows: Rows, parameters: Mapping[str, 
 
 
 @dataclass(frozen=True)
-class Answer:
+class InferenceResult:
     """The tensors of an answer by name, and its parameters, e.g. `partial`."""
 
     outputs: Arrays
     parameters: Mapping[str, object]
 
 
-def decode(body: bytes, header_length: int | None) -> Answer:
+def decode_response(body: bytes, header_length: int | None) -> InferenceResult:
     """Read an answer, binary, JSON or mixed.
 
     Raises:
@@ -154,14 +158,14 @@ def decode(body: bytes, header_length: int | None) -> Answer:
                 dtype = np.dtype(np.str_ if datatype is Datatype.BYTES else datatype.numpy)
                 outputs[output["name"]] = np.asarray(output["data"], dtype).reshape(shape)
             else:
-                outputs[output["name"]] = _array(datatype, body[end : end + size], shape)
+                outputs[output["name"]] = _decode_tensor(datatype, body[end : end + size], shape)
                 end += size
-        return Answer(outputs, document.get("parameters", {}))
+        return InferenceResult(outputs, document.get("parameters", {}))
     except (ValueError, LookupError, TypeError) as error:
         raise ServerRefusedError(f"the answer is not of the Open Inference Protocol: {error!r}") from error
 
 
-def _array(datatype: Datatype, raw: bytes, shape: Sequence[int]) -> NDArray[Any]:
+def _decode_tensor(datatype: Datatype, raw: bytes, shape: Sequence[int]) -> NDArray[Any]:
     """A binary tensor as an array."""
     import numpy as np
 
@@ -174,5 +178,5 @@ def _array(datatype: Datatype, raw: bytes, shape: Sequence[int]) -> NDArray[Any]
     return np.array([text.decode() for text in decode_texts(raw, math.prod(shape))], np.str_).reshape(shape)
 
 
-def _names(names: Iterable[str]) -> str:
+def _format_names(names: Iterable[str]) -> str:
     return ", ".join(sorted(names)) or "nothing"

@@ -16,10 +16,10 @@ from onnx import TensorProto, helper, numpy_helper
 from rich.console import Console
 
 from ensemble_operator.cli import planning_input
-from ensemble_operator.cli.measured_plans import Measured, load_measured_plan, save_measured_plan
-from ensemble_operator.cli.output import Output
-from ensemble_operator.cli.plan_tables import plan_table
-from ensemble_operator.cli.planning_input import Prepared, prepare
+from ensemble_operator.cli.measured_plans import MeasuredPlan, load_measured_plan, save_measured_plan
+from ensemble_operator.cli.output import OutputFormat
+from ensemble_operator.cli.plan_tables import render_plan
+from ensemble_operator.cli.planning_input import PlanningInput, prepare_planning
 from ensemble_operator.cli.profile_report import show_profiles
 from ensemble_operator.inventory.local_devices import discover_local_devices
 from ensemble_operator.planner.solve import make_plan
@@ -71,37 +71,39 @@ def manifest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return file
 
 
-def points(prepared: Prepared) -> list[Point]:
+def points(prepared: PlanningInput) -> list[Point]:
     return [point for profile in prepared.profiles.profiles.values() for point in profile.points]
 
 
 def test_what_folds_cost_is_measured_once_and_nothing_else(manifest: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    first = prepare(manifest, [])
+    first = prepare_planning(manifest, [])
     assert make_plan(first.problem).problem.folded == (("0", "1", "2"),)
     assert all(point.further_seconds > 0 and point.seconds == SECONDS[point.batch_size] for point in points(first))
 
     what_they_are_and_cost_is_shown(manifest, first)
 
     asked: list[object] = []
-    monkeypatch.setattr(planning_input, "measure", lambda *a: asked.append(a[3]) or planning_input.ProfileTable())
-    assert points(prepare(manifest, [])) == points(first)
+    monkeypatch.setattr(
+        planning_input, "measure_profiles", lambda *a: asked.append(a[3]) or planning_input.ProfileTable()
+    )
+    assert points(prepare_planning(manifest, [])) == points(first)
     assert asked == [()]
     what_was_the_fastest_before_is_served_on(first)
 
 
-def what_they_are_and_cost_is_shown(manifest: Path, known: Prepared) -> None:
+def what_they_are_and_cost_is_shown(manifest: Path, known: PlanningInput) -> None:
     text = StringIO()
-    Console(file=text, width=120).print(plan_table(make_plan(known.problem)))
+    Console(file=text, width=120).print(render_plan(make_plan(known.problem)))
     assert "0, 1, 2: 3 folds of one model" in text.getvalue()
     shown = StringIO()
     with redirect_stdout(shown):
-        show_profiles(manifest, [], refresh=False, pairs=False, output=Output.TABLE)
+        show_profiles(manifest, [], refresh=False, pairs=False, output=OutputFormat.TABLE)
     assert "ms a further fold" in shown.getvalue()
 
 
 def test_sizes_that_were_measured_for_others_are_measured_as_folds_as_well(manifest: Path) -> None:
     """Or whose measurement somebody has cut short."""
-    prepare(manifest, [])
+    prepare_planning(manifest, [])
     digest = sha256((manifest.parent / "0.onnx").read_bytes()).hexdigest()
     store = ProfileStore(get_default_root(), read_cpu_model(), row_bytes=16)
     device = next(device for device in discover_local_devices(1) if device.kind is DeviceKind.CPU)
@@ -110,12 +112,12 @@ def test_sizes_that_were_measured_for_others_are_measured_as_folds_as_well(manif
     for member in wanted["spec"]["members"]:
         member["batchSizes"] = [1, 8, 64]
     manifest.write_text(yaml.safe_dump(wanted))
-    after = prepare(manifest, [])
+    after = prepare_planning(manifest, [])
     assert sorted(point.batch_size for point in points(after)) == [1] * 3 + [8] * 3 + [64] * 3
     assert all(point.further_seconds > 0 for point in points(after))
 
 
-def what_was_the_fastest_before_is_served_on(known: Prepared) -> None:
+def what_was_the_fastest_before_is_served_on(known: PlanningInput) -> None:
     """Whoever ran `plan --measure` with the first release keeps that plan."""
     bare = (
         replace(profile, architecture=None, points=tuple(replace(p, further_seconds=0.0) for p in profile.points))
@@ -123,7 +125,7 @@ def what_was_the_fastest_before_is_served_on(known: Prepared) -> None:
     )
     before = replace(known, profiles=build_table(bare))
     for plan in (make_plan(before.problem), make_plan(known.problem)):
-        assert save_measured_plan(before, Measured(plan, 5.0))
+        assert save_measured_plan(before, MeasuredPlan(plan, 5.0))
         found = load_measured_plan(known)
         assert found is not None and found.plan.matrix == plan.matrix
         assert found.plan.problem.folded == plan.problem.folded
@@ -132,7 +134,7 @@ def what_was_the_fastest_before_is_served_on(known: Prepared) -> None:
 def test_of_folds_that_are_edited_or_added_only_they_are_measured(
     manifest: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    prepare(manifest, [])
+    prepare_planning(manifest, [])
     wanted = yaml.safe_load(manifest.read_text())
     members = wanted["spec"]["members"]
     added = net(manifest.parent / "3.onnx", 3)
@@ -140,7 +142,7 @@ def test_of_folds_that_are_edited_or_added_only_they_are_measured(
     manifest.write_text(yaml.safe_dump(wanted))
     net(manifest.parent / "1.onnx", 4)
     capsys.readouterr()
-    after = prepare(manifest, [])
+    after = prepare_planning(manifest, [])
     assert capsys.readouterr().err == "profiling 1, 3\n"
     assert make_plan(after.problem).problem.folded == (("0", "1", "2", "3"),)
 
@@ -148,12 +150,12 @@ def test_of_folds_that_are_edited_or_added_only_they_are_measured(
 def test_a_model_that_is_gone_is_planned_by_what_is_known(
     manifest: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(planning_input, "check", lambda *_: None)  # it was found to fit when it was there
+    monkeypatch.setattr(planning_input, "check_members", lambda *_: None)  # it was found to fit when it was there
     text = manifest.read_text()
     for path in manifest.parent.glob("*.onnx"):
         digest = sha256(path.read_bytes()).hexdigest()
         text = text.replace(f"uri: {path.as_uri()}", f"sha256: {digest}\n      uri: {path.as_uri()}")
         path.unlink()
     manifest.write_text(text)
-    assert {point.further_seconds for point in points(prepare(manifest, []))} == {0.0}
+    assert {point.further_seconds for point in points(prepare_planning(manifest, []))} == {0.0}
     assert "the planner does without it" in capsys.readouterr().err

@@ -10,7 +10,7 @@ import pytest
 from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.input_lengths import with_known_lengths
+from ensemble_operator.cli.input_lengths import apply_length_limits
 from ensemble_operator.inventory.local_devices import discover_local_devices
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.storage import fetch
@@ -53,7 +53,7 @@ spec:
 """
     spec = load_manifest(manifest, folder=str(folder)).ensemble.spec
     digests = {m.name: fetch(m.model, folder).sha256 for m in spec.members}
-    return with_known_lengths(spec, digests, discover_local_devices(1)[:1])
+    return apply_length_limits(spec, digests, discover_local_devices(1)[:1])
 
 
 def test_the_model_bounds_the_length_and_the_manifest_is_held_to_it(text, capsys, monkeypatch):
@@ -93,4 +93,4 @@ spec:
     spec = load_manifest(manifest, folder=str(tmp_path)).ensemble.spec
     digests = {m.name: fetch(m.model, tmp_path).sha256 for m in spec.members}
     device = discover_local_devices(1)[:1]
-    assert with_known_lengths(spec, digests, device).outputs[0].max_length == (32_000 - 400) // 160 + 1
+    assert apply_length_limits(spec, digests, device).outputs[0].max_length == (32_000 - 400) // 160 + 1

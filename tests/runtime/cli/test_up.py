@@ -32,7 +32,7 @@ from onnx import TensorProto, helper
 from beds.certificates import certificate
 from beds.processes import free_ports
 from ensemble_operator.cli import plan_trials
-from ensemble_operator.cli.planning_input import prepare
+from ensemble_operator.cli.planning_input import prepare_planning
 from ensemble_operator.planner.given import given_plan
 from ensemble_runtime.errors import EnsembleError
 
@@ -342,14 +342,14 @@ def test_plans_are_tried_live_and_the_fastest_is_served(ensemblectl: Run, up: Up
 @pytest.fixture
 def briefly(monkeypatch: pytest.MonkeyPatch) -> None:
     """Plans are tried for less long."""
-    monkeypatch.setattr(plan_trials, "_SECONDS", 0.5)
+    monkeypatch.setattr(plan_trials, "_TRIAL_SECONDS", 0.5)
 
 
-def trials(manifest: Path, *sizes: int) -> list[plan_trials.Trial]:
+def trials(manifest: Path, *sizes: int) -> list[plan_trials.PlanTrial]:
     """Tries plans of one member on one device, at these batch sizes."""
-    prepared = prepare(manifest, [])
+    prepared = prepare_planning(manifest, [])
     plans = [given_plan(prepared.problem, {("local", "sim0", "a"): size}) for size in sizes]
-    return plan_trials.try_plans(prepared, plans)
+    return plan_trials.run_trials(prepared, plans)
 
 
 def test_a_plan_that_fails_does_not_keep_the_others_from_being_tried(

@@ -9,8 +9,8 @@ import pytest
 from fastapi.openapi.models import OpenAPI
 from prometheus_client.parser import text_string_to_metric_families
 
-from ensemble_operator.cli.load_generator import Load, put_load
-from ensemble_operator.cli.served_ensemble import find
+from ensemble_operator.cli.load_generator import Load, generate_load
+from ensemble_operator.cli.served_ensemble import discover_model
 
 INFER = {"inputs": [{"name": "x", "shape": [2, 4], "datatype": "FP32", "data": [0] * 8}]}
 
@@ -43,9 +43,9 @@ def test_the_configuration_tells_how_long_variable_inputs_may_be(start: Any) -> 
             {"name": "x1", "datatype": "FP32", "shape": [-1], "maxLength": 5},
         ]
     )
-    server = find(f"http://{served.url}")
+    server = discover_model(f"http://{served.url}")
     assert [tensor.max_length for tensor in server.inputs] == [None, 5]
-    result = put_load(server, Load(connections=1, rows=2, seconds=0.1))
+    result = generate_load(server, Load(connections=1, rows=2, seconds=0.1))
     assert result.requests
 
 

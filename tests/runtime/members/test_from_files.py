@@ -22,9 +22,9 @@ from sklearn.svm import SVC, LinearSVC
 from torch import nn
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.agreement import runnable
-from ensemble_operator.cli.common_signature import agree
-from ensemble_operator.cli.manifest_text import MemberText, manifest_text
+from ensemble_operator.cli.agreement import require_runnable
+from ensemble_operator.cli.common_signature import infer_signature
+from ensemble_operator.cli.manifest_text import MemberEntry, render_manifest
 from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_runtime.config import Device, Rule
 from ensemble_runtime.members.checks import warm_up
@@ -40,10 +40,10 @@ X = IRIS.data.astype(np.float32)
 def answer(path: Path, device: Device, rows: dict[str, Any], **shapes: tuple[int, ...]) -> np.ndarray:
     """What a file answers as the only member of the ensemble that `init` makes of it."""
     request = DescriptionRequest(files=(str(path),), shapes=shapes)
-    found = [runnable(described) for described in describe(request, path.parent / "cache")]
-    agreement = agree(found)
-    written = MemberText("m", path.as_uri(), found[0].signature.format, "a" * 64, agreement.own[0])
-    spec = load_manifest(manifest_text("e", agreement, [written], Rule.MEAN), folder="/").ensemble.spec
+    found = [require_runnable(described) for described in describe(request, path.parent / "cache")]
+    agreement = infer_signature(found)
+    written = MemberEntry("m", path.as_uri(), found[0].signature.format, "a" * 64, agreement.own[0])
+    spec = load_manifest(render_manifest("e", agreement, [written], Rule.MEAN), folder="/").ensemble.spec
     member = to_runtime_member(spec.members[0], "")
     model = load_member(member, path, spec.inputs, spec.outputs, device, spec.combination.predictions)
     warm_up("m", model, spec.inputs, spec.outputs, 4)

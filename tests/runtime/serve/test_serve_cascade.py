@@ -17,7 +17,7 @@ import tritonclient.http
 from numpy.typing import NDArray
 from onnx import TensorProto, helper, numpy_helper
 
-from ensemble_operator.cli.served_ensemble import asked_members, find
+from ensemble_operator.cli.served_ensemble import cascade_counts, discover_model
 
 MEMBERS, COLUMNS, CLASSES = 5, 6, 4
 FOLDS = [["m0", "m1", "m4"]]
@@ -158,7 +158,7 @@ def test_what_came_to_each_stage_is_told(serve: Callable[..., Any], cascade: dic
     parameters = client.get_model_config("ensemble")["parameters"]
     assert float(parameters["predicted_members_per_row"]["string_value"]) == 3 + 0.5 + 0.25
     base = f"http://{server.address()}"
-    assert asked_members(find(base)) == (first + 10, 3 * first + second + third + 50)
+    assert cascade_counts(discover_model(base)) == (first + 10, 3 * first + second + third + 50)
     status = requests.get(f"{base}/v2/ensemble/status", timeout=10).json()
     assert (status["cascade"]["rows"], status["cascade"]["members"]) == (first + 10, MEMBERS)
     client.close()

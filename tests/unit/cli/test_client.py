@@ -16,11 +16,11 @@ from hypothesis import strategies as st
 from ensemble_operator.cli.command_errors import DataError, ServerRefusedError, ServerUnreachableError
 from ensemble_operator.cli.connection import connect
 from ensemble_operator.cli.data.reading import read_rows
-from ensemble_operator.cli.load_generator import Load, put_load, random_rows
-from ensemble_operator.cli.portions import portions
+from ensemble_operator.cli.load_generator import Load, generate_load, random_rows
+from ensemble_operator.cli.portions import split_rows
 from ensemble_operator.cli.predicting import predict
-from ensemble_operator.cli.served_ensemble import Server, Tensor, find, is_ready
-from ensemble_operator.cli.tensors import checked, decode, encode
+from ensemble_operator.cli.served_ensemble import ServedModel, TensorMetadata, discover_model, is_ready
+from ensemble_operator.cli.tensors import decode_response, encode_request, validate_inputs
 from ensemble_runtime.config import Datatype
 
 
@@ -36,24 +36,24 @@ class Fake(Protocol):
     json_answers: bool
 
 
-def server(*tensors: Tensor) -> Server:
-    return Server("http://h:1", "m", tensors, 64, None)
+def server(*tensors: TensorMetadata) -> ServedModel:
+    return ServedModel("http://h:1", "m", tensors, 64, None)
 
 
-X = Tensor("x", Datatype.FP32, (4,))
+X = TensorMetadata("x", Datatype.FP32, (4,))
 
 
 def test_a_server_is_asked_what_it_serves(fake: Fake) -> None:
     for url in (fake.url, f"{fake.url}/", f"{fake.url}/v2/models/sum"):
-        assert find(url) == Server(fake.url, "sum", (X,), 64, None)
+        assert discover_model(url) == ServedModel(fake.url, "sum", (X,), 64, None)
     assert is_ready(fake.url)
     with pytest.raises(ServerRefusedError, match="404 no such model"):
-        find(f"{fake.url}/v2/models/other")
+        discover_model(f"{fake.url}/v2/models/other")
 
 
 def test_rows_come_back_in_order_whatever_the_size_of_requests(fake: Fake) -> None:
     x = np.arange(4 * 150, dtype=np.float32).reshape(150, 4)
-    answer = predict(find(fake.url), {"x": x}, rows_per_request=7, parameters={"return_members": True})
+    answer = predict(discover_model(fake.url), {"x": x}, rows_per_request=7, parameters={"return_members": True})
     assert answer.outputs["y"].tolist() == x.sum(axis=1, keepdims=True).tolist()
     assert sum(fake.rows_seen) == 150
     assert max(fake.rows_seen) == 7
@@ -61,23 +61,23 @@ def test_rows_come_back_in_order_whatever_the_size_of_requests(fake: Fake) -> No
 
 
 def test_the_servers_limit_of_rows_counts(fake: Fake) -> None:
-    predict(find(fake.url), {"x": np.ones((100, 4), np.float32)}, rows_per_request=1000, parameters={})
+    predict(discover_model(fake.url), {"x": np.ones((100, 4), np.float32)}, rows_per_request=1000, parameters={})
     assert sorted(fake.rows_seen) == [36, 64]
 
 
 def test_a_slow_ensemble_gets_few_rows_at_a_time(fake: Fake) -> None:
-    slow = replace(find(fake.url), predicted_rows_per_second=8.0)
+    slow = replace(discover_model(fake.url), predicted_rows_per_second=8.0)
     predict(slow, {"x": np.ones((20, 4), np.float32)}, rows_per_request=256, parameters={})
     assert max(fake.rows_seen) / 8 < 1
     large = [slice(0, 1), slice(1, 2)]
-    assert portions(server(X), {"x": np.zeros((2, 3000, 2000, 3), np.uint8)}, 2, 256, 4) == large
+    assert split_rows(server(X), {"x": np.zeros((2, 3000, 2000, 3), np.uint8)}, 2, 256, 4) == large
 
 
 def test_rows_of_different_sizes_are_asked_for_by_size_and_answered_in_their_order(fake: Fake) -> None:
     rows = np.empty(5, object)
     for place, size in enumerate((2, 3, 2, 1, 3)):
         rows[place] = np.full(size, 10**place, np.float32)
-    any_size = replace(find(fake.url), inputs=(Tensor("x", Datatype.FP32, (-1,)),))
+    any_size = replace(discover_model(fake.url), inputs=(TensorMetadata("x", Datatype.FP32, (-1,)),))
     answer = predict(any_size, {"x": rows}, rows_per_request=256, parameters={})
     assert answer.outputs["y"].tolist() == [[2], [30], [200], [1000], [30000]]
     assert sorted(fake.rows_seen) == [1, 2, 2]
@@ -85,34 +85,34 @@ def test_rows_of_different_sizes_are_asked_for_by_size_and_answered_in_their_ord
 
 def test_answers_in_json_are_read_too(fake: Fake) -> None:
     fake.json_answers = True
-    answer = predict(find(fake.url), {"x": np.ones((3, 4))}, rows_per_request=2, parameters={})
+    answer = predict(discover_model(fake.url), {"x": np.ones((3, 4))}, rows_per_request=2, parameters={})
     assert answer.outputs["y"].tolist() == [[4], [4], [4]]
 
 
 def test_a_full_server_is_asked_again(fake: Fake) -> None:
     fake.refusals = 5
-    answer = predict(find(fake.url), {"x": np.ones((3, 4))}, rows_per_request=1, parameters={})
+    answer = predict(discover_model(fake.url), {"x": np.ones((3, 4))}, rows_per_request=1, parameters={})
     assert answer.outputs["y"].tolist() == [[4], [4], [4]]
 
 
 def test_a_failure_is_told_in_the_servers_words(fake: Fake) -> None:
     fake.fail_with = (500, b'{"error": "member cnn failed"}')
     with pytest.raises(ServerRefusedError, match="500 member cnn failed"):
-        predict(find(fake.url), {"x": np.ones((3, 4))}, rows_per_request=1, parameters={})
+        predict(discover_model(fake.url), {"x": np.ones((3, 4))}, rows_per_request=1, parameters={})
     with pytest.raises(ServerRefusedError, match="500 member cnn failed"):
-        put_load(find(fake.url), Load(2, 1, 0.2))
+        generate_load(discover_model(fake.url), Load(2, 1, 0.2))
 
 
 @pytest.mark.parametrize("body", [b"", b"[]", b"{}", b'{"outputs": [{"name": "y"}]}', b"\xff"])
 def test_an_answer_that_is_none_is_refused(fake: Fake, body: bytes) -> None:
     fake.fail_with = (200, body)
     with pytest.raises(ServerRefusedError, match="not of the Open Inference Protocol"):
-        predict(find(fake.url), {"x": np.ones((1, 4))}, rows_per_request=1, parameters={})
+        predict(discover_model(fake.url), {"x": np.ones((1, 4))}, rows_per_request=1, parameters={})
 
 
 def test_load_is_counted_within_the_measured_time(fake: Fake) -> None:
     fake.refusals = 1
-    result = put_load(find(fake.url), Load(connections=2, rows=3, seconds=0.5))
+    result = generate_load(discover_model(fake.url), Load(connections=2, rows=3, seconds=0.5))
     assert 0 < result.requests <= len(fake.rows_seen)
     assert set(fake.rows_seen) == {3}
     assert len(fake.tensors_seen) == min(8, len(fake.rows_seen))  # of one alone a cascade would say nothing
@@ -125,7 +125,7 @@ def test_load_is_counted_within_the_measured_time(fake: Fake) -> None:
 
 def test_a_missing_server_is_reported() -> None:
     with pytest.raises(ServerUnreachableError, match="no server answers at http://127"):
-        find("http://127.0.0.1:9")
+        discover_model("http://127.0.0.1:9")
     assert not is_ready("http://127.0.0.1:9")
 
 
@@ -169,13 +169,13 @@ def test_any_tensor_goes_there_and_back(datatype: Datatype, shape: list[int], ro
     count = rows * int(np.prod(shape)) * datatype.itemsize
     raw = bytes(random.randrange(2 if datatype is Datatype.BOOL else 256) for _ in range(count))
     array = np.frombuffer(raw, datatype.numpy).reshape(rows, *shape)
-    request = encode(server(Tensor("x", datatype, tuple(shape))), {"x": array}, slice(None), {})
+    request = encode_request(server(TensorMetadata("x", datatype, tuple(shape))), {"x": array}, slice(None), {})
     head, _, body = request.partition(b"\r\n\r\n")
     fields = dict(line.split(": ") for line in head.decode().split("\r\n")[1:])
     at = int(fields["Inference-Header-Content-Length"])
     assert int(fields["Content-Length"]) == len(body)
     answer = json.dumps({"outputs": json.loads(body[:at])["inputs"]}).encode()
-    decoded = decode(answer + body[at:], len(answer)).outputs["x"]
+    decoded = decode_response(answer + body[at:], len(answer)).outputs["x"]
     assert decoded.dtype == array.dtype
     assert decoded.tobytes() == array.tobytes()
     assert decoded.shape == array.shape
@@ -187,13 +187,13 @@ texts = st.text(st.characters(codec="utf-8", exclude_characters="\0"), max_size=
 @settings(deadline=None)
 @given(st.lists(st.tuples(texts, texts), min_size=1, max_size=5), st.integers(0, 0xFF7F))
 def test_text_and_bf16_go_there_and_back(rows: list[tuple[str, str]], half: int) -> None:
-    tensors = (Tensor("x", Datatype.BYTES, (2,)), Tensor("n", Datatype.BF16, ()))
+    tensors = (TensorMetadata("x", Datatype.BYTES, (2,)), TensorMetadata("n", Datatype.BF16, ()))
     number = np.array([half << 16], np.uint32).view(np.float32)
     given = {"x": np.array(rows, object), "n": np.repeat(number, len(rows))}
-    body = encode(server(*tensors), given, slice(None), {}).partition(b"\r\n\r\n")[2]
+    body = encode_request(server(*tensors), given, slice(None), {}).partition(b"\r\n\r\n")[2]
     head, tail = json.JSONDecoder().raw_decode(body.decode("latin-1"))
     answer = json.dumps({"outputs": head["inputs"]}).encode()
-    decoded = decode(answer + body[tail:], len(answer)).outputs
+    decoded = decode_response(answer + body[tail:], len(answer)).outputs
     assert decoded["x"].tolist() == [list(row) for row in rows]
     np.testing.assert_array_equal(decoded["n"], given["n"])
 
@@ -212,11 +212,11 @@ def test_text_and_bf16_go_there_and_back(rows: list[tuple[str, str]], half: int)
 )
 def test_rows_that_do_not_fit_are_named(arrays: dict[str, Any], message: str) -> None:
     with pytest.raises(DataError, match=message):
-        checked(server(X), arrays)
+        validate_inputs(server(X), arrays)
 
 
 def test_a_lone_array_needs_no_name() -> None:
-    arrays, rows = checked(server(X), {"": np.ones((2, 4), np.int64)})
+    arrays, rows = validate_inputs(server(X), {"": np.ones((2, 4), np.int64)})
     assert rows == 2
     assert arrays["x"].dtype == np.dtype(np.float32)
 
@@ -226,7 +226,7 @@ def test_integers_of_any_type_are_taken_up_to_the_limits_of_the_servers(datatype
     limits = np.iinfo(datatype.numpy)
     for end in (int(limits.min), int(limits.max)):
         (tmp_path / "ids.json").write_text(json.dumps([[end]]))
-        arrays, _ = checked(server(Tensor("ids", datatype, (1,))), read_rows(tmp_path / "ids.json"))
+        arrays, _ = validate_inputs(server(TensorMetadata("ids", datatype, (1,))), read_rows(tmp_path / "ids.json"))
         assert arrays["ids"].dtype == np.dtype(datatype.numpy)
         assert arrays["ids"].tolist() == [[end]]
 
@@ -244,22 +244,22 @@ def test_integers_of_any_type_are_taken_up_to_the_limits_of_the_servers(datatype
 )
 def test_values_that_would_become_others_are_named(datatype: Datatype, array: Any, message: str) -> None:
     with pytest.raises(DataError, match=message):
-        checked(server(Tensor("ids", datatype, (1,))), {"ids": array})
+        validate_inputs(server(TensorMetadata("ids", datatype, (1,))), {"ids": array})
 
 
 @pytest.mark.parametrize(("longest", "length"), [(None, 16), (5, 5), (1024, 16)])
 def test_random_rows_keep_to_the_longest_that_the_server_takes(longest: int | None, length: int) -> None:
-    rows = random_rows(server(Tensor("ids", Datatype.INT64, (-1, 3), longest)), 2)
+    rows = random_rows(server(TensorMetadata("ids", Datatype.INT64, (-1, 3), longest)), 2)
     assert rows["ids"].shape == (2, length, 3)
 
 
 def test_two_inputs_need_as_many_rows() -> None:
-    pair = server(X, Tensor("ids", Datatype.INT64, (-1,)))
-    checked(pair, {"x": np.ones((2, 4)), "ids": np.ones((2, 7), int)})
+    pair = server(X, TensorMetadata("ids", Datatype.INT64, (-1,)))
+    validate_inputs(pair, {"x": np.ones((2, 4)), "ids": np.ones((2, 7), int)})
     with pytest.raises(DataError, match=r"got \[2, 3\] rows"):
-        checked(pair, {"x": np.ones((2, 4)), "ids": np.ones((3, 7), int)})
+        validate_inputs(pair, {"x": np.ones((2, 4)), "ids": np.ones((3, 7), int)})
     with pytest.raises(DataError, match="data 'ids': got float64, expected INT64"):
-        checked(pair, {"x": np.ones((2, 4)), "ids": np.ones((2, 7))})
+        validate_inputs(pair, {"x": np.ones((2, 4)), "ids": np.ones((2, 7))})
 
 
 def test_rows_are_read_from_all_three_kinds_of_file(tmp_path: Path) -> None:
@@ -269,7 +269,7 @@ def test_rows_are_read_from_all_three_kinds_of_file(tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text(json.dumps(x.tolist()))
     (tmp_path / "b.json").write_text(json.dumps({"x": x.tolist()}))
     for name in ("a.npy", "a.npz", "a.json", "b.json"):
-        np.testing.assert_array_equal(checked(server(X), read_rows(tmp_path / name))[0]["x"], x)
+        np.testing.assert_array_equal(validate_inputs(server(X), read_rows(tmp_path / name))[0]["x"], x)
 
 
 @pytest.mark.parametrize(

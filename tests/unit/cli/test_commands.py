@@ -14,7 +14,7 @@ import yaml
 
 from ensemble_operator.api.manifest import load_profiles
 from ensemble_operator.cli import plan_report
-from ensemble_operator.cli.output import Output
+from ensemble_operator.cli.output import OutputFormat
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
 
@@ -181,7 +181,7 @@ def test_planning_never_imports_torch(manifest: Path, tmp_path: Path) -> None:
         "import sys\n"
         "from pathlib import Path\n"
         "from ensemble_operator.cli.plan_report import show_plan\n"
-        "from ensemble_operator.cli.output import Output\n"
+        "from ensemble_operator.cli.output import OutputFormat as Output\n"
         "choices = {'measure': False, 'seconds': 60, 'change': {}, 'page': None, 'output': Output.JSON}\n"
         f"show_plan(Path({str(manifest)!r}), [], **choices)\n"
         "sys.exit('torch' in sys.modules or 'onnxruntime' in sys.modules)"
@@ -201,9 +201,9 @@ def test_a_plan_stays_when_its_reasons_are_broken_off(
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(plan_report, "explained", interrupted)
-    monkeypatch.setattr(plan_report, "explained_table", interrupted)
-    for output in (Output.TABLE, Output.JSON):
+    monkeypatch.setattr(plan_report, "explanation_document", interrupted)
+    monkeypatch.setattr(plan_report, "render_explanation", interrupted)
+    for output in (OutputFormat.TABLE, OutputFormat.JSON):
         with pytest.raises(KeyboardInterrupt):
             plan_report.show_plan(manifest, [], measure=False, seconds=10, change={}, page=None, output=output)
         assert "big" in capsys.readouterr().out

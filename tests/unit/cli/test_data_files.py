@@ -21,24 +21,24 @@ from hypothesis import strategies as st
 from PIL import Image
 
 from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.data.fitting import fitted
-from ensemble_operator.cli.data.images import Images, Pixels, images_in
-from ensemble_operator.cli.data.reading import Spelling, read_rows
-from ensemble_operator.cli.data.saving import save
+from ensemble_operator.cli.data.fitting import map_columns
+from ensemble_operator.cli.data.images import ImageFolder, Pixels, list_images
+from ensemble_operator.cli.data.reading import TextFormat, read_rows
+from ensemble_operator.cli.data.saving import save_outputs
 from ensemble_operator.cli.data.tables import read_table
-from ensemble_operator.cli.data.text import decoded
-from ensemble_operator.cli.served_ensemble import Server, Tensor
+from ensemble_operator.cli.data.text import decode_text
+from ensemble_operator.cli.served_ensemble import ServedModel, TensorMetadata
 from ensemble_runtime.config import Datatype
 
 FRAME = pd.DataFrame({"age": [31, 45], "weight": [70.5, None], "city": ["Köln", "Bern"]})
 
 
-def server(*inputs: Tensor) -> Server:
-    return Server("http://127.0.0.1:1", "people", inputs, 64, None)
+def server(*inputs: TensorMetadata) -> ServedModel:
+    return ServedModel("http://127.0.0.1:1", "people", inputs, 64, None)
 
 
-def vector(name: str, *shape: int, datatype: Datatype = Datatype.FP32) -> Tensor:
-    return Tensor(name, datatype, shape)
+def vector(name: str, *shape: int, datatype: Datatype = Datatype.FP32) -> TensorMetadata:
+    return TensorMetadata(name, datatype, shape)
 
 
 def spelled(value: float, decimal: str, group: str) -> str:
@@ -69,7 +69,7 @@ def test_any_spelling_of_a_table_gives_its_numbers_or_is_refused(
     writer = csv.writer(written, delimiter=delimiter, lineterminator=newline)
     writer.writerow([f"größe {i}" for i in range(len(rows[0]))])
     writer.writerows([[spelled(value, *decimal_group) for value in row] for row in rows])
-    text = decoded(written.getvalue().encode(encoding), "rows.csv")
+    text = decode_text(written.getvalue().encode(encoding), "rows.csv")
     try:
         columns = read_table(text, "rows.csv", decimal_group[0] if stated else None)
     except DataError as refusal:
@@ -198,18 +198,20 @@ def test_what_is_open_or_broken_is_refused_in_one_line(tmp_path: Path, name: str
 
 def test_what_the_user_says_of_a_file_counts(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_bytes("größe;b\n1.234;2\n".encode("cp1252"))
-    assert read_rows(tmp_path / "a.csv", Spelling("cp1252", ","))["größe"].tolist() == [1234]
-    assert read_rows(tmp_path / "a.csv", Spelling("cp1252", "."))["größe"].tolist() == [1.234]
+    assert read_rows(tmp_path / "a.csv", TextFormat("cp1252", ","))["größe"].tolist() == [1234]
+    assert read_rows(tmp_path / "a.csv", TextFormat("cp1252", "."))["größe"].tolist() == [1.234]
 
 
 def test_columns_become_inputs() -> None:
     columns = {"id": np.array(["a", "b"]), "p": np.array([1, 2]), "q": np.array([3.0, 4.0])}
-    np.testing.assert_array_equal(fitted(server(vector("x", 2)), columns)["x"], [[1, 3], [2, 4]])
-    np.testing.assert_array_equal(fitted(server(vector("x", 2)), columns, ["q", "p"])["x"], [[3, 1], [4, 2]])
-    two = fitted(server(vector("p", 1), vector("q", 1, datatype=Datatype.INT64)), columns)
+    np.testing.assert_array_equal(map_columns(server(vector("x", 2)), columns)["x"], [[1, 3], [2, 4]])
+    np.testing.assert_array_equal(map_columns(server(vector("x", 2)), columns, ["q", "p"])["x"], [[3, 1], [4, 2]])
+    two = map_columns(server(vector("p", 1), vector("q", 1, datatype=Datatype.INT64)), columns)
     assert (two["p"].tolist(), two["q"].tolist(), two["q"].dtype.kind) == ([[1], [2]], [[3], [4]], "i")
     numbered = {f"x_{i}": np.array([i]) for i in (10, 9, 8, 7, 6, 5, 4, 3, 2, 1, 0, 11)} | {"label": np.array([9])}
-    assert fitted(server(vector("x", 3, 4)), numbered)["x"].tolist() == [[[0, 1, 2, 3], [4, 5, 6, 7], [8, 9, 10, 11]]]
+    assert map_columns(server(vector("x", 3, 4)), numbered)["x"].tolist() == [
+        [[0, 1, 2, 3], [4, 5, 6, 7], [8, 9, 10, 11]]
+    ]
 
 
 def test_a_column_with_one_dirty_cell_makes_no_room_for_others() -> None:
@@ -217,12 +219,12 @@ def test_a_column_with_one_dirty_cell_makes_no_room_for_others() -> None:
     with pytest.raises(
         DataError, match=r"column 'p' holds numbers, and '#DIV/0!' in row 1; correct it, or .*--columns"
     ):
-        fitted(server(vector("x", 2)), columns)
-    assert fitted(server(vector("x", 2)), columns, ["q", "smoker"])["x"].tolist() == [[3, 1], [4, 0]]
+        map_columns(server(vector("x", 2)), columns)
+    assert map_columns(server(vector("x", 2)), columns, ["q", "smoker"])["x"].tolist() == [[3, 1], [4, 0]]
 
 
 def test_names_of_columns_are_the_inputs_in_any_case() -> None:
-    found = fitted(
+    found = map_columns(
         server(vector("Age", 1), vector("x", 2)), {"X_1": np.array([2]), "X_0": np.array([1]), "AGE": np.array([3])}
     )
     assert (found["Age"].tolist(), found["x"].tolist()) == ([[3]], [[1, 2]])
@@ -238,26 +240,26 @@ def test_names_of_columns_are_the_inputs_in_any_case() -> None:
         (vector("x", 2, datatype=Datatype.INT32), [], "column 'q' lacks a value in row 1"),
     ],
 )
-def test_columns_that_do_not_fit_are_named(tensor: Tensor, chosen: list[str], words: str) -> None:
+def test_columns_that_do_not_fit_are_named(tensor: TensorMetadata, chosen: list[str], words: str) -> None:
     columns = {"id": np.array(["a", "b"]), "p": np.array([1, 2]), "q": np.array([3.0, np.nan])}
     with pytest.raises(DataError) as refusal:
-        fitted(server(tensor), columns, chosen)
+        map_columns(server(tensor), columns, chosen)
     assert words in str(refusal.value)
 
 
 @pytest.fixture
-def photos(tmp_path: Path) -> Images:
+def photos(tmp_path: Path) -> ImageFolder:
     folder = tmp_path / "photos"
     (folder / "cats").mkdir(parents=True)
     for i, name in enumerate(["2.png", "cats/1.png", "10.png"]):
         Image.new("RGB", (3, 2), (i, 0, 255)).save(folder / name)
     (folder / "notes.txt").write_text("no image")
-    found = images_in(folder)
+    found = list_images(folder)
     assert found.names == ["2.png", "10.png", "cats/1.png"]
     return found
 
 
-def test_images_become_rows_as_the_ensemble_takes_them(photos: Images) -> None:
+def test_images_become_rows_as_the_ensemble_takes_them(photos: ImageFolder) -> None:
     whole = photos.rows(server(vector("x", 2, 3, 3, datatype=Datatype.UINT8)), None, resize=False)["x"]
     assert whole.shape == (3, 2, 3, 3) and whole[:, 0, 0].tolist() == [[0, 0, 255], [2, 0, 255], [1, 0, 255]]
     fractions = photos.rows(server(vector("x", 3, 4, 4)), Pixels.SHARES, resize=True)["x"]
@@ -266,7 +268,7 @@ def test_images_become_rows_as_the_ensemble_takes_them(photos: Images) -> None:
     np.testing.assert_allclose(normal[0, :, 0, 0], [-0.485 / 0.229, -0.456 / 0.224, (1 - 0.406) / 0.225], rtol=1e-5)
 
 
-def test_images_of_different_sizes_stay_apart_and_too_large_ones_keep_their_form(photos: Images) -> None:
+def test_images_of_different_sizes_stay_apart_and_too_large_ones_keep_their_form(photos: ImageFolder) -> None:
     Image.new("RGB", (40, 20)).save(photos.folder / "2.png")
     any_size = replace(vector("x", -1, -1, 3, datatype=Datatype.UINT8), max_length=10)
     assert [row.shape for row in photos.rows(server(any_size), None, resize=True)["x"]] == [
@@ -286,7 +288,7 @@ def test_images_of_different_sizes_stay_apart_and_too_large_ones_keep_their_form
         (vector("x", 7, datatype=Datatype.UINT8), "'x' of shape [7] takes no images"),
     ],
 )
-def test_nothing_is_guessed_of_images(photos: Images, tensor: Tensor, words: str) -> None:
+def test_nothing_is_guessed_of_images(photos: ImageFolder, tensor: TensorMetadata, words: str) -> None:
     with pytest.raises(DataError) as refusal:
         photos.rows(server(tensor), None, resize=False)
     assert words in str(refusal.value)
@@ -295,8 +297,8 @@ def test_nothing_is_guessed_of_images(photos: Images, tensor: Tensor, words: str
 @pytest.mark.parametrize("name", ["a.csv", "a.tsv", "a.parquet", "a.json", "a.jsonl", "a.npz"])
 def test_what_is_saved_is_read_again(tmp_path: Path, name: str) -> None:
     answer = {"p": np.array([[0.1, 0.9], [1 / 3, 2 / 3]], np.float32), "label": np.array([1, 0])}
-    save(tmp_path / name, answer)
-    found = fitted(server(vector("p", 2), vector("label", 1)), read_rows(tmp_path / name))
+    save_outputs(tmp_path / name, answer)
+    found = map_columns(server(vector("p", 2), vector("label", 1)), read_rows(tmp_path / name))
     np.testing.assert_array_equal(found["p"].astype(np.float32), answer["p"])
     assert found["label"].ravel().tolist() == [1, 0]
 
@@ -304,13 +306,13 @@ def test_what_is_saved_is_read_again(tmp_path: Path, name: str) -> None:
 def test_what_is_no_number_is_null_in_json(tmp_path: Path) -> None:
     answer = {"p": np.array([[0.5, np.nan], [np.inf, 1.0]])}
     for name in ("a.json", "a.jsonl"):
-        save(tmp_path / name, answer)
+        save_outputs(tmp_path / name, answer)
         assert "NaN" not in (tmp_path / name).read_text() and "Infinity" not in (tmp_path / name).read_text()
     assert json.loads((tmp_path / "a.json").read_text()) == {"p": [[0.5, None], [None, 1.0]]}
 
 
 def test_a_row_of_an_image_is_saved_with_its_file(tmp_path: Path) -> None:
-    save(tmp_path / "a.csv", {"p": np.array([[0.5, 0.5]])}, ["cat.png"])
+    save_outputs(tmp_path / "a.csv", {"p": np.array([[0.5, 0.5]])}, ["cat.png"])
     assert (tmp_path / "a.csv").read_text() == "file,p_0,p_1\ncat.png,0.5,0.5\n"
 
 

@@ -13,13 +13,13 @@ from hypothesis import strategies as st
 
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.data.inputs import Reading
+from ensemble_operator.cli.data.inputs import DataOptions
 from ensemble_operator.cli.evaluation.cascade_writing import staged_text, write_cascade
-from ensemble_operator.cli.evaluation.evaluate import show_evaluation
-from ensemble_operator.cli.evaluation.evaluation_tables import better_weights, remarks
-from ensemble_operator.cli.evaluation.page import page
+from ensemble_operator.cli.evaluation.evaluate import run_evaluation
+from ensemble_operator.cli.evaluation.evaluation_tables import _conclusions, has_better_weights
+from ensemble_operator.cli.evaluation.page import render_evaluation_html
 from ensemble_operator.cli.evaluation.writing import weighted_text, write_weights
-from ensemble_operator.cli.output import Output
+from ensemble_operator.cli.output import OutputFormat
 from ensemble_runtime.config import Cascade
 
 MANIFEST = """\
@@ -179,9 +179,9 @@ def test_an_agreement_that_cannot_be_is_refused_before_rows_are_read(
 ) -> None:
     manifest = yaml.safe_load(MANIFEST)
     (tmp_path / "m.yaml").write_text(yaml.safe_dump(manifest | {"spec": manifest["spec"] | changes}))
-    options: dict[str, Any] = {"labels": None, "html": None, "write": True, "output": Output.TABLE}
+    options: dict[str, Any] = {"labels": None, "html": None, "write": True, "output": OutputFormat.TABLE}
     with pytest.raises(DataError, match=cause):
-        show_evaluation(tmp_path / "m.yaml", (), tmp_path / "none.csv", agreement=0.9, reading=Reading(), **options)
+        run_evaluation(tmp_path / "m.yaml", (), tmp_path / "none.csv", agreement=0.9, reading=DataOptions(), **options)
 
 
 def test_thresholds_that_cannot_be_promised_are_not_written(tmp_path: Path) -> None:
@@ -243,12 +243,12 @@ def found(**changes: Any) -> dict[str, Any]:
 
 
 def test_what_follows_from_the_figures_is_said() -> None:
-    told = " ".join(remarks(found()))
+    told = " ".join(_conclusions(found()))
     assert "agree on 90.0% of the rows" in told and "a: as right, within chance, and 67% cheaper" in told
     assert "a row would need 1.4 of 2 members and 50% of the device time" in told
     assert "Weights a 4, b 2 with rule SoftVote: 95.0%" in told
     wanted = WANTED | {"stages": [["b"], ["a"]], "membersPerRow": 1.2}
-    kept, plain = (" ".join(remarks(found(wanted=wanted | {"keepsAccuracy": keeps}))) for keeps in (True, False))
+    kept, plain = (" ".join(_conclusions(found(wanted=wanted | {"keepsAccuracy": keeps}))) for keeps in (True, False))
     assert "agreement of 0.99, and no more wrong answers than chance explains, a row needs 1.2 of 2 members" in kept
     assert "agreement of 0.99 a row needs 1.2 of 2 members: b, then a, by thresholds of the margin" in plain
 
@@ -259,7 +259,7 @@ def test_weights_that_are_no_better_change_no_manifest(
 ) -> None:
     weights = {"rule": "SoftVote", "members": {"a": 1, "b": 2}, "score": score, "withinChance": chance}
     evaluated = found(weights=weights, measure=measure)
-    assert not better_weights(evaluated)
+    assert not has_better_weights(evaluated)
     (tmp_path / "m.yaml").write_text(MANIFEST)
     write_weights(tmp_path / "m.yaml", evaluated)
     assert (tmp_path / "m.yaml").read_text() == MANIFEST and "stays as it is" in capsys.readouterr().err
@@ -275,9 +275,11 @@ def test_weights_are_written_in_lowest_terms_and_in_the_files_encoding(tmp_path:
 
 
 def test_names_stay_text_on_the_page_which_needs_nothing_from_elsewhere() -> None:
-    html = page("<script>alert(1)</script>", found())
+    html = render_evaluation_html("<script>alert(1)</script>", found())
     cascade = {"agreement": 0.995, "secondsPerRow": 1e-3, "score": 0.9}
     sets = [{"members": ["a"], "secondsPerRow": 1e-3 * i, "score": 0.8 + i / 20, "withinChance": True} for i in (1, 2)]
-    assert 'class="cascade"' in page("plain", found(frontier=sets, cascades=[cascade]))
+    assert 'class="cascade"' in render_evaluation_html("plain", found(frontier=sets, cascades=[cascade]))
     assert "<script" not in html and "&lt;b&gt;" in html and "http" not in html
-    assert page("plain", found(frontier=[], weights=None) | {"ensemble": {"score": 0.9, "secondsPerRow": 0}})
+    assert render_evaluation_html(
+        "plain", found(frontier=[], weights=None) | {"ensemble": {"score": 0.9, "secondsPerRow": 0}}
+    )

@@ -10,7 +10,7 @@ import pytest
 from sample_plans import DIGESTS, MIB, SETTINGS, UID, gpu, make_ensemble
 
 from ensemble_operator.cli.cluster_explain import show_explanation
-from ensemble_operator.cli.output import Output
+from ensemble_operator.cli.output import OutputFormat
 from ensemble_operator.manifests.cascade_stages import with_stage_ratios
 from ensemble_operator.manifests.deployment import build_replica_objects
 from ensemble_operator.manifests.planning_problem import build_problem
@@ -73,14 +73,14 @@ def test_a_cascade_is_explained_by_the_shares_that_its_pods_were_planned_by(caps
     body = ensemble.model_dump(mode="json", by_alias=True, exclude_defaults=True)
     body |= {"apiVersion": "ensembles.dev/v1alpha1", "kind": "InferenceEnsemble"}
     body["metadata"] |= {"generation": 1}
-    show_explanation(Lists(body, pods, profiles), "trio", Output.JSON)
+    show_explanation(Lists(body, pods, profiles), "trio", OutputFormat.JSON)
     (copy,) = json.loads(capsys.readouterr().out)["copies"]
     assert copy["rate"] == pytest.approx(8 / 0.01 / 2.1) == pytest.approx(plan.rate)
     assert copy["cascade"]["membersPerRow"] == 2.1
 
-    show_explanation(Lists(body, pods, profiles), "trio", Output.TABLE)
+    show_explanation(Lists(body, pods, profiles), "trio", OutputFormat.TABLE)
     assert "way in:" not in capsys.readouterr().out
     for profile in profiles:
         profile["spec"]["points"][0]["seconds"] = 5e-5
-    show_explanation(Lists(body, pods, profiles), "trio", Output.TABLE)
+    show_explanation(Lists(body, pods, profiles), "trio", OutputFormat.TABLE)
     assert "1 gateway can read about 30,000 rows/s; 3 would do" in capsys.readouterr().out

@@ -22,11 +22,17 @@ from hypothesis import strategies as st
 from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.agreement import Agreement, Model, Own, Tensor
-from ensemble_operator.cli.class_names import one_order
-from ensemble_operator.cli.common_signature import agree
-from ensemble_operator.cli.manifest_text import MemberText, manifest_text
-from ensemble_operator.cli.model_files import addresses, ensemble_name, member_names, model_files, uri
+from ensemble_operator.cli.agreement import EnsembleSignature, EnsembleTensor, InspectedModel, MemberOverrides
+from ensemble_operator.cli.class_names import merge_class_orders
+from ensemble_operator.cli.common_signature import infer_signature
+from ensemble_operator.cli.manifest_text import MemberEntry, render_manifest
+from ensemble_operator.cli.model_files import (
+    derive_ensemble_name,
+    derive_member_names,
+    file_uri,
+    find_model_files,
+    split_paths_and_uris,
+)
 from ensemble_runtime.config import Datatype, ModelFormat, Predictions, Rule, TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.matching import match_tensors
@@ -45,20 +51,20 @@ def output(name: str | None, *shape: int, sums: bool = False, lowest: float = -3
     )
 
 
-def model(file: str, *outputs: SampleOutput, longest: int | None = None, **inputs: tuple[int, ...]) -> Model:
+def model(file: str, *outputs: SampleOutput, longest: int | None = None, **inputs: tuple[int, ...]) -> InspectedModel:
     shapes = {name: (-1, *shape) for name, shape in (inputs or {"x": (4,)}).items()}
     signature = Signature(
         format=ModelFormat.ONNX,
         inputs=tuple(TensorSignature(name=name, datatype=Datatype.FP32, shape=shape) for name, shape in shapes.items()),
     )
-    return Model(file, signature, Sample(inputs=tuple(shapes.values()), outputs=outputs, max_length=longest))
+    return InspectedModel(file, signature, Sample(inputs=tuple(shapes.values()), outputs=outputs, max_length=longest))
 
 
 def test_folds_with_probabilities_need_no_word_of_it() -> None:
-    found = agree([model("a", output("y", 3, sums=True)), model("b", output("y", 3, sums=True))])
-    assert found.inputs == (Tensor("x", Datatype.FP32, (4,)),)
-    assert found.outputs == (Tensor("y", Datatype.FP32, (3,)),)
-    assert (found.predictions, found.own) == (Predictions.PROBABILITIES, (Own(), Own()))
+    found = infer_signature([model("a", output("y", 3, sums=True)), model("b", output("y", 3, sums=True))])
+    assert found.inputs == (EnsembleTensor("x", Datatype.FP32, (4,)),)
+    assert found.outputs == (EnsembleTensor("y", Datatype.FP32, (3,)),)
+    assert (found.predictions, found.own) == (Predictions.PROBABILITIES, (MemberOverrides(), MemberOverrides()))
 
 
 @pytest.mark.parametrize(
@@ -73,24 +79,24 @@ def test_folds_with_probabilities_need_no_word_of_it() -> None:
     ],
 )
 def test_what_numbers_mean_is_told_from_them(answer: SampleOutput, predictions: Predictions) -> None:
-    assert agree([model("a", answer)]).predictions is predictions
+    assert infer_signature([model("a", answer)]).predictions is predictions
 
 
 def test_scores_of_named_classes_are_logits_also_where_each_token_has_them() -> None:
     names = output("scores", -1, 3).model_copy(update={"classes": ("O", "PERSON", "PLACE")})
-    found = agree([model("a", names, longest=512, tokens=(-1,))])
+    found = infer_signature([model("a", names, longest=512, tokens=(-1,))])
     assert (found.predictions, found.outputs[0].classes) == (Predictions.LOGITS, ("O", "PERSON", "PLACE"))
 
 
 def test_a_fold_without_softmax_among_others_says_so_itself() -> None:
-    found = agree([model("a", output("y", 3, sums=True)), model("b", output("y", 3))])
+    found = infer_signature([model("a", output("y", 3, sums=True)), model("b", output("y", 3))])
     assert found.predictions is Predictions.PROBABILITIES
     assert [own.predictions for own in found.own] == [None, Predictions.LOGITS]
 
 
 def test_an_input_that_is_called_otherwise_among_others_that_match_is_marked_as_a_guess() -> None:
     y = output("y", 3, sums=True)
-    found = agree([model("a", y, ids=(8,), mask=(8,)), model("b", y, ids=(8,), types=(8,))])
+    found = infer_signature([model("a", y, ids=(8,), mask=(8,)), model("b", y, ids=(8,), types=(8,))])
     assert found.own[1].inputs == {"mask": "types"}
     assert [tensor.remark for tensor in found.inputs] == [
         "",
@@ -101,80 +107,82 @@ def test_an_input_that_is_called_otherwise_among_others_that_match_is_marked_as_
 def test_axes_of_length_1_differ_only_where_the_runtime_drops_them() -> None:
     y = output("y", 3, sums=True)
     flat, deep = model("flat", y, x=(4,)), model("deep", y, x=(1, 4))
-    assert agree([flat, deep]).inputs[0].shape == (4,)
+    assert infer_signature([flat, deep]).inputs[0].shape == (4,)
     scripted = replace(deep, signature=deep.signature.model_copy(update={"format": ModelFormat.TORCH_SCRIPT}))
-    assert agree([flat, scripted]).inputs[0].shape == (1, 4)
+    assert infer_signature([flat, scripted]).inputs[0].shape == (1, 4)
     with pytest.raises(ModelInvalidError, match=r"'x' of shape \[4\]"):
-        agree(
+        infer_signature(
             [replace(flat, signature=flat.signature.model_copy(update={"format": ModelFormat.TORCH_SCRIPT})), scripted]
         )
 
 
 def test_a_label_beside_probabilities_is_an_output_that_is_voted_on() -> None:
-    found = agree([model("forest", LABEL, output("probabilities", 3, sums=True))])
+    found = infer_signature([model("forest", LABEL, output("probabilities", 3, sums=True))])
     assert [(tensor.name, tensor.rule) for tensor in found.outputs] == [
         ("probabilities", None),
         ("label", Rule.HARD_VOTE),
     ]
     others = LABEL.model_copy(update={"name": "output_label"}), output("output_probability", 3, sums=True)
-    found = agree([model("forest", LABEL, output("probabilities", 3, sums=True)), model("trees", *others)])
+    found = infer_signature([model("forest", LABEL, output("probabilities", 3, sums=True)), model("trees", *others)])
     assert found.own[1].outputs == {"probabilities": "output_probability", "label": "output_label"}
-    found = agree([model("forest", LABEL), model("trees", others[0])])  # nothing but votes
+    found = infer_signature([model("forest", LABEL), model("trees", others[0])])  # nothing but votes
     assert (found.outputs[0].rule, found.predictions) == (Rule.HARD_VOTE, Predictions.VALUES)
     named = LABEL.model_copy(update={"datatype": Datatype.BYTES})
-    found = agree([model("forest", named, output("probabilities", 3, sums=True))])
+    found = infer_signature([model("forest", named, output("probabilities", 3, sums=True))])
     assert [tensor.datatype for tensor in found.outputs] == [Datatype.FP32, Datatype.BYTES]
     unknown = LABEL.model_copy(update={"datatype": None, "kind": "a map"})
-    found = agree([model("forest", unknown, output("probabilities", 3, sums=True))])
+    found = infer_signature([model("forest", unknown, output("probabilities", 3, sums=True))])
     assert "label" in found.outputs[0].remark and len(found.outputs) == 1
 
 
 def test_sound_is_longer_than_the_answers_to_it() -> None:
     heard = model("wav2vec2", output("logits", -1, 32), x=(-1,), longest=1024)
     heard = replace(heard, sample=heard.sample.model_copy(update={"samples": 160_000}))
-    found = agree([heard])
+    found = infer_signature([heard])
     assert [tensor.max_length for tensor in (*found.inputs, *found.outputs)] == [160_000, None]
 
 
 def test_a_detector_also_says_where_what_it_scores_is() -> None:
     features, boxes = output("last_hidden_state", 100, 256), output("pred_boxes", 100, 4, lowest=0, highest=1)
-    found = agree([model("detr", output("logits", 100, 92), boxes, features)])
+    found = infer_signature([model("detr", output("logits", 100, 92), boxes, features)])
     assert [tensor.name for tensor in found.outputs] == ["logits", "pred_boxes"]
     assert found.predictions is Predictions.VALUES
 
 
-def classed(file: str, *classes: str) -> Model:
+def classed(file: str, *classes: str) -> InspectedModel:
     return model(file, output("p", len(classes), sums=True).model_copy(update={"classes": classes}))
 
 
 def test_folds_that_saw_other_classes_are_one_ensemble() -> None:
-    found = agree([classed("a", "cat", "dog"), classed("b", "bird", "cat", "dog"), classed("c", "bird", "cat", "dog")])
+    found = infer_signature(
+        [classed("a", "cat", "dog"), classed("b", "bird", "cat", "dog"), classed("c", "bird", "cat", "dog")]
+    )
     assert (found.outputs[0].shape, found.outputs[0].classes) == ((3,), ("bird", "cat", "dog"))
     assert [own.classes for own in found.own] == [("cat", "dog"), (), ()]
-    found = agree([classed("a", "0", "1", "2"), classed("b", "0", "2")])
+    found = infer_signature([classed("a", "0", "1", "2"), classed("b", "0", "2")])
     assert (found.outputs[0].classes, found.own[1].classes) == (("0", "1", "2"), ("0", "2"))
 
 
 def test_classes_that_only_count_are_not_written() -> None:
-    assert agree([classed("a", "0", "1")]).outputs[0].classes == ()
+    assert infer_signature([classed("a", "0", "1")]).outputs[0].classes == ()
     with pytest.raises(ModelInvalidError, match=r"puts out 'p' of shape \[3\]"):
-        agree([classed("a", "cat", "dog"), model("b", output("p", 3, sums=True))])
+        infer_signature([classed("a", "cat", "dog"), model("b", output("p", 3, sums=True))])
 
 
 def test_classes_are_one_where_only_their_spelling_differs_or_some_do_not_tell_them() -> None:
     nets = [classed("a", "cat, Felis catus", "dog"), classed("b", "Cat", "Dog"), model("c", output("p", 2, sums=True))]
-    found = agree(nets)
+    found = infer_signature(nets)
     assert (found.outputs[0].shape, found.outputs[0].classes) == ((2,), ("cat, Felis catus", "dog"))
     assert [own.classes for own in found.own] == [(), (), ()]
     assert "not all files tell their classes" in found.outputs[0].remark
-    found = agree([classed("a", "NEGATIVE", "POSITIVE"), classed("b", "bad", "good")])
+    found = infer_signature([classed("a", "NEGATIVE", "POSITIVE"), classed("b", "bad", "good")])
     assert (found.outputs[0].shape, found.outputs[0].classes) == ((2,), ())
     assert "differ in what they call the classes" in found.outputs[0].remark
 
 
 @given(st.lists(st.lists(st.sampled_from("abcdef"), min_size=1, unique=True).map(tuple), min_size=1, max_size=5))
 def test_every_class_has_one_place_and_who_has_the_order_says_nothing(theirs: list[tuple[str, ...]]) -> None:
-    classes, own = one_order(theirs)
+    classes, own = merge_class_orders(theirs)
     assert sorted(classes) == sorted({name for names in theirs for name in names})
     assert [said or classes for said in own] == theirs
 
@@ -183,16 +191,20 @@ def test_names_of_their_own_are_mapped_where_a_name_would_mislead() -> None:
     probabilities = output("p", 3, sums=True)
     ours = model("a", probabilities, ids=(7,), mask=(7,))
     theirs = model("c", output("q", 3, sums=True), output("features", 8), attention=(7,), ids=(7,))
-    found = agree([ours, ours, theirs])
+    found = infer_signature([ours, ours, theirs])
     assert [tensor.name for tensor in found.inputs] == ["ids", "mask"]
-    assert found.own[2] == Own(inputs={"mask": "attention"}, outputs={"p": "q"})
-    assert found.own[0] == Own()
+    assert found.own[2] == MemberOverrides(inputs={"mask": "attention"}, outputs={"p": "q"})
+    assert found.own[0] == MemberOverrides()
 
 
 def test_a_size_that_is_fixed_in_one_is_fixed_in_all_and_the_shortest_bound_counts() -> None:
     answer = output("y", 3, sums=True)
-    assert agree([model("a", answer, x=(-1,), longest=512), model("b", answer, x=(16,))]).inputs[0].shape == (16,)
-    found = agree([model("a", answer, x=(-1,), longest=512), model("b", answer, x=(-1,), longest=128)]).inputs[0]
+    assert infer_signature([model("a", answer, x=(-1,), longest=512), model("b", answer, x=(16,))]).inputs[0].shape == (
+        16,
+    )
+    found = infer_signature(
+        [model("a", answer, x=(-1,), longest=512), model("b", answer, x=(-1,), longest=128)]
+    ).inputs[0]
     assert (found.shape, found.max_length) == ((-1,), 128)
 
 
@@ -209,24 +221,26 @@ def test_a_size_that_is_fixed_in_one_is_fixed_in_all_and_the_shortest_bound_coun
     ],
 )
 @pytest.mark.parametrize("place", [0, 1, 2])
-def test_the_file_that_differs_from_most_is_named_wherever_it_stands(odd: Model, words: str, place: int) -> None:
+def test_the_file_that_differs_from_most_is_named_wherever_it_stands(
+    odd: InspectedModel, words: str, place: int
+) -> None:
     models = [model("a", output("y", 3, sums=True)), model("b", output("y", 3, sums=True))]
     models.insert(place, odd)
     with pytest.raises(ModelInvalidError) as refusal:
-        agree(models)
+        infer_signature(models)
     assert str(refusal.value) == f"no ensemble: {words}"
 
 
 def test_a_tensor_without_a_batch_axis_is_refused() -> None:
     rate = TensorSignature(name="sr", datatype=Datatype.INT64, shape=())
     found = model("vad.onnx", output("y", 1))
-    odd = Model(
+    odd = InspectedModel(
         "vad.onnx",
         found.signature.model_copy(update={"inputs": (rate,)}),
         Sample(inputs=((),), outputs=(output("y", 1),)),
     )
     with pytest.raises(ModelInvalidError, match=r"vad\.onnx: 'sr' has no batch axis"):
-        agree([odd])
+        infer_signature([odd])
 
 
 def test_files_folders_and_globs_are_models_but_not_what_lies_beside_them(
@@ -238,7 +252,7 @@ def test_files_folders_and_globs_are_models_but_not_what_lies_beside_them(
         (tmp_path / name).touch()
 
     def names(*typed: str) -> list[str]:
-        return [str(path) for path in model_files(map(Path, typed))[0]]
+        return [str(path) for path in find_model_files(map(Path, typed))[0]]
 
     assert names("fold*") == names("fold10.onnx", "fold2.onnx", "fold2.onnx.data") == ["fold2.onnx", "fold10.onnx"]
     assert names(".") == ["fold2.onnx", "fold10.onnx", "more/a.pt2"]
@@ -258,22 +272,24 @@ def test_files_folders_and_globs_are_models_but_not_what_lies_beside_them(
     ],
 )
 def test_members_are_called_by_what_tells_them_apart(files: list[str], names: tuple[str, ...]) -> None:
-    assert member_names([Path(file) for file in files]) == names
+    assert derive_member_names([Path(file) for file in files]) == names
 
 
 def test_the_ensemble_is_called_by_the_folder_that_says_what_it_is_for() -> None:
-    assert ensemble_name([Path("/home/me/Iris 2/models/a.onnx"), Path("/home/me/Iris 2/models/b.onnx")]) == "iris-2"
-    assert ensemble_name([Path("/models/a.onnx")]) == "ensemble"
+    assert (
+        derive_ensemble_name([Path("/home/me/Iris 2/models/a.onnx"), Path("/home/me/Iris 2/models/b.onnx")]) == "iris-2"
+    )
+    assert derive_ensemble_name([Path("/models/a.onnx")]) == "ensemble"
 
 
 def test_addresses_are_what_a_person_would_type() -> None:
-    assert uri(Path("/srv/models/a.onnx"), Path("/srv")) == "file://./models/a.onnx"
-    assert uri(Path("/srv/models/a b.onnx"), Path("/srv/manifests")) == "file://../models/a%20b.onnx"
-    assert uri(Path("/mnt/a.onnx"), Path("/srv/manifests/here")) == "file:///mnt/a.onnx"
+    assert file_uri(Path("/srv/models/a.onnx"), Path("/srv")) == "file://./models/a.onnx"
+    assert file_uri(Path("/srv/models/a b.onnx"), Path("/srv/manifests")) == "file://../models/a%20b.onnx"
+    assert file_uri(Path("/mnt/a.onnx"), Path("/srv/manifests/here")) == "file:///mnt/a.onnx"
 
 
 tensors = st.builds(
-    Tensor,
+    EnsembleTensor,
     name=st.from_regex(r"\A[A-Za-z0-9_.:/-]{1,20}\Z")
     | st.sampled_from(["y", "no", "null", "1", "1e3", "0x1", "~", "-"]),
     datatype=st.sampled_from(Datatype),
@@ -291,11 +307,11 @@ tensors = st.builds(
     digest=st.sampled_from(["0" * 64, "1" * 30 + "e" + "2" * 33, "ab" * 32]),
 )
 def test_any_agreement_comes_back_from_its_text(
-    inputs: list[Tensor], outputs: list[Tensor], predictions: Predictions, name: str, digest: str
+    inputs: list[EnsembleTensor], outputs: list[EnsembleTensor], predictions: Predictions, name: str, digest: str
 ) -> None:
-    agreement = Agreement(tuple(inputs), tuple(outputs), predictions, "why", (Own(),))
-    member = MemberText(name, "file://./a%20b.onnx", ModelFormat.ONNX, digest, Own())
-    found = load_manifest(manifest_text(name, agreement, [member], Rule.MEAN), folder="/models").ensemble
+    agreement = EnsembleSignature(tuple(inputs), tuple(outputs), predictions, "why", (MemberOverrides(),))
+    member = MemberEntry(name, "file://./a%20b.onnx", ModelFormat.ONNX, digest, MemberOverrides())
+    found = load_manifest(render_manifest(name, agreement, [member], Rule.MEAN), folder="/models").ensemble
     assert (found.metadata.name, found.spec.members[0].name) == (name, name)
     assert found.spec.members[0].model.uri == "file:///models/a b.onnx"
     assert found.spec.combination.predictions is predictions
@@ -306,10 +322,12 @@ def test_any_agreement_comes_back_from_its_text(
 
 def test_a_thousand_classes_stand_on_lines_that_a_person_can_read() -> None:
     names = tuple(f"tench {i}, Tinca tinca" for i in range(1000))
-    scores = Tensor("p", Datatype.FP32, (1000,), classes=names, remark="why")
-    agreement = Agreement((Tensor("x", Datatype.FP32, (4,)),), (scores,), Predictions.PROBABILITIES, "", (Own(),))
-    text = manifest_text(
-        "m", agreement, [MemberText("m", "file://./m.onnx", ModelFormat.ONNX, "a" * 64, Own())], Rule.MEAN
+    scores = EnsembleTensor("p", Datatype.FP32, (1000,), classes=names, remark="why")
+    agreement = EnsembleSignature(
+        (EnsembleTensor("x", Datatype.FP32, (4,)),), (scores,), Predictions.PROBABILITIES, "", (MemberOverrides(),)
+    )
+    text = render_manifest(
+        "m", agreement, [MemberEntry("m", "file://./m.onnx", ModelFormat.ONNX, "a" * 64, MemberOverrides())], Rule.MEAN
     )
     assert max(map(len, text.splitlines())) <= 120
     assert load_manifest(text, folder="/models").ensemble.spec.outputs[0].classes == names
@@ -319,13 +337,13 @@ def test_a_thousand_classes_stand_on_lines_that_a_person_can_read() -> None:
     st.lists(st.text(min_size=1, max_size=5) | st.sampled_from(["no", "1", "1e3", "a: b, c"]), min_size=2, unique=True)
 )
 def test_classes_of_any_names_come_back_from_their_text(names: list[str]) -> None:
-    own = Own(classes=tuple(names[::-1]))
-    scores = Tensor("p", Datatype.FP32, (len(names),), classes=tuple(names))
-    label = Tensor("label", Datatype.INT64, (), rule=Rule.HARD_VOTE)
-    x = Tensor("x", Datatype.FP32, (4,))
-    agreement = Agreement((x,), (scores, label), Predictions.PROBABILITIES, "", (own,))
-    member = MemberText("m", "file://./m.onnx", ModelFormat.ONNX, "a" * 64, own)
-    spec = load_manifest(manifest_text("e", agreement, [member], Rule.MEAN), folder="/models").ensemble.spec
+    own = MemberOverrides(classes=tuple(names[::-1]))
+    scores = EnsembleTensor("p", Datatype.FP32, (len(names),), classes=tuple(names))
+    label = EnsembleTensor("label", Datatype.INT64, (), rule=Rule.HARD_VOTE)
+    x = EnsembleTensor("x", Datatype.FP32, (4,))
+    agreement = EnsembleSignature((x,), (scores, label), Predictions.PROBABILITIES, "", (own,))
+    member = MemberEntry("m", "file://./m.onnx", ModelFormat.ONNX, "a" * 64, own)
+    spec = load_manifest(render_manifest("e", agreement, [member], Rule.MEAN), folder="/models").ensemble.spec
     assert (spec.outputs[0].classes, spec.members[0].classes) == (tuple(names), own.classes)
     assert spec.outputs[1].rule is Rule.HARD_VOTE
 
@@ -401,12 +419,12 @@ class Quiet(SimpleHTTPRequestHandler):
 
 
 def test_what_is_published_is_called_by_its_address() -> None:
-    paths, found = addresses(
+    paths, found = split_paths_and_uris(
         ["a.onnx", "hf://someone/bert-tiny/onnx/model.onnx", "hf://someone/bert-mini/onnx/model.onnx"]
     )
     assert paths == (Path("a.onnx"),)
-    assert member_names([*found]) == ("bert-tiny", "bert-mini")
-    assert ensemble_name([*found][:1]) == "bert-tiny"
+    assert derive_member_names([*found]) == ("bert-tiny", "bert-mini")
+    assert derive_ensemble_name([*found][:1]) == "bert-tiny"
 
 
 @pytest.mark.parametrize(
@@ -443,7 +461,7 @@ def test_every_member_gets_each_input_under_whatever_name_and_place_it_has_it(da
         order = data.draw(st.permutations(list(own)))
         models.append(model(str(number), output("y", 3, sums=True), **{name: (own[name],) for name in order}))
     try:
-        found = agree(models)
+        found = infer_signature(models)
     except ModelInvalidError:
         return  # an order that no name tells
     specs = [TensorSpec(name=x.name, datatype=x.datatype, shape=x.shape) for x in found.inputs]

@@ -17,7 +17,7 @@ from PIL import Image
 
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.image_graph import ImageGraph
-from ensemble_operator.cli.normalization import MEAN_AND_DEVIATION, Normalize
+from ensemble_operator.cli.normalization import MEAN_AND_STD, Normalization
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.model_description import ImagePreprocessing
 
@@ -110,12 +110,12 @@ def test_only_models_of_colour_images_are_put_behind_a_graph(
     assert ensemblectl("init", tmp_path / "b.onnx", "--image", "none").returncode == 2
 
 
-@pytest.mark.parametrize("normalize", Normalize)
+@pytest.mark.parametrize("normalize", Normalization)
 @pytest.mark.parametrize("last", [False, True])
-def test_a_graph_scales_normalises_and_turns_images(normalize: Normalize, last: bool) -> None:
+def test_a_graph_scales_normalises_and_turns_images(normalize: Normalization, last: bool) -> None:
     session = onnxruntime.InferenceSession(ImageGraph(4, 6, normalize, last).content())
     images = np.random.default_rng(0).integers(0, 256, (2, 4, 6, 3)).astype(np.uint8)
-    mean, deviation = MEAN_AND_DEVIATION[normalize]
+    mean, deviation = MEAN_AND_STD[normalize]
     expected = (images / 255 - np.array(mean)) / np.array(deviation)
 
     def pixels(images: np.ndarray) -> np.ndarray:

@@ -11,7 +11,7 @@ import pytest
 from language_models import write_repository
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.class_names import one_order
+from ensemble_operator.cli.class_names import merge_class_orders
 from ensemble_runtime.config import Datatype, ModelFormat
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
@@ -83,5 +83,5 @@ def test_what_can_take_no_text_says_why(ensemblectl: Run, tmp_path: Path) -> Non
 
 
 def test_classes_whose_names_differ_in_case_are_the_same_unless_case_tells_some_apart() -> None:
-    assert one_order([("NO", "YES"), ("yes", "no")]) == (("NO", "YES"), [(), ("YES", "NO")])
-    assert one_order([("a", "A"), ("A", "a")]) == (("a", "A"), [(), ("A", "a")])
+    assert merge_class_orders([("NO", "YES"), ("yes", "no")]) == (("NO", "YES"), [(), ("YES", "NO")])
+    assert merge_class_orders([("a", "A"), ("A", "a")]) == (("a", "A"), [(), ("A", "a")])

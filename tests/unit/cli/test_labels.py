@@ -13,17 +13,17 @@ import pytest
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.data.images import Images
-from ensemble_operator.cli.data.inputs import Reading
-from ensemble_operator.cli.data.reading import Spelling
-from ensemble_operator.cli.evaluation.held_out import HeldOut, read_held_out
+from ensemble_operator.cli.data.images import ImageFolder
+from ensemble_operator.cli.data.inputs import DataOptions
+from ensemble_operator.cli.data.reading import TextFormat
+from ensemble_operator.cli.evaluation.held_out import HeldOutSet, read_held_out
 from ensemble_operator.cli.evaluation.truth import (
-    as_said,
-    check_first_class,
-    class_numbers,
-    for_answers,
-    numbers,
+    _reshape_labels,
+    check_zero_based,
+    match_member_spelling,
     split_labels,
+    to_class_indices,
+    to_numeric_targets,
 )
 from ensemble_runtime.config import Datatype, TensorSpec
 
@@ -46,7 +46,7 @@ NAMED = PLAIN.model_copy(update={"classes": ("Setosa", "Versicolor", "Virginica"
     ],
 )
 def test_labels_are_understood_as_people_write_them(labels: list[Any], output: TensorSpec) -> None:
-    assert class_numbers(np.array(labels), output).tolist() == [0, 2, 1]
+    assert to_class_indices(np.array(labels), output).tolist() == [0, 2, 1]
 
 
 @pytest.mark.parametrize(
@@ -62,47 +62,47 @@ def test_labels_are_understood_as_people_write_them(labels: list[Any], output: T
 )
 def test_a_label_that_is_none_is_named_with_its_row(labels: list[Any], output: TensorSpec, cause: str) -> None:
     with pytest.raises(DataError, match=cause.replace("(", r"\(")):
-        class_numbers(np.array(labels), output)
+        to_class_indices(np.array(labels), output)
 
 
 def test_labels_that_count_from_1_are_noticed_by_the_answers() -> None:
     answers = np.eye(4)[[0, 1, 2, 0, 1]]
     with pytest.raises(DataError, match="0% of the answers are right, and 100% if 1 is the first class; subtract 1"):
-        check_first_class(np.array([1, 2, 3, 1, 2]), answers)
-    check_first_class(np.array([1, 1, 2, 2, 1]), answers)  # wrong as members are, too
-    check_first_class(np.array([0, 1, 2, 0, 1]), answers)
+        check_zero_based(np.array([1, 2, 3, 1, 2]), answers)
+    check_zero_based(np.array([1, 1, 2, 2, 1]), answers)  # wrong as members are, too
+    check_zero_based(np.array([0, 1, 2, 0, 1]), answers)
 
 
 def test_labels_of_text_are_spelt_as_members_do(capsys: pytest.CaptureFixture[str]) -> None:
     members = np.array([["Uhu", "Möwe"], ["Uhu", "uhu"]])
     truth = np.array(["UHU ", "uhu", unicodedata.normalize("NFD", "möwe")])
-    assert as_said(truth, members).tolist() == ["uhu", "uhu", "Möwe"] and not capsys.readouterr().err
-    assert as_said(np.array(["Elster"]), members).tolist() == ["Elster"]
+    assert match_member_spelling(truth, members).tolist() == ["uhu", "uhu", "Möwe"] and not capsys.readouterr().err
+    assert match_member_spelling(np.array(["Elster"]), members).tolist() == ["Elster"]
     assert "labels that no member ever gives: Elster" in capsys.readouterr().err
 
 
 def test_a_class_is_known_however_its_letters_are_encoded() -> None:
     output = NAMED.model_copy(update={"classes": ("Möwe", "Uhu", "Bussard")})
     apart = unicodedata.normalize("NFD", "MÖWE")  # as a Mac writes it
-    assert class_numbers(np.array([apart, "\uff35hu", "Bussard\u00a0"]), output).tolist() == [0, 1, 2]
+    assert to_class_indices(np.array([apart, "\uff35hu", "Bussard\u00a0"]), output).tolist() == [0, 1, 2]
     with pytest.raises(DataError, match="'Uhu second line' in row 1"):
-        class_numbers(np.array(["Uhu", "Uhu\nsecond line"]), output)
+        to_class_indices(np.array(["Uhu", "Uhu\nsecond line"]), output)
 
 
 def test_labels_come_from_a_column_or_from_a_file_beside_the_rows(tmp_path: Path) -> None:
     data = {"a": np.arange(2), "Species": np.array([1, 0])}
-    rows, labels = split_labels(data, "species", Spelling())
+    rows, labels = split_labels(data, "species", TextFormat())
     assert isinstance(rows, dict) and list(rows) == ["a"] and labels.tolist() == [1, 0]
     (tmp_path / "y.csv").write_text("class\n1\n0\n")
-    assert split_labels(data, str(tmp_path / "y.csv"), Spelling())[1].tolist() == [1, 0]
+    assert split_labels(data, str(tmp_path / "y.csv"), TextFormat())[1].tolist() == [1, 0]
     with pytest.raises(DataError, match="'kind' is neither a column nor a file; the data has a, Species"):
-        split_labels(data, "kind", Spelling())
+        split_labels(data, "kind", TextFormat())
 
 
 def test_labels_without_a_name_above_them_are_not_one_too_few(tmp_path: Path) -> None:
     (tmp_path / "y.txt").write_text("cat\ndog\ncat\n")
     with pytest.raises(DataError, match="2 labels for 3 rows; its first line, 'cat', counts as the column's name"):
-        split_labels({"a": np.arange(3)}, str(tmp_path / "y.txt"), Spelling())
+        split_labels({"a": np.arange(3)}, str(tmp_path / "y.txt"), TextFormat())
 
 
 @pytest.mark.parametrize(
@@ -149,31 +149,31 @@ def ensemble(output: TensorSpec) -> InferenceEnsemble:
     return load_manifest(json.dumps(manifest), folder=".").ensemble
 
 
-def held_out(folder: Path, column: list[Any], output: TensorSpec) -> HeldOut:
+def held_out(folder: Path, column: list[Any], output: TensorSpec) -> HeldOutSet:
     """Rows 0, 1, 2 ... with these labels in a column beside them."""
     rows = [{"x": i, "label": None if label != label else label} for i, label in enumerate(column)]
     (folder / "rows.json").write_text(json.dumps(rows))
-    return read_held_out(ensemble(output), folder / "rows.json", "Label", Reading())
+    return read_held_out(ensemble(output), folder / "rows.json", "Label", DataOptions())
 
 
 def test_labels_of_images_are_found_by_their_names(tmp_path: Path) -> None:
-    images = Images(tmp_path, (tmp_path / "b.png", tmp_path / "a.png"))
+    images = ImageFolder(tmp_path, (tmp_path / "b.png", tmp_path / "a.png"))
     (tmp_path / "y.csv").write_text("file,label\na.png,cat\nb.png,dog\n")
-    assert split_labels(images, str(tmp_path / "y.csv"), Spelling())[1].tolist() == ["dog", "cat"]
+    assert split_labels(images, str(tmp_path / "y.csv"), TextFormat())[1].tolist() == ["dog", "cat"]
     (tmp_path / "y.csv").write_text("file,label\na.png,cat\n")
     with pytest.raises(DataError, match=r"does not say what 'b.png' is"):
-        split_labels(images, str(tmp_path / "y.csv"), Spelling())
+        split_labels(images, str(tmp_path / "y.csv"), TextFormat())
 
 
 def test_classes_in_a_column_of_one_are_those_of_the_answers() -> None:
-    assert for_answers(class_numbers(np.array([[0], [2]]), PLAIN), (2,)).tolist() == [0, 2]
+    assert _reshape_labels(to_class_indices(np.array([[0], [2]]), PLAIN), (2,)).tolist() == [0, 2]
     with pytest.raises(DataError, match=r"got shape \[2, 2\], the answers have \[2\]"):
-        for_answers(class_numbers(np.array([[0, 2], [1, 1]]), PLAIN), (2,))
+        _reshape_labels(to_class_indices(np.array([[0, 2], [1, 1]]), PLAIN), (2,))
 
 
 def test_numbers_take_the_shape_of_the_answers() -> None:
     output = TensorSpec(name="price", datatype=Datatype.FP32, shape=(1,))
-    assert numbers(np.array([1, 2]), (2, 1), output).tolist() == [[1.0], [2.0]]
+    assert to_numeric_targets(np.array([1, 2]), (2, 1), output).tolist() == [[1.0], [2.0]]
     for labels, cause in ((["x", "y"], "got text"), ([1.0, np.nan], "row 1 has none"), ([1, 2, 3], "got shape")):
         with pytest.raises(DataError, match=cause):
-            numbers(np.array(labels), (2, 1), output)
+            to_numeric_targets(np.array(labels), (2, 1), output)

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from ensemble_operator.cli.measured_plans import Measured, load_measured_plan, save_measured_plan
-from ensemble_operator.cli.plan_tables import best_plans
-from ensemble_operator.cli.planning_input import Prepared, prepare, read_manifest
+from ensemble_operator.cli.measured_plans import MeasuredPlan, load_measured_plan, save_measured_plan
+from ensemble_operator.cli.plan_tables import find_best_plans
+from ensemble_operator.cli.planning_input import PlanningInput, prepare_planning, read_manifest
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import build_table
@@ -17,22 +17,22 @@ from ensemble_runtime.config import DeviceKind
 
 
 @pytest.fixture
-def prepared(manifest: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Prepared:
+def prepared(manifest: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> PlanningInput:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    return prepare(manifest, [])
+    return prepare_planning(manifest, [])
 
 
 def test_the_fastest_is_kept_also_against_the_prediction(
-    prepared: Prepared, manifest: Path, capsys: pytest.CaptureFixture[str]
+    prepared: PlanningInput, manifest: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert load_measured_plan(prepared) is None
-    first, second = best_plans(prepared.problem, 2)
-    assert save_measured_plan(prepared, Measured(second, 123.4))
-    found = load_measured_plan(prepare(manifest, []))
-    assert found == Measured(second, 123.4) and found.plan.digest != first.digest
+    first, second = find_best_plans(prepared.problem, 2)
+    assert save_measured_plan(prepared, MeasuredPlan(second, 123.4))
+    found = load_measured_plan(prepare_planning(manifest, []))
+    assert found == MeasuredPlan(second, 123.4) and found.plan.digest != first.digest
     assert "plan --measure" in capsys.readouterr().err
-    assert save_measured_plan(prepared, Measured(first, 234.5))
-    assert load_measured_plan(prepared) == Measured(first, 234.5)
+    assert save_measured_plan(prepared, MeasuredPlan(first, 234.5))
+    assert load_measured_plan(prepared) == MeasuredPlan(first, 234.5)
 
 
 @pytest.mark.parametrize(
@@ -47,14 +47,14 @@ def test_the_fastest_is_kept_also_against_the_prediction(
     ids=["profile", "model", "devices", "input", "serving"],
 )
 def test_whatever_it_depends_on_changes_it_is_planned_anew(
-    prepared: Prepared, manifest: Path, was: str, becomes: str
+    prepared: PlanningInput, manifest: Path, was: str, becomes: str
 ) -> None:
-    assert save_measured_plan(prepared, Measured(best_plans(prepared.problem)[0], 1.0))
+    assert save_measured_plan(prepared, MeasuredPlan(find_best_plans(prepared.problem)[0], 1.0))
     manifest.write_text(manifest.read_text().replace(was, becomes).replace("}, devices: {", "}\n  devices: {"))
-    assert load_measured_plan(prepare(manifest, [])) is None
+    assert load_measured_plan(prepare_planning(manifest, [])) is None
 
 
-def test_members_on_two_devices_stay_there(prepared: Prepared, manifest: Path) -> None:
+def test_members_on_two_devices_stay_there(prepared: PlanningInput, manifest: Path) -> None:
     manifest.write_text(
         manifest.read_text().replace("name: small, model", "name: small, partition: {objective: Latency}, model", 1)
     )
@@ -68,33 +68,35 @@ def test_members_on_two_devices_stay_there(prepared: Prepared, manifest: Path) -
     able = replace(
         prepared, ensemble=ensemble, devices=devices, profiles=prepared.profiles.merge(build_table([on_both]))
     )
-    (plan,) = best_plans(able.problem)
+    (plan,) = find_best_plans(able.problem)
     assert plan.problem.split == {"small"}
-    assert save_measured_plan(able, Measured(plan, 1.0))
+    assert save_measured_plan(able, MeasuredPlan(plan, 1.0))
     found = load_measured_plan(able)
     assert found is not None and found.plan.digest == plan.digest
     assert found.plan.problem == plan.problem
 
 
-def test_where_the_fastest_is_not_what_is_asked_for_it_is_not_kept(prepared: Prepared, manifest: Path) -> None:
+def test_where_the_fastest_is_not_what_is_asked_for_it_is_not_kept(prepared: PlanningInput, manifest: Path) -> None:
     objective = "  objective: {goal: Latency, rate: 10}\n  devices:"
     manifest.write_text(manifest.read_text().replace("  devices:", objective))
-    asked = prepare(manifest, [])
-    assert not save_measured_plan(asked, Measured(best_plans(asked.problem)[0], 1.0))
+    asked = prepare_planning(manifest, [])
+    assert not save_measured_plan(asked, MeasuredPlan(find_best_plans(asked.problem)[0], 1.0))
     assert load_measured_plan(asked) is None
 
 
 def test_what_cannot_be_read_is_passed_over_with_a_word(
-    prepared: Prepared, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    prepared: PlanningInput, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert save_measured_plan(prepared, Measured(best_plans(prepared.problem)[0], 1.0))
+    assert save_measured_plan(prepared, MeasuredPlan(find_best_plans(prepared.problem)[0], 1.0))
     (file,) = (tmp_path / "cache" / "ensembles" / "plans").iterdir()
     file.write_text(file.read_text()[:-9])
     assert load_measured_plan(prepared) is None
     assert str(file) in capsys.readouterr().err
 
 
-def test_what_cannot_be_written_is_told(prepared: Prepared, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_what_cannot_be_written_is_told(
+    prepared: PlanningInput, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     (tmp_path / "cache").write_text("")
-    assert not save_measured_plan(prepared, Measured(best_plans(prepared.problem)[0], 1.0))
+    assert not save_measured_plan(prepared, MeasuredPlan(find_best_plans(prepared.problem)[0], 1.0))
     assert "cannot be kept" in capsys.readouterr().err

@@ -45,7 +45,7 @@ def test_core_sets_are_measured_beside_the_others_and_the_last_look_counts(
     store = ProfileStore(tmp_path, "here")
     want = ProfileRequest(DIGEST, "cpu-1", "FP32", (1, 2))
     digests = {"big": DIGEST, "small": "b" * 64}
-    found = measuring.measure(spec, digests, [gpu, core_set(0), core_set(1)], [want], store)
+    found = measuring.measure_profiles(spec, digests, [gpu, core_set(0), core_set(1)], [want], store)
     assert [[device["name"] for device in document["peers"]] for document in asked] == [["cpu0", "cpu1"]]
     for known in (found, store.load([want.key])):
         profile = known.get(DIGEST, "cpu-1", "FP32")
@@ -68,7 +68,9 @@ def test_of_two_members_of_one_file_the_one_is_measured_that_is_to_be_split(
     spec = spec.model_copy(update={"members": (big, small.model_copy(update={"partition": split}))})
     want = ProfileRequest(DIGEST, "cpu-1:cpu-1", "FP32", (1,), split)
     digests = {"big": DIGEST, "small": DIGEST}
-    found = measuring.measure(spec, digests, [core_set(0), core_set(1)], [want], ProfileStore(tmp_path, "here"))
+    found = measuring.measure_profiles(
+        spec, digests, [core_set(0), core_set(1)], [want], ProfileStore(tmp_path, "here")
+    )
     (document,) = asked
     assert document["member"]["partition"] == {"objective": "Memory", "latencyMs": 50}
     assert found.get(*want.key) and not found.get(*want.key[:3])
@@ -89,10 +91,10 @@ def test_what_cannot_be_split_is_planned_whole_and_a_broken_model_is_an_error(
     digests = {"big": DIGEST, "small": "b" * 64}
     cores, store = [core_set(0), core_set(1)], ProfileStore(tmp_path, "here")
     pair = ProfileRequest(DIGEST, "cpu-1:cpu-1", "FP32", (1,), split)
-    assert not measuring.measure(spec, digests, cores, [pair], store).profiles
+    assert not measuring.measure_profiles(spec, digests, cores, [pair], store).profiles
     assert "cannot be partitioned; the planner does without it" in capsys.readouterr().err
     with pytest.raises(RuntimeCommandError):
-        measuring.measure(spec, digests, cores, [ProfileRequest(DIGEST, "cpu-1", "FP32", (1,))], store)
+        measuring.measure_profiles(spec, digests, cores, [ProfileRequest(DIGEST, "cpu-1", "FP32", (1,))], store)
 
 
 def test_pairs_are_measured_at_the_middle_of_their_batch_sizes_whatever_the_plan(
@@ -111,6 +113,6 @@ def test_pairs_are_measured_at_the_middle_of_their_batch_sizes_whatever_the_plan
     profiles = build_table(Profile(digest, "cpu-1", "FP32", tuple(points)) for digest in digests.values())
     plan = make_plan(build_problem(spec, digests, [core_set(0)], profiles))
     assert plan.matrix == ((16, 16),)
-    found = measuring.measure_pairs(spec, digests, profiles, plan, ProfileStore(tmp_path, "here"))
+    found = measuring.measure_interference(spec, digests, profiles, plan, ProfileStore(tmp_path, "here"))
     assert [document["batchSizes"] for document in asked] == [{"big": 8, "small": 8}]
     assert found.interference == {("cpu-1", DIGEST, "b" * 64): 0.9}

@@ -13,9 +13,9 @@ import pytest
 import yaml
 from onnx import TensorProto, helper, numpy_helper
 
-from ensemble_operator.cli.partition import _compared
-from ensemble_operator.cli.partition_chart import gantt
-from ensemble_operator.cli.partition_page import page
+from ensemble_operator.cli.partition import _describe_speedups
+from ensemble_operator.cli.partition_chart import render_gantt
+from ensemble_operator.cli.partition_page import render_partition_html
 
 pytestmark = pytest.mark.measures
 
@@ -144,22 +144,22 @@ def test_where_neither_device_takes_all_of_a_model_nothing_is_compared_with_one(
     alone = {"makespanMs": 6.0}
     devices = [{"type": "simulated-gpu"}, {"type": "cpu-1"}]
     found = {"devices": devices, "choice": {"makespanMs": 2.0}, "measuredMs": 3.0, "baselines": [None, alone]}
-    assert _compared(found) == ["3.00x of the quicker device alone", "run as chosen: 3 ms, 2.00x"]
+    assert _describe_speedups(found) == ["3.00x of the quicker device alone", "run as chosen: 3 ms, 2.00x"]
     found["baselines"] = [None, None]
-    assert _compared(found) == ["neither device takes all of it", "run as chosen: 3 ms"]
+    assert _describe_speedups(found) == ["neither device takes all of it", "run as chosen: 3 ms"]
 
 
 def test_two_like_devices_are_never_said_to_be_more_than_twice_as_fast() -> None:
     """Operators that are timed one by one can take longer than within their model."""
     found = {"choice": {"makespanMs": 2.0}, "baselines": [{"makespanMs": 6.0}] * 2}
-    assert _compared(found | {"devices": [{"type": "cpu-1"}] * 2}) == ["2.00x of the quicker device alone"]
+    assert _describe_speedups(found | {"devices": [{"type": "cpu-1"}] * 2}) == ["2.00x of the quicker device alone"]
 
 
 def test_bars_are_as_long_as_they_take() -> None:
     from rich.console import Console
 
     console = Console(width=200, record=True, file=io.StringIO(), force_terminal=True, color_system="truecolor")
-    console.print(gantt(FOUND))
+    console.print(render_gantt(FOUND))
     first, second, crossing = console.export_text().splitlines()[:3]
     assert first.count("█") + first.count("▐") == 100
     assert second.count("█") + second.count("▐") == 50
@@ -172,14 +172,14 @@ def test_bars_fit_the_terminal_and_need_no_colour(width: int) -> None:
     from rich.console import Console
 
     console = Console(width=width, file=io.StringIO())
-    console.print(gantt(FOUND))
+    console.print(render_gantt(FOUND))
     lines = console.file.getvalue().splitlines()
     assert max(map(len, lines)) <= width and "100%" in lines[0]
     assert "AAAA" in lines[0] and "BBBB" in lines[1] and "A lstm<1>  B lstm<2>" in lines[-1]
 
 
 def test_names_cannot_break_out_of_the_page() -> None:
-    html = page("<b>x</b>", FOUND | {"gap": {"fraction": 0.012, "proven": False}})
+    html = render_partition_html("<b>x</b>", FOUND | {"gap": {"fraction": 0.012, "proven": False}})
     assert "1.20% above the best that was found." in html
     assert "<b>" not in html
     assert "lstm<1>" not in html

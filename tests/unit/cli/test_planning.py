@@ -13,7 +13,7 @@ import pytest
 from rich.console import Console
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.plan_tables import best_plans, noting_interrupts, plan_table
+from ensemble_operator.cli.plan_tables import defer_first_interrupt, find_best_plans, render_plan
 from ensemble_operator.inventory.simulated import build_simulated_devices
 from ensemble_operator.manifests.planning_problem import build_problem
 from ensemble_operator.planner.problem import Problem
@@ -31,7 +31,7 @@ def problem(manifest: Path) -> Problem:
 
 def test_the_first_ctrl_c_is_noted_the_second_interrupts(capsys: pytest.CaptureFixture[str]) -> None:
     before = signal.getsignal(signal.SIGINT)
-    with noting_interrupts() as came:
+    with defer_first_interrupt() as came:
         assert not came()
         signal.raise_signal(signal.SIGINT)
         assert came()
@@ -42,23 +42,23 @@ def test_the_first_ctrl_c_is_noted_the_second_interrupts(capsys: pytest.CaptureF
 
 
 def test_several_plans_come_best_first_and_differ(problem: Problem) -> None:
-    plans = best_plans(problem, 3)
+    plans = find_best_plans(problem, 3)
     assert len({plan.matrix for plan in plans}) == len(plans) > 1
     assert [plan.rate for plan in plans] == sorted((plan.rate for plan in plans), reverse=True)
 
 
 def test_without_time_to_search_a_plan_is_less_good_but_serves_everybody(draw: Callable[..., Problem]) -> None:
     problem = draw(0, max_devices=8, max_members=12)
-    (searched,), (found,) = best_plans(problem), best_plans(problem, seconds=0)
+    (searched,), (found,) = find_best_plans(problem), find_best_plans(problem, seconds=0)
     assert 0 < found.rate < searched.rate
     assert all(any(batches) for batches in zip(*found.matrix, strict=True))
 
 
 @pytest.mark.parametrize("width", [40, 200])
 def test_a_table_says_who_runs_where_on_any_terminal(problem: Problem, width: int) -> None:
-    (plan,) = best_plans(problem)
+    (plan,) = find_best_plans(problem)
     text = StringIO()
-    Console(file=text, width=width).print(plan_table(plan, measured=320))
+    Console(file=text, width=width).print(render_plan(plan, measured=320))
     words = text.getvalue().split()
     for word in ("sim0", "sim3", "big", "small", "640", "320", "50%", "3.20x"):
         assert word in words

@@ -7,7 +7,7 @@ import io
 import pytest
 from rich.console import Console
 
-from ensemble_operator.cli.output import grid
+from ensemble_operator.cli.output import titled_table
 
 MEMBERS = ("resnet-50-imagenet", "deit-small-distilled", "vgg-19")
 REASON = "without it the rate falls by 23.0%"
@@ -17,7 +17,7 @@ COLUMNS = ["device", "type", "member", "reason", "batch size", "MiB"]
 
 def shown(width: int) -> list[str]:
     console = Console(file=io.StringIO(), width=width, highlight=False)
-    console.print(grid("Why", COLUMNS, ROWS, left=4))
+    console.print(titled_table("Why", COLUMNS, ROWS, left=4))
     text = console.file.getvalue()
     return [line.rstrip() for line in text.splitlines()]
 
@@ -39,5 +39,5 @@ def test_each_row_has_a_line_where_there_is_room() -> None:
 
 def test_heads_go_on_in_the_next_line_before_cells_do() -> None:
     console = Console(file=io.StringIO(), width=28)
-    console.print(grid("Why", ["device", "share of time"], [["sim10", "100%"]]))
+    console.print(titled_table("Why", ["device", "share of time"], [["sim10", "100%"]]))
     assert "sim10" in console.file.getvalue()

@@ -10,23 +10,23 @@ import numpy as np
 import pytest
 
 from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.data.fitting import fitted
+from ensemble_operator.cli.data.fitting import map_columns
 from ensemble_operator.cli.data.reading import read_rows
-from ensemble_operator.cli.data.saving import save
-from ensemble_operator.cli.data.texts import kept_for
-from ensemble_operator.cli.evaluation.truth import numbered, texts
-from ensemble_operator.cli.served_ensemble import Server, Tensor
-from ensemble_operator.cli.tensors import checked
+from ensemble_operator.cli.data.saving import save_outputs
+from ensemble_operator.cli.data.texts import text_columns_for
+from ensemble_operator.cli.evaluation.truth import encode_text_output, to_text_targets
+from ensemble_operator.cli.served_ensemble import ServedModel, TensorMetadata
+from ensemble_operator.cli.tensors import validate_inputs
 from ensemble_runtime.config import Datatype, TensorSpec
 
-TEXT = Tensor("text", Datatype.BYTES, (1,))
-CODE, WEIGHT = Tensor("code", Datatype.BYTES, (1,)), Tensor("weight", Datatype.FP32, (1,))
-PAIR = Tensor("text", Datatype.BYTES, (2,))
+TEXT = TensorMetadata("text", Datatype.BYTES, (1,))
+CODE, WEIGHT = TensorMetadata("code", Datatype.BYTES, (1,)), TensorMetadata("weight", Datatype.FP32, (1,))
+PAIR = TensorMetadata("text", Datatype.BYTES, (2,))
 
 
-def read(file: Path, *inputs: Tensor, columns: tuple[str, ...] = ()) -> dict[str, list[Any]]:
-    server = Server("http://h:1", "m", inputs, 64, None)
-    arrays, _ = checked(server, fitted(server, read_rows(file, kept=kept_for(inputs)), columns))
+def read(file: Path, *inputs: TensorMetadata, columns: tuple[str, ...] = ()) -> dict[str, list[Any]]:
+    server = ServedModel("http://h:1", "m", inputs, 64, None)
+    arrays, _ = validate_inputs(server, map_columns(server, read_rows(file, kept=text_columns_for(inputs)), columns))
     return {name: array.tolist() for name, array in arrays.items()}
 
 
@@ -59,7 +59,7 @@ def test_numbers_beside_text_are_numbers_with_the_decimal_mark_of_their_own(tmp_
 
 @pytest.mark.parametrize("name", ["a.csv", "a.tsv", "a.parquet", "a.json", "a.jsonl", "a.npz"])
 def test_labels_that_are_saved_are_read_again(tmp_path: Path, name: str) -> None:
-    save(tmp_path / name, {"text": np.array([["01", "größe"], ["b", "c"]]), "weight": np.array([[0.5], [1]])})
+    save_outputs(tmp_path / name, {"text": np.array([["01", "größe"], ["b", "c"]]), "weight": np.array([[0.5], [1]])})
     assert read(tmp_path / name, PAIR, WEIGHT) == {"text": [["01", "größe"], ["b", "c"]], "weight": [[0.5], [1.0]]}
 
 
@@ -68,11 +68,11 @@ def test_labels_that_are_saved_are_read_again(tmp_path: Path, name: str) -> None
     [
         ((TEXT,), (), "2 columns of text (title, body), 'text' takes 1; say which: --columns A"),
         ((TEXT,), ("lost",), "--columns: there is no 'lost'"),
-        ((Tensor("text", Datatype.BYTES, (3,)),), (), "2 columns of text (title, body), 'text' takes 3"),
+        ((TensorMetadata("text", Datatype.BYTES, (3,)),), (), "2 columns of text (title, body), 'text' takes 3"),
     ],
 )
 def test_columns_of_text_are_not_guessed(
-    tmp_path: Path, inputs: tuple[Tensor, ...], columns: tuple[str, ...], told: str
+    tmp_path: Path, inputs: tuple[TensorMetadata, ...], columns: tuple[str, ...], told: str
 ) -> None:
     (tmp_path / "a.csv").write_text("id,title,body\n1,a,b\n2,c,d\n")
     assert read(tmp_path / "a.csv", PAIR) == {"text": [["a", "b"], ["c", "d"]]}
@@ -97,8 +97,12 @@ def test_lists_of_different_lengths_are_refused(tmp_path: Path) -> None:
 def test_labels_by_name_are_evaluated_as_numbers_in_the_order_of_the_alphabet() -> None:
     output = TensorSpec(name="label", datatype=Datatype.BYTES, shape=(), max_bytes=9)
     answers = np.array(["dog", "cat"])
-    arrays = {"answers": answers, "members": np.array([["dog", "ant"]]), "truth": texts(np.array([7, 8]), (2,))}
-    spec, found = numbered(output, arrays)
+    arrays = {
+        "answers": answers,
+        "members": np.array([["dog", "ant"]]),
+        "truth": to_text_targets(np.array([7, 8]), (2,)),
+    }
+    spec, found = encode_text_output(output, arrays)
     assert spec.datatype is Datatype.INT64 and spec.max_bytes is None
     assert {name: array.tolist() for name, array in found.items()} == {
         "answers": [4, 3],

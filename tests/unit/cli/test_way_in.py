@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ensemble_operator.cli import way_in
-from ensemble_operator.cli.planning_input import prepare
+from ensemble_operator.cli.planning_input import prepare_planning
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.planner.solve import make_plan
 from ensemble_runtime.config import DeviceKind, Listen
@@ -39,8 +39,8 @@ def test_the_number_follows_from_plan_cores_and_memory(
     )
     quick = re.sub(r"seconds: [0-9.]+", "seconds: 0.0001", manifest.read_text())
     manifest.write_text(quick.replace("  devices:", f"  {says}\n  devices:"))
-    prepared = prepare(manifest, ())
+    prepared = prepare_planning(manifest, ())
     plan = make_plan(prepared.problem)
     assert len(plan.devices) == WORKERS
-    assert way_in.config_here(prepared, plan, Listen()).serving.gateway_count == gateways
-    assert (way_in.narrow_way_in(prepared, plan) is None) is (gateways == 6 or "requestRows" in says)
+    assert way_in.local_runtime_config(prepared, plan, Listen()).serving.gateway_count == gateways
+    assert (way_in.describe_gateway_limit(prepared, plan) is None) is (gateways == 6 or "requestRows" in says)

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from sample_objects import IMAGES, KINDS, L4, Body, ensemble, node, pool, profile, stamped
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.cli.cluster_explain import _copies
+from ensemble_operator.cli.cluster_explain import _read_replicas
 from ensemble_operator.controller.changes import ObservedObjects, compute_changes
 from ensemble_operator.controller.cluster_state import GIVEN_UP, LEARNT, REFUSED
 from ensemble_operator.controller.decide import Scheduler
@@ -279,7 +279,7 @@ def test_explanations_name_the_node_that_came() -> None:
     cluster.carry_out()
     cluster.add(node("new", pool="a100"))
     cluster.bind("new")
-    ((devices, cells, _),) = _copies(cluster.pods()).values()
+    ((devices, cells, _),) = _read_replicas(cluster.pods()).values()
     assert {device.node for device in devices} == {at for at, _, _ in cells} == {"new"}
 
 

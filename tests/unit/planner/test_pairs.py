@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ensemble_operator.api.objective import Goal, Objective
-from ensemble_operator.cli.cluster_explain import running_plan
+from ensemble_operator.cli.cluster_explain import reconstruct_plan
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.planner.pairs import pair_of, pair_types
 from ensemble_operator.planner.plan import Plan
@@ -78,7 +78,7 @@ def test_what_runs_is_explained_as_what_was_planned_with_partitions_and_without(
     for pair, seconds in (((0.006, 400, 200), 0.006), (None, 0.01)):
         problem = Problem((gpu(0), cores(0)), (member("one", pair=pair),))
         cells = {(d.node, d.name, name): size for d, name, size in make_plan(problem).cells}
-        assert running_plan(problem, cells).rate == pytest.approx(1 / seconds)
+        assert reconstruct_plan(problem, cells).rate == pytest.approx(1 / seconds)
 
 
 def test_no_more_members_are_split_than_is_worth_it() -> None:

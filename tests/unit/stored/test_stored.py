@@ -13,7 +13,7 @@ import pytest
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.measured_plans import load_measured_plan
-from ensemble_operator.cli.planning_input import Prepared, prepare
+from ensemble_operator.cli.planning_input import PlanningInput, prepare_planning
 from ensemble_operator.controller.edition_record import parse_spec_revision
 from ensemble_operator.controller.records import ProfileRecord, parse_record
 from ensemble_operator.controller.resource_kinds import PROFILES
@@ -39,8 +39,8 @@ def release(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
 
 
 @pytest.fixture
-def prepared(release: Path) -> Prepared:
-    return prepare(release / "ensemble.yaml", [])
+def prepared(release: Path) -> PlanningInput:
+    return prepare_planning(release / "ensemble.yaml", [])
 
 
 def test_profiles_are_found(release: Path) -> None:
@@ -95,13 +95,13 @@ def test_a_fetched_model_is_not_fetched_again(release: Path) -> None:
     assert fetch(pinned, release / "cache" / "ensembles" / "models").path.read_bytes() == content
 
 
-def test_the_measured_plan_is_served(release: Path, prepared: Prepared) -> None:
+def test_the_measured_plan_is_served(release: Path, prepared: PlanningInput) -> None:
     found = load_measured_plan(prepared)
     assert found is not None and found.rate == 123.5
     assert found.plan.digest == json.loads((release / "hashes.json").read_text())["plan"]
 
 
-def test_an_upgrade_restarts_nothing_and_tries_nothing_again(release: Path, prepared: Prepared) -> None:
+def test_an_upgrade_restarts_nothing_and_tries_nothing_again(release: Path, prepared: PlanningInput) -> None:
     """Pods, editions and failures are known by hashes of the spec."""
     spec, hashes = prepared.ensemble.spec, json.loads((release / "hashes.json").read_text())
     assert hash_pod_revision(spec, prepared.digests) == hashes["revision"]
@@ -109,7 +109,7 @@ def test_an_upgrade_restarts_nothing_and_tries_nothing_again(release: Path, prep
     assert hash_desired_spec(spec) == hashes["asked"]
 
 
-def test_an_edition_can_be_gone_back_to(release: Path, prepared: Prepared) -> None:
+def test_an_edition_can_be_gone_back_to(release: Path, prepared: PlanningInput) -> None:
     body: dict[str, Any] = json.loads((release / "edition.json").read_text())
     notes = body["metadata"]["annotations"]
     notes["ensembles.dev/failure"] = json.dumps(json.loads(notes["ensembles.dev/failure"]) | {"ofALaterRelease": 1})

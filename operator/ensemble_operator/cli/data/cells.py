@@ -13,22 +13,22 @@ from ensemble_operator.cli.command_errors import DataError
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-MISSING = frozenset({"", "na", "n/a", "#n/a", "nan", "-nan", "null", "none", "<na>"})
+MISSING_VALUES = frozenset({"", "na", "n/a", "#n/a", "nan", "-nan", "null", "none", "<na>"})
 """Cells that hold no value, in lower case."""
 
-_BLANKS = "\u00a0\u2007\u2009\u202f'\u2019 "
+_GROUP_SEPARATORS = "\u00a0\u2007\u2009\u202f'\u2019 "
 _MINUS = "\u2212"
 _INFINITE = re.compile(r"[+-]?inf(inity)?", re.IGNORECASE)
-_TRUTH = {"true": True, "false": False}
+_BOOLEANS = {"true": True, "false": False}
 
 
-def _figure(decimal: str, other: str) -> re.Pattern[str]:
+def _number_pattern(decimal: str, other: str) -> re.Pattern[str]:
     """A number with this decimal mark; thousands may be grouped by the other one, a blank or an apostrophe."""
-    grouped = rf"[1-9]\d{{0,2}}(?:([{other}{_BLANKS}])\d{{3}})(?:\3\d{{3}})*"
+    grouped = rf"[1-9]\d{{0,2}}(?:([{other}{_GROUP_SEPARATORS}])\d{{3}})(?:\3\d{{3}})*"
     return re.compile(rf"(?=[+-]?[.,]?\d)([+-]?)({grouped}|\d*)(?:[{decimal}](\d*))?(?:[eE]([+-]?\d+))?")
 
 
-_FIGURES = {".": _figure(".", ","), ",": _figure(",", ".")}
+_NUMBER_PATTERNS = {".": _number_pattern(".", ","), ",": _number_pattern(",", ".")}
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class Cell:
     line: int
 
 
-def decimal_mark(cells: Iterable[Cell], source: str, *, points_may_group: bool) -> str:
+def detect_decimal_mark(cells: Iterable[Cell], source: str, *, points_may_group: bool) -> str:
     """Which of point and comma divides the whole from the fraction in a file.
 
     Args:
@@ -56,7 +56,9 @@ def decimal_mark(cells: Iterable[Cell], source: str, *, points_may_group: bool) 
         point, comma = "." in cell.text, "," in cell.text
         # Another cell with the mark that is sure says nothing new, unless the other mark is there as well.
         if (point or comma) and not (point and "." in sure and not comma) and not (comma and "," in sure and not point):
-            marks = [mark for mark, figure in _FIGURES.items() if figure.fullmatch(cell.text.replace(_MINUS, "-"))]
+            marks = [
+                mark for mark, figure in _NUMBER_PATTERNS.items() if figure.fullmatch(cell.text.replace(_MINUS, "-"))
+            ]
             if len(marks) == 1:
                 sure.setdefault(marks[0], cell)
             elif marks:
@@ -78,24 +80,24 @@ def decimal_mark(cells: Iterable[Cell], source: str, *, points_may_group: bool) 
     return "."
 
 
-def column(cells: Sequence[Cell], decimal: str) -> NDArray[Any]:
+def parse_column(cells: Sequence[Cell], decimal: str) -> NDArray[Any]:
     """Cells as whole numbers, fractions (NaN where a value is missing), truth values, or else text."""
     import numpy as np
 
     texts = [cell.text for cell in cells]
-    if decimal == "." and (plain := _plain_numbers(texts)) is not None:
+    if decimal == "." and (plain := _parse_plain_numbers(texts)) is not None:
         return plain
-    truths = [_TRUTH.get(text.lower()) for text in texts]
+    truths = [_BOOLEANS.get(text.lower()) for text in texts]
     if None not in truths:
         return np.array(truths, np.bool_)
-    numbers = [number(text, decimal) for text in texts]
+    numbers = [parse_number(text, decimal) for text in texts]
     if None in numbers:
         return np.array(texts, np.str_)
     whole = all(isinstance(value, int) and -(2**63) <= value < 2**63 for value in numbers)
     return np.array(numbers, np.int64 if whole else np.float64)
 
 
-def _plain_numbers(texts: Sequence[str]) -> NDArray[Any] | None:
+def _parse_plain_numbers(texts: Sequence[str]) -> NDArray[Any] | None:
     """The numbers of a column in which every cell is one as programs write them: most are, and quick to read."""
     import numpy as np
 
@@ -108,15 +110,15 @@ def _plain_numbers(texts: Sequence[str]) -> NDArray[Any] | None:
         return None
 
 
-def number(text: str, decimal: str) -> int | float | None:
+def parse_number(text: str, decimal: str) -> int | float | None:
     """What a cell says with a decimal mark: NaN where it says nothing, None where it is no number."""
     if not text.isascii():
         text = unicodedata.normalize("NFKC", text).replace(_MINUS, "-")  # digits of full width
-    if text.lower() in MISSING:
+    if text.lower() in MISSING_VALUES:
         return float("nan")
     if _INFINITE.fullmatch(text):
         return float(text)
-    found = _FIGURES[decimal].fullmatch(text)
+    found = _NUMBER_PATTERNS[decimal].fullmatch(text)
     if found is None:
         return None
     sign, whole, _, fraction, exponent = found.groups()

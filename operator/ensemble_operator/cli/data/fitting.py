@@ -8,10 +8,10 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.data.cells import number
-from ensemble_operator.cli.data.texts import columns_of_text
+from ensemble_operator.cli.data.cells import parse_number
+from ensemble_operator.cli.data.texts import select_text_columns
 from ensemble_operator.cli.output import note
-from ensemble_operator.cli.served_ensemble import Server, Tensor
+from ensemble_operator.cli.served_ensemble import ServedModel, TensorMetadata
 from ensemble_runtime.config import Datatype
 
 if TYPE_CHECKING:
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 
     Arrays = Mapping[str, NDArray[Any]]
 
-_SHOWN = 8
+_MAX_LISTED = 8
 
 
-def fitted(server: Server, arrays: Arrays, chosen: Sequence[str] = ()) -> Arrays:
+def map_columns(server: ServedModel, arrays: Arrays, chosen: Sequence[str] = ()) -> Arrays:
     """The arrays by the server's inputs, where columns of a table have to be put together for them.
 
     An input is the array of its name, or the columns ``NAME_0``, ``NAME_1`` ..., or, if there is one input alone, all
@@ -37,27 +37,29 @@ def fitted(server: Server, arrays: Arrays, chosen: Sequence[str] = ()) -> Arrays
         DataError: It is open which columns an input is made of.
     """
     if missing := [name for name in chosen if name not in arrays]:
-        raise DataError(f"--columns: there is no '{missing[0]}'; the data has {_listed(arrays)}")
-    columns = _as_called(server, {name: arrays[name] for name in chosen or arrays})
+        raise DataError(f"--columns: there is no '{missing[0]}'; the data has {_format_names(arrays)}")
+    columns = _match_name_case(server, {name: arrays[name] for name in chosen or arrays})
     names = {tensor.name for tensor in server.inputs}
-    parts = {x.name: [x.name] if x.name in columns else _numbered(x.name, columns) for x in server.inputs}
+    parts = {x.name: [x.name] if x.name in columns else _numbered_columns(x.name, columns) for x in server.inputs}
     if all(parts.values()):
-        _tell_of(columns.keys() - {name for part in parts.values() for name in part})
-        return {x.name: _joined(x, parts[x.name], columns) for x in server.inputs}
+        _report_unused(columns.keys() - {name for part in parts.values() for name in part})
+        return {x.name: _assemble_input(x, parts[x.name], columns) for x in server.inputs}
     if any(array.ndim != 1 for array in columns.values()):
         return columns
     if len(server.inputs) != 1:
-        raise DataError(f"data: got {_listed(columns)}, expected the inputs of '{server.model}': {_listed(names)}")
+        raise DataError(
+            f"data: got {_format_names(columns)}, expected the inputs of '{server.model}': {_format_names(names)}"
+        )
     (tensor,) = server.inputs
     if tensor.datatype is Datatype.BYTES:
-        taken = columns_of_text(tensor, columns, chosen)
-        _tell_of(columns.keys() - set(taken))
+        taken = select_text_columns(tensor, columns, chosen)
+        _report_unused(columns.keys() - set(taken))
     else:
-        taken = _numbers(tensor, columns, chosen)
-    return {tensor.name: _stacked(tensor, taken, columns)}
+        taken = _numeric_columns(tensor, columns, chosen)
+    return {tensor.name: _stack_columns(tensor, taken, columns)}
 
 
-def _as_called(server: Server, columns: Arrays) -> Arrays:
+def _match_name_case(server: ServedModel, columns: Arrays) -> Arrays:
     """The columns under the server's names of its inputs, where only the letters' case is another."""
     names = {tensor.name.lower(): tensor.name for tensor in server.inputs}
     lower = [name.lower() for name in columns]
@@ -67,14 +69,14 @@ def _as_called(server: Server, columns: Arrays) -> Arrays:
     }
 
 
-def _joined(tensor: Tensor, names: Sequence[str], columns: Arrays) -> NDArray[Any]:
+def _assemble_input(tensor: TensorMetadata, names: Sequence[str], columns: Arrays) -> NDArray[Any]:
     """The array of the input's name as it is, though an axis of length 1 may be missing; or columns side by side."""
     array = columns[names[0]]
     alone = list(names) == [tensor.name] and (array.ndim != 1 or tensor.shape != (1,))
-    return array if alone else _stacked(tensor, names, columns)
+    return array if alone else _stack_columns(tensor, names, columns)
 
 
-def _numbered(name: str, columns: Arrays) -> list[str]:
+def _numbered_columns(name: str, columns: Arrays) -> list[str]:
     """`x_0`, `x_1` ... in the order of their numbers; nothing if one is missing."""
     pattern = re.compile(rf"{re.escape(name)}[_.\[ ]?(\d+)\]?", re.IGNORECASE)
     found = {int(match[1]): column for column in columns if (match := pattern.fullmatch(column))}
@@ -82,17 +84,17 @@ def _numbered(name: str, columns: Arrays) -> list[str]:
     return [found[i] for i in sorted(found)] if found and sorted(found) == [*range(first, first + len(found))] else []
 
 
-def _numbers(tensor: Tensor, columns: Arrays, chosen: Sequence[str]) -> list[str]:
+def _numeric_columns(tensor: TensorMetadata, columns: Arrays, chosen: Sequence[str]) -> list[str]:
     """All columns of numbers, which must be as many as the input takes."""
     names = list(chosen) or [name for name, array in columns.items() if not _is_text(name, array)]
     size = math.prod(tensor.shape) if -1 not in tensor.shape else len(names) if len(tensor.shape) == 1 else -1
     if len(names) != size:
         wanted = f"{size} values" if size >= 0 else f"rows of shape {list(tensor.shape)}"
         raise DataError(
-            f"data: {len(names)} columns of numbers ({_listed(names)}), '{tensor.name}' takes {wanted}"
+            f"data: {len(names)} columns of numbers ({_format_names(names)}), '{tensor.name}' takes {wanted}"
             + ("; say which, in their order: --columns A,B,..." if len(names) > size > 0 else "")
         )
-    _tell_of(columns.keys() - set(names))
+    _report_unused(columns.keys() - set(names))
     return names
 
 
@@ -104,8 +106,8 @@ def _is_text(name: str, column: NDArray[Any]) -> bool:
     """
     if column.dtype.kind in "biuf":
         return False
-    odd = _odd_one(column)
-    if odd is not None and any(str(value) and number(str(value), ".") is not None for value in column):
+    odd = _first_non_numeric_row(column)
+    if odd is not None and any(str(value) and parse_number(str(value), ".") is not None for value in column):
         raise DataError(
             f"data: column '{name}' holds numbers, and '{str(column[odd])[:40]}' in row {odd}; correct it, or say "
             "which columns count: --columns A,B"
@@ -113,28 +115,28 @@ def _is_text(name: str, column: NDArray[Any]) -> bool:
     return True
 
 
-def _odd_one(column: NDArray[Any]) -> int | None:
+def _first_non_numeric_row(column: NDArray[Any]) -> int | None:
     """The first row of a column of text that holds no number."""
-    return next((row for row, value in enumerate(column) if number(str(value), ".") is None), None)
+    return next((row for row, value in enumerate(column) if parse_number(str(value), ".") is None), None)
 
 
-def _stacked(tensor: Tensor, names: Sequence[str], columns: Arrays) -> NDArray[Any]:
+def _stack_columns(tensor: TensorMetadata, names: Sequence[str], columns: Arrays) -> NDArray[Any]:
     import numpy as np
 
-    stacked = np.stack([_typed(tensor, name, columns[name]) for name in names], axis=1)
+    stacked = np.stack([_convert_column(tensor, name, columns[name]) for name in names], axis=1)
     if -1 in tensor.shape or math.prod(tensor.shape) != len(names):
         return stacked
     return stacked.reshape(len(stacked), *tensor.shape)
 
 
-def _typed(tensor: Tensor, name: str, column: NDArray[Any]) -> NDArray[Any]:
+def _convert_column(tensor: TensorMetadata, name: str, column: NDArray[Any]) -> NDArray[Any]:
     """A column of numbers; whole ones that were written as fractions, as 5.0, are whole for an input of such."""
     import numpy as np
 
     if tensor.datatype is Datatype.BYTES:
         return column
     if column.dtype.kind not in "biuf":
-        row = _odd_one(column) or 0
+        row = _first_non_numeric_row(column) or 0
         text = str(column[row])[:40]
         raise DataError(f"data: column '{name}' holds text ('{text}' in row {row}), '{tensor.name}' takes numbers")
     if np.dtype(tensor.datatype.numpy).kind in "iu" and column.dtype.kind == "f":
@@ -145,11 +147,13 @@ def _typed(tensor: Tensor, name: str, column: NDArray[Any]) -> NDArray[Any]:
     return column
 
 
-def _tell_of(left: set[str]) -> None:
+def _report_unused(left: set[str]) -> None:
     if left:
-        note(f"columns left out: {_listed(sorted(left))}")
+        note(f"columns left out: {_format_names(sorted(left))}")
 
 
-def _listed(names: Mapping[str, Any] | Sequence[str] | set[str]) -> str:
+def _format_names(names: Mapping[str, Any] | Sequence[str] | set[str]) -> str:
     shown = list(names)
-    return ", ".join(shown[:_SHOWN]) + (f" and {len(shown) - _SHOWN} more" if len(shown) > _SHOWN else "")
+    return ", ".join(shown[:_MAX_LISTED]) + (
+        f" and {len(shown) - _MAX_LISTED} more" if len(shown) > _MAX_LISTED else ""
+    )

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.served_ensemble import Server, Tensor
+from ensemble_operator.cli.served_ensemble import ServedModel, TensorMetadata
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -25,11 +25,11 @@ class Pixels(StrEnum):
     IMAGENET = "imagenet"
 
 
-_MEAN, _DEVIATION = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
+_MEAN, _STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 
 
 @dataclass(frozen=True)
-class Images:
+class ImageFolder:
     """Images that are read once it is known what the ensemble takes."""
 
     folder: Path
@@ -40,7 +40,7 @@ class Images:
         """Of the files, in the order of the rows."""
         return [str(file.relative_to(self.folder)) for file in self.files]
 
-    def rows(self, server: Server, pixels: Pixels | None, *, resize: bool) -> dict[str, NDArray[Any]]:
+    def rows(self, server: ServedModel, pixels: Pixels | None, *, resize: bool) -> dict[str, NDArray[Any]]:
         """The images as the server's one input.
 
         Args:
@@ -64,8 +64,8 @@ class Images:
             )
         if not fractions and pixels not in (None, Pixels.BYTES):
             raise DataError(f"{self.folder}: '{tensor.name}' takes {tensor.datatype.value}; leave out --pixels")
-        layout = replace(_layout(tensor, self.folder), longest=tensor.max_length)
-        made = [layout.array(_opened(file, layout, resize=resize), pixels or Pixels.BYTES) for file in self.files]
+        layout = replace(_infer_layout(tensor, self.folder), longest=tensor.max_length)
+        made = [layout.array(_load_image(file, layout, resize=resize), pixels or Pixels.BYTES) for file in self.files]
         if len({array.shape for array in made}) == 1:
             return {tensor.name: np.stack(made)}
         rows = np.empty(len(made), object)
@@ -74,13 +74,13 @@ class Images:
         return {tensor.name: rows}
 
 
-def images_in(folder: Path) -> Images:
+def list_images(folder: Path) -> ImageFolder:
     """The images of a folder and of those in it, counted as a person counts them.
 
     Raises:
         DataError: Pillow is not installed, or there are none.
     """
-    known = _pillow().registered_extensions()
+    known = _import_pillow().registered_extensions()
     found = [
         path
         for path in folder.rglob("*")
@@ -88,14 +88,14 @@ def images_in(folder: Path) -> Images:
     ]
     if not found:
         raise DataError(f"{folder}: no images in it")
-    return Images(folder, tuple(sorted(found, key=_counted)))
+    return ImageFolder(folder, tuple(sorted(found, key=_natural_key)))
 
 
-def _counted(path: Path) -> list[tuple[int, str]]:
+def _natural_key(path: Path) -> list[tuple[int, str]]:
     return [(int(part), "") if part.isdecimal() else (-1, part) for part in re.split(r"(\d+)", str(path)) if part]
 
 
-def _pillow() -> Any:
+def _import_pillow() -> Any:
     try:
         from PIL import Image
     except ImportError as error:
@@ -121,7 +121,7 @@ class _Layout:
         if pixels is not Pixels.BYTES:
             values = values.astype(np.float32) / 255
         if pixels is Pixels.IMAGENET:
-            mean, deviation = (np.array(x, np.float32) for x in (_MEAN, _DEVIATION))
+            mean, deviation = (np.array(x, np.float32) for x in (_MEAN, _STD))
             if self.mode != "RGB":
                 raise DataError("--pixels imagenet: expected an ensemble that takes 3 colours")
             values = (values - mean) / deviation
@@ -129,7 +129,7 @@ class _Layout:
         return arranged
 
 
-def _layout(tensor: Tensor, folder: Path) -> _Layout:
+def _infer_layout(tensor: TensorMetadata, folder: Path) -> _Layout:
     """How a row of this input is an image."""
     match tensor.shape:
         case (3, height, width):
@@ -147,9 +147,9 @@ def _layout(tensor: Tensor, folder: Path) -> _Layout:
     raise DataError(f"{folder}: '{tensor.name}' of shape {list(tensor.shape)} takes no images")
 
 
-def _opened(file: Path, layout: _Layout, *, resize: bool) -> Any:
+def _load_image(file: Path, layout: _Layout, *, resize: bool) -> Any:
     """An image the right way up, in the colours and the size of a layout."""
-    pillow = _pillow()
+    pillow = _import_pillow()
     from PIL import ImageOps
 
     try:
@@ -161,7 +161,7 @@ def _opened(file: Path, layout: _Layout, *, resize: bool) -> Any:
         raise DataError(f"{file}: {error}") from error
     width, height = image.size
     if all(wanted in (-1, found) for wanted, found in ((layout.width, width), (layout.height, height))):
-        return _within(image, layout, file, resize=resize)
+        return _limit_size(image, layout, file, resize=resize)
     if not resize:
         size = " x ".join("any" if x == -1 else str(x) for x in (layout.width, layout.height))
         raise DataError(f"{file}: {width} x {height} pixels, expected {size}; scale it, or give --resize")
@@ -169,7 +169,7 @@ def _opened(file: Path, layout: _Layout, *, resize: bool) -> Any:
     return image.resize(wanted, pillow.Resampling.BILINEAR)
 
 
-def _within(image: Any, layout: _Layout, file: Path, *, resize: bool) -> Any:
+def _limit_size(image: Any, layout: _Layout, file: Path, *, resize: bool) -> Any:
     """An image of any size, made smaller in its own form where it is larger than the ensemble takes."""
     variable = [side for side, wanted in zip(image.size, (layout.width, layout.height), strict=True) if wanted == -1]
     if layout.longest is None or max(variable, default=0) <= layout.longest:
@@ -181,5 +181,5 @@ def _within(image: Any, layout: _Layout, file: Path, *, resize: bool) -> Any:
             "input's `maxLength`"
         )
     small = image.copy()
-    small.thumbnail((layout.longest, layout.longest), _pillow().Resampling.BICUBIC)
+    small.thumbnail((layout.longest, layout.longest), _import_pillow().Resampling.BICUBIC)
     return small

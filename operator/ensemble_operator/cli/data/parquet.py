@@ -6,8 +6,8 @@ from io import BytesIO
 from typing import TYPE_CHECKING, Any
 
 from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.data.documents import array_of
-from ensemble_operator.cli.data.texts import Kept, none_kept
+from ensemble_operator.cli.data.documents import _to_array
+from ensemble_operator.cli.data.texts import TextColumns, no_text_columns
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -15,30 +15,30 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 
-def read_parquet(raw: bytes, source: str, kept: Kept = none_kept) -> dict[str, NDArray[Any]]:
+def read_parquet(raw: bytes, source: str, kept: TextColumns = no_text_columns) -> dict[str, NDArray[Any]]:
     """The columns of a file by name; lists are the further axes of an array, null is NaN.
 
     Raises:
         DataError: pyarrow is not installed, or it is no Parquet.
     """
-    arrow, parquet = _pyarrow()
+    arrow, parquet = _import_pyarrow()
     try:
         table = parquet.read_table(BytesIO(raw))
     except (arrow.ArrowException, OSError) as error:
         raise DataError(f"{source}: not Parquet: {error}") from error
     return {
-        name: _array(column, f"{source}: '{name}'", arrow, kept(name))
+        name: _from_arrow_column(column, f"{source}: '{name}'", arrow, kept(name))
         for name, column in zip(table.column_names, table.columns, strict=True)
         if not name.startswith("__index_level_")  # pandas' own
     }
 
 
-def _array(column: Any, source: str, arrow: Any, text: bool) -> NDArray[Any]:
+def _from_arrow_column(column: Any, source: str, arrow: Any, text: bool) -> NDArray[Any]:
     plain = arrow.types.is_integer(column.type) or arrow.types.is_floating(column.type)
     if plain and not text and column.null_count == 0:
         array: NDArray[Any] = column.to_numpy()
         return array
-    return array_of(column.to_pylist(), source, text)
+    return _to_array(column.to_pylist(), source, text)
 
 
 def write_parquet(path: str, names: Sequence[str], arrays: Mapping[str, NDArray[Any]]) -> None:
@@ -48,19 +48,19 @@ def write_parquet(path: str, names: Sequence[str], arrays: Mapping[str, NDArray[
         DataError: pyarrow is not installed.
         OSError: The file cannot be written.
     """
-    arrow, parquet = _pyarrow()
+    arrow, parquet = _import_pyarrow()
     columns: dict[str, Any] = {"file": list(names)} if names else {}
-    columns |= {name: values if values.ndim == 1 else _lists(values) for name, values in arrays.items()}
+    columns |= {name: values if values.ndim == 1 else _to_lists(values) for name, values in arrays.items()}
     parquet.write_table(arrow.table(columns), path)
 
 
-def _lists(values: NDArray[Any]) -> list[Any]:
+def _to_lists(values: NDArray[Any]) -> list[Any]:
     """Rows as lists; those of one axis keep their datatype."""
     rows: list[Any] = list(values) if values.ndim == 2 else values.tolist()
     return rows
 
 
-def _pyarrow() -> tuple[Any, Any]:
+def _import_pyarrow() -> tuple[Any, Any]:
     try:
         import pyarrow
         import pyarrow.parquet

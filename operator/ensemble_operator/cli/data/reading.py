@@ -11,20 +11,20 @@ from typing import TYPE_CHECKING, Any
 from zipfile import BadZipFile
 
 from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.data.documents import read_document, read_lines
-from ensemble_operator.cli.data.images import Images, images_in
+from ensemble_operator.cli.data.documents import read_json, read_json_lines
+from ensemble_operator.cli.data.images import ImageFolder, list_images
 from ensemble_operator.cli.data.parquet import read_parquet
 from ensemble_operator.cli.data.tables import read_table
-from ensemble_operator.cli.data.text import decoded
-from ensemble_operator.cli.data.texts import Kept, none_kept
+from ensemble_operator.cli.data.text import decode_text
+from ensemble_operator.cli.data.texts import TextColumns, no_text_columns
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     Arrays = Mapping[str, NDArray[Any]]
 
-STANDARD_INPUT = Path("-")
-_KINDS = {
+STDIN = Path("-")
+_FORMATS = {
     ".npy": "npy",
     ".npz": "npz",
     ".json": "json",
@@ -37,7 +37,7 @@ _KINDS = {
     ".tab": "table",
     ".txt": "table",
 }
-_FOREIGN = {
+_UNSUPPORTED = {
     ".xlsx": "a workbook; save its sheet as CSV",
     ".xls": "a workbook; save its sheet as CSV",
     ".ods": "a workbook; save its sheet as CSV",
@@ -49,7 +49,7 @@ _FOREIGN = {
 
 
 @dataclass(frozen=True)
-class Spelling:
+class TextFormat:
     """What only the user can say of a text file."""
 
     encoding: str | None = None
@@ -57,7 +57,7 @@ class Spelling:
 
 
 @dataclass(frozen=True)
-class Content:
+class RawFile:
     """What a file holds, before anybody knows what it is for."""
 
     file: Path
@@ -67,29 +67,31 @@ class Content:
     """Nothing of a folder."""
 
 
-def read_rows(file: Path, spelling: Spelling = Spelling(), kept: Kept = none_kept) -> Arrays | Images:
-    """The rows of a file; see `content_of` and `rows_of`."""
-    return rows_of(content_of(file), spelling, kept)
+def read_rows(
+    file: Path, spelling: TextFormat = TextFormat(), kept: TextColumns = no_text_columns
+) -> Arrays | ImageFolder:
+    """The rows of a file; see `read_raw` and `parse_rows`."""
+    return parse_rows(read_raw(file), spelling, kept)
 
 
-def content_of(file: Path) -> Content:
+def read_raw(file: Path) -> RawFile:
     """Read a file, a folder of images, or ``-`` for standard input, whose kind is told from its content.
 
     Raises:
         DataError: It cannot be read, or is nothing that holds rows.
     """
-    source = "standard input" if file == STANDARD_INPUT else str(file)
+    source = "standard input" if file == STDIN else str(file)
     if file.is_dir():
-        return Content(file, source)
-    if (foreign := _FOREIGN.get(file.suffix.lower())) is not None:
+        return RawFile(file, source)
+    if (foreign := _UNSUPPORTED.get(file.suffix.lower())) is not None:
         raise DataError(f"{source}: {foreign}")
     try:
-        return Content(file, source, sys.stdin.buffer.read() if file == STANDARD_INPUT else file.read_bytes())
+        return RawFile(file, source, sys.stdin.buffer.read() if file == STDIN else file.read_bytes())
     except OSError as error:
         raise DataError(f"{source}: {error.strerror or error}") from error
 
 
-def rows_of(content: Content, spelling: Spelling, kept: Kept) -> Arrays | Images:
+def parse_rows(content: RawFile, spelling: TextFormat, kept: TextColumns) -> Arrays | ImageFolder:
     """Arrays by input or by column, a lone array under the name ``""``.
 
     Args:
@@ -102,26 +104,26 @@ def rows_of(content: Content, spelling: Spelling, kept: Kept) -> Arrays | Images
     """
     file, source, raw = content.file, content.source, content.raw
     if file.is_dir():
-        return images_in(file)
-    kind = _KINDS.get(file.suffix.lower()) or _kind_of(raw)
+        return list_images(file)
+    kind = _FORMATS.get(file.suffix.lower()) or _detect_binary_format(raw)
     match kind:
         case "npy" | "npz":
-            return _numpy(raw, source, kind)
+            return _read_numpy(raw, source, kind)
         case "parquet":
             return read_parquet(raw, source, kept)
-    text = decoded(raw, source, spelling.encoding)
+    text = decode_text(raw, source, spelling.encoding)
     if kind == "table" or (kind is None and not text.lstrip().startswith(("{", "["))):
         return read_table(text, source, spelling.decimal, kept)
-    return (read_lines if _has_row_a_line(text, kind) else read_document)(text, source, kept)
+    return (read_json_lines if _is_json_lines(text, kind) else read_json)(text, source, kept)
 
 
-def _kind_of(raw: bytes) -> str | None:
+def _detect_binary_format(raw: bytes) -> str | None:
     """What binary data is, by the mark that it begins with."""
     marks = {b"\x93NUMPY": "npy", b"PK\x03\x04": "npz", b"PAR1": "parquet"}
     return next((kind for mark, kind in marks.items() if raw.startswith(mark)), None)
 
 
-def _has_row_a_line(text: str, kind: str | None) -> bool:
+def _is_json_lines(text: str, kind: str | None) -> bool:
     """Whether JSON has a row a line, told from it: exporters mix the names up."""
     lines = [line.strip() for line in text.splitlines() if line.strip()]
     if not lines or lines[0].startswith("[{"):
@@ -130,7 +132,7 @@ def _has_row_a_line(text: str, kind: str | None) -> bool:
     return whole and (kind == "lines" or (len(lines) > 1 and lines[1][0] == lines[0][0]))
 
 
-def _numpy(raw: bytes, source: str, kind: str) -> Arrays:
+def _read_numpy(raw: bytes, source: str, kind: str) -> Arrays:
     import numpy as np
 
     try:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.data.parquet import write_parquet
-from ensemble_operator.cli.output import as_json
+from ensemble_operator.cli.output import to_json
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     Arrays = Mapping[str, NDArray[Any]]
 
 
-def save(file: Path, arrays: Arrays, names: Sequence[str] = ()) -> None:
+def save_outputs(file: Path, arrays: Arrays, names: Sequence[str] = ()) -> None:
     """Write outputs by the file's suffix: .csv, .tsv, .parquet, .json, .jsonl, .npy, and else .npz.
 
     Args:
@@ -39,10 +39,10 @@ def save(file: Path, arrays: Arrays, names: Sequence[str] = ()) -> None:
                 write_parquet(str(file), names, arrays)
             case ".json":
                 labels = {"file": list(names)} if names else {}
-                file.write_text(as_json(labels | {name: values.tolist() for name, values in arrays.items()}) + "\n")
+                file.write_text(to_json(labels | {name: values.tolist() for name, values in arrays.items()}) + "\n")
             case ".jsonl" | ".ndjson":
                 with file.open("w") as lines:
-                    lines.writelines(as_json(row) + "\n" for row in _records(arrays, names))
+                    lines.writelines(to_json(row) + "\n" for row in _to_records(arrays, names))
             case ".npy":
                 if len(arrays) != 1:
                     raise DataError(f"{file}: .npy holds one array, the answer has {', '.join(arrays)}; save an .npz")
@@ -53,7 +53,7 @@ def save(file: Path, arrays: Arrays, names: Sequence[str] = ()) -> None:
         raise DataError(f"{file}: {error.strerror or error}") from error
 
 
-def _records(arrays: Arrays, names: Sequence[str]) -> Iterator[dict[str, Any]]:
+def _to_records(arrays: Arrays, names: Sequence[str]) -> Iterator[dict[str, Any]]:
     for i in range(len(next(iter(arrays.values())))):
         yield ({"file": names[i]} if names else {}) | {name: values[i].tolist() for name, values in arrays.items()}
 

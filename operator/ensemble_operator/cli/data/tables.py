@@ -9,22 +9,24 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.data.cells import Cell, column, decimal_mark, number
-from ensemble_operator.cli.data.texts import Kept, as_written, none_kept
+from ensemble_operator.cli.data.cells import Cell, detect_decimal_mark, parse_column, parse_number
+from ensemble_operator.cli.data.texts import TextColumns, no_text_columns, to_text_array
 from ensemble_operator.cli.output import note
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 _DELIMITERS = ",;\t|"
-_NONE = "\x1f"
+_NO_DELIMITER = "\x1f"
 """Divides the lines of a file with one column: no text has it."""
-_LOOKED_AT = 100
+_SNIFF_LINES = 100
 _TOTAL = re.compile(r"(grand )?(sub)?totals?:?|sum:?", re.IGNORECASE)
 _Row = list[Cell]
 
 
-def read_table(text: str, source: str, decimal: str | None = None, kept: Kept = none_kept) -> dict[str, NDArray[Any]]:
+def read_table(
+    text: str, source: str, decimal: str | None = None, kept: TextColumns = no_text_columns
+) -> dict[str, NDArray[Any]]:
     """The columns of a table by name.
 
     Args:
@@ -37,32 +39,32 @@ def read_table(text: str, source: str, decimal: str | None = None, kept: Kept = 
         DataError: No table with a header, or one that can be read in two ways; the message says what decides.
     """
     stated = re.match(r'"?sep=(.)"?\r?\n', text)  # for Excel, which takes it away again
-    delimiter = stated[1] if stated else _delimiter(text, source)
-    rows = _rows(text, delimiter, source)
+    delimiter = stated[1] if stated else _detect_delimiter(text, source)
+    rows = _split_rows(text, delimiter, source)
     if stated:
         rows = rows[1:]
-    names, rows = _headed(rows, source)
+    names, rows = _split_header(rows, source)
     texts = [name is not None and kept(name) for name in names]
     figures = (cell for row in rows for cell, text in zip(row, texts, strict=True) if not text)
-    mark = decimal or decimal_mark(figures, source, points_may_group=delimiter != ",")
+    mark = decimal or detect_decimal_mark(figures, source, points_may_group=delimiter != ",")
     if not rows:
         raise DataError(f"{source}: a header and no rows")
     if any(_TOTAL.fullmatch(cell.text) for cell in rows[-1]):
         raise DataError(f"{source}: line {rows[-1][0].line} holds totals; remove it")
     return {
-        name: as_written([row[i].text for row in rows]) if texts[i] else column([row[i] for row in rows], mark)
+        name: to_text_array([row[i].text for row in rows]) if texts[i] else parse_column([row[i] for row in rows], mark)
         for i, name in enumerate(names)
         if name is not None
     }
 
 
-def _delimiter(text: str, source: str) -> str:
+def _detect_delimiter(text: str, source: str) -> str:
     """What cuts the lines into the same number of cells, the names of the columns before all."""
-    head = "\n".join([line for line in text.splitlines() if line.strip()][:_LOOKED_AT])
+    head = "\n".join([line for line in text.splitlines() if line.strip()][:_SNIFF_LINES])
     fitting: dict[str, int] = {}
     for delimiter in _DELIMITERS:
         rows = list(csv.reader(io.StringIO(head), delimiter=delimiter))
-        if any(len(row) > 1 for row in rows) and _has_names(rows):
+        if any(len(row) > 1 for row in rows) and _splits_header(rows):
             fitting[delimiter] = max(Counter(len(row) for row in rows if len(row) > 1).values())
     winners = [delimiter for delimiter, lines in fitting.items() if lines == max(fitting.values())]
     if len(winners) > 1:
@@ -70,10 +72,10 @@ def _delimiter(text: str, source: str) -> str:
             f"{source}: {' and '.join(map(repr, winners))} both divide its lines into columns; "
             f"put `sep={winners[0]}` into a line above them to say which it is"
         )
-    return winners[0] if winners else _NONE
+    return winners[0] if winners else _NO_DELIMITER
 
 
-def _has_names(rows: list[list[str]]) -> bool:
+def _splits_header(rows: list[list[str]]) -> bool:
     """Whether names are cut as well: below a header of one column, 1,5 is one number and not two."""
     first = next(i for i, row in enumerate(rows) if len(row) > 1)
     return first == 0 or any(not _is_number(cell) for cell in rows[first])
@@ -81,10 +83,10 @@ def _has_names(rows: list[list[str]]) -> bool:
 
 def _is_number(cell: str) -> bool:
     """With either decimal mark."""
-    return any(number(cell.strip(), mark) is not None for mark in ".,")
+    return any(parse_number(cell.strip(), mark) is not None for mark in ".,")
 
 
-def _rows(text: str, delimiter: str, source: str) -> list[_Row]:
+def _split_rows(text: str, delimiter: str, source: str) -> list[_Row]:
     """The rows that hold anything, their cells without blanks around them."""
     reader = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True)
     rows = []
@@ -98,9 +100,9 @@ def _rows(text: str, delimiter: str, source: str) -> list[_Row]:
     return rows
 
 
-def _headed(rows: list[_Row], source: str) -> tuple[list[str | None], list[_Row]]:
+def _split_header(rows: list[_Row], source: str) -> tuple[list[str | None], list[_Row]]:
     """Names of the columns (None of one to leave out), and the rows below them, all of one width."""
-    widths = Counter(_width(row) for row in rows[:_LOOKED_AT])
+    widths = Counter(_width(row) for row in rows[:_SNIFF_LINES])
     if not rows:
         raise DataError(f"{source}: empty; expected a line with names of columns, and rows below it")
     width = max(widths, key=lambda found: (widths[found], found))
@@ -110,7 +112,7 @@ def _headed(rows: list[_Row], source: str) -> tuple[list[str | None], list[_Row]
     header, *below = rows
     width = max(_width(header), width)
     texts = [cell.text for cell in header[:width]] + [""] * (width - len(header))
-    if all(number(text, ".") is not None for text in texts) and not _counted(texts):
+    if all(parse_number(text, ".") is not None for text in texts) and not _is_index_sequence(texts):
         raise DataError(
             f"{source}: line {header[0].line} is all numbers; put a line with names of the columns above it"
         )
@@ -132,6 +134,6 @@ def _width(row: _Row) -> int:
     return max((i + 1 for i, cell in enumerate(row) if cell.text), default=0)
 
 
-def _counted(texts: list[str]) -> bool:
+def _is_index_sequence(texts: list[str]) -> bool:
     """Whether columns are called 0, 1, 2 ... or 1, 2, 3 ..."""
     return any(texts == [str(i + start) for i in range(len(texts))] for start in (0, 1))

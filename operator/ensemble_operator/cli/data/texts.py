@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.data.cells import number
-from ensemble_operator.cli.served_ensemble import Tensor
+from ensemble_operator.cli.data.cells import parse_number
+from ensemble_operator.cli.served_ensemble import TensorMetadata
 from ensemble_runtime.config import Datatype, TensorSpec
 
 if TYPE_CHECKING:
@@ -17,18 +17,18 @@ if TYPE_CHECKING:
 
     Array = NDArray[Any]
 
-Kept = Callable[[str], bool]
+TextColumns = Callable[[str], bool]
 """Whether the column or input of a name stays as it was written."""
 
-_SHOWN = 8
+_MAX_LISTED = 8
 
 
-def none_kept(_: str) -> bool:
+def no_text_columns(_: str) -> bool:
     """Where no input is text."""
     return False
 
 
-def kept_for(inputs: Sequence[Tensor | TensorSpec], but: str | None = None) -> Kept:
+def text_columns_for(inputs: Sequence[TensorMetadata | TensorSpec], but: str | None = None) -> TextColumns:
     """What inputs of text are made of: where there are others, only columns that are called so.
 
     Args:
@@ -37,7 +37,7 @@ def kept_for(inputs: Sequence[Tensor | TensorSpec], but: str | None = None) -> K
     """
     texts = [tensor.name for tensor in inputs if tensor.datatype is Datatype.BYTES]
     if not texts:
-        return none_kept
+        return no_text_columns
     named = re.compile(rf"({'|'.join(map(re.escape, texts))})([_.\[ ]?\d+\]?)?", re.IGNORECASE)
     alone = len(texts) == len(inputs)
 
@@ -47,7 +47,7 @@ def kept_for(inputs: Sequence[Tensor | TensorSpec], but: str | None = None) -> K
     return kept
 
 
-def as_written(values: Sequence[Any]) -> Array:
+def to_text_array(values: Sequence[Any]) -> Array:
     """Values of JSON or of a table as text, of any length; what is missing is empty.
 
     Raises:
@@ -60,29 +60,31 @@ def as_written(values: Sequence[Any]) -> Array:
 
     texts = np.empty(shape(list(values)), object)  # numpy's own texts would all take the room of the longest
     texts[...] = list(values)
-    flat = [_written(value) for value in texts.ravel()]
+    flat = [_to_text(value) for value in texts.ravel()]
     texts.ravel()[:] = flat
     return texts
 
 
-def _written(value: Any) -> str:
+def _to_text(value: Any) -> str:
     if isinstance(value, list | dict):
         raise ValueError("lists of different lengths, or objects among texts")
     return "" if value is None else value.decode() if isinstance(value, bytes) else str(value)
 
 
-def columns_of_text(tensor: Tensor, columns: Mapping[str, Array], chosen: Sequence[str]) -> list[str]:
+def select_text_columns(tensor: TensorMetadata, columns: Mapping[str, Array], chosen: Sequence[str]) -> list[str]:
     """The columns that a lone input of text is made of: those that hold more than numbers.
 
     Raises:
         DataError: They are not as many as it takes.
     """
     size = math.prod(tensor.shape)
-    names = list(chosen) or [name for name, column in columns.items() if not _holds_numbers(column)]
+    names = list(chosen) or [name for name, column in columns.items() if not _is_numeric(column)]
     if not names and len(columns) == size:
         names = list(columns)
     if size > 0 and len(names) != size:
-        shown = ", ".join(names[:_SHOWN]) + (f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else "")
+        shown = ", ".join(names[:_MAX_LISTED]) + (
+            f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
+        )
         raise DataError(
             f"data: {len(names)} columns of text ({shown or 'none'}), '{tensor.name}' takes {size}"
             + ("; say which: --columns A" if len(names) > size else "")
@@ -90,5 +92,5 @@ def columns_of_text(tensor: Tensor, columns: Mapping[str, Array], chosen: Sequen
     return names
 
 
-def _holds_numbers(column: Array) -> bool:
-    return column.dtype.kind in "biuf" or all(number(str(value).strip(), ".") is not None for value in column)
+def _is_numeric(column: Array) -> bool:
+    return column.dtype.kind in "biuf" or all(parse_number(str(value).strip(), ".") is not None for value in column)

@@ -10,39 +10,39 @@ from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.data.inputs import Reading
-from ensemble_operator.cli.evaluation.evaluation_tables import evaluation_table
-from ensemble_operator.cli.evaluation.held_out import HeldOut, is_scored, judged, read_held_out
-from ensemble_operator.cli.evaluation.truth import as_said, check_first_class, numbered
-from ensemble_operator.cli.fetching import fetch_missing, loaded_by
+from ensemble_operator.cli.data.inputs import DataOptions
+from ensemble_operator.cli.evaluation.evaluation_tables import render_evaluation
+from ensemble_operator.cli.evaluation.held_out import HeldOutSet, evaluated_output, has_class_scores, read_held_out
+from ensemble_operator.cli.evaluation.truth import check_zero_based, encode_text_output, match_member_spelling
+from ensemble_operator.cli.fetching import fetch_missing, members_to_load
 from ensemble_operator.cli.measured_plans import load_measured_plan
-from ensemble_operator.cli.output import Output, emit, progress
-from ensemble_operator.cli.pages import save_page
-from ensemble_operator.cli.plan_tables import best_plans
-from ensemble_operator.cli.plan_trials import served
-from ensemble_operator.cli.planning_input import prepare, read_manifest
+from ensemble_operator.cli.output import OutputFormat, emit, progress
+from ensemble_operator.cli.pages import save_html
+from ensemble_operator.cli.plan_tables import find_best_plans
+from ensemble_operator.cli.plan_trials import serve_privately
+from ensemble_operator.cli.planning_input import prepare_planning, read_manifest
 from ensemble_operator.cli.predicting import predict
-from ensemble_operator.cli.served_ensemble import Server
-from ensemble_operator.cli.tensors import Answer
+from ensemble_operator.cli.served_ensemble import ServedModel
+from ensemble_operator.cli.tensors import InferenceResult
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.combination import check_cascade
 from ensemble_runtime.config import Cascade, SameAnswer
 
-_ROWS = 256
+_ROWS_PER_REQUEST = 256
 
 
-def show_evaluation(
+def run_evaluation(
     file: Path,
     profiles: Sequence[Path],
     data: Path,
     *,
     labels: str | None,
-    reading: Reading,
+    reading: DataOptions,
     html: Path | None,
     write: bool,
     agreement: float | None,
-    output: Output,
+    output: OutputFormat,
 ) -> None:
     """Evaluate an ensemble on the rows of a file, and print what its members are worth.
 
@@ -52,22 +52,22 @@ def show_evaluation(
         EnsembleError: Something is wrong or missing, or the rows do not fit.
     """
     ensemble = read_manifest(file, to_evaluate=True).ensemble
-    wanted = _wanted(ensemble.spec, agreement)
+    wanted = _requested_cascade(ensemble.spec, agreement)
     held = read_held_out(ensemble, data, labels, reading)
-    prepared = prepare(file, profiles, to_evaluate=True)
+    prepared = prepare_planning(file, profiles, to_evaluate=True)
     whole = prepared.ensemble.model_copy(update={"spec": _without_cascade(prepared.ensemble.spec)})
     prepared = replace(prepared, ensemble=whole)
     measured = load_measured_plan(prepared)
-    plan = measured.plan if measured else best_plans(prepared.problem)[0]
-    fetch_missing(loaded_by(prepared.ensemble, prepared.digests, plan))
-    with served(prepared, plan) as server:
-        answer = _predicted(server, held)
-    found = _evaluated(prepared.ensemble.spec, plan, answer, held, wanted)
-    emit(output, found, lambda: evaluation_table(found))
+    plan = measured.plan if measured else find_best_plans(prepared.problem)[0]
+    fetch_missing(members_to_load(prepared.ensemble, prepared.digests, plan))
+    with serve_privately(prepared, plan) as server:
+        answer = _predict_with_members(server, held)
+    found = _evaluate(prepared.ensemble.spec, plan, answer, held, wanted)
+    emit(output, found, lambda: render_evaluation(found))
     if html is not None:
-        from ensemble_operator.cli.evaluation.page import page
+        from ensemble_operator.cli.evaluation.page import render_evaluation_html
 
-        save_page(html, page(ensemble.metadata.name, found))
+        save_html(html, render_evaluation_html(ensemble.metadata.name, found))
     if write:
         from ensemble_operator.cli.evaluation.cascade_writing import write_cascade
         from ensemble_operator.cli.evaluation.writing import write_weights
@@ -76,11 +76,11 @@ def show_evaluation(
         if wanted is not None:
             if weighted:  # thresholds belong to weights
                 spec = read_manifest(file, to_evaluate=True).ensemble.spec
-                found = _evaluated(_without_cascade(spec), plan, answer, held, wanted)
+                found = _evaluate(_without_cascade(spec), plan, answer, held, wanted)
             write_cascade(file, found, wanted)
 
 
-def _wanted(spec: EnsembleSpec, agreement: float | None) -> Cascade | None:
+def _requested_cascade(spec: EnsembleSpec, agreement: float | None) -> Cascade | None:
     """The cascade whose thresholds are to be found.
 
     Raises:
@@ -91,7 +91,7 @@ def _wanted(spec: EnsembleSpec, agreement: float | None) -> Cascade | None:
         cascade = (cascade or Cascade()).model_copy(update={"agreement": agreement})
     if cascade is None or not _has_thresholds(cascade):
         return None
-    if refused := _refused(spec, cascade):
+    if refused := _cascade_error(spec, cascade):
         raise DataError(f"--agreement: {refused}")
     eased = cascade.under_load.agreement if cascade.under_load else 0
     if cascade.agreement is not None and cascade.agreement <= eased:
@@ -99,7 +99,7 @@ def _wanted(spec: EnsembleSpec, agreement: float | None) -> Cascade | None:
     return cascade
 
 
-def _refused(spec: EnsembleSpec, cascade: Cascade | None) -> str | None:
+def _cascade_error(spec: EnsembleSpec, cascade: Cascade | None) -> str | None:
     """Why a manifest may not have this cascade."""
     combination = spec.combination.model_copy(update={"cascade": cascade})
     faults = check_cascade(combination, spec.outputs, spec.members, evaluated=False)
@@ -110,7 +110,7 @@ def _without_cascade(spec: EnsembleSpec) -> EnsembleSpec:
     return spec.model_copy(update={"combination": spec.combination.model_copy(update={"cascade": None})})
 
 
-def asks_for_cascade(file: Path) -> bool:
+def has_tunable_cascade(file: Path) -> bool:
     """Whether a manifest names a cascade whose thresholds are to be found.
 
     Raises:
@@ -123,13 +123,13 @@ def _has_thresholds(cascade: Cascade | None) -> bool:
     return cascade is not None and (cascade.agreement is not None or cascade.under_load is not None)
 
 
-def _predicted(server: Server, held: HeldOut) -> Answer:
+def _predict_with_members(server: ServedModel, held: HeldOutSet) -> InferenceResult:
     with progress() as bar:
         task = bar.add_task("predicting", detail="")
         answer = predict(
             server,
             held.arrays,
-            rows_per_request=_ROWS,
+            rows_per_request=_ROWS_PER_REQUEST,
             parameters={"return_members": True},
             tick=lambda done, of: bar.update(task, completed=done, total=of, detail=f"{done} of {of} rows"),
         )
@@ -138,26 +138,28 @@ def _predicted(server: Server, held: HeldOut) -> Answer:
     return answer
 
 
-def _evaluated(spec: EnsembleSpec, plan: Plan, answer: Answer, held: HeldOut, wanted: Cascade | None) -> dict[str, Any]:
+def _evaluate(
+    spec: EnsembleSpec, plan: Plan, answer: InferenceResult, held: HeldOutSet, wanted: Cascade | None
+) -> dict[str, Any]:
     import numpy as np
 
-    output = judged(spec)
+    output = evaluated_output(spec)
     combination = spec.combination.of(output, spec.outputs)
     members = [member for member in spec.members if not member.shadow]
     answers = answer.outputs[output.name]
     arrays = {"answers": answers, "members": np.stack([answer.outputs[f"{output.name}@{m.name}"] for m in members])}
     if (truth := held.truth(spec, answers.shape)) is not None:
-        arrays["truth"] = as_said(truth, arrays["members"]) if output.text else truth
-        if is_scored(spec, output):
-            check_first_class(truth, answers)
+        arrays["truth"] = match_member_spelling(truth, arrays["members"]) if output.text else truth
+        if has_class_scores(spec, output):
+            check_zero_based(truth, answers)
     if output.text:
-        output, arrays = numbered(output, arrays)
+        output, arrays = encode_text_output(output, arrays)
     costs = plan.seconds_per_row
     request: dict[str, Any] = {
         "output": output.model_dump(mode="json", by_alias=True),
         "combination": combination.model_dump(mode="json", by_alias=True),
         "members": [
-            {"name": m.name, "weight": m.weight, "seconds": costs[m.name]} | _batches(plan, m.name) for m in members
+            {"name": m.name, "weight": m.weight, "seconds": costs[m.name]} | _batch_costs(plan, m.name) for m in members
         ],
     }
     if wanted is not None:
@@ -167,12 +169,12 @@ def _evaluated(spec: EnsembleSpec, plan: Plan, answer: Answer, held: HeldOut, wa
         file = Path(folder) / "arrays.npz"
         np.savez(file, allow_pickle=False, **arrays)
         (found,) = run_runtime_command("evaluate", document=request | {"arrays": str(file)})
-    if "cascade" in found and (refused := _refused(spec, Cascade(same_answer=SameAnswer.ALWAYS))):
+    if "cascade" in found and (refused := _cascade_error(spec, Cascade(same_answer=SameAnswer.ALWAYS))):
         found["cascade"]["refused"] = refused
     return {"output": output.name, **found}
 
 
-def _batches(plan: Plan, member: str) -> dict[str, Any]:
+def _batch_costs(plan: Plan, member: str) -> dict[str, Any]:
     """The largest batch that is planned for a member, and what one of a single row takes there."""
     cells = [(size, device.type) for device, name, size in plan.cells if name == member]
     size, device_type = max(cells)

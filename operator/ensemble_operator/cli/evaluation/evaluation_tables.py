@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from ensemble_operator.cli.output import figure, grid
+from ensemble_operator.cli.output import format_number, titled_table
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -16,34 +16,34 @@ _TITLES = {
     "rootMeanSquaredError": "Root mean squared error",
     "distance": "Distance to the whole ensemble",
 }
-SHARES = ("accuracy", "agreement")
-_MOST_SUBSETS = 12
+_RATIO_MEASURES = ("accuracy", "agreement")
+_MAX_SUBSETS = 12
 
 
-def title(found: Mapping[str, Any]) -> str:
+def _measure_title(found: Mapping[str, Any]) -> str:
     """What the scores are."""
     return _TITLES[found["measure"]]
 
 
-def score(found: Mapping[str, Any], value: float) -> str:
+def _format_score(found: Mapping[str, Any], value: float) -> str:
     """A score as people read it."""
-    return f"{value:.1%}" if found["measure"] in SHARES else figure(value)
+    return f"{value:.1%}" if found["measure"] in _RATIO_MEASURES else format_number(value)
 
 
-def evaluation_table(found: Mapping[str, Any]) -> RenderableType:
+def render_evaluation(found: Mapping[str, Any]) -> RenderableType:
     """Members and ensemble, the sets that are worth their cost, weights, and how often members agree."""
     from rich.console import Group
 
-    parts: list[RenderableType] = [_members(found)]
+    parts: list[RenderableType] = [_members_table(found)]
     if "frontier" in found:
-        parts.append(_frontier(found))
+        parts.append(_frontier_table(found))
     if found.get("cascades"):
-        parts.append(_cascades(found))
-    parts += remarks(found)
+        parts.append(_cascades_table(found))
+    parts += _conclusions(found)
     return Group(*parts)
 
 
-def remarks(found: Mapping[str, Any]) -> Iterator[str]:
+def _conclusions(found: Mapping[str, Any]) -> Iterator[str]:
     """What follows from the figures, a sentence each."""
     if "rows" in found["disagreement"]:
         yield f"All members agree on {1 - found['disagreement']['rows']:.1%} of the rows."
@@ -56,21 +56,21 @@ def remarks(found: Mapping[str, Any]) -> Iterator[str]:
         if "refused" in cascade:
             yield f"As the manifest is, it can have no cascade: {cascade['refused']}."
     if (wanted := found.get("wanted")) is not None:
-        yield _promise(wanted, found)
-    if spare := dispensable(found):
+        yield _describe_requested_cascade(wanted, found)
+    if spare := _cheapest_equivalent_subset(found):
         yield f"{spare[0]}: as right, within chance, and {spare[1]:.0%} cheaper than all members."
     if (weights := found.get("weights")) is not None:
-        if better_weights(found):
+        if has_better_weights(found):
             chosen = ", ".join(f"{name} {count}" for name, count in weights["members"].items())
             yield (
-                f"Weights {chosen} with rule {weights['rule']}: {score(found, weights['score'])} on rows that had no "
+                f"Weights {chosen} with rule {weights['rule']}: {_format_score(found, weights['score'])} on rows that had no "
                 "say in them; --write puts them into the manifest."
             )
         else:
             yield "No weights do better than the present ones beyond chance."
 
 
-def _promise(wanted: Mapping[str, Any], found: Mapping[str, Any]) -> str:
+def _describe_requested_cascade(wanted: Mapping[str, Any], found: Mapping[str, Any]) -> str:
     """What became of the agreement that was asked for."""
     if "rowsNeeded" in wanted:
         return (
@@ -86,16 +86,16 @@ def _promise(wanted: Mapping[str, Any], found: Mapping[str, Any]) -> str:
     )
 
 
-def better_weights(found: Mapping[str, Any]) -> bool:
+def has_better_weights(found: Mapping[str, Any]) -> bool:
     """Whether the weights that were found are better than those of the manifest beyond chance."""
     weights = found.get("weights")
     if weights is None or weights["withinChance"]:
         return False
     gain = weights["score"] - found["ensemble"]["score"]
-    return bool(gain > 0 if found["measure"] in SHARES else gain < 0)
+    return bool(gain > 0 if found["measure"] in _RATIO_MEASURES else gain < 0)
 
 
-def dispensable(found: Mapping[str, Any]) -> tuple[str, float] | None:
+def _cheapest_equivalent_subset(found: Mapping[str, Any]) -> tuple[str, float] | None:
     """The cheapest members that are as right as all of them within chance, and the share of the cost that they save."""
     whole = found["ensemble"]["secondsPerRow"]
     for subset in found.get("frontier", ()) if found["labelled"] and whole else ():
@@ -104,47 +104,49 @@ def dispensable(found: Mapping[str, Any]) -> tuple[str, float] | None:
     return None
 
 
-def _members(found: Mapping[str, Any]) -> RenderableType:
+def _members_table(found: Mapping[str, Any]) -> RenderableType:
     calibrated = "calibrationError" in found["ensemble"]
-    columns = ["", found["measure"] if found["measure"] in SHARES else "error", "without it"]
+    columns = ["", found["measure"] if found["measure"] in _RATIO_MEASURES else "error", "without it"]
     columns += (["calibration error"] if calibrated else []) + ["µs a row"]
     rows = []
     for entry in ({"name": "ensemble"} | found["ensemble"], *found["members"]):
-        row = [entry["name"], score(found, entry["score"]), _without(found, entry.get("without"))]
+        row = [entry["name"], _format_score(found, entry["score"]), _format_leave_one_out(found, entry.get("without"))]
         if calibrated:
             row.append(f"{entry['calibrationError']:.1%}" if "calibrationError" in entry else "")
-        rows.append([*row, figure(entry["secondsPerRow"] * 1e6)])
-    return grid(f"{title(found)} on {found['rows']:,} rows", columns, rows)
+        rows.append([*row, format_number(entry["secondsPerRow"] * 1e6)])
+    return titled_table(f"{_measure_title(found)} on {found['rows']:,} rows", columns, rows)
 
 
-def _without(found: Mapping[str, Any], other: Mapping[str, Any] | None) -> str:
+def _format_leave_one_out(found: Mapping[str, Any], other: Mapping[str, Any] | None) -> str:
     if other is None:
         return ""
-    return score(found, other["score"]) + (" (chance)" if other["withinChance"] else "")
+    return _format_score(found, other["score"]) + (" (chance)" if other["withinChance"] else "")
 
 
-def _frontier(found: Mapping[str, Any]) -> RenderableType:
-    shown: Sequence[Mapping[str, Any]] = found["frontier"][-_MOST_SUBSETS:]
+def _frontier_table(found: Mapping[str, Any]) -> RenderableType:
+    shown: Sequence[Mapping[str, Any]] = found["frontier"][-_MAX_SUBSETS:]
     whole = found["ensemble"]["secondsPerRow"] or 1.0
-    rows = [[" + ".join(s["members"]), score(found, s["score"]), f"{s['secondsPerRow'] / whole:.0%}"] for s in shown]
-    return grid(
+    rows = [
+        [" + ".join(s["members"]), _format_score(found, s["score"]), f"{s['secondsPerRow'] / whole:.0%}"] for s in shown
+    ]
+    return titled_table(
         "The best for their cost",
-        ["members", found["measure"] if found["measure"] in SHARES else "error", "cost"],
+        ["members", found["measure"] if found["measure"] in _RATIO_MEASURES else "error", "cost"],
         rows,
     )
 
 
-def _cascades(found: Mapping[str, Any]) -> RenderableType:
+def _cascades_table(found: Mapping[str, Any]) -> RenderableType:
     whole = found["ensemble"]["secondsPerRow"] or 1.0
     rows = [
         [
             f"{cascade['agreement']:g}",
             f"{cascade['membersPerRow']:.1f} of {len(found['members'])}",
             f"{cascade['secondsPerRow'] / whole:.0%}",
-            score(found, cascade["score"]) + (" (chance)" if cascade["withinChance"] else ""),
+            _format_score(found, cascade["score"]) + (" (chance)" if cascade["withinChance"] else ""),
             cascade["thresholdsOf"].lower(),
         ]
         for cascade in found["cascades"]
     ]
     heads = ["agreement", "members a row", "cost", found["measure"], "thresholds of"]
-    return grid("Cascades that keep an agreement with the whole ensemble", heads, rows)
+    return titled_table("Cascades that keep an agreement with the whole ensemble", heads, rows)

@@ -6,61 +6,70 @@ from collections.abc import Mapping, Sequence
 from html import escape
 from typing import Any
 
-from ensemble_operator.cli.evaluation.evaluation_tables import SHARES, remarks, score, title
+from ensemble_operator.cli.evaluation.evaluation_tables import (
+    _RATIO_MEASURES,
+    _conclusions,
+    _format_score,
+    _measure_title,
+)
 from ensemble_operator.planner.page_parts import html_page, svg
 
-_WIDTH, _BAR, _LEFT = 640, 26, 150
-_BESIDE = 48
+_WIDTH, _BAR_HEIGHT, _LEFT_MARGIN = 640, 26, 150
+_RIGHT_MARGIN = 48
 """Room for what is written beside the last point."""
 
 
-def page(name: str, found: Mapping[str, Any]) -> str:
+def render_evaluation_html(name: str, found: Mapping[str, Any]) -> str:
     """An evaluation as HTML."""
-    sections = [("Members", _bars(found))]
+    sections = [("Members", _scores_chart(found))]
     if len(found.get("frontier", ())) > 1:
-        sections.append(("What more members bring for their cost", _frontier(found)))
+        sections.append(("What more members bring for their cost", _frontier_chart(found)))
     if "calibration" in found["ensemble"]:
-        sections.append(("Calibration", _calibration(found["ensemble"]["calibration"])))
+        sections.append(("Calibration", _calibration_chart(found["ensemble"]["calibration"])))
     if len(found["members"]) > 1:
-        sections.append((_disagreement_title(found), _pairs(found)))
-    intro = f"{title(found)}, output {found['output']}, {found['rows']:,} rows"
-    return html_page(name, intro, sections, remarks(found), _STYLE)
+        sections.append((_disagreement_title(found), _disagreement_matrix(found)))
+    intro = f"{_measure_title(found)}, output {found['output']}, {found['rows']:,} rows"
+    return html_page(name, intro, sections, _conclusions(found), _STYLE)
 
 
-def _bars(found: Mapping[str, Any]) -> str:
+def _scores_chart(found: Mapping[str, Any]) -> str:
     """A bar for the ensemble and each member; a mark where the ensemble is without it."""
     entries = [{"name": "ensemble"} | found["ensemble"], *found["members"]]
     values = [value for e in entries for value in (e["score"], e.get("without", e)["score"])]
-    least, most = _range(values, shares=found["measure"] in SHARES)
+    least, most = _axis_range(values, shares=found["measure"] in _RATIO_MEASURES)
 
     def at(value: float) -> float:
-        return _LEFT + (_WIDTH - _LEFT - 70) * (value - least) / (most - least)
+        return _LEFT_MARGIN + (_WIDTH - _LEFT_MARGIN - 70) * (value - least) / (most - least)
 
     parts = []
     for i, entry in enumerate(entries):
-        top, end = i * _BAR, at(entry["score"])
+        top, end = i * _BAR_HEIGHT, at(entry["score"])
         kind = "whole" if i == 0 else "member"
         parts.append(
-            f'<text x="{_LEFT - 8}" y="{top + 17}" text-anchor="end">{escape(_short(entry["name"]))}</text>'
-            f'<rect class="{kind}" x="{_LEFT}" y="{top + 4}" width="{max(end - _LEFT, 1):.1f}" height="{_BAR - 8}"/>'
-            f'<text x="{end + 6:.1f}" y="{top + 17}">{score(found, entry["score"])}</text>'
+            f'<text x="{_LEFT_MARGIN - 8}" y="{top + 17}" text-anchor="end">{escape(_truncate(entry["name"]))}</text>'
+            f'<rect class="{kind}" x="{_LEFT_MARGIN}" y="{top + 4}" width="{max(end - _LEFT_MARGIN, 1):.1f}" height="{_BAR_HEIGHT - 8}"/>'
+            f'<text x="{end + 6:.1f}" y="{top + 17}">{_format_score(found, entry["score"])}</text>'
         )
         if "without" in entry:
             x = at(entry["without"]["score"])
-            parts.append(f'<line class="without" x1="{x:.1f}" y1="{top + 1}" x2="{x:.1f}" y2="{top + _BAR - 1}"/>')
+            parts.append(
+                f'<line class="without" x1="{x:.1f}" y1="{top + 1}" x2="{x:.1f}" y2="{top + _BAR_HEIGHT - 1}"/>'
+            )
     legend = "<p>A line marks the ensemble without the member.</p>" if len(entries) > 2 else ""
-    return svg(_WIDTH, len(entries) * _BAR + 4, parts, "Scores of the ensemble and its members") + legend
+    return svg(_WIDTH, len(entries) * _BAR_HEIGHT + 4, parts, "Scores of the ensemble and its members") + legend
 
 
-def _frontier(found: Mapping[str, Any]) -> str:
+def _frontier_chart(found: Mapping[str, Any]) -> str:
     subsets, cascades, whole = found["frontier"], found.get("cascades", ()), found["ensemble"]
-    least, most = _range([s["score"] for s in (*subsets, *cascades, whole)], shares=found["measure"] in SHARES)
+    least, most = _axis_range(
+        [s["score"] for s in (*subsets, *cascades, whole)], shares=found["measure"] in _RATIO_MEASURES
+    )
     dearest = max(s["secondsPerRow"] for s in (*subsets, *cascades, whole)) or 1.0
     height, left = 240, 60
 
     def place(one: Mapping[str, Any]) -> tuple[float, float]:
         return (
-            left + (_WIDTH - left - _BESIDE) * one["secondsPerRow"] / dearest,
+            left + (_WIDTH - left - _RIGHT_MARGIN) * one["secondsPerRow"] / dearest,
             height - 30 - (height - 50) * (one["score"] - least) / (most - least),
         )
 
@@ -75,13 +84,13 @@ def _frontier(found: Mapping[str, Any]) -> str:
         parts.append(f'<circle class="{kind}" cx="{x:.1f}" cy="{y:.1f}" r="4"/>')
         parts.append(f'<text x="{x + 8:.1f}" y="{y + 12:.1f}">{label}</text>')
     parts.append(
-        f'<text x="0" y="24">{score(found, most)}</text><text x="0" y="{height - 30}">{score(found, least)}</text>'
+        f'<text x="0" y="24">{_format_score(found, most)}</text><text x="0" y="{height - 30}">{_format_score(found, least)}</text>'
     )
     parts.append(
         f'<text x="{_WIDTH}" y="{height - 6}" text-anchor="end">{dearest * 1e6:.3g} µs of a device a row</text>'
     )
     rows = "".join(
-        f"<tr><td>{i + 1}</td><th>{escape(' + '.join(s['members']))}</th><td>{score(found, s['score'])}</td>"
+        f"<tr><td>{i + 1}</td><th>{escape(' + '.join(s['members']))}</th><td>{_format_score(found, s['score'])}</td>"
         f"<td>{s['secondsPerRow'] * 1e6:.3g}</td></tr>"
         for i, s in enumerate(subsets)
     )
@@ -90,7 +99,7 @@ def _frontier(found: Mapping[str, Any]) -> str:
     return svg(_WIDTH, height, parts, "Score against cost") + legend + f"<table>{heads}{rows}</table>"
 
 
-def _calibration(bins: Sequence[Sequence[float]]) -> str:
+def _calibration_chart(bins: Sequence[Sequence[float]]) -> str:
     size, edge = 260, 34
 
     def at(value: float) -> float:
@@ -113,7 +122,7 @@ def _disagreement_title(found: Mapping[str, Any]) -> str:
     return "How often members disagree" if "rows" in found["disagreement"] else "How far members are apart"
 
 
-def _pairs(found: Mapping[str, Any]) -> str:
+def _disagreement_matrix(found: Mapping[str, Any]) -> str:
     """How often members say something else, darker where more often."""
     names, pairs = [member["name"] for member in found["members"]], found["disagreement"]["pairs"]
     most = max((value for row in pairs for value in row), default=0.0) or 1.0
@@ -126,18 +135,18 @@ def _pairs(found: Mapping[str, Any]) -> str:
             for other, value in zip(names, row, strict=True)
         )
         body += f"<tr><th>{escape(name)}</th>{cells}</tr>"
-    heads = "".join(f"<th>{escape(_short(name))}</th>" for name in names)
+    heads = "".join(f"<th>{escape(_truncate(name))}</th>" for name in names)
     return f'<div class="wide"><table><tr><th></th>{heads}</tr>{body}</table></div>'
 
 
-def _range(values: Sequence[float], *, shares: bool) -> tuple[float, float]:
+def _axis_range(values: Sequence[float], *, shares: bool) -> tuple[float, float]:
     """From below the least to the highest, so that small differences are seen; errors begin at 0."""
     least, most = min(values), max(values)
     begin = max(0.0, least - 0.5 * (most - least) - 0.01) if shares else 0.0
     return begin, max(most, begin + 1e-9)
 
 
-def _short(name: str) -> str:
+def _truncate(name: str) -> str:
     return name if len(name) <= 20 else f"{name[:19]}…"
 
 

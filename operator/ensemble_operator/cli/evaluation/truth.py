@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.data.images import Images
-from ensemble_operator.cli.data.reading import Spelling, read_rows
+from ensemble_operator.cli.data.images import ImageFolder
+from ensemble_operator.cli.data.reading import TextFormat, read_rows
 from ensemble_operator.cli.output import note
 from ensemble_runtime.config import Datatype, TensorSpec
 
@@ -20,34 +20,40 @@ if TYPE_CHECKING:
     Array = NDArray[Any]
     Arrays = Mapping[str, Array]
 
-_SHOWN = 8
+_MAX_LISTED = 8
 
 
-def split_labels(found: Arrays | Images, labels: str, spelling: Spelling) -> tuple[Arrays | Images, Array]:
+def split_labels(found: Arrays | ImageFolder, labels: str, spelling: TextFormat) -> tuple[Arrays | ImageFolder, Array]:
     """The rows without their labels, and these: a column of the data, or a file with one.
 
     Raises:
         DataError: There is neither, or the file does not say what belongs to which row.
     """
-    if not isinstance(found, Images):
-        known = [name for name in found if name == labels] or [n for n in found if _folded(n) == _folded(labels)]
+    if not isinstance(found, ImageFolder):
+        known = [name for name in found if name == labels] or [n for n in found if _normalize(n) == _normalize(labels)]
         if len(known) == 1:
             return {name: array for name, array in found.items() if name != known[0]}, found[known[0]]
     if not Path(labels).is_file():
-        has = "images have no columns" if isinstance(found, Images) else f"the data has {_listed(list(found))}"
+        has = (
+            "images have no columns" if isinstance(found, ImageFolder) else f"the data has {_format_names(list(found))}"
+        )
         raise DataError(f"--labels: '{labels}' is neither a column nor a file; {has}")
     read = read_rows(Path(labels), spelling)
-    if isinstance(read, Images):
+    if isinstance(read, ImageFolder):
         raise DataError(f"--labels: {labels} is a folder; expected a file with a label for each row")
-    if isinstance(found, Images) and len(read) == 2:
-        return found, _by_name(found.names, list(read.values()), labels)
+    if isinstance(found, ImageFolder) and len(read) == 2:
+        return found, _labels_by_file_name(found.names, list(read.values()), labels)
     if len(read) != 1:
         raise DataError(
-            f"--labels: {labels} has {_listed(list(read))}; expected one column, with a label for each row; remove the "
+            f"--labels: {labels} has {_format_names(list(read))}; expected one column, with a label for each row; remove the "
             "others"
         )
     ((name, column),) = read.items()
-    rows = len(found.names) if isinstance(found, Images) else max((len(x) for x in found.values() if x.ndim), default=0)
+    rows = (
+        len(found.names)
+        if isinstance(found, ImageFolder)
+        else max((len(x) for x in found.values() if x.ndim), default=0)
+    )
     if name and len(column) == rows - 1:
         raise DataError(
             f"--labels: {labels} has {len(column):,} labels for {rows:,} rows; its first line, '{name}', counts as the "
@@ -56,7 +62,7 @@ def split_labels(found: Arrays | Images, labels: str, spelling: Spelling) -> tup
     return found, column
 
 
-def _by_name(names: Sequence[str], columns: Sequence[Array], source: str) -> Array:
+def _labels_by_file_name(names: Sequence[str], columns: Sequence[Array], source: str) -> Array:
     """Labels of images, from a table of their names beside the labels, in whatever order."""
     import numpy as np
 
@@ -68,7 +74,7 @@ def _by_name(names: Sequence[str], columns: Sequence[Array], source: str) -> Arr
     raise DataError(f"--labels: {source} does not say what '{lacking}' is")
 
 
-def known_rows(labels: Array, rows: int, gaps: Collection[str]) -> Array:
+def labelled_rows(labels: Array, rows: int, gaps: Collection[str]) -> Array:
     """Of which rows it is known what is right.
 
     Args:
@@ -83,7 +89,7 @@ def known_rows(labels: Array, rows: int, gaps: Collection[str]) -> Array:
 
     if len(labels) != rows:
         raise DataError(f"--labels: got {len(labels):,} labels for {rows:,} rows")
-    known = ~np.array([_is_gap(label, gaps) for label in labels.ravel().tolist()]).reshape(rows, -1).any(axis=1)
+    known = ~np.array([_is_missing(label, gaps) for label in labels.ravel().tolist()]).reshape(rows, -1).any(axis=1)
     if not known.any():
         raise DataError("--labels: no row has one")
     if not known.all():
@@ -91,12 +97,12 @@ def known_rows(labels: Array, rows: int, gaps: Collection[str]) -> Array:
     return np.asarray(known)
 
 
-def _is_gap(label: object, gaps: Collection[str]) -> bool:
+def _is_missing(label: object, gaps: Collection[str]) -> bool:
     """Whether nothing is said, as by NaN."""
     return label.strip().lower() in gaps if isinstance(label, str) else label is None or label != label
 
 
-def truth_of(labels: Array, output: TensorSpec, shape: tuple[int, ...], *, scored: bool) -> Array:
+def to_targets(labels: Array, output: TensorSpec, shape: tuple[int, ...], *, scored: bool) -> Array:
     """Labels as what an output is compared with: classes by their number, text, or numbers.
 
     Args:
@@ -109,13 +115,13 @@ def truth_of(labels: Array, output: TensorSpec, shape: tuple[int, ...], *, score
         DataError: One is nothing that the output could put out.
     """
     if output.text:
-        return texts(labels, shape)
+        return to_text_targets(labels, shape)
     if scored:
-        return for_answers(class_numbers(labels, output), shape[:-1])
-    return numbers(labels, shape, output)
+        return _reshape_labels(to_class_indices(labels, output), shape[:-1])
+    return to_numeric_targets(labels, shape, output)
 
 
-def class_numbers(labels: Array, output: TensorSpec) -> Array:
+def to_class_indices(labels: Array, output: TensorSpec) -> Array:
     """Labels as places among an output's classes: their names, their numbers, or a column a class.
 
     Raises:
@@ -127,9 +133,9 @@ def class_numbers(labels: Array, output: TensorSpec) -> Array:
     if labels.ndim == 2 and count > 1 and labels.shape[1] == count and np.isin(labels, (0, 1)).all():
         return np.asarray(labels.argmax(axis=1))
     names = {name: place for place, name in enumerate(output.classes)}
-    names |= {_folded(name): place for name, place in names.items() if _folded(name) not in names}
-    texts = [_text(label) for label in labels.ravel().tolist()]
-    places = [names.get(text, names.get(_folded(text))) for text in texts]
+    names |= {_normalize(name): place for name, place in names.items() if _normalize(name) not in names}
+    texts = [_label_text(label) for label in labels.ravel().tolist()]
+    places = [names.get(text, names.get(_normalize(text))) for text in texts]
     if names and None not in places:
         return np.array(places).reshape(labels.shape)
     if labels.dtype.kind not in "biuf":
@@ -137,7 +143,7 @@ def class_numbers(labels: Array, output: TensorSpec) -> Array:
         if not texts[row]:
             raise DataError(f"--labels: row {row} has none")
         known = (
-            f"the classes of output '{output.name}' are {_listed(output.classes)}"
+            f"the classes of output '{output.name}' are {_format_names(output.classes)}"
             if names
             else f"the manifest does not name the classes of output '{output.name}'; write them into its `classes`, in "
             "the order in which the models put them out"
@@ -158,7 +164,7 @@ def class_numbers(labels: Array, output: TensorSpec) -> Array:
     return labels.astype(np.int64)
 
 
-def check_first_class(truth: Array, answers: Array) -> None:
+def check_zero_based(truth: Array, answers: Array) -> None:
     """Look whether labels count from 1: where none is of the last class, only the answers tell.
 
     Raises:
@@ -173,7 +179,7 @@ def check_first_class(truth: Array, answers: Array) -> None:
         )
 
 
-def for_answers(labels: Array, shape: tuple[int, ...]) -> Array:
+def _reshape_labels(labels: Array, shape: tuple[int, ...]) -> Array:
     """Labels in the shape that says what belongs to which answer, e.g. those of a column of one.
 
     Raises:
@@ -184,7 +190,7 @@ def for_answers(labels: Array, shape: tuple[int, ...]) -> Array:
     return labels.reshape(shape)
 
 
-def numbers(labels: Array, shape: tuple[int, ...], output: TensorSpec) -> Array:
+def to_numeric_targets(labels: Array, shape: tuple[int, ...], output: TensorSpec) -> Array:
     """Labels as numbers of the answers' shape.
 
     Raises:
@@ -194,13 +200,13 @@ def numbers(labels: Array, shape: tuple[int, ...], output: TensorSpec) -> Array:
 
     if labels.dtype.kind not in "biuf":
         raise DataError(f"--labels: got text ('{str(labels.ravel()[0])[:40]}'), output '{output.name}' holds numbers")
-    found = for_answers(labels, shape)
+    found = _reshape_labels(labels, shape)
     if np.isnan(labels).any():
         raise DataError(f"--labels: row {int(np.argwhere(np.isnan(labels))[0][0])} has none")
     return found.astype(np.float64)
 
 
-def texts(labels: Array, shape: tuple[int, ...]) -> Array:
+def to_text_targets(labels: Array, shape: tuple[int, ...]) -> Array:
     """Labels as text of the answers' shape.
 
     Raises:
@@ -208,23 +214,23 @@ def texts(labels: Array, shape: tuple[int, ...]) -> Array:
     """
     import numpy as np
 
-    found = for_answers(labels, shape)
-    return np.array([_text(label) for label in found.ravel().tolist()], np.str_).reshape(shape)
+    found = _reshape_labels(labels, shape)
+    return np.array([_label_text(label) for label in found.ravel().tolist()], np.str_).reshape(shape)
 
 
-def as_said(truth: Array, members: Array) -> Array:
+def match_member_spelling(truth: Array, members: Array) -> Array:
     """Labels of text as the members write them, whatever their case and encoding."""
     import numpy as np
 
     said = set(members.ravel().tolist())
-    spelt = {_folded(text): text for text in sorted(said)}
-    found = [text if text in said else spelt.get(_folded(text), text) for text in truth.ravel().tolist()]
+    spelt = {_normalize(text): text for text in sorted(said)}
+    found = [text if text in said else spelt.get(_normalize(text), text) for text in truth.ravel().tolist()]
     if never := sorted(set(found) - said):
-        note(f"labels that no member ever gives: {_listed(never)}")
+        note(f"labels that no member ever gives: {_format_names(never)}")
     return np.array(found, np.str_).reshape(truth.shape)
 
 
-def numbered(output: TensorSpec, arrays: Arrays) -> tuple[TensorSpec, dict[str, Array]]:
+def encode_text_output(output: TensorSpec, arrays: Arrays) -> tuple[TensorSpec, dict[str, Array]]:
     """An output of text, and what was said there, as one of whole numbers: the places of the texts in the alphabet."""
     import numpy as np
 
@@ -235,15 +241,17 @@ def numbered(output: TensorSpec, arrays: Arrays) -> tuple[TensorSpec, dict[str, 
     return output.model_copy(update={"datatype": Datatype.INT64, "max_bytes": None}), numbers_
 
 
-def _text(label: object) -> str:
+def _label_text(label: object) -> str:
     """As a person writes it: 3 also where a column with a gap made 3.0 of it."""
     return str(int(label)) if isinstance(label, float) and label.is_integer() else str(label).strip()
 
 
-def _folded(name: str) -> str:
+def _normalize(name: str) -> str:
     """Without case, and in one encoding: a Mac writes accents apart from their letters."""
     return unicodedata.normalize("NFKC", name).strip().casefold()
 
 
-def _listed(names: Sequence[str]) -> str:
-    return ", ".join(names[:_SHOWN]) + (f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else "")
+def _format_names(names: Sequence[str]) -> str:
+    return ", ".join(names[:_MAX_LISTED]) + (
+        f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
+    )

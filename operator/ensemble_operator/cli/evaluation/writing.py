@@ -13,7 +13,7 @@ import yaml
 
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.evaluation.evaluation_tables import better_weights
+from ensemble_operator.cli.evaluation.evaluation_tables import has_better_weights
 from ensemble_operator.cli.evaluation.manifest_text import (
     column_of,
     end_of,
@@ -47,7 +47,7 @@ def write_weights(file: Path, found: Mapping[str, Any]) -> bool:
     Raises:
         DataError: The manifest cannot be written, or is written in a way that cannot be edited; it stays as it is.
     """
-    if not better_weights(found):
+    if not has_better_weights(found):
         note(f"{file} stays as it is: no weights do better beyond chance")
         return False
     weights = found["weights"]
