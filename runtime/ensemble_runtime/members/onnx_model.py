@@ -144,7 +144,7 @@ class OnnxModel:
         return changed
 
     @property
-    def takes_rows(self) -> bool:
+    def has_plain_io(self) -> bool:
         """Whether its session takes and gives rows as they stand: not text, nor states with their layers first."""
         _, _, inputs, outputs, _ = self._given
         return self._layout is None and not any(spec.text for spec in (*inputs, *outputs))

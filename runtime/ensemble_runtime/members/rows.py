@@ -72,9 +72,9 @@ class BatchAdapter:
         check_outputs(self.member, answers, self.specs, count)
         if self.sums is not None and self.sums.add_up(rows, answers) and not individually:
             return None
-        return self.put_each(rows, answers)
+        return self.write_outputs(rows, answers)
 
-    def put_each(self, rows: Rows, answers: Sequence[Array]) -> NDArray[np.bool_] | None:
+    def write_outputs(self, rows: Rows, answers: Sequence[Array]) -> NDArray[np.bool_] | None:
         """Write answers that have been checked, and no sums; see `compute`."""
         for table, values in zip(self.outputs, answers, strict=True):
             table[rows] = values

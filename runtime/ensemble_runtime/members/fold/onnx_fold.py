@@ -74,7 +74,7 @@ def with_common_operators(fold: FusionGroup) -> Model | None:
 
 def _create_fused_model(join: Join, fold: FusionGroup) -> Model | None:
     """A session of what `join` makes of their graphs."""
-    sessions = [model for model in fold.models if isinstance(model, OnnxModel) and model.takes_rows]
+    sessions = [model for model in fold.models if isinstance(model, OnnxModel) and model.has_plain_io]
     if len(sessions) < len(fold.models):
         return None
     if (needed := _MEMORY_FACTOR * fold.file_bytes) > (free := available_memory()):

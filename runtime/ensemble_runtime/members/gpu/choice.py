@@ -141,7 +141,7 @@ def _library(member: Member, adapter: BatchAdapter) -> Callable[..., StreamCompi
         from ensemble_runtime.members.gpu.onnx_runs import OnnxCompiler  # here: members of other formats do without
         from ensemble_runtime.members.onnx_model import OnnxModel
 
-        return partial(OnnxCompiler, model) if isinstance(model, OnnxModel) and model.takes_rows else None
+        return partial(OnnxCompiler, model) if isinstance(model, OnnxModel) and model.has_plain_io else None
     from ensemble_runtime.members.gpu.torch_runs import TorchCompiler
     from ensemble_runtime.members.torch_model import TorchModel
 

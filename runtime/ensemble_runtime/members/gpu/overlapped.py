@@ -167,7 +167,7 @@ class StreamExecutor:
                     self._fetch(place, batch.count, slice(self._own))
                     place.left.record(self._down)
                     place.left.wait()
-            return adapter.put_each(batch.rows, answers[: self._own])
+            return adapter.write_outputs(batch.rows, answers[: self._own])
         finally:
             self._free.put(place)
 
