@@ -38,8 +38,8 @@ def run_combination(arena: Arena, doorbells: Doorbells, models: Mapping[str, Fet
         completed = combiner.turn()
         for gateway in completed:
             ring(doorbells.gateways[gateway])
-        arena.combining_since[0] = 0
-        if completed and doorbells.lingers and (pays or turns % _SPIN_RETRY_TURNS == 0):
+        arena.combiner_busy_since[0] = 0
+        if completed and doorbells.spins and (pays or turns % _SPIN_RETRY_TURNS == 0):
             pays = spin_wait(combiner.waiting)
         turns += 1
         if not combiner.waiting():
@@ -47,7 +47,7 @@ def run_combination(arena: Arena, doorbells: Doorbells, models: Mapping[str, Fet
             wait_for_ring_timeout(_MAX_SLEEP_SECONDS, doorbells.combiner)
             if not lock.acquire():  # a cell has died while it held the lock
                 combiner = _recover_combiner(arena, doorbells, models)
-        arena.combining_since[0] = time.monotonic_ns()
+        arena.combiner_busy_since[0] = time.monotonic_ns()
 
 
 def _recover_combiner(arena: Arena, doorbells: Doorbells, models: Mapping[str, FetchedModel]) -> Combiner:
@@ -62,7 +62,7 @@ def _recover_combiner(arena: Arena, doorbells: Doorbells, models: Mapping[str, F
         for gateway in unread:
             ring(doorbells.gateways[gateway])
         time.sleep(_POLL_SECONDS)
-    arena.combining_since[0] = time.monotonic_ns()
+    arena.combiner_busy_since[0] = time.monotonic_ns()
     combiner.recover()
     return combiner
 

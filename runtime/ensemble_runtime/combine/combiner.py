@@ -304,7 +304,7 @@ class Combiner:
         self._arena.status[member][rows] = ARRIVED
         place = self._place.get(member)
         if place is None:
-            self._arena.requests.shadowed[slots] -= 1
+            self._arena.requests.shadow_remaining[slots] -= 1
             return
         remaining = self._arena.requests.remaining.take(slots)
         self._arena.requests.remaining[slots] = remaining - 1
@@ -333,7 +333,7 @@ class Combiner:
             counts = np.bincount(inverse, counts).astype(np.int32)
         place = self._place.get(member)
         if place is None:
-            arena.requests.shadowed[slots] -= counts
+            arena.requests.shadow_remaining[slots] -= counts
             return
         if self.streaming:
             self._add(rows, self._first(rows), member, place)
@@ -364,7 +364,7 @@ class Combiner:
         arena = self._arena
         slot, count = int(entry[SLOT]), int(entry[ROW_COUNT])
         arena.status[member, entry_rows(entry[None])] = _code(entry)
-        (arena.requests.remaining if member in self._place else arena.requests.shadowed)[slot] -= count
+        (arena.requests.remaining if member in self._place else arena.requests.shadow_remaining)[slot] -= count
         if self._completions.closed[slot]:
             self._completions.release_settled(slot)
         else:

@@ -76,7 +76,7 @@ class CompletionTracker:
         records[:, VERDICT] = DONE
         records[:, SETTLED] = 1
         if len(self._combined) < len(self._config.members):
-            records[:, SETTLED] = settled = arena.requests.shadowed.take(slots) == 0
+            records[:, SETTLED] = settled = arena.requests.shadow_remaining.take(slots) == 0
             self.closed[slots] = ~settled
             self.closed_count += int(np.count_nonzero(~settled))
         self.completions.append(records.tobytes())
@@ -88,16 +88,16 @@ class CompletionTracker:
         active = arena.requests.flags[slot] & ACTIVE
         status = arena.status[:, arena.requests.rows(slot)]
         remaining = np.count_nonzero(status[self._combined] == 0)
-        shadowed = np.count_nonzero(status == 0) - remaining
+        shadow_remaining = np.count_nonzero(status == 0) - remaining
         answered = arena.requests.phase[slot] == RESPONDED
         if not active or arena.requests.generation[slot] != generation:
             return  # it has ended meanwhile, and what was read may be of two requests
-        if answered and not remaining and not shadowed:
+        if answered and not remaining and not shadow_remaining:
             # The gateway may not have read the completion yet; or it has, and may reuse the slot at any moment.
             self.completions.append(ENTRY.pack(slot, generation, NO_VERDICT, True))
             return
         # From here on only this process can end it.
-        arena.requests.remaining[slot], arena.requests.shadowed[slot] = remaining, shadowed
+        arena.requests.remaining[slot], arena.requests.shadow_remaining[slot] = remaining, shadow_remaining
         if answered:
             self.closed[slot] = True
             self.closed_count += 1
@@ -184,7 +184,7 @@ class CompletionTracker:
         self._complete(slot, verdict, settled)
 
     def _settled(self, slot: int) -> bool:
-        return not self._arena.requests.remaining[slot] and not self._arena.requests.shadowed[slot]
+        return not self._arena.requests.remaining[slot] and not self._arena.requests.shadow_remaining[slot]
 
     def _complete(self, slot: int, verdict: int, settled: bool) -> None:
         self.completions.append(ENTRY.pack(slot, self._arena.requests.generation[slot], verdict, settled))

@@ -54,8 +54,8 @@ class AgreementTracker:
         found = []
         for member, name in self._members.items():
             rows, total = self._counts[:, member].sum(axis=0).tolist()
-            agreeing, apart = (total, None) if self._classes else (None, total)
-            found.append(Agreement(name, round(rows), agreeing, apart))
+            agreeing, distance_sum = (total, None) if self._classes else (None, total)
+            found.append(Agreement(name, round(rows), agreeing, distance_sum))
         return tuple(found)
 
 

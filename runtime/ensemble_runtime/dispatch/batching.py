@@ -189,7 +189,7 @@ class Batcher:
         requests.min_members[slot] = needed
         requests.phase[slot] = OPEN
         requests.remaining[slot] = rows * combined
-        requests.shadowed[slot] = rows * len(self._shadows)
+        requests.shadow_remaining[slot] = rows * len(self._shadows)
         if not self._fixed_inputs:
             for i, shape in enumerate(lease.shapes):
                 self._arena.requests.input_shapes[slot, i, : len(shape)] = shape
@@ -302,7 +302,7 @@ class Batcher:
         """Leave a shadow member out of some requests."""
         for lease in leases:
             self._arena.status[member, lease.base : lease.base + lease.rows] = SKIPPED
-            self._requests.shadowed[lease.slot] -= lease.rows
+            self._requests.shadow_remaining[lease.slot] -= lease.rows
 
     # -- back from the combiner ---------------------------------------------------------------------------------------
 

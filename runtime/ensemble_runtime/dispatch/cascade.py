@@ -65,9 +65,9 @@ class CascadePipeline:
         self.max_rows = pipeline.max_rows
         self.pipeline = pipeline
         self.loop = loop
-        asked = self.config.combination.cascade
-        assert asked is not None
-        self._asked = asked
+        target_agreement = self.config.combination.cascade
+        assert target_agreement is not None
+        self._asked = target_agreement
         self.stages = CascadeStages(self.config)
         self.inputs = range(len(self.config.inputs))
         self.outcomes = self.stages.outcomes()
@@ -82,11 +82,13 @@ class CascadePipeline:
         self._crowd = self.config.serving.queue_requests // _AUDIT_LOAD_DIVISOR
         self._ended: dict[int, ExitRecord] = {}
         """Requests to be audited, by the id of their lease, until this is given back."""
-        self._drift = None if asked.agreement is None else DriftDetector(asked.agreement)
+        self._drift = None if target_agreement.agreement is None else DriftDetector(target_agreement.agreement)
         self._steps = self._counts.most(self._widened)
         self._waits = False
         """Whether requests wait for room."""
-        self.relaxed_outcomes = self.stages.outcomes(asked.under_load.agreement) if asked.under_load else []
+        self.relaxed_outcomes = (
+            self.stages.outcomes(target_agreement.under_load.agreement) if target_agreement.under_load else []
+        )
         self._set_bars()
 
     def _set_bars(self) -> None:
@@ -156,7 +158,7 @@ class CascadePipeline:
         status = CascadeStatus(
             stages=self.stages.names,
             reached=tuple(map(total, range(len(self.stages)))),
-            asked=self._asked.agreement,
+            target_agreement=self._asked.agreement,
             audited=total(self._audited),
             agreeing=total(self._agreeing),
             widened=self._counts.most(self._widened) / _WIDENING_STEPS,
@@ -330,7 +332,7 @@ class _CascadeRequest:
         if not others or (over and lacking <= 0):
             self._end_with(known)
             return
-        asked = RequestOptions(
+        target_agreement = RequestOptions(
             options.priority, options.timeout, max(0, lacking), individually=True, age=age, only=others
         )
         every = np.arange(self._lease.rows)[ALL_ROWS if rows is None else rows]
@@ -343,7 +345,7 @@ class _CascadeRequest:
             else:
                 self._done(Outcome(outcome.verdict, dict(known.missing)))
 
-        cascade.remaining.ask(self._lease, every, known, asked, done)
+        cascade.remaining.ask(self._lease, every, known, target_agreement, done)
 
     def _end_with(self, known: PartialSum) -> None:
         """Answer for the members that are there."""

@@ -54,7 +54,7 @@ class SubsetRequests:
         """Have a request sent with the next turn's."""
         assert options.only is not None
         queue = HIGH if options.priority > 0 else NORMAL
-        self.waiting.setdefault((queue, options.only), []).append((lease, options.among))
+        self.waiting.setdefault((queue, options.only), []).append((lease, options.row_ranges))
 
     def remove(self, lease: RowLease) -> bool:
         """Forget a request; returns whether it was there."""
@@ -71,28 +71,30 @@ class SubsetRequests:
         for (queue, names), requests in taken.items():
             if requests:
                 asked = self._asked.get(names) or self._remember(names)
-                spans = [span for lease, among in requests for span in self._prepare(lease, among, asked)]
+                spans = [span for lease, row_ranges in requests for span in self._prepare(lease, row_ranges, asked)]
                 by_size = {size: pack_entries(spans, size) for size in asked.sizes}
                 blobs = self._nothing.copy()
                 for member in asked.leading:
                     blobs[member] = by_size[self._sizes[member]]
                 yield queue, asked.leading, [lease for lease, _ in requests], blobs
 
-    def _prepare(self, lease: RowLease, among: _Ranges | None, asked: _MemberSubset) -> Sequence[tuple[int, int, int]]:
+    def _prepare(
+        self, lease: RowLease, row_ranges: _Ranges | None, asked: _MemberSubset
+    ) -> Sequence[tuple[int, int, int]]:
         """Note which rows are waited for; gives (slot, first row, rows) of each range."""
         lease.asked = asked.members
         status, slot, base, rows = self._arena.status, lease.slot, lease.base, lease.rows
-        if among is None:
+        if row_ranges is None:
             status[:, base : base + rows] = asked.within
             self._requests.remaining[slot] = rows * len(asked.members)
             return ((slot, base, rows),)
         status[:, base : base + rows] = asked.without
-        for first, count in among:
+        for first, count in row_ranges:
             status[:, base + first : base + first + count] = asked.within
-        if len(among) == 1 and among[0][0] == 0:
-            self._requests.row_count[slot] = among[0][1]  # to all others it is as good as a smaller request
-        self._requests.remaining[slot] = sum([count for _, count in among]) * len(asked.members)
-        return [(slot, base + first, count) for first, count in among]
+        if len(row_ranges) == 1 and row_ranges[0][0] == 0:
+            self._requests.row_count[slot] = row_ranges[0][1]  # to all others it is as good as a smaller request
+        self._requests.remaining[slot] = sum([count for _, count in row_ranges]) * len(asked.members)
+        return [(slot, base + first, count) for first, count in row_ranges]
 
     def _remember(self, names: tuple[str, ...]) -> _MemberSubset:
         if len(self._asked) == _MAX_CACHED_SUBSETS:

@@ -73,7 +73,7 @@ class Trace(Protocol):
 
     context: TraceContext
     """What shards are told."""
-    followed: bool
+    records_batches: bool
     """Whether it is to be known when members had its rows."""
 
     @property
@@ -104,7 +104,7 @@ class RequestOptions:
     """Seconds from the request's arrival to `submit`: what its body took, where that counts."""
     only: tuple[str, ...] | None = None
     """The members that are asked; the combined output then means nothing."""
-    among: tuple[tuple[int, int], ...] | None = None
+    row_ranges: tuple[tuple[int, int], ...] | None = None
     """With `only`: first and number of the rows that are asked for; None: all."""
     cascade: bool = True
     """Whether members need not be asked that cannot change the answer, where the ensemble is a cascade."""
@@ -185,7 +185,7 @@ class Agreement:
     agreeing: float | None
     """Rows with the same likeliest class as the answer, or the same text, if the first output holds such; for rows of
     several, a share."""
-    apart: float | None
+    distance_sum: float | None
     """If it holds plain numbers: each row's mean distance from the answer, added up."""
 
 
@@ -196,7 +196,7 @@ class CascadeStatus:
     stages: tuple[tuple[str, ...], ...]
     reached: tuple[int, ...]
     """Rows that came to each stage."""
-    asked: float | None
+    target_agreement: float | None
     """The share of answers that are to have the whole ensemble's class; None: all of them."""
     audited: int
     """Rows that all members have seen after the answer."""

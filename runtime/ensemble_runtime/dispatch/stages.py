@@ -64,7 +64,7 @@ class CascadeStages:
             individually=not self.summed_already,
             age=age,
             only=self.names[stage],
-            among=None if rows is None else to_ranges(rows),
+            row_ranges=None if rows is None else to_ranges(rows),
             trace=asked.trace,
         )
 

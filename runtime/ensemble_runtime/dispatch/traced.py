@@ -25,14 +25,14 @@ class RequestTracer:
         lease.trace = trace
         if traces.carries:
             traces.put_context(lease.slot, str(trace.context), trace.context.state)
-        followed = TIMED if trace.followed and len(traces.times) else 0
+        records_batches = TIMED if trace.records_batches and len(traces.times) else 0
         trace.sent(options.only)
-        return followed | (PROPAGATES_TRACE if traces.carries else 0)
+        return records_batches | (PROPAGATES_TRACE if traces.carries else 0)
 
     def end(self, lease: RowLease) -> None:
         """No cell has rows of a request any more: tell when they had."""
         trace = lease.trace
-        if trace is None or not trace.followed:
+        if trace is None or not trace.records_batches:
             return
         times = self._arena.traces.times[:, lease.base : lease.base + lease.rows]
         noted = np.argwhere(times[:, :, TAKEN] >= trace.since).tolist()

@@ -101,7 +101,7 @@ class EnsembleCollector(Collector):
                 (
                     "distance",
                     "Mean distance of each of those rows' numbers from the answer's, added up.",
-                    {a.name: a.apart for a in found if a.apart is not None},
+                    {a.name: a.distance_sum for a in found if a.distance_sum is not None},
                 ),
             ):
                 family = CounterMetricFamily(f"ensemble_{kind}_{name}", text, labels=[*self._model, "member"])

@@ -45,7 +45,7 @@ class InferenceService:
         """`tables`: what this gateway knows together with others; None: there is but this one."""
         config = pipeline.config
         tables = tables or GatewayTables.alone(config)
-        self._beat = tables.beats[gateway]
+        self._beat = tables.heartbeats[gateway]
         self.pipeline = pipeline
         self.config = config
         self.counters = RequestCounters(

@@ -132,7 +132,7 @@ def model_statistics(config: RuntimeConfig, counters: RequestCounters, health: H
         stages = zip(cascade.stages, cascade.reached, strict=True)
         ensemble["stages"] = [{"members": members, "inference_count": rows} for members, rows in stages]
         ensemble["cascade"] = {
-            "agreement": cascade.asked,
+            "agreement": cascade.target_agreement,
             "audited": cascade.audited,
             "agreeing": cascade.agreeing,
             "widened": cascade.widened,

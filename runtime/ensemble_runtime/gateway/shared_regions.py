@@ -173,30 +173,30 @@ class SharedMemoryRegistry:
             if self._regions == before:
                 return
             document = orjson.dumps([*self._regions.values()])
-            if not self._board.has_room(document):
+            if not self._board.can_store(document):
                 for name in self._regions.keys() - before.keys():
                     self._files.pop(name, None)
                 self._regions = before
                 raise bad_request("the names of all registered regions are too long together; unregister some")
             self._board.write(document)
-            self._edition = self._board.edition
+            self._edition = self._board.version
 
     def _catch_up(self) -> None:
         """Learn of what other gateways have heard."""
-        if self._board is not None and self._board.edition != self._edition:
+        if self._board is not None and self._board.version != self._edition:
             with self._board.lock:
                 self._read(self._board)
 
     def _read(self, board: RegionRegistry) -> None:
-        if board.edition == self._edition:
+        if board.version == self._edition:
             return
-        known, edition = self._regions, board.edition
+        known, version = self._regions, board.version
         found = (_Region(**fields) for fields in orjson.loads(board.read() or b"[]"))
         self._regions = {region.name: region for region in found}
         for name, region in known.items():
             if self._regions.get(name) != region:
                 self._files.pop(name, None)
-        self._edition = edition  # at last: threads look for regions, too
+        self._edition = version  # at last: threads look for regions, too
 
 
 def _open_object(key: str) -> _OpenFile:

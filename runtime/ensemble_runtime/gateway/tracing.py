@@ -85,9 +85,9 @@ class RequestTrace:
         "context",
         "ended",
         "error",
-        "followed",
         "missing",
         "parents",
+        "records_batches",
         "rows",
         "sendings",
         "status",
@@ -96,7 +96,7 @@ class RequestTrace:
     def __init__(self, context: TraceContext, parents: Sequence[TraceContext], collector: TraceExporter | None) -> None:
         self.context = context
         self.parents = parents
-        self.followed = collector is not None
+        self.records_batches = collector is not None
         self._collector = collector
         self._waits = False
         self.began = monotonic_ns()

@@ -197,7 +197,7 @@ class Arena:
         """CLOCK_MONOTONIC nanoseconds since which a cell waits for its device to finish a batch; 0: it has none."""
         self.combining = self._cut.words(3)
         """Who takes in reports, whether cells may, and whether some were left for later; see `combine.lock`."""
-        self.combining_since = self._cut.words(1)
+        self.combiner_busy_since = self._cut.words(1)
         """The same of the combiner's turn: a stacking model may hang as well."""
         self.counters: NDArray[np.uint64] = self._cut.array((cells, 4), "u8")
         """BATCHES, ROWS, BUSY_NANOSECONDS and ERRORS."""

@@ -31,7 +31,7 @@ class Doorbells:
     sequence: int
     """A memory barrier, on which no process sleeps: cells write to it between their report and their next read."""
 
-    lingers: bool
+    spins: bool
     """Whether processes look for work a little longer before they sleep (see `spin_wait`): where each may have a core."""
 
     @staticmethod
@@ -39,7 +39,7 @@ class Doorbells:
         """Make the doorbells; `polling`: the prediction processes that need a descriptor."""
         semaphores = Semaphore.some(2 * workers)
         return Doorbells(
-            lingers=len(os.sched_getaffinity(0)) >= workers + gateways + 1,  # and the combiner
+            spins=len(os.sched_getaffinity(0)) >= workers + gateways + 1,  # and the combiner
             workers=tuple(os.eventfd(0, os.EFD_CLOEXEC) if p in polling else semaphores[p] for p in range(workers)),
             turns=semaphores[workers:],
             combiner=os.eventfd(0, os.EFD_CLOEXEC),

@@ -77,7 +77,7 @@ class GatewayTables:
         """Rows by which each member was compared, and their sum; see `dispatch.agreements`."""
         self.held = [cut.bytes(8).cast("q") for _ in gateways]
         """Requests that hold rows."""
-        self.beats = [cut.bytes(8).cast("q") for _ in gateways]
+        self.heartbeats = [cut.bytes(8).cast("q") for _ in gateways]
         """When each event loop last ran, CLOCK_MONOTONIC nanoseconds; 0: it does not serve yet."""
         self.connections = {port: [cut.bytes(16).cast("q") for _ in gateways] for port in ("http", "grpc")}
         """Each gateway's load at the ports that take requests; see `gateway.accepting`."""
@@ -93,7 +93,7 @@ class GatewayTables:
 
     def forget(self, gateway: int) -> None:
         """A gateway has died: none of its clients waits any more."""
-        self.held[gateway][0] = self.beats[gateway][0] = 0
+        self.held[gateway][0] = self.heartbeats[gateway][0] = 0
         for loads in self.connections.values():
             loads[gateway][LOOKS] = loads[gateway][CONNECTIONS] = 0
         if self.clients is not None:
@@ -151,7 +151,7 @@ class RegionRegistry:
         self._text = cut.bytes(REGIONS_BYTES)
 
     @property
-    def edition(self) -> int:
+    def version(self) -> int:
         """Another one after each change."""
         return self._words[0]
 
@@ -166,6 +166,6 @@ class RegionRegistry:
         self._words[1] = len(document)
         self._words[0] += 1
 
-    def has_room(self, document: bytes) -> bool:
+    def can_store(self, document: bytes) -> bool:
         """Whether a document fits."""
         return len(document) <= len(self._text)

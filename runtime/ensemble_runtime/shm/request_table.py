@@ -32,7 +32,7 @@ class RequestWords:
     min_members: memoryview
     phase: memoryview
     remaining: memoryview
-    shadowed: memoryview
+    shadow_remaining: memoryview
     priority: memoryview
 
 
@@ -54,7 +54,7 @@ class RequestTable:
         self.phase = cut.array((slots,), "u4")
         self.remaining = cut.array((slots,), "i4")
         """Rows times combined members that are not accounted for yet."""
-        self.shadowed = cut.array((slots,), "i4")
+        self.shadow_remaining = cut.array((slots,), "i4")
         """The same of the shadow members."""
         self.priority = cut.array((slots,), "u4")
         """Of requests that have one: 1 goes before 2."""
@@ -66,7 +66,9 @@ class RequestTable:
     def words(self) -> RequestWords:
         """The columns that are written for every request."""
         columns = self.generation, self.base, self.row_count, self.flags, self.min_members, self.phase
-        return RequestWords(*(column.data for column in (*columns, self.remaining, self.shadowed, self.priority)))
+        return RequestWords(
+            *(column.data for column in (*columns, self.remaining, self.shadow_remaining, self.priority))
+        )
 
     def extent(self, slot: int) -> tuple[int, int]:
         """First and number of a request's rows in the arena."""

@@ -23,7 +23,7 @@ class Listeners:
 
     main: socket.socket
     """Listens already."""
-    beside: Mapping[str, socket.socket] = field(default_factory=dict)
+    extra: Mapping[str, socket.socket] = field(default_factory=dict)
     """By the field of `serving` that names their port; they listen once a gateway does."""
 
     @staticmethod
@@ -34,22 +34,22 @@ class Listeners:
             PortTakenError: another process listens there, or on one of the ports beside it.
         """
         host = config.listen.host
-        main, beside = bind_socket(host, config.listen.port, listening=True), {}
+        main, extra = bind_socket(host, config.listen.port, listening=True), {}
         if config.shard is None:
             for name, port in config.serving.ports.items():
                 where = f" (serving.{name})"
                 # First: `shared` ones may stand beside those of another runtime.
                 bind_socket(host, port, where).close()
-                beside[name] = bind_socket(host, port, where, shared=True)
-        return Listeners(main, beside)
+                extra[name] = bind_socket(host, port, where, shared=True)
+        return Listeners(main, extra)
 
     def at(self, name: str, listen: Listen, port: int) -> socket.socket:
         """The socket for a port beside the main one."""
-        return self.beside.get(name) or bind_socket(listen.host, port)
+        return self.extra.get(name) or bind_socket(listen.host, port)
 
     def close(self) -> None:
         """Close them in this process."""
-        for listener in (self.main, *self.beside.values()):
+        for listener in (self.main, *self.extra.values()):
             listener.close()
 
 

@@ -90,8 +90,10 @@ def _has_pending_fork(records: Mapping[str, ProcessRecord]) -> bool:
 
 def has_started(arena: Arena) -> bool:
     """Whether all processes have been ready, but for the cells of absent shards that no answer needs."""
-    config, beats = arena.config, arena.gateway_tables.beats
-    if len(beats) > 1 and not all(beat[0] for beat in beats):  # the first clients would all stay with the quickest
+    config, heartbeats = arena.config, arena.gateway_tables.heartbeats
+    if len(heartbeats) > 1 and not all(
+        beat[0] for beat in heartbeats
+    ):  # the first clients would all stay with the quickest
         return False
     remotes = {remote.name for remote in config.remotes}
     served = set()
@@ -122,13 +124,13 @@ def find_hung_processes(arena: Arena, records: Mapping[str, ProcessRecord], *, s
             log.error("process stays stopped", extra={"role": role, "pid": record.pid})
             yield record.pid
     roles = gateway_roles(arena.geometry.gateways)
-    for role, beat in zip(roles, arena.gateway_tables.beats, strict=True):
+    for role, beat in zip(roles, arena.gateway_tables.heartbeats, strict=True):
         # A lone one is told by whoever asks whether the server lives; of several, others would answer.
         if len(roles) > 1 and records[role].pid and _has_exceeded(beat[0], patience):
             log.error("gateway hangs", extra={"role": role, "pid": records[role].pid})
             yield records[role].pid
     combiner = records[COMBINER].pid
-    if combiner and _has_exceeded(arena.combining_since[0], patience):
+    if combiner and _has_exceeded(arena.combiner_busy_since[0], patience):
         log.error("combination hangs", extra={"pid": combiner})
         yield combiner
     for process, cells in enumerate(arena.geometry.processes):

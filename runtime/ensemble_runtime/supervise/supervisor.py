@@ -339,7 +339,7 @@ class Supervisor:
         elif role != SPARE:
             self.arena.service_pids[self.arena.services.index(role)] = 0
         if role == COMBINER:
-            self.arena.combining_since[0] = 0
+            self.arena.combiner_busy_since[0] = 0
         if self._stopping:
             return
         pause = record.end(irreplaceable=role == COMBINER or self._gateways.roles == (role,))

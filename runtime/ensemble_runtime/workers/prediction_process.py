@@ -52,7 +52,7 @@ def _run_workers(arena: Arena, doorbells: Doorbells, process: int, instance: Syn
     if isinstance(instance, SyncInstance):
         workers = [Worker(arena, cell, doorbells, instance) for cell in cells]
         _mark_ready(workers)
-        _serve_sequentially(arena, process, doorbells.workers[process], workers, lingers=doorbells.lingers)
+        _serve_sequentially(arena, process, doorbells.workers[process], workers, spins=doorbells.spins)
     else:
         overlapping = [OverlappingWorker(arena, cell, doorbells, instance) for cell in cells]
         _mark_ready(overlapping)
@@ -64,9 +64,7 @@ def _mark_ready(workers: Iterable[Worker]) -> None:
         worker.announce()
 
 
-def _serve_sequentially(
-    arena: Arena, process: int, doorbell: Doorbell, workers: list[Worker], *, lingers: bool
-) -> None:
+def _serve_sequentially(arena: Arena, process: int, doorbell: Doorbell, workers: list[Worker], *, spins: bool) -> None:
     """Execute one batch after the other; does not return."""
 
     def waiting() -> bool:
@@ -80,7 +78,7 @@ def _serve_sequentially(
             continue
         if worker.waiting():
             worker.work()
-            lingering = lingers and worker.brief
+            lingering = spins and worker.brief
             continue
         arena.idle[process] = int(not any(worker.rest() for worker in workers))
         if lingering:

@@ -35,7 +35,7 @@ class QuickRows:
         # While it stands by its process does nothing else.
         alone = sum(bool(arena.geometry.computed[hosted]) for hosted in own) == 1
         fold = len(arena.geometry.computed[cell]) > 1
-        self._others = others if fold and alone and not doorbells.lingers else []
+        self._others = others if fold and alone and not doorbells.spins else []
         self._pause = doorbells.turns[self._process]  # on which new requests do not wake it
         self._each = math.inf
         """Nanoseconds that a row took in the last batch."""

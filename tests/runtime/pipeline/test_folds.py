@@ -47,7 +47,7 @@ def test_folds_answer_as_their_members_do_while_processes_die(
 async def one_is_compared(client: Any) -> dict[str, float]:
     await client.ask_and_check(4, individually=False)
     await client.settled()
-    return {each.name: each.apart / each.rows for each in client.batcher.health().members}
+    return {each.name: each.distance_sum / each.rows for each in client.batcher.health().members}
 
 
 def test_members_are_compared_with_an_answer_that_their_fold_has_added_up(

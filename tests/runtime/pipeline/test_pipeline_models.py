@@ -197,7 +197,7 @@ async def beside_a_shadow(client: Any) -> None:
     await client.settled()
     (shadow,) = client.batcher.health().shadows
     assert (shadow.name, shadow.rows, shadow.agreeing) == ("shadow", 12, None)
-    assert shadow.apart == pytest.approx(12 * 3.0, rel=1e-5)
+    assert shadow.distance_sum == pytest.approx(12 * 3.0, rel=1e-5)
 
 
 def test_a_shadow_is_compared_with_what_was_answered(run: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
@@ -209,7 +209,7 @@ async def now_and_then(client: Any) -> None:
     for rows in (3, 8):  # the second comes too soon after the first
         await client.ask(rows_in_mood(client, None, rows))
     await client.settled()
-    found = {one.name: (one.rows, one.apart) for one in client.batcher.health().members}
+    found = {one.name: (one.rows, one.distance_sum) for one in client.batcher.health().members}
     assert found == {name: (3, pytest.approx(3 * 1.5, rel=1e-5)) for name in ("moody", "spoiler")}
 
 

@@ -91,9 +91,9 @@ def test_each_request_gets_the_sum_of_those_whom_it_asks(
     batcher, found = scene.batcher, dict[int, Outcome]()
     leases = [batcher.lease(rows, [(3,)]) for rows, *_ in requests]
     for i, (lease, (rows, only, asked)) in enumerate(zip(leases, requests, strict=True)):
-        among = ((0, min(asked, rows)),) if only else None
+        row_ranges = ((0, min(asked, rows)),) if only else None
         lease.output(0)[...] = 0  # as a cascade does for lone rows
-        options = RequestOptions(only=only, among=among, min_members=len(only or MEMBERS))
+        options = RequestOptions(only=only, row_ranges=row_ranges, min_members=len(only or MEMBERS))
         batcher.submit(lease, options, lambda outcome, i=i: found.update({i: outcome}))
     scene.loop.run_soon()
     failing = leases[unlucky].base if unlucky is not None and unlucky < len(leases) else None

@@ -58,26 +58,26 @@ def test_rows_of_the_same_class_agree(play: Callable[..., Scene]) -> None:
     scene = play("Probabilities", [3])
     scene.answer([[0.2, 0.5, 0.3], [0.6, 0.2, 0.2]], [[0.3, 0.4, 0.3], [0.1, 0.2, 0.7]])
     scene.answer([[0.0, 0.0, 1.0]], [[0.2, 0.2, 0.6]])
-    assert scene.shadows.read() == (Agreement("shade", 3, agreeing=2.0, apart=None),)
+    assert scene.shadows.read() == (Agreement("shade", 3, agreeing=2.0, distance_sum=None),)
 
 
 def test_of_a_row_of_several_classes_their_share_agrees(play: Callable[..., Scene]) -> None:
     scene = play("Logits", [2, 2])
     scene.answer([[[0.1, 0.9], [0.8, 0.2]]], [[[-3.0, 2.0], [-1.0, 4.0]]])
-    assert scene.shadows.read() == (Agreement("shade", 1, agreeing=0.5, apart=None),)
+    assert scene.shadows.read() == (Agreement("shade", 1, agreeing=0.5, distance_sum=None),)
 
 
 @pytest.mark.parametrize(("predictions", "shape"), [("Values", [2]), ("Probabilities", [1])])
 def test_numbers_are_so_far_apart(play: Callable[..., Scene], predictions: str, shape: list[int]) -> None:
     scene = play(predictions, shape)
     scene.answer([[1.0] * shape[0], [5.0] * shape[0]], [[3.0] * shape[0], [4.5] * shape[0]])
-    assert scene.shadows.read() == (Agreement("shade", 2, agreeing=None, apart=2.5),)
+    assert scene.shadows.read() == (Agreement("shade", 2, agreeing=None, distance_sum=2.5),)
 
 
 def test_a_request_that_the_shadow_did_not_see_whole_is_not_counted(play: Callable[..., Scene]) -> None:
     scene = play("Values", [2])
     scene.answer([[1.0, 1.0]], [[9.0, 9.0]], status=SKIPPED)
-    assert scene.shadows.read() == (Agreement("shade", 0, agreeing=None, apart=0.0),)
+    assert scene.shadows.read() == (Agreement("shade", 0, agreeing=None, distance_sum=0.0),)
 
 
 def test_without_shadows_nothing_is_counted(play: Callable[..., Scene]) -> None:
@@ -95,4 +95,4 @@ def test_members_that_are_no_shadows_are_compared_by_some_rows_of_a_request(play
     scene.arena.member_rows(A, 0)[:16] = [0.9, 0.1]
     scene.arena.status[A, rows] = ARRIVED
     members.compare(RowLease(TensorViews(scene.arena), 0, 0, 100, ()))
-    assert members.read() == (Agreement("a", 64, agreeing=48.0, apart=None),)
+    assert members.read() == (Agreement("a", 64, agreeing=48.0, distance_sum=None),)

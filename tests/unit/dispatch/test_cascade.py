@@ -89,10 +89,10 @@ class Members:
         if self.fails in asked:
             done(Outcome(Verdict.MEMBER_FAILED, {self.fails: "raised an error"}))
             return
-        for first, count in options.among or ((0, lease.rows),):
+        for first, count in options.row_ranges or ((0, lease.rows),):
             rows = slice(first, first + count)
             seen = lease.inputs[rows, 0].astype(int)  # members know a row by its input
-            if options.among != ((0, 1),) and (lease.rows > 1 or options.only is None):
+            if options.row_ranges != ((0, 1),) and (lease.rows > 1 or options.only is None):
                 lease.whole[rows] = 0
             for member in map(NAMES.index, asked):
                 lease.asked[member, seen] += 1

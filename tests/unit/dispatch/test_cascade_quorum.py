@@ -86,7 +86,7 @@ class Members:
         needed = self.config.serving.quorum.min_members if options.min_members is None else options.min_members
         self.asked.append(names)
         lease.whole[...] = 0
-        for first, count in options.among or ((0, lease.rows),):
+        for first, count in options.row_ranges or ((0, lease.rows),):
             rows = slice(first, first + count)
             for name in set(names) - set(self.away):
                 lease.said[NAMES.index(name), rows] = said = self.say(NAMES.index(name), lease.x[rows])

@@ -38,7 +38,9 @@ def test_an_adopted_orphan_is_not_taken_for_a_later_process_of_its_pid() -> None
 def test_of_several_gateways_one_whose_loop_stands_still_hangs(gateways: int, found: list[int]) -> None:
     with arena_of(make_config(serving={"gateways": gateways, "memberTimeoutMs": 1000})) as (arena, _):
         records = {role: ProcessRecord() for role in ("combiner", "0", "1", "2", "3", *gateway_roles(gateways))}
-        for pid, (role, beat) in enumerate(zip(gateway_roles(gateways), arena.gateway_tables.beats, strict=True), 7):
+        for pid, (role, beat) in enumerate(
+            zip(gateway_roles(gateways), arena.gateway_tables.heartbeats, strict=True), 7
+        ):
             records[role].begin(pid)
             beat[0] = time.monotonic_ns() - (2 * 10**9 if role == gateway_roles(gateways)[-1] else 0)
         assert [*find_hung_processes(arena, records, started=True)] == found

@@ -24,7 +24,7 @@ FOLD = {"members": ["a", "b"], "cells": [(device, member, 64) for member in "ab"
 def placed() -> Iterator[tuple[Arena, Doorbells]]:
     """A fold with a cell on each of two devices, and fewer cores than processes."""
     with arena_of(make_config(**FOLD, folds=[["a", "b"]])) as (arena, doorbells):
-        yield arena, replace(doorbells, lingers=False)
+        yield arena, replace(doorbells, spins=False)
 
 
 def left_to_others(
@@ -57,16 +57,16 @@ def test_work_for_a_core_of_its_own_is_taken(placed: tuple[Arena, Doorbells]) ->
 
 def test_a_cell_with_a_core_of_its_own_stands_by_for_nobody(placed: tuple[Arena, Doorbells]) -> None:
     arena, doorbells = placed
-    assert not left_to_others((arena, replace(doorbells, lingers=True)))
+    assert not left_to_others((arena, replace(doorbells, spins=True)))
 
 
 def test_a_process_with_other_members_goes_on() -> None:
     more = {"members": ["a", "b", "c"], "cells": [*FOLD["cells"], ("s0", "c", 64)]}
     config = make_config(**more, folds=[["a", "b"]], serving={"hosting": "PerDevice"})
     with arena_of(config) as (arena, doorbells):
-        assert not left_to_others((arena, replace(doorbells, lingers=False)))
+        assert not left_to_others((arena, replace(doorbells, spins=False)))
 
 
 def test_members_by_themselves_are_computed_side_by_side() -> None:
     with arena_of(make_config(**FOLD)) as (arena, doorbells):
-        assert not left_to_others((arena, replace(doorbells, lingers=False)))
+        assert not left_to_others((arena, replace(doorbells, spins=False)))

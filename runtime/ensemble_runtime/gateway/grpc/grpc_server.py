@@ -39,7 +39,7 @@ async def start(
         stop = await _start_fast(inference, listeners.at("grpcPort", listen, port), peers, certificate)
     else:
         address = f"{f'[{host}]' if ':' in host else host}:{port}"
-        stop = await _start_grpcio(inference, certificate, address, shared="grpcPort" in listeners.beside)
+        stop = await _start_grpcio(inference, certificate, address, shared="grpcPort" in listeners.extra)
     _logger.info("gRPC of '%s' on %s:%d%s", inference.config.name, host, port, "" if fast else ", by grpcio")
     return stop
 

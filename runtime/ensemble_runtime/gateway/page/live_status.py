@@ -23,7 +23,11 @@ def build_status(inference: InferenceService, health: Health) -> dict[str, Any]:
         "failed": {reason.value: count for reason, count in counters.failed.items() if count},
         "latency": [[bound, count] for bound, count in zip(bounds, counters.buckets, strict=True) if count],
         "members": {
-            one.name: [one.rows, one.agreeing if one.apart is None else one.apart, one.apart is None]
+            one.name: [
+                one.rows,
+                one.agreeing if one.distance_sum is None else one.distance_sum,
+                one.distance_sum is None,
+            ]
             for one in health.members
             if one.rows
         },
@@ -49,7 +53,7 @@ def _cascade_status(cascade: CascadeStatus | None) -> dict[str, Any] | None:
         "predictions": sum(len(stage) * rows for stage, rows in stages),
         "rows": cascade.reached[0],
         "members": sum(map(len, cascade.stages)),
-        "asked": cascade.asked,
+        "asked": cascade.target_agreement,
         "audited": cascade.audited,
         "agreeing": cascade.agreeing,
         "widened": cascade.widened,
