@@ -168,7 +168,7 @@ def _whole(path: Path, recurrent: Recurrent, device: Device, effort: Effort) -> 
 
 
 def _executed(choice: Candidate, devices: Devices, effort: Effort) -> Ran:
-    graph, free, rng = choice.opened.graph, _free(devices[0]), np.random.default_rng(0)
+    graph, free, rng = choice.variant.graph, _free(devices[0]), np.random.default_rng(0)
     tensors = [graph.tensors[name] for name in graph.inputs]
     given = [rng.normal(size=x.shape).astype(x.datatype) for x in tensors]
     with closing(PartitionExecutor(graph, choice.placement, devices)) as executor:

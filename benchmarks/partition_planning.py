@@ -120,7 +120,7 @@ def _times(model: Recurrent, graph: Graph, effort: Effort) -> tuple[float, float
 
 
 def _measured(choice: Candidate, devices: tuple[Device, Device], rows: list[np.ndarray], seconds: float) -> float:
-    executor = PartitionExecutor(choice.opened.graph, choice.placement, devices)
+    executor = PartitionExecutor(choice.variant.graph, choice.placement, devices)
     try:
         for _ in range(3):
             executor.compute(rows)

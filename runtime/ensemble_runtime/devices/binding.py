@@ -53,7 +53,7 @@ class SchedBatchPolicy:
         """It does not, as usual."""
         self._shown = False
 
-    def show(self, wanted: bool) -> None:
+    def set_enabled(self, wanted: bool) -> None:
         """Have it wait, or not, from the next time on that it sleeps.
 
         While many requests come, gateway and combiner had better go first: they are awake for microseconds, and the

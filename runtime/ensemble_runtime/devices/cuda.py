@@ -66,7 +66,7 @@ class MemoryCopy:
 
 
 class CudaContext:
-    """The first visible GPU, by the calls that are needed of it; a thread has to `enter` before it uses anything."""
+    """The first visible GPU, by the calls that are needed of it; a thread has to `make_current` before it uses anything."""
 
     def __init__(self) -> None:
         """Retain the device's primary context, which lives as long as the process.
@@ -86,11 +86,11 @@ class CudaContext:
             self.calls["cuDeviceGet"](byref(device), 0)
             self.calls["cuDevicePrimaryCtxRetain"](byref(context), device)
             self._context = context
-            self.enter()
+            self.make_current()
         except (CudaError, AttributeError) as error:
             raise DeviceUnavailableError(f"CUDA does not start: {error}; check the driver with nvidia-smi") from error
 
-    def enter(self) -> None:
+    def make_current(self) -> None:
         """Have this thread use the device."""
         self.calls["cuCtxSetCurrent"](self._context)
 
@@ -135,19 +135,19 @@ class Stream:
         self._set = cuda.calls["cuMemsetD8Async"]
         self._finish = cuda.calls["cuStreamSynchronize"]
 
-    def after(self, event: Event) -> None:
+    def wait_event(self, event: Event) -> None:
         """Go on only once an event has passed that was recorded before."""
         self._after(self.handle, event.handle, 0)
 
-    def up(self, copy: MemoryCopy) -> None:
+    def upload(self, copy: MemoryCopy) -> None:
         """Copy from the host."""
         self._up(copy.there, copy.here, copy.size, self.handle)
 
-    def down(self, copy: MemoryCopy) -> None:
+    def download(self, copy: MemoryCopy) -> None:
         """Copy to the host."""
         self._down(copy.here, copy.there, copy.size, self.handle)
 
-    def within(self, to: int, source: int, size: int) -> None:
+    def copy_on_device(self, to: int, source: int, size: int) -> None:
         """Copy from one address on the device to another."""
         self._within(to, source, size, self.handle)
 
@@ -155,7 +155,7 @@ class Stream:
         """Fill some of the device's memory with zeros."""
         self._set(address, 0, size, self.handle)
 
-    def finish(self) -> None:
+    def synchronize(self) -> None:
         """Wait until all is done that was given."""
         self._finish(self.handle)
 
@@ -163,11 +163,11 @@ class Stream:
 class Event:
     """A place in a stream, anew each time that it is recorded."""
 
-    def __init__(self, cuda: CudaContext, *, timed: bool = False, sleeps: bool = False) -> None:
-        """Make one; `sleeps`: a thread that waits for it blocks instead of spinning, and wakes up a little later."""
+    def __init__(self, cuda: CudaContext, *, timed: bool = False, blocking: bool = False) -> None:
+        """Make one; `blocking`: a thread that waits for it blocks instead of spinning, and wakes up a little later."""
         handle = c_void_p()
         cuda.calls["cuEventCreate"](
-            byref(handle), (0 if timed else _DISABLE_TIMING) | (_BLOCKING_SYNC if sleeps else 0)
+            byref(handle), (0 if timed else _DISABLE_TIMING) | (_BLOCKING_SYNC if blocking else 0)
         )
         assert handle.value is not None, "made"
         self.handle = handle.value
@@ -231,7 +231,7 @@ class PinnedMemory:
 def _release_on_finalize(owner: object, cuda: CudaContext, give_back: str, what: int) -> None:
     def given_back() -> None:
         with suppress(CudaError, OutOfMemoryError):  # a device that has failed gives everything back with the process
-            cuda.enter()  # whichever thread it is
+            cuda.make_current()  # whichever thread it is
             cuda.calls[give_back](what)
 
     weakref.finalize(owner, given_back).atexit = False

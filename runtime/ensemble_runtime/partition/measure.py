@@ -377,7 +377,7 @@ def _measure_signal_latency(devices: tuple[Device, Device]) -> float:
             second.channel.open(flags, i, turn)
             second.channel.wait(flags, i + 1, turn)
             times.append(time.perf_counter() - asked)
-        second.finish()
+        second.synchronize()
         return statistics.median(times) / 2
     finally:
         second.close()
@@ -396,11 +396,11 @@ def _measure_copies(large: int) -> tuple[Link, Link]:
         to, back = [], []
         for _ in range(20):
             moments = [time.perf_counter()]
-            gpu.up.up(copy)
-            gpu.up.finish()
+            gpu.upload.upload(copy)
+            gpu.upload.synchronize()
             moments.append(time.perf_counter())
-            gpu.down.down(copy)
-            gpu.down.finish()
+            gpu.download.download(copy)
+            gpu.download.synchronize()
             moments.append(time.perf_counter())
             to.append(moments[1] - moments[0])
             back.append(moments[2] - moments[1])

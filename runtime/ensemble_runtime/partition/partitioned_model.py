@@ -332,10 +332,10 @@ def _planned_proposals(
     """The plan, and plans with less and less room."""
     for _ in range(times):
         choice = replan(measured, wanted, costs)
-        if choice.opened.steps is None and not choice.beside:
+        if choice.variant.steps is None and not choice.beside:
             return
-        everything = choice.opened.busy.scarce_bytes((SCARCE,) * len(choice.schedule.device))
-        yield Proposal(choice.opened.graph, choice.placement, choice.opened.steps, everything > costs.room)
+        everything = choice.variant.busy.scarce_bytes((SCARCE,) * len(choice.schedule.device))
+        yield Proposal(choice.variant.graph, choice.placement, choice.variant.steps, everything > costs.room)
         costs.lower(choice)
 
 

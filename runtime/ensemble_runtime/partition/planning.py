@@ -88,13 +88,13 @@ class GraphVariant:
 class Candidate:
     """A schedule, and what it is a schedule of."""
 
-    opened: GraphVariant
+    variant: GraphVariant
     schedule: Schedule
 
     @property
     def placement(self) -> Placement:
         """What the executor wants to know, together with the opened graph."""
-        return self.opened.placement(self.schedule)
+        return self.variant.placement(self.schedule)
 
     @property
     def split(self) -> bool:
@@ -168,7 +168,7 @@ class CostModel:
         """A choice with the seconds that its operators take where it puts them, beside each other."""
         if not (self.cores and choice.split):
             return choice
-        way = choice.opened
+        way = choice.variant
         seconds = measure_placement(way.graph, choice.placement, self.devices, way.shares)
         busy = merge_groups(build_problem(way.graph, seconds, self.links, self._home, on_gpu=self._on_gpu), way.groups)
         return Candidate(way, replace(choice.schedule, instance=busy))
@@ -315,7 +315,7 @@ def _select_candidate(found: list[Candidate], wanted: Partition, costs: CostMode
         choice = waiting.pop(0)
         if best is not None and key(best) <= key(choice):
             break
-        predicted, way = choice.schedule.makespan, choice.opened
+        predicted, way = choice.schedule.makespan, choice.variant
         if predicted <= limit:
             try:
                 choice = costs.in_place(choice)
@@ -387,7 +387,7 @@ def _pareto_front(
     least = best.schedule.makespan if objective is PartitionObjective.LATENCY else 0.0
     for choice in (best, *found, *(choice for way in ways for choice in _pareto_candidates(way))):
         if choice.schedule.makespan >= least:
-            way_of[id(choice.schedule)] = choice.opened
+            way_of[id(choice.schedule)] = choice.variant
             front.add(choice.schedule)
     for schedule in front.best:
         yield Candidate(way_of[id(schedule)], schedule)

@@ -183,7 +183,7 @@ def _plan_and_measure(
         if not choice.beside or request.simulated:
             return None
         try:
-            return time_partitioned(choice.opened.graph, choice.placement, request.devices)
+            return time_partitioned(choice.variant.graph, choice.placement, request.devices)
         except OutOfMemoryError:
             costs.lower(choice)
             raise
@@ -282,8 +282,8 @@ def plan_record(
         | {
             "busyMs": [choice.schedule.busy(device) * 1000 for device in (0, 1)],
             "crossings": len(choice.schedule.transfers()),
-            "operators": len(choice.opened.graph.operators),
-            "groups": len(choice.opened.groups),
+            "operators": len(choice.variant.graph.operators),
+            "groups": len(choice.variant.groups),
         },
         "baselines": [None if base is None else _candidate_record(base) for base in planned.baselines],
         "placement": {"device": dict(placement.device), "order": list(placement.order)},
@@ -309,7 +309,7 @@ def _candidate_record(choice: Candidate) -> dict[str, Any]:
         if device == 0
     }
     return {
-        "timeSteps": choice.opened.steps,
+        "timeSteps": choice.variant.steps,
         "byGates": False,  # a key of released answers
         "makespanMs": schedule.makespan * 1000,
         "scarceBytes": schedule.scarce_bytes,

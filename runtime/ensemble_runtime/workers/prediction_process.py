@@ -86,5 +86,5 @@ def _serve_sequentially(arena: Arena, process: int, doorbell: Doorbell, workers:
             lingering = False
         # Entries pushed before the flag was seen: the gateway rings a process in any case, so nothing can be missed.
         if not waiting():
-            courtesy.show(worker.crowded)
+            courtesy.set_enabled(worker.crowded)
             wait_for_work(doorbell, workers)

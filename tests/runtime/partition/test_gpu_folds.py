@@ -66,7 +66,7 @@ def test_rows_cross_once_for_members_that_go_their_own_ways(
 
 
 def in_streams(member, inputs, adapter, largest, uploads):
-    uploads.cuda.enter()
+    uploads.cuda.make_current()
     return StreamModel(member, adapter, uploads, graphs=True).way(padded_sizes(largest))
 
 

@@ -72,7 +72,7 @@ def test_no_plan_is_worse_than_one_device_by_its_own_prediction(
     planned = plan_partition(small_stack, Partition(objective=LATENCY), CostModel(two_cores))
     alone = [base.schedule.makespan for base in planned.baselines if base is not None]
     assert planned.choice.schedule.makespan <= min(alone)
-    assert {x.name for x in planned.choice.opened.graph.operators} == set(planned.choice.placement.device)
+    assert {x.name for x in planned.choice.variant.graph.operators} == set(planned.choice.placement.device)
     assert planned.curve[0].schedule.makespan <= planned.choice.schedule.makespan
     assert planned.curve[-1].schedule.scarce_bytes == 0
 

@@ -55,7 +55,7 @@ def scaled(choice: Candidate, factor: float) -> Candidate:
     problem = choice.schedule.instance
     tasks = tuple(replace(task, seconds=tuple(s and s * factor for s in task.seconds)) for task in problem.tasks)
     links = tuple(replace(link, latency=link.latency * factor) for link in problem.links)
-    return Candidate(choice.opened, replace(choice.schedule, instance=replace(problem, tasks=tasks, links=links)))
+    return Candidate(choice.variant, replace(choice.schedule, instance=replace(problem, tasks=tasks, links=links)))
 
 
 def slower(monkeypatch: pytest.MonkeyPatch, factor: float) -> list[float]:

@@ -173,7 +173,7 @@ def test_an_old_stack_is_planned_and_gives_the_same_numbers(two_cores: Devices, 
     planned = plan_partition(
         parse_graph(model, {"x": (2, STEPS, HIDDEN)}), Partition(objective=LATENCY), CostModel(two_cores), chart=False
     )
-    assert planned.choice.opened.steps is None
+    assert planned.choice.variant.steps is None
     member, path = member_of(model, tmp_path, Partition(objective=MEMORY, latency_ms=60_000))
     served = load_split(member, path, INPUTS, tensor_of(model), two_cores, 2)
     assert isinstance(served, PartitionedModel)
@@ -192,12 +192,12 @@ def refused(monkeypatch: pytest.MonkeyPatch) -> Callable[[str, str], None]:
     def refuse(op_type: str, name: str) -> None:
         real = costs.open_session
 
-        def opened(model: str, device: Device, stream: int | None = None) -> Any:
+        def variant(model: str, device: Device, stream: int | None = None) -> Any:
             if device.name == name and any(x.op_type == op_type for x in onnx.load(model).graph.node):
                 raise ModelInvalidError("cannot be computed in parts: NOT_IMPLEMENTED")
             return real(model, device, stream)
 
-        monkeypatch.setattr(costs, "open_session", opened)
+        monkeypatch.setattr(costs, "open_session", variant)
 
     return refuse
 
@@ -210,7 +210,7 @@ def test_an_operator_that_one_device_does_not_compute_is_placed_on_the_other(
     for wanted in (Partition(objective=LATENCY), Partition(objective=MEMORY, latency_ms=60_000)):
         planned = plan_partition(graph, wanted, CostModel(two_cores), chart=False)
         placed = planned.choice.placement.device
-        recurrent = [x.name for x in planned.choice.opened.graph.operators if x.op_type == "LSTM"]
+        recurrent = [x.name for x in planned.choice.variant.graph.operators if x.op_type == "LSTM"]
         assert recurrent and {placed[name] for name in recurrent} == {0}
         assert planned.baselines[0] is not None and planned.baselines[1] is None
     refused("LSTM", two_cores[0].name)
@@ -235,7 +235,7 @@ def test_a_way_of_opening_that_fails_is_left_out(
     monkeypatch.setattr(CostModel, "of", of)
     with caplog.at_level(logging.WARNING):
         planned = plan_partition(graph, Partition(objective=LATENCY), CostModel(two_cores), chart=False)
-    assert planned.choice.opened.steps in (None, 6)
+    assert planned.choice.variant.steps in (None, 6)
     assert ["12 time steps: shapes cannot be inferred" in x.getMessage() for x in caplog.records] == [True]
 
 

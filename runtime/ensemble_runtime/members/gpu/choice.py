@@ -70,7 +70,7 @@ class StreamModel:
         )
         for rows in (*given, *answered):
             self._stream.clear(rows.at(0), largest * rows.row_bytes)
-        self._stream.finish()
+        self._stream.synchronize()
         program = StreamProgram(self._stream, given, answered, steps, self._compiler.runs(given, answered, steps))
         return StreamExecutor(self._uploads, program, self._adapter)
 
@@ -92,7 +92,7 @@ def select_executor(
     """
     if not compilable(member, adapter):
         return SyncExecutor(adapter)
-    uploads.cuda.enter()  # else only a thread that torch has used knows the device
+    uploads.cuda.make_current()  # else only a thread that torch has used knows the device
     try:
         return _looked_for(member, inputs, adapter, largest, uploads)
     except EnsembleError:
@@ -194,7 +194,7 @@ class ExecutorBenchmark:
     def settle(self) -> None:
         """Let copies that were begun come to their end: their memory goes with the trial."""
         with suppress(CudaError):  # then the next who computes fails, and tells
-            self._brought.stream.finish()
+            self._brought.stream.synchronize()
 
     def compute(self) -> None:
         """Have the model compute a batch by itself."""
@@ -235,8 +235,8 @@ class ExecutorBenchmark:
         def look() -> float:
             begin = time.perf_counter()
             begun = [way.begin(rows, self._next_requests(rows), individually=False) for rows in batches]
-            for finish in [queue() for queue in begun]:
-                finish()
+            for synchronize in [queue() for queue in begun]:
+                synchronize()
             return (time.perf_counter() - begin) / IN_FLIGHT
 
         return median(look() for _ in range(_SAMPLES))

@@ -99,7 +99,7 @@ class DeviceInputs:
         for first, count in contiguous_ranges(wanted[missing]):
             for table, there in zip(self.tables, self.there, strict=True):
                 here = table.ctypes.data + first * there.row_bytes
-                self.stream.up(MemoryCopy(there.at(first), here, count * there.row_bytes))
+                self.stream.upload(MemoryCopy(there.at(first), here, count * there.row_bytes))
         self._requests[wanted[missing]] = requests[missing]
 
 

@@ -53,7 +53,7 @@ class _BatchBuffers:
         self.gathered = [PinnedRows(cuda, x, gathered) for x in inputs]
         self.outputs = [DeviceRows(cuda, x, largest) for x in outputs]
         self.answers = [PinnedRows(cuda, x, largest) for x in outputs]
-        self.arrived, self.computed, self.left = Event(cuda), Event(cuda), Event(cuda, sleeps=True)
+        self.arrived, self.computed, self.left = Event(cuda), Event(cuda), Event(cuda, blocking=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,7 @@ class _Batch:
     place: _BatchBuffers
     rows: Rows
     count: int
-    down: slice
+    download: slice
     """Which of the outputs come down: all, or only the sums behind those of the model."""
 
 
@@ -118,32 +118,32 @@ class StreamExecutor:
         place = self._free.get()
         self._free.put(place)
 
-        def up() -> None:
+        def upload() -> None:
             if not self._gathers(parts, count):  # those cross where they are computed
                 self._uploads.bring(rows, np.full(count, next(requests)))
-                self._uploads.stream.finish()
+                self._uploads.stream.synchronize()
 
-        def down() -> None:
+        def download() -> None:
             self._fetch(place, count, slice(self._own))
-            self._down.finish()
+            self._down.synchronize()
 
-        return up, down
+        return upload, download
 
     def _gathers(self, parts: Sequence[tuple[int, int]], count: int) -> bool:
         return count * self._row_bytes < _MIN_COPY_BYTES * len(parts)
 
     def _queue(self, batch: _Batch, read: Callable[[], None]) -> FinishBatch:
-        program, stream, down, place = self._program, self._program.stream, self._down, batch.place
+        program, stream, download, place = self._program, self._program.stream, self._down, batch.place
         try:
-            self._uploads.cuda.enter()
+            self._uploads.cuda.make_current()
             read()
             program.runs[bisect_left(program.sizes, batch.count)]()
             for own, there in zip(place.outputs, program.outputs, strict=True):
-                stream.within(own.at(0), there.at(0), batch.count * there.row_bytes)
+                stream.copy_on_device(own.at(0), there.at(0), batch.count * there.row_bytes)
             place.computed.record(stream)
-            down.after(place.computed)
-            self._fetch(place, batch.count, batch.down)
-            place.left.record(down)
+            download.wait_event(place.computed)
+            self._fetch(place, batch.count, batch.download)
+            place.left.record(download)
         except BaseException:
             self._free.put(place)
             raise
@@ -151,16 +151,16 @@ class StreamExecutor:
 
     def _fetch(self, place: _BatchBuffers, count: int, which: slice) -> None:
         for own, answers in zip(place.outputs[which], place.answers[which], strict=True):
-            self._down.down(MemoryCopy(own.at(0), answers.rows.ctypes.data, count * own.row_bytes))
+            self._down.download(MemoryCopy(own.at(0), answers.rows.ctypes.data, count * own.row_bytes))
 
     def _finish(self, batch: _Batch) -> NDArray[np.bool_] | None:
         place, adapter = batch.place, self._adapter
         try:
-            self._uploads.cuda.enter()
+            self._uploads.cuda.make_current()
             place.left.wait()
             answers = [answers.rows[: batch.count] for answers in place.answers]
             if adapter.sums is not None:
-                sound, only_sums = adapter.sums.put(batch.rows, answers[self._own :]), batch.down.start is not None
+                sound, only_sums = adapter.sums.put(batch.rows, answers[self._own :]), batch.download.start is not None
                 if only_sums and sound:
                     return None
                 if only_sums:  # what each member answers tells whose fault it is
@@ -173,15 +173,15 @@ class StreamExecutor:
 
     def _read(self, place: _BatchBuffers, parts: Sequence[tuple[int, int]]) -> None:
         """Have the program's inputs filled with rows that are on the device, or on their way."""
-        self._program.stream.after(place.arrived)
+        self._program.stream.wait_event(place.arrived)
         for there, own in zip(self._uploads.there, self._program.inputs, strict=True):
             filled = 0
             for first, count in parts:
-                self._program.stream.within(own.at(filled), there.at(first), count * own.row_bytes)
+                self._program.stream.copy_on_device(own.at(filled), there.at(first), count * own.row_bytes)
                 filled += count
 
     def _gather(self, place: _BatchBuffers, rows: Rows, count: int) -> None:
         """The same with rows from the host."""
         for table, gathered, own in zip(self._uploads.tables, place.gathered, self._program.inputs, strict=True):
             gathered.rows[:count] = table[rows]
-            self._program.stream.up(MemoryCopy(own.at(0), gathered.rows.ctypes.data, count * own.row_bytes))
+            self._program.stream.upload(MemoryCopy(own.at(0), gathered.rows.ctypes.data, count * own.row_bytes))

@@ -135,7 +135,7 @@ class PartitionExecutor:
         else:
             turn = self._second.start(plan.plan)
             error = plan.walk(channel, flags, turn)
-            other = self._second.finish()
+            other = self._second.synchronize()
         if failure := error or other:
             raise failure
         return list(plan.outputs)
@@ -357,13 +357,13 @@ class SecondProcessClient:
         self._ask("drop", plan)
 
     def start(self, plan: int) -> int:
-        """Start computing a batch by a plan; returns the batch's number. Call `finish` next."""
+        """Start computing a batch by a plan; returns the batch's number. Call `synchronize` next."""
         self._turn = next_sequence(self._turn)
         self._control[PLAN] = plan
         self.channel.open(self._control, STARTED, self._turn)
         return self._turn
 
-    def finish(self) -> Exception | None:
+    def synchronize(self) -> Exception | None:
         """Wait until it has finished; returns its error, if any."""
         self.channel.wait(self._control, DONE, self._turn)
         if self._control[FAILED] != self._turn:

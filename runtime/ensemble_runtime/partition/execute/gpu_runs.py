@@ -50,7 +50,7 @@ class GpuResources:
             OutOfMemoryError: there is no room for a context.
         """
         self.cuda = CudaContext()
-        self.computing, self.up, self.down = (Stream(self.cuda) for _ in range(3))
+        self.computing, self.upload, self.download = (Stream(self.cuda) for _ in range(3))
         self.async_runs = AsyncRuns(self.cuda, self.computing)
         self._room: DeviceBuffer | None = None
         self._batches = 0
@@ -61,10 +61,10 @@ class GpuResources:
             self._room = DeviceBuffer(self.cuda, size)
         return self._room
 
-    def finish(self) -> None:
+    def synchronize(self) -> None:
         """Wait until all of a batch is done that was queued."""
-        for stream in (self.up, self.computing, self.down):
-            stream.finish()
+        for stream in (self.upload, self.computing, self.download):
+            stream.synchronize()
         self._batches += 1
         if self._batches % _FLUSH_INTERVAL == 0:
             self.async_runs.settle()
@@ -80,7 +80,7 @@ class UploadQueue:
 
     def __init__(self, gpu: GpuResources, copies: Sequence[MemoryCopy], found: TransferPlan) -> None:
         """Hold it."""
-        self._stream = gpu.up
+        self._stream = gpu.upload
         needed = {visit.needs for visit in found.visits.values()}
         self._copies = [(x, Event(gpu.cuda) if i in needed else None) for i, x in enumerate(copies, 1)]
         self._begin = found.begin
@@ -92,7 +92,7 @@ class UploadQueue:
     def queue(self, start: int, stop: int) -> None:
         """Queue some of the copies."""
         for copy, arrived in self._copies[start:stop]:
-            self._stream.up(copy)
+            self._stream.upload(copy)
             if arrived is not None:
                 arrived.record(self._stream)
 
@@ -125,7 +125,7 @@ class GpuRun:
         """
         self._gpu, self._run, self._visit, self._memory = gpu, run, visit, memory
         self._uploads, self._queued, self._needed = uploads, queued, uploads.arrived(visit.needs)
-        self._down = memory.copies(visit.down)
+        self._down = memory.copies(visit.download)
         self._computed, self.left = Event(gpu.cuda), Event(gpu.cuda)
         """The latter behind the last copy to the host so far."""
 
@@ -134,17 +134,17 @@ class GpuRun:
         gpu, visit = self._gpu, self._visit
         self._uploads.queue(self._queued, visit.before)
         if visit.reads_host:
-            gpu.down.finish()
+            gpu.download.synchronize()
         if self._needed is not None:
-            gpu.computing.after(self._needed)
+            gpu.computing.wait_event(self._needed)
         self._run()
         self._uploads.queue(visit.before, visit.behind)
         if self._down:
             self._computed.record(gpu.computing)
-            gpu.down.after(self._computed)
+            gpu.download.wait_event(self._computed)
             for copy in self._down:
-                gpu.down.down(copy)
-        self.left.record(gpu.down)
+                gpu.download.download(copy)
+        self.left.record(gpu.download)
 
 
 class GpuMemory:
@@ -170,8 +170,8 @@ class GpuMemory:
             *((place, block.address) for place, block in self._own),
         ):
             self._at.setdefault(place.buffer, []).append((place, address))
-        down = (span for visit in found.visits.values() for span in visit.down)
-        self._pinned = pin_pages(gpu.cuda, self.copies((*found.up, *found.once, *down)))
+        download = (span for visit in found.visits.values() for span in visit.download)
+        self._pinned = pin_pages(gpu.cuda, self.copies((*found.upload, *found.once, *download)))
 
     def bind(self, name: str) -> BindingArguments:
         """A tensor for an I/O binding."""
@@ -233,14 +233,14 @@ def _bind_runs(
     given: Iterable[str],
     taken: Iterable[str],
 ) -> tuple[UploadQueue, dict[int, GpuRun]]:
-    gpu.cuda.enter()
+    gpu.cuda.make_current()
     own = [i for i, run in enumerate(runs) if run.device == GPU]
     found = plan_transfers(runs, memory.span, {i: _host_inputs(runs[i], *sessions[i]) for i in own}, given, taken)
     there = GpuMemory(memory, found, gpu)
     for copy in there.copies(found.once):
-        gpu.up.up(copy)
-    gpu.finish()
-    uploads, queued = UploadQueue(gpu, there.copies(found.up), found), found.begin
+        gpu.upload.upload(copy)
+    gpu.synchronize()
+    uploads, queued = UploadQueue(gpu, there.copies(found.upload), found), found.begin
     computations = {}
     for i, visit in found.visits.items():
         run = _bind_run(runs[i], *sessions[i], memory, there, visit.on_host, gpu)
@@ -270,7 +270,7 @@ def _bind_run(
 
 def _run_and_synchronize(run: Callable[[], None], stream: Stream) -> None:
     run()
-    stream.finish()  # ONNX Runtime does not, of a stream that is not its own
+    stream.synchronize()  # ONNX Runtime does not, of a stream that is not its own
 
 
 def _is_fully_on_gpu(session: Any) -> bool:
@@ -300,13 +300,13 @@ def time_gpu_runs(gpu: GpuResources, computations: Sequence[GpuRun]) -> list[flo
         Exception: whatever ONNX Runtime raises.
     """
     marks = [Event(gpu.cuda, timed=True) for _ in range(len(computations) + 1)]
-    gpu.cuda.enter()
+    gpu.cuda.make_current()
     marks[0].record(gpu.computing)
     for computation, mark in zip(computations, marks[1:], strict=True):
         computation.queue()
         mark.record(gpu.computing)
-    gpu.finish()
-    return [after.since(before) for before, after in pairwise(marks)]
+    gpu.synchronize()
+    return [wait_event.since(before) for before, wait_event in pairwise(marks)]
 
 
 class GpuStep(NamedTuple):
@@ -335,7 +335,7 @@ def queue_steps(
     leaving = _PendingDownloads(channel, flags, turn)
     failure: BaseException | None = None
     try:
-        gpu.cuda.enter()
+        gpu.cuda.make_current()
         uploads.begin()
     except CudaError as error:
         failure = error
@@ -350,9 +350,9 @@ def queue_steps(
                 failure = error
         if tell is not None:
             leaving.add(computation.left, tell)
-    leaving.finish()
+    leaving.synchronize()
     try:
-        gpu.finish()
+        gpu.synchronize()
     except CudaError as error:
         return SystemExit(f"the GPU is lost: {error}")
     return failure
@@ -380,7 +380,7 @@ class _PendingDownloads:
             self.look()
         self._channel.wait(self._flags, flag, self._turn)
 
-    def finish(self) -> None:
+    def synchronize(self) -> None:
         """Open all of them, each in its time."""
         while self._waiting:
             _wait_for(self._waiting[0][0])

@@ -250,6 +250,6 @@ def _flush_runs(calls: _PendingRuns, cuda: CudaContext, stream: Stream) -> None:
         with suppress(Exception):  # what has failed fails again; it is told of elsewhere
             again()
     with suppress(CudaError):
-        cuda.enter()  # whichever thread it is
-        stream.finish()
+        cuda.make_current()  # whichever thread it is
+        stream.synchronize()
     calls.clear()

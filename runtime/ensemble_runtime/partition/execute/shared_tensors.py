@@ -189,7 +189,7 @@ class RunTransfers:
     """How many of them must have arrived; 0: no more than for the runs before it."""
     behind: int
     """How many are queued right behind it: what came with it, and is for later runs."""
-    down: tuple[ByteRange, ...]
+    download: tuple[ByteRange, ...]
     """To be copied to the host afterwards."""
 
 
@@ -199,7 +199,7 @@ class TransferPlan:
 
     visits: Mapping[int, RunTransfers]
     """By run."""
-    up: tuple[ByteRange, ...]
+    upload: tuple[ByteRange, ...]
     """To be copied to the GPU in each batch, in this order."""
     begin: int
     """How many of these when a batch begins."""
@@ -245,7 +245,7 @@ def plan_transfers(
     left: dict[str, list[ByteRange]] = {}
     once: list[ByteRange] = []
     # By when they can go up (None: when a batch begins, or before a run), the run that needs them first, and what.
-    up: list[tuple[int | None, int, ByteRange]] = []
+    upload: list[tuple[int | None, int, ByteRange]] = []
     came = _availability(runs, span)
     there: dict[int, tuple[bool, tuple[ByteRange, ...]]] = {}
     for i in own:
@@ -253,9 +253,9 @@ def plan_transfers(
             wanted = whole.get(span(x).buffer, span(x))
             for lacking in _subtract(wanted, present.setdefault(wanted.buffer, [])):
                 if wanted.buffer in begins:
-                    up.append((None, i, lacking))
+                    upload.append((None, i, lacking))
                 elif wanted.buffer in made_elsewhere:
-                    up.append((came(lacking), i, lacking))
+                    upload.append((came(lacking), i, lacking))
                 else:
                     once.append(lacking)
                 present[wanted.buffer].append(lacking)
@@ -263,11 +263,11 @@ def plan_transfers(
         for made in map(span, runs[i].outputs):
             present.setdefault(made.buffer, []).append(made)
             touched.append(made)
-        down = tuple(y for y in map(span, runs[i].outputs) if y.size and _overlaps(y, elsewhere))
-        there[i] = any(_overlaps(span(x), left) for x in on_host[i]), down
-        for made in down:
+        download = tuple(y for y in map(span, runs[i].outputs) if y.size and _overlaps(y, elsewhere))
+        there[i] = any(_overlaps(span(x), left) for x in on_host[i]), download
+        for made in download:
             left.setdefault(made.buffer, []).append(made)
-    order = sorted(up, key=lambda copy: (-1 if copy[0] is None else copy[0], copy[1]))
+    order = sorted(upload, key=lambda copy: (-1 if copy[0] is None else copy[0], copy[1]))
     visits, awaited = {}, 0
     for i in own:
         needed = max((count for count, copy in enumerate(order, 1) if copy[1] == i), default=0)
@@ -277,7 +277,7 @@ def plan_transfers(
             before=sum(when is None or when < i or (when, first) == (i, i) for when, first, _ in order),
             needs=needed if needed > awaited else 0,
             behind=sum(when is None or when <= i for when, _, _ in order),
-            down=there[i][1],
+            download=there[i][1],
         )
         awaited = max(awaited, needed)
     places = (place for spans in _group_by_buffer(touched).values() for place in _allocations(spans))
