@@ -75,7 +75,7 @@ class EnsembleSignature:
     predictions: Predictions
     remark: str
     """Why these predictions, where that was a choice."""
-    own: tuple[MemberOverrides, ...]
+    overrides: tuple[MemberOverrides, ...]
 
 
 def require_runnable(described: DescribedModel) -> InspectedModel:

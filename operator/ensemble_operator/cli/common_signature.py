@@ -41,7 +41,7 @@ def infer_signature(models: Sequence[InspectedModel]) -> EnsembleSignature:
     if labels or all(_is_label(model.sample.outputs[places[0]]) for model, places in zip(models, chosen, strict=True)):
         outputs = (*outputs[:-1], replace(outputs[-1], rule=Rule.HARD_VOTE))
     predictions, remark = _infer_predictions(models, outputs[0], kinds)
-    own = tuple(
+    overrides = tuple(
         MemberOverrides(
             inputs=names,
             outputs=others,
@@ -53,7 +53,7 @@ def infer_signature(models: Sequence[InspectedModel]) -> EnsembleSignature:
             models, input_names, output_names, kinds, own_classes, strict=True
         )
     )
-    return EnsembleSignature(inputs, outputs, predictions, remark, own)
+    return EnsembleSignature(inputs, outputs, predictions, remark, overrides)
 
 
 def _infer_inputs(models: Sequence[InspectedModel]) -> tuple[tuple[EnsembleTensor, ...], list[dict[str, str]]]:
@@ -117,12 +117,12 @@ def _align_classes(
     """The models as if each had all classes, what these are, each model's own where they are others, and a remark."""
     found = [model.sample.outputs[place] for model, place in zip(models, places, strict=True)]
     theirs, assumed = reconcile_class_names([x.classes for x in found], [(x.shape or (0,))[-1] for x in found])
-    classes, own = merge_class_orders(theirs)
+    classes, overrides = merge_class_orders(theirs)
     remark = assumed if classes or not any(theirs) else ""
-    if not any(own):
-        return models, classes, own, remark
+    if not any(overrides):
+        return models, classes, overrides, remark
     widened = [_with_class_count(model, place, len(classes)) for model, place in zip(models, places, strict=True)]
-    return widened, classes, own, remark
+    return widened, classes, overrides, remark
 
 
 def _with_class_count(model: InspectedModel, place: int, classes: int) -> InspectedModel:

@@ -115,8 +115,10 @@ def infer_image_signature(
     agreement = infer_signature([model for model, _ in behind])
     remark = "any size up to maxLength" if size == -1 else "with shape [-1, -1, 3] images of any size"
     image = replace(agreement.inputs[0], remark=f"RGB from 0 to 255; {remark}")
-    own = tuple(replace(o, precision=infer_precision(m)) for o, m in zip(agreement.own, models, strict=True))
-    return replace(agreement, inputs=(image,), own=own), tuple(graph for _, graph in behind)
+    overrides = tuple(
+        replace(o, precision=infer_precision(m)) for o, m in zip(agreement.overrides, models, strict=True)
+    )
+    return replace(agreement, inputs=(image,), overrides=overrides), tuple(graph for _, graph in behind)
 
 
 def _with_image_input(
@@ -155,12 +157,13 @@ def _choose_graph(
         )
     if normalize is None and told is not None:
         height, width = (
-            usual if own == -1 else own for own, usual in zip(taken, (told.height, told.width), strict=True)
+            usual if overrides == -1 else overrides
+            for overrides, usual in zip(taken, (told.height, told.width), strict=True)
         )
         return ImageGraph(height, width, _rescale_preprocessing(told, height, width), last)
     if size == -1 and -1 in taken:
         raise ModelInvalidError(f"{model.file}: takes images of any size itself; say which it is to get: --image N")
-    height, width = (size if own == -1 else own for own in taken)
+    height, width = (size if overrides == -1 else overrides for overrides in taken)
     assert normalize is not None
     return ImageGraph(height, width, normalize, last)
 

@@ -97,8 +97,12 @@ def write_manifest(
     prepared += [_tokenizer_source(model.tokenizer, folder) for model in alike if text and model.tokenizer]
     names = derive_member_names([path for path, _, _ in models])
     members = [
-        MemberEntry(member, remote.get(path) or file_uri(path, folder), model.signature.format, digest, own, prepare)
-        for member, (path, model, digest), own, prepare in zip_longest(names, models, agreement.own, prepared)
+        MemberEntry(
+            member, remote.get(path) or file_uri(path, folder), model.signature.format, digest, overrides, prepare
+        )
+        for member, (path, model, digest), overrides, prepare in zip_longest(
+            names, models, agreement.overrides, prepared
+        )
     ]
     folds = _count_same_architecture([model.architecture for model in alike])
     written = render_manifest(

@@ -27,7 +27,7 @@ class MemberEntry:
     uri: str
     format: ModelFormat
     sha256: str
-    own: MemberOverrides
+    overrides: MemberOverrides
     prepare: tuple[str, str, ModelFormat] | None = None
     """Address, digest and format of what prepares its inputs."""
 
@@ -91,18 +91,18 @@ def _member_lines(member: MemberEntry) -> Iterator[str]:
         yield f"        uri: {address}"
         yield f"        format: {model_format.value}"
         yield f"        sha256: {_format_digest(digest)}"
-    own = member.own
-    if own.precision is not Precision.FP32:
-        yield f"      precision: {own.precision.value}"
-    if own.inputs:
-        yield f"      inputs: {_format_mapping(own.inputs)}"
-    if own.outputs:
-        yield f"      outputs: {_format_mapping(own.outputs)}"
-    if own.classes:
-        yield f"      classes: {_format_list(own.classes)}"
-    if own.predictions is not None:
+    overrides = member.overrides
+    if overrides.precision is not Precision.FP32:
+        yield f"      precision: {overrides.precision.value}"
+    if overrides.inputs:
+        yield f"      inputs: {_format_mapping(overrides.inputs)}"
+    if overrides.outputs:
+        yield f"      outputs: {_format_mapping(overrides.outputs)}"
+    if overrides.classes:
+        yield f"      classes: {_format_list(overrides.classes)}"
+    if overrides.predictions is not None:
         yield _with_comment(
-            f"      predictions: {own.predictions.value}", "this one puts out scores, the others do not"
+            f"      predictions: {overrides.predictions.value}", "this one puts out scores, the others do not"
         )
 
 

@@ -36,8 +36,10 @@ def infer_text_signature(models: Sequence[InspectedModel], shapes: Mapping[str, 
         got = ",".join(map(str, shape))
         raise ManifestError(f"--shape: got text={got}, expected text=1, or text=2 for pairs of texts")
     text = replace(agreement.inputs[0], shape=shape, max_length=longest, remark=_TEXT_COMMENTS[shape])
-    own = tuple(replace(o, precision=infer_precision(m)) for o, m in zip(agreement.own, models, strict=True))
-    return replace(agreement, inputs=(text,), own=own)
+    overrides = tuple(
+        replace(o, precision=infer_precision(m)) for o, m in zip(agreement.overrides, models, strict=True)
+    )
+    return replace(agreement, inputs=(text,), overrides=overrides)
 
 
 def _with_text_input(model: InspectedModel) -> InspectedModel:

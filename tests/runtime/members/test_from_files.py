@@ -42,7 +42,7 @@ def answer(path: Path, device: Device, rows: dict[str, Any], **shapes: tuple[int
     request = DescriptionRequest(files=(str(path),), shapes=shapes)
     found = [require_runnable(described) for described in describe(request, path.parent / "cache")]
     agreement = infer_signature(found)
-    written = MemberEntry("m", path.as_uri(), found[0].signature.format, "a" * 64, agreement.own[0])
+    written = MemberEntry("m", path.as_uri(), found[0].signature.format, "a" * 64, agreement.overrides[0])
     spec = load_manifest(render_manifest("e", agreement, [written], Rule.MEAN), folder="/").ensemble.spec
     member = to_runtime_member(spec.members[0], "")
     model = load_member(member, path, spec.inputs, spec.outputs, device, spec.combination.predictions)

@@ -64,7 +64,7 @@ def test_folds_with_probabilities_need_no_word_of_it() -> None:
     found = infer_signature([model("a", output("y", 3, sums=True)), model("b", output("y", 3, sums=True))])
     assert found.inputs == (EnsembleTensor("x", Datatype.FP32, (4,)),)
     assert found.outputs == (EnsembleTensor("y", Datatype.FP32, (3,)),)
-    assert (found.predictions, found.own) == (Predictions.PROBABILITIES, (MemberOverrides(), MemberOverrides()))
+    assert (found.predictions, found.overrides) == (Predictions.PROBABILITIES, (MemberOverrides(), MemberOverrides()))
 
 
 @pytest.mark.parametrize(
@@ -91,13 +91,13 @@ def test_scores_of_named_classes_are_logits_also_where_each_token_has_them() -> 
 def test_a_fold_without_softmax_among_others_says_so_itself() -> None:
     found = infer_signature([model("a", output("y", 3, sums=True)), model("b", output("y", 3))])
     assert found.predictions is Predictions.PROBABILITIES
-    assert [own.predictions for own in found.own] == [None, Predictions.LOGITS]
+    assert [overrides.predictions for overrides in found.overrides] == [None, Predictions.LOGITS]
 
 
 def test_an_input_that_is_called_otherwise_among_others_that_match_is_marked_as_a_guess() -> None:
     y = output("y", 3, sums=True)
     found = infer_signature([model("a", y, ids=(8,), mask=(8,)), model("b", y, ids=(8,), types=(8,))])
-    assert found.own[1].inputs == {"mask": "types"}
+    assert found.overrides[1].inputs == {"mask": "types"}
     assert [tensor.remark for tensor in found.inputs] == [
         "",
         "b has 'types' in its place: see whether that means the same",
@@ -124,7 +124,7 @@ def test_a_label_beside_probabilities_is_an_output_that_is_voted_on() -> None:
     ]
     others = LABEL.model_copy(update={"name": "output_label"}), output("output_probability", 3, sums=True)
     found = infer_signature([model("forest", LABEL, output("probabilities", 3, sums=True)), model("trees", *others)])
-    assert found.own[1].outputs == {"probabilities": "output_probability", "label": "output_label"}
+    assert found.overrides[1].outputs == {"probabilities": "output_probability", "label": "output_label"}
     found = infer_signature([model("forest", LABEL), model("trees", others[0])])  # nothing but votes
     assert (found.outputs[0].rule, found.predictions) == (Rule.HARD_VOTE, Predictions.VALUES)
     named = LABEL.model_copy(update={"datatype": Datatype.BYTES})
@@ -158,9 +158,9 @@ def test_folds_that_saw_other_classes_are_one_ensemble() -> None:
         [classed("a", "cat", "dog"), classed("b", "bird", "cat", "dog"), classed("c", "bird", "cat", "dog")]
     )
     assert (found.outputs[0].shape, found.outputs[0].classes) == ((3,), ("bird", "cat", "dog"))
-    assert [own.classes for own in found.own] == [("cat", "dog"), (), ()]
+    assert [overrides.classes for overrides in found.overrides] == [("cat", "dog"), (), ()]
     found = infer_signature([classed("a", "0", "1", "2"), classed("b", "0", "2")])
-    assert (found.outputs[0].classes, found.own[1].classes) == (("0", "1", "2"), ("0", "2"))
+    assert (found.outputs[0].classes, found.overrides[1].classes) == (("0", "1", "2"), ("0", "2"))
 
 
 def test_classes_that_only_count_are_not_written() -> None:
@@ -173,7 +173,7 @@ def test_classes_are_one_where_only_their_spelling_differs_or_some_do_not_tell_t
     nets = [classed("a", "cat, Felis catus", "dog"), classed("b", "Cat", "Dog"), model("c", output("p", 2, sums=True))]
     found = infer_signature(nets)
     assert (found.outputs[0].shape, found.outputs[0].classes) == ((2,), ("cat, Felis catus", "dog"))
-    assert [own.classes for own in found.own] == [(), (), ()]
+    assert [overrides.classes for overrides in found.overrides] == [(), (), ()]
     assert "not all files tell their classes" in found.outputs[0].remark
     found = infer_signature([classed("a", "NEGATIVE", "POSITIVE"), classed("b", "bad", "good")])
     assert (found.outputs[0].shape, found.outputs[0].classes) == ((2,), ())
@@ -182,9 +182,9 @@ def test_classes_are_one_where_only_their_spelling_differs_or_some_do_not_tell_t
 
 @given(st.lists(st.lists(st.sampled_from("abcdef"), min_size=1, unique=True).map(tuple), min_size=1, max_size=5))
 def test_every_class_has_one_place_and_who_has_the_order_says_nothing(theirs: list[tuple[str, ...]]) -> None:
-    classes, own = merge_class_orders(theirs)
+    classes, overrides = merge_class_orders(theirs)
     assert sorted(classes) == sorted({name for names in theirs for name in names})
-    assert [said or classes for said in own] == theirs
+    assert [said or classes for said in overrides] == theirs
 
 
 def test_names_of_their_own_are_mapped_where_a_name_would_mislead() -> None:
@@ -193,8 +193,8 @@ def test_names_of_their_own_are_mapped_where_a_name_would_mislead() -> None:
     theirs = model("c", output("q", 3, sums=True), output("features", 8), attention=(7,), ids=(7,))
     found = infer_signature([ours, ours, theirs])
     assert [tensor.name for tensor in found.inputs] == ["ids", "mask"]
-    assert found.own[2] == MemberOverrides(inputs={"mask": "attention"}, outputs={"p": "q"})
-    assert found.own[0] == MemberOverrides()
+    assert found.overrides[2] == MemberOverrides(inputs={"mask": "attention"}, outputs={"p": "q"})
+    assert found.overrides[0] == MemberOverrides()
 
 
 def test_a_size_that_is_fixed_in_one_is_fixed_in_all_and_the_shortest_bound_counts() -> None:
@@ -337,14 +337,14 @@ def test_a_thousand_classes_stand_on_lines_that_a_person_can_read() -> None:
     st.lists(st.text(min_size=1, max_size=5) | st.sampled_from(["no", "1", "1e3", "a: b, c"]), min_size=2, unique=True)
 )
 def test_classes_of_any_names_come_back_from_their_text(names: list[str]) -> None:
-    own = MemberOverrides(classes=tuple(names[::-1]))
+    overrides = MemberOverrides(classes=tuple(names[::-1]))
     scores = EnsembleTensor("p", Datatype.FP32, (len(names),), classes=tuple(names))
     label = EnsembleTensor("label", Datatype.INT64, (), rule=Rule.HARD_VOTE)
     x = EnsembleTensor("x", Datatype.FP32, (4,))
-    agreement = EnsembleSignature((x,), (scores, label), Predictions.PROBABILITIES, "", (own,))
-    member = MemberEntry("m", "file://./m.onnx", ModelFormat.ONNX, "a" * 64, own)
+    agreement = EnsembleSignature((x,), (scores, label), Predictions.PROBABILITIES, "", (overrides,))
+    member = MemberEntry("m", "file://./m.onnx", ModelFormat.ONNX, "a" * 64, overrides)
     spec = load_manifest(render_manifest("e", agreement, [member], Rule.MEAN), folder="/models").ensemble.spec
-    assert (spec.outputs[0].classes, spec.members[0].classes) == (tuple(names), own.classes)
+    assert (spec.outputs[0].classes, spec.members[0].classes) == (tuple(names), overrides.classes)
     assert spec.outputs[1].rule is Rule.HARD_VOTE
 
 
@@ -397,11 +397,11 @@ def test_models_are_taken_from_where_they_are_published(ensemblectl: Run, tmp_pa
     """Beside files of one's own; the manifest names their address and pins what was there."""
     for i in range(2):
         write_fold(tmp_path / "published" / f"fold{i}.onnx", i)
-    own = write_fold(tmp_path / "own.onnx", 2)
+    overrides = write_fold(tmp_path / "own.onnx", 2)
     with ThreadingHTTPServer(("127.0.0.1", 0), partial(Quiet, directory=tmp_path)) as server:
         Thread(target=server.serve_forever, daemon=True).start()
         base = f"http://127.0.0.1:{server.server_port}/published"
-        done = ensemblectl("init", own, f"{base}/fold0.onnx", f"{base}/fold1.onnx", "--name", "three")
+        done = ensemblectl("init", overrides, f"{base}/fold0.onnx", f"{base}/fold1.onnx", "--name", "three")
         missing = ensemblectl("init", f"{base}/fold7.onnx")
         server.shutdown()
     assert done.returncode == 0, done.stderr
@@ -455,16 +455,16 @@ def test_every_member_gets_each_input_under_whatever_name_and_place_it_has_it(da
     sizes = dict(zip(names, range(2, 9), strict=False))
     models = [model("first", output("y", 3, sums=True), **{name: (sizes[name],) for name in names})]
     for number in range(2):
-        own = dict(sizes)
+        overrides = dict(sizes)
         if data.draw(st.booleans()):  # one is called otherwise
-            own = {name + "?" if name == names[-1] else name: size for name, size in own.items()}
-        order = data.draw(st.permutations(list(own)))
-        models.append(model(str(number), output("y", 3, sums=True), **{name: (own[name],) for name in order}))
+            overrides = {name + "?" if name == names[-1] else name: size for name, size in overrides.items()}
+        order = data.draw(st.permutations(list(overrides)))
+        models.append(model(str(number), output("y", 3, sums=True), **{name: (overrides[name],) for name in order}))
     try:
         found = infer_signature(models)
     except ModelInvalidError:
         return  # an order that no name tells
     specs = [TensorSpec(name=x.name, datatype=x.datatype, shape=x.shape) for x in found.inputs]
-    for one, own_names in zip(models, found.own, strict=True):
+    for one, own_names in zip(models, found.overrides, strict=True):
         places = match_tensors("inputs", [tensor.name for tensor in one.signature.inputs], specs, own_names.inputs)
         assert [one.inputs[place].shape for place in places] == [(-1, *spec.shape) for spec in specs]
