@@ -23,11 +23,11 @@ from paced import latencies
 from serving import runtime
 from torch import nn
 
-from ensemble_runtime.combination import default_stages
 from ensemble_runtime.config import Cascade, Combination, Datatype, Hosting, Rule, RuntimeConfig, SameAnswer, TensorSpec
+from ensemble_runtime.config.combination import default_stages
+from ensemble_runtime.evaluation.cascade_search import CalibratedCascade, find_thresholds, loss_p_value
 from ensemble_runtime.evaluation.evaluator import EvaluatedMember
-from ensemble_runtime.evaluation.subsets import MemberOutputs
-from ensemble_runtime.evaluation.thresholds import CalibratedCascade, find_thresholds, loss_p_value
+from ensemble_runtime.evaluation.selection import MemberOutputs
 
 INPUT = TensorSpec(name="x", datatype=Datatype.FP32, shape=(SIDE * SIDE,))
 MODELS = Path(__file__).parent / "build" / "cascade"

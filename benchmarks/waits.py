@@ -25,7 +25,7 @@ from serving import runtime
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.sizes import queue_rows
-from ensemble_runtime.wire_elements import encode_texts
+from ensemble_runtime.util.wire_elements import encode_texts
 
 MOST_ROWS = 4096
 TARGET = 50.0

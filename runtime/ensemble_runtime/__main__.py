@@ -15,12 +15,12 @@ from typing import Any, TypeVar
 
 from pydantic import ValidationError
 
-from ensemble_runtime import termination_message as report
 from ensemble_runtime.config import RuntimeConfig, Schema
-from ensemble_runtime.document_base import format_path
+from ensemble_runtime.config.base import format_path
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelEvictedError, ModelNotCachedError
 from ensemble_runtime.extras import install_hint
-from ensemble_runtime.logs import log_to_stderr
+from ensemble_runtime.util import termination_message as report
+from ensemble_runtime.util.logs import log_to_stderr
 
 PROGRESS_SECONDS = 1.0
 """So often, `fetch` tells how far it is."""
@@ -150,8 +150,7 @@ def _serve(options: argparse.Namespace) -> int:
 
 def _fetch(options: argparse.Namespace) -> int:
     from ensemble_runtime.measure.profiler import FetchRequest
-    from ensemble_runtime.members.eviction import trim_cache
-    from ensemble_runtime.members.storage import fetch, is_available_locally
+    from ensemble_runtime.storage.cache import fetch, is_available_locally, trim_cache
 
     fetched = []  # all of them at once: none makes room for another
     for member in _read_document(options.document, FetchRequest).members:

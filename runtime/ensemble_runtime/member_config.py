@@ -8,7 +8,7 @@ from typing import Annotated, Self
 
 from pydantic import BeforeValidator, Field, StringConstraints, WithJsonSchema, model_validator
 
-from ensemble_runtime.document_base import (
+from ensemble_runtime.config.base import (
     MAX_DIMENSIONS,
     Datatype,
     ModelFormat,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pydantic import Field
 
-from ensemble_runtime.document_base import Datatype, ModelFormat, Schema
+from ensemble_runtime.config.base import Datatype, ModelFormat, Schema
 
 
 class TensorSignature(Schema):

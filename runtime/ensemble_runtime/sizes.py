@@ -20,8 +20,8 @@ from ensemble_runtime.config import (
     RuntimeConfig,
     TensorSpec,
 )
-from ensemble_runtime.folds import computed_cells, partial_sum_leaders
-from ensemble_runtime.span import expand_config, shard_summed_members
+from ensemble_runtime.config.fusion import computed_cells, partial_sum_leaders
+from ensemble_runtime.config.sharding import expand_config, shard_summed_members
 
 DEFAULT_ARENA_BYTES = 256 * 2**20
 """What the tensors of all rows in the pipeline may take where `serving.queueRows` does not say how many there are."""

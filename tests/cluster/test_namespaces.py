@@ -10,7 +10,7 @@ from beds.client import ApiError, Manifest
 from beds.kwok import Kwok, gpu_node
 from beds.operating import A100, Operator, Space, digest, ensemble
 from beds.processes import wait_for
-from ensemble_runtime.termination_message import pack
+from ensemble_runtime.util.termination_message import pack
 
 pytestmark = pytest.mark.timeout(300)
 NODES = (gpu_node("ruled", count=4, cores=16, memory_gib=128),)

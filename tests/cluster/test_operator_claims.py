@@ -12,7 +12,7 @@ from beds.client import Manifest
 from beds.kwok import Kwok, node, resource_slice
 from beds.operating import A100, ENSEMBLES, Operator, Space, digest, profile
 from beds.processes import wait_for
-from ensemble_runtime.termination_message import pack
+from ensemble_runtime.util.termination_message import pack
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -13,7 +13,7 @@ from beds.kwok import Kwok, gpu_node
 from beds.operating import A100, ENSEMBLES, Operator, Space, digest, ensemble, profile
 from beds.processes import wait_for
 from ensemble_operator.controller.missing_profiles import profiling_pod_name
-from ensemble_runtime.termination_message import pack
+from ensemble_runtime.util.termination_message import pack
 
 pytestmark = pytest.mark.timeout(300)
 NODES = (gpu_node("measure-a", count=4), gpu_node("measure-b", count=4))

@@ -11,7 +11,7 @@ from beds.autoscaler import Autoscaler, Group
 from beds.kwok import Kwok, gpu_node, node, resource_slice
 from beds.operating import A100, Operator, Space, digest
 from beds.processes import wait_for
-from ensemble_runtime.termination_message import pack
+from ensemble_runtime.util.termination_message import pack
 
 pytestmark = pytest.mark.timeout(300)
 NODES = (node("pools-cores"),)

@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_runtime import wire_elements
-from ensemble_runtime.wire_elements import (
+from ensemble_runtime.util import wire_elements
+from ensemble_runtime.util.wire_elements import (
     decode_texts,
     decode_texts_into,
     encode_elements,

@@ -12,7 +12,6 @@ from ensemble_operator.api.placement import Placement
 from ensemble_operator.api.rollout import Mode, Preemption, Rollout
 from ensemble_operator.api.schema import SET, keyed_list
 from ensemble_operator.api.status import EnsembleStatus
-from ensemble_runtime.combination import check_cascade, check_classes, check_inputs
 from ensemble_runtime.config import (
     MAX_MEMBERS,
     BatchSize,
@@ -26,6 +25,7 @@ from ensemble_runtime.config import (
     Serving,
     TensorSpec,
 )
+from ensemble_runtime.config.combination import check_cascade, check_classes, check_inputs
 from ensemble_runtime.member_config import with_short_labels
 
 API_VERSION = "ensembles.dev/v1alpha1"

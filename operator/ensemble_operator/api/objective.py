@@ -8,7 +8,7 @@ from pydantic import Field, model_validator
 
 from ensemble_operator.api.contradiction import refuse
 from ensemble_runtime.config import Schema
-from ensemble_runtime.document_base import Choice
+from ensemble_runtime.config.base import Choice
 
 
 class Goal(Choice):

@@ -9,7 +9,7 @@ from pydantic import Field, StringConstraints, model_validator
 from ensemble_operator.api.contradiction import distinct, refuse
 from ensemble_operator.api.schema import SET
 from ensemble_runtime.config import ObjectName, Schema
-from ensemble_runtime.document_base import Choice
+from ensemble_runtime.config.base import Choice
 
 MAX_SELECTORS = 32
 MAX_TOLERATIONS = 32

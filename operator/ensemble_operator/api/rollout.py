@@ -5,7 +5,7 @@ from __future__ import annotations
 from pydantic import Field
 
 from ensemble_runtime.config import Schema
-from ensemble_runtime.document_base import Choice
+from ensemble_runtime.config.base import Choice
 
 
 class Mode(Choice):

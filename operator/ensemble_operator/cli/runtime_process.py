@@ -18,7 +18,7 @@ from ensemble_operator.cli.output import progress
 from ensemble_operator.cli.served_ensemble import get_json, is_ready
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.errors import PortTakenError
-from ensemble_runtime.parent import die_with_parent
+from ensemble_runtime.util.process import die_with_parent
 
 _POLL_SECONDS = 0.05
 _GRACE_SECONDS = 10.0

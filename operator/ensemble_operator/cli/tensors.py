@@ -96,7 +96,7 @@ def _encode_tensor(datatype: Datatype, array: NDArray[Any]) -> bytes:
     """An array as a binary tensor has it."""
     if datatype not in (Datatype.BYTES, Datatype.BF16):
         return array.tobytes()
-    from ensemble_runtime.wire_elements import encode_texts, to_bf16
+    from ensemble_runtime.util.wire_elements import encode_texts, to_bf16
 
     if datatype is Datatype.BF16:
         return to_bf16(array).tobytes()
@@ -171,7 +171,7 @@ def _decode_tensor(datatype: Datatype, raw: bytes, shape: Sequence[int]) -> NDAr
 
     if datatype not in (Datatype.BYTES, Datatype.BF16):
         return np.frombuffer(raw, datatype.numpy).reshape(shape)
-    from ensemble_runtime.wire_elements import decode_texts, from_bf16
+    from ensemble_runtime.util.wire_elements import decode_texts, from_bf16
 
     if datatype is Datatype.BF16:
         return from_bf16(raw).reshape(shape)

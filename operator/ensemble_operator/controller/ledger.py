@@ -13,7 +13,7 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory, Node
 from ensemble_operator.inventory.terms import NodeConstraints, explain_unschedulable
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.document_base import legacy_device_types
+from ensemble_runtime.config.base import legacy_device_types
 
 
 @dataclass(frozen=True, slots=True, order=True)

@@ -49,7 +49,7 @@ from ensemble_operator.controller.resource_kinds import (
     Resource,
 )
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.logs import JsonFormatter
+from ensemble_runtime.util.logs import JsonFormatter
 
 PART_OF_SELECTOR = "app.kubernetes.io/part-of=ensembles"
 """What the operator makes bears this label, and a static inventory has to: nothing else of these kinds is watched."""

@@ -15,7 +15,7 @@ from typing import Any
 
 from ensemble_operator.controller.state_sync import Delta, apply_delta, compute_delta
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.parent import die_with_spawner
+from ensemble_runtime.util.process import die_with_spawner
 
 Decide = Callable[[Mapping[Any, Any], float], Mapping[Any, Any]]
 """From the state and the moment (of the monotonic clock) by which planning has to end to the decisions."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ensemble_runtime.document_base import device_type
+from ensemble_runtime.config.base import device_type
 
 __all__ = ["compute_usable_bytes", "device_type"]
 

@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Any
 
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.process_ends import crash_hint, describe_exit
+from ensemble_runtime.util.process import crash_hint, describe_exit
 
 _ERROR_PREFIX = "ensemble-runtime: "
 

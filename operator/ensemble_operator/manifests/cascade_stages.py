@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.planner.open_stages import OpenStages
 from ensemble_operator.planner.plan import Plan
-from ensemble_runtime.combination import default_stages, stage_count
 from ensemble_runtime.config import Combination
+from ensemble_runtime.config.combination import default_stages, stage_count
 
 MIN_STAGE_RATIO = 0.001
 """Of all rows: what a member is planned for that hardly any reaches."""

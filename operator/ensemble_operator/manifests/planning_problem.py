@@ -15,7 +15,7 @@ from ensemble_operator.planner.problem import Fold, PlanMember, Problem
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.table import ProfileRequest, ProfileTable
 from ensemble_runtime.config import DeviceKind, Hosting, Partition
-from ensemble_runtime.document_base import legacy_device_types
+from ensemble_runtime.config.base import legacy_device_types
 from ensemble_runtime.errors import DeviceUnavailableError, ManifestError
 from ensemble_runtime.sizes import can_share_gpu_process
 

@@ -27,7 +27,7 @@ from ensemble_runtime.config import (
     RuntimeConfig,
     Serving,
 )
-from ensemble_runtime.serving import MAX_DURATION_MS
+from ensemble_runtime.config.serving import MAX_DURATION_MS
 
 PORT = 8000
 _TIMEOUT_FACTOR = 3

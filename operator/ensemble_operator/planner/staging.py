@@ -15,7 +15,7 @@ from ensemble_operator.planner.instance import build
 from ensemble_operator.planner.plan import Plan, worth
 from ensemble_operator.planner.problem import Problem
 from ensemble_operator.planner.throughput import steady
-from ensemble_runtime.combination import default_stages
+from ensemble_runtime.config.combination import default_stages
 from ensemble_runtime.errors import EnsembleError
 
 Loads = tuple[float, ...]

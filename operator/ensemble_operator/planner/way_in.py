@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from ensemble_runtime.serving import MAX_GATEWAYS
+from ensemble_runtime.config.serving import MAX_GATEWAYS
 
 GATEWAY_REQUESTS = 30_000
 """Small requests that a gateway reads and answers a second, by `benchmarks/gateway_floor.py`; see docs/manifest.md."""

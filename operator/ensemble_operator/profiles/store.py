@@ -28,7 +28,7 @@ from pydantic import ConfigDict, Field, ValidationError
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import ProfileKey, ProfileTable, build_table, get_key, merge_profiles
 from ensemble_runtime.config import BatchSize, Partition, Schema, Sha256
-from ensemble_runtime.document_base import legacy_device_types
+from ensemble_runtime.config.base import legacy_device_types
 
 FORMAT_VERSION = 1
 """Of a file of profiles; one without it is of the first release, which is the same."""

@@ -10,7 +10,7 @@ from typing import Any
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_runtime.config import LONG_BATCH_SECONDS, Partition
-from ensemble_runtime.document_base import legacy_device_types
+from ensemble_runtime.config.base import legacy_device_types
 
 MIB = 2**20
 

@@ -6,28 +6,130 @@ stay where they are until the request is over. After a crash a new combiner accu
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import fcntl
+import os
+import time
+from collections.abc import Iterable, Mapping, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.combine.accumulators import Rows
-from ensemble_runtime.combine.completions import CompletionTracker
-from ensemble_runtime.combine.late_sums import LateSums
-from ensemble_runtime.combine.output_accumulators import OutputAccumulators
-from ensemble_runtime.members.storage import FetchedModel
-from ensemble_runtime.shm.arena import Arena
-from ensemble_runtime.shm.codes import (
-    ACTIVE,
-    ARRIVED,
-    CODE,
-    CODE_MASK,
-    FIRST_ROW,
-    MEMBER_SHIFT,
-    ROW_COUNT,
-    SLOT,
-)
+from ensemble_runtime.combine.completions import CompletionTracker, OutputAccumulators
+from ensemble_runtime.combine.rules.base import Rows
+from ensemble_runtime.config import Rule
+from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.shm.arena import SERVICES, Arena, gateway_roles
+from ensemble_runtime.shm.codes import ACTIVE, ARRIVED, CODE, CODE_MASK, FIRST_ROW, MEMBER_SHIFT, ROW_COUNT, SLOT
+from ensemble_runtime.shm.doorbells import Doorbells, ring, spin_wait, wait_for_ring_timeout
 from ensemble_runtime.shm.entries import WORDS, Entries, entry_rows, entry_rows_from_words
+from ensemble_runtime.storage.cache import FetchedModel
+
+# The combiner's lock: the combiner holds it while it is awake, a cell while it combines a lone row.
+
+
+# Words of `Arena.combining`: who holds the lock; whether cells may, while the combiner sleeps; whether a cell has left
+# a report for later, without waking the combiner.
+HOLDER, OPEN, DEFERRED = range(3)
+
+_NOBODY, _COMBINER = 0, 1
+"""Holders. Further ones are cells."""
+
+
+class CombinerLock:
+    """A POSIX record lock on the arena's file. When its holder dies the kernel releases it, and `HOLDER` stays set."""
+
+    def __init__(self, arena: Arena, cell: int | None = None) -> None:
+        """For a cell, or else for the combiner."""
+        self._fd = arena.fd
+        self._place = arena.geometry.members + len(arena.config.devices)  # behind the locks of queues and devices
+        self._words = arena.combining
+        self._name = _COMBINER if cell is None else _COMBINER + 1 + cell
+
+    def acquire(self) -> bool:
+        """Wait for the lock, as the combiner; returns whether its last holder released it."""
+        self._words[DEFERRED] = 0  # before the system call, and so before any report is read
+        fcntl.lockf(self._fd, fcntl.LOCK_EX, 1, self._place)
+        released = self._words[HOLDER] == _NOBODY
+        self._words[HOLDER] = self._name
+        return released
+
+    def release(self, *, open_to_cells: bool) -> None:
+        """Release it, as the combiner, and say whether cells may hold it until the combiner wakes."""
+        self._words[OPEN] = open_to_cells
+        self.release_as_cell()
+
+    def acquire_as_cell(self) -> bool:
+        """Take the lock if cells may hold it now; else the combiner is awake, or has to be woken."""
+        try:
+            fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, self._place)
+        except OSError:
+            if self._words[HOLDER] == _COMBINER:
+                return False
+            fcntl.lockf(self._fd, fcntl.LOCK_EX, 1, self._place)  # another cell has it, for microseconds
+        if self._words[HOLDER] != _NOBODY or not self._words[OPEN]:
+            fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, self._place)
+            return False
+        self._words[HOLDER] = self._name
+        return True
+
+    def release_as_cell(self) -> None:
+        """Release it."""
+        self._words[HOLDER] = _NOBODY
+        fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, self._place)
+
+
+# Adds up the members of a cascade's stage when the last of them is there.
+#
+# Requests of a cascade become shorter from stage to stage: to add a few rows of each, member by member, takes many calls
+# of NumPy. What is complete at once is added with a few.
+
+
+_ARRIVED = bytes([ARRIVED])
+
+
+class LateSums:
+    """For requests of several rows; see `Combiner` for those of one."""
+
+    def __init__(self, arena: Arena, accumulators: OutputAccumulators) -> None:
+        self._rows = arena.geometry.rows
+        self._columns = arena.status
+        self._status = arena.status.reshape(-1).data
+        self._remaining = arena.requests.remaining.data
+        self._base, self._row_count = arena.requests.base.data, arena.requests.row_count.data
+        self._accumulators = accumulators
+
+    @staticmethod
+    def of(arena: Arena, accumulators: OutputAccumulators) -> LateSums | None:
+        """None without a cascade, and where other processes add up some members, or some are shadows."""
+        config = arena.config
+        apart = not (config.remotes or config.folds or config.shard or any(member.shadow for member in config.members))
+        cascade = config.combination.cascade is not None
+        return LateSums(arena, accumulators) if cascade and apart and accumulators.streaming else None
+
+    def note(self, member: int, entries: Iterable[Sequence[int]]) -> list[int]:
+        """Rows of a member have arrived; returns the requests that are complete with them."""
+        status, remaining, offset, complete = self._status, self._remaining, member * self._rows, []
+        for slot, row, count, _ in entries:
+            first = offset + row
+            status[first : first + count] = _ARRIVED * count
+            remaining[slot] = left = remaining[slot] - count
+            if not left:
+                complete.append(slot)
+        return complete
+
+    def add_up(self, slots: Sequence[int]) -> Rows:
+        """Add up the members that were asked for these requests; returns their rows."""
+        by_members: dict[bytes, list[int]] = {}
+        for slot in slots:
+            by_members.setdefault(self._columns[:, self._base[slot]].tobytes(), []).append(slot)
+        for codes, alike in by_members.items():
+            members = [member for member, code in enumerate(codes) if code == ARRIVED]
+            self._accumulators.add_together(rows := self._rows_of(alike), members)
+        return rows if len(by_members) == 1 else self._rows_of(slots)
+
+    def _rows_of(self, slots: Sequence[int]) -> slice | NDArray[np.integer]:
+        return entry_rows(np.array([(slot, self._base[slot], self._row_count[slot], 0) for slot in slots], np.uint32))
+
 
 _FEW = 16
 """Up to so many reports are processed faster one by one than together by numpy."""
@@ -381,3 +483,111 @@ class Combiner:
 
 def _code(entry: NDArray[np.uint32]) -> int:
     return int(entry[CODE]) & CODE_MASK
+
+
+# Lone rows are combined by the cells that report them: waking the combiner would cost more than the work.
+#
+# A cell that computes all members as one does so for whole batches of them, since nobody else has a part in the answers.
+# All this is for requests of one row with which nothing is wrong. All that is known of those is in the arena, so any
+# process may accumulate any member's row; the one that adds the last member tells its gateway.
+
+
+class InlineCombiner:
+    """Combines what one cell has reported, in its own process."""
+
+    def __init__(self, arena: Arena, doorbells: Doorbells, cell: int, combiner: Combiner) -> None:
+        self._combiner = combiner
+        self._lock = CombinerLock(arena, cell)
+        self._words = arena.combining
+        self._gateways = doorbells.gateways
+        self._cell = cell
+        self._whole = len(arena.geometry.computed[cell]) == len(arena.config.members)
+        """Whether its reports are all that a request waits for."""
+
+    @staticmethod
+    def of(arena: Arena, doorbells: Doorbells, cell: int) -> InlineCombiner | None:
+        """None where the rule needs all members at once, or there are shadows, which only the combiner tracks."""
+        config = arena.config
+        if config.combination.rule is Rule.STACKING or any(member.shadow for member in config.members):
+            return None
+        combiner = Combiner(arena, {})
+        return InlineCombiner(arena, doorbells, cell, combiner) if combiner.streaming else None
+
+    def combine(self, requests: int) -> bool:
+        """Combine what the cell has just reported on so many; returns False if the combiner has to be woken."""
+        if requests > 1 and not self._whole:
+            return False
+        if not self._lock.acquire_as_cell():
+            return False
+        combine = self._combiner.process_whole_rows if self._whole else self._combiner.process_lone_row
+        processed = combine(self._cell)
+        completed = self._combiner.publish() if processed else ()
+        self._lock.release_as_cell()
+        # Only now: who wakes may take this core at once. For a cell that dies before, the supervisor rings.
+        for gateway in completed:
+            ring(self._gateways[gateway])
+        # Another member's report may be all that is missing, and wait for the combiner.
+        return bool(completed) or (processed and not self._words[DEFERRED])
+
+
+# The main loop of the combination process: runs the combiner, and wakes gateways for completions.
+
+
+_POLL_SECONDS = 0.001
+_MAX_SLEEP_SECONDS = 0.25
+"""Seconds of sleep. A cell skips the wake-up while another member still has to report on the same requests; if that one
+skips it by mistake or dies, its reports wait no longer than this."""
+_SPIN_RETRY_TURNS = 16
+"""Turns after which lingering is tried again where the last time no work came."""
+
+
+def run_combination(arena: Arena, doorbells: Doorbells, models: Mapping[str, FetchedModel]) -> int:
+    """Run the combination process.
+
+    Args:
+        arena: The ensemble's arena.
+        doorbells: One for each process that sleeps.
+        models: Holds the stacking model's file under its reserved name, where the rule asks for one.
+    """
+    lock = CombinerLock(arena)
+    lock.acquire()
+    combiner = _recover_combiner(arena, doorbells, models)
+    arena.service_pids[SERVICES.index("combiner")] = os.getpid()
+    pays, turns = True, 0
+    while True:
+        completed = combiner.turn()
+        for gateway in completed:
+            ring(doorbells.gateways[gateway])
+        arena.combiner_busy_since[0] = 0
+        if completed and doorbells.spins and (pays or turns % _SPIN_RETRY_TURNS == 0):
+            pays = spin_wait(combiner.waiting)
+        turns += 1
+        if not combiner.waiting():
+            lock.release(open_to_cells=combiner.regular)
+            wait_for_ring_timeout(_MAX_SLEEP_SECONDS, doorbells.combiner)
+            if not lock.acquire():  # a cell has died while it held the lock
+                combiner = _recover_combiner(arena, doorbells, models)
+        arena.combiner_busy_since[0] = time.monotonic_ns()
+
+
+def _recover_combiner(arena: Arena, doorbells: Doorbells, models: Mapping[str, FetchedModel]) -> Combiner:
+    """A combiner that goes on where another process ended."""
+    try:
+        combiner = Combiner(arena, models)
+    except EnsembleError as error:
+        arena.combiner_error.set(str(error))
+        raise
+    # Until a gateway has read the last combiner's completions, the request table does not say what is answered.
+    while unread := gateways_with_unread_completions(arena):
+        for gateway in unread:
+            ring(doorbells.gateways[gateway])
+        time.sleep(_POLL_SECONDS)
+    arena.combiner_busy_since[0] = time.monotonic_ns()
+    combiner.recover()
+    return combiner
+
+
+def gateways_with_unread_completions(arena: Arena) -> list[int]:
+    """The gateways that run and have completions to read. One that has died hears of all its requests again."""
+    pids = [arena.service_pids[arena.services.index(role)] for role in gateway_roles(arena.geometry.gateways)]
+    return [gateway for gateway, pid in enumerate(pids) if pid and len(arena.completions[gateway])]

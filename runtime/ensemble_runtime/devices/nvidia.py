@@ -12,9 +12,9 @@ from typing import Any
 
 import pynvml
 
+from ensemble_runtime.config.base import device_type
 from ensemble_runtime.devices import cgroup
 from ensemble_runtime.devices.visible import VISIBLE_DEVICES, parse_visible_devices
-from ensemble_runtime.document_base import device_type
 from ensemble_runtime.errors import DeviceUnavailableError
 
 logger = logging.getLogger(__name__)

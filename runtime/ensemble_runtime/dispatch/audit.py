@@ -10,7 +10,7 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.combine.accumulators import ALL_ROWS, Array
+from ensemble_runtime.combine.rules.base import ALL_ROWS, Array
 from ensemble_runtime.dispatch.port import COMPLETE, Outcome, Pipeline
 from ensemble_runtime.dispatch.stages import CascadeStages
 

@@ -16,6 +16,8 @@ from dataclasses import replace
 import numpy as np
 
 from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config.fusion import summed_groups
+from ensemble_runtime.config.sharding import shard_summed_members
 from ensemble_runtime.dispatch.agreements import AgreementTracker
 from ensemble_runtime.dispatch.health import HealthReader, queued_rows, required_members
 from ensemble_runtime.dispatch.leases import ENDED, UNSENT, WAITING, RowLease, TensorViews
@@ -32,7 +34,6 @@ from ensemble_runtime.dispatch.port import (
 from ensemble_runtime.dispatch.sending import QueueSender
 from ensemble_runtime.dispatch.traced import RequestTracer
 from ensemble_runtime.dispatch.worker_bells import WorkerNotifier
-from ensemble_runtime.folds import summed_groups
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import (
     CANCEL,
@@ -54,7 +55,6 @@ from ensemble_runtime.shm.codes import (
 from ensemble_runtime.shm.doorbells import Doorbells, ring
 from ensemble_runtime.shm.entries import ENTRY, pack_entries
 from ensemble_runtime.shm.row_allocator import RowAllocator
-from ensemble_runtime.span import shard_summed_members
 
 log = logging.getLogger(__name__)
 

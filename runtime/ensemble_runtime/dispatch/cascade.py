@@ -17,8 +17,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.combine.accumulators import ALL_ROWS, Array, Rows
-from ensemble_runtime.combine.undecided import ExitThreshold
+from ensemble_runtime.combine.early_exit import ExitThreshold
+from ensemble_runtime.combine.rules.base import ALL_ROWS, Array, Rows
 from ensemble_runtime.dispatch.audit import CascadeAudit, ExitRecord
 from ensemble_runtime.dispatch.drift import DriftDetector
 from ensemble_runtime.dispatch.port import (

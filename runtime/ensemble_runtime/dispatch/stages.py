@@ -8,11 +8,11 @@ from itertools import accumulate
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.combine.accumulators import ALL_ROWS, Array, Rows
-from ensemble_runtime.combine.undecided import ExitThreshold, StagedSum
+from ensemble_runtime.combine.early_exit import ExitThreshold, StagedSum
+from ensemble_runtime.combine.rules.base import ALL_ROWS, Array, Rows
 from ensemble_runtime.config import Datatype, RuntimeConfig
+from ensemble_runtime.config.serving import Quorum
 from ensemble_runtime.dispatch.port import COMPLETE, Lease, Outcome, RequestOptions, Verdict
-from ensemble_runtime.serving import Quorum
 
 _DEFAULT_OPTIONS = RequestOptions()
 

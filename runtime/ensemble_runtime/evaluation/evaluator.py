@@ -9,12 +9,18 @@ from typing import Any
 import numpy as np
 from pydantic import Field
 
-from ensemble_runtime.combination import can_cascade, default_stages
 from ensemble_runtime.config import Combination, Predictions, Rule, Schema, TensorSpec
+from ensemble_runtime.config.combination import can_cascade, default_stages
 from ensemble_runtime.errors import ManifestError
-from ensemble_runtime.evaluation.costs import MemberCost
-from ensemble_runtime.evaluation.frontier import find_frontier
-from ensemble_runtime.evaluation.measures import (
+from ensemble_runtime.evaluation.cascade_search import (
+    CalibratedCascade,
+    CascadeSearch,
+    MemberCost,
+    cascade_outputs,
+    rows_needed,
+    simulate_exact_cascade,
+)
+from ensemble_runtime.evaluation.metrics import (
     Accuracy,
     Losses,
     Metric,
@@ -24,10 +30,7 @@ from ensemble_runtime.evaluation.measures import (
     is_within_chance,
     predicted_classes,
 )
-from ensemble_runtime.evaluation.stages import cascade_outputs, simulate_exact_cascade
-from ensemble_runtime.evaluation.subsets import WEIGHTED, MemberOutputs
-from ensemble_runtime.evaluation.thresholds import CalibratedCascade, CascadeSearch, rows_needed
-from ensemble_runtime.evaluation.weights import find_weights
+from ensemble_runtime.evaluation.selection import WEIGHTED, MemberOutputs, find_frontier, find_weights
 from ensemble_runtime.members.predictions import softmax
 
 _AGREEMENTS = (0.999, 0.995, 0.99, 0.98, 0.95)

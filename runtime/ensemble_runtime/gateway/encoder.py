@@ -20,7 +20,7 @@ from ensemble_runtime.gateway.metadata import encode_class_names
 from ensemble_runtime.gateway.protocol import InferRequest, RequestedOutput
 from ensemble_runtime.gateway.refusal import geometric_mean_undefined, non_finite_output
 from ensemble_runtime.gateway.shared_regions import RegionSlice, SharedMemoryRegistry
-from ensemble_runtime.wire_elements import ENCODED_TYPES, encode_elements, encode_texts, to_json_elements
+from ensemble_runtime.util.wire_elements import ENCODED_TYPES, encode_elements, encode_texts, to_json_elements
 
 _FLOAT32 = np.dtype("<f4")
 

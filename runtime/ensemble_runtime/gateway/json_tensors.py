@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.gateway.long_json import DeferredArray
 from ensemble_runtime.member_config import TEXT_BYTES
-from ensemble_runtime.wire_elements import encode_texts, round_to_bf16, validate_texts
+from ensemble_runtime.util.wire_elements import encode_texts, round_to_bf16, validate_texts
 
 
 def decode_tensor(data: object, datatype: Datatype, count: int, most_bytes: int = TEXT_BYTES) -> NDArray[Any]:

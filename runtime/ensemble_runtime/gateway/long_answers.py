@@ -11,7 +11,7 @@ from secrets import token_hex
 import numpy as np
 import orjson
 
-from ensemble_runtime.wire_elements import Array
+from ensemble_runtime.util.wire_elements import Array
 
 CHUNK_ELEMENTS = 16_384
 """Numbers or texts that are written at once, in a millisecond or two."""

@@ -7,8 +7,8 @@ from typing import Any
 
 import orjson
 
-from ensemble_runtime.combination import members_per_row
 from ensemble_runtime.config import DeviceKind, RuntimeConfig, TensorSpec
+from ensemble_runtime.config.combination import members_per_row
 from ensemble_runtime.dispatch.port import Health
 from ensemble_runtime.gateway.metrics import RequestCounters
 

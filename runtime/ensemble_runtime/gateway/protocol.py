@@ -21,7 +21,7 @@ from ensemble_runtime.gateway.misspelt import suggest_parameters
 from ensemble_runtime.gateway.refusal import bad_request, payload_too_large
 from ensemble_runtime.gateway.request_json import read_json
 from ensemble_runtime.gateway.shared_regions import RegionSlice
-from ensemble_runtime.wire_elements import ENCODED_TYPES, encoded_size_bounds
+from ensemble_runtime.util.wire_elements import ENCODED_TYPES, encoded_size_bounds
 
 SIGNALS = ("variance", "predictive_entropy", "mutual_information", "vote_margin")
 """What `Lease.disagreement` tells per row."""

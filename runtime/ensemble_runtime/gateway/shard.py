@@ -12,11 +12,12 @@ import orjson
 from numpy.typing import NDArray
 from pydantic import ValidationError
 
-from ensemble_runtime.combine.accumulators import ALL_ROWS
-from ensemble_runtime.combine.rules import partial_accumulator
+from ensemble_runtime.combine.rules.base import ALL_ROWS
+from ensemble_runtime.combine.rules.registry import partial_accumulator
 from ensemble_runtime.config import Combination, RuntimeConfig, Shard
+from ensemble_runtime.config.fusion import expand_fused_groups
+from ensemble_runtime.config.sharding import SUMS
 from ensemble_runtime.dispatch.port import Lease, Outcome, Pipeline, RequestOptions
-from ensemble_runtime.folds import expand_fused_groups
 from ensemble_runtime.gateway.answers import Response
 from ensemble_runtime.gateway.encoder import ResponseEncoder, ResponseTemplate
 from ensemble_runtime.gateway.inference import InferenceService
@@ -24,7 +25,6 @@ from ensemble_runtime.gateway.protocol import InferRequest, RequestParser
 from ensemble_runtime.gateway.refusal import bad_request
 from ensemble_runtime.shm.gateway_tables import GatewayTables
 from ensemble_runtime.sizes import row_stride
-from ensemble_runtime.span import SUMS
 from ensemble_runtime.workers.remote.wire import PARTIAL_SUM_FIELD, PartialSumSpec, read_authorization
 
 _MAX_JSON_BYTES = 65_536

@@ -15,7 +15,7 @@ from ensemble_runtime.gateway.long_json import CHUNK_BYTES
 from ensemble_runtime.gateway.protocol import InferRequest
 from ensemble_runtime.gateway.refusal import bad_request
 from ensemble_runtime.gateway.shared_regions import SharedMemoryRegistry
-from ensemble_runtime.wire_elements import decode_texts_into, from_bf16, validate_texts
+from ensemble_runtime.util.wire_elements import decode_texts_into, from_bf16, validate_texts
 
 _INLINE_COPY_BYTES = 1 << 22
 """Written in about a millisecond."""

@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from ensemble_runtime.config import Device
+from ensemble_runtime.config.fusion import can_gain_from_fusion
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.folds import can_gain_from_fusion
 from ensemble_runtime.measure.member_processes import ProfiledMember, ProfilingProcess
 
 logger = logging.getLogger(__name__)

@@ -11,7 +11,7 @@ from pydantic import Field
 from ensemble_runtime.config import BatchSize, Device, Member, Schema, TensorSpec
 from ensemble_runtime.errors import ModelUnavailableError, OutOfMemoryError
 from ensemble_runtime.measure.member_processes import ProfiledMember, profiling_processes
-from ensemble_runtime.members.storage import fetch_member, is_available_locally
+from ensemble_runtime.storage.cache import fetch_member, is_available_locally
 
 
 class CheckRequest(Schema):

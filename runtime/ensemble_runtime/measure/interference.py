@@ -29,8 +29,8 @@ from ensemble_runtime.measure.member_processes import import_libraries, process_
 from ensemble_runtime.members.checks import classify_error, summarize_error
 from ensemble_runtime.members.loading import load_member
 from ensemble_runtime.members.rows import SyntheticBatches
-from ensemble_runtime.members.storage import FetchedModel, fetch_member, verified_prepare_path
-from ensemble_runtime.parent import die_with_spawner
+from ensemble_runtime.storage.cache import FetchedModel, fetch_member, verified_prepare_path
+from ensemble_runtime.util.process import die_with_spawner
 
 ROUNDS = 3
 RUN_SECONDS = 0.4

@@ -27,9 +27,8 @@ from ensemble_runtime.members.checks import classify_error, summarize_error
 from ensemble_runtime.members.length_limit import check_length
 from ensemble_runtime.members.loading import Model, load_member, preload_modules
 from ensemble_runtime.members.rows import SyntheticBatches
-from ensemble_runtime.members.storage import FetchedModel, verified_path, verified_prepare_path
-from ensemble_runtime.parent import die_with_spawner
-from ensemble_runtime.process_ends import crash_hint, describe_exit
+from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified_prepare_path
+from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_spawner
 
 logger = logging.getLogger(__name__)
 

@@ -35,7 +35,7 @@ from ensemble_runtime.measure.member_processes import (
     profiling_processes,
 )
 from ensemble_runtime.members.fold.architecture import ARCHITECTURE_DIGITS, architecture_hash
-from ensemble_runtime.members.storage import fetch_member, verified_path
+from ensemble_runtime.storage.cache import fetch_member, verified_path
 
 logger = logging.getLogger(__name__)
 

@@ -6,15 +6,15 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from ensemble_runtime.config import ModelSource
-from ensemble_runtime.document_base import Datatype, ModelFormat
+from ensemble_runtime.config.base import Datatype, ModelFormat
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
 from ensemble_runtime.members.fold.architecture import architecture_hash
 from ensemble_runtime.members.published import read_hub_metadata, with_audio_length, with_classes
 from ensemble_runtime.members.repository import find_tokenizer, has_sibling_files
 from ensemble_runtime.members.sample import sample_model
 from ensemble_runtime.members.signature import detect_format, read_signature
-from ensemble_runtime.members.storage import fetch
 from ensemble_runtime.model_description import DescribedModel, DescriptionRequest, Signature, TensorSignature
+from ensemble_runtime.storage.cache import fetch
 
 
 def describe(request: DescriptionRequest, cache: Path) -> Iterator[DescribedModel]:

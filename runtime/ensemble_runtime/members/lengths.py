@@ -16,7 +16,7 @@ from ensemble_runtime.members.checks import is_out_of_memory, random_rows, summa
 from ensemble_runtime.members.length_limit import find_max_length
 from ensemble_runtime.members.loading import load_member
 from ensemble_runtime.members.model import Model
-from ensemble_runtime.members.storage import fetch_member, is_available_locally, verified_prepare_path
+from ensemble_runtime.storage.cache import fetch_member, is_available_locally, verified_prepare_path
 
 logger = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from ensemble_runtime.document_base import Datatype
+from ensemble_runtime.config.base import Datatype
 from ensemble_runtime.members.repository import _read_sibling_json
 from ensemble_runtime.model_description import ImagePreprocessing, Sample, Signature
 

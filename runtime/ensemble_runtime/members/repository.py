@@ -11,8 +11,8 @@ from urllib.parse import urlsplit
 
 from ensemble_runtime.config import ModelFormat, ModelSource
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
-from ensemble_runtime.members.storage import FetchedModel, fetch
 from ensemble_runtime.model_description import TokenizerInfo
+from ensemble_runtime.storage.cache import FetchedModel, fetch
 
 _MAX_DOCUMENT_BYTES = 2**24
 """Of a document; few have more than some thousand."""

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.document_base import Datatype, ModelFormat
+from ensemble_runtime.config.base import Datatype, ModelFormat
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.made_up_texts import synthetic_texts
 from ensemble_runtime.member_config import TEXT_BYTES

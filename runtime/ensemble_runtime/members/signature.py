@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from ensemble_runtime.document_base import Datatype, ModelFormat
+from ensemble_runtime.config.base import Datatype, ModelFormat
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.extras import install_hint
 from ensemble_runtime.members.batch_axis import batch_first_shape, find_batch_axes

@@ -19,8 +19,7 @@ from typing import Any
 import onnxruntime
 
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.parent import die_with_parent
-from ensemble_runtime.process_ends import crash_hint, describe_exit
+from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_parent
 
 logger = logging.getLogger(__name__)
 

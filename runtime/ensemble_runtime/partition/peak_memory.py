@@ -22,8 +22,7 @@ from ensemble_runtime.errors import EnsembleError, ModelInvalidError, OutOfMemor
 from ensemble_runtime.measure.member_processes import GpuMemoryMeter, import_libraries, read_process_memory
 from ensemble_runtime.members.checks import classify_error, summarize_error
 from ensemble_runtime.members.rows import SyntheticBatches
-from ensemble_runtime.parent import die_with_spawner
-from ensemble_runtime.process_ends import crash_hint, describe_exit
+from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_spawner
 
 _POLL_SECONDS = 0.02
 _BATCHES = 4

@@ -18,9 +18,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import RuntimeConfig, TensorSpec
+from ensemble_runtime.config.fusion import computed_cells, group_leaders, partial_sum_leaders
+from ensemble_runtime.config.sharding import shard_summed_members
 from ensemble_runtime.devices.cgroup import available_memory
 from ensemble_runtime.errors import SharedMemoryError
-from ensemble_runtime.folds import computed_cells, group_leaders, partial_sum_leaders
 from ensemble_runtime.members.shared_rows import CACHE_LOCKS, CacheRegion, PreprocessCache
 from ensemble_runtime.shm.codes import ACTIVE, HIGH, NORMAL, RETRY, TAILS
 from ensemble_runtime.shm.entries import ENTRY_BYTES
@@ -39,7 +40,6 @@ from ensemble_runtime.sizes import (
     shared_preprocess_groups,
     tensor_bytes,
 )
-from ensemble_runtime.span import shard_summed_members
 
 SHM = Path("/dev/shm")  # noqa: S108  # no temporary file: the memory file system itself
 TEXT_BYTES = 512

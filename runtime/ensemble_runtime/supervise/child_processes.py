@@ -8,10 +8,9 @@ import signal
 from collections.abc import Callable
 
 from ensemble_runtime.errors import EnsembleError, StartupError
-from ensemble_runtime.parent import die_with_parent
-from ensemble_runtime.process_ends import crash_hint, describe_exit
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import FAILED, LOADING, WARMING
+from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_parent
 
 log = logging.getLogger(__name__)
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from ensemble_runtime.combine.stacking import COMBINATION_MODEL
+from ensemble_runtime.combine.rules.stacking import COMBINATION_MODEL
 from ensemble_runtime.config import DeviceKind, Rule, RuntimeConfig
-from ensemble_runtime.members.storage import FetchedModel, fetch, fetch_member
+from ensemble_runtime.storage.cache import FetchedModel, fetch, fetch_member
 from ensemble_runtime.workers.remote.wire import read_authorization
 
 

@@ -6,7 +6,7 @@ import logging
 
 import numpy as np
 
-from ensemble_runtime.combine.lock import OPEN
+from ensemble_runtime.combine.combiner import OPEN
 from ensemble_runtime.dispatch.sending import SendLock, finish_sending
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import (

@@ -18,16 +18,15 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from ensemble_runtime.combine.combination_process import run_combination
+from ensemble_runtime.combine.combiner import run_combination
 from ensemble_runtime.config import DeviceKind, RuntimeConfig
+from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.devices.working_memory import retain_freed_memory
 from ensemble_runtime.errors import StartupError
-from ensemble_runtime.members.storage import FetchedModel
-from ensemble_runtime.parent import adopt_orphans
 from ensemble_runtime.shm.arena import SERVICES, Arena
 from ensemble_runtime.shm.codes import FAILED, STARTING
 from ensemble_runtime.shm.doorbells import Doorbells
-from ensemble_runtime.span import expand_config
+from ensemble_runtime.storage.cache import FetchedModel
 from ensemble_runtime.supervise import fork_server, recovery
 from ensemble_runtime.supervise.child_processes import (
     describe_status,
@@ -50,6 +49,7 @@ from ensemble_runtime.supervise.processes import (
     find_hung_processes,
     has_started,
 )
+from ensemble_runtime.util.process import adopt_orphans
 from ensemble_runtime.workers.prediction_process import run_prediction
 from ensemble_runtime.workers.remote.remote_process import run_remote
 

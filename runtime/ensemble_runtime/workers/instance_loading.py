@@ -5,12 +5,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping, Sequence
 
-from ensemble_runtime.combine.fold_terms import fused_sum_terms
+from ensemble_runtime.combine.partial_sums import fused_sum_terms
 from ensemble_runtime.config import Device, DeviceKind
+from ensemble_runtime.config.fusion import summed_groups
 from ensemble_runtime.devices.binding import reclaim_cores, release_cores
 from ensemble_runtime.devices.working_memory import trim_heap
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.folds import summed_groups
 from ensemble_runtime.members.checks import warm_up
 from ensemble_runtime.members.findings import TuningCache
 from ensemble_runtime.members.fold.sums import FusedSums
@@ -18,10 +18,10 @@ from ensemble_runtime.members.gpu.way import BatchExecutor, SyncExecutor
 from ensemble_runtime.members.model import Model
 from ensemble_runtime.members.rows import BatchAdapter
 from ensemble_runtime.members.simulated_model import SimulatedFusedModel, SimulatedModel
-from ensemble_runtime.members.storage import FetchedModel, verified_path, verified_prepare_path
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import LOADING, WARMING
 from ensemble_runtime.shm.doorbells import Doorbells
+from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified_prepare_path
 from ensemble_runtime.workers.gpu_instance import GpuInstance
 from ensemble_runtime.workers.instances import AsyncInstance, SyncInstance
 from ensemble_runtime.workers.simulated_instance import SimulatedInstance

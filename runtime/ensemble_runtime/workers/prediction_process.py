@@ -9,10 +9,10 @@ from collections.abc import Iterable, Mapping
 
 from ensemble_runtime.devices.binding import SchedBatchPolicy, bind
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.members.storage import FetchedModel
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import FAILED
 from ensemble_runtime.shm.doorbells import Doorbell, Doorbells, spin_wait
+from ensemble_runtime.storage.cache import FetchedModel
 from ensemble_runtime.workers.instance_loading import create_instance
 from ensemble_runtime.workers.instances import AsyncInstance, SyncInstance
 from ensemble_runtime.workers.overlapping import OverlappingWorker, serve_overlapping

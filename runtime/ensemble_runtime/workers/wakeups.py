@@ -6,7 +6,7 @@ the batch are afterwards. The combiner adds up all that waits for it when a requ
 
 from __future__ import annotations
 
-from ensemble_runtime.combine.lock import DEFERRED
+from ensemble_runtime.combine.combiner import DEFERRED
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import COUNT, HAS_DEADLINE, NORMAL, QUEUE, ROW_COUNT, SLOT, START

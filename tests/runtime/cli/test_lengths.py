@@ -13,7 +13,7 @@ from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.input_lengths import apply_length_limits
 from ensemble_operator.inventory.local_devices import discover_local_devices
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.storage import fetch
+from ensemble_runtime.storage.cache import fetch
 
 POSITIONS = 48
 

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as npst
 
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.wire_elements import ENCODED_TYPES, encode_elements
+from ensemble_runtime.util.wire_elements import ENCODED_TYPES, encode_elements
 
 X = {"name": "x", "shape": [2, 4], "datatype": "FP32"}
 VALUES = np.arange(8, dtype="<f4").reshape(2, 4)

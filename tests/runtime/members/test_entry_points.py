@@ -18,8 +18,8 @@ from ensemble_runtime.config import Device, Member, ModelSource
 from ensemble_runtime.devices.local import discover
 from ensemble_runtime.errors import DigestMismatchError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.measure.member_processes import ProfiledMember, ProfilingProcess
-from ensemble_runtime.members.storage import fetch
-from ensemble_runtime.termination_message import unpack
+from ensemble_runtime.storage.cache import fetch
+from ensemble_runtime.util.termination_message import unpack
 
 MIB = 2**20
 COMMAND = [sys.executable, "-m", "ensemble_runtime", "--log-level", "WARNING"]

@@ -14,8 +14,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from ensemble_runtime.config import ModelFormat, ModelSource
-from ensemble_runtime.members.eviction import trim_cache
-from ensemble_runtime.members.storage import FetchedModel, fetch
+from ensemble_runtime.storage.cache import FetchedModel, fetch, trim_cache
 
 SIZE = 1000
 

@@ -19,10 +19,9 @@ from torch import nn
 from ensemble_runtime.config import Datatype, ModelFormat, ModelSource
 from ensemble_runtime.errors import DigestMismatchError, ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.members.checks import warm_up
-from ensemble_runtime.members.eviction import trim_cache
 from ensemble_runtime.members.onnx_graph import read_graph_with_weights
-from ensemble_runtime.members.storage import fetch
 from ensemble_runtime.members.torch_graph import suppress_warnings
+from ensemble_runtime.storage.cache import fetch, trim_cache
 
 ONNX, SCRIPT, EXPORT = ModelFormat.ONNX, ModelFormat.TORCH_SCRIPT, ModelFormat.TORCH_EXPORT
 WEIGHTS = np.random.default_rng(0).normal(size=(4, 3)).astype(np.float32)

@@ -19,9 +19,9 @@ from hypothesis import strategies as st
 
 from ensemble_runtime.config import ModelFormat, ModelSource
 from ensemble_runtime.errors import ModelUnavailableError
-from ensemble_runtime.members import http_files
-from ensemble_runtime.members.remote_files import describe_io_error, io_error_hint
-from ensemble_runtime.members.storage import fetch
+from ensemble_runtime.storage import download
+from ensemble_runtime.storage.cache import fetch
+from ensemble_runtime.storage.download import describe_io_error, io_error_hint
 
 CONTENT = bytes(range(256)) * 4096
 SECRET = "Basic " + base64.b64encode(b"me:hidden").decode()
@@ -86,7 +86,7 @@ class Moody:
 
 @pytest.fixture
 def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Moody]:
-    monkeypatch.setattr(http_files, "BACKOFF_SECONDS", (0.0, 0.0, 0.0))
+    monkeypatch.setattr(download, "BACKOFF_SECONDS", (0.0, 0.0, 0.0))
     moody = Moody()
     threading.Thread(target=moody.server.serve_forever, args=(0.01,), daemon=True).start()
     yield moody
@@ -104,7 +104,7 @@ def test_a_busy_server_is_asked_again_when_it_says(
     server: Moody, get: Callable[[str], bytes], status: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     paused: list[float] = []
-    monkeypatch.setattr(http_files.time, "sleep", paused.append)
+    monkeypatch.setattr(download.time, "sleep", paused.append)
     date = formatdate(time() + 50, usegmt=True)
     server.moods = [(status, {"Retry-After": "7"}), (status, {"Retry-After": date}), (status, {"Retry-After": "soon"})]
     assert get(server.url) == CONTENT
@@ -126,7 +126,7 @@ def test_a_server_that_stays_busy_or_asks_for_hours_is_given_up(server: Moody, g
 def test_a_file_is_whole_wherever_connections_break(server: Moody, cuts: list[int], ranges: bool) -> None:
     server.moods, server.ranges, server.asked = list(cuts), ranges, []
     found = hashlib.sha256()
-    with http_files._open_http(server.url) as file:
+    with download._open_http(server.url) as file:
         assert file.size == len(CONTENT)
         try:
             while block := file.read(100_000):
@@ -196,7 +196,7 @@ def test_a_redirect_to_the_same_host_keeps_the_credentials(server: Moody, get: C
     ],
 )
 def test_who_may_see_the_credentials(one: str, other: str, same: bool) -> None:
-    assert http_files._same_host(one, other) is same
+    assert download._same_host(one, other) is same
 
 
 @pytest.mark.parametrize("code", ["RepoNotFound", "GatedRepo"])

@@ -20,10 +20,10 @@ from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.measure import interference, member_processes
 from ensemble_runtime.members import trial_opening
 from ensemble_runtime.members.model import Model
-from ensemble_runtime.members.storage import fetch_member
 from ensemble_runtime.members.trial_opening import create_cpu_session, has_fp16_weights, run_in_child
 from ensemble_runtime.partition.graph.operator_graph import parse_graph
 from ensemble_runtime.partition.trial import time_multithreaded
+from ensemble_runtime.storage.cache import fetch_member
 
 ALL = onnxruntime.GraphOptimizationLevel.ORT_ENABLE_ALL
 WEIGHTS = np.arange(12).reshape(4, 3)

@@ -17,7 +17,7 @@ from ensemble_runtime.config import Datatype, Device, Member, ModelFormat, Model
 from ensemble_runtime.errors import DigestMismatchError, ModelInvalidError
 from ensemble_runtime.members.loading import load_member
 from ensemble_runtime.members.model import Model
-from ensemble_runtime.members.storage import fetch_member, verified_prepare_path
+from ensemble_runtime.storage.cache import fetch_member, verified_prepare_path
 
 Spec = Callable[..., TensorSpec]
 

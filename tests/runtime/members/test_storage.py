@@ -19,8 +19,9 @@ import pytest
 
 from ensemble_runtime.config import ModelFormat, ModelSource
 from ensemble_runtime.errors import DigestMismatchError, ModelUnavailableError
-from ensemble_runtime.members import http_files, storage
-from ensemble_runtime.members.storage import fetch, redact_uri, verified_path
+from ensemble_runtime.storage import cache as storage
+from ensemble_runtime.storage import download
+from ensemble_runtime.storage.cache import fetch, redact_uri, verified_path
 
 CONTENT = b"model bytes " * 200_000  # more than one block
 DIGEST = hashlib.sha256(CONTENT).hexdigest()
@@ -247,7 +248,7 @@ def test_what_a_server_can_get_wrong(url, cache, path, message):
 
 
 def test_a_silent_server_is_given_up(url, cache, monkeypatch):
-    monkeypatch.setattr(http_files, "READ_TIMEOUT_SECONDS", 0.2)
+    monkeypatch.setattr(download, "READ_TIMEOUT_SECONDS", 0.2)
     with pytest.raises(ModelUnavailableError, match="timed out"):
         fetch(source(url("/silent")), cache)
 

@@ -21,9 +21,9 @@ from ensemble_runtime.members.gpu import torch_runs
 from ensemble_runtime.members.gpu.choice import StreamModel
 from ensemble_runtime.members.gpu.fold import ConcurrentExecutor
 from ensemble_runtime.members.gpu.overlapped import padded_sizes
-from ensemble_runtime.members.storage import fetch_member
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
+from ensemble_runtime.storage.cache import fetch_member
 from ensemble_runtime.workers.gpu_instance import GpuInstance
 from ensemble_runtime.workers.instance_loading import create_instance
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from ensemble_runtime.combine.rules import make_accumulator
+from ensemble_runtime.combine.rules.registry import make_accumulator
 from ensemble_runtime.config import Combination, Rule
 
 MEMBERS = ("m0", "m1", "m2", "m3")

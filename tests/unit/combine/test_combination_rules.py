@@ -11,7 +11,7 @@ import scipy.stats
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ensemble_runtime.combine.rules import EPSILON, make_accumulator, member_shares, stack_features
+from ensemble_runtime.combine.rules.registry import EPSILON, make_accumulator, member_shares, stack_features
 from ensemble_runtime.config import Combination, ModelFormat, ModelSource, Predictions, Rule
 
 RULES = [rule for rule in Rule if rule is not Rule.STACKING]

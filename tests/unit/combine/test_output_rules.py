@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from pydantic import ValidationError
 
-from ensemble_runtime.combine.rules import make_accumulator
+from ensemble_runtime.combine.rules.registry import make_accumulator
 from ensemble_runtime.config import Combination, Datatype, Predictions, Rule, RuntimeConfig, TensorSpec
 
 LABEL = TensorSpec(name="label", datatype=Datatype.INT64, shape=())

@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_runtime.combine.accumulators import ALL_ROWS, ElementwiseMaximum, PartialSums, WeightedSum
-from ensemble_runtime.combine.rules import make_accumulator, partial_accumulator
+from ensemble_runtime.combine.rules.base import ALL_ROWS, ElementwiseMaximum, PartialSums, WeightedSum
+from ensemble_runtime.combine.rules.registry import make_accumulator, partial_accumulator
 from ensemble_runtime.config import Combination, Predictions, Rule, RuntimeConfig
-from ensemble_runtime.span import SUMS, expand_config, shard_summed_members
+from ensemble_runtime.config.sharding import SUMS, expand_config, shard_summed_members
 
 
 @st.composite

@@ -9,9 +9,7 @@ import numpy as np
 import pytest
 from stepped_pipeline import SteppedLoop, arena_of, make_config, rung
 
-from ensemble_runtime.combine.combiner import Combiner
-from ensemble_runtime.combine.lock import CombinerLock
-from ensemble_runtime.combine.single_rows import InlineCombiner
+from ensemble_runtime.combine.combiner import Combiner, CombinerLock, InlineCombiner
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.port import RequestOptions, Verdict
 from ensemble_runtime.shm.arena import SERVICES, Arena

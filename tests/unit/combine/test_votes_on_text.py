@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from pydantic import ValidationError
 
 from ensemble_runtime.combine.disagreement import text_disagreement
-from ensemble_runtime.combine.rules import make_accumulator
+from ensemble_runtime.combine.rules.registry import make_accumulator
 from ensemble_runtime.config import Combination, Datatype, Predictions, Rule, TensorSpec
 
 LABEL = TensorSpec(name="label", datatype=Datatype.BYTES, shape=())

@@ -14,7 +14,7 @@ from ensemble_operator.controller.operator_metrics import Metrics
 from ensemble_operator.controller.operator_settings import Settings
 from ensemble_operator.controller.resource_kinds import ENSEMBLES, NODES, PODS, PROFILES
 from ensemble_operator.controller.status_report import RuntimeStats
-from ensemble_runtime.termination_message import pack
+from ensemble_runtime.util.termination_message import pack
 
 A100 = "NVIDIA-A100-SXM4-40GB"
 DIGEST = "a" * 64

@@ -17,7 +17,7 @@ from ensemble_operator.controller.missing_profiles import model_profile_name
 from ensemble_operator.controller.profiling_pods import ProfilingManager, ProfilingRequest
 from ensemble_operator.controller.records import EnsembleRecord, parse_record
 from ensemble_operator.controller.resource_kinds import ENSEMBLES, PODS, PROFILES
-from ensemble_runtime.termination_message import pack
+from ensemble_runtime.util.termination_message import pack
 
 SHORT, LONG = 16, 512
 WANT = ("a" * 64, A100, "FP32", None)

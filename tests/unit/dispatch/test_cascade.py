@@ -29,9 +29,8 @@ from ensemble_runtime.dispatch.port import (
     Verdict,
 )
 from ensemble_runtime.dispatch.stages import to_ranges
-from ensemble_runtime.evaluation.candidates import make_candidates
-from ensemble_runtime.evaluation.costs import MemberCost
-from ensemble_runtime.evaluation.subsets import MemberOutputs as EvaluatedMembers
+from ensemble_runtime.evaluation.cascade_search import MemberCost, make_candidates
+from ensemble_runtime.evaluation.selection import MemberOutputs as EvaluatedMembers
 
 CLASSES = 3
 NAMES = ("a", "b", "c", "d", "e")

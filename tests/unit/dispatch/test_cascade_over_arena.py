@@ -16,10 +16,9 @@ import pytest
 from hypothesis import settings
 from stepped_pipeline import SteppedLoop, arena_of, make_config
 
-from ensemble_runtime.combine.combiner import Combiner
-from ensemble_runtime.combine.lock import CombinerLock
-from ensemble_runtime.combine.single_rows import InlineCombiner
+from ensemble_runtime.combine.combiner import Combiner, CombinerLock, InlineCombiner
 from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.cascade import CascadePipeline
 from ensemble_runtime.dispatch.port import Outcome, OverloadedError, RequestOptions
@@ -27,7 +26,6 @@ from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED, CANCELLED, CODE, RAISED, READY, ROW_COUNT, SKIPPED, SLOT
 from ensemble_runtime.shm.doorbells import Doorbells, ring
 from ensemble_runtime.shm.member_queue import QueueConsumer
-from ensemble_runtime.span import expand_config
 from ensemble_runtime.workers.remote.connection_consumer import ConnectionConsumer, report_together
 
 MEMBERS = ["a", "b", "c"]

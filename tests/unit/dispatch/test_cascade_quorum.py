@@ -14,9 +14,9 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import Cascade as Document
 from ensemble_runtime.config import Combination, Datatype, Rule, TensorSpec
+from ensemble_runtime.config.serving import Quorum
 from ensemble_runtime.dispatch.cascade import CascadePipeline
 from ensemble_runtime.dispatch.port import COMPLETE, Outcome, OverloadedError, RequestOptions, Verdict
-from ensemble_runtime.serving import Quorum
 
 NAMES = ("a", "b", "c", "d", "e")
 COLUMNS, CLASSES = 2, 3

@@ -12,11 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ensemble_runtime.config import Combination, Datatype, Predictions, Rule, TensorSpec
-from ensemble_runtime.evaluation import frontier
+from ensemble_runtime.evaluation import selection
 from ensemble_runtime.evaluation.evaluator import EvaluationRequest, evaluate
-from ensemble_runtime.evaluation.frontier import find_frontier
-from ensemble_runtime.evaluation.measures import Accuracy, RootMeanSquaredError, calibration, is_within_chance
-from ensemble_runtime.evaluation.subsets import MemberOutputs
+from ensemble_runtime.evaluation.metrics import Accuracy, RootMeanSquaredError, calibration, is_within_chance
+from ensemble_runtime.evaluation.selection import MemberOutputs, find_frontier
 
 CLASSES = 4
 SCORES = TensorSpec(name="y", datatype=Datatype.FP32, shape=(CLASSES,))
@@ -141,7 +140,7 @@ def test_no_subset_of_the_frontier_is_dearer_and_no_better(count: int, seed: int
 
 
 def test_many_members_are_not_tried_in_every_set(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(frontier, "_MAX_EXHAUSTIVE_VALUES", 1000)
+    monkeypatch.setattr(selection, "_MAX_EXHAUSTIVE_VALUES", 1000)
     truth = np.random.default_rng(0).integers(0, CLASSES, 300)
     values = np.stack([scores(truth, 0.9 if i < 3 else 0.1, i) for i in range(12)])
     found = find_frontier(MemberOutputs(values, (1.0,) * 12, Combination()), Accuracy(truth, scored=True), [1.0] * 12)

@@ -12,16 +12,16 @@ from numpy.typing import NDArray
 from scipy.stats import binom, binomtest, entropy
 
 from ensemble_runtime.config import Certainty, Combination, Rule
-from ensemble_runtime.evaluation.costs import MemberCost
-from ensemble_runtime.evaluation.stages import simulate_exact_cascade
-from ensemble_runtime.evaluation.subsets import MemberOutputs
-from ensemble_runtime.evaluation.thresholds import (
+from ensemble_runtime.evaluation.cascade_search import (
     CalibratedCascade,
+    MemberCost,
     find_thresholds,
     loss_p_value,
     max_disagreements,
     rows_needed,
+    simulate_exact_cascade,
 )
+from ensemble_runtime.evaluation.selection import MemberOutputs
 
 MEMBERS, CLASSES = 6, 4
 

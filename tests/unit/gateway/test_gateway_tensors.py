@@ -13,7 +13,7 @@ from hypothesis.extra import numpy as npst
 
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.gateway.json_tensors import decode_tensor
-from ensemble_runtime.wire_elements import encode_elements, from_bf16
+from ensemble_runtime.util.wire_elements import encode_elements, from_bf16
 
 
 def arrays(datatype: Datatype) -> st.SearchStrategy[np.ndarray[Any, Any]]:

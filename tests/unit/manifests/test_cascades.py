@@ -11,8 +11,8 @@ from sample_plans import DIGESTS, cpu, make_ensemble, make_plan
 from ensemble_operator.manifests.cascade_stages import build_open_stages, get_member_loads
 from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_operator.planner.staging import with_loads
-from ensemble_runtime.combination import default_stages
 from ensemble_runtime.config import Listen, Rule
+from ensemble_runtime.config.combination import default_stages
 from ensemble_runtime.errors import ManifestError
 
 SCORES = [{"name": "y", "datatype": "FP32", "shape": [3]}]

@@ -19,7 +19,7 @@ from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.profiles.profile import Point
 from ensemble_runtime.config import Member
-from ensemble_runtime.termination_message import pack
+from ensemble_runtime.util.termination_message import pack
 
 PLAN = make_plan([cpu("cpu0")], {("cpu0", m): 8 for m in DIGESTS})
 

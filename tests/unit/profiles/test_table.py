@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from ensemble_operator.api.manifest import load_profiles
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import ProfileRequest, build_table, merge_profiles, parse_model_profiles
-from ensemble_runtime.document_base import legacy_device_types
+from ensemble_runtime.config.base import legacy_device_types
 
 A, B = "a" * 64, "b" * 64
 

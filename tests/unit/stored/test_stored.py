@@ -23,7 +23,7 @@ from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.store import ProfileStore, get_default_root
 from ensemble_operator.profiles.table import parse_model_profiles
 from ensemble_runtime.config import ModelFormat, ModelSource, Partition, PartitionObjective
-from ensemble_runtime.members.storage import fetch
+from ensemble_runtime.storage.cache import fetch
 
 A, B = "a" * 64, "b" * 64
 MIB = 2**20

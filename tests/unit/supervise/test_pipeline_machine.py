@@ -17,11 +17,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 from stepped_pipeline import DiedError, MortalCell, SteppedLoop, arena_of, make_config, mortal, rung
 
-from ensemble_runtime.combine.combination_process import gateways_with_unread_completions
-from ensemble_runtime.combine.combiner import Combiner
+from ensemble_runtime.combine.combiner import Combiner, CombinerLock, InlineCombiner, gateways_with_unread_completions
 from ensemble_runtime.combine.disagreement import disagreement
-from ensemble_runtime.combine.lock import CombinerLock
-from ensemble_runtime.combine.single_rows import InlineCombiner
 from ensemble_runtime.config import Combination
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.leases import RowLease

@@ -26,8 +26,8 @@ from ensemble_operator.cli.served_ensemble import ServedModel
 from ensemble_operator.cli.tensors import InferenceResult
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.planner.plan import Plan
-from ensemble_runtime.combination import check_cascade
 from ensemble_runtime.config import Cascade, SameAnswer
+from ensemble_runtime.config.combination import check_cascade
 
 _ROWS_PER_REQUEST = 256
 

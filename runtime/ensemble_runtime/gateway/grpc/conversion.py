@@ -13,7 +13,7 @@ from ensemble_runtime.config import Datatype
 from ensemble_runtime.gateway.answers import Response
 from ensemble_runtime.gateway.grpc.messages import message_class
 from ensemble_runtime.gateway.refusal import bad_request
-from ensemble_runtime.wire_elements import encode_texts
+from ensemble_runtime.util.wire_elements import encode_texts
 
 _CONTENTS = {
     Datatype.BOOL: "bool_contents",

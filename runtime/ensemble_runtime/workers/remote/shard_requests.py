@@ -8,15 +8,15 @@ from dataclasses import dataclass
 import numpy as np
 import orjson
 
-from ensemble_runtime.combine.accumulators import ElementwiseMaximum, WeightedSum
-from ensemble_runtime.combine.rules import make_accumulator
+from ensemble_runtime.combine.rules.base import ElementwiseMaximum, WeightedSum
+from ensemble_runtime.combine.rules.registry import make_accumulator
 from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config.sharding import shard_summed_members
 from ensemble_runtime.members.checks import random_rows
 from ensemble_runtime.members.model import dtype_of
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import DISAGREE, INDIVIDUAL, PROPAGATES_TRACE, ROW_COUNT, SLOT
 from ensemble_runtime.shm.entries import Entries
-from ensemble_runtime.span import shard_summed_members
 from ensemble_runtime.workers.remote.link import ConnectionLostError, HttpResponse
 from ensemble_runtime.workers.remote.row_access import RowAccess
 from ensemble_runtime.workers.remote.wire import PartialSumSpec, ShardCodec, ShardResponse

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
-from ensemble_runtime.document_base import Datatype, Predictions, Rule
+from ensemble_runtime.config.base import Datatype, Predictions, Rule
 
 if TYPE_CHECKING:
     from ensemble_runtime.config import DeviceKind, Member, RuntimeConfig

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ensemble_runtime.combine.accumulators import WeightedSum
-from ensemble_runtime.combine.rules import make_accumulator
+from ensemble_runtime.combine.rules.base import WeightedSum
+from ensemble_runtime.combine.rules.registry import make_accumulator
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.members.fold.sums import SumTerms
 

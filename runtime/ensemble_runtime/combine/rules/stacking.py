@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.combine.accumulators import Rows
-from ensemble_runtime.combine.rules import stack_features
+from ensemble_runtime.combine.rules.base import Rows
+from ensemble_runtime.combine.rules.registry import stack_features
 from ensemble_runtime.config import Device, DeviceKind, Member, RuntimeConfig
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.checks import check_outputs, find_non_finite_rows, warm_up

@@ -7,7 +7,7 @@ from typing import Annotated
 
 from pydantic import Field, StringConstraints
 
-from ensemble_runtime.document_base import Hosting, ObjectName, Rule, Schema
+from ensemble_runtime.config.base import Hosting, ObjectName, Rule, Schema
 
 MAX_GATEWAYS = 16
 

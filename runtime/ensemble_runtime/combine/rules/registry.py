@@ -31,7 +31,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from ensemble_runtime.combine.accumulators import (
+from ensemble_runtime.combine.rules.base import (
     ALL_ROWS,
     Accumulator,
     Array,

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.combine.accumulators import Array, Rows, WeightedSum
-from ensemble_runtime.combine.rules import EPSILON, make_accumulator
+from ensemble_runtime.combine.rules.base import Array, Rows, WeightedSum
+from ensemble_runtime.combine.rules.registry import EPSILON, make_accumulator
 from ensemble_runtime.config import Certainty, Combination, Predictions, Rule
 
 _ROUNDING = 0.02

@@ -11,8 +11,7 @@ from typing import Annotated, Self
 
 from pydantic import AfterValidator, Field, StringConstraints, model_validator
 
-from ensemble_runtime.combination import Cascade, Combination, check_cascade, check_classes, check_inputs
-from ensemble_runtime.document_base import (
+from ensemble_runtime.config.base import (
     MAX_DIMENSIONS,
     MAX_MEMBERS,
     BatchSize,
@@ -33,9 +32,10 @@ from ensemble_runtime.document_base import (
     TensorName,
     format_path,
 )
-from ensemble_runtime.folds import check_fused_groups
+from ensemble_runtime.config.combination import Cascade, Combination, check_cascade, check_classes, check_inputs
+from ensemble_runtime.config.fusion import check_fused_groups
+from ensemble_runtime.config.serving import ApiKeys, Quorum, Serving, Tls, Tracing
 from ensemble_runtime.member_config import Member, ModelSource, Partition, TensorSpec, with_short_labels
-from ensemble_runtime.serving import ApiKeys, Quorum, Serving, Tls, Tracing
 
 __all__ = [
     "IN_FLIGHT",
