@@ -24,7 +24,7 @@ from models import CLASSES_OUTPUT, member
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.members.loading import load_member
+from ensemble_runtime.members.loader import load_member
 
 # glibc otherwise returns and faults in each large batch's working memory again and again.
 MALLOC = {

@@ -23,9 +23,9 @@ from common import Effort, Report, Rounds, alternate, cores, main, progress
 from models import member
 from recurrent_models import Recurrent, stacks
 
+from ensemble_runtime.backends.base import Model
+from ensemble_runtime.backends.onnx.model import OnnxModel
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Partition, PartitionObjective, TensorSpec
-from ensemble_runtime.members.model import Model
-from ensemble_runtime.members.onnx_model import OnnxModel
 from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_split
 from ensemble_runtime.partition.trial import load_multithreaded
 

@@ -17,6 +17,7 @@ import onnx
 from common import Effort, Report, cores, main, progress, verdict
 from recurrent_models import Recurrent, models, stacked
 
+from ensemble_runtime.backends.onnx.model import OnnxModel
 from ensemble_runtime.config import (
     Datatype,
     Device,
@@ -31,7 +32,6 @@ from ensemble_runtime.config import (
 from ensemble_runtime.devices.binding import bind, release_cores
 from ensemble_runtime.devices.local import discover
 from ensemble_runtime.devices.nvidia import find_gpu
-from ensemble_runtime.members.onnx_model import OnnxModel
 from ensemble_runtime.partition.execute.executor import PartitionExecutor
 from ensemble_runtime.partition.graph.operator_graph import parse_graph
 from ensemble_runtime.partition.planning import Candidate, CostModel, choose_plan, measure_variants

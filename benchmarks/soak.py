@@ -31,7 +31,7 @@ from serving import runtime
 from soak_clients import MOST, RECOVERY, Ask, Rows, Scene, as_json, binary, broken, leaving, other_lane, over_grpc, slow
 
 from ensemble_runtime.config import Hosting, RuntimeConfig
-from ensemble_runtime.sizes import queue_rows
+from ensemble_runtime.config.sizes import queue_rows
 
 PAUSE = 5.0
 """Seconds between two kills."""

@@ -24,7 +24,7 @@ from servers import free_port
 from serving import runtime
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.sizes import queue_rows
+from ensemble_runtime.config.sizes import queue_rows
 from ensemble_runtime.util.wire_elements import encode_texts
 
 MOST_ROWS = 4096

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ensemble_runtime.extras import run_main
+from ensemble_runtime.util.optional_dependencies import run_main
 
 
 def ensemblectl() -> None:

@@ -18,9 +18,9 @@ from pydantic import ValidationError
 from ensemble_runtime.config import RuntimeConfig, Schema
 from ensemble_runtime.config.base import format_path
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelEvictedError, ModelNotCachedError
-from ensemble_runtime.extras import install_hint
 from ensemble_runtime.util import termination_message as report
 from ensemble_runtime.util.logs import log_to_stderr
+from ensemble_runtime.util.optional_dependencies import install_hint
 
 PROGRESS_SECONDS = 1.0
 """So often, `fetch` tells how far it is."""
@@ -165,8 +165,8 @@ def _fetch(options: argparse.Namespace) -> int:
 
 
 def _describe(options: argparse.Namespace) -> int:
-    from ensemble_runtime.members.describing import describe
-    from ensemble_runtime.model_description import DescriptionRequest
+    from ensemble_runtime.config.model_description import DescriptionRequest
+    from ensemble_runtime.tools.describe import describe
 
     for described in describe(_read_document(options.document, DescriptionRequest), options.cache):
         _emit(described.model_dump(mode="json", by_alias=True, exclude_none=True))
@@ -174,7 +174,7 @@ def _describe(options: argparse.Namespace) -> int:
 
 
 def _export(options: argparse.Namespace) -> int:
-    from ensemble_runtime.members.hub_export import ExportRequest, export
+    from ensemble_runtime.tools.export import ExportRequest, export
 
     _emit(export(_read_document(options.document, ExportRequest)))
     return 0
@@ -229,7 +229,7 @@ def _check(options: argparse.Namespace) -> int:
 def _lengths(options: argparse.Namespace) -> int:
     os.environ["OPENBLAS_NUM_THREADS"] = "1"  # before numpy is imported, as in `_serve`
     from ensemble_runtime.devices import slots
-    from ensemble_runtime.members.lengths import LengthsRequest, measure_lengths
+    from ensemble_runtime.tools.lengths import LengthsRequest, measure_lengths
 
     request = _read_document(options.document, LengthsRequest)
     (device,) = slots.resolve_slots((request.device,))

@@ -15,6 +15,7 @@ import onnx
 import pytest
 from onnx import TensorProto, helper, numpy_helper
 
+from ensemble_runtime.backends.onnx.model import OnnxModel
 from ensemble_runtime.config import (
     Datatype,
     Device,
@@ -29,8 +30,7 @@ from ensemble_runtime.devices import nvidia
 from ensemble_runtime.devices.local import discover
 from ensemble_runtime.errors import DeviceUnavailableError, OutOfMemoryError
 from ensemble_runtime.measure.profiler import ProfileRequest, profile
-from ensemble_runtime.members.loading import load_member
-from ensemble_runtime.members.onnx_model import OnnxModel
+from ensemble_runtime.members.loader import load_member
 
 
 def test_the_machine_tells_of_its_gpu(gpu: Device) -> None:
@@ -135,7 +135,7 @@ core = Device(name="cpu0", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=2**33
 print(bind(gpu))
 import numpy as np
 import torch
-from ensemble_runtime.members.loading import load_member as load
+from ensemble_runtime.members.loader import load_member as load
 torch.manual_seed(0)
 layers = torch.nn.Conv2d(3, 8, 3), torch.nn.ReLU(), torch.nn.Flatten(), torch.nn.Linear(8 * 30 * 30, 5)
 net = torch.nn.Sequential(*layers).eval()
@@ -182,7 +182,7 @@ gpu = Device(name="gpu0", kind=DeviceKind.GPU, type="gpu", memory_bytes=2**33, u
 bind(gpu)
 import numpy as np, onnx, torch
 from onnx import TensorProto, helper, numpy_helper
-from ensemble_runtime.members.loading import load_member as load
+from ensemble_runtime.members.loader import load_member as load
 rng = np.random.default_rng(0)
 weights, batch = (rng.normal(size=shape).astype(np.float32) for shape in ((1024, 512), (64, 1024)))
 net = torch.nn.Linear(1024, 512, bias=False).eval()
@@ -225,7 +225,7 @@ import sys
 import numpy as np
 from ensemble_runtime.config import Device, DeviceKind, Member, ModelFormat, ModelSource, TensorSpec
 from ensemble_runtime.devices.binding import bind
-from ensemble_runtime.members.lost_device import check_device
+from ensemble_runtime.members.validation import check_device
 bind(Device(name="gpu0", kind=DeviceKind.GPU, type="gpu", memory_bytes=2**33, uuid=sys.argv[1]))
 import torch
 from ensemble_runtime.members.torch_model import Argument, TorchSignature as Signature, TorchModel

@@ -14,9 +14,9 @@ import pytest
 from onnx import TensorProto, helper, numpy_helper
 from spreading import BUILDS, backend_cases, batches, spread, with_weights
 
+from ensemble_runtime.backends.onnx.model import OnnxModel
 from ensemble_runtime.config import Device, PartitionObjective
 from ensemble_runtime.errors import OutOfMemoryError
-from ensemble_runtime.members.onnx_model import OnnxModel
 from ensemble_runtime.partition.execute.executor import PartitionExecutor
 from ensemble_runtime.partition.graph.operator_graph import Placement, parse_graph
 from ensemble_runtime.partition.measure import measure_links, measure_operators

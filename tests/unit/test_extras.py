@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from ensemble_operator.inventory.runtime_command import run_runtime_command
-from ensemble_runtime.extras import EXTRAS
+from ensemble_runtime.util.optional_dependencies import EXTRAS
 
 ROOT = Path(__file__).parents[2]
 MODULES = {
@@ -52,7 +52,7 @@ def test_a_model_whose_library_is_missing_names_it_too(tmp_path: Path) -> None:
     file.touch()
     absent = "import sys; sys.modules['onnx'] = None; from pathlib import Path"
     read = f"read_signature(Path({str(file)!r}), ModelFormat.ONNX)"
-    done = run(f"{absent}; from ensemble_runtime.members.signature import *; {read}")
+    done = run(f"{absent}; from ensemble_runtime.backends.registry import *; {read}")
     assert done.stderr.endswith("ONNX needs a package: onnx is not installed; pip install 'ensemblectl[runtime]'\n")
 
 

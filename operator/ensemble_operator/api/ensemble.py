@@ -26,7 +26,7 @@ from ensemble_runtime.config import (
     TensorSpec,
 )
 from ensemble_runtime.config.combination import check_cascade, check_classes, check_inputs
-from ensemble_runtime.member_config import with_short_labels
+from ensemble_runtime.config.member import with_short_labels
 
 API_VERSION = "ensembles.dev/v1alpha1"
 MAX_TENSORS = 64

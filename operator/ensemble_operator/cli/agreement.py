@@ -6,8 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from ensemble_runtime.config import Datatype, Precision, Predictions, Rule
-from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.model_description import (
+from ensemble_runtime.config.model_description import (
     DescribedModel,
     ImagePreprocessing,
     Sample,
@@ -15,6 +14,7 @@ from ensemble_runtime.model_description import (
     TensorSignature,
     TokenizerInfo,
 )
+from ensemble_runtime.errors import ModelInvalidError
 
 
 @dataclass(frozen=True)

@@ -12,12 +12,8 @@ from ensemble_operator.cli.agreement import EnsembleSignature, EnsembleTensor, I
 from ensemble_operator.cli.class_names import merge_class_orders, reconcile_class_names
 from ensemble_operator.cli.model_outputs import _is_label, _label_outputs, _prediction_kind, _select_outputs
 from ensemble_runtime.config import Datatype, ModelFormat, Precision, Predictions, Rule
+from ensemble_runtime.config.model_description import Sample, SampleOutput, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.model_description import (
-    Sample,
-    SampleOutput,
-    TensorSignature,
-)
 
 
 def infer_signature(models: Sequence[InspectedModel]) -> EnsembleSignature:

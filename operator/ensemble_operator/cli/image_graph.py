@@ -13,8 +13,8 @@ from ensemble_operator.cli.common_signature import infer_precision, infer_signat
 from ensemble_operator.cli.image_scaling import _rescale_preprocessing, _resize, _resize_as_published
 from ensemble_operator.cli.normalization import MEAN_AND_STD, Normalization
 from ensemble_runtime.config import Datatype
+from ensemble_runtime.config.model_description import ChannelValues, ImagePreprocessing, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
-from ensemble_runtime.model_description import ChannelValues, ImagePreprocessing, TensorSignature
 
 _GRAPH_FILE_NAME = re.compile(r"prepare-image-\d+x\d+-[a-z0-9-]+\.onnx")
 

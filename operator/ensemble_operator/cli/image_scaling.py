@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from ensemble_runtime.model_description import ImagePreprocessing
+from ensemble_runtime.config.model_description import ImagePreprocessing
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

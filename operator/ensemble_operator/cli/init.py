@@ -38,8 +38,8 @@ from ensemble_operator.cli.output import note, progress
 from ensemble_operator.cli.text_input import infer_text_signature
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_runtime.config import MAX_MEMBERS, Member, ModelFormat, ModelSource, Rule
+from ensemble_runtime.config.model_description import DescribedModel, DescriptionRequest, TokenizerInfo
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
-from ensemble_runtime.model_description import DescribedModel, DescriptionRequest, TokenizerInfo
 
 
 @dataclass(frozen=True)

@@ -179,7 +179,7 @@ def random_rows(server: ServedModel, rows: int, seed: int = 0) -> dict[str, NDAr
     """Rows for every input, the same each time: fractions, words, or 0 and 1, which index anything."""
     import numpy as np
 
-    from ensemble_runtime.made_up_texts import synthetic_texts
+    from ensemble_runtime.config.synthetic_texts import synthetic_texts
 
     random = np.random.default_rng(seed)
     arrays: dict[str, NDArray[np.generic]] = {}

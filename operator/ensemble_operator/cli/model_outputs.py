@@ -7,10 +7,8 @@ from collections.abc import Sequence
 
 from ensemble_operator.cli.agreement import InspectedModel
 from ensemble_runtime.config import Datatype, Predictions
+from ensemble_runtime.config.model_description import SampleOutput
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.model_description import (
-    SampleOutput,
-)
 
 _VALUE_NAMES = re.compile(r"variable|value|regress|predict(ed|ion)|embed|feature|box|mask|depth", re.IGNORECASE)
 """Outputs called so are no scores of classes, though they may have as many numbers."""

@@ -8,8 +8,8 @@ from dataclasses import replace
 from ensemble_operator.cli.agreement import EnsembleSignature, InspectedModel
 from ensemble_operator.cli.common_signature import infer_precision, infer_signature
 from ensemble_runtime.config import Datatype
+from ensemble_runtime.config.model_description import SampleOutput, TensorSignature
 from ensemble_runtime.errors import ManifestError, ModelInvalidError
-from ensemble_runtime.model_description import SampleOutput, TensorSignature
 
 _TEXT_INPUT = TensorSignature(name="text", datatype=Datatype.BYTES, shape=(-1, 1))
 _TEXT_COMMENTS: dict[tuple[int, ...], str] = {

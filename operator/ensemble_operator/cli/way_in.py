@@ -8,7 +8,7 @@ from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_operator.manifests.way_in import count_required_gateways, describe_gateway_bottleneck
 from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.config import DeviceKind, Listen, RuntimeConfig, core_count
-from ensemble_runtime.sizes import shared_memory_bound
+from ensemble_runtime.config.sizes import shared_memory_bound
 
 _MAX_SHARED_MEMORY_BYTES = 2**30
 """Of shared memory, that several gateways may take unasked."""

@@ -19,7 +19,7 @@ from ensemble_operator.manifests.resources import TORCH_BYTES
 from ensemble_operator.planner.pairs import pair_type, possible_pair_types
 from ensemble_operator.profiles.table import ProfileTable
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.sizes import GPU_CELL_BYTES
+from ensemble_runtime.config.sizes import GPU_CELL_BYTES
 
 DevicePair = tuple[Device, Device]
 """Of one node, the scarce one first."""

@@ -13,7 +13,7 @@ from ensemble_operator.profiles.profile import Point
 from ensemble_operator.profiles.table import ProfileRequest, ProfileTable
 from ensemble_runtime.config import Combination, DeviceKind, Hosting
 from ensemble_runtime.config.fusion import can_gain_from_fusion
-from ensemble_runtime.sizes import can_share_gpu_process
+from ensemble_runtime.config.sizes import can_share_gpu_process
 
 _FUSION_DEVICE_KINDS = {DeviceKind.CPU, DeviceKind.GPU}
 """Devices that folds are computed as one on."""

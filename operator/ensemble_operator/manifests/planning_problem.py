@@ -16,8 +16,8 @@ from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.table import ProfileRequest, ProfileTable
 from ensemble_runtime.config import DeviceKind, Hosting, Partition
 from ensemble_runtime.config.base import legacy_device_types
+from ensemble_runtime.config.sizes import can_share_gpu_process
 from ensemble_runtime.errors import DeviceUnavailableError, ManifestError
-from ensemble_runtime.sizes import can_share_gpu_process
 
 
 def select_usable_devices(spec: EnsembleSpec, devices: Sequence[Device]) -> tuple[Device, ...]:

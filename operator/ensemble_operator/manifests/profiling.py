@@ -26,7 +26,7 @@ from ensemble_operator.planner.pairs import pair_type
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import dump_known_point, parse_point
 from ensemble_runtime.config import DeviceKind, Member, TensorSpec, core_count
-from ensemble_runtime.sizes import GPU_CELL_BYTES
+from ensemble_runtime.config.sizes import GPU_CELL_BYTES
 from ensemble_runtime.util.termination_message import unpack
 
 REQUEST_FILE = "request.json"

@@ -15,7 +15,7 @@ from ensemble_operator.manifests.pod_plans import PodPlan
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.profiles.profile import Point
 from ensemble_runtime.config import DeviceKind, RuntimeConfig, core_count
-from ensemble_runtime.sizes import GPU_CELL_BYTES, shared_memory_bound
+from ensemble_runtime.config.sizes import GPU_CELL_BYTES, shared_memory_bound
 
 MIB = 2**20
 PROCESSES_BYTES = 512 * MIB

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.planner.way_in import carried, gateways_needed
-from ensemble_runtime.sizes import row_stride
+from ensemble_runtime.config.sizes import row_stride
 
 
 def count_required_gateways(spec: EnsembleSpec, rate: float) -> int:

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.combine.disagreement import disagreement, text_disagreement
 from ensemble_runtime.combine.rules.base import (
     ALL_ROWS,
@@ -28,7 +29,6 @@ from ensemble_runtime.combine.rules.stacking import COMBINATION_MODEL, Stack
 from ensemble_runtime.config import Rule, RuntimeConfig
 from ensemble_runtime.config.fusion import summed_groups
 from ensemble_runtime.config.sharding import shard_summed_members
-from ensemble_runtime.members.checks import summarize_error
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import (
     ACTIVE,

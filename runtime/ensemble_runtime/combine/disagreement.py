@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.combine.rules.registry import member_shares
 from ensemble_runtime.config import Predictions
-from ensemble_runtime.members.predictions import softmax
+from ensemble_runtime.members.postprocess import softmax
 
 SIGNALS = ("variance", "predictive_entropy", "mutual_information", "vote_margin")
 """The columns of `disagreement`, in order."""

@@ -34,8 +34,8 @@ from ensemble_runtime.config.base import (
 )
 from ensemble_runtime.config.combination import Cascade, Combination, check_cascade, check_classes, check_inputs
 from ensemble_runtime.config.fusion import check_fused_groups
+from ensemble_runtime.config.member import Member, ModelSource, Partition, TensorSpec, with_short_labels
 from ensemble_runtime.config.serving import ApiKeys, Quorum, Serving, Tls, Tracing
-from ensemble_runtime.member_config import Member, ModelSource, Partition, TensorSpec, with_short_labels
 
 __all__ = [
     "IN_FLIGHT",

@@ -9,7 +9,7 @@ from typing import Annotated, Self
 from pydantic import Field, model_validator
 
 from ensemble_runtime.config.base import MAX_MEMBERS, Certainty, Name, Predictions, Rule, SameAnswer, Schema
-from ensemble_runtime.member_config import Member, ModelSource, TensorSpec
+from ensemble_runtime.config.member import Member, ModelSource, TensorSpec
 
 FieldError = tuple[tuple[str | int, ...], str]
 """The path of a field, and what was expected there."""

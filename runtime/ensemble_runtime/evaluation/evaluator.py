@@ -31,7 +31,7 @@ from ensemble_runtime.evaluation.metrics import (
     predicted_classes,
 )
 from ensemble_runtime.evaluation.selection import WEIGHTED, MemberOutputs, find_frontier, find_weights
-from ensemble_runtime.members.predictions import softmax
+from ensemble_runtime.members.postprocess import softmax
 
 _AGREEMENTS = (0.999, 0.995, 0.99, 0.98, 0.95)
 """For which the report shows what a cascade would take."""

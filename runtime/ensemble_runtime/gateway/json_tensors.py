@@ -12,8 +12,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype
+from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.gateway.long_json import DeferredArray
-from ensemble_runtime.member_config import TEXT_BYTES
 from ensemble_runtime.util.wire_elements import encode_texts, round_to_bf16, validate_texts
 
 

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
+from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.config import Device, Member, TensorSpec
 from ensemble_runtime.devices.cuda import CudaContext
+from ensemble_runtime.engines.batch_adapter import SyntheticBatches
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.checks import warm_up
 from ensemble_runtime.members.fold.fold import FusionGroup
 from ensemble_runtime.members.fold.folded import in_one_call
 from ensemble_runtime.members.gpu.fold import ConcurrentExecutor, GpuFusedModel
 from ensemble_runtime.members.gpu.memory import DeviceInputs
-from ensemble_runtime.members.loading import load_member
-from ensemble_runtime.members.rows import SyntheticBatches
+from ensemble_runtime.members.loader import load_member
 
 
 def measure_fused_on_gpu(

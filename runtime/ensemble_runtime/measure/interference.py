@@ -21,14 +21,14 @@ from typing import Any
 
 from pydantic import Field
 
+from ensemble_runtime.backends.checks import classify_error, summarize_error
 from ensemble_runtime.config import BatchSize, Device, DeviceKind, Member, Name, Schema, TensorSpec
 from ensemble_runtime.devices.binding import bind
 from ensemble_runtime.devices.working_memory import retain_freed_memory
+from ensemble_runtime.engines.batch_adapter import SyntheticBatches
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelInvalidError
 from ensemble_runtime.measure.member_processes import import_libraries, process_exit_error
-from ensemble_runtime.members.checks import classify_error, summarize_error
-from ensemble_runtime.members.loading import load_member
-from ensemble_runtime.members.rows import SyntheticBatches
+from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.storage.cache import FetchedModel, fetch_member, verified_prepare_path
 from ensemble_runtime.util.process import die_with_spawner
 

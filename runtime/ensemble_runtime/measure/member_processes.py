@@ -18,15 +18,15 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Protocol, Self
 
+from ensemble_runtime.backends.checks import classify_error, summarize_error
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.devices.binding import bind
 from ensemble_runtime.devices.cgroup import available_memory
 from ensemble_runtime.devices.working_memory import retain_freed_memory
+from ensemble_runtime.engines.batch_adapter import SyntheticBatches
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.members.checks import classify_error, summarize_error
-from ensemble_runtime.members.length_limit import check_length
-from ensemble_runtime.members.loading import Model, load_member, preload_modules
-from ensemble_runtime.members.rows import SyntheticBatches
+from ensemble_runtime.members.loader import Model, load_member, preload_modules
+from ensemble_runtime.members.validation import check_length
 from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified_prepare_path
 from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_spawner
 

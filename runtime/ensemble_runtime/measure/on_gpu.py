@@ -11,15 +11,15 @@ from collections.abc import Callable
 
 import numpy as np
 
+from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.config import IN_FLIGHT, Member
 from ensemble_runtime.devices.cuda import CudaContext
+from ensemble_runtime.engines.batch_adapter import Rows, SyntheticBatches
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.members.checks import summarize_error
 from ensemble_runtime.members.gpu.choice import StreamModel, compilable, reopen_model
 from ensemble_runtime.members.gpu.memory import DeviceInputs
 from ensemble_runtime.members.gpu.overlapped import StreamExecutor
 from ensemble_runtime.members.gpu.way import FinishBatch
-from ensemble_runtime.members.rows import Rows, SyntheticBatches
 
 logger = logging.getLogger(__name__)
 

@@ -26,8 +26,8 @@ import torch.utils._pytree as pytree
 from torch.export.passes import move_to_device_pass
 from torch.export.pt2_archive import PT2ArchiveReader
 
+from ensemble_runtime.backends.checks import is_out_of_memory
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.checks import is_out_of_memory
 from ensemble_runtime.members.torch_archive import list_archive
 from ensemble_runtime.members.torch_graph import FlatProgram, flatten_program
 

@@ -12,19 +12,18 @@ from typing import Any
 import numpy as np
 import torch
 
-from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelFormat, Precision, TensorSpec
-from ensemble_runtime.devices.binding import thread_count
-from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
-from ensemble_runtime.members.checks import (
+from ensemble_runtime.backends.base import Array, cast_output, match_tensors
+from ensemble_runtime.backends.checks import (
     classify_error,
     is_out_of_memory,
     random_rows,
     summarize_error,
     synthetic_inputs,
 )
+from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelFormat, Precision, TensorSpec
+from ensemble_runtime.devices.binding import thread_count
+from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
 from ensemble_runtime.members.findings import TuningCache
-from ensemble_runtime.members.matching import match_tensors
-from ensemble_runtime.members.model import Array, cast_output
 from ensemble_runtime.members.torch_archive import check_script
 from ensemble_runtime.members.torch_graph import script_module, suppress_warnings
 from ensemble_runtime.members.torch_operators import retry_with_torchvision

@@ -13,8 +13,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from ensemble_runtime.backends.checks import is_out_of_memory, random_rows, summarize_error, synthetic_inputs
 from ensemble_runtime.config import Device, TensorSpec
-from ensemble_runtime.members.checks import is_out_of_memory, random_rows, summarize_error, synthetic_inputs
 from ensemble_runtime.members.findings import TuningCache
 from ensemble_runtime.members.timing import time_calls
 from ensemble_runtime.members.torch_graph import optimize_for_cpu, script_module

@@ -9,8 +9,8 @@ from typing import Any
 
 import torch
 
+from ensemble_runtime.backends.checks import summarize_error, synthetic_inputs
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.members.checks import summarize_error, synthetic_inputs
 from ensemble_runtime.members.timing import time_calls
 from ensemble_runtime.members.torch_layout import optimize_convolutions
 from ensemble_runtime.members.torch_model import TorchModel

@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 import onnxruntime
 import torch
 
+from ensemble_runtime.backends.base import Array
+from ensemble_runtime.backends.onnx.model import session_options
 from ensemble_runtime.config import Device
 from ensemble_runtime.devices.cgroup import available_memory
 from ensemble_runtime.members.fold.stacked import StackedModule
-from ensemble_runtime.members.model import Array
-from ensemble_runtime.members.onnx_model import session_options
 from ensemble_runtime.members.torch_graph import freeze_module, suppress_warnings
 
 _MAX_WEIGHT_BYTES = 2**29

@@ -24,11 +24,11 @@ from threading import Barrier
 
 import numpy as np
 
+from ensemble_runtime.backends.checks import classify_error, summarize_error
 from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.devices.binding import DeviceThread, measure_concurrently
 from ensemble_runtime.devices.cuda import DeviceBuffer, MemoryCopy
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.members.checks import classify_error, summarize_error
 from ensemble_runtime.partition.execute.executor import SecondProcessClient, bind_cpu_run
 from ensemble_runtime.partition.execute.gpu_runs import GpuResources, bind_gpu_runs, time_gpu_runs
 from ensemble_runtime.partition.execute.program import Program, Run, build_program

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import numpy as np
 
+from ensemble_runtime.backends.base import Array, Model, cast_output
+from ensemble_runtime.backends.checks import random_rows, summarize_error
+from ensemble_runtime.backends.onnx.graph import read_graph_with_weights
+from ensemble_runtime.backends.onnx.model import OnnxModel
 from ensemble_runtime.config import Device, DeviceKind, Member, ModelFormat, Partition, PartitionObjective, TensorSpec
 from ensemble_runtime.devices.working_memory import eager_memory_release
 from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.members.checks import random_rows, summarize_error
-from ensemble_runtime.members.model import Array, Model, cast_output
-from ensemble_runtime.members.onnx_graph import read_graph_with_weights
-from ensemble_runtime.members.onnx_model import OnnxModel
 from ensemble_runtime.partition.execute.executor import PartitionExecutor
 from ensemble_runtime.partition.graph.operator_graph import Graph, parse_graph
 from ensemble_runtime.partition.planning import (

@@ -14,6 +14,8 @@ import numpy as np
 import onnx
 from pydantic import Field
 
+from ensemble_runtime.backends.checks import summarize_error
+from ensemble_runtime.backends.onnx.graph import read_graph_with_weights
 from ensemble_runtime.config import (
     BatchSize,
     Datatype,
@@ -26,11 +28,10 @@ from ensemble_runtime.config import (
     Schema,
     TensorSpec,
 )
+from ensemble_runtime.config.sizes import GPU_CELL_BYTES
 from ensemble_runtime.devices.binding import bind, release_cores
 from ensemble_runtime.devices.working_memory import release_memory_eagerly
 from ensemble_runtime.errors import ManifestError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.members.checks import summarize_error
-from ensemble_runtime.members.onnx_graph import read_graph_with_weights
 from ensemble_runtime.partition.execute.executor import PROCESS_BYTES
 from ensemble_runtime.partition.graph.operator_graph import Graph, Tensor, parse_graph
 from ensemble_runtime.partition.peak_memory import PartitionedCell, PeakMemory, measure_peak_memory
@@ -46,7 +47,6 @@ from ensemble_runtime.partition.planning import (
 from ensemble_runtime.partition.schedule.local_search import NoScheduleError
 from ensemble_runtime.partition.schedule.scheduling_problem import SCARCE, Schedule, SimulatedGpu
 from ensemble_runtime.partition.trial import are_pinned_cpus, time_multithreaded, time_partitioned
-from ensemble_runtime.sizes import GPU_CELL_BYTES
 from ensemble_runtime.storage.cache import fetch
 
 logger = logging.getLogger(__name__)

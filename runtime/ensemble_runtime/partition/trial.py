@@ -18,12 +18,12 @@ from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.backends.base import Array, Model
+from ensemble_runtime.backends.checks import classify_error, is_out_of_memory, random_rows, summarize_error
+from ensemble_runtime.backends.onnx.model import OnnxModel, create_session, session_options
 from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
 from ensemble_runtime.devices.binding import DeviceThread
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.members.checks import classify_error, is_out_of_memory, random_rows, summarize_error
-from ensemble_runtime.members.model import Array, Model
-from ensemble_runtime.members.onnx_model import OnnxModel, create_session, session_options
 from ensemble_runtime.partition.execute.executor import PartitionExecutor
 from ensemble_runtime.partition.graph.operator_graph import Graph, Placement
 from ensemble_runtime.partition.measure import random_inputs

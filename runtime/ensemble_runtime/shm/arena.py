@@ -20,17 +20,7 @@ from numpy.typing import NDArray
 from ensemble_runtime.config import RuntimeConfig, TensorSpec
 from ensemble_runtime.config.fusion import computed_cells, group_leaders, partial_sum_leaders
 from ensemble_runtime.config.sharding import shard_summed_members
-from ensemble_runtime.devices.cgroup import available_memory
-from ensemble_runtime.errors import SharedMemoryError
-from ensemble_runtime.members.shared_rows import CACHE_LOCKS, CacheRegion, PreprocessCache
-from ensemble_runtime.shm.codes import ACTIVE, HIGH, NORMAL, RETRY, TAILS
-from ensemble_runtime.shm.entries import ENTRY_BYTES
-from ensemble_runtime.shm.gateway_tables import GatewayTables, RecordLock
-from ensemble_runtime.shm.request_table import RequestTable
-from ensemble_runtime.shm.rings import BumpAllocator, Journal, Ring, SharedText
-from ensemble_runtime.shm.traces import TraceTable
-from ensemble_runtime.shm.urgent_ring import PRIORITY_RING_FACTOR
-from ensemble_runtime.sizes import (
+from ensemble_runtime.config.sizes import (
     PREPROCESS_CACHE_BYTES,
     batches_in_flight,
     is_single_process,
@@ -40,6 +30,16 @@ from ensemble_runtime.sizes import (
     shared_preprocess_groups,
     tensor_bytes,
 )
+from ensemble_runtime.devices.cgroup import available_memory
+from ensemble_runtime.errors import SharedMemoryError
+from ensemble_runtime.members.preprocess_cache import CACHE_LOCKS, CacheRegion, PreprocessCache
+from ensemble_runtime.shm.codes import ACTIVE, HIGH, NORMAL, RETRY, TAILS
+from ensemble_runtime.shm.entries import ENTRY_BYTES
+from ensemble_runtime.shm.gateway_tables import GatewayTables, RecordLock
+from ensemble_runtime.shm.request_table import RequestTable
+from ensemble_runtime.shm.rings import BumpAllocator, Journal, Ring, SharedText
+from ensemble_runtime.shm.traces import TraceTable
+from ensemble_runtime.shm.urgent_ring import PRIORITY_RING_FACTOR
 
 SHM = Path("/dev/shm")  # noqa: S108  # no temporary file: the memory file system itself
 TEXT_BYTES = 512

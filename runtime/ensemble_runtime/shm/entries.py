@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.members.model import Array
-from ensemble_runtime.members.rows import Rows
+from ensemble_runtime.backends.base import Array
+from ensemble_runtime.engines.batch_adapter import Rows
 from ensemble_runtime.shm.codes import FIRST_ROW, ROW_COUNT, SLOT
 
 Entries = NDArray[np.uint32]

@@ -15,8 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config.sizes import CLIENT_LINES, REGIONS_BYTES
 from ensemble_runtime.shm.rings import BumpAllocator, SharedText
-from ensemble_runtime.sizes import CLIENT_LINES, REGIONS_BYTES
 
 REQUEST_WORDS = 48
 """For what a gateway counts of its requests, beside a word for each member."""

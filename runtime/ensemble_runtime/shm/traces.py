@@ -8,10 +8,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import RuntimeConfig
+from ensemble_runtime.config.sizes import CONTEXT_BYTES, TIMED_WORDS
 from ensemble_runtime.shm.codes import PROPAGATES_TRACE
 from ensemble_runtime.shm.request_table import RequestTable
 from ensemble_runtime.shm.rings import BumpAllocator, SharedText
-from ensemble_runtime.sizes import CONTEXT_BYTES, TIMED_WORDS
 from ensemble_runtime.trace_context import (
     BATCH_TRACES_HEADER,
     MAX_TRACES_PER_BATCH,

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.members.model import Array
+from ensemble_runtime.backends.base import Array
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import SLOT
 from ensemble_runtime.shm.entries import Entries, view_packed_rows

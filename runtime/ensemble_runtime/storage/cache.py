@@ -28,8 +28,8 @@ from typing import IO
 
 from ensemble_runtime.config import Member, ModelFormat, ModelSource
 from ensemble_runtime.errors import DigestMismatchError, ModelInvalidError, ModelNotCachedError, ModelUnavailableError
-from ensemble_runtime.members.side_files import EXTERNAL_DATA_SUFFIX, external_data_files, external_data_folder
 from ensemble_runtime.storage.download import Readable, describe_io_error, io_error_hint, open_remote, redact_uri
+from ensemble_runtime.storage.external_data import EXTERNAL_DATA_SUFFIX, external_data_files, external_data_folder
 
 # Keeps the model cache within a size: evicts the least recently used files, never one in use.
 #

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.members.loading import preload_modules
+from ensemble_runtime.members.loader import preload_modules
 from ensemble_runtime.supervise.child_processes import run_child
 
 READY = b"ready"

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.members.checks import check_outputs, exclude_nan_inputs, find_non_finite_rows
-from ensemble_runtime.members.model import Model
-from ensemble_runtime.members.shared_rows import PreprocessCache
+from ensemble_runtime.backends.base import Model
+from ensemble_runtime.backends.checks import check_outputs, exclude_nan_inputs, find_non_finite_rows
+from ensemble_runtime.members.preprocess_cache import PreprocessCache
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ROW_COUNT
 from ensemble_runtime.shm.entries import Entries, entry_rows

@@ -7,9 +7,9 @@ from functools import partial
 
 import numpy as np
 
+from ensemble_runtime.backends.base import Array
+from ensemble_runtime.backends.checks import exclude_nan_inputs, find_non_finite_rows
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.members.checks import exclude_nan_inputs, find_non_finite_rows
-from ensemble_runtime.members.model import Array
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED, CODE, FIRST_ROW, MEMBER_SHIFT, NOT_FINITE, ROW_COUNT, SLOT
 from ensemble_runtime.shm.entries import Entries, view_packed_rows

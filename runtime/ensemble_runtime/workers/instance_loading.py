@@ -5,19 +5,19 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping, Sequence
 
+from ensemble_runtime.backends.base import Model
+from ensemble_runtime.backends.checks import warm_up
+from ensemble_runtime.backends.simulated import SimulatedFusedModel, SimulatedModel
 from ensemble_runtime.combine.partial_sums import fused_sum_terms
 from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.config.fusion import summed_groups
 from ensemble_runtime.devices.binding import reclaim_cores, release_cores
 from ensemble_runtime.devices.working_memory import trim_heap
+from ensemble_runtime.engines.batch_adapter import BatchAdapter
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.members.checks import warm_up
 from ensemble_runtime.members.findings import TuningCache
 from ensemble_runtime.members.fold.sums import FusedSums
 from ensemble_runtime.members.gpu.way import BatchExecutor, SyncExecutor
-from ensemble_runtime.members.model import Model
-from ensemble_runtime.members.rows import BatchAdapter
-from ensemble_runtime.members.simulated_model import SimulatedFusedModel, SimulatedModel
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import LOADING, WARMING
 from ensemble_runtime.shm.doorbells import Doorbells
@@ -112,7 +112,7 @@ def _load_member(arena: Arena, cell: int, device: Device, models: Mapping[str, F
         return SimulatedModel(device, member.name, config.outputs, arena.geometry.member_of[cell])
     # Imported here, so that simulated devices need no model library.
     second, batch_size = config.second_device(cell), config.cells[cell].batch_size
-    from ensemble_runtime.members.loading import add_postprocessing, load_member
+    from ensemble_runtime.members.loader import add_postprocessing, load_member
 
     path = verified_path(models[member.name])
     combined = (config.shard and config.shard.predictions) or config.combination.predictions
@@ -123,7 +123,7 @@ def _load_member(arena: Arena, cell: int, device: Device, models: Mapping[str, F
         findings = TuningCache(arena.findings[cell])
         model = load_member(member, path, config.inputs, config.outputs, device, combined, prepare, shared, findings)
     else:
-        from ensemble_runtime.members.row_independence import ensure_row_independence
+        from ensemble_runtime.members.validation import ensure_row_independence
         from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_partitioned
 
         left = release_cores(device, second)

@@ -8,9 +8,9 @@ from typing import Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.backends.base import Model
+from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
 from ensemble_runtime.members.gpu.way import RequestIds
-from ensemble_runtime.members.model import Model
-from ensemble_runtime.members.rows import BatchAdapter, Rows
 
 NonFiniteRows = NDArray[np.bool_] | None
 """Which rows of a batch hold a NaN or an infinity; None if none does."""

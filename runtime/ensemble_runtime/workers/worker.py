@@ -14,12 +14,12 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.combine.combiner import InlineCombiner
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.fusion import summed_groups
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.checks import summarize_error
-from ensemble_runtime.members.lost_device import check_device
+from ensemble_runtime.members.validation import check_device
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import (
     ARRIVED,

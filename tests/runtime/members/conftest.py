@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from ensemble_runtime.backends.base import Model
 from ensemble_runtime.config import (
     Datatype,
     Device,
@@ -19,8 +20,7 @@ from ensemble_runtime.config import (
     Precision,
     TensorSpec,
 )
-from ensemble_runtime.members.loading import load_member
-from ensemble_runtime.members.model import Model
+from ensemble_runtime.members.loader import load_member
 
 CORE = min(os.sched_getaffinity(0))
 

@@ -7,9 +7,9 @@ import torch
 from torch import nn
 
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.members.describing import describe
+from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.members.torch_graph import suppress_warnings
-from ensemble_runtime.model_description import DescriptionRequest
+from ensemble_runtime.tools.describe import describe
 
 
 class Reader(nn.Module):

@@ -10,8 +10,8 @@ import torch
 from shown import ROOT
 from torch.export import Dim
 
+from ensemble_runtime.backends.registry import read_signature
 from ensemble_runtime.config import ModelFormat
-from ensemble_runtime.members.signature import read_signature
 
 ROWS = re.findall(r"^\| `(\w+)` \| `(\.\w+)` \| (.+) \|$", (ROOT / "docs" / "formats.md").read_text(), re.MULTILINE)
 NOT_RUN = {

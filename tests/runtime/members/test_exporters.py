@@ -16,10 +16,10 @@ import torch
 from onnx import TensorProto, helper, numpy_helper
 from torch import nn
 
+from ensemble_runtime.backends.checks import warm_up
+from ensemble_runtime.backends.onnx.graph import read_graph_with_weights
 from ensemble_runtime.config import Datatype, ModelFormat, ModelSource
 from ensemble_runtime.errors import DigestMismatchError, ModelInvalidError, ModelUnavailableError
-from ensemble_runtime.members.checks import warm_up
-from ensemble_runtime.members.onnx_graph import read_graph_with_weights
 from ensemble_runtime.members.torch_graph import suppress_warnings
 from ensemble_runtime.storage.cache import fetch, trim_cache
 
@@ -226,7 +226,7 @@ def test_the_first_of_several_outputs_also_nested_ones(loaded, spec, tmp_path, m
 
 LOAD = """
 import sys; from pathlib import Path; import numpy as np
-from ensemble_runtime.config import *; from ensemble_runtime.members.loading import load_member as load
+from ensemble_runtime.config import *; from ensemble_runtime.members.loader import load_member as load
 device = Device(name="cpu", kind="CPU", type="cpu-1", memory_bytes=1, cores=(0,))
 member = Member(name="m", model=ModelSource(uri="file:///m", format="TorchExport"))
 specs = [TensorSpec(name=name, datatype="FP32", shape=(size,)) for name, size in (("x", 4), ("logits", 3))]
@@ -256,7 +256,7 @@ class Detector(nn.Module):
 
 LOAD_DETECTOR = """
 import sys; from pathlib import Path; import numpy as np
-from ensemble_runtime.config import *; from ensemble_runtime.members.loading import load_member as load
+from ensemble_runtime.config import *; from ensemble_runtime.members.loader import load_member as load
 assert "torchvision" not in sys.modules
 device = Device(name="cpu", kind="CPU", type="cpu-1", memory_bytes=1, cores=(0,))
 member = Member(name="m", model=ModelSource(uri="file:///m", format=sys.argv[2]))

@@ -10,9 +10,9 @@ import torch
 from torch import nn
 
 from ensemble_runtime.config import Member, ModelFormat, ModelSource
-from ensemble_runtime.members import row_independence, torch_on_cores
+from ensemble_runtime.members import torch_on_cores, validation
 from ensemble_runtime.members.findings import TuningCache
-from ensemble_runtime.members.loading import load_member
+from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.members.torch_graph import suppress_warnings
 from ensemble_runtime.shm.arena import TEXT_BYTES
 from ensemble_runtime.shm.rings import SharedText
@@ -56,7 +56,7 @@ def no_trials(monkeypatch):
 
     def begin():
         monkeypatch.setattr(torch_on_cores, "_quickest", refuse)
-        monkeypatch.setattr(row_independence, "_probe_row_independence", refuse)
+        monkeypatch.setattr(validation, "_probe_row_independence", refuse)
 
     return begin
 

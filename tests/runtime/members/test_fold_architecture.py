@@ -25,7 +25,7 @@ from ensemble_runtime.members.fold.architecture import architecture_hash
 from ensemble_runtime.members.fold.fold import FusionGroup
 from ensemble_runtime.members.fold.folded import SequentialModel, in_one_call
 from ensemble_runtime.members.fold.unstackable import UnstackableError
-from ensemble_runtime.members.loading import load_member
+from ensemble_runtime.members.loader import load_member
 
 ONNX = ModelFormat.ONNX
 

@@ -21,7 +21,7 @@ from ensemble_runtime.members.fold.architecture import architecture_hash
 from ensemble_runtime.members.fold.fold import FusionGroup
 from ensemble_runtime.members.fold.folded import SequentialModel
 from ensemble_runtime.members.fold.onnx_fold import with_common_operators
-from ensemble_runtime.members.loading import load_member
+from ensemble_runtime.members.loader import load_member
 
 
 class Residual(nn.Module):

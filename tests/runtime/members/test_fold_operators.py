@@ -12,15 +12,15 @@ import pytest
 import torch
 from torch import nn
 
+from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.config import Datatype, Member, ModelFormat, ModelSource, TensorSpec
-from ensemble_runtime.members.checks import warm_up
 from ensemble_runtime.members.findings import TuningCache
 from ensemble_runtime.members.fold import folded, torch_fold
 from ensemble_runtime.members.fold.fold import FusionGroup
 from ensemble_runtime.members.fold.folded import SequentialModel, fuse_members
 from ensemble_runtime.members.fold.torch_fold import in_onnx_runtime, with_common_operators
 from ensemble_runtime.members.fold.unstackable import UnstackableError
-from ensemble_runtime.members.loading import load_member
+from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.shm.arena import TEXT_BYTES
 from ensemble_runtime.shm.rings import SharedText
 

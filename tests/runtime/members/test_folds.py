@@ -17,6 +17,8 @@ from hypothesis import strategies as st
 from onnx import TensorProto, helper, numpy_helper
 from torch import nn
 
+from ensemble_runtime.backends.onnx.model import OnnxModel
+from ensemble_runtime.backends.wrappers import strip_postprocessing
 from ensemble_runtime.config import Member, ModelFormat, ModelSource, Predictions
 from ensemble_runtime.members.fold import folded, onnx_fold, torch_fold, weights_apart
 from ensemble_runtime.members.fold.architecture import architecture_hash
@@ -25,9 +27,7 @@ from ensemble_runtime.members.fold.folded import SequentialModel, fuse_members
 from ensemble_runtime.members.fold.onnx_fold import in_one_session, with_common_operators
 from ensemble_runtime.members.fold.torch_fold import in_one_module
 from ensemble_runtime.members.fold.weights_apart import ExternalWeights
-from ensemble_runtime.members.loading import load_member
-from ensemble_runtime.members.onnx_model import OnnxModel
-from ensemble_runtime.members.postprocessing import strip_postprocessing
+from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.members.torch_graph import optimize_for_cpu
 from ensemble_runtime.members.torch_model import Argument, TorchModel, TorchSignature, load_as_script
 

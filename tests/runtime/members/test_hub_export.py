@@ -12,13 +12,13 @@ import pytest
 import torch
 from language_models import SPECIAL, write_tokenizer
 
+from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
-from ensemble_runtime.members.describing import describe
-from ensemble_runtime.model_description import DescriptionRequest
+from ensemble_runtime.tools.describe import describe
 
 pytest.importorskip("onnxscript")
 transformers = pytest.importorskip("transformers")
-hub_export = pytest.importorskip("ensemble_runtime.members.hub_export")
+hub_export = pytest.importorskip("ensemble_runtime.tools.export")
 
 WORDS = ["good", "bad", "film", "a"]
 

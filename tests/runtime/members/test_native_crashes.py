@@ -15,12 +15,12 @@ import onnxruntime
 import pytest
 from onnx import helper, numpy_helper
 
+from ensemble_runtime.backends.base import Model
+from ensemble_runtime.backends.onnx import session as trial_opening
+from ensemble_runtime.backends.onnx.session import create_cpu_session, has_fp16_weights, run_in_child
 from ensemble_runtime.config import Device, Member, ModelFormat, ModelSource, Precision, TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.measure import interference, member_processes
-from ensemble_runtime.members import trial_opening
-from ensemble_runtime.members.model import Model
-from ensemble_runtime.members.trial_opening import create_cpu_session, has_fp16_weights, run_in_child
 from ensemble_runtime.partition.graph.operator_graph import parse_graph
 from ensemble_runtime.partition.trial import time_multithreaded
 from ensemble_runtime.storage.cache import fetch_member

@@ -14,9 +14,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from onnx import TensorProto, helper
 
+from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.config import Datatype, ModelFormat, Precision
 from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.members.checks import warm_up
 
 ONNX = ModelFormat.ONNX
 
@@ -141,7 +141,7 @@ from pathlib import Path
 from ensemble_runtime.config import Device, Member, TensorSpec
 from ensemble_runtime.devices.binding import bind
 from ensemble_runtime.members import checks, storage
-from ensemble_runtime.members.loading import format_modules as libraries, load_member as load
+from ensemble_runtime.members.loader import format_modules as libraries, load_member as load
 member, device, inputs, outputs = [json.loads(text) for text in sys.argv[1:5]]
 member, device = Member(**member), Device(**device)
 inputs, outputs = (tuple(TensorSpec(**spec) for spec in specs) for specs in (inputs, outputs))

@@ -10,8 +10,8 @@ import pytest
 from onnx import TensorProto, helper
 
 from ensemble_runtime.config import Device, Member, ModelFormat, ModelSource, Predictions
-from ensemble_runtime.members.loading import load_member
-from ensemble_runtime.members.predictions import softmax
+from ensemble_runtime.members.loader import load_member
+from ensemble_runtime.members.postprocess import softmax
 
 P, L, V = Predictions.PROBABILITIES, Predictions.LOGITS, Predictions.VALUES
 

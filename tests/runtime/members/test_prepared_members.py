@@ -13,10 +13,10 @@ import pytest
 import torch
 from onnx import TensorProto, helper, numpy_helper
 
+from ensemble_runtime.backends.base import Model
 from ensemble_runtime.config import Datatype, Device, Member, ModelFormat, ModelSource, TensorSpec
 from ensemble_runtime.errors import DigestMismatchError, ModelInvalidError
-from ensemble_runtime.members.loading import load_member
-from ensemble_runtime.members.model import Model
+from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.storage.cache import fetch_member, verified_prepare_path
 
 Spec = Callable[..., TensorSpec]

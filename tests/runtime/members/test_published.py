@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from ensemble_runtime.config import Datatype, ModelFormat
-from ensemble_runtime.members.published import HubMetadata, read_hub_metadata, with_audio_length
-from ensemble_runtime.model_description import Sample, Signature, TensorSignature
+from ensemble_runtime.config.model_description import Sample, Signature, TensorSignature
+from ensemble_runtime.tools.hub_metadata import HubMetadata, read_hub_metadata, with_audio_length
 
 NORMAL = {"image_mean": [0.5, 0.5, 0.5], "image_std": [0.5, 0.5, 0.5]}
 

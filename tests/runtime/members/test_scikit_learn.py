@@ -12,9 +12,9 @@ from sklearn.neural_network import MLPClassifier
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
+from ensemble_runtime.backends.checks import warm_up
+from ensemble_runtime.backends.onnx.backend import _class_names
 from ensemble_runtime.config import Datatype, ModelFormat
-from ensemble_runtime.members.checks import warm_up
-from ensemble_runtime.members.onnx_classes import _class_names
 
 IRIS = load_iris()
 X = IRIS.data.astype(np.float32)

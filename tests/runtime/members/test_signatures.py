@@ -12,11 +12,11 @@ import torch
 from onnx import TensorProto, helper, numpy_helper
 from torch import nn
 
+from ensemble_runtime.backends.registry import detect_format, read_signature
 from ensemble_runtime.config import Datatype, ModelFormat
+from ensemble_runtime.config.model_description import Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.signature import detect_format, read_signature
 from ensemble_runtime.members.torch_graph import suppress_warnings
-from ensemble_runtime.model_description import Signature, TensorSignature
 
 
 class Backbone(nn.Module):
@@ -96,7 +96,7 @@ def test_a_traced_archive_tells_the_shapes_of_its_inputs_and_a_scripted_one_thei
 
 def test_neither_onnx_runtime_nor_torch_is_needed_for_graphs_that_are_data(onnx_mlp):
     code = (
-        "import sys; from pathlib import Path; from ensemble_runtime.members.signature import *; "
+        "import sys; from pathlib import Path; from ensemble_runtime.backends.registry import *; "
         "path = Path(sys.argv[1]); read_signature(path, format_of(path)); "
         "print({'torch', 'onnxruntime'} & {*sys.modules})"
     )

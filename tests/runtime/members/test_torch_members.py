@@ -9,10 +9,10 @@ import pytest
 import torch
 from torch import nn
 
+from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelFormat, ModelSource, Precision
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.members.checks import warm_up
-from ensemble_runtime.members.loading import load_member
+from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.members.torch_graph import suppress_warnings
 from ensemble_runtime.members.torch_model import with_tf32
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelFormat, ModelSource, TensorSpec
-from ensemble_runtime.members.loading import load_member
+from ensemble_runtime.members.loader import load_member
 
 CORE = Device(name="core", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=2**30, cores=(0,))
 LENGTH = 7

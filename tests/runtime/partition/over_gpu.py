@@ -13,9 +13,10 @@ import onnx
 import onnxruntime
 from onnx import TensorProto, helper, numpy_helper
 
+from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.config import IN_FLIGHT, Device, RuntimeConfig
 from ensemble_runtime.devices.cuda import CudaContext
-from ensemble_runtime.members.checks import warm_up
+from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
 from ensemble_runtime.members.fold import fold
 from ensemble_runtime.members.fold.folded import in_one_call
 from ensemble_runtime.members.fold.sums import FusedSums
@@ -24,8 +25,7 @@ from ensemble_runtime.members.gpu.fold import GpuFusedModel
 from ensemble_runtime.members.gpu.memory import DeviceInputs
 from ensemble_runtime.members.gpu.overlapped import StreamExecutor, padded_sizes
 from ensemble_runtime.members.gpu.way import BatchExecutor
-from ensemble_runtime.members.loading import load_member
-from ensemble_runtime.members.rows import BatchAdapter, Rows
+from ensemble_runtime.members.loader import load_member
 
 LARGEST, ROWS, CLASSES = 6, 32, 3
 FORMATS = {"onnx": "ONNX", "pt": "TorchScript", "pt2": "TorchExport"}

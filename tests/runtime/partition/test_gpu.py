@@ -20,6 +20,7 @@ from absent_gpu import DEVICE, LATE, AbsentGpu, Session, twice, until
 from onnx import TensorProto, helper, numpy_helper
 from spreading import BUILDS, batches, spread
 
+from ensemble_runtime.backends.onnx.model import OnnxModel
 from ensemble_runtime.config import (
     Datatype,
     Device,
@@ -31,7 +32,6 @@ from ensemble_runtime.config import (
     TensorSpec,
 )
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.members.onnx_model import OnnxModel
 from ensemble_runtime.partition.execute import gpu_runs
 from ensemble_runtime.partition.execute.executor import PartitionExecutor
 from ensemble_runtime.partition.execute.program import Run

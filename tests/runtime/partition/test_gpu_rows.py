@@ -18,12 +18,12 @@ from over_gpu import CLASSES, LARGE, LARGEST, SMALL, Member, check_batches, chec
 
 from ensemble_runtime.config import IN_FLIGHT, Device, DeviceKind
 from ensemble_runtime.devices.cuda import CudaContext, Stream
+from ensemble_runtime.engines.batch_adapter import BatchAdapter, SyntheticBatches
 from ensemble_runtime.measure.on_gpu import GpuProfiler
 from ensemble_runtime.members.gpu import choice, torch_runs
 from ensemble_runtime.members.gpu.memory import DeviceInputs, DeviceRows, contiguous_ranges
 from ensemble_runtime.members.gpu.overlapped import StreamExecutor, padded_sizes
 from ensemble_runtime.members.gpu.way import SyncExecutor
-from ensemble_runtime.members.rows import BatchAdapter, SyntheticBatches
 
 pytestmark = pytest.mark.slow
 

@@ -25,6 +25,7 @@ from ensemble_runtime.config import (
     Partition,
     PartitionObjective,
 )
+from ensemble_runtime.config.sizes import GPU_CELL_BYTES
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.measure.member_processes import GpuMemoryMeter
 from ensemble_runtime.partition import peak_memory as looking
@@ -33,7 +34,6 @@ from ensemble_runtime.partition.execute.executor import PROCESS_BYTES
 from ensemble_runtime.partition.graph.operator_graph import parse_graph
 from ensemble_runtime.partition.peak_memory import PartitionedCell, PeakMemory, measure_peak_memory
 from ensemble_runtime.partition.report import PartitionRequest, report_partitions
-from ensemble_runtime.sizes import GPU_CELL_BYTES
 
 MIB = 2**20
 HIDDEN, LAYERS, STEPS, ROWS = 512, 4, 12, 2

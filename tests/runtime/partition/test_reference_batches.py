@@ -12,6 +12,8 @@ import numpy as np
 import onnx
 import pytest
 
+from ensemble_runtime.backends.base import Array
+from ensemble_runtime.backends.onnx.model import OnnxModel
 from ensemble_runtime.config import (
     Datatype,
     Device,
@@ -25,8 +27,6 @@ from ensemble_runtime.config import (
     TensorSpec,
 )
 from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.members.model import Array
-from ensemble_runtime.members.onnx_model import OnnxModel
 from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_split
 from ensemble_runtime.partition.trial import mismatch, output_tolerance, reference_batches
 

@@ -18,6 +18,7 @@ import onnx
 import pytest
 from absent_gpu import DEVICE, AbsentGpu
 
+from ensemble_runtime.backends.onnx.model import OnnxModel
 from ensemble_runtime.config import (
     Datatype,
     Device,
@@ -29,7 +30,6 @@ from ensemble_runtime.config import (
     TensorSpec,
 )
 from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.members.onnx_model import OnnxModel
 from ensemble_runtime.partition import partitioned_model as partitioned
 from ensemble_runtime.partition import report as answer
 from ensemble_runtime.partition.execute.executor import PartitionExecutor

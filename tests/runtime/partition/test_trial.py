@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import numpy as np
 import pytest
 
+from ensemble_runtime.backends.base import Array
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.members.model import Array
 from ensemble_runtime.partition import trial
 
 

@@ -22,12 +22,12 @@ from typing import Any
 import numpy as np
 import uvloop
 
+from ensemble_runtime.backends.simulated import simulated_outputs
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.leases import RowLease
 from ensemble_runtime.dispatch.port import CellStatus, Outcome, RequestOptions
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.members.simulated_model import simulated_outputs
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.supervise import supervisor

@@ -33,10 +33,10 @@ from ensemble_operator.cli.model_files import (
     find_model_files,
     split_paths_and_uris,
 )
+from ensemble_runtime.backends.base import match_tensors
 from ensemble_runtime.config import Datatype, ModelFormat, Predictions, Rule, TensorSpec
+from ensemble_runtime.config.model_description import Sample, SampleOutput, Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.matching import match_tensors
-from ensemble_runtime.model_description import Sample, SampleOutput, Signature, TensorSignature
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
 

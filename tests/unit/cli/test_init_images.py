@@ -19,7 +19,7 @@ from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.image_graph import ImageGraph
 from ensemble_operator.cli.normalization import MEAN_AND_STD, Normalization
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.model_description import ImagePreprocessing
+from ensemble_runtime.config.model_description import ImagePreprocessing
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
 

@@ -10,13 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from stepped_pipeline import arena_of, make_config
 
+from ensemble_runtime.backends.base import Array
 from ensemble_runtime.combine.completions import OutputAccumulators
 from ensemble_runtime.combine.partial_sums import fused_sum_terms
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.fusion import partial_sum_leaders, summed_groups
+from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
 from ensemble_runtime.members.fold.sums import FusedSums
-from ensemble_runtime.members.model import Array
-from ensemble_runtime.members.rows import BatchAdapter, Rows
 
 NAMES = "abcd"
 OUTPUTS = [{"name": "y", "datatype": "FP32", "shape": [2, 3]}, {"name": "z", "datatype": "FP64", "shape": []}]

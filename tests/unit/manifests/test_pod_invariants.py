@@ -15,7 +15,7 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests import labels
 from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.config import DeviceKind, RuntimeConfig, core_count
-from ensemble_runtime.sizes import shared_memory_bound
+from ensemble_runtime.config.sizes import shared_memory_bound
 
 DNS_LABEL = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
 LABEL_VALUE = re.compile(r"([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?")

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_runtime.members.batch_axis import BatchLayout, find_batch_axes
-from ensemble_runtime.members.model import Array
+from ensemble_runtime.backends.base import Array
+from ensemble_runtime.backends.onnx.batch_axis import BatchLayout, find_batch_axes
 
 
 @pytest.mark.parametrize(

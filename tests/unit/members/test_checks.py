@@ -10,9 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
-from ensemble_runtime.config import Datatype, TensorSpec
-from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.members.checks import (
+from ensemble_runtime.backends.base import cast_output
+from ensemble_runtime.backends.checks import (
     check_outputs,
     exclude_nan_inputs,
     find_non_finite_rows,
@@ -21,7 +20,8 @@ from ensemble_runtime.members.checks import (
     summarize_error,
     warm_up,
 )
-from ensemble_runtime.members.model import cast_output
+from ensemble_runtime.config import Datatype, TensorSpec
+from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
 
 X = TensorSpec(name="x", datatype=Datatype.FP32, shape=(4,))
 P = TensorSpec(name="p", datatype=Datatype.FP32, shape=(3,))

@@ -11,8 +11,7 @@ from hypothesis import strategies as st
 
 from ensemble_runtime.config import Datatype, Member, ModelFormat, ModelSource, Predictions, TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.class_order import reorder_classes
-from ensemble_runtime.members.predictions import softmax
+from ensemble_runtime.members.postprocess import reorder_classes, softmax
 
 LABEL = TensorSpec(name="label", datatype=Datatype.INT64, shape=())
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from ensemble_runtime.backends.checks import classify_error
 from ensemble_runtime.devices.cuda_errors import find_cuda_error
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.members.checks import classify_error
 
 ADVICE = (
     "\nCUDA kernel errors might be asynchronously reported at some other API call.\nCompile with `TORCH_USE_CUDA_DSA`."

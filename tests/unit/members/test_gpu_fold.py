@@ -7,10 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 
+from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
 from ensemble_runtime.members.fold.folded import SequentialModel
 from ensemble_runtime.members.gpu.fold import ConcurrentExecutor
 from ensemble_runtime.members.gpu.way import FinishBatch, LaunchBatch, RequestIds
-from ensemble_runtime.members.rows import BatchAdapter, Rows
 
 ONE = np.array([1])
 

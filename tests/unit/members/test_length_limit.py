@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.length_limit import check_length, find_max_length, limit_length
+from ensemble_runtime.members.validation import check_length, find_max_length, limit_length
 
 
 class Bounded:

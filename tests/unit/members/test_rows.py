@@ -6,10 +6,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from ensemble_runtime.backends.base import Array
 from ensemble_runtime.config import Datatype, TensorSpec
+from ensemble_runtime.engines.batch_adapter import BatchAdapter, SyntheticBatches
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.model import Array
-from ensemble_runtime.members.rows import BatchAdapter, SyntheticBatches
 
 X = TensorSpec(name="x", datatype=Datatype.FP32, shape=(2,))
 Y = TensorSpec(name="y", datatype=Datatype.FP32, shape=(1,))

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 import numpy as np
 import pytest
 
+from ensemble_runtime.backends.base import Array
 from ensemble_runtime.config import Datatype, TensorSpec
-from ensemble_runtime.members.model import Array
-from ensemble_runtime.members.shared_rows import CacheRegion, PreprocessCache
+from ensemble_runtime.members.preprocess_cache import CacheRegion, PreprocessCache
 
 PIXELS = TensorSpec(name="pixels", datatype=Datatype.FP32, shape=(2048,))
 ROW = PIXELS.row_bytes

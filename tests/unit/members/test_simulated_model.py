@@ -8,9 +8,9 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ensemble_runtime.backends.checks import check_outputs
+from ensemble_runtime.backends.simulated import SimulatedModel, simulated_outputs
 from ensemble_runtime.config import Datatype, Device, DeviceKind, TensorSpec
-from ensemble_runtime.members.checks import check_outputs
-from ensemble_runtime.members.simulated_model import SimulatedModel, simulated_outputs
 
 OUTPUTS = (
     TensorSpec(name="p", datatype=Datatype.FP32, shape=(3,)),

@@ -14,6 +14,7 @@ import onnxruntime
 import pytest
 from onnx import TensorProto, helper, numpy_helper
 
+from ensemble_runtime.backends.onnx.model import OnnxModel
 from ensemble_runtime.config import (
     Datatype,
     Device,
@@ -25,7 +26,6 @@ from ensemble_runtime.config import (
     TensorSpec,
 )
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.onnx_model import OnnxModel
 from ensemble_runtime.partition import measure as costs
 from ensemble_runtime.partition import partitioned_model as partitioned
 from ensemble_runtime.partition import planning

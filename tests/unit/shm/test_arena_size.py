@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from ensemble_runtime.config import RuntimeConfig, Serving
 from ensemble_runtime.config.sharding import expand_config
+from ensemble_runtime.config.sizes import queue_rows, shared_memory_bound
 from ensemble_runtime.shm.arena import Arena
-from ensemble_runtime.sizes import queue_rows, shared_memory_bound
 
 SPARSE = 2**38
 

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.members.rows import Rows
+from ensemble_runtime.engines.batch_adapter import Rows
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import NORMAL, RETRY
 from ensemble_runtime.shm.doorbells import Doorbells

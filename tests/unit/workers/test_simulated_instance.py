@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from ensemble_runtime.backends.simulated import SimulatedFusedModel, SimulatedModel
 from ensemble_runtime.config import Datatype, Device, DeviceKind, TensorSpec
-from ensemble_runtime.members.rows import BatchAdapter
-from ensemble_runtime.members.simulated_model import SimulatedFusedModel, SimulatedModel
+from ensemble_runtime.engines.batch_adapter import BatchAdapter
 from ensemble_runtime.workers.simulated_instance import SimulatedInstance
 
 X = TensorSpec(name="x", datatype=Datatype.FP32, shape=(2,))

@@ -42,7 +42,7 @@ from ensemble_runtime.combine.rules.base import (
     WeightedSum,
 )
 from ensemble_runtime.config import Combination, Predictions, Rule
-from ensemble_runtime.members.predictions import softmax
+from ensemble_runtime.members.postprocess import softmax
 
 EPSILON = 1e-7
 """The least probability that enters a geometric mean."""

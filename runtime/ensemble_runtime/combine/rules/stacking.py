@@ -9,11 +9,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.backends.checks import check_outputs, find_non_finite_rows, warm_up
 from ensemble_runtime.combine.rules.base import Rows
 from ensemble_runtime.combine.rules.registry import stack_features
 from ensemble_runtime.config import Device, DeviceKind, Member, RuntimeConfig
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.checks import check_outputs, find_non_finite_rows, warm_up
 
 Array = NDArray[Any]
 COMBINATION_MODEL = "/stacking"
@@ -30,7 +30,7 @@ class Stack:
     streaming = False
 
     def __init__(self, config: RuntimeConfig, members: int, path: Path) -> None:
-        from ensemble_runtime.members.loading import load_member  # here, so that other rules need no model library
+        from ensemble_runtime.members.loader import load_member  # here, so that other rules need no model library
 
         model = config.combination.model
         if model is None:

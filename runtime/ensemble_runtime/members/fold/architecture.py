@@ -136,13 +136,13 @@ def _onnx_parts(path: Path) -> Iterator[bytes]:
     """The graph, with the types and shapes of its weights in the place of these."""
     from onnx import TensorProto, helper  # here: it takes a while
 
+    from ensemble_runtime.backends.onnx.graph import read_graph
     from ensemble_runtime.members.fold.common_names import (
         canonicalize_names,
         float_constant,
         io_names,
         remove_learned_attributes,
     )
-    from ensemble_runtime.members.onnx_graph import read_graph
 
     model = read_graph(path)
     for tensor in model.graph.initializer:

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from ensemble_runtime.backends.base import Model
 from ensemble_runtime.config import Device, Member, TensorSpec
-from ensemble_runtime.members.model import Model
-from ensemble_runtime.members.side_files import total_model_bytes
+from ensemble_runtime.storage.external_data import total_model_bytes
 
 
 @dataclass(frozen=True, slots=True)

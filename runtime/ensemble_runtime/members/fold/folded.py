@@ -16,18 +16,18 @@ from functools import partial
 
 import numpy as np
 
-from ensemble_runtime.config import DeviceKind, ModelFormat, Precision, TensorSpec
-from ensemble_runtime.members.checks import (
+from ensemble_runtime.backends.base import Array, Model
+from ensemble_runtime.backends.checks import (
     find_working_length,
     is_out_of_memory,
     random_rows,
     relative_difference,
     summarize_error,
 )
+from ensemble_runtime.backends.wrappers import PostprocessedFusedModel, strip_postprocessing
+from ensemble_runtime.config import DeviceKind, ModelFormat, Precision, TensorSpec
 from ensemble_runtime.members.findings import TuningCache
 from ensemble_runtime.members.fold.fold import FusionGroup
-from ensemble_runtime.members.model import Array, Model
-from ensemble_runtime.members.postprocessing import PostprocessedFusedModel, strip_postprocessing
 from ensemble_runtime.members.timing import time_calls
 
 logger = logging.getLogger(__name__)
@@ -86,7 +86,7 @@ def fuse_members(fold: FusionGroup, batch_size: int, findings: TuningCache | Non
         together = fuse_members(replace(fold, models=own), batch_size, findings)
         return PostprocessedFusedModel(together, fold.models, len(fold.outputs))
     if fold.members[0].prepare is not None:
-        from ensemble_runtime.members.prepared_model import PreprocessedModel  # here: most members do without
+        from ensemble_runtime.members.preprocess import PreprocessedModel  # here: most members do without
 
         behind = [model for model in fold.models if isinstance(model, PreprocessedModel)]
         if len(behind) == len(fold.models):

@@ -12,6 +12,9 @@ from typing import Any
 
 from onnx import compose
 
+from ensemble_runtime.backends.base import Model
+from ensemble_runtime.backends.onnx.graph import remove_zipmaps, rename_tensor
+from ensemble_runtime.backends.onnx.model import OnnxModel
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.devices.cgroup import available_memory
 from ensemble_runtime.members.fold.common_names import io_names
@@ -20,9 +23,6 @@ from ensemble_runtime.members.fold.folded import MAX_SMALL_GROUP_BYTES
 from ensemble_runtime.members.fold.stacked_onnx.graph import stack_graphs
 from ensemble_runtime.members.fold.unstackable import UnstackableError
 from ensemble_runtime.members.fold.weights_apart import ExternalWeights
-from ensemble_runtime.members.model import Model
-from ensemble_runtime.members.onnx_graph import remove_zipmaps, rename_tensor
-from ensemble_runtime.members.onnx_model import OnnxModel
 
 logger = logging.getLogger(__name__)
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from ensemble_runtime.members.checks import find_non_finite_rows
-from ensemble_runtime.members.model import Array
-from ensemble_runtime.members.shared_rows import Rows
+from ensemble_runtime.backends.base import Array
+from ensemble_runtime.backends.checks import find_non_finite_rows
+from ensemble_runtime.members.preprocess_cache import Rows
 
 SumTerms = tuple[tuple[int, float], ...]
 """Places among the tensors of all members, in the order in which they are added, each with its share."""

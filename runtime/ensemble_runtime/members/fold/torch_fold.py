@@ -8,11 +8,11 @@ from typing import Any
 
 import torch
 
+from ensemble_runtime.backends.base import Model
 from ensemble_runtime.config import Member, Precision
 from ensemble_runtime.members.fold.fold import FusionGroup
 from ensemble_runtime.members.fold.folded import MAX_SMALL_GROUP_BYTES, OpenWay
 from ensemble_runtime.members.fold.stacked import StackedModule
-from ensemble_runtime.members.model import Model
 from ensemble_runtime.members.torch_graph import freeze_module, optimize_for_cpu, suppress_warnings
 from ensemble_runtime.members.torch_layout import optimize_convolutions
 from ensemble_runtime.members.torch_model import TorchModel, load_as_script
@@ -60,9 +60,9 @@ def in_onnx_runtime(fold: FusionGroup) -> list[OpenWay]:
         return []
     if fold.file_bytes > MAX_SMALL_GROUP_BYTES:
         return []
+    from ensemble_runtime.backends.onnx.graph import constants_to_initializers
     from ensemble_runtime.members.fold.onnx_fold import merge_graphs  # here: members on a GPU do without
     from ensemble_runtime.members.fold.stacked_onnx.graph import stack_graphs
-    from ensemble_runtime.members.onnx_graph import constants_to_initializers
     from ensemble_runtime.members.torch_to_onnx import ExportedGraph, OnnxSession, export_to_onnx
 
     @cache

@@ -13,8 +13,8 @@ from typing import Any
 import numpy as np
 from onnx import TensorProto, helper, numpy_helper
 
-from ensemble_runtime.members.model import Array
-from ensemble_runtime.members.onnx_graph import read_graph_with_weights
+from ensemble_runtime.backends.base import Array
+from ensemble_runtime.backends.onnx.graph import read_graph_with_weights
 
 _MIN_EXTERNAL_BYTES = 2**16
 """Bytes; sizes and axes, which ONNX Runtime has to know early, are smaller."""

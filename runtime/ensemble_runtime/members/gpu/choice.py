@@ -16,15 +16,15 @@ from typing import Protocol
 
 import numpy as np
 
+from ensemble_runtime.backends.base import Array
+from ensemble_runtime.backends.checks import classify_error, random_rows, summarize_error
 from ensemble_runtime.config import IN_FLIGHT, Member, ModelFormat, Precision, TensorSpec
 from ensemble_runtime.devices.cuda import CudaError, Stream
+from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows, allocate_shared_table
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.members.checks import classify_error, random_rows, summarize_error
 from ensemble_runtime.members.gpu.memory import DeviceInputs, DeviceRows
 from ensemble_runtime.members.gpu.overlapped import StreamExecutor, StreamProgram, padded_sizes
 from ensemble_runtime.members.gpu.way import BatchExecutor, SyncExecutor
-from ensemble_runtime.members.model import Array
-from ensemble_runtime.members.rows import BatchAdapter, Rows, allocate_shared_table
 
 logger = logging.getLogger(__name__)
 
@@ -138,8 +138,8 @@ def _library(member: Member, adapter: BatchAdapter) -> Callable[..., StreamCompi
     """What makes a compiler."""
     model = adapter.model
     if member.model.format is ModelFormat.ONNX:
+        from ensemble_runtime.backends.onnx.model import OnnxModel
         from ensemble_runtime.members.gpu.onnx_runs import OnnxCompiler  # here: members of other formats do without
-        from ensemble_runtime.members.onnx_model import OnnxModel
 
         return partial(OnnxCompiler, model) if isinstance(model, OnnxModel) and model.has_plain_io else None
     from ensemble_runtime.members.gpu.torch_runs import TorchCompiler

@@ -13,15 +13,15 @@ from functools import reduce
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.backends.base import Array, Model
+from ensemble_runtime.backends.checks import summarize_error, warm_up
 from ensemble_runtime.config import Member, TensorSpec
-from ensemble_runtime.members.checks import summarize_error, warm_up
+from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
 from ensemble_runtime.members.fold.folded import OpenWay, tuning_batch_sizes
 from ensemble_runtime.members.gpu.choice import TOLERANCE, ExecutorBenchmark, select_executor
 from ensemble_runtime.members.gpu.memory import DeviceInputs
 from ensemble_runtime.members.gpu.threads import ThreadBoundModel, create_compute_thread
 from ensemble_runtime.members.gpu.way import BatchExecutor, FinishBatch, LaunchBatch, RequestIds
-from ensemble_runtime.members.model import Array, Model
-from ensemble_runtime.members.rows import BatchAdapter, Rows
 
 logger = logging.getLogger(__name__)
 

@@ -9,11 +9,11 @@ from math import prod
 
 import numpy as np
 
+from ensemble_runtime.backends.base import Array
 from ensemble_runtime.devices.cuda import CudaContext, CudaError, DeviceBuffer, MemoryCopy, PinnedMemory, Stream
+from ensemble_runtime.engines.batch_adapter import Rows
 from ensemble_runtime.errors import OutOfMemoryError
 from ensemble_runtime.members.gpu.way import RequestIds
-from ensemble_runtime.members.model import Array
-from ensemble_runtime.members.rows import Rows
 
 logger = logging.getLogger(__name__)
 

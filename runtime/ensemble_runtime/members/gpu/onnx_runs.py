@@ -19,11 +19,11 @@ from typing import Any
 
 import onnxruntime
 
+from ensemble_runtime.backends.onnx.graph import sum_name
+from ensemble_runtime.backends.onnx.model import OnnxModel, run_options
 from ensemble_runtime.devices.cuda import Stream
 from ensemble_runtime.members.fold.sums import SumTerms
 from ensemble_runtime.members.gpu.memory import DeviceRows
-from ensemble_runtime.members.onnx_graph import sum_name
-from ensemble_runtime.members.onnx_model import OnnxModel, run_options
 
 Run = Callable[[], None]
 

@@ -17,12 +17,12 @@ from queue import SimpleQueue
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.backends.base import Array
 from ensemble_runtime.config import IN_FLIGHT
 from ensemble_runtime.devices.cuda import CudaContext, Event, MemoryCopy, Stream
+from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
 from ensemble_runtime.members.gpu.memory import DeviceInputs, DeviceRows, PinnedRows, contiguous_ranges
 from ensemble_runtime.members.gpu.way import FinishBatch, LaunchBatch, RequestIds
-from ensemble_runtime.members.model import Array
-from ensemble_runtime.members.rows import BatchAdapter, Rows
 
 _MIN_COPY_BYTES = 2**14
 """Bytes: runs of rows that are shorter than this on average are gathered on the host, and cross together."""

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from ensemble_runtime.members.model import Array, Model
+from ensemble_runtime.backends.base import Array, Model
 
 
 def create_compute_thread(name: str) -> ThreadPoolExecutor:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.members.rows import BatchAdapter, Rows
+from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
 
 if TYPE_CHECKING:
     from ensemble_runtime.members.gpu.memory import DeviceInputs

@@ -16,9 +16,9 @@ from functools import partial
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
+from ensemble_runtime.backends.checks import classify_error, summarize_error
 from ensemble_runtime.devices.cuda import CudaContext, CudaError, DeviceBuffer, Event, MemoryCopy, Stream
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
-from ensemble_runtime.members.checks import classify_error, summarize_error
 from ensemble_runtime.partition.execute.program import Run
 from ensemble_runtime.partition.execute.second_process import FlagChannel
 from ensemble_runtime.partition.execute.sessions import AsyncRuns, make_run_callable

@@ -19,11 +19,11 @@ import onnx
 import onnxruntime
 from onnx import helper
 
+from ensemble_runtime.backends.checks import classify_error, summarize_error
+from ensemble_runtime.backends.onnx.model import create_session, session_options
 from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.devices.cuda import CudaContext, CudaError, Stream
 from ensemble_runtime.errors import DeviceUnavailableError
-from ensemble_runtime.members.checks import classify_error, summarize_error
-from ensemble_runtime.members.onnx_model import create_session, session_options
 from ensemble_runtime.partition.graph.operator_graph import Graph, node_subgraphs
 from ensemble_runtime.partition.graph.shapes import Array, TensorInfo
 

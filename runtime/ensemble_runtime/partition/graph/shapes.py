@@ -13,8 +13,8 @@ import onnxruntime
 from numpy.typing import NDArray
 from onnx import helper, numpy_helper
 
+from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.checks import summarize_error
 
 Array = NDArray[Any]
 Weights = Mapping[str, onnx.TensorProto]

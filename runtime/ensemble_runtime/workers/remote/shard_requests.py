@@ -8,12 +8,12 @@ from dataclasses import dataclass
 import numpy as np
 import orjson
 
+from ensemble_runtime.backends.base import dtype_of
+from ensemble_runtime.backends.checks import random_rows
 from ensemble_runtime.combine.rules.base import ElementwiseMaximum, WeightedSum
 from ensemble_runtime.combine.rules.registry import make_accumulator
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.sharding import shard_summed_members
-from ensemble_runtime.members.checks import random_rows
-from ensemble_runtime.members.model import dtype_of
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import DISAGREE, INDIVIDUAL, PROPAGATES_TRACE, ROW_COUNT, SLOT
 from ensemble_runtime.shm.entries import Entries

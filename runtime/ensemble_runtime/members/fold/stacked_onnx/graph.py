@@ -12,6 +12,8 @@ from typing import Any
 import numpy as np
 from onnx import helper, inliner, numpy_helper
 
+from ensemble_runtime.backends.base import Array
+from ensemble_runtime.backends.onnx.graph import remove_zipmaps, rename_tensor
 from ensemble_runtime.members.fold.common_names import (
     canonicalize_names,
     float_constant,
@@ -32,8 +34,6 @@ from ensemble_runtime.members.fold.stacked_onnx.layouts import (
 from ensemble_runtime.members.fold.stacked_onnx.shapes import RANDOM_OPS, StaticInfo, infer_static_info
 from ensemble_runtime.members.fold.stacked_onnx.step import NodeContext, StackingRule
 from ensemble_runtime.members.fold.unstackable import UnstackableError
-from ensemble_runtime.members.model import Array
-from ensemble_runtime.members.onnx_graph import remove_zipmaps, rename_tensor
 
 logger = logging.getLogger(__name__)
 

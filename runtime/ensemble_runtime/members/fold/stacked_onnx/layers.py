@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
+from ensemble_runtime.backends.base import Array
 from ensemble_runtime.members.fold.stacked_onnx.elementwise import _align, _broadcast
 from ensemble_runtime.members.fold.stacked_onnx.layouts import (
     GraphBuilder,
@@ -19,7 +20,6 @@ from ensemble_runtime.members.fold.stacked_onnx.layouts import (
 from ensemble_runtime.members.fold.stacked_onnx.shapes import Dims
 from ensemble_runtime.members.fold.stacked_onnx.step import NodeContext, StackingRule, constant_value
 from ensemble_runtime.members.fold.unstackable import UnstackableError
-from ensemble_runtime.members.model import Array
 
 
 def _matmul(whole: GraphBuilder, step: NodeContext) -> list[Value]:

@@ -13,9 +13,9 @@ from typing import Any
 import numpy as np
 from onnx import helper
 
+from ensemble_runtime.backends.base import Array
 from ensemble_runtime.members.fold.stacked_onnx.shapes import Dims
 from ensemble_runtime.members.fold.unstackable import UnstackableError
-from ensemble_runtime.members.model import Array
 
 
 @dataclass(frozen=True, slots=True, eq=False)

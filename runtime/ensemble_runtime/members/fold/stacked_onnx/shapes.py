@@ -15,7 +15,7 @@ import numpy as np
 from onnx import TypeProto, defs, helper, numpy_helper, shape_inference
 from onnx.reference import ReferenceEvaluator
 
-from ensemble_runtime.members.model import Array
+from ensemble_runtime.backends.base import Array
 
 Dims = tuple[int | None, ...]
 

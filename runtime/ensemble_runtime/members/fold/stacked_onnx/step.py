@@ -6,10 +6,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from ensemble_runtime.backends.base import Array
 from ensemble_runtime.members.fold.stacked_onnx.layouts import GraphBuilder, SharedTensor, Value
 from ensemble_runtime.members.fold.stacked_onnx.shapes import Dims
 from ensemble_runtime.members.fold.unstackable import UnstackableError
-from ensemble_runtime.members.model import Array
 
 
 @dataclass(frozen=True, slots=True)

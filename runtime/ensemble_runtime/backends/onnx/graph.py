@@ -17,7 +17,7 @@ from onnx import TensorProto, helper, numpy_helper
 from onnx.external_data_helper import load_external_data_for_model
 
 from ensemble_runtime.members.fold.sums import SumTerms
-from ensemble_runtime.members.side_files import external_data_files, external_data_folder
+from ensemble_runtime.storage.external_data import external_data_files, external_data_folder
 
 _BATCH_DIM = "rows"
 
@@ -172,3 +172,27 @@ def _constants(graph: Any) -> Iterator[Any]:
                 if attribute.name == "value":
                     attribute.t.name = node.output[0]
                     yield attribute.t
+
+
+# ONNX graphs that change the case of text: by default they ask for the locale en_US.UTF-8, which few images have.
+
+
+_DEFAULT_LOCALES = ("", "en_US", "en_US.UTF-8", "en_US.utf8")
+_PORTABLE_LOCALE = "C.UTF-8"
+"""Every glibc has it, and it knows the same case of all letters."""
+
+
+def with_portable_locale(path: Path) -> Any:
+    """The file's graph with a locale that is there; None where it may stay as it is."""
+    from onnx import helper  # here: most members do without
+
+    model, changed = read_graph(path), False
+    for node in model.graph.node:
+        if node.op_type == "StringNormalizer":
+            stated = next((attribute for attribute in node.attribute if attribute.name == "locale"), None)
+            if stated is None:
+                node.attribute.append(helper.make_attribute("locale", _PORTABLE_LOCALE))
+            elif stated.s.decode() in _DEFAULT_LOCALES:
+                stated.s = _PORTABLE_LOCALE.encode()
+            changed = True
+    return model if changed else None

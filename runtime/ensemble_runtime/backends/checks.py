@@ -9,11 +9,11 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.backends.base import Array, Model, dtype_of
 from ensemble_runtime.config import TensorSpec
+from ensemble_runtime.config.synthetic_texts import synthetic_texts
 from ensemble_runtime.devices.cuda_errors import is_gpu_unavailable
 from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.made_up_texts import synthetic_texts
-from ensemble_runtime.members.model import Array, Model, dtype_of
 
 _MAX_COMPARED_VALUES = 100_000
 """So many values of two answers are compared at the most."""

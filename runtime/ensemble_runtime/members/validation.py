@@ -12,18 +12,21 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from ensemble_runtime.config import Device, DeviceKind, Member, ModelFormat, TensorSpec
-from ensemble_runtime.members.batches import FixedBatchModel
-from ensemble_runtime.members.checks import (
+from ensemble_runtime.backends.base import Array, Model
+from ensemble_runtime.backends.checks import (
     find_working_length,
     is_out_of_memory,
     make_plausible,
     max_magnitude,
     random_rows,
     relative_difference,
+    warm_up,
 )
+from ensemble_runtime.backends.wrappers import FixedBatchModel
+from ensemble_runtime.config import Device, DeviceKind, Member, ModelFormat, TensorSpec
+from ensemble_runtime.devices.cuda_errors import find_cuda_error
+from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.members.findings import TuningCache
-from ensemble_runtime.members.model import Array, Model
 
 logger = logging.getLogger(__name__)
 
@@ -173,3 +176,116 @@ def _tolerance(member: Member, device: Device) -> float:
     if not member.precision.full:
         return 5e-2
     return 1e-2 if device.kind is DeviceKind.GPU else 1e-3
+
+
+# The longest rows that a model takes, where their length varies: most files do not tell, and 512 are a BERT's most.
+
+
+def find_max_length(model: Model, inputs: Sequence[TensorSpec]) -> int | None:
+    """The longest variable dimension that a model computes, found by trying; None where no input has any.
+
+    One that takes no length at all is left to the warm-up, which tells why.
+    """
+    most = _declared_max_length(inputs)
+    if most is None or _accepts_length(model, inputs, most):
+        return most
+    works, fails = 0, most
+    while fails - works > 1:
+        middle = 1 << (fails - 1).bit_length() - 1 if not works else (works + fails) // 2
+        if _accepts_length(model, inputs, middle):
+            works = middle
+        else:
+            fails = middle
+    return works or most
+
+
+def check_length(member: str, model: Model, inputs: Sequence[TensorSpec]) -> None:
+    """Make sure that a member takes rows as long as the manifest allows.
+
+    Raises:
+        ModelInvalidError: It does not; the message tells what to write.
+    """
+    longest = find_max_length(model, inputs)
+    if longest != _declared_max_length(inputs):
+        raise ModelInvalidError(f"member '{member}': {_length_hint(inputs, longest)}")
+
+
+def limit_length(member: str, model: Model, inputs: Sequence[TensorSpec]) -> Model:
+    """A model that refuses longer rows than it takes in words that tell how many these are."""
+    try:
+        longest = find_max_length(model, inputs)
+    except Exception as error:
+        if is_out_of_memory(error):  # for the longest rows; shorter ones may have room
+            return model
+        raise
+    if longest is None or longest == _declared_max_length(inputs):
+        return model
+    logger.warning("member '%s': %s", member, _length_hint(inputs, longest))
+    return _LengthLimitedModel(model, inputs, longest)
+
+
+class _LengthLimitedModel:
+    def __init__(self, model: Model, inputs: Sequence[TensorSpec], longest: int) -> None:
+        self._model, self._inputs, self._longest = model, inputs, longest
+
+    def predict(self, inputs: Sequence[Array]) -> list[Array]:
+        """See `Model.predict`."""
+        for spec, values in zip(self._inputs, inputs, strict=True):
+            length = max((n for n, dim in zip(values.shape[1:], spec.shape, strict=True) if dim == -1), default=0)
+            if length > self._longest:
+                raise ValueError(f"'{spec.name}' has {length} elements a row, at most {self._longest} are taken")
+        return self._model.predict(inputs)
+
+
+def _declared_max_length(inputs: Sequence[TensorSpec]) -> int | None:
+    return max((spec.max_length for spec in inputs if not spec.fixed), default=None)
+
+
+def _length_hint(inputs: Sequence[TensorSpec], longest: int | None) -> str:
+    place = next(i for i, spec in enumerate(inputs) if not spec.fixed and spec.max_length > (longest or 0))
+    return f"takes at most {longest} elements of '{inputs[place].name}' a row; set inputs[{place}].maxLength: {longest}"
+
+
+def _accepts_length(model: Model, inputs: Sequence[TensorSpec], length: int) -> bool:
+    random = np.random.default_rng(0)
+    try:
+        model.predict([random_rows(spec, 1, length, random) for spec in inputs])
+    except Exception as error:
+        if is_out_of_memory(error):
+            raise
+        return False
+    return True
+
+
+# Distinguishes the loss of a GPU's context from the failure of a single batch.
+#
+# Some errors of CUDA end the context that a process has on the device: a failed assertion, an illegal address, memory
+# that cannot be corrected. Every later call fails then, until the process ends. Others, lack of memory above all, do not.
+
+
+def check_device(
+    member: str, model: Model, inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec], error: Exception
+) -> None:
+    """After a batch has failed: make sure that this process can still compute.
+
+    Which errors end a context differs between libraries and their versions, so the model is asked: one that fails on
+    the made-up rows that it has answered before it was ready fails on everything.
+
+    Args:
+        member: Its name.
+        model: It has answered such rows before.
+        inputs: The manifest's.
+        outputs: The manifest's.
+        error: What the batch has failed with.
+
+    Raises:
+        DeviceUnavailableError: the process has lost its device, and has to end.
+    """
+    if is_out_of_memory(error) or (cause := find_cuda_error(error)) is None:
+        return
+    try:
+        warm_up(member, model, inputs, outputs, 1)
+    except OutOfMemoryError:
+        return
+    except Exception as after:
+        raise DeviceUnavailableError(f"member '{member}' has lost its GPU: {cause}") from after

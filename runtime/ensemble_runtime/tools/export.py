@@ -19,12 +19,12 @@ import torch
 import transformers
 from transformers.utils import cached_file
 
+from ensemble_runtime.backends.checks import relative_difference, summarize_error
+from ensemble_runtime.backends.tokenizer import TOKEN_TENSORS
 from ensemble_runtime.config import Schema
+from ensemble_runtime.config.model_description import ImagePreprocessing
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
-from ensemble_runtime.members.checks import relative_difference, summarize_error
-from ensemble_runtime.members.published import parse_image_preprocessing
-from ensemble_runtime.members.tokenizer import TOKEN_TENSORS
-from ensemble_runtime.model_description import ImagePreprocessing
+from ensemble_runtime.tools.hub_metadata import parse_image_preprocessing
 
 _HEADS = ("ForSequenceClassification", "ForTokenClassification")
 """Of a model whose class ends so, the scores count; of any other, what it makes of a text before its head."""

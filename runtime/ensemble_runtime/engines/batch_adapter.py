@@ -9,17 +9,17 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.members.checks import (
+from ensemble_runtime.backends.base import Array, Model
+from ensemble_runtime.backends.checks import (
     check_outputs,
     exclude_nan_inputs,
     find_non_finite_rows,
     random_rows,
     warm_up,
 )
+from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.members.fold.sums import FusedSums
-from ensemble_runtime.members.model import Array, Model
-from ensemble_runtime.members.shared_rows import PreprocessCache, Rows
+from ensemble_runtime.members.preprocess_cache import PreprocessCache, Rows
 
 __all__ = ["BatchAdapter", "Rows", "SyntheticBatches", "allocate_shared_table"]
 

@@ -7,19 +7,17 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from ensemble_runtime.backends.base import Model
 from ensemble_runtime.config import Device, Member, ModelFormat, Predictions, TensorSpec
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.extras import install_hint
-from ensemble_runtime.members.class_order import reorder_classes
 from ensemble_runtime.members.findings import TuningCache
-from ensemble_runtime.members.length_limit import limit_length
-from ensemble_runtime.members.model import Model
-from ensemble_runtime.members.predictions import convert_predictions
-from ensemble_runtime.members.row_independence import ensure_row_independence
-from ensemble_runtime.members.shared_rows import PreprocessCache
+from ensemble_runtime.members.postprocess import convert_predictions, reorder_classes
+from ensemble_runtime.members.preprocess_cache import PreprocessCache
+from ensemble_runtime.members.validation import ensure_row_independence, limit_length
+from ensemble_runtime.util.optional_dependencies import install_hint
 
 if TYPE_CHECKING:
-    from ensemble_runtime.members.prepared_model import PreprocessedModel
+    from ensemble_runtime.members.preprocess import PreprocessedModel
 
 __all__ = ["Model", "format_modules", "load_member", "preload_modules"]
 
@@ -32,8 +30,8 @@ _TORCH = (
     "torch.onnx._internal.torchscript_exporter.symbolic_opset17",
 )
 _LIBRARIES = {
-    ModelFormat.ONNX: ("ensemble_runtime.members.onnx_model",),
-    ModelFormat.TOKENIZER: ("ensemble_runtime.members.text_model",),
+    ModelFormat.ONNX: ("ensemble_runtime.backends.onnx.model",),
+    ModelFormat.TOKENIZER: ("ensemble_runtime.members.preprocess",),
     ModelFormat.TORCH_SCRIPT: _TORCH,
     # The last is what torch.export.load imports on its first call.
     ModelFormat.TORCH_EXPORT: (*_TORCH, "ensemble_runtime.members.torch_export", "torch.export._trace"),
@@ -108,10 +106,10 @@ def load_member(
 def _behind(prepare: ModelFormat) -> Callable[..., PreprocessedModel]:
     """What loads a model behind a file that prepares its inputs; imported here, since most members do without."""
     if prepare is ModelFormat.TOKENIZER:
-        from ensemble_runtime.members.text_model import load_with_tokenizer
+        from ensemble_runtime.members.preprocess import load_with_tokenizer
 
         return load_with_tokenizer
-    from ensemble_runtime.members.prepared_model import load_with_graph
+    from ensemble_runtime.members.preprocess import load_with_graph
 
     return load_with_graph
 
@@ -141,12 +139,12 @@ def _load_file(
     try:
         match member.model.format:
             case ModelFormat.ONNX:
-                from ensemble_runtime.members.onnx_model import OnnxModel
+                from ensemble_runtime.backends.onnx.model import OnnxModel
 
                 model = OnnxModel(member, path, inputs, outputs, device, any_batch=False)
                 if model.fixed_batch is None:
                     return model
-                from ensemble_runtime.members.fixed_batch import with_dynamic_batch
+                from ensemble_runtime.backends.onnx.model import with_dynamic_batch
 
                 return with_dynamic_batch(model, (member, path, inputs, outputs, device))
             case ModelFormat.TORCH_EXPORT | ModelFormat.TORCH_SCRIPT:
@@ -156,8 +154,6 @@ def _load_file(
             case ModelFormat.TOKENIZER:
                 raise ModelInvalidError("a tokenizer predicts nothing; it belongs into a member's `prepare`")
     except ModelInvalidError as error:
-        from ensemble_runtime.members.signature import (
-            explain_format_mismatch,  # here: most files are what they are said to be
-        )
+        from ensemble_runtime.backends.registry import explain_format_mismatch
 
         raise ModelInvalidError(explain_format_mismatch(path, member.model.format) or str(error)) from error

@@ -18,8 +18,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.backends.base import Array, Model, dtype_of
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.members.model import Array, Model, dtype_of
 
 CACHE_LOCKS = 2**12
 """Places for locks that an area needs: one for the list of rows, and one for each row."""

@@ -9,11 +9,11 @@ from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.backends.base import Array, dtype_of
+from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.config import Datatype, TensorSpec
+from ensemble_runtime.config.model_description import TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.checks import summarize_error
-from ensemble_runtime.members.model import Array, dtype_of
-from ensemble_runtime.model_description import TensorSignature
 
 TOKEN_TENSORS = {"input_ids": "ids", "attention_mask": "attention_mask", "token_type_ids": "type_ids"}
 """What language models call the tensors that they take, by what the library calls them in an encoding."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -10,24 +11,38 @@ from typing import Any, NamedTuple
 import numpy as np
 import onnxruntime
 
-from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
-from ensemble_runtime.devices.binding import thread_count
-from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
-from ensemble_runtime.members.batch_axis import (
+from ensemble_runtime.backends.base import (
+    Array,
+    Model,
+    cast_output,
+    dtype_of,
+    is_same_shape_squeezed,
+    match_tensors,
+    reshape_unit_axes,
+)
+from ensemble_runtime.backends.checks import (
+    classify_error,
+    is_out_of_memory,
+    random_rows,
+    relative_difference,
+    summarize_error,
+    synthetic_inputs,
+)
+from ensemble_runtime.backends.onnx.batch_axis import (
     BatchAxis,
     BatchLayout,
     batch_first_shape,
     find_batch_axes,
     probe_batch_size,
 )
-from ensemble_runtime.members.checks import classify_error, is_out_of_memory, summarize_error, synthetic_inputs
+from ensemble_runtime.backends.onnx.graph import make_batch_dynamic, read_graph, with_portable_locale
+from ensemble_runtime.backends.onnx.session import create_cpu_session, retry_with_extensions
+from ensemble_runtime.backends.wrappers import FixedBatchModel
+from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
+from ensemble_runtime.devices.binding import thread_count
+from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
 from ensemble_runtime.members.fold.sums import SumTerms
-from ensemble_runtime.members.matching import match_tensors
-from ensemble_runtime.members.model import Array, cast_output, dtype_of, is_same_shape_squeezed, reshape_unit_axes
-from ensemble_runtime.members.onnx_operators import retry_with_extensions
-from ensemble_runtime.members.side_files import attach_external_data
-from ensemble_runtime.members.text_locale import with_portable_locale
-from ensemble_runtime.members.trial_opening import create_cpu_session
+from ensemble_runtime.storage.external_data import attach_external_data
 
 _MAPS = "seq(map("
 _NUMPY_TYPES = {
@@ -111,7 +126,7 @@ class OnnxModel:
         if _match_session_tensors("outputs", self._session.get_outputs(), outputs, member.outputs, _MAPS):
             changed, self._session = _reload_without_zipmaps(path, device, changed, how)
         if halves := [x.name for x in _session_tensors(self._session) if x.type == "tensor(bfloat16)"]:
-            from ensemble_runtime.members.onnx_graph import cast_graph_io  # here: most members do without
+            from ensemble_runtime.backends.onnx.graph import cast_graph_io  # here: most members do without
 
             changed = cast_graph_io(path, changed, dict.fromkeys(halves, np.dtype(np.float32)))
             self._session = _load_session(path, device, changed, how)
@@ -168,10 +183,7 @@ class OnnxModel:
         names = *self.input_names, *self.output_names
         changed, self._session, self._run_options = self._changed, None, None
         if stream is not None:
-            from ensemble_runtime.members.onnx_graph import (  # here: members on cores do without
-                add_sum_outputs,
-                cast_graph_io,
-            )
+            from ensemble_runtime.backends.onnx.graph import add_sum_outputs, cast_graph_io
 
             changed = cast_graph_io(path, changed, dict(zip(names, map(dtype_of, (*inputs, *outputs)), strict=True)))
             if terms:
@@ -328,7 +340,7 @@ def _match_session_tensors(
 
 def _reload_without_zipmaps(path: Path, device: Device, changed: Any, how: _SessionSettings) -> tuple[Any, Any]:
     """The graph without dictionaries at its end, where that is how they come about, and a session of it."""
-    from ensemble_runtime.members.onnx_graph import read_graph, remove_zipmaps  # here: most members do without
+    from ensemble_runtime.backends.onnx.graph import read_graph, remove_zipmaps  # here: most members do without
 
     graph = changed if changed is not None else read_graph(path)
     remove_zipmaps(graph)
@@ -420,3 +432,48 @@ def _input_type(tensor: Any, spec: TensorSpec) -> np.dtype[Any]:
             "`datatype`"
         )
     return np.dtype(name)
+
+
+# ONNX models that were exported for one number of rows: served with any, as fast as their graph allows.
+
+
+logger = logging.getLogger(__name__)
+
+_LoadArguments = tuple[Member, Path, tuple[TensorSpec, ...], tuple[TensorSpec, ...], Device]
+"""What the model was loaded from."""
+
+_PROBE_LENGTH = 8
+_TOLERANCE = 1e-3
+
+
+def with_dynamic_batch(model: OnnxModel, given: _LoadArguments) -> Model:
+    """The model with a variable first axis, if it answers then as it did; otherwise in batches of its own size."""
+    assert model.fixed_batch is not None
+    size = model.fixed_batch
+    steady = FixedBatchModel(model, size)
+    member = given[0].name
+    try:
+        graph = read_graph(given[1])
+        make_batch_dynamic(graph, size)
+        freed = OnnxModel(*given, any_batch=True, changed=graph)
+        if _outputs_match(steady, freed, given[2], size):
+            return freed
+    except Exception as error:  # its operators or their constants hold on to the size
+        if is_out_of_memory(error):
+            raise
+    logger.warning(
+        "member '%s' was exported for batches of %d and is computed so; export it with a variable first axis",
+        member,
+        size,
+    )
+    return steady
+
+
+def _outputs_match(steady: Model, freed: Model, inputs: Sequence[TensorSpec], size: int) -> bool:
+    """Whether both answer alike for fewer and for more rows than the model was exported for."""
+    random = np.random.default_rng(0)
+    for rows in (1, size + 1, 2 * size + 1):
+        batch = [random_rows(spec, rows, _PROBE_LENGTH, random) for spec in inputs]
+        if relative_difference(steady.predict(batch), freed.predict(batch)) > _TOLERANCE:
+            return False
+    return True

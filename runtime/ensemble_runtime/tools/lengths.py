@@ -10,12 +10,12 @@ from typing import Any
 import numpy as np
 from pydantic import Field
 
+from ensemble_runtime.backends.base import Model
+from ensemble_runtime.backends.checks import is_out_of_memory, random_rows, summarize_error
 from ensemble_runtime.config import Device, Member, Schema, TensorSpec
 from ensemble_runtime.devices.binding import bind
-from ensemble_runtime.members.checks import is_out_of_memory, random_rows, summarize_error
-from ensemble_runtime.members.length_limit import find_max_length
-from ensemble_runtime.members.loading import load_member
-from ensemble_runtime.members.model import Model
+from ensemble_runtime.members.loader import load_member
+from ensemble_runtime.members.validation import find_max_length
 from ensemble_runtime.storage.cache import fetch_member, is_available_locally, verified_prepare_path
 
 logger = logging.getLogger(__name__)

@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 
+from ensemble_runtime.backends.base import Array
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.members.model import Array
 
 BatchAxis = int | None
 """The axis of the batch; None where there is none."""
