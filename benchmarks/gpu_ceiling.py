@@ -20,7 +20,7 @@ from gpu_cases import Work, read
 from gpu_members import Model, load
 from gpu_stacking import stacked
 
-from ensemble_runtime.members.torch_layout import optimize_convolutions
+from ensemble_runtime.engines.channels_last import optimize_convolutions
 
 SCAN = 0.4
 """Seconds for which each way to compute is tried."""

@@ -149,7 +149,7 @@ def _serve(options: argparse.Namespace) -> int:
 
 
 def _fetch(options: argparse.Namespace) -> int:
-    from ensemble_runtime.measure.profiler import FetchRequest
+    from ensemble_runtime.profiling.profiler import FetchRequest
     from ensemble_runtime.storage.cache import fetch, is_available_locally, trim_cache
 
     fetched = []  # all of them at once: none makes room for another
@@ -199,7 +199,7 @@ def _progress_reporter(member: str) -> Callable[[int, int | None], None]:
 def _profile(options: argparse.Namespace) -> int:
     os.environ["OPENBLAS_NUM_THREADS"] = "1"  # before numpy is imported, as in `_serve`
     from ensemble_runtime.devices import slots
-    from ensemble_runtime.measure.profiler import ProfileRequest, profile
+    from ensemble_runtime.profiling.profiler import ProfileRequest, profile
 
     request = _read_document(options.document, ProfileRequest)
     nothing = {device.name: 0 for device in request.devices}  # what they need is to be found out
@@ -217,7 +217,7 @@ def _profile(options: argparse.Namespace) -> int:
 def _check(options: argparse.Namespace) -> int:
     os.environ["OPENBLAS_NUM_THREADS"] = "1"  # before numpy is imported, as in `_serve`
     from ensemble_runtime.devices import slots
-    from ensemble_runtime.measure.checking import CheckRequest, check
+    from ensemble_runtime.profiling.profiler import CheckRequest, check
 
     request = _read_document(options.document, CheckRequest)
     (device,) = slots.resolve_slots((request.device,))
@@ -240,7 +240,7 @@ def _lengths(options: argparse.Namespace) -> int:
 
 def _interference(options: argparse.Namespace) -> int:
     os.environ["OPENBLAS_NUM_THREADS"] = "1"  # before numpy is imported, as in `_serve`
-    from ensemble_runtime.measure.interference import PairsRequest, measure_interference
+    from ensemble_runtime.profiling.interference import PairsRequest, measure_interference
 
     for record in measure_interference(_read_document(options.document, PairsRequest), options.cache):
         _emit(record)

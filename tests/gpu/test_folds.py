@@ -12,9 +12,9 @@ import pytest
 from over_gpu import FORMATS, LARGE, SMALL, Fold, check_fold
 
 from ensemble_runtime.config import Device
-from ensemble_runtime.measure.profiler import ProfileRequest, profile
-from ensemble_runtime.members.gpu import fold as module
-from ensemble_runtime.members.gpu.fold import ConcurrentExecutor
+from ensemble_runtime.engines.cuda import fused as module
+from ensemble_runtime.engines.cuda.fused import ConcurrentExecutor
+from ensemble_runtime.profiling.profiler import ProfileRequest, profile
 
 
 @pytest.mark.parametrize("suffix", FORMATS)

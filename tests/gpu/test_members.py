@@ -29,8 +29,8 @@ from ensemble_runtime.config import (
 from ensemble_runtime.devices import nvidia
 from ensemble_runtime.devices.local import discover
 from ensemble_runtime.errors import DeviceUnavailableError, OutOfMemoryError
-from ensemble_runtime.measure.profiler import ProfileRequest, profile
 from ensemble_runtime.members.loader import load_member
+from ensemble_runtime.profiling.profiler import ProfileRequest, profile
 
 
 def test_the_machine_tells_of_its_gpu(gpu: Device) -> None:
@@ -228,7 +228,7 @@ from ensemble_runtime.devices.binding import bind
 from ensemble_runtime.members.validation import check_device
 bind(Device(name="gpu0", kind=DeviceKind.GPU, type="gpu", memory_bytes=2**33, uuid=sys.argv[1]))
 import torch
-from ensemble_runtime.members.torch_model import Argument, TorchSignature as Signature, TorchModel
+from ensemble_runtime.backends.torch.model import Argument, TorchSignature as Signature, TorchModel
 x, y = (TensorSpec(name=name, datatype=kind, shape=(1,)) for name, kind in (("x", "INT64"), ("y", "FP32")))
 table = torch.ones(4, device="cuda")
 member = Member(name="m", model=ModelSource(uri="file:///none", format=ModelFormat.TORCH_SCRIPT))

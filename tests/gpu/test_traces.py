@@ -11,8 +11,8 @@ import pytest
 from ensemble_runtime.config import Datatype, Device, Member, ModelFormat, ModelSource, Precision, TensorSpec
 from ensemble_runtime.devices.cuda import CudaContext
 from ensemble_runtime.engines.batch_adapter import BatchAdapter
-from ensemble_runtime.members.gpu.choice import StreamModel
-from ensemble_runtime.members.gpu.memory import DeviceInputs
+from ensemble_runtime.engines.cuda.memory import DeviceInputs
+from ensemble_runtime.engines.cuda.selection import StreamModel
 from ensemble_runtime.members.loader import load_member
 
 LENGTH, WIDTH, CLASSES = 5, 6, 3

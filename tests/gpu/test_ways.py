@@ -17,10 +17,10 @@ from over_gpu import FORMATS, LARGE, LARGEST, ROWS, SMALL, Member, check_batches
 from ensemble_runtime.config import IN_FLIGHT, Device
 from ensemble_runtime.devices.cuda import CudaContext
 from ensemble_runtime.engines.batch_adapter import SyntheticBatches
-from ensemble_runtime.measure.on_gpu import GpuProfiler
-from ensemble_runtime.members.gpu.choice import select_executor
-from ensemble_runtime.members.gpu.memory import DeviceInputs
-from ensemble_runtime.members.gpu.way import BatchExecutor
+from ensemble_runtime.engines.cuda.executor import BatchExecutor
+from ensemble_runtime.engines.cuda.memory import DeviceInputs
+from ensemble_runtime.engines.cuda.selection import select_executor
+from ensemble_runtime.profiling.gpu import GpuProfiler
 from ensemble_runtime.workers.gpu_instance import GpuInstance
 
 

@@ -16,7 +16,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_runtime.members.torch_layout import optimize_convolutions
+from ensemble_runtime.engines.channels_last import optimize_convolutions
 
 ROOT = Path(__file__).parents[2]
 BENCHMARKS = ROOT / "benchmarks"

@@ -9,9 +9,9 @@ import pytest
 
 from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.errors import OutOfMemoryError
-from ensemble_runtime.measure import as_folds as module
-from ensemble_runtime.measure.member_processes import BackgroundLoad, ProfilingProcess
-from ensemble_runtime.measure.profiler import EXTRA_SAMPLES, SAMPLES, _disjoint_peers, _resample, _take_first_samples
+from ensemble_runtime.profiling import profiler as module
+from ensemble_runtime.profiling.processes import BackgroundLoad, ProfilingProcess
+from ensemble_runtime.profiling.profiler import EXTRA_SAMPLES, SAMPLES, _disjoint_peers, _resample, _take_first_samples
 
 
 class Seen(ProfilingProcess):

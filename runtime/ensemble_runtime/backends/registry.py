@@ -16,11 +16,10 @@ from typing import Any
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.backends.onnx.backend import _class_names, _example_texts
 from ensemble_runtime.backends.onnx.batch_axis import batch_first_shape, find_batch_axes
+from ensemble_runtime.backends.torch.archive import list_archive, retry_with_torchvision
 from ensemble_runtime.config.base import Datatype, ModelFormat
 from ensemble_runtime.config.model_description import Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.torch_archive import list_archive
-from ensemble_runtime.members.torch_operators import retry_with_torchvision
 from ensemble_runtime.util.optional_dependencies import install_hint
 
 MAX_GRAPH_BYTES = 2**30

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from ensemble_runtime.combine.rules.base import WeightedSum
 from ensemble_runtime.combine.rules.registry import make_accumulator
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.members.fold.sums import SumTerms
+from ensemble_runtime.engines.fusion.sums import SumTerms
 
 
 def fused_sum_terms(config: RuntimeConfig, fold: Sequence[int]) -> list[SumTerms]:

@@ -18,7 +18,7 @@ from ensemble_runtime.backends.checks import (
     warm_up,
 )
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.members.fold.sums import FusedSums
+from ensemble_runtime.engines.fusion.sums import FusedSums
 from ensemble_runtime.members.preprocess_cache import PreprocessCache, Rows
 
 __all__ = ["BatchAdapter", "Rows", "SyntheticBatches", "allocate_shared_table"]

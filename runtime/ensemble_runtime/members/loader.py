@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.config import Device, Member, ModelFormat, Predictions, TensorSpec
+from ensemble_runtime.engines.autotune import TuningCache
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.members.findings import TuningCache
 from ensemble_runtime.members.postprocess import convert_predictions, reorder_classes
 from ensemble_runtime.members.preprocess_cache import PreprocessCache
 from ensemble_runtime.members.validation import ensure_row_independence, limit_length
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 __all__ = ["Model", "format_modules", "load_member", "preload_modules"]
 
 _TORCH = (
-    "ensemble_runtime.members.torch_model",
-    "ensemble_runtime.members.torch_to_onnx",
+    "ensemble_runtime.backends.torch.model",
+    "ensemble_runtime.engines.torch_onnx",
     # What torch imports with its first export to ONNX.
     "onnx",
     "torch.onnx._internal.torchscript_exporter.utils",
@@ -34,7 +34,7 @@ _LIBRARIES = {
     ModelFormat.TOKENIZER: ("ensemble_runtime.members.preprocess",),
     ModelFormat.TORCH_SCRIPT: _TORCH,
     # The last is what torch.export.load imports on its first call.
-    ModelFormat.TORCH_EXPORT: (*_TORCH, "ensemble_runtime.members.torch_export", "torch.export._trace"),
+    ModelFormat.TORCH_EXPORT: (*_TORCH, "ensemble_runtime.backends.torch.export", "torch.export._trace"),
 }
 
 
@@ -148,7 +148,7 @@ def _load_file(
 
                 return with_dynamic_batch(model, (member, path, inputs, outputs, device))
             case ModelFormat.TORCH_EXPORT | ModelFormat.TORCH_SCRIPT:
-                from ensemble_runtime.members.torch_model import load_torch
+                from ensemble_runtime.backends.torch.model import load_torch
 
                 return load_torch(member, path, inputs, outputs, device, findings)
             case ModelFormat.TOKENIZER:

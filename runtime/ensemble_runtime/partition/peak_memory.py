@@ -21,7 +21,7 @@ from ensemble_runtime.devices.binding import bind, reclaim_cores, release_cores
 from ensemble_runtime.devices.working_memory import retain_freed_memory
 from ensemble_runtime.engines.batch_adapter import SyntheticBatches
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.measure.member_processes import GpuMemoryMeter, import_libraries, read_process_memory
+from ensemble_runtime.profiling.processes import GpuMemoryMeter, import_libraries, read_process_memory
 from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_spawner
 
 _POLL_SECONDS = 0.02

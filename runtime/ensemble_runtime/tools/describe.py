@@ -18,6 +18,8 @@ from ensemble_runtime.backends.onnx.batch_axis import BatchLayout, find_batch_ax
 from ensemble_runtime.backends.onnx.graph import with_portable_locale
 from ensemble_runtime.backends.onnx.session import retry_with_extensions as with_onnx_operators
 from ensemble_runtime.backends.registry import detect_format, read_signature
+from ensemble_runtime.backends.torch.architecture import architecture_hash
+from ensemble_runtime.backends.torch.archive import retry_with_torchvision
 from ensemble_runtime.config import ModelSource
 from ensemble_runtime.config.base import Datatype, ModelFormat
 from ensemble_runtime.config.member import TEXT_BYTES
@@ -31,8 +33,6 @@ from ensemble_runtime.config.model_description import (
 )
 from ensemble_runtime.config.synthetic_texts import synthetic_texts
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
-from ensemble_runtime.members.fold.architecture import architecture_hash
-from ensemble_runtime.members.torch_operators import retry_with_torchvision
 from ensemble_runtime.storage.cache import fetch
 from ensemble_runtime.tools.hub_metadata import (
     find_tokenizer,
@@ -248,11 +248,11 @@ def _onnx(path: Path, inputs: Sequence[TensorSignature]) -> Run:
 def _torch(path: Path, signature: Signature) -> Run:
     import torch
 
-    from ensemble_runtime.members.torch_graph import suppress_warnings
+    from ensemble_runtime.backends.torch.graph import suppress_warnings
 
     labels: Sequence[str | None] | None = None
     if signature.format is ModelFormat.TORCH_EXPORT:
-        from ensemble_runtime.members.torch_export import load_export
+        from ensemble_runtime.backends.torch.export import load_export
 
         cpu = torch.device("cpu")
         module: Any = retry_with_torchvision(

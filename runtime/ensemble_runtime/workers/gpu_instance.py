@@ -11,8 +11,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.config import IN_FLIGHT
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
-from ensemble_runtime.members.gpu.threads import ThreadBoundModel, create_compute_thread
-from ensemble_runtime.members.gpu.way import BatchExecutor, RequestIds
+from ensemble_runtime.engines.cuda.executor import BatchExecutor, RequestIds, ThreadBoundModel, create_compute_thread
 from ensemble_runtime.shm.doorbells import ring, wait_for_ring_timeout
 from ensemble_runtime.workers.instances import BatchFuture, ComputeFunction, NonFiniteRows
 

@@ -13,11 +13,11 @@ from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.config.fusion import summed_groups
 from ensemble_runtime.devices.binding import reclaim_cores, release_cores
 from ensemble_runtime.devices.working_memory import trim_heap
+from ensemble_runtime.engines.autotune import TuningCache
 from ensemble_runtime.engines.batch_adapter import BatchAdapter
+from ensemble_runtime.engines.cuda.executor import BatchExecutor, SyncExecutor
+from ensemble_runtime.engines.fusion.sums import FusedSums
 from ensemble_runtime.errors import EnsembleError
-from ensemble_runtime.members.findings import TuningCache
-from ensemble_runtime.members.fold.sums import FusedSums
-from ensemble_runtime.members.gpu.way import BatchExecutor, SyncExecutor
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import LOADING, WARMING
 from ensemble_runtime.shm.doorbells import Doorbells
@@ -62,9 +62,9 @@ def create_instance(
 def _executor_factory(arena: Arena, adapters: Mapping[int, BatchAdapter]) -> Callable[[int], BatchExecutor]:
     """What finds the way of each cell's batches over the GPU."""
     from ensemble_runtime.devices.cuda import CudaContext  # here: only a GPU needs its driver
-    from ensemble_runtime.members.gpu.choice import select_executor
-    from ensemble_runtime.members.gpu.fold import GpuFusedModel
-    from ensemble_runtime.members.gpu.memory import DeviceInputs
+    from ensemble_runtime.engines.cuda.fused import GpuFusedModel
+    from ensemble_runtime.engines.cuda.memory import DeviceInputs
+    from ensemble_runtime.engines.cuda.selection import select_executor
 
     config = arena.config
     try:
@@ -91,14 +91,14 @@ def _load_cell(arena: Arena, cell: int, device: Device, models: Mapping[str, Fet
         return loaded[0]
     if device.kind is DeviceKind.SIMULATED:
         return SimulatedFusedModel([model for model in loaded if isinstance(model, SimulatedModel)])
-    from ensemble_runtime.members.fold.fold import FusionGroup  # here: most ensembles have none
-    from ensemble_runtime.members.fold.folded import fuse_members, in_one_call
+    from ensemble_runtime.engines.fusion.group import FusionGroup  # here: most ensembles have none
+    from ensemble_runtime.members.fusion import fuse_members, in_one_call
 
     members = [config.members[arena.geometry.member_of[each]] for each in cells]
     paths = [verified_path(models[member.name]) for member in members]
     fold = FusionGroup(members, loaded, paths, config.inputs, config.outputs, device)
     if device.kind is DeviceKind.GPU and arena.geometry.in_flight[cell] > 1 and members[0].prepare is None:
-        from ensemble_runtime.members.gpu.fold import GpuFusedModel
+        from ensemble_runtime.engines.cuda.fused import GpuFusedModel
 
         return GpuFusedModel(members, loaded, in_one_call(fold))
     return fuse_members(fold, config.cells[cell].batch_size, TuningCache(arena.findings[cell]))

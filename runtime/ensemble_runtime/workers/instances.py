@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
-from ensemble_runtime.members.gpu.way import RequestIds
+from ensemble_runtime.engines.cuda.executor import RequestIds
 
 NonFiniteRows = NDArray[np.bool_] | None
 """Which rows of a batch hold a NaN or an infinity; None if none does."""

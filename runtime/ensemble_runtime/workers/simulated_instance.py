@@ -12,7 +12,7 @@ from ensemble_runtime.backends.simulated import SimulatedModel
 from ensemble_runtime.config import IN_FLIGHT
 from ensemble_runtime.devices.simulated_clock import STAGES
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
-from ensemble_runtime.members.gpu.way import RequestIds
+from ensemble_runtime.engines.cuda.executor import RequestIds
 from ensemble_runtime.shm.doorbells import wait_for_ring_timeout
 from ensemble_runtime.workers.instances import BatchFuture, ComputeFunction, NonFiniteRows
 

@@ -7,9 +7,9 @@ import pytest
 import torch
 
 from ensemble_runtime.backends.checks import warm_up
+from ensemble_runtime.backends.torch.graph import suppress_warnings
 from ensemble_runtime.config import ModelFormat
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.torch_graph import suppress_warnings
 
 X = np.random.default_rng(0).normal(size=(5, 4)).astype(np.float32)
 

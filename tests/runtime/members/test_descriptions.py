@@ -6,9 +6,9 @@ import pytest
 import torch
 from torch import nn
 
+from ensemble_runtime.backends.torch.graph import suppress_warnings
 from ensemble_runtime.config import Datatype
 from ensemble_runtime.config.model_description import DescriptionRequest
-from ensemble_runtime.members.torch_graph import suppress_warnings
 from ensemble_runtime.tools.describe import describe
 
 

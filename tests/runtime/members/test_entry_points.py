@@ -17,7 +17,7 @@ from onnx import TensorProto, helper, numpy_helper
 from ensemble_runtime.config import Device, Member, ModelSource
 from ensemble_runtime.devices.local import discover
 from ensemble_runtime.errors import DigestMismatchError, ModelInvalidError, OutOfMemoryError
-from ensemble_runtime.measure.member_processes import ProfiledMember, ProfilingProcess
+from ensemble_runtime.profiling.processes import ProfiledMember, ProfilingProcess
 from ensemble_runtime.storage.cache import fetch
 from ensemble_runtime.util.termination_message import unpack
 

@@ -18,9 +18,9 @@ from torch import nn
 
 from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.backends.onnx.graph import read_graph_with_weights
+from ensemble_runtime.backends.torch.graph import suppress_warnings
 from ensemble_runtime.config import Datatype, ModelFormat, ModelSource
 from ensemble_runtime.errors import DigestMismatchError, ModelInvalidError, ModelUnavailableError
-from ensemble_runtime.members.torch_graph import suppress_warnings
 from ensemble_runtime.storage.cache import fetch, trim_cache
 
 ONNX, SCRIPT, EXPORT = ModelFormat.ONNX, ModelFormat.TORCH_SCRIPT, ModelFormat.TORCH_EXPORT

@@ -9,11 +9,12 @@ import pytest
 import torch
 from torch import nn
 
+from ensemble_runtime.backends.torch.graph import suppress_warnings
 from ensemble_runtime.config import Member, ModelFormat, ModelSource
-from ensemble_runtime.members import torch_on_cores, validation
-from ensemble_runtime.members.findings import TuningCache
+from ensemble_runtime.engines import torchscript
+from ensemble_runtime.engines.autotune import TuningCache
+from ensemble_runtime.members import validation
 from ensemble_runtime.members.loader import load_member
-from ensemble_runtime.members.torch_graph import suppress_warnings
 from ensemble_runtime.shm.arena import TEXT_BYTES
 from ensemble_runtime.shm.rings import SharedText
 
@@ -55,7 +56,7 @@ def no_trials(monkeypatch):
         raise AssertionError("it was known")
 
     def begin():
-        monkeypatch.setattr(torch_on_cores, "_quickest", refuse)
+        monkeypatch.setattr(torchscript, "_quickest", refuse)
         monkeypatch.setattr(validation, "_probe_row_independence", refuse)
 
     return begin
@@ -64,7 +65,7 @@ def no_trials(monkeypatch):
 @pytest.mark.parametrize("seconds", [[1.0, 0.5], [0.5, 1.0]], ids=["ONNX Runtime", "torch"])
 @pytest.mark.parametrize("net", [nn.Sequential(nn.Linear(6, 6), nn.Softmax(-1)), Scaling(), Comparing()])
 def test_what_was_found_stays(opened, note, no_trials, monkeypatch, net, seconds):
-    monkeypatch.setattr(torch_on_cores, "time_calls", lambda calls: seconds)
+    monkeypatch.setattr(torchscript, "time_calls", lambda calls: seconds)
     rows = np.random.default_rng(0).normal(size=(5, 6)).astype(np.float32)
     before = opened(net, note)
     expected = [answer.copy() for answer in before.predict([rows.copy()])]

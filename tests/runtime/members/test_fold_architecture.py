@@ -20,11 +20,10 @@ from sklearn.neural_network import MLPClassifier
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
+from ensemble_runtime.backends.torch.architecture import architecture_hash
 from ensemble_runtime.config import Datatype, Member, ModelFormat, ModelSource, TensorSpec
-from ensemble_runtime.members.fold.architecture import architecture_hash
-from ensemble_runtime.members.fold.fold import FusionGroup
-from ensemble_runtime.members.fold.folded import SequentialModel, in_one_call
-from ensemble_runtime.members.fold.unstackable import UnstackableError
+from ensemble_runtime.engines.fusion.group import FusionGroup, UnstackableError
+from ensemble_runtime.members.fusion import SequentialModel, in_one_call
 from ensemble_runtime.members.loader import load_member
 
 ONNX = ModelFormat.ONNX

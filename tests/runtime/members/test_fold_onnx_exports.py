@@ -16,11 +16,11 @@ from skl2onnx import to_onnx
 from sklearn.neural_network import MLPClassifier
 from torch import nn
 
+from ensemble_runtime.backends.torch.architecture import architecture_hash
 from ensemble_runtime.config import Datatype, Member, ModelFormat, ModelSource, TensorSpec
-from ensemble_runtime.members.fold.architecture import architecture_hash
-from ensemble_runtime.members.fold.fold import FusionGroup
-from ensemble_runtime.members.fold.folded import SequentialModel
-from ensemble_runtime.members.fold.onnx_fold import with_common_operators
+from ensemble_runtime.engines.fusion.group import FusionGroup
+from ensemble_runtime.engines.fusion.onnx_engines import with_common_operators
+from ensemble_runtime.members.fusion import SequentialModel
 from ensemble_runtime.members.loader import load_member
 
 

@@ -13,8 +13,8 @@ import pytest
 from onnx import TensorProto, helper
 from random_nets import OPERATORS, Dims, Net, activation, broadcast, convolution, graphs_of, looked_up, matmul
 
-from ensemble_runtime.members.fold.stacked_onnx.graph import stack_graphs
-from ensemble_runtime.members.fold.unstackable import UnstackableError
+from ensemble_runtime.engines.fusion.group import UnstackableError
+from ensemble_runtime.engines.fusion.onnx_stacking import stack_graphs
 
 OPSETS = (11, 12, 13, 15, 17, 18, 20, 21, 22)
 

@@ -14,12 +14,12 @@ from torch import nn
 
 from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.config import Datatype, Member, ModelFormat, ModelSource, TensorSpec
-from ensemble_runtime.members.findings import TuningCache
-from ensemble_runtime.members.fold import folded, torch_fold
-from ensemble_runtime.members.fold.fold import FusionGroup
-from ensemble_runtime.members.fold.folded import SequentialModel, fuse_members
-from ensemble_runtime.members.fold.torch_fold import in_onnx_runtime, with_common_operators
-from ensemble_runtime.members.fold.unstackable import UnstackableError
+from ensemble_runtime.engines.autotune import TuningCache
+from ensemble_runtime.engines.fusion import torch_engines
+from ensemble_runtime.engines.fusion.group import FusionGroup, UnstackableError
+from ensemble_runtime.engines.fusion.torch_engines import in_onnx_runtime, with_common_operators
+from ensemble_runtime.members import fusion
+from ensemble_runtime.members.fusion import SequentialModel, fuse_members
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.shm.arena import TEXT_BYTES
 from ensemble_runtime.shm.rings import SharedText
@@ -232,7 +232,7 @@ def test_each_batch_size_is_computed_in_its_own_way(
     """
     models, members, paths, inputs, outputs = members_of(tmp_path, "dense", SCRIPT, core, 2)
     looks = iter([[3.0, 2.0, 1.0], [3.0, 1.0, 2.0], [1.0, 2.0, 3.0]])
-    monkeypatch.setattr(folded, "time_calls", lambda calls: next(looks) + [9.0] * (len(calls) - 3))
+    monkeypatch.setattr(fusion, "time_calls", lambda calls: next(looks) + [9.0] * (len(calls) - 3))
     findings = TuningCache(SharedText(memoryview(bytearray(TEXT_BYTES))))
     found = fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 64, findings)
     if once_more:
@@ -250,9 +250,9 @@ def test_each_batch_size_is_computed_in_its_own_way(
 def test_heavy_members_are_held_for_one_way_alone(tmp_path: Path, core: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """One that is slower at any size is none for them."""
     models, members, paths, inputs, outputs = members_of(tmp_path, "dense", SCRIPT, core, 2)
-    monkeypatch.setattr(folded, "MAX_SMALL_GROUP_BYTES", 0)
+    monkeypatch.setattr(fusion, "MAX_SMALL_GROUP_BYTES", 0)
     for full, kind in ((2.0, SequentialModel), (0.9, type(models[0]))):
         looks = iter([[1.0, 0.5], [1.0, 0.5], [1.0, full]] * 2)
-        monkeypatch.setattr(folded, "time_calls", lambda calls, looks=looks: next(looks)[: len(calls)])
-        monkeypatch.setattr(torch_fold, "MAX_SMALL_GROUP_BYTES", 0)
+        monkeypatch.setattr(fusion, "time_calls", lambda calls, looks=looks: next(looks)[: len(calls)])
+        monkeypatch.setattr(torch_engines, "MAX_SMALL_GROUP_BYTES", 0)
         assert isinstance(fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 64), kind)

@@ -18,18 +18,18 @@ from onnx import TensorProto, helper, numpy_helper
 from torch import nn
 
 from ensemble_runtime.backends.onnx.model import OnnxModel
+from ensemble_runtime.backends.torch.architecture import architecture_hash
+from ensemble_runtime.backends.torch.graph import optimize_for_cpu
+from ensemble_runtime.backends.torch.model import Argument, TorchModel, TorchSignature, load_as_script
 from ensemble_runtime.backends.wrappers import strip_postprocessing
 from ensemble_runtime.config import Member, ModelFormat, ModelSource, Predictions
-from ensemble_runtime.members.fold import folded, onnx_fold, torch_fold, weights_apart
-from ensemble_runtime.members.fold.architecture import architecture_hash
-from ensemble_runtime.members.fold.fold import FusionGroup
-from ensemble_runtime.members.fold.folded import SequentialModel, fuse_members
-from ensemble_runtime.members.fold.onnx_fold import in_one_session, with_common_operators
-from ensemble_runtime.members.fold.torch_fold import in_one_module
-from ensemble_runtime.members.fold.weights_apart import ExternalWeights
+from ensemble_runtime.engines.fusion import onnx_engines, torch_engines
+from ensemble_runtime.engines.fusion.group import FusionGroup
+from ensemble_runtime.engines.fusion.onnx_engines import ExternalWeights, in_one_session, with_common_operators
+from ensemble_runtime.engines.fusion.torch_engines import in_one_module
+from ensemble_runtime.members import fusion
+from ensemble_runtime.members.fusion import SequentialModel, fuse_members
 from ensemble_runtime.members.loader import load_member
-from ensemble_runtime.members.torch_graph import optimize_for_cpu
-from ensemble_runtime.members.torch_model import Argument, TorchModel, TorchSignature, load_as_script
 
 ONNX, SCRIPT, EXPORT = ModelFormat.ONNX, ModelFormat.TORCH_SCRIPT, ModelFormat.TORCH_EXPORT
 
@@ -139,7 +139,7 @@ def test_onnx_folds_answer_in_one_session_as_one_by_one(
 @pytest.mark.parametrize("side_files", [False, True])
 def test_large_weights_are_given_apart_from_the_graph(tmp_path, core, spec, monkeypatch, join, side_files, half):
     """Large ones: here those of more than 40 bytes. A graph that held them would end at 2 GB."""
-    monkeypatch.setattr(weights_apart, "_MIN_EXTERNAL_BYTES", 40)
+    monkeypatch.setattr(onnx_engines, "_MIN_EXTERNAL_BYTES", 40)
     paths = [onnx_net(tmp_path / f"{i}.onnx", i, [4, 32, 3], half=half) for i in range(3)]
     if side_files:
         for path in paths:
@@ -168,7 +168,7 @@ def test_torch_folds_answer_in_one_module_as_one_by_one(tmp_path, core, spec, ki
 @pytest.mark.parametrize("kind", [SCRIPT, EXPORT])
 def test_torch_folds_are_traced_where_their_members_are(tmp_path, core, spec, kind, monkeypatch):
     """On a device that computes shapes alone, where nothing can be frozen: what is left on cores is refused there."""
-    monkeypatch.setattr(torch_fold, "optimize_convolutions", lambda traced, **_: traced)
+    monkeypatch.setattr(torch_engines, "optimize_convolutions", lambda traced, **_: traced)
     paths = [torch_net(tmp_path / f"m{i}", i, 8, kind) for i in range(2)]
     members, _, inputs, outputs = fold(paths, kind, core, spec)
     device, signature = torch.device("meta"), TorchSignature((Argument("x"),))
@@ -185,7 +185,7 @@ def test_copies_of_a_torch_member_cost_what_others_like_it_do(tmp_path, core, sp
     """Profiles are measured with copies, of which torch would compute one alone."""
     compiled = []
     monkeypatch.setattr(
-        torch_fold, "optimize_for_cpu", lambda *given: compiled.append(optimize_for_cpu(*given)) or compiled[-1]
+        torch_engines, "optimize_for_cpu", lambda *given: compiled.append(optimize_for_cpu(*given)) or compiled[-1]
     )
     paths = [torch_net(tmp_path / f"{i}.pt", i, 8, SCRIPT) for i in range(3)]
     for each in (paths, paths[:1] * 3):
@@ -203,7 +203,7 @@ def test_without_room_for_all_weights_once_more_they_compute_in_turn(tmp_path, c
     given = fold(paths, ONNX, core, spec)
     free = 3 * sum(path.stat().st_size for path in paths)
     for left, kind in ((free, OnnxModel), (free - 1, type(None))):
-        monkeypatch.setattr(onnx_fold, "available_memory", lambda left=left: left)
+        monkeypatch.setattr(onnx_engines, "available_memory", lambda left=left: left)
         members, models, inputs, outputs = given
         found = in_one_session(FusionGroup(members, models, paths, inputs, outputs, core))
         assert type(found) is kind
@@ -224,7 +224,7 @@ def test_what_members_say_of_their_answers_keeps_none_from_a_fold(tmp_path, core
         models.append(load_member(members[-1], path, inputs, outputs, core, Predictions.PROBABILITIES))
     x = np.random.default_rng(0).normal(size=(5, 4)).astype("f4")
     expected = SequentialModel(models).predict([x])
-    monkeypatch.setattr(folded, "time_calls", lambda calls: [1 / (i + 1) for i in range(len(calls))])
+    monkeypatch.setattr(fusion, "time_calls", lambda calls: [1 / (i + 1) for i in range(len(calls))])
     together = fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 8)
     for model in map(strip_postprocessing, models):
         monkeypatch.setattr(model, "predict", None)

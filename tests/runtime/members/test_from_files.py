@@ -27,10 +27,10 @@ from ensemble_operator.cli.common_signature import infer_signature
 from ensemble_operator.cli.manifest_text import MemberEntry, render_manifest
 from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_runtime.backends.checks import warm_up
+from ensemble_runtime.backends.torch.graph import suppress_warnings
 from ensemble_runtime.config import Device, Rule
 from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.members.loader import load_member
-from ensemble_runtime.members.torch_graph import suppress_warnings
 from ensemble_runtime.tools.describe import describe
 
 IRIS = load_iris()

@@ -20,9 +20,9 @@ from ensemble_runtime.backends.onnx import session as trial_opening
 from ensemble_runtime.backends.onnx.session import create_cpu_session, has_fp16_weights, run_in_child
 from ensemble_runtime.config import Device, Member, ModelFormat, ModelSource, Precision, TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.measure import interference, member_processes
 from ensemble_runtime.partition.graph.operator_graph import parse_graph
 from ensemble_runtime.partition.trial import time_multithreaded
+from ensemble_runtime.profiling import interference, processes
 from ensemble_runtime.storage.cache import fetch_member
 
 ALL = onnxruntime.GraphOptimizationLevel.ORT_ENABLE_ALL
@@ -107,9 +107,9 @@ def test_a_member_whose_library_crashes_while_it_is_measured_is_named(
     path = tmp_path / "model.onnx"
     path.write_bytes(attention(np.float32))
     member = Member(name="vit", model=ModelSource(uri=path.as_uri(), format=ModelFormat.ONNX))
-    monkeypatch.setattr(member_processes, "load_member", crash)
-    subject = member_processes.ProfiledMember(member, fetch_member(member, tmp_path).without_lease(), (), (), 1)
-    measured = member_processes.ProfilingProcess(subject, core)
+    monkeypatch.setattr(processes, "load_member", crash)
+    subject = processes.ProfiledMember(member, fetch_member(member, tmp_path).without_lease(), (), (), 1)
+    measured = processes.ProfilingProcess(subject, core)
     try:
         with pytest.raises(ModelInvalidError, match=r"'vit' on cpu0, loading: .* signal 11 .*in native code; export"):
             measured.loaded()

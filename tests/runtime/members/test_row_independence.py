@@ -11,8 +11,8 @@ import torch
 from onnx import TensorProto, helper, numpy_helper
 from torch import nn
 
+from ensemble_runtime.backends.torch.graph import suppress_warnings
 from ensemble_runtime.config import Datatype, ModelFormat
-from ensemble_runtime.members.torch_graph import suppress_warnings
 
 ONNX, SCRIPT = ModelFormat.ONNX, ModelFormat.TORCH_SCRIPT
 

@@ -13,10 +13,10 @@ from onnx import TensorProto, helper, numpy_helper
 from torch import nn
 
 from ensemble_runtime.backends.registry import detect_format, read_signature
+from ensemble_runtime.backends.torch.graph import suppress_warnings
 from ensemble_runtime.config import Datatype, ModelFormat
 from ensemble_runtime.config.model_description import Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.torch_graph import suppress_warnings
 
 
 class Backbone(nn.Module):

@@ -21,12 +21,12 @@ from sklearn.preprocessing import OneHotEncoder
 
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.backends.checks import warm_up
+from ensemble_runtime.backends.torch.graph import suppress_warnings
 from ensemble_runtime.config import Datatype, Device, Member, ModelFormat, ModelSource, TensorSpec
 from ensemble_runtime.config.model_description import DescriptionRequest
 from ensemble_runtime.engines.batch_adapter import SyntheticBatches
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.loader import load_member
-from ensemble_runtime.members.torch_graph import suppress_warnings
 from ensemble_runtime.tools.describe import describe
 
 Loaded = Callable[..., Model]

@@ -16,13 +16,13 @@ from language_models import write_repository, write_tokenizer
 from ensemble_runtime.backends.base import Model
 from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.backends.tokenizer import MAX_BATCH_TOKENS, bucket_by_length
+from ensemble_runtime.backends.torch.graph import suppress_warnings
 from ensemble_runtime.config import Datatype, Device, Member, ModelFormat, ModelSource, TensorSpec
 from ensemble_runtime.config.model_description import DescriptionRequest
+from ensemble_runtime.engines.fusion.group import FusionGroup
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.fold.fold import FusionGroup
-from ensemble_runtime.members.fold.folded import fuse_members
+from ensemble_runtime.members.fusion import fuse_members
 from ensemble_runtime.members.loader import load_member
-from ensemble_runtime.members.torch_graph import suppress_warnings
 from ensemble_runtime.tools.describe import describe
 
 Behind = Callable[..., Model]

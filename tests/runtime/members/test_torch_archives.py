@@ -16,10 +16,10 @@ import pytest
 import torch
 from torch import nn
 
+from ensemble_runtime.backends.torch.export import check_export
+from ensemble_runtime.backends.torch.graph import suppress_warnings
 from ensemble_runtime.config import ModelFormat
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.members.torch_export import check_export
-from ensemble_runtime.members.torch_graph import suppress_warnings
 
 EXPORT = ModelFormat.TORCH_EXPORT
 

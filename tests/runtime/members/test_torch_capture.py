@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 
-from ensemble_runtime.members.gpu.torch_runs import TorchStream
+from ensemble_runtime.engines.cuda.torch_graphs import TorchStream
 
 GRAPH = inspect.signature(torch.cuda.graph)
 

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 import torch
 
+from ensemble_runtime.backends.torch.model import Argument, TorchModel, TorchSignature
 from ensemble_runtime.config import Datatype, Member, ModelFormat, ModelSource, Precision, TensorSpec
-from ensemble_runtime.members import torch_on_gpu
-from ensemble_runtime.members.torch_layout import optimize_convolutions
-from ensemble_runtime.members.torch_model import Argument, TorchModel, TorchSignature
+from ensemble_runtime.engines import channels_last as torch_on_gpu
+from ensemble_runtime.engines.channels_last import optimize_convolutions
 
 
 class Net(torch.nn.Module):

@@ -10,11 +10,11 @@ import torch
 from torch import nn
 
 from ensemble_runtime.backends.checks import warm_up
+from ensemble_runtime.backends.torch.graph import suppress_warnings
+from ensemble_runtime.backends.torch.model import with_tf32
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelFormat, ModelSource, Precision
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.members.loader import load_member
-from ensemble_runtime.members.torch_graph import suppress_warnings
-from ensemble_runtime.members.torch_model import with_tf32
 
 EXPORT, SCRIPT = ModelFormat.TORCH_EXPORT, ModelFormat.TORCH_SCRIPT
 BATCH, LENGTH = torch.export.Dim("batch"), torch.export.Dim("length", max=64)

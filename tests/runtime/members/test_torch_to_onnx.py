@@ -9,10 +9,10 @@ import pytest
 import torch
 from torch import nn
 
+from ensemble_runtime.backends.torch.graph import flatten_program, script_module, suppress_warnings
 from ensemble_runtime.config import Device, DeviceKind, ModelFormat
-from ensemble_runtime.members import torch_on_cores, torch_to_onnx
-from ensemble_runtime.members.torch_graph import flatten_program, script_module, suppress_warnings
-from ensemble_runtime.members.torch_to_onnx import in_onnx_runtime
+from ensemble_runtime.engines import torch_onnx, torchscript
+from ensemble_runtime.engines.torch_onnx import in_onnx_runtime
 
 CORE = Device(name="cpu0", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=2**30, cores=(0,))
 
@@ -145,7 +145,7 @@ def test_an_index_out_of_range_is_refused_as_by_torch(index):
 
 
 def test_heavy_models_are_not_held_twice(monkeypatch):
-    monkeypatch.setattr(torch_to_onnx, "_MAX_WEIGHT_BYTES", 100)
+    monkeypatch.setattr(torch_onnx, "_MAX_WEIGHT_BYTES", 100)
     assert in_onnx_runtime(traced(dense(), torch.rand(2, 6)), (torch.rand(2, 6),), [[0]], CORE) is None
 
 
@@ -153,9 +153,9 @@ def test_heavy_models_are_not_held_twice(monkeypatch):
 def test_the_quicker_library_computes(loaded, spec, tmp_path, monkeypatch, seconds, taken):
     net = dense()
     traced(net, torch.rand(2, 6)).save(str(tmp_path / "net.pt"))
-    monkeypatch.setattr(torch_on_cores, "time_calls", lambda calls: seconds)
+    monkeypatch.setattr(torchscript, "time_calls", lambda calls: seconds)
     model = loaded(tmp_path / "net.pt", [spec("x", 6)], [spec("p", 3)], ModelFormat.TORCH_SCRIPT)
-    assert isinstance(model._compute, torch_to_onnx.OnnxSession) == taken
+    assert isinstance(model._compute, torch_onnx.OnnxSession) == taken
     x = np.random.default_rng(0).random((5, 6), np.float32)
     with torch.inference_mode():
         np.testing.assert_allclose(model.predict([x])[0], net(torch.from_numpy(x)), rtol=1e-4)

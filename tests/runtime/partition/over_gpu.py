@@ -17,14 +17,14 @@ from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.config import IN_FLIGHT, Device, RuntimeConfig
 from ensemble_runtime.devices.cuda import CudaContext
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
-from ensemble_runtime.members.fold import fold
-from ensemble_runtime.members.fold.folded import in_one_call
-from ensemble_runtime.members.fold.sums import FusedSums
-from ensemble_runtime.members.gpu.choice import StreamModel
-from ensemble_runtime.members.gpu.fold import GpuFusedModel
-from ensemble_runtime.members.gpu.memory import DeviceInputs
-from ensemble_runtime.members.gpu.overlapped import StreamExecutor, padded_sizes
-from ensemble_runtime.members.gpu.way import BatchExecutor
+from ensemble_runtime.engines.cuda.executor import BatchExecutor
+from ensemble_runtime.engines.cuda.fused import GpuFusedModel
+from ensemble_runtime.engines.cuda.memory import DeviceInputs
+from ensemble_runtime.engines.cuda.selection import StreamModel
+from ensemble_runtime.engines.cuda.streams import StreamExecutor, padded_sizes
+from ensemble_runtime.engines.fusion import group
+from ensemble_runtime.engines.fusion.sums import FusedSums
+from ensemble_runtime.members.fusion import in_one_call
 from ensemble_runtime.members.loader import load_member
 
 LARGEST, ROWS, CLASSES = 6, 32, 3
@@ -115,7 +115,7 @@ class Fold:
         for member, model in zip(members, models, strict=True):
             warm_up(member.name, model, first.inputs, first.outputs, LARGEST)
         paths = [each.path for each in self.members]
-        ways = in_one_call(fold.FusionGroup(members, models, paths, first.inputs, first.outputs, device))
+        ways = in_one_call(group.FusionGroup(members, models, paths, first.inputs, first.outputs, device))
         self.model = GpuFusedModel(members, models, [lambda way=way: (before(), way())[1] for way in ways])
         answers = [np.full((ROWS, CLASSES), np.nan, np.float32) for _ in members]
         self.mean = np.full((ROWS, CLASSES), np.nan, np.float32)

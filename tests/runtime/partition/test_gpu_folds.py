@@ -14,13 +14,13 @@ from over_gpu import CLASSES, LARGE, LARGEST, SMALL, Fold, Member, check_fold, n
 from test_gpu_rows import CORE, LateTorch
 
 from ensemble_runtime.config import Cell, Combination, Predictions, RuntimeConfig
+from ensemble_runtime.engines.cuda import fused as module
+from ensemble_runtime.engines.cuda import torch_graphs
+from ensemble_runtime.engines.cuda.fused import ConcurrentExecutor
+from ensemble_runtime.engines.cuda.selection import StreamModel
+from ensemble_runtime.engines.cuda.streams import padded_sizes
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.measure.folds_on_gpu import measure_fused_on_gpu
-from ensemble_runtime.members.gpu import fold as module
-from ensemble_runtime.members.gpu import torch_runs
-from ensemble_runtime.members.gpu.choice import StreamModel
-from ensemble_runtime.members.gpu.fold import ConcurrentExecutor
-from ensemble_runtime.members.gpu.overlapped import padded_sizes
+from ensemble_runtime.profiling.gpu import measure_fused_on_gpu
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.storage.cache import fetch_member
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(params=["onnx", "pt"])
 def suffix(gpu: AbsentGpu, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> str:
-    monkeypatch.setattr(torch_runs, "TorchStream", partial(LateTorch, gpu))
+    monkeypatch.setattr(torch_graphs, "TorchStream", partial(LateTorch, gpu))
     return str(request.param)
 
 

@@ -19,11 +19,11 @@ from over_gpu import CLASSES, LARGE, LARGEST, SMALL, Member, check_batches, chec
 from ensemble_runtime.config import IN_FLIGHT, Device, DeviceKind
 from ensemble_runtime.devices.cuda import CudaContext, Stream
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, SyntheticBatches
-from ensemble_runtime.measure.on_gpu import GpuProfiler
-from ensemble_runtime.members.gpu import choice, torch_runs
-from ensemble_runtime.members.gpu.memory import DeviceInputs, DeviceRows, contiguous_ranges
-from ensemble_runtime.members.gpu.overlapped import StreamExecutor, padded_sizes
-from ensemble_runtime.members.gpu.way import SyncExecutor
+from ensemble_runtime.engines.cuda import selection, torch_graphs
+from ensemble_runtime.engines.cuda.executor import SyncExecutor
+from ensemble_runtime.engines.cuda.memory import DeviceInputs, DeviceRows, contiguous_ranges
+from ensemble_runtime.engines.cuda.streams import StreamExecutor, padded_sizes
+from ensemble_runtime.profiling.gpu import GpuProfiler
 
 pytestmark = pytest.mark.slow
 
@@ -63,7 +63,7 @@ class LateTorch:
 
 @pytest.fixture(params=["onnx", "pt"])
 def suffix(gpu: AbsentGpu, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> str:
-    monkeypatch.setattr(torch_runs, "TorchStream", partial(LateTorch, gpu))
+    monkeypatch.setattr(torch_graphs, "TorchStream", partial(LateTorch, gpu))
     monkeypatch.setattr(LateTorch, "refuses", False)
     return str(request.param)
 
@@ -139,7 +139,7 @@ def test_memory_that_cannot_be_pinned_crosses_all_the_same(gpu: AbsentGpu, membe
 
 
 def quickest(member: Member, adapter: BatchAdapter) -> Any:
-    return choice.select_executor(
+    return selection.select_executor(
         member.member, member.inputs, adapter, LARGEST, DeviceInputs(CudaContext(), [member.x])
     )
 
@@ -148,7 +148,7 @@ def quickest(member: Member, adapter: BatchAdapter) -> Any:
 def overlapping_wins(monkeypatch: pytest.MonkeyPatch) -> None:
     """A clock on which whatever is measured later takes less time; a model by itself is measured first."""
     moments = itertools.count(1)
-    monkeypatch.setattr(choice.time, "perf_counter", lambda: next(moments) ** 0.5)
+    monkeypatch.setattr(selection.time, "perf_counter", lambda: next(moments) ** 0.5)
 
 
 @pytest.mark.usefixtures("overlapping_wins")

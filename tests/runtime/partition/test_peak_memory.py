@@ -27,13 +27,13 @@ from ensemble_runtime.config import (
 )
 from ensemble_runtime.config.sizes import GPU_CELL_BYTES
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.measure.member_processes import GpuMemoryMeter
 from ensemble_runtime.partition import peak_memory as looking
 from ensemble_runtime.partition import report as answer
 from ensemble_runtime.partition.execute.executor import PROCESS_BYTES
 from ensemble_runtime.partition.graph.operator_graph import parse_graph
 from ensemble_runtime.partition.peak_memory import PartitionedCell, PeakMemory, measure_peak_memory
 from ensemble_runtime.partition.report import PartitionRequest, report_partitions
+from ensemble_runtime.profiling.processes import GpuMemoryMeter
 
 MIB = 2**20
 HIDDEN, LAYERS, STEPS, ROWS = 512, 4, 12, 2
@@ -53,7 +53,7 @@ import os
 import pickle
 import sys
 from ensemble_runtime.devices.binding import bind
-from ensemble_runtime.measure.member_processes import import_libraries
+from ensemble_runtime.profiling.processes import import_libraries
 from ensemble_runtime.partition.peak_memory import PartitionedCell
 cell = pickle.load(sys.stdin.buffer)
 bind(cell.devices[0])

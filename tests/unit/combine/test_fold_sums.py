@@ -16,7 +16,7 @@ from ensemble_runtime.combine.partial_sums import fused_sum_terms
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.fusion import partial_sum_leaders, summed_groups
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
-from ensemble_runtime.members.fold.sums import FusedSums
+from ensemble_runtime.engines.fusion.sums import FusedSums
 
 NAMES = "abcd"
 OUTPUTS = [{"name": "y", "datatype": "FP32", "shape": [2, 3]}, {"name": "z", "datatype": "FP64", "shape": []}]

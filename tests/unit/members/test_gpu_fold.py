@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
-from ensemble_runtime.members.fold.folded import SequentialModel
-from ensemble_runtime.members.gpu.fold import ConcurrentExecutor
-from ensemble_runtime.members.gpu.way import FinishBatch, LaunchBatch, RequestIds
+from ensemble_runtime.engines.cuda.executor import FinishBatch, LaunchBatch, RequestIds
+from ensemble_runtime.engines.cuda.fused import ConcurrentExecutor
+from ensemble_runtime.members.fusion import SequentialModel
 
 ONE = np.array([1])
 

@@ -98,9 +98,9 @@ def _documents() -> Iterator[Line]:
     from ensemble_operator.cli.measured_plans import _StoredPlans
     from ensemble_operator.profiles.store import _StoredProfile
     from ensemble_runtime.config import RuntimeConfig
-    from ensemble_runtime.measure.interference import PairsRequest
-    from ensemble_runtime.measure.profiler import FetchRequest, ProfileRequest
     from ensemble_runtime.partition.report import PartitionRequest
+    from ensemble_runtime.profiling.interference import PairsRequest
+    from ensemble_runtime.profiling.profiler import FetchRequest, ProfileRequest
 
     for crd in crds().values():
         kind, version = crd["spec"]["names"]["kind"], crd["spec"]["versions"][0]

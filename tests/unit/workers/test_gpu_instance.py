@@ -13,7 +13,7 @@ import pytest
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
-from ensemble_runtime.members.gpu.way import BatchExecutor, FinishBatch, RequestIds, SyncExecutor
+from ensemble_runtime.engines.cuda.executor import BatchExecutor, FinishBatch, RequestIds, SyncExecutor
 from ensemble_runtime.workers.gpu_instance import GpuInstance
 
 ONE = np.array([1])

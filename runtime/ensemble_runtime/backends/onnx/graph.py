@@ -16,7 +16,7 @@ import onnx
 from onnx import TensorProto, helper, numpy_helper
 from onnx.external_data_helper import load_external_data_for_model
 
-from ensemble_runtime.members.fold.sums import SumTerms
+from ensemble_runtime.engines.fusion.sums import SumTerms
 from ensemble_runtime.storage.external_data import external_data_files, external_data_folder
 
 _BATCH_DIM = "rows"

@@ -40,8 +40,8 @@ from ensemble_runtime.backends.onnx.session import create_cpu_session, retry_wit
 from ensemble_runtime.backends.wrappers import FixedBatchModel
 from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
 from ensemble_runtime.devices.binding import thread_count
+from ensemble_runtime.engines.fusion.sums import SumTerms
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
-from ensemble_runtime.members.fold.sums import SumTerms
 from ensemble_runtime.storage.external_data import attach_external_data
 
 _MAPS = "seq(map("

@@ -1,1 +1,0 @@
-"""Seconds and bytes of members on devices."""

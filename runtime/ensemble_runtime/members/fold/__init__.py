@@ -1,1 +1,0 @@
-"""Members of one architecture: found, and computed as one model."""
