@@ -21,7 +21,7 @@ from ensemble_runtime.engines.cuda.executor import BatchExecutor
 from ensemble_runtime.engines.cuda.memory import DeviceInputs
 from ensemble_runtime.engines.cuda.selection import select_executor
 from ensemble_runtime.profiling.gpu import GpuProfiler
-from ensemble_runtime.workers.gpu_instance import GpuInstance
+from ensemble_runtime.workers.instances import GpuInstance
 
 
 @pytest.fixture(params=FORMATS)

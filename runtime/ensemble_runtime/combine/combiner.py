@@ -21,7 +21,7 @@ from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.shm.arena import SERVICES, Arena, gateway_roles
 from ensemble_runtime.shm.codes import ACTIVE, ARRIVED, CODE, CODE_MASK, FIRST_ROW, MEMBER_SHIFT, ROW_COUNT, SLOT
 from ensemble_runtime.shm.doorbells import Doorbells, ring, spin_wait, wait_for_ring_timeout
-from ensemble_runtime.shm.entries import WORDS, Entries, entry_rows, entry_rows_from_words
+from ensemble_runtime.shm.rings import WORDS, Entries, entry_rows, entry_rows_from_words
 from ensemble_runtime.storage.cache import FetchedModel
 
 # The combiner's lock: the combiner holds it while it is awake, a cell while it combines a lone row.

@@ -47,7 +47,7 @@ from ensemble_runtime.shm.codes import (
     SLOT,
     VERDICT,
 )
-from ensemble_runtime.shm.entries import ENTRY, WORDS, view_packed_rows
+from ensemble_runtime.shm.rings import ENTRY, WORDS, view_packed_rows
 from ensemble_runtime.storage.cache import FetchedModel, verified_path
 
 # The accumulators of all outputs, over the arena's rows: for batches that arrive, and for single requests.

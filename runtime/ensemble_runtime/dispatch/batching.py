@@ -18,11 +18,14 @@ import numpy as np
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.fusion import summed_groups
 from ensemble_runtime.config.sharding import shard_summed_members
-from ensemble_runtime.dispatch.agreements import AgreementTracker
-from ensemble_runtime.dispatch.health import HealthReader, queued_rows, required_members
-from ensemble_runtime.dispatch.leases import ENDED, UNSENT, WAITING, RowLease, TensorViews
-from ensemble_runtime.dispatch.outcomes import OutcomeReader
-from ensemble_runtime.dispatch.partial_requests import SubsetRequests
+from ensemble_runtime.dispatch.leases import ENDED, UNSENT, WAITING, OutcomeReader, RowAllocator, RowLease, TensorViews
+from ensemble_runtime.dispatch.monitoring import (
+    AgreementTracker,
+    HealthReader,
+    RequestTracer,
+    queued_rows,
+    required_members,
+)
 from ensemble_runtime.dispatch.port import (
     COMPLETE,
     Health,
@@ -31,9 +34,7 @@ from ensemble_runtime.dispatch.port import (
     RequestOptions,
     RequestTooLargeError,
 )
-from ensemble_runtime.dispatch.sending import QueueSender
-from ensemble_runtime.dispatch.traced import RequestTracer
-from ensemble_runtime.dispatch.worker_bells import WorkerNotifier
+from ensemble_runtime.dispatch.sending import QueueSender, SubsetRequests, WorkerNotifier
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import (
     CANCEL,
@@ -53,8 +54,7 @@ from ensemble_runtime.shm.codes import (
     TIMED_OUT,
 )
 from ensemble_runtime.shm.doorbells import Doorbells, ring
-from ensemble_runtime.shm.entries import ENTRY, pack_entries
-from ensemble_runtime.shm.row_allocator import RowAllocator
+from ensemble_runtime.shm.rings import ENTRY, pack_entries
 
 log = logging.getLogger(__name__)
 

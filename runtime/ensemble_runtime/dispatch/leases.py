@@ -3,16 +3,124 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.combine.disagreement import SIGNALS
-from ensemble_runtime.dispatch.port import Outcome, Trace
-from ensemble_runtime.shm.arena import Arena
-from ensemble_runtime.shm.entries import view_packed_rows
+from ensemble_runtime.dispatch.port import Outcome, Trace, Verdict
+from ensemble_runtime.shm.arena import SERVICES, Arena
+from ensemble_runtime.shm.codes import (
+    ARRIVED,
+    BAD_SHAPE,
+    DIED,
+    DONE_PARTIAL,
+    FAILED,
+    RAISED,
+    REASONS,
+    TIMED_OUT,
+    UNREACHABLE,
+)
+from ensemble_runtime.shm.rings import view_packed_rows
+
+# Allocates rows of the arena.
+
+
+_STRIP_ROWS = 16
+
+
+class RowAllocator:
+    """Allocates contiguous runs of rows, first fit, and merges freed ones with their neighbours.
+
+    Single rows, the common case on the fast path, come from a strip, one after the other: requests that arrive together
+    are adjacent then, and cells read them in place. Freed rows are merged when the strip is used up, and the next one
+    is the lowest that fits, so that few distinct rows are used and stay in the processor's cache.
+    """
+
+    def __init__(self, rows: int, taken: Iterable[tuple[int, int]] = ()) -> None:
+        """Of `rows` rows all are free but those of the runs (start, count) that are taken."""
+        self.free = 0
+        self._starts: list[int] = []
+        self._lengths: list[int] = []
+        self._strip: list[int] = []
+        """Rows that are allocated next, from the end."""
+        self._singles: list[int] = []
+        begin = 0
+        for start, count in (*sorted(taken), (rows, 0)):
+            if start > begin:
+                self.give(begin, start - begin)
+            begin = start + count
+
+    def take(self, count: int) -> int | None:
+        """First row of a run of `count` rows, or None if there is no such run."""
+        if count == 1:
+            if not self._strip:
+                self._new_strip()
+            if not self._strip:
+                return None
+            self.free -= 1
+            return self._strip.pop()
+        start = self._first_fit(count)
+        if start is None and (self._singles or self._strip):
+            self._merge_singles()
+            start = self._first_fit(count)
+        if start is not None:
+            self.free -= count
+        return start
+
+    def give(self, start: int, count: int) -> None:
+        """Free a run of rows."""
+        self.free += count
+        if count == 1:
+            self._singles.append(start)
+        else:
+            self._insert(start, count)
+
+    def _first_fit(self, count: int) -> int | None:
+        for i, length in enumerate(self._lengths):
+            if length >= count:
+                start = self._starts[i]
+                if length == count:
+                    del self._starts[i], self._lengths[i]
+                else:
+                    self._starts[i] = start + count
+                    self._lengths[i] = length - count
+                return start
+        return None
+
+    def _new_strip(self) -> None:
+        self._merge_singles()
+        lengths = self._lengths
+        if lengths:
+            count = min(_STRIP_ROWS, max(lengths))
+            start = self._first_fit(count)
+            assert start is not None
+            self._strip = list(range(start + count - 1, start - 1, -1))
+
+    def _merge_singles(self) -> None:
+        singles = sorted(self._singles + self._strip)
+        self._singles, self._strip = [], []
+        first = 0
+        for place in range(1, len(singles) + 1):
+            if place == len(singles) or singles[place] != singles[place - 1] + 1:
+                self._insert(singles[first], place - first)
+                first = place
+
+    def _insert(self, start: int, count: int) -> None:
+        starts, lengths = self._starts, self._lengths
+        i = bisect_left(starts, start)
+        if i < len(starts) and start + count == starts[i]:
+            count += lengths[i]
+            del starts[i], lengths[i]
+        if i and starts[i - 1] + lengths[i - 1] == start:
+            lengths[i - 1] += count
+        else:
+            starts.insert(i, start)
+            lengths.insert(i, count)
+
 
 Array = NDArray[np.generic]
 
@@ -131,3 +239,49 @@ class TensorViews:
             shape = tuple(self._arena.requests.output_shapes[lease.slot, member, index, : len(shape)].tolist())
         stride = self._arena.geometry.output_strides[index]
         return view_packed_rows(area, stride, spec.numpy, shape, lease.base, lease.base, lease.rows)
+
+
+# Explains incomplete answers and failed requests: which members are missing, and why.
+
+
+_COMBINER = SERVICES.index("combiner")
+_CODES_WITH_MESSAGE = (RAISED, BAD_SHAPE, DIED, UNREACHABLE)
+"""Codes for which the cell has an error message."""
+
+
+class OutcomeReader:
+    """Reads outcomes from the arena."""
+
+    def __init__(self, arena: Arena) -> None:
+        self._arena = arena
+        self._config = config = arena.config
+        self._names = [member.name for member in config.members]
+        self._combined = [i for i, member in enumerate(config.members) if not member.shadow]
+
+    def of(self, lease: RowLease, verdict: int) -> Outcome:
+        """The outcome of a request with the verdict of the combiner, or of the gateway's timeout."""
+        status = self._arena.status[:, lease.base : lease.base + lease.rows]
+        combined = self._combined if lease.asked is None else lease.asked
+        if verdict == DONE_PARTIAL:
+            used = self._arena.requests.used[lease.slot]
+            missing = [m for m in combined if not used[m]]
+            return Outcome(Verdict.PARTIAL, {self._names[m]: self._reason(m, status[m]) for m in missing})
+        late = verdict == TIMED_OUT
+        if late and not self._arena.service_pids[_COMBINER]:
+            return Outcome(Verdict.INTERRUPTED, {})
+        missing = [m for m in combined if ((status[m] != ARRIVED) if late else (status[m] > ARRIVED)).any()]
+        reasons = {self._names[m]: self._reason(m, status[m]) for m in missing}
+        if not reasons:  # every member has answered, and their combination failed
+            reason = f"{REASONS[RAISED]} ({self._arena.combiner_error.get()})"
+            reasons = {"combination": REASONS[0] if late else reason}
+        return Outcome(Verdict.TIMED_OUT if late else Verdict.MEMBER_FAILED, reasons)
+
+    def _reason(self, member: int, status: NDArray[np.uint8]) -> str:
+        code = int(status.max()) if (status > ARRIVED).any() else 0
+        reason = REASONS[code]
+        cells = self._arena.geometry.cells_of[member]
+        if code == DIED:  # only a cell that has ended by itself has a message
+            cells = tuple(cell for cell in cells if self._arena.state[cell] == FAILED)
+        texts = [self._arena.errors[cell].get() for cell in cells]
+        detail = next((text for text in texts if text), "") if code in _CODES_WITH_MESSAGE else ""
+        return f"{reason} ({detail})" if detail else reason

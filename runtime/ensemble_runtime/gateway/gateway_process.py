@@ -62,7 +62,9 @@ def serve_until_stopped(arena: Arena, doorbells: Doorbells, listeners: Listeners
         loop.add_signal_handler(signal.SIGUSR1, leaving.set)
         pipeline: Pipeline[Any] = Batcher(arena, doorbells, loop, gateway)
         if arena.config.combination.cascade is not None:
-            from ensemble_runtime.dispatch.cascade import CascadePipeline  # here: most ensembles ask all their members
+            from ensemble_runtime.dispatch.cascade.pipeline import (
+                CascadePipeline,  # here: most ensembles ask all their members
+            )
 
             pipeline = CascadePipeline(pipeline, loop, counts=SharedCounters(arena.gateway_tables.cascade, gateway))
         await serve(pipeline, listeners, stop, leaving, arena.gateway_tables, gateway, loaded=_freeze_gc)

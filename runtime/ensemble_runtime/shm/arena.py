@@ -10,13 +10,14 @@ import errno
 import mmap
 import os
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
 
+from ensemble_runtime.backends.base import Array
 from ensemble_runtime.config import RuntimeConfig, TensorSpec
 from ensemble_runtime.config.fusion import computed_cells, group_leaders, partial_sum_leaders
 from ensemble_runtime.config.sharding import shard_summed_members
@@ -33,13 +34,19 @@ from ensemble_runtime.config.sizes import (
 from ensemble_runtime.devices.cgroup import available_memory
 from ensemble_runtime.errors import SharedMemoryError
 from ensemble_runtime.members.preprocess_cache import CACHE_LOCKS, CacheRegion, PreprocessCache
-from ensemble_runtime.shm.codes import ACTIVE, HIGH, NORMAL, RETRY, TAILS
-from ensemble_runtime.shm.entries import ENTRY_BYTES
+from ensemble_runtime.shm.codes import ACTIVE, HIGH, NORMAL, RETRY, SLOT, TAILS
 from ensemble_runtime.shm.gateway_tables import GatewayTables, RecordLock
-from ensemble_runtime.shm.request_table import RequestTable
-from ensemble_runtime.shm.rings import BumpAllocator, Journal, Ring, SharedText
-from ensemble_runtime.shm.traces import TraceTable
-from ensemble_runtime.shm.urgent_ring import PRIORITY_RING_FACTOR
+from ensemble_runtime.shm.request_table import RequestTable, TraceTable
+from ensemble_runtime.shm.rings import (
+    ENTRY_BYTES,
+    PRIORITY_RING_FACTOR,
+    BumpAllocator,
+    Entries,
+    Journal,
+    Ring,
+    SharedText,
+    view_packed_rows,
+)
 
 SHM = Path("/dev/shm")  # noqa: S108  # no temporary file: the memory file system itself
 TEXT_BYTES = 512
@@ -366,3 +373,42 @@ def _check_capacity(size: int, fd: int) -> None:
         raise SharedMemoryError(f"{needed}, {SHM} has {free / 2**20:.0f} MiB free; {remedy}")
     if size > memory:  # to reserve it would end with the kernel's OOM killer
         raise SharedMemoryError(f"{needed}, {memory / 2**20:.0f} MiB of memory are available; lower serving.queueRows")
+
+
+# Rows whose shapes vary from request to request: those of one request lie packed at the beginning of its place.
+
+
+def batch_input_shapes(arena: Arena, batch: Entries) -> list[tuple[int, ...]]:
+    """The shape of each input, without the batch axis, of entries that have the same ones."""
+    found = arena.requests.input_shapes[batch[0, SLOT]]
+    return [tuple(found[i, : len(spec.shape)].tolist()) for i, spec in enumerate(arena.config.inputs)]
+
+
+def read_variable_rows(arena: Arena, index: int, shape: tuple[int, ...], batch: Entries) -> Iterator[Array]:
+    """The rows of an input, a view of the arena for each entry."""
+    area, stride = arena.inputs[index], arena.geometry.input_strides[index]
+    datatype = arena.config.inputs[index].numpy
+    for base, first, count in arena.requests.spans(batch):
+        yield view_packed_rows(area, stride, datatype, shape, base, first, count)
+
+
+def write_variable_rows(arena: Arena, member: int, batch: Entries, outputs: Sequence[Array]) -> NDArray[np.bool_]:
+    """Write a member's rows, and their shape, which the combiner compares between members.
+
+    Returns:
+        Which entries have another shape than the rest of their request; these are not written.
+    """
+    misfits = np.zeros(len(batch), np.bool_)
+    for o, (spec, values) in enumerate(zip(arena.config.outputs, outputs, strict=True)):
+        area, stride = arena.member_outputs[member][o], arena.geometry.output_strides[o]
+        start = 0
+        for i, (base, first, count) in enumerate(arena.requests.spans(batch)):
+            shape = arena.requests.output_shapes[batch[i, SLOT], member, o, : len(spec.shape)]
+            if shape.any() and tuple(shape.tolist()) != values.shape[1:]:
+                misfits[i] = True
+            else:
+                shape[...] = values.shape[1:]
+                rows = view_packed_rows(area, stride, spec.numpy, values.shape[1:], base, first, count)
+                rows[...] = values[start : start + count]
+            start += count
+    return misfits

@@ -14,12 +14,11 @@ from itertools import accumulate
 
 import numpy as np
 
-from ensemble_runtime.shm import urgent_ring
+from ensemble_runtime.shm import rings
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED, CODE, COUNT, FIRST_SENT, HIGH, QUEUE, REPORTED, RETRY, ROW_COUNT, START
-from ensemble_runtime.shm.entries import ENTRY_BYTES, WORDS, Entries
 from ensemble_runtime.shm.request_table import GENERATION_HALF_RANGE, generation_delta
-from ensemble_runtime.shm.rings import Journal, Ring
+from ensemble_runtime.shm.rings import ENTRY_BYTES, WORDS, Entries, Journal, Ring
 
 
 class QueueConsumer:
@@ -123,7 +122,7 @@ class QueueConsumer:
         return min(-(-waiting // workers), self._limit)
 
     def _take_urgent(self, ring: Ring) -> int:
-        entries = urgent_ring.peek_by_priority(ring, self._arena.requests.priority, self._limit)
+        entries = rings.peek_by_priority(ring, self._arena.requests.priority, self._limit)
         entries = entries[: self._most(len(entries))]
         count = _count_fitting(entries[:, ROW_COUNT].tolist(), self._limit)
         self._claim_urgent(ring, entries[:count])
@@ -132,7 +131,7 @@ class QueueConsumer:
     def _claim_urgent(self, ring: Ring, entries: Entries) -> None:
         self._journal.entries[: len(entries) * ENTRY_BYTES] = entries.tobytes()
         self._note(HIGH, ring.head, len(entries))
-        urgent_ring.remove_priority_entries(ring, entries)
+        rings.remove_priority_entries(ring, entries)
 
     def _claim(self, index: int, ring: Ring, count: int) -> None:
         start = ring.head
@@ -217,7 +216,7 @@ def _finish_claim(arena: Arena, member: int, journal: Journal) -> bool:
     words = journal.words
     queue = arena.queues[member][words[QUEUE]]
     if words[QUEUE] == HIGH:
-        urgent_ring.remove_priority_entries(queue, _journal_entries(journal)[: words[COUNT]])
+        rings.remove_priority_entries(queue, _journal_entries(journal)[: words[COUNT]])
         return True
     return bool(queue.head > words[START])
 

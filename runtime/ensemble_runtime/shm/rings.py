@@ -5,15 +5,98 @@ from __future__ import annotations
 import mmap
 import platform
 import threading
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from math import prod
+from struct import Struct
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.shm.codes import ROW_COUNT, SLOT
-from ensemble_runtime.shm.entries import ENTRY_BYTES, WORDS
+from ensemble_runtime.backends.base import Array
+from ensemble_runtime.engines.batch_adapter import Rows
+from ensemble_runtime.shm.codes import FIRST_ROW, ROW_COUNT, SLOT
+
+# Queue entries and reports: four 32-bit words each, whose columns `codes` names, and the rows that they stand for.
+
+
+Entries = NDArray[np.uint32]
+"""(k, 4)."""
+ENTRY = Struct("<IIII")
+ENTRY_BYTES = ENTRY.size
+WORDS = 4
+
+
+def pack_entries(requests: Iterable[tuple[int, int, int]], size: int) -> bytes:
+    """Entries of at most `size` rows each for requests, given as (slot, first row, rows)."""
+    return b"".join(
+        ENTRY.pack(slot, first, min(size, base + rows - first), 0)
+        for slot, base, rows in requests
+        for first in range(base, base + rows, size)
+    )
+
+
+def group_by_input_shape(input_shapes: NDArray[np.int32], entries: Entries, *, fixed: bool) -> Iterator[Entries]:
+    """Entries grouped by the shapes of their inputs, since only equal shapes fit into one batch.
+
+    Args:
+        input_shapes: As in the request table.
+        entries: Of any requests.
+        fixed: Whether no shape is variable.
+    """
+    if fixed:
+        if len(entries):
+            yield entries
+        return
+    groups: dict[bytes, list[int]] = {}
+    for i, slot in enumerate(entries[:, SLOT].tolist()):
+        groups.setdefault(input_shapes[slot].tobytes(), []).append(i)
+    for places in groups.values():
+        yield entries[places]
+
+
+def entry_rows(batch: Entries) -> slice | NDArray[np.integer[Any]]:
+    """The arena's rows that entries stand for, in their order: a slice where they are consecutive."""
+    first, counts = batch[:, FIRST_ROW], batch[:, ROW_COUNT]
+    if len(batch) == 1:
+        begin = int(first[0])
+        return slice(begin, begin + int(counts[0]))
+    ends = first + counts
+    if (ends[:-1] == first[1:]).all():
+        return slice(int(first[0]), int(ends[-1]))
+    if counts.max() == 1:
+        return first.astype(np.intp)
+    offsets = np.repeat(ends.astype(np.intp) - counts.cumsum(dtype=np.intp), counts)
+    rows: NDArray[np.intp] = np.arange(len(offsets), dtype=np.intp) + offsets
+    return rows
+
+
+def entry_rows_from_words(words: list[int]) -> Rows:
+    """The same for the words of entries, in ascending order; numpy is used only where long entries are scattered."""
+    spans = sorted(zip(words[FIRST_ROW::WORDS], words[ROW_COUNT::WORDS], strict=True))
+    begin = end = spans[0][0]
+    for first, count in spans:
+        if first != end:
+            break
+        end += count
+    else:
+        return slice(begin, end)
+    if sum(words[ROW_COUNT::WORDS]) == len(spans):
+        return [first for first, _ in spans]
+    return entry_rows(np.array([(0, first, count, 0) for first, count in spans], np.uint32))
+
+
+def view_packed_rows(
+    area: memoryview, stride: int, dtype: str, shape: tuple[int, ...], base: int, first: int, count: int
+) -> Array:
+    """Rows `first` to `first + count` of a request at row `base` whose rows of this shape are packed, as a view."""
+    elements = int(np.prod(shape))
+    size = elements * np.dtype(dtype).itemsize
+    offset = base * stride + (first - base) * size
+    rows: Array = np.frombuffer(area, dtype, count * elements, offset).reshape(count, *shape)
+    return rows
+
 
 _STRONGLY_ORDERED = frozenset({"x86_64", "AMD64", "i686"})
 """Processors on which all others see one's writes in their order."""
@@ -203,3 +286,42 @@ def _fence() -> None:
     """
     _lock.release()
     _lock.acquire()
+
+
+# The queue of a member's requests with a priority: the most urgent leave it first, wherever in the ring they stand.
+#
+# An entry that has left counts no rows, and the ring's head passes over it once it comes there. To take is to write the
+# entries into the in-flight log, and then to clear them here: a cell that dies between the two has taken them, and
+# `remove_priority_entries` finishes what it had begun.
+
+
+PRIORITY_RING_FACTOR = 2
+"""The ring has so many times the entries that can wait. Before those that have left fill more than the rest of it, the
+oldest go first, so that it never overflows."""
+
+
+def peek_by_priority(ring: Ring, priorities: NDArray[np.uint32], most: int) -> Entries:
+    """The entries that wait, those first that are to be taken first.
+
+    Args:
+        ring: The queue.
+        priorities: Of each slot's request; 1 goes before 2.
+        most: How many may be taken now.
+    """
+    waiting = len(ring)
+    entries = ring.peek(waiting)
+    entries = entries[entries[:, ROW_COUNT] > 0]
+    if (waiting - len(entries) + min(most, len(entries))) * PRIORITY_RING_FACTOR > len(ring.table):
+        return entries
+    ordered: Entries = entries[priorities[entries[:, SLOT]].argsort(kind="stable")]
+    return ordered
+
+
+def remove_priority_entries(ring: Ring, entries: Entries) -> None:
+    """Take these entries out, as far as they are still there."""
+    head, waiting = ring.head, ring.peek(len(ring))
+    # The rows of what waits or is in flight are nobody else's.
+    there = (waiting[:, ROW_COUNT] > 0) & np.isin(waiting[:, FIRST_ROW], entries[:, FIRST_ROW])
+    ring.table[(head + np.flatnonzero(there)) % len(ring.table), ROW_COUNT] = 0
+    left = np.flatnonzero((waiting[:, ROW_COUNT] > 0) & ~there)
+    ring.head = head + (int(left[0]) if len(left) else len(waiting))

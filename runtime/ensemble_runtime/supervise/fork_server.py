@@ -19,7 +19,7 @@ from functools import partial
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.members.loader import preload_modules
-from ensemble_runtime.supervise.child_processes import run_child
+from ensemble_runtime.supervise.processes import run_child
 
 READY = b"ready"
 """What the fork server sends once it can fork."""

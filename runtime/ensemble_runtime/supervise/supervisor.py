@@ -19,39 +19,57 @@ from functools import partial
 from pathlib import Path
 
 from ensemble_runtime.combine.combiner import run_combination
-from ensemble_runtime.config import DeviceKind, RuntimeConfig
+from ensemble_runtime.combine.rules.stacking import COMBINATION_MODEL
+from ensemble_runtime.config import DeviceKind, Rule, RuntimeConfig
 from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.devices.working_memory import retain_freed_memory
 from ensemble_runtime.errors import StartupError
 from ensemble_runtime.shm.arena import SERVICES, Arena
 from ensemble_runtime.shm.codes import FAILED, STARTING
 from ensemble_runtime.shm.doorbells import Doorbells
-from ensemble_runtime.storage.cache import FetchedModel
+from ensemble_runtime.storage.cache import FetchedModel, fetch, fetch_member
 from ensemble_runtime.supervise import fork_server, recovery
-from ensemble_runtime.supervise.child_processes import (
-    describe_status,
-    error_from_exit_code,
-    failure_log_fields,
-    kill,
-    record_load_crash,
-    run_child,
-    startup_error,
-)
 from ensemble_runtime.supervise.fork_server import SPARE
-from ensemble_runtime.supervise.gateways import GatewayGroup
 from ensemble_runtime.supervise.listeners import Listeners
-from ensemble_runtime.supervise.preparation import check_tokens, fetch_models
 from ensemble_runtime.supervise.processes import (
     COMBINER,
     FORK_SERVER,
     ProcessRecord,
     UnannouncedExits,
+    describe_status,
+    error_from_exit_code,
+    failure_log_fields,
     find_hung_processes,
     has_started,
+    kill,
+    record_load_crash,
+    run_child,
+    startup_error,
 )
+from ensemble_runtime.supervise.recovery import GatewayGroup
 from ensemble_runtime.util.process import adopt_orphans
 from ensemble_runtime.workers.prediction_process import run_prediction
-from ensemble_runtime.workers.remote.remote_process import run_remote
+from ensemble_runtime.workers.remote.process import run_remote
+from ensemble_runtime.workers.remote.wire import read_authorization
+
+# What is made sure of before any process is started: the tokens, the model files.
+
+
+def check_tokens(config: RuntimeConfig) -> None:
+    """Find out now that the shards' token cannot be read, and not when it is needed."""
+    for file in [remote.token_file for remote in config.remotes] + ([config.shard.token_file] if config.shard else []):
+        read_authorization(file)
+
+
+def fetch_models(config: RuntimeConfig, cache: Path) -> dict[str, FetchedModel]:
+    """Fetch and check every model that a real device will load."""
+    real = {device.name for device in config.devices if device.kind is not DeviceKind.SIMULATED}
+    needed = {cell.member for cell in config.cells if cell.device in real}
+    models = {m.name: fetch_member(m, cache) for m in config.members if m.name in needed}
+    if config.combination.rule is Rule.STACKING and config.combination.model is not None:
+        models[COMBINATION_MODEL] = fetch(config.combination.model, cache)
+    return models
+
 
 log = logging.getLogger(__name__)
 

@@ -15,8 +15,8 @@ from typing import NamedTuple
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import SLOT
 from ensemble_runtime.shm.doorbells import Doorbells, wait_for_ring_timeout
-from ensemble_runtime.shm.entries import WORDS, Entries, entry_rows_from_words
 from ensemble_runtime.shm.member_queue import QueueConsumer
+from ensemble_runtime.shm.rings import WORDS, Entries, entry_rows_from_words
 from ensemble_runtime.workers.instances import AsyncInstance, BatchFuture
 from ensemble_runtime.workers.wakeups import CombinerWakeups
 from ensemble_runtime.workers.worker import BatchLog, Worker

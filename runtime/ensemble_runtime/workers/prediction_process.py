@@ -5,18 +5,161 @@ It sleeps only when nothing waits for any of its cells, so batches form by thems
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from ensemble_runtime.devices.binding import SchedBatchPolicy, bind
+from ensemble_runtime.backends.base import Model
+from ensemble_runtime.backends.checks import warm_up
+from ensemble_runtime.backends.simulated import SimulatedFusedModel, SimulatedModel
+from ensemble_runtime.combine.partial_sums import fused_sum_terms
+from ensemble_runtime.config import Device, DeviceKind
+from ensemble_runtime.config.fusion import summed_groups
+from ensemble_runtime.devices.binding import SchedBatchPolicy, bind, reclaim_cores, release_cores
+from ensemble_runtime.devices.working_memory import trim_heap
+from ensemble_runtime.engines.autotune import TuningCache
+from ensemble_runtime.engines.batch_adapter import BatchAdapter
+from ensemble_runtime.engines.cuda.executor import BatchExecutor, SyncExecutor
+from ensemble_runtime.engines.fusion.sums import FusedSums
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.shm.arena import Arena
-from ensemble_runtime.shm.codes import FAILED
+from ensemble_runtime.shm.codes import FAILED, LOADING, WARMING
 from ensemble_runtime.shm.doorbells import Doorbell, Doorbells, spin_wait
-from ensemble_runtime.storage.cache import FetchedModel
-from ensemble_runtime.workers.instance_loading import create_instance
-from ensemble_runtime.workers.instances import AsyncInstance, SyncInstance
+from ensemble_runtime.storage.cache import FetchedModel, verified_path, verified_prepare_path
+from ensemble_runtime.workers.instances import AsyncInstance, GpuInstance, SimulatedInstance, SyncInstance
 from ensemble_runtime.workers.overlapping import OverlappingWorker, serve_overlapping
 from ensemble_runtime.workers.worker import Worker, wait_for_work
+
+# Makes the instance of a prediction process: loads the models of its cells and warms them up.
+
+
+log = logging.getLogger(__name__)
+
+
+def create_instance(
+    arena: Arena, cells: Sequence[int], device: Device, models: Mapping[str, FetchedModel], doorbells: Doorbells
+) -> SyncInstance | AsyncInstance:
+    """What executes these cells, on the device that this process is bound to.
+
+    Args:
+        arena: The ensemble's arena.
+        cells: Those of the process.
+        device: Theirs.
+        models: Model file of each member; simulated devices need none.
+        doorbells: One for each process that sleeps.
+
+    Raises:
+        EnsembleError: a model cannot be loaded, or does not do what the manifest says.
+    """
+    working = [cell for cell in cells if arena.geometry.computed[cell]]
+    loaded = {cell: _load_cell(arena, cell, device, models) for cell in working}
+    if device.kind is not DeviceKind.SIMULATED:
+        trim_heap()
+    fixed = all(spec.fixed for spec in (*arena.config.inputs, *arena.config.outputs))
+    adapters = {cell: _create_adapter(arena, cell, model) for cell, model in loaded.items()} if fixed else {}
+    if max(arena.geometry.in_flight[cell] for cell in cells) == 1:
+        return SyncInstance(loaded, adapters)
+    if device.kind is DeviceKind.SIMULATED:
+        return SimulatedInstance(adapters)
+    return GpuInstance(
+        adapters, _executor_factory(arena, adapters), doorbells.descriptor(arena.geometry.hosts[cells[0]])
+    )
+
+
+def _executor_factory(arena: Arena, adapters: Mapping[int, BatchAdapter]) -> Callable[[int], BatchExecutor]:
+    """What finds the way of each cell's batches over the GPU."""
+    from ensemble_runtime.devices.cuda import CudaContext  # here: only a GPU needs its driver
+    from ensemble_runtime.engines.cuda.fused import GpuFusedModel
+    from ensemble_runtime.engines.cuda.memory import DeviceInputs
+    from ensemble_runtime.engines.cuda.selection import select_executor
+
+    config = arena.config
+    try:
+        uploads = DeviceInputs(CudaContext(), next(iter(adapters.values())).inputs)
+    except EnsembleError as error:
+        log.warning("members copy their rows to the GPU themselves: %s", error)
+        return lambda cell: SyncExecutor(adapters[cell])
+
+    def way(cell: int) -> BatchExecutor:
+        model = adapters[cell].model
+        if isinstance(model, GpuFusedModel):
+            return model.way(config.inputs, adapters[cell], config.cells[cell].batch_size, uploads)
+        member = config.members[arena.geometry.member_of[cell]]
+        return select_executor(member, config.inputs, adapters[cell], config.cells[cell].batch_size, uploads)
+
+    return way
+
+
+def _load_cell(arena: Arena, cell: int, device: Device, models: Mapping[str, FetchedModel]) -> Model:
+    """The model of a cell; of a fold one whose outputs are those of all members."""
+    config, cells = arena.config, arena.geometry.computed[cell]
+    loaded = [_load_member(arena, each, device, models) for each in cells]
+    if len(cells) == 1:
+        return loaded[0]
+    if device.kind is DeviceKind.SIMULATED:
+        return SimulatedFusedModel([model for model in loaded if isinstance(model, SimulatedModel)])
+    from ensemble_runtime.engines.fusion.group import FusionGroup  # here: most ensembles have none
+    from ensemble_runtime.members.fusion import fuse_members, in_one_call
+
+    members = [config.members[arena.geometry.member_of[each]] for each in cells]
+    paths = [verified_path(models[member.name]) for member in members]
+    fold = FusionGroup(members, loaded, paths, config.inputs, config.outputs, device)
+    if device.kind is DeviceKind.GPU and arena.geometry.in_flight[cell] > 1 and members[0].prepare is None:
+        from ensemble_runtime.engines.cuda.fused import GpuFusedModel
+
+        return GpuFusedModel(members, loaded, in_one_call(fold))
+    return fuse_members(fold, config.cells[cell].batch_size, TuningCache(arena.findings[cell]))
+
+
+def _load_member(arena: Arena, cell: int, device: Device, models: Mapping[str, FetchedModel]) -> Model:
+    config = arena.config
+    arena.state[cell] = LOADING
+    member = config.members[arena.geometry.member_of[cell]]
+    if device.kind is DeviceKind.SIMULATED:
+        return SimulatedModel(device, member.name, config.outputs, arena.geometry.member_of[cell])
+    # Imported here, so that simulated devices need no model library.
+    second, batch_size = config.second_device(cell), config.cells[cell].batch_size
+    from ensemble_runtime.members.loader import add_postprocessing, load_member
+
+    path = verified_path(models[member.name])
+    combined = (config.shard and config.shard.predictions) or config.combination.predictions
+    model: Model
+    if second is None:
+        prepare = verified_prepare_path(models[member.name])
+        shared = arena.prepared.get(cell)
+        findings = TuningCache(arena.findings[cell])
+        model = load_member(member, path, config.inputs, config.outputs, device, combined, prepare, shared, findings)
+    else:
+        from ensemble_runtime.members.validation import ensure_row_independence
+        from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_partitioned
+
+        left = release_cores(device, second)
+        booked = config.cells[cell].scarce_bytes
+        model = load_partitioned(member, path, config.inputs, config.outputs, (device, second), batch_size, booked)
+        if not isinstance(model, PartitionedModel):  # the whole one may serve on those cores
+            reclaim_cores(left)
+        model = ensure_row_independence(member, model, config.inputs, device)
+        model = add_postprocessing(combined, member, model, config.inputs, config.outputs)
+    arena.state[cell] = WARMING
+    warm_up(member.name, model, config.inputs, config.outputs, batch_size)
+    return model
+
+
+def _create_adapter(arena: Arena, cell: int, model: Model) -> BatchAdapter:
+    config = arena.config
+    members = [arena.geometry.member_of[each] for each in arena.geometry.computed[cell]]
+    inputs = [arena.input_rows(i) for i in range(len(config.inputs))]
+    answers = [arena.member_rows(member, o) for member in members for o in range(len(config.outputs))]
+    names = ", ".join(config.members[member].name for member in members)
+    sums = _create_sums(arena, members) if tuple(members) in summed_groups(config) else None
+    return BatchAdapter(names, model, inputs, answers, config.outputs * len(members), arena.prepared.get(cell), sums)
+
+
+def _create_sums(arena: Arena, fold: Sequence[int]) -> FusedSums:
+    """Of a fold that is the whole answer the sum goes where that leaves from."""
+    config, first = arena.config, fold[0]
+    outputs = range(len(config.outputs))
+    tables = [arena.partial_rows(first, o) if first in arena.partials else arena.output_rows(o) for o in outputs]
+    return FusedSums(fused_sum_terms(config, fold), tables)
 
 
 def run_prediction(arena: Arena, doorbells: Doorbells, process: int, models: Mapping[str, FetchedModel]) -> int:

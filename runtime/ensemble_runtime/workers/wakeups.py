@@ -11,9 +11,8 @@ from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import COUNT, HAS_DEADLINE, NORMAL, QUEUE, ROW_COUNT, SLOT, START
 from ensemble_runtime.shm.doorbells import Doorbells, ring
-from ensemble_runtime.shm.entries import WORDS
 from ensemble_runtime.shm.request_table import GENERATION_HALF_RANGE, generation_delta
-from ensemble_runtime.shm.rings import Ring
+from ensemble_runtime.shm.rings import WORDS, Ring
 
 _LARGE = 2**17
 """Bytes of answers that are worth adding up while others still compute."""

@@ -39,18 +39,53 @@ from ensemble_runtime.shm.codes import (
     ROWS,
     SKIPPED,
     SLOT,
+    TIMED,
 )
 from ensemble_runtime.shm.doorbells import Doorbell, Doorbells, ring, wait_for_ring, wait_for_ring_timeout
-from ensemble_runtime.shm.entries import WORDS, Entries, entry_rows, entry_rows_from_words, group_by_input_shape
 from ensemble_runtime.shm.member_queue import MemberLock, QueueConsumer
-from ensemble_runtime.workers.any_shape import VariableShapeAdapter
-from ensemble_runtime.workers.batch_times import BatchTimeRecorder
+from ensemble_runtime.shm.request_table import BEGAN, CELL_SHIFT, ENDED, TAKEN
+from ensemble_runtime.shm.rings import WORDS, Entries, entry_rows, entry_rows_from_words, group_by_input_shape
 from ensemble_runtime.workers.device_turns import DeviceLock, is_device_shared
-from ensemble_runtime.workers.failure_pauses import FailureBackoff
-from ensemble_runtime.workers.fold_reports import split_reports_by_member
-from ensemble_runtime.workers.instances import ModelInstance
+from ensemble_runtime.workers.failures import FailureBackoff, split_reports_by_member
+from ensemble_runtime.workers.instances import ModelInstance, VariableShapeAdapter
 from ensemble_runtime.workers.quick_rows import QuickRows
 from ensemble_runtime.workers.wakeups import CombinerWakeups
+
+# A cell's notes of when it had rows of requests whose spans are wanted; nobody writes any for others.
+
+
+class BatchTimeRecorder:
+    """The notes of one cell."""
+
+    def __init__(self, times: NDArray[np.uint64], flags: memoryview, cell: int) -> None:
+        """Times of the cell's member, and the flags of all requests."""
+        self._times = times
+        self._flags = flags
+        self._cell = cell << CELL_SHIFT
+
+    @staticmethod
+    def of(arena: Arena, cell: int) -> BatchTimeRecorder | None:
+        """None where no spans are wanted."""
+        if not len(arena.traces.times):
+            return None
+        return BatchTimeRecorder(arena.traces.times[arena.geometry.member_of[cell]], arena.requests.flags.data, cell)
+
+    def taken(self, words: list[int]) -> None:
+        """The cell has taken these entries; see `QueueConsumer.words`."""
+        if rows := self._followed(words):
+            self._times[rows] = (time.monotonic_ns(), 0, 0, self._cell | sum(words[ROW_COUNT::WORDS]))
+
+    def done(self, words: list[int], spent: int) -> None:
+        """Their batch is done, for which the device took so many nanoseconds. To be noted before it is reported."""
+        if rows := self._followed(words):
+            now, taken = time.monotonic_ns(), int(self._times[rows[0], TAKEN])
+            self._times[rows, BEGAN : ENDED + 1] = (max(taken, now - spent), now)
+
+    def _followed(self, words: list[int]) -> list[int]:
+        """The first rows of those entries."""
+        flags, entries = self._flags, zip(words[SLOT::WORDS], words[FIRST_ROW::WORDS], strict=True)
+        return [first for slot, first in entries if flags[slot] & TIMED]
+
 
 log = logging.getLogger(__name__)
 

@@ -24,8 +24,8 @@ from ensemble_runtime.profiling.gpu import measure_fused_on_gpu
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.storage.cache import fetch_member
-from ensemble_runtime.workers.gpu_instance import GpuInstance
-from ensemble_runtime.workers.instance_loading import create_instance
+from ensemble_runtime.workers.instances import GpuInstance
+from ensemble_runtime.workers.prediction_process import create_instance
 
 pytestmark = pytest.mark.slow
 

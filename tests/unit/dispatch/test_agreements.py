@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from stepped_pipeline import arena_of, make_config
 
-from ensemble_runtime.dispatch.agreements import AgreementTracker
 from ensemble_runtime.dispatch.leases import RowLease, TensorViews
+from ensemble_runtime.dispatch.monitoring import AgreementTracker
 from ensemble_runtime.dispatch.port import Agreement
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED, SKIPPED

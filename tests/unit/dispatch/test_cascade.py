@@ -18,7 +18,8 @@ from scipy.stats import entropy
 
 from ensemble_runtime.config import Cascade as Document
 from ensemble_runtime.config import Certainty, Combination, Datatype, Rule, TensorSpec
-from ensemble_runtime.dispatch.cascade import CascadePipeline
+from ensemble_runtime.dispatch.cascade.pipeline import CascadePipeline
+from ensemble_runtime.dispatch.cascade.stages import to_ranges
 from ensemble_runtime.dispatch.port import (
     COMPLETE,
     CascadeStatus,
@@ -28,7 +29,6 @@ from ensemble_runtime.dispatch.port import (
     RequestOptions,
     Verdict,
 )
-from ensemble_runtime.dispatch.stages import to_ranges
 from ensemble_runtime.evaluation.cascade_search import MemberCost, make_candidates
 from ensemble_runtime.evaluation.selection import MemberOutputs as EvaluatedMembers
 

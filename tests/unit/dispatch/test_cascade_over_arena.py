@@ -20,13 +20,13 @@ from ensemble_runtime.combine.combiner import Combiner, CombinerLock, InlineComb
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.dispatch.batching import Batcher
-from ensemble_runtime.dispatch.cascade import CascadePipeline
+from ensemble_runtime.dispatch.cascade.pipeline import CascadePipeline
 from ensemble_runtime.dispatch.port import Outcome, OverloadedError, RequestOptions
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED, CANCELLED, CODE, RAISED, READY, ROW_COUNT, SKIPPED, SLOT
 from ensemble_runtime.shm.doorbells import Doorbells, ring
 from ensemble_runtime.shm.member_queue import QueueConsumer
-from ensemble_runtime.workers.remote.connection_consumer import ConnectionConsumer, report_together
+from ensemble_runtime.workers.remote.process import ConnectionConsumer, report_together
 
 MEMBERS = ["a", "b", "c"]
 ROWS, STEPS = 24, 1500

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from ensemble_runtime.config import Cascade as Document
 from ensemble_runtime.config import Combination, Datatype, Rule, TensorSpec
 from ensemble_runtime.config.serving import Quorum
-from ensemble_runtime.dispatch.cascade import CascadePipeline
+from ensemble_runtime.dispatch.cascade.pipeline import CascadePipeline
 from ensemble_runtime.dispatch.port import COMPLETE, Outcome, OverloadedError, RequestOptions, Verdict
 
 NAMES = ("a", "b", "c", "d", "e")

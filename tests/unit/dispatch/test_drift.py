@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from ensemble_runtime.dispatch.drift import DriftDetector
+from ensemble_runtime.dispatch.cascade.audit import DriftDetector
 
 
 @pytest.mark.parametrize("rows", [1, 8])

@@ -6,8 +6,7 @@ import os
 
 from stepped_pipeline import arena_of, make_config
 
-from ensemble_runtime.dispatch.leases import RowLease, TensorViews
-from ensemble_runtime.dispatch.outcomes import OutcomeReader
+from ensemble_runtime.dispatch.leases import OutcomeReader, RowLease, TensorViews
 from ensemble_runtime.dispatch.port import Outcome, Verdict
 from ensemble_runtime.gateway.answers import outcome_error
 from ensemble_runtime.shm.arena import SERVICES

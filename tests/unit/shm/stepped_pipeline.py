@@ -14,11 +14,9 @@ import numpy as np
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.shm.arena import Arena
-from ensemble_runtime.shm.doorbells import Doorbell, Doorbells
-from ensemble_runtime.shm.entries import Entries
+from ensemble_runtime.shm.doorbells import Doorbell, Doorbells, Semaphore
 from ensemble_runtime.shm.member_queue import QueueConsumer
-from ensemble_runtime.shm.rings import Ring
-from ensemble_runtime.shm.semaphores import Semaphore
+from ensemble_runtime.shm.rings import Entries, Ring
 
 
 def make_config(**changes: Any) -> RuntimeConfig:

@@ -17,8 +17,8 @@ from ensemble_runtime.config import IN_FLIGHT
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED, DIED, HIGH, NORMAL, READY, RETRY
 from ensemble_runtime.shm.doorbells import Doorbells
-from ensemble_runtime.shm.entries import ENTRY_BYTES
 from ensemble_runtime.shm.member_queue import QueueConsumer, recover_in_flight
+from ensemble_runtime.shm.rings import ENTRY_BYTES
 from ensemble_runtime.supervise import recovery
 
 WRITES_OF_A_TAKE = 5

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from ensemble_runtime.shm.entries import entry_rows, entry_rows_from_words, view_packed_rows
-from ensemble_runtime.shm.row_allocator import RowAllocator
+from ensemble_runtime.dispatch.leases import RowAllocator
+from ensemble_runtime.shm.rings import entry_rows, entry_rows_from_words, view_packed_rows
 
 ROWS = 24
 

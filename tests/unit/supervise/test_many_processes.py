@@ -10,7 +10,7 @@ import pytest
 from stepped_pipeline import arena_of, make_config
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.dispatch.worker_bells import WorkerNotifier
+from ensemble_runtime.dispatch.sending import WorkerNotifier
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.supervise.listeners import Listeners

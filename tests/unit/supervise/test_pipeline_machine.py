@@ -26,7 +26,7 @@ from ensemble_runtime.dispatch.port import COMPLETE, Outcome, OverloadedError, R
 from ensemble_runtime.shm.arena import gateway_roles
 from ensemble_runtime.shm.codes import ARRIVED, BAD_SHAPE, CANCELLED, NOT_FINITE, RAISED, READY, SKIPPED, STARTING
 from ensemble_runtime.shm.doorbells import ring, wait_for_ring
-from ensemble_runtime.shm.entries import view_packed_rows
+from ensemble_runtime.shm.rings import view_packed_rows
 from ensemble_runtime.supervise import recovery
 from ensemble_runtime.workers.wakeups import CombinerWakeups
 

@@ -8,11 +8,16 @@ import time
 import pytest
 from stepped_pipeline import arena_of, make_config
 
-from ensemble_runtime.dispatch.health import HealthReader
+from ensemble_runtime.dispatch.monitoring import HealthReader
 from ensemble_runtime.shm.arena import gateway_roles
 from ensemble_runtime.shm.codes import FAILED, LOADING, READY, STARTING, WARMING
-from ensemble_runtime.supervise.child_processes import record_load_crash, startup_error
-from ensemble_runtime.supervise.processes import ProcessRecord, UnannouncedExits, find_hung_processes
+from ensemble_runtime.supervise.processes import (
+    ProcessRecord,
+    UnannouncedExits,
+    find_hung_processes,
+    record_load_crash,
+    startup_error,
+)
 
 
 def test_a_process_that_dies_before_the_forge_has_told_of_it_is_dead() -> None:

@@ -14,7 +14,7 @@ from ensemble_runtime.backends.base import Array
 from ensemble_runtime.config import Datatype, TensorSpec
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
 from ensemble_runtime.engines.cuda.executor import BatchExecutor, FinishBatch, RequestIds, SyncExecutor
-from ensemble_runtime.workers.gpu_instance import GpuInstance
+from ensemble_runtime.workers.instances import GpuInstance
 
 ONE = np.array([1])
 X = TensorSpec(name="x", datatype=Datatype.FP32, shape=(1,))

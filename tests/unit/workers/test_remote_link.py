@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ensemble_runtime.workers.remote.link import ConnectionLostError, ShardConnection
+from ensemble_runtime.workers.remote.client import ConnectionLostError, ShardConnection
 
 
 @contextlib.contextmanager

@@ -12,7 +12,7 @@ import pytest
 from ensemble_runtime.backends.simulated import SimulatedFusedModel, SimulatedModel
 from ensemble_runtime.config import Datatype, Device, DeviceKind, TensorSpec
 from ensemble_runtime.engines.batch_adapter import BatchAdapter
-from ensemble_runtime.workers.simulated_instance import SimulatedInstance
+from ensemble_runtime.workers.instances import SimulatedInstance
 
 X = TensorSpec(name="x", datatype=Datatype.FP32, shape=(2,))
 Y = TensorSpec(name="y", datatype=Datatype.FP32, shape=(1,))

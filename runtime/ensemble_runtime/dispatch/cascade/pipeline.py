@@ -19,8 +19,14 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.combine.early_exit import ExitThreshold
 from ensemble_runtime.combine.rules.base import ALL_ROWS, Array, Rows
-from ensemble_runtime.dispatch.audit import CascadeAudit, ExitRecord
-from ensemble_runtime.dispatch.drift import DriftDetector
+from ensemble_runtime.dispatch.cascade.audit import CascadeAudit, DriftDetector, ExitRecord
+from ensemble_runtime.dispatch.cascade.stages import (
+    CascadeBypass,
+    CascadeStages,
+    PartialSum,
+    QuorumFallback,
+    bytes_by_row,
+)
 from ensemble_runtime.dispatch.port import (
     COMPLETE,
     CascadeStatus,
@@ -31,8 +37,6 @@ from ensemble_runtime.dispatch.port import (
     RequestOptions,
     Verdict,
 )
-from ensemble_runtime.dispatch.quorum import CascadeBypass, PartialSum, QuorumFallback, bytes_by_row
-from ensemble_runtime.dispatch.stages import CascadeStages
 from ensemble_runtime.shm.codes import REASONS
 from ensemble_runtime.shm.gateway_tables import SharedCounters
 
