@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.dispatch.port import COMPLETE, Health, Outcome, RequestOptions
-from ensemble_runtime.gateway.http.server import serve
+from ensemble_runtime.gateway.server import serve
 from ensemble_runtime.supervise.listeners import Listeners
 
 ROWS = 4096

@@ -131,7 +131,7 @@ def _serve(options: argparse.Namespace) -> int:
     # Before numpy is imported: its linear algebra would start threads, which a fork does not survive.
     os.environ["OPENBLAS_NUM_THREADS"] = "1"
     from ensemble_runtime.devices import slots
-    from ensemble_runtime.gateway.gateway_process import serve_until_stopped, validate_serving_files
+    from ensemble_runtime.gateway.server import serve_until_stopped, validate_serving_files
     from ensemble_runtime.supervise import supervisor
 
     # Containers start with 1,024, which many members or clients are beyond.

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_runtime.trace_context import (
+from ensemble_runtime.util.trace_context import (
     BATCH_TRACES_HEADER,
     MAX_TRACES_PER_BATCH,
     MAX_TRACESTATE_BYTES,

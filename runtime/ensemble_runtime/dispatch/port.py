@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.trace_context import TraceContext
+from ensemble_runtime.util.trace_context import TraceContext
 
 
 class Verdict(Enum):

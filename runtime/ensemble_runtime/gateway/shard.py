@@ -19,11 +19,11 @@ from ensemble_runtime.config.fusion import expand_fused_groups
 from ensemble_runtime.config.sharding import SUMS
 from ensemble_runtime.config.sizes import row_stride
 from ensemble_runtime.dispatch.port import Lease, Outcome, Pipeline, RequestOptions
-from ensemble_runtime.gateway.answers import Response
-from ensemble_runtime.gateway.encoder import ResponseEncoder, ResponseTemplate
-from ensemble_runtime.gateway.inference import InferenceService
-from ensemble_runtime.gateway.protocol import InferRequest, RequestParser
-from ensemble_runtime.gateway.refusal import bad_request
+from ensemble_runtime.gateway.errors import bad_request
+from ensemble_runtime.gateway.protocol.encoder import ResponseEncoder, ResponseTemplate
+from ensemble_runtime.gateway.protocol.parser import InferRequest, RequestParser
+from ensemble_runtime.gateway.request import InferenceService
+from ensemble_runtime.gateway.response import Response
 from ensemble_runtime.shm.gateway_tables import GatewayTables
 from ensemble_runtime.workers.remote.wire import PARTIAL_SUM_FIELD, PartialSumSpec, read_authorization
 

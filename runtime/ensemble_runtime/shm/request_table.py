@@ -12,7 +12,7 @@ from ensemble_runtime.config import MAX_DIMENSIONS, RuntimeConfig
 from ensemble_runtime.config.sizes import CONTEXT_BYTES, TIMED_WORDS
 from ensemble_runtime.shm.codes import FIRST_ROW, PROPAGATES_TRACE, ROW_COUNT, SLOT
 from ensemble_runtime.shm.rings import WORDS, BumpAllocator, Entries, SharedText
-from ensemble_runtime.trace_context import (
+from ensemble_runtime.util.trace_context import (
     BATCH_TRACES_HEADER,
     MAX_TRACES_PER_BATCH,
     TRACEPARENT_HEADER,

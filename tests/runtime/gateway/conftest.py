@@ -31,7 +31,7 @@ from ensemble_runtime.dispatch.port import (
     RequestTooLargeError,
     Verdict,
 )
-from ensemble_runtime.gateway.http.server import serve
+from ensemble_runtime.gateway.server import serve
 from ensemble_runtime.supervise.listeners import Listeners
 
 DIGEST = "0" * 64

@@ -18,17 +18,22 @@ import pytest
 import uvloop
 from aiohttp import web
 
-from ensemble_runtime.gateway.answers import Response
-from ensemble_runtime.gateway.exchange import InferenceCall
+from ensemble_runtime.gateway.admission import LARGE_BODY_BYTES
+from ensemble_runtime.gateway.http.aiohttp_connection import AiohttpConnection
 from ensemble_runtime.gateway.http.app import build_app
-from ensemble_runtime.gateway.http.fastlane import HEADER_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS, FastLaneConnection
-from ensemble_runtime.gateway.http.heads import HeaderParser
-from ensemble_runtime.gateway.http.lane_context import BUSY_IDLE_SECONDS, IDLE_SECONDS, FastLaneServer
-from ensemble_runtime.gateway.http.request_handler import AiohttpConnection
-from ensemble_runtime.gateway.http.server import MAX_CONNECTIONS, sweep_connections
-from ensemble_runtime.gateway.inference import InferenceService
-from ensemble_runtime.gateway.long_body import LARGE_BODY_BYTES
-from ensemble_runtime.gateway.long_json import MAX_METADATA_BYTES
+from ensemble_runtime.gateway.http.fastlane import (
+    BUSY_IDLE_SECONDS,
+    HEADER_TIMEOUT_SECONDS,
+    IDLE_SECONDS,
+    WRITE_TIMEOUT_SECONDS,
+    FastLaneConnection,
+    FastLaneServer,
+)
+from ensemble_runtime.gateway.http.headers import HeaderParser
+from ensemble_runtime.gateway.protocol.json_tensors import MAX_METADATA_BYTES
+from ensemble_runtime.gateway.request import InferenceCall, InferenceService
+from ensemble_runtime.gateway.response import Response
+from ensemble_runtime.gateway.server import MAX_CONNECTIONS, sweep_connections
 
 TENSOR = {"name": "x", "shape": [1, 4], "datatype": "FP32"}
 

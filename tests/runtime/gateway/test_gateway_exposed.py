@@ -18,7 +18,7 @@ from browser import Browser
 
 from beds.certificates import certificate
 from beds.processes import free_ports
-from ensemble_runtime.gateway.http import server
+from ensemble_runtime.gateway import server
 
 Start = Callable[..., Any]
 ROW = {"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 4], "data": [1, 2, 3, 4]}]}

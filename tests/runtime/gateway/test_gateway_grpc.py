@@ -21,7 +21,7 @@ from tritonclient.grpc.model_config_pb2 import TYPE_FP32, ModelInstanceGroup
 from tritonclient.utils import InferenceServerException
 
 from beds.processes import free_ports
-from ensemble_runtime.gateway.grpc import grpc_server
+from ensemble_runtime.gateway.grpc import server
 from ensemble_runtime.gateway.grpc.framing import framed
 
 Start = Callable[..., Any]
@@ -44,7 +44,7 @@ def speaking(start: Start, **changes: Any) -> tuple[Any, str]:
 def carrier(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """What carries HTTP/2."""
     if request.param == "grpcio":
-        monkeypatch.setattr(grpc_server, "library", _absent)
+        monkeypatch.setattr(server, "library", _absent)
     return str(request.param)
 
 

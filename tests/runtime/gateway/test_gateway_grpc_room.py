@@ -16,8 +16,8 @@ from tritonclient.utils import InferenceServerException
 
 from beds.certificates import certificate
 from beds.processes import free_ports
-from ensemble_runtime.gateway import inference
-from ensemble_runtime.gateway.gathering import BodyMemoryBudget
+from ensemble_runtime.gateway import request as inference
+from ensemble_runtime.gateway.admission import BodyMemoryBudget
 
 CLIENTS, COLUMNS, ROWS = 12, 1 << 18, 6
 MOST = 4 * 8 << 20

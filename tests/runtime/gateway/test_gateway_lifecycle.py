@@ -13,8 +13,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from ensemble_runtime.gateway.http import server
-from ensemble_runtime.gateway.http.lane_context import MAX_LINGERING
+from ensemble_runtime.gateway import server
+from ensemble_runtime.gateway.http.fastlane import MAX_LINGERING
 
 TENSOR = {"name": "x", "shape": [1, 4], "datatype": "FP32"}
 

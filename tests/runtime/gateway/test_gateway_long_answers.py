@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from ensemble_runtime.gateway.encoder import ResponseEncoder
+from ensemble_runtime.gateway.protocol.encoder import ResponseEncoder
 
 PATIENCE = 20.0
 ROWS, COLUMNS = 8, 4096

@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from ensemble_runtime.gateway import staged_inputs
-from ensemble_runtime.gateway.exchange import InferenceCall
-from ensemble_runtime.gateway.staged_inputs import StagedInputs
+from ensemble_runtime.gateway.protocol import staging
+from ensemble_runtime.gateway.protocol.staging import StagedInputs
+from ensemble_runtime.gateway.request import InferenceCall
 
 PATIENCE = 20.0
 DOCUMENT = {"inputs": [{"name": "x", "shape": [2, 3], "datatype": "FP32", "data": [[0, 1, 2], [3, 4, 5]]}]}
@@ -30,7 +30,7 @@ class Writer:
             assert self.free.wait(PATIENCE)
             put(staged)
 
-        monkeypatch.setattr(staged_inputs, "_INLINE_COPY_BYTES", 0)
+        monkeypatch.setattr(staging, "_INLINE_COPY_BYTES", 0)
         monkeypatch.setattr(StagedInputs, "put", held)
 
 

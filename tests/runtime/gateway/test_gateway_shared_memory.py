@@ -16,8 +16,8 @@ import tritonclient.utils.shared_memory as shared
 from tritonclient.utils import InferenceServerException
 
 from beds.processes import free_ports
-from ensemble_runtime.gateway.refusal import RequestError
-from ensemble_runtime.gateway.shared_regions import RegionSlice, SharedMemoryRegistry
+from ensemble_runtime.gateway.errors import RequestError
+from ensemble_runtime.gateway.protocol.shared_memory import RegionSlice, SharedMemoryRegistry
 
 Start = Callable[..., Any]
 ROWS = np.arange(8, dtype=np.float32).reshape(2, 4)

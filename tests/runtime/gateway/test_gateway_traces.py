@@ -11,7 +11,7 @@ import pytest
 from collector import Collector, collecting
 
 from beds.processes import free_ports
-from ensemble_runtime.gateway import span_export
+from ensemble_runtime.gateway.telemetry import otlp
 
 ROWS = np.ones((2, 4), "f4")
 ROOT = "infer digits"
@@ -53,7 +53,7 @@ def test_requests_without_a_trace_begin_one(start: Any, collector: Collector, la
 
 
 def test_what_waits_is_sent_before_the_end(start: Any, collector: Collector, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(span_export, "_EXPORT_INTERVAL_SECONDS", 1000.0)
+    monkeypatch.setattr(otlp, "_EXPORT_INTERVAL_SECONDS", 1000.0)
     served = start(**traced(collector.url))
     ask(served, "fast", "3" * 32)
     served.stop()
@@ -63,9 +63,9 @@ def test_what_waits_is_sent_before_the_end(start: Any, collector: Collector, mon
 def test_a_collector_that_is_away_is_told_once(
     start: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(span_export, "_EXPORT_INTERVAL_SECONDS", 0.01)
-    monkeypatch.setattr(span_export, "_EXPORT_TIMEOUT_SECONDS", 0.05)
-    monkeypatch.setattr(span_export, "MAX_QUEUED_TRACES", 1)
+    monkeypatch.setattr(otlp, "_EXPORT_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(otlp, "_EXPORT_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr(otlp, "MAX_QUEUED_TRACES", 1)
     away = f"http://127.0.0.1:{free_ports(1)[0]}"
     served = start(**traced(away, share=1))
     with caplog.at_level(logging.INFO):

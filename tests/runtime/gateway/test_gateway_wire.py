@@ -244,7 +244,7 @@ def test_the_repository_has_one_model_that_stays(served: Any) -> None:
 
 def test_whoever_is_one_too_many_hears_so_also_while_sending(start: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """A server that closes while a client sends resets the connection, and the client never reads why."""
-    monkeypatch.setattr("ensemble_runtime.gateway.http.server.MAX_CONNECTIONS", 1)
+    monkeypatch.setattr("ensemble_runtime.gateway.server.MAX_CONNECTIONS", 1)
     served = start()
     with served.wire() as one:
         one.say(served.head(b"x" * 9))

@@ -13,7 +13,7 @@ from browser import Browser
 from PIL import Image
 
 from ensemble_runtime.dispatch.port import CascadeStatus
-from ensemble_runtime.gateway.page import load_page
+from ensemble_runtime.gateway.ui import load_page
 
 Start = Callable[..., Any]
 HTML = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"}

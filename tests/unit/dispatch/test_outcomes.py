@@ -8,7 +8,7 @@ from stepped_pipeline import arena_of, make_config
 
 from ensemble_runtime.dispatch.leases import OutcomeReader, RowLease, TensorViews
 from ensemble_runtime.dispatch.port import Outcome, Verdict
-from ensemble_runtime.gateway.answers import outcome_error
+from ensemble_runtime.gateway.response import outcome_error
 from ensemble_runtime.shm.arena import SERVICES
 from ensemble_runtime.shm.codes import ARRIVED, TIMED_OUT
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from ensemble_runtime.config import ApiKeys
 from ensemble_runtime.errors import ManifestError
-from ensemble_runtime.gateway.clients import ApiKeyStore, read_keys
+from ensemble_runtime.gateway.auth import ApiKeyStore, read_keys
 
 names = st.from_regex(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,20}[A-Za-z0-9])?", fullmatch=True)
 secrets = st.from_regex(r"[!#-&(-<>-~][!-~]{6,60}[!#-&(-~]", fullmatch=True)  # neither ends in a quote

@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.dispatch.port import Agreement, CellStatus, Health
-from ensemble_runtime.gateway import metadata as documents
-from ensemble_runtime.gateway.exposition import read_process_usage, render_metrics
-from ensemble_runtime.gateway.metrics import LATENCY_BOUNDS_SECONDS, RequestCounters
-from ensemble_runtime.gateway.refusal import FailureReason
+from ensemble_runtime.gateway.errors import FailureReason
+from ensemble_runtime.gateway.protocol import metadata as documents
+from ensemble_runtime.gateway.telemetry.counters import LATENCY_BOUNDS_SECONDS, RequestCounters
+from ensemble_runtime.gateway.telemetry.prometheus import read_process_usage, render_metrics
 
 CELL = CellStatus("gpu-0", "a", 4, "Ready", os.getpid(), 1, 10, 30, 0.5, 2, "GPU-1 at 0000:01:00.0")
 HEALTH = Health(True, "", (CELL,), {"gateway": os.getpid()}, {"a": 3})

@@ -8,14 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_runtime.gateway.http.heads import (
+from ensemble_runtime.gateway.http.headers import (
     MAX_HEADER_BYTES,
     HeaderParser,
     RequestHeaders,
     negotiate_encoding,
     parse_length,
 )
-from ensemble_runtime.gateway.parse_cache import ParseCache
+from ensemble_runtime.gateway.protocol.parser import ParseCache
 
 TARGETS = ("/v2/models/digits/infer", "/v2/models/digits/versions/3/infer")
 

@@ -13,8 +13,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from ensemble_runtime.config import RuntimeConfig
-from ensemble_runtime.gateway.protocol import SIGNALS, RequestParser
-from ensemble_runtime.gateway.refusal import RequestError
+from ensemble_runtime.gateway.errors import RequestError
+from ensemble_runtime.gateway.protocol.parser import SIGNALS, RequestParser
 
 Configure = Callable[..., RuntimeConfig]
 

@@ -10,11 +10,11 @@ import pytest
 from stepped_pipeline import arena_of, make_config
 
 from ensemble_runtime.config import ApiKeys
-from ensemble_runtime.gateway.clients import ApiClient, ApiKeyStore
-from ensemble_runtime.gateway.metrics import RequestCounters
-from ensemble_runtime.gateway.refusal import FailureReason, RequestError
-from ensemble_runtime.gateway.shared_regions import RegionSlice, SharedMemoryRegistry
-from ensemble_runtime.gateway.troubles import RecentErrors
+from ensemble_runtime.gateway.auth import ApiClient, ApiKeyStore
+from ensemble_runtime.gateway.errors import FailureReason, RequestError
+from ensemble_runtime.gateway.protocol.shared_memory import RegionSlice, SharedMemoryRegistry
+from ensemble_runtime.gateway.telemetry.counters import RequestCounters
+from ensemble_runtime.gateway.telemetry.recent_errors import RecentErrors
 from ensemble_runtime.shm.gateway_tables import GatewayTables, SharedCounters
 
 GATEWAYS = 0, 1

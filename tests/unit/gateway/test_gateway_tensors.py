@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as npst
 
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.gateway.json_tensors import decode_tensor
+from ensemble_runtime.gateway.protocol.json_tensors import decode_tensor
 from ensemble_runtime.util.wire_elements import encode_elements, from_bf16
 
 

@@ -14,7 +14,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from ensemble_runtime.gateway.answers import Response
+from ensemble_runtime.gateway.errors import RequestError
 from ensemble_runtime.gateway.grpc import framing
 from ensemble_runtime.gateway.grpc.conversion import to_body, to_response
 from ensemble_runtime.gateway.grpc.framing import Messages, Packed, framed
@@ -22,7 +22,7 @@ from ensemble_runtime.gateway.grpc.known_messages import KnownAnswers, KnownRequ
 from ensemble_runtime.gateway.grpc.long_messages import parted
 from ensemble_runtime.gateway.grpc.messages import message_class
 from ensemble_runtime.gateway.grpc.nghttp2 import BrokenError, Session, fields
-from ensemble_runtime.gateway.refusal import RequestError
+from ensemble_runtime.gateway.response import Response
 
 MOST = 1000
 GROUP = 3

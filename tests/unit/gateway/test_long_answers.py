@@ -10,15 +10,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_runtime.gateway import long_answers
-from ensemble_runtime.gateway.long_answers import ChunkedArrayWriter, join_buffers
+from ensemble_runtime.gateway import response
+from ensemble_runtime.gateway.response import ChunkedArrayWriter, join_buffers
 
 
 @pytest.fixture(autouse=True, scope="module")
 def short_pieces() -> Any:
     """So that a few numbers take several."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(long_answers, "CHUNK_ELEMENTS", 3)
+        patch.setattr(response, "CHUNK_ELEMENTS", 3)
         yield
 
 

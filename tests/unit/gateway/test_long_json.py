@@ -13,17 +13,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.gateway import long_json
-from ensemble_runtime.gateway.json_tensors import decode_tensor
-from ensemble_runtime.gateway.refusal import RequestError
-from ensemble_runtime.gateway.request_json import read_json
+from ensemble_runtime.gateway.errors import RequestError
+from ensemble_runtime.gateway.protocol import json_tensors
+from ensemble_runtime.gateway.protocol.json_tensors import decode_tensor
+from ensemble_runtime.gateway.protocol.request_json import read_json
 
 
 @pytest.fixture(autouse=True, scope="module")
 def short_pieces() -> Any:
     """So that short documents have many pieces, and borders are everywhere."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(long_json, "CHUNK_BYTES", 7)
+        patch.setattr(json_tensors, "CHUNK_BYTES", 7)
         yield
 
 
@@ -39,7 +39,7 @@ DOCUMENTS = st.recursive(
 
 def plain(node: Any) -> Any:
     """A document with the text of its arrays of numbers parsed after all."""
-    if isinstance(node, long_json.DeferredArray):
+    if isinstance(node, json_tensors.DeferredArray):
         return orjson.loads(bytes(node._text))
     if isinstance(node, dict):
         return {key: plain(value) for key, value in node.items()}
@@ -49,7 +49,7 @@ def plain(node: Any) -> Any:
 @given(DOCUMENTS, st.sampled_from([None, 1]))
 def test_any_document_is_read_as_it_is(document: Any, indent: int | None) -> None:
     text = json.dumps(document, indent=indent).encode()
-    assert plain(long_json.load_json(text)) == orjson.loads(text)
+    assert plain(json_tensors.load_json(text)) == orjson.loads(text)
 
 
 ARRAYS = st.recursive(
@@ -64,8 +64,8 @@ def test_arrays_are_taken_and_refused_as_short_ones_are(data: Any, datatype: Dat
     flat = np.ravel(np.array(data, object)).tolist() if data else []
     count = max(1, len(flat) + off)
     text = json.dumps({"data": data, "more": " " * 9}).encode()
-    document = long_json.load_json(text)
-    assert isinstance(document["data"], long_json.DeferredArray)
+    document = json_tensors.load_json(text)
+    assert isinstance(document["data"], json_tensors.DeferredArray)
     try:
         expected = decode_tensor(data, datatype, count)
     except ValueError:
@@ -78,7 +78,7 @@ def test_arrays_are_taken_and_refused_as_short_ones_are(data: Any, datatype: Dat
 def test_regular_arrays_of_any_depth() -> None:
     for shape in [(30,), (6, 5), (2, 3, 5), (2, 1, 3, 5), (30, 1), (1, 30)]:
         values = np.arange(30).reshape(shape)
-        document = long_json.load_json(json.dumps({"data": values.tolist()}).encode())
+        document = json_tensors.load_json(json.dumps({"data": values.tolist()}).encode())
         np.testing.assert_array_equal(decode_tensor(document["data"], Datatype.INT32, 30), values.ravel())
 
 
@@ -107,16 +107,16 @@ def test_regular_arrays_of_any_depth() -> None:
 )
 def test_what_is_no_request_is_refused_at_the_first_piece(text: bytes, said: str, monkeypatch: Any) -> None:
     """Counted in processor time, of which a whole parse would take seconds."""
-    monkeypatch.setattr(long_json, "CHUNK_BYTES", 65_536)
+    monkeypatch.setattr(json_tensors, "CHUNK_BYTES", 65_536)
     begun = time.thread_time()
     with pytest.raises(ValueError, match=said):
-        decode_tensor(long_json.load_json(text)["data"], Datatype.FP32, 4)
+        decode_tensor(json_tensors.load_json(text)["data"], Datatype.FP32, 4)
     assert time.thread_time() - begun < 1
 
 
 def test_what_is_no_json_behind_many_numbers_is_not_read_a_second_time(monkeypatch: Any) -> None:
     """Python's own parser would hold up everybody for seconds."""
-    monkeypatch.setattr(long_json, "CHUNK_BYTES", 65_536)
+    monkeypatch.setattr(json_tensors, "CHUNK_BYTES", 65_536)
     text = b'{"data":[' + b"NaN," * (1 << 24) + b'0]"x"}'
     begun = time.thread_time()
     with pytest.raises(RequestError, match="not valid JSON"):

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from ensemble_runtime.dispatch.port import MemberBatch
-from ensemble_runtime.gateway.member_times import build_member_spans
-from ensemble_runtime.gateway.tracing import RequestTrace
-from ensemble_runtime.trace_context import TraceContext
+from ensemble_runtime.gateway.telemetry.tracing import RequestTrace, build_member_spans
+from ensemble_runtime.util.trace_context import TraceContext
 
 MS = 1_000_000
 

@@ -10,7 +10,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_runtime.gateway.queueing import AdmissionQueue
+from ensemble_runtime.gateway.admission import AdmissionQueue
 
 LATE = 2**62
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ensemble_runtime.gateway.http.heads import HeaderParser
+from ensemble_runtime.gateway.http.headers import HeaderParser
 from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
 
 READER = HeaderParser((SHARD_INFER_PATH,), 1000, b"Bearer word")

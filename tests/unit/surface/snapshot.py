@@ -145,8 +145,7 @@ def _resolved(node: dict[str, Any], defs: dict[str, Any]) -> dict[str, Any]:
 def _endpoints() -> Iterator[Line]:
     from ensemble_runtime.config import Serving
     from ensemble_runtime.gateway.http.app import build_app
-    from ensemble_runtime.gateway.misspelt import REQUEST_PARAMETERS
-    from ensemble_runtime.gateway.protocol import SIGNALS
+    from ensemble_runtime.gateway.protocol.parser import REQUEST_PARAMETERS, SIGNALS
 
     for role, shard in (("route", None), ("route of a shard", object())):
         inference: Any = SimpleNamespace(
@@ -165,8 +164,8 @@ def _metrics() -> Iterator[Line]:
     """Of the runtime and of the operator, each with its labels; all that only some ensembles have is there once."""
     from ensemble_operator.controller.operator_metrics import Metrics
     from ensemble_runtime.dispatch.port import Agreement, CellStatus, Health, RemoteStatus
-    from ensemble_runtime.gateway.exposition import EnsembleCollector
-    from ensemble_runtime.gateway.metrics import RequestCounters
+    from ensemble_runtime.gateway.telemetry.counters import RequestCounters
+    from ensemble_runtime.gateway.telemetry.prometheus import EnsembleCollector
 
     cell = CellStatus("device", "member", 1, "Ready", os.getpid(), 0, 0, 0, 0.0, 0, "")
     remote, shadow = RemoteStatus("remote", "", 0, 0, 0, 0, 0), Agreement("shadow", 0, 0.0, 0.0)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypeAlias
 
-from ensemble_runtime.gateway.clients import ApiClient
-from ensemble_runtime.gateway.inference import InferenceService
-from ensemble_runtime.trace_context import TRACE_HEADERS
+from ensemble_runtime.gateway.auth import ApiClient
+from ensemble_runtime.gateway.request import InferenceService
+from ensemble_runtime.util.trace_context import TRACE_HEADERS
 
 Context: TypeAlias = Any
 """A `grpc.aio.ServicerContext`; the package has no types."""

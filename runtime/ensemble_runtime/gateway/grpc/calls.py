@@ -10,11 +10,11 @@ from contextlib import suppress
 from typing import Any, NoReturn, TypeAlias
 from urllib.parse import quote
 
-from ensemble_runtime.gateway.exchange import InferenceCall
 from ensemble_runtime.gateway.grpc.framing import Message, Messages, Packed
 from ensemble_runtime.gateway.grpc.long_messages import Feeding
 from ensemble_runtime.gateway.grpc.nghttp2 import Head
 from ensemble_runtime.gateway.grpc.room import Room
+from ensemble_runtime.gateway.request import InferenceCall
 
 Headers: TypeAlias = Sequence[tuple[bytes, bytes]]
 

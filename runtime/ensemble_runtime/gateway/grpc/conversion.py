@@ -10,9 +10,9 @@ import orjson
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Datatype
-from ensemble_runtime.gateway.answers import Response
+from ensemble_runtime.gateway.errors import bad_request
 from ensemble_runtime.gateway.grpc.messages import message_class
-from ensemble_runtime.gateway.refusal import bad_request
+from ensemble_runtime.gateway.response import Response
 from ensemble_runtime.util.wire_elements import encode_texts
 
 _CONTENTS = {

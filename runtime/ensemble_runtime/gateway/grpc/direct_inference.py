@@ -10,15 +10,14 @@ from typing import Any, TypeAlias
 import orjson
 from google.protobuf.message import DecodeError
 
-from ensemble_runtime.gateway.answers import Response
-from ensemble_runtime.gateway.exchange import InferenceCall
+from ensemble_runtime.gateway.errors import FailureReason, RequestError, bad_request
 from ensemble_runtime.gateway.grpc.callers import Context, client_of, trace_of
 from ensemble_runtime.gateway.grpc.known_messages import Body, KnownAnswers, KnownRequests
 from ensemble_runtime.gateway.grpc.long_messages import Feeding
 from ensemble_runtime.gateway.grpc.messages import INFERENCE_SERVICE, message_class
 from ensemble_runtime.gateway.grpc.room import Room
-from ensemble_runtime.gateway.inference import InferenceService
-from ensemble_runtime.gateway.refusal import FailureReason, RequestError, bad_request
+from ensemble_runtime.gateway.request import InferenceCall, InferenceService
+from ensemble_runtime.gateway.response import Response
 
 Done: TypeAlias = Callable[[bytes | memoryview | RequestError], None]
 """Gets a framed message, or why there is none."""

@@ -19,13 +19,13 @@ from typing import Any, NamedTuple, cast
 import grpc
 
 from ensemble_runtime.gateway.accepting import Accepting, Peers, accept
+from ensemble_runtime.gateway.admission import LARGE_BODY_BYTES
+from ensemble_runtime.gateway.errors import RequestError
 from ensemble_runtime.gateway.grpc.calls import AbortedError, Call, Headers, Requests, trailers
 from ensemble_runtime.gateway.grpc.codes import CODES
 from ensemble_runtime.gateway.grpc.direct_inference import PATH, DirectInference
 from ensemble_runtime.gateway.grpc.framing import CODINGS, Message, Messages, Packed, framed, whole
 from ensemble_runtime.gateway.grpc.nghttp2 import BrokenError, Head, Heard, Session, fields
-from ensemble_runtime.gateway.long_body import LARGE_BODY_BYTES
-from ensemble_runtime.gateway.refusal import RequestError
 
 CONNECTIONS = 4096
 _HELD_BYTES = 1 << 20

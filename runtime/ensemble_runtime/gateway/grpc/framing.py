@@ -6,8 +6,8 @@ import zlib
 from struct import Struct
 from typing import Any, TypeAlias
 
-from ensemble_runtime.gateway.long_body import LARGE_BODY_BYTES, LargeBodyBuffer
-from ensemble_runtime.gateway.refusal import FailureReason, RequestError, bad_request
+from ensemble_runtime.gateway.admission import LARGE_BODY_BYTES, LargeBodyBuffer
+from ensemble_runtime.gateway.errors import FailureReason, RequestError, bad_request
 
 _HEAD = Struct(">BI")
 FRAME_BYTES = _HEAD.size

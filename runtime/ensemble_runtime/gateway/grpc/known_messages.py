@@ -6,13 +6,12 @@ from collections.abc import Callable, Sequence
 from itertools import chain
 from typing import Any, NamedTuple, cast
 
-from ensemble_runtime.gateway.answers import Response
 from ensemble_runtime.gateway.grpc.conversion import to_body, to_response
 from ensemble_runtime.gateway.grpc.framing import framed
 from ensemble_runtime.gateway.grpc.long_messages import parted
 from ensemble_runtime.gateway.grpc.messages import message_class
-from ensemble_runtime.gateway.long_answers import join_buffers
-from ensemble_runtime.gateway.parse_cache import ParseCache
+from ensemble_runtime.gateway.protocol.parser import ParseCache
+from ensemble_runtime.gateway.response import Response, join_buffers
 
 _MOST = 1024
 _HEAD_BYTES = 4096

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from ensemble_runtime.gateway.answers import Response
-from ensemble_runtime.gateway.exchange import InferenceCall
-from ensemble_runtime.gateway.refusal import bad_request
+from ensemble_runtime.gateway.errors import bad_request
+from ensemble_runtime.gateway.request import InferenceCall
+from ensemble_runtime.gateway.response import Response
 
 _TENSOR = 7 << 3 | 2
 """Tag of `ModelInferRequest.raw_input_contents`."""

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from time import perf_counter_ns
 
-from ensemble_runtime.gateway.arrival import _REJECT_MARGIN_SECONDS
-from ensemble_runtime.gateway.inference import InferenceService
-from ensemble_runtime.gateway.refusal import RequestError
+from ensemble_runtime.gateway.errors import RequestError
+from ensemble_runtime.gateway.request import _REJECT_MARGIN_SECONDS, InferenceService
 
 
 class Room:

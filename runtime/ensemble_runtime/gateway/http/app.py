@@ -4,28 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable, Collection
 from hmac import compare_digest
-from typing import Any
+from typing import Any, TypeAlias
 
 import orjson
 from aiohttp import web
+from aiohttp.typedefs import Middleware
 
-from ensemble_runtime.gateway import metadata as documents
-from ensemble_runtime.gateway.answers import Response, error_response
-from ensemble_runtime.gateway.arrival import INLINE_BYTES
-from ensemble_runtime.gateway.exchange import InferenceCall
-from ensemble_runtime.gateway.exposition import CONTENT_TYPE, render_metrics
-from ensemble_runtime.gateway.http.access import CLIENT, Handler, api_key_middleware, cors_middleware
-from ensemble_runtime.gateway.http.bodies import read_body
-from ensemble_runtime.gateway.http.codings import BodyDecompressor
-from ensemble_runtime.gateway.http.heads import extract_trace_headers, negotiate_encoding, parse_length
-from ensemble_runtime.gateway.http.request_handler import to_aiohttp_response
-from ensemble_runtime.gateway.http.rules import defer_continue, expects_continue, validate_headers
-from ensemble_runtime.gateway.inference import InferenceService
-from ensemble_runtime.gateway.openapi import openapi_document
-from ensemble_runtime.gateway.page import load_page
-from ensemble_runtime.gateway.page.live_status import build_status
-from ensemble_runtime.gateway.refusal import (
+from ensemble_runtime.gateway.auth import ApiClient, ApiKeyStore
+from ensemble_runtime.gateway.errors import (
     FailureReason,
     RequestError,
     bad_request,
@@ -36,7 +24,84 @@ from ensemble_runtime.gateway.refusal import (
     unavailable,
     unload_unsupported,
 )
+from ensemble_runtime.gateway.http.aiohttp_connection import to_aiohttp_response
+from ensemble_runtime.gateway.http.body import BodyDecompressor, read_body
+from ensemble_runtime.gateway.http.headers import (
+    defer_continue,
+    expects_continue,
+    extract_trace_headers,
+    negotiate_encoding,
+    parse_length,
+    validate_headers,
+)
+from ensemble_runtime.gateway.protocol import metadata as documents
+from ensemble_runtime.gateway.protocol.metadata import openapi_document
+from ensemble_runtime.gateway.request import INLINE_BYTES, InferenceCall, InferenceService
+from ensemble_runtime.gateway.response import Response, error_response
+from ensemble_runtime.gateway.telemetry.prometheus import CONTENT_TYPE, render_metrics
+from ensemble_runtime.gateway.ui import build_status, load_page
 from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
+
+# Who may ask over HTTP: clients by their keys, and pages of other origins in a browser (CORS).
+
+
+Handler: TypeAlias = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+CLIENT = web.RequestKey("client", ApiClient)
+"""Of a request: whose key it has."""
+
+_PUBLIC_ROUTES = frozenset(
+    (
+        "/",
+        "/v2/health/live",
+        "/v2/health/ready",
+        "/v2/models/{model}/ready",
+        "/v2/models/{model}/versions/{version}/ready",
+    )
+)
+"""Probes have no keys, and the page asks for one."""
+
+_REQUEST_HEADERS = "Authorization, Content-Type, Content-Encoding, Inference-Header-Content-Length"
+_RESPONSE_HEADERS = "Inference-Header-Content-Length, Retry-After"
+_PREFLIGHT_MAX_AGE_SECONDS = 600
+
+
+def api_key_middleware(clients: ApiKeyStore) -> Middleware:
+    """A middleware that refuses requests without a key."""
+
+    @web.middleware
+    async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
+        resource = request.match_info.route.resource
+        if resource is None or resource.canonical not in _PUBLIC_ROUTES:
+            given = request.headers.get("Authorization")
+            request[CLIENT] = clients.known(None if given is None else given.encode("utf-8", "replace"))
+        return await handler(request)
+
+    return check
+
+
+def cors_middleware(origins: Collection[str]) -> Middleware:
+    """A middleware that lets browsers pass on answers to pages of these origins; `*`: of all."""
+
+    @web.middleware
+    async def share(request: web.Request, handler: Handler) -> web.StreamResponse:
+        origin = request.headers.get("Origin", "")
+        if not origin or not (origin in origins or "*" in origins):
+            return await handler(request)
+        asks = request.method == "OPTIONS" and "Access-Control-Request-Method" in request.headers
+        response = web.Response(status=204) if asks else await handler(request)
+        response.headers["Access-Control-Allow-Origin"] = origin
+        response.headers["Vary"] = ", ".join(filter(None, (response.headers.get("Vary"), "Origin")))
+        if asks:
+            response.headers["Access-Control-Allow-Methods"] = "GET, HEAD, POST"
+            response.headers["Access-Control-Allow-Headers"] = _REQUEST_HEADERS
+            response.headers["Access-Control-Max-Age"] = str(_PREFLIGHT_MAX_AGE_SECONDS)
+        else:
+            response.headers["Access-Control-Expose-Headers"] = _RESPONSE_HEADERS
+        return response
+
+    return share
+
 
 MAX_CONTROL_BODY_BYTES = 4096
 """Largest body of a request that is no inference."""

@@ -1,0 +1,250 @@
+"""Clients with a key each: who asks, and how many requests each has in flight."""
+
+from __future__ import annotations
+
+import logging
+import re
+import ssl
+from collections.abc import Iterable, Mapping
+from functools import partial
+from hashlib import sha256
+from pathlib import Path
+
+from ensemble_runtime.config import ApiKeys, Tls
+from ensemble_runtime.errors import ManifestError
+from ensemble_runtime.gateway.errors import unauthorized
+from ensemble_runtime.shm.gateway_tables import ClientTable, SharedCounters
+
+# Tells whether files have changed: certificates and keys are renewed while the server runs.
+
+
+class FileWatcher:
+    """What some files, and those in some folders, looked like last. Names that begin with a dot do not count."""
+
+    def __init__(self, paths: Iterable[str]) -> None:
+        """Look for the first time."""
+        self._paths = tuple(map(Path, paths))
+        self._seen = self._look()
+
+    def changed(self) -> bool:
+        """Whether any is another than the last time. A mounted Secret changes by links, which are followed."""
+        before, self._seen = self._seen, self._look()
+        return before != self._seen
+
+    def _look(self) -> frozenset[tuple[str, int, int, int]]:
+        return frozenset(_stat_file(file) for path in self._paths for file in list_files(path))
+
+
+def list_files(path: Path) -> list[Path]:
+    """A file itself, or what is in a folder."""
+    if not path.is_dir():
+        return [path]
+    return sorted(file for file in path.iterdir() if not file.name.startswith(".") and file.is_file())
+
+
+def _stat_file(file: Path) -> tuple[str, int, int, int]:
+    try:
+        found = file.stat()
+    except OSError:  # between two versions
+        return str(file), 0, 0, 0
+    return str(file), found.st_ino, found.st_mtime_ns, found.st_size
+
+
+_NAME_PATTERN = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")
+_KEY_PATTERN = re.compile(r"[\x21-\x7e]{8,4096}")
+_BEARER_PREFIX = b"bearer "
+
+logger = logging.getLogger(__name__)
+
+
+class ApiClient:
+    """One client: what it has asked for, and what it still waits for, at all gateways together."""
+
+    __slots__ = ("_in_flight", "_line", "_requests", "most", "name")
+
+    def __init__(self, name: str, most: int | None, lines: ClientTable | None = None, gateway: int = 0) -> None:
+        """`lines`: where several gateways count; without one each counts for itself."""
+        self.name = name
+        self.most = most
+        line = None if lines is None else lines.of(name)
+        shared = lines is not None and line is not None
+        self._line = line or 0
+        self._requests = SharedCounters(lines.requests, gateway) if lines and shared else SharedCounters.alone(1)
+        self._in_flight = SharedCounters(lines.in_flight, gateway) if lines and shared else SharedCounters.alone(1)
+
+    @property
+    def requests(self) -> int:
+        """All that it has asked."""
+        return self._requests.total(self._line)
+
+    @property
+    def in_flight(self) -> int:
+        """Those that are not answered yet."""
+        return self._in_flight.total(self._line)
+
+    @property
+    def crowded(self) -> bool:
+        """Whether it has more requests in flight than it may."""
+        return self.most is not None and self.in_flight > self.most
+
+    def begin(self) -> None:
+        """A request of it has come."""
+        self._requests.own[self._line] += 1
+        self._in_flight.own[self._line] += 1
+
+    def end(self) -> None:
+        """One is over."""
+        self._in_flight.own[self._line] -= 1
+
+
+class ApiKeyStore:
+    """All clients by their keys. Of a key only its digest is kept: looking one up tells nothing of the others."""
+
+    def __init__(self, keys: ApiKeys, lines: ClientTable | None = None, gateway: int = 0) -> None:
+        """Read the keys.
+
+        Raises:
+            ManifestError: They cannot be read.
+        """
+        if keys.file is None:
+            raise ManifestError("serving.apiKeys: expected a file; Secrets are only for a cluster")
+        self._path = Path(keys.file)
+        self._new = partial(ApiClient, most=keys.max_requests, lines=lines, gateway=gateway)
+        self._files = FileWatcher([keys.file])
+        self.by_name: dict[str, ApiClient] = {}
+        self._by_digest: dict[bytes, ApiClient] = {}
+        self._take(read_keys(self._path))
+
+    def known(self, authorization: bytes | None) -> ApiClient:
+        """The client that an Authorization header is of.
+
+        Raises:
+            RefusedError: It is nobody's, or there is none.
+        """
+        if (client := self.find(authorization)) is None:
+            raise unauthorized(sent=authorization is not None)
+        return client
+
+    def find(self, authorization: bytes | None) -> ApiClient | None:
+        """The client that an Authorization header is of, if it is anybody's."""
+        given = authorization or b""
+        if given[: len(_BEARER_PREFIX)].lower() != _BEARER_PREFIX:
+            return None
+        return self._by_digest.get(_hash_key(given[len(_BEARER_PREFIX) :].strip()))
+
+    def refresh(self) -> bool:
+        """Read the keys again if they have changed; whether they have. Keys that cannot be read change nothing."""
+        if not self._files.changed():
+            return False
+        try:
+            keys = read_keys(self._path)
+        except ManifestError as error:
+            logger.error("the keys stay as they were: %s", error)
+            return False
+        self._take(keys)
+        logger.info("%d clients have keys", len(keys))
+        return True
+
+    def _take(self, keys: Mapping[str, str]) -> None:
+        self.by_name = {name: self.by_name.get(name) or self._new(name) for name in keys}
+        self._by_digest = {_hash_key(key.encode()): self.by_name[name] for name, key in keys.items()}
+
+
+def read_keys(path: Path) -> dict[str, str]:
+    """Names and keys: of the lines NAME=KEY of a file, or of a folder whose files are named so, as a mounted Secret is.
+
+    Raises:
+        ManifestError: They cannot be read, or what is there is no such thing. No message holds a key.
+    """
+    try:
+        if path.is_dir():
+            entries = [(file.name, file.read_text("utf-8-sig").strip(), file.name) for file in list_files(path)]
+        else:
+            entries = _parse_key_lines(path.read_text("utf-8-sig"))
+    except (OSError, UnicodeDecodeError) as error:
+        raise ManifestError(f"serving.apiKeys: cannot read keys from {path}: {type(error).__name__}") from None
+    found: dict[str, str] = {}
+    for name, key, where in entries:
+        if not _NAME_PATTERN.fullmatch(name):
+            raise ManifestError(
+                f"serving.apiKeys: {path}, {where}: expected NAME=KEY, a name of letters, digits, . _ -"
+            )
+        if not _KEY_PATTERN.fullmatch(key):
+            raise ManifestError(f"serving.apiKeys: {path}, {where}: expected a key of at least 8 characters, no spaces")
+        if name in found or key in found.values():
+            raise ManifestError(f"serving.apiKeys: {path}, {where}: this name or key is there twice")
+        found[name] = key
+    if not found:
+        raise ManifestError(f"serving.apiKeys: {path} holds no key, so that nobody could ask")
+    return found
+
+
+def _parse_key_lines(text: str) -> list[tuple[str, str, str]]:
+    """Name, key and place of each line that is neither empty nor a comment; quotes around a key are not part of it."""
+    found = []
+    for number, line in enumerate(text.splitlines(), 1):
+        if line.strip() and not line.lstrip().startswith("#"):
+            name, _, key = line.partition("=")
+            key = key.strip()
+            quoted = len(key) > 1 and key[0] == key[-1] and key[0] in "\"'"
+            found.append((name.strip(), key[1:-1] if quoted else key, f"line {number}"))
+    return found
+
+
+def _hash_key(key: bytes) -> bytes:
+    return sha256(key).digest()
+
+
+# The server's certificate: for HTTPS and gRPC, renewed while both run.
+
+
+class ServerCertificate:
+    """A certificate with its key, as files."""
+
+    def __init__(self, tls: Tls) -> None:
+        """Read them.
+
+        Raises:
+            ManifestError: They cannot be read, or do not belong together.
+        """
+        if tls.certificate_file is None or tls.key_file is None:
+            raise ManifestError("serving.tls: expected certificateFile and keyFile; Secrets are only for a cluster")
+        self._certificate, self._key = tls.certificate_file, tls.key_file
+        self._files = FileWatcher([self._certificate, self._key])
+        self.https = self._loaded("http/1.1")
+        """It stays the same one when the files are renewed."""
+        self.grpc = self._loaded("h2")
+        """The same for gRPC."""
+        self.pem = self._read()
+        """Key and certificates, as grpcio takes them; another pair after each renewal."""
+
+    def refresh(self) -> bool:
+        """Serve new connections with the files as they are now; whether they are others. Faulty ones change nothing."""
+        if not self._files.changed():
+            return False
+        try:
+            self._loaded("http/1.1")
+        except ManifestError as error:
+            logger.error("the certificate stays as it was: %s", error)
+            return False
+        for context in (self.https, self.grpc):
+            context.load_cert_chain(self._certificate, self._key, password="")
+        self.pem = self._read()
+        logger.info("the certificate was renewed")
+        return True
+
+    def _read(self) -> tuple[bytes, bytes]:
+        return Path(self._key).read_bytes(), Path(self._certificate).read_bytes()
+
+    def _loaded(self, protocol: str) -> ssl.SSLContext:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context.set_alpn_protocols([protocol])
+        try:
+            # Without a password given here, OpenSSL would ask for that of an encrypted key on the terminal.
+            context.load_cert_chain(self._certificate, self._key, password="")
+        except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
+            reason = getattr(error, "reason", None) or getattr(error, "strerror", None) or type(error).__name__
+            names = f"{self._certificate} and {self._key}"
+            raise ManifestError(f"serving.tls: cannot serve with {names}: {reason}") from None
+        return context

@@ -1,0 +1,261 @@
+"""Request heads: which of them are plain enough for the fast lane, and what they say."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from hmac import compare_digest
+
+import httptools
+from aiohttp import HttpVersion10, HttpVersion11, web
+from multidict import CIMultiDictProxy
+
+from ensemble_runtime.gateway.auth import ApiClient, ApiKeyStore
+from ensemble_runtime.gateway.errors import FailureReason, RequestError, bad_request
+from ensemble_runtime.gateway.protocol.parser import ParseCache
+from ensemble_runtime.util.trace_context import TRACE_HEADERS
+
+# What RFC 9110 and RFC 9112 ask of a server, and aiohttp leaves to its user.
+
+
+_HOST_PATTERN = re.compile(r"[\w.~%!$&'()*+,;=:\[\]-]*", re.ASCII)
+"""What the header may say: a name or an address, and a port (RFC 9110, 7.2); it may be empty."""
+
+_VERSIONS = (HttpVersion10, HttpVersion11)
+_CONTINUE = "100-continue"
+
+
+def validate_headers(request: web.BaseRequest) -> None:
+    """Refuse a request whose head aiohttp understands otherwise than it is meant.
+
+    Raises:
+        RequestError: 505, 501, 417 or 400.
+    """
+    if request.version not in _VERSIONS:
+        force_http_1_1(request)
+        raise unsupported_version()
+    if request.version >= HttpVersion11 and request.headers.get("Expect", _CONTINUE).lower() != _CONTINUE:
+        raise RequestError(417, f"Expect: only {_CONTINUE} is understood", FailureReason.INVALID)
+    coding = request.headers.get("Transfer-Encoding", "chunked").strip().lower()
+    if coding != "chunked":
+        raise RequestError(501, f"Transfer-Encoding: expected chunked, got '{coding[:80]}'", FailureReason.INVALID)
+    if not _HOST_PATTERN.fullmatch(host := request.headers.get("Host", "")):
+        raise bad_request(f"Host: expected a name or an address, got '{host[:80]}'")
+
+
+def unsupported_version() -> RequestError:
+    """The request is in another version of HTTP: 505."""
+    return RequestError(505, "expected HTTP/1.1; HTTP/2 is spoken on the port for gRPC alone", FailureReason.INVALID)
+
+
+def force_http_1_1(request: web.BaseRequest) -> None:
+    """Where aiohttp would answer in the version that it has read, or in 1.0 if it could read none."""
+    request._cache["version"] = HttpVersion11
+
+
+async def defer_continue(_: web.Request) -> None:
+    """What aiohttp calls for an expectation, before it is known whether the request is refused; see `send_continue`."""
+
+
+async def send_continue(request: web.BaseRequest) -> None:
+    """Tell a client that waits for it to send the body; one that is refused by its head alone is never told."""
+    if expects_continue(request):
+        await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        request.writer.output_size = 0
+
+
+def expects_continue(request: web.BaseRequest) -> bool:
+    """Whether the client may wait to be told to send the body; one of HTTP/1.0 does not (RFC 9110, 10.1.1)."""
+    return request.version >= HttpVersion11 and request.headers.get("Expect", "").lower() == _CONTINUE
+
+
+MAX_HEADER_BYTES = 16_384
+"""Longest head that the fast lane waits for; aiohttp refuses longer ones."""
+
+_TRACE_LINE = re.compile(rb"\r\n(" + "|".join(TRACE_HEADERS).encode() + rb"):([ -~\t]*)(?=\r\n[^ \t])", re.IGNORECASE)
+"""One that goes on in the next line is left to the parser."""
+
+_REQUEST_LINE_PREFIX = b"POST /v2/"
+_ENCODINGS = ("gzip", "deflate")
+_FALLBACK_HEADERS = frozenset((b"transfer-encoding", b"content-encoding", b"expect", b"upgrade", b"trailer", b"te"))
+
+
+@dataclass(frozen=True, slots=True)
+class RequestHeaders:
+    """What the fast lane needs to know of a plain infer request."""
+
+    length: int
+    """Content-Length, at least 1."""
+    json_bytes: int | None
+    """Inference-Header-Content-Length; None if absent, -1 if it is no number."""
+    keep_alive: bool
+    coding: str | None
+    """The content coding that the client would like the answer in."""
+    client: ApiClient | None = None
+    """Who asks, where clients have keys."""
+    trace: Mapping[str, str] | None = None
+    """Headers of W3C Trace Context."""
+
+
+class HeaderParser:
+    """Parses heads strictly and caches them by their exact bytes."""
+
+    def __init__(
+        self,
+        targets: Iterable[str],
+        max_body: int,
+        authorization: bytes | None = None,
+        clients: ApiKeyStore | None = None,
+        *,
+        from_pages: bool = True,
+    ) -> None:
+        """Serve only these request targets, and bodies up to `max_body` bytes.
+
+        Args:
+            targets: Of inference.
+            max_body: Bytes.
+            authorization: The one header that requests must have; None: any or none.
+            clients: Whose keys requests must have; None: anybody may ask.
+            from_pages: Whether requests that a page of another origin makes are answered like any other.
+        """
+        self._authorization = authorization
+        self._clients = clients
+        self._not_plain = _FALLBACK_HEADERS if from_pages else _FALLBACK_HEADERS | {b"origin"}
+        self._targets = frozenset(target.encode() for target in targets)
+        self._max_body = max_body
+        self._memo = ParseCache[RequestHeaders](most=4096, entry_bytes=2048)
+        self.known = self._memo.get
+
+    def read(self, raw: bytes) -> RequestHeaders | None:
+        """Parse a head, up to and with its empty line; None if it is not plain and aiohttp must serve it."""
+        if len(raw) > MAX_HEADER_BYTES:
+            return None
+        # They differ from request to request: without them the rest may be a head that is known.
+        if traced := _TRACE_LINE.findall(raw):
+            rest = _TRACE_LINE.sub(b"", raw)
+            head = self.known(rest) or self._read(rest)
+            return head and RequestHeaders(
+                head.length, head.json_bytes, head.keep_alive, head.coding, head.client, _merge_headers(traced)
+            )
+        return self._read(raw)
+
+    def _read(self, raw: bytes) -> RequestHeaders | None:
+        fields = _HeaderCollector()
+        parser = httptools.HttpRequestParser(fields)
+        try:
+            parser.feed_data(raw)
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+            return None
+        if not fields.complete or fields.body or fields.url not in self._targets:
+            return None
+        hosts = fields.all(b"host")
+        if len(hosts) != 1 or not _HOST_PATTERN.fullmatch(
+            hosts[0].decode("latin-1")
+        ):  # refused there, by RFC 9112, 3.2
+            return None
+        if parser.get_method() != b"POST" or parser.get_http_version() != "1.1" or fields.names & self._not_plain:
+            return None
+        length = fields.one(b"content-length")
+        if length is None or not length.isdigit() or not 1 <= int(length) <= self._max_body:
+            return None
+        if self._authorization is not None and not compare_digest(
+            fields.one(b"authorization") or b"", self._authorization
+        ):
+            return None
+        client = None
+        if self._clients is not None and (client := self._clients.find(fields.one(b"authorization"))) is None:
+            return None
+        json_bytes = fields.one(b"inference-header-content-length")
+        head = RequestHeaders(
+            length=int(length),
+            json_bytes=None if json_bytes is None else parse_length(json_bytes.decode("latin-1")),
+            keep_alive=parser.should_keep_alive(),
+            coding=negotiate_encoding(b",".join(fields.all(b"accept-encoding")).decode("latin-1")),
+            client=client,
+        )
+        self._memo.put(raw, head)
+        return head
+
+    def forget(self) -> None:
+        """Parse all heads anew: other keys are valid now."""
+        self._memo.clear()
+
+
+def can_match_fast_lane(view: memoryview) -> bool:
+    """Whether the beginning of a head can become one that the fast lane serves; one with bare line feeds has ended."""
+    return _REQUEST_LINE_PREFIX.startswith(bytes(view[: len(_REQUEST_LINE_PREFIX)])) and b"\n\n" not in bytes(view)
+
+
+class _HeaderCollector:
+    """Collects what httptools reports."""
+
+    def __init__(self) -> None:
+        self.url = b""
+        self.complete = False
+        self.body = False
+        self.names: set[bytes] = set()
+        self._fields: list[tuple[bytes, bytes]] = []
+
+    def on_url(self, url: bytes) -> None:
+        self.url += url
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self.names.add(name.lower())
+        self._fields.append((name.lower(), value))
+
+    def on_headers_complete(self) -> None:
+        self.complete = True
+
+    def on_body(self, body: bytes) -> None:
+        self.body = True
+
+    def on_message_complete(self) -> None:
+        self.body = True
+
+    def all(self, name: bytes) -> list[bytes]:
+        return [value for key, value in self._fields if key == name]
+
+    def one(self, name: bytes) -> bytes | None:
+        values = self.all(name)
+        if len(values) > 1:
+            return b"repeated"
+        return values[0].strip() if values else None
+
+
+def extract_trace_headers(headers: CIMultiDictProxy[str]) -> Mapping[str, str] | None:
+    """The same of a request that aiohttp has parsed."""
+    found = [(name, value) for name in TRACE_HEADERS for value in headers.getall(name, ())]
+    return (
+        _merge_headers([(name.encode(), value.encode("utf-8", "replace")) for name, value in found]) if found else None
+    )
+
+
+def _merge_headers(found: Iterable[tuple[bytes, bytes]]) -> Mapping[str, str]:
+    """Values by name in lower case; repeated ones are one list."""
+    values: dict[str, str] = {}
+    for raw, value in found:
+        name, text = raw.decode("ascii").lower(), value.decode("latin-1").strip()
+        values[name] = f"{values[name]},{text}" if name in values else text
+    return values
+
+
+def parse_length(text: str) -> int:
+    """The value of Inference-Header-Content-Length; -1 if it is no such number."""
+    return int(text) if text.isascii() and text.isdigit() and len(text) <= 18 else -1
+
+
+def negotiate_encoding(accepted: str) -> str | None:
+    """Choose gzip or deflate by an Accept-Encoding header (RFC 9110, 12.5.3); None: no coding."""
+    weights: dict[str, float] = {}
+    for item in accepted.split(","):
+        name, _, parameter = item.partition(";")
+        key, _, weight = parameter.partition("=")
+        coding = name.strip().lower().removeprefix("x-")
+        try:
+            weights[coding] = float(weight) if key.strip().lower() == "q" else 1.0
+        except ValueError:
+            weights[coding] = 0.0
+    others = weights.get("*", 0.0)
+    best = max(_ENCODINGS, key=lambda coding: weights.get(coding, others))
+    return best if weights.get(best, others) > weights.get("identity", others) else None

@@ -1,0 +1,269 @@
+"""From the arena's rows to answers, in JSON or binary, output by output."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+import orjson
+from numpy.typing import NDArray
+
+from ensemble_runtime.config import Predictions, Rule, RuntimeConfig
+from ensemble_runtime.dispatch.port import COMPLETE, Lease, Outcome, Verdict
+from ensemble_runtime.gateway.admission import LARGE_BODY_BYTES
+from ensemble_runtime.gateway.errors import bad_request, geometric_mean_undefined, non_finite_output
+from ensemble_runtime.gateway.protocol.metadata import encode_class_names
+from ensemble_runtime.gateway.protocol.parser import InferRequest, RequestedOutput
+from ensemble_runtime.gateway.protocol.shared_memory import RegionSlice, SharedMemoryRegistry
+from ensemble_runtime.gateway.response import (
+    CHUNK_ELEMENTS,
+    ChunkedArrayWriter,
+    Response,
+    outcome_error,
+    serialize_headers,
+)
+from ensemble_runtime.util.wire_elements import ENCODED_TYPES, encode_elements, encode_texts, to_json_elements
+
+# Triton's classification extension: the highest values of each row with their places and names, as text.
+
+
+_MAX_CLASSIFIED_VALUES, _MAX_CLASS_LABELS = 2**20, 2**16
+"""Of an answer: more would hold up other requests."""
+
+
+def top_classes(values: NDArray[Any], most: int, names: Sequence[str] = ()) -> list[list[str]]:
+    """For each row up to `most` of its values as ``VALUE:PLACE``, with ``:NAME`` where classes have names.
+
+    Raises:
+        RefusedError: They are so many that other requests would wait.
+    """
+    if values.size > _MAX_CLASSIFIED_VALUES or len(values) * min(most, values[0].size) > _MAX_CLASS_LABELS:
+        raise bad_request("classification: too many classes for one answer; ask for fewer of them, or send fewer rows")
+    rows = values.reshape(len(values), -1).astype(np.float64)
+    places = np.argsort(-rows, axis=1, kind="stable")[:, :most]
+    return [
+        [f"{row[i]:f}:{i}" + (f":{names[i]}" if names else "") for i in order]
+        for row, order in zip(rows, places, strict=True)
+    ]
+
+
+_FLOAT32 = np.dtype("<f4")
+
+
+@dataclass(frozen=True, slots=True)
+class ResponseTemplate:
+    """The complete answer of a request but for its tensors, where these are all binary and of known size."""
+
+    head: bytes
+    json: bytes
+    sizes: tuple[tuple[int, int], ...]
+    """(output, bytes) in order."""
+    long: bool
+    """Whether a thread is to copy the tensors."""
+    others: dict[int, ResponseTemplate] = field(default_factory=dict)
+    """For answers that say more, by the id of their outcome; the outcomes of a cascade are few, and stay."""
+
+    def fill(self, lease: Lease) -> Response | None:
+        """The answer with the lease's outputs; None if these are not as expected."""
+        parts: list[bytes | memoryview] = [self.json]
+        for index, size in self.sizes:
+            tensor = _copy_tensor(lease.output(index)) if self.long else lease.output(index).tobytes()
+            if len(tensor) != size:
+                return None
+            parts.append(tensor)
+        return Response(200, parts, len(self.json), head=self.head)
+
+
+class ResponseEncoder:
+    """Turns outcomes into answers, for one ensemble."""
+
+    coded = ENCODED_TYPES
+    """Types whose bytes in an answer are not as the arena has them."""
+
+    def __init__(self, config: RuntimeConfig, regions: SharedMemoryRegistry | None = None) -> None:
+        """`regions` is where outputs go that clients want in shared memory."""
+        self._regions = regions
+        self._model = {"model_name": config.name, "model_version": config.version}
+        self._specs = config.outputs
+        self._classes = tuple(encode_class_names(spec) for spec in config.outputs)
+        self._types = tuple(np.dtype(spec.numpy) for spec in config.outputs)
+        self._members = tuple(member.name for member in config.members if not member.shadow)
+        rule, plain = config.combination.rule, config.combination.predictions is Predictions.VALUES
+        numbers = [(i, x.rule or rule) for i, x in enumerate(config.outputs) if plain and not x.text]
+        self._geometric = {i for i, own in numbers if own is Rule.GEOMETRIC_MEAN}
+        """Outputs that negative numbers have no value for."""
+
+    def template(self, request: InferRequest) -> ResponseTemplate | None:
+        """Prepare the complete answer, if all but the tensors follows from the request alone."""
+        return self._prepared(request, COMPLETE)
+
+    def _prepared(self, request: InferRequest, outcome: Outcome) -> ResponseTemplate | None:
+        choices = request.outputs
+        if any(
+            self._specs[c.index].datatype in self.coded
+            or c.index in self._geometric
+            or c.member
+            or c.signal
+            or c.highest
+            or c.place
+            or not c.binary
+            or not self._specs[c.index].fixed
+            for c in choices
+        ):
+            return None
+        entries, sizes = [], []
+        for choice in choices:
+            shape = (request.rows, *self._specs[choice.index].shape)
+            entry, size = self._binary_entry(choice, shape, self._types[choice.index])
+            entries.append(entry)
+            sizes.append((choice.index, size))
+        document = self._json(request, _hint_parameters(request) | self._parameters(outcome), entries)
+        size = sum(size for _, size in sizes)
+        head = serialize_headers(Response(200, (), len(document)), len(document) + size, True)
+        return ResponseTemplate(head, document, tuple(sizes), size > LARGE_BODY_BYTES)
+
+    def of_cascade(self, template: ResponseTemplate, request: InferRequest, outcome: Outcome) -> ResponseTemplate:
+        """The template that also says who was asked."""
+        known = template.others.get(id(outcome))
+        if known is None:
+            known = self._prepared(request, outcome)
+            assert known is not None  # as for the same request without an outcome
+            template.others[id(outcome)] = known
+        return known
+
+    def encode(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
+        """The answer of a request; copies out of the arena.
+
+        Raises:
+            RefusedError: the outcome holds no answer, or the rule has none.
+        """
+        if not outcome.answered:
+            raise outcome_error(outcome)
+        return self._encoded(request, outcome, lease)
+
+    def takes_long(self, request: InferRequest, lease: Lease) -> bool:
+        """Whether the answer is so long, in text above all, that a thread had better write it, lest others wait."""
+        outputs = [lease.output(index) for index in range(len(self._specs))]
+        read = [choice for choice in request.outputs if choice.highest or not choice.binary]
+        numbers = sum(request.rows if choice.signal else outputs[choice.index].size for choice in read)
+        size = sum(outputs[choice.index].nbytes for choice in request.outputs if not choice.signal)
+        return numbers > CHUNK_ELEMENTS or size > LARGE_BODY_BYTES
+
+    def _encoded(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
+        entries: list[dict[str, Any]] = []
+        tensors: list[bytes | memoryview] = []
+        long = ChunkedArrayWriter()
+        for choice in request.outputs:
+            if choice.member in outcome.missing:
+                continue
+            array = self._values(choice, lease)
+            coded = choice.signal is None and self._specs[choice.index].datatype in self.coded
+            if choice.place is not None and self._regions is not None:
+                data = memoryview(encode_elements(array)) if coded else array.data.cast("B")
+                self._regions.write(choice.place, data)
+                entry = self._placed(choice, choice.place, array, len(data))
+            elif choice.highest:
+                entry, tensor = self._classified(choice, array)
+                tensors += [tensor] if choice.binary else []
+            elif coded and choice.binary:
+                tensors.append(encode_elements(array))
+                entry = self._entry(choice, array.shape, len(tensors[-1]))
+            elif choice.binary:
+                entry, _ = self._binary_entry(choice, array.shape, array.dtype)
+                tensors.append(_copy_tensor(array) if array.nbytes > LARGE_BODY_BYTES else array.tobytes())
+            else:
+                written = long.data(array.ravel(), to_json_elements if coded else lambda numbers: numbers)
+                entry = self._entry(choice, array.shape) | {"data": written}
+            entries.append(entry)
+        document = self._json(request, _hint_parameters(request) | self._parameters(outcome), entries)
+        if long.has_null or b"null" in document:
+            self._check_numbers([c for c in request.outputs if c.member not in outcome.missing], lease)
+        parts = long.parts(document)
+        return Response(200, (*parts, *tensors), sum(map(len, parts)) if tensors else None)
+
+    def _check_numbers(self, choices: Iterable[RequestedOutput], lease: Lease) -> None:
+        """Refuse JSON with null in place of a number, which a model may answer to a row that lacks some."""
+        for choice in choices:
+            if choice.binary or choice.highest or choice.place or choice.signal:  # there may be no such signal
+                continue
+            values = self._values(choice, lease)
+            if values.dtype.kind == "f" and not (there := np.isfinite(values)).all():
+                raise non_finite_output(choice.name, int(np.argmin(there.reshape(len(there), -1).all(1))))
+
+    def _values(self, choice: RequestedOutput, lease: Lease) -> NDArray[Any]:
+        if choice.signal is not None:
+            return np.ascontiguousarray(lease.disagreement()[choice.signal], _FLOAT32)
+        if choice.member is not None:
+            values = lease.member_output(choice.member, choice.index)
+        else:
+            values = lease.output(choice.index)
+            if choice.index in self._geometric and np.isnan(values).any():
+                raise geometric_mean_undefined(choice.name)
+        return np.ascontiguousarray(values, self._types[choice.index])
+
+    def _placed(self, choice: RequestedOutput, place: RegionSlice, array: NDArray[Any], size: int) -> dict[str, Any]:
+        entry = self._entry(choice, array.shape)
+        entry["parameters"] = entry.get("parameters", {}) | {
+            "shared_memory_region": place.region,
+            "shared_memory_byte_size": size,
+            "shared_memory_offset": place.offset,
+        }
+        return entry
+
+    def _classified(self, choice: RequestedOutput, values: NDArray[Any]) -> tuple[dict[str, Any], bytes]:
+        names = self._specs[choice.index].classes or ()
+        texts = top_classes(values, choice.highest, names if values[0].size == len(names) else ())
+        entry = {"name": choice.name, "shape": (len(texts), len(texts[0])), "datatype": "BYTES"}
+        if not choice.binary:
+            return entry | {"data": [text for row in texts for text in row]}, b""
+        tensor = encode_texts(text.encode() for row in texts for text in row)
+        return entry | {"parameters": {"binary_data_size": len(tensor)}}, tensor
+
+    def _entry(self, choice: RequestedOutput, shape: tuple[int, ...], size: int | None = None) -> dict[str, Any]:
+        datatype = "FP32" if choice.signal is not None else self._specs[choice.index].datatype.value
+        entry: dict[str, Any] = {"name": choice.name, "shape": shape, "datatype": datatype}
+        if choice.classes or size is not None:
+            entry["parameters"] = ({} if size is None else {"binary_data_size": size}) | (
+                {"classes": self._classes[choice.index]} if choice.classes else {}
+            )
+        return entry
+
+    def _binary_entry(
+        self, choice: RequestedOutput, shape: tuple[int, ...], dtype: np.dtype[Any]
+    ) -> tuple[dict[str, Any], int]:
+        size = dtype.itemsize
+        for dim in shape:
+            size *= dim
+        return self._entry(choice, shape, size), size
+
+    def _parameters(self, outcome: Outcome) -> dict[str, Any]:
+        if outcome.verdict is not Verdict.PARTIAL:
+            used = {} if outcome.used is None else {"members_used": ",".join(outcome.used)}
+            return used if outcome.agreement is None else used | {"agreement": outcome.agreement}
+        return {
+            "partial": True,
+            "members_used": ",".join(member for member in self._members if member not in outcome.missing),
+            "members_missing": "; ".join(f"{member}: {reason}" for member, reason in outcome.missing.items()),
+        }
+
+    def _json(self, request: InferRequest, parameters: dict[str, Any], entries: list[dict[str, Any]]) -> bytes:
+        document: dict[str, Any] = dict(self._model)
+        if request.id is not None:
+            document["id"] = request.id
+        if parameters:
+            document["parameters"] = parameters
+        document["outputs"] = entries
+        return orjson.dumps(document, option=orjson.OPT_SERIALIZE_NUMPY)
+
+
+def _copy_tensor(array: NDArray[Any]) -> memoryview:
+    """The bytes of a tensor. Other threads run meanwhile, which `tobytes` does not let them."""
+    copy = np.empty(array.shape, array.dtype)
+    np.copyto(copy, array)
+    return copy.data.cast("B")
+
+
+def _hint_parameters(request: InferRequest) -> dict[str, Any]:
+    return {} if request.hint is None else {"hint": request.hint}

@@ -1,0 +1,306 @@
+"""The JSON documents that describe the server, the ensemble and what it has done; pure."""
+
+from __future__ import annotations
+
+from importlib.metadata import version
+from typing import Any
+
+import orjson
+
+from ensemble_runtime.config import Datatype, DeviceKind, RuntimeConfig, TensorSpec
+from ensemble_runtime.config.combination import members_per_row
+from ensemble_runtime.dispatch.port import Health
+from ensemble_runtime.gateway.telemetry.counters import RequestCounters
+
+EXTENSIONS = ("binary_tensor_data", "classification", "model_configuration", "model_repository", "statistics")
+
+_INSTANCE_KINDS = {DeviceKind.GPU: "KIND_GPU", DeviceKind.CPU: "KIND_CPU", DeviceKind.SIMULATED: "KIND_CPU"}
+
+
+def server_metadata(config: RuntimeConfig) -> dict[str, Any]:
+    """`GET /v2`."""
+    extensions = (*EXTENSIONS, *(["system_shared_memory"] if config.serving.shared_memory else []))
+    return {"name": "ensemble-runtime", "version": version("ensemblectl"), "extensions": extensions}
+
+
+def model_metadata(config: RuntimeConfig) -> dict[str, Any]:
+    """`GET /v2/models/{name}`; shapes have the batch first."""
+    return {
+        "name": config.name,
+        "versions": [config.version],
+        "platform": "ensemble",
+        "inputs": [_tensor_metadata(spec) for spec in config.inputs],
+        "outputs": [_tensor_metadata(spec) for spec in config.outputs],
+    }
+
+
+def device_list(config: RuntimeConfig) -> list[dict[str, Any]]:
+    """The devices that this runtime has, with what was found for slots; cores are empty where it shares them."""
+    return [
+        {
+            "name": device.name,
+            "kind": device.kind.value,
+            "type": device.type,
+            "uuid": device.uuid,
+            "pciBusId": device.pci_bus_id,
+            "cores": list(device.cores),
+        }
+        for device in config.devices
+    ]
+
+
+def model_config(config: RuntimeConfig, max_rows: int) -> dict[str, Any]:
+    """`GET /v2/models/{name}/config`, in the words of Triton's model configuration; dims are without the batch."""
+    kinds = {device.name: _INSTANCE_KINDS[device.kind] for device in config.devices}
+    kinds |= {remote.name: "KIND_MODEL" for remote in config.remotes}
+    cells = dict.fromkeys((cell.member, cell.device) for cell in config.cells)
+    facts = {
+        "rule": config.combination.rule.value,
+        "predictions": config.combination.predictions.value,
+        "members": ",".join(member.name for member in config.members),
+    } | {f"max_length.{spec.name}": str(spec.max_length) for spec in config.inputs if not spec.fixed}
+    facts |= {f"max_bytes.{spec.name}": str(spec.itemsize) for spec in config.inputs if spec.text}
+    facts |= {f"examples.{spec.name}": orjson.dumps(spec.examples).decode() for spec in config.inputs if spec.examples}
+    facts |= {f"classes.{spec.name}": encode_class_names(spec) for spec in config.outputs if spec.classes}
+    if config.predicted_rows_per_second is not None:  # the plan's promise, for those who measure
+        facts["predicted_rows_per_second"] = f"{config.predicted_rows_per_second:.9g}"
+    if (cascade := config.combination.cascade) is not None and cascade.reached:
+        facts["predicted_members_per_row"] = f"{members_per_row(cascade, len(config.members)):.9g}"
+    return {
+        "name": config.name,
+        "platform": "ensemble",
+        "max_batch_size": max_rows,
+        "input": [_config_tensor(spec) for spec in config.inputs],
+        "output": [_config_tensor(spec) for spec in config.outputs],
+        "instance_group": [
+            {"name": f"{member}@{device}", "kind": kinds[device], "count": 1} for member, device in cells
+        ],
+        "parameters": {key: {"string_value": value} for key, value in facts.items()},
+    }
+
+
+def repository_index(config: RuntimeConfig, health: Health, only_ready: bool) -> list[dict[str, Any]]:
+    """`POST /v2/repository/index`."""
+    if only_ready and not health.ready:
+        return []
+    state = "READY" if health.ready else "UNAVAILABLE"
+    return [{"name": config.name, "version": config.version, "state": state, "reason": health.reason}]
+
+
+def model_statistics(config: RuntimeConfig, counters: RequestCounters, health: Health) -> dict[str, Any]:
+    """`GET /v2/models/stats`, in Triton's shape.
+
+    Of the ensemble, an execution is a request; `compute_input` is the body's way into the arena, `compute_infer` the
+    pipeline with its queues, `compute_output` the answer. Queues are measured per member alone (`/metrics`), so that
+    `queue` stays at 0. Of each cell, under `cells`, an execution is a batch. A cascade has `stages`, with the rows that
+    came to each.
+    """
+    count = counters.succeeded
+    stats = {
+        "success": _duration(count, counters.request_ns),
+        "fail": _duration(sum(counters.failed.values()), counters.failed_ns),
+        "queue": _duration(0, 0),
+        "compute_input": _duration(count, counters.receive_ns),
+        "compute_infer": _duration(count, counters.pipeline_ns),
+        "compute_output": _duration(count, counters.encode_ns),
+        "cache_hit": _duration(0, 0),
+        "cache_miss": _duration(0, 0),
+    }
+    ensemble = {
+        "name": config.name,
+        "version": config.version,
+        "last_inference": counters.last_inference_ms(),
+        "inference_count": counters.rows,
+        "execution_count": count,
+        "inference_stats": stats,
+        "batch_stats": [],
+        "cells": [
+            {
+                "name": f"{cell.member}@{cell.device}",
+                "batch_size": cell.batch_size,
+                "state": cell.state,
+                "inference_count": cell.rows,
+                "execution_count": cell.batches,
+                "errors": cell.errors,
+                "restarts": cell.restarts,
+                "compute_infer": _duration(cell.batches, round(cell.busy_seconds * 1e9)),
+            }
+            for cell in health.cells
+        ],
+    }
+    if (cascade := health.cascade) is not None:
+        stages = zip(cascade.stages, cascade.reached, strict=True)
+        ensemble["stages"] = [{"members": members, "inference_count": rows} for members, rows in stages]
+        ensemble["cascade"] = {
+            "agreement": cascade.target_agreement,
+            "audited": cascade.audited,
+            "agreeing": cascade.agreeing,
+            "widened": cascade.widened,
+        }
+    return {"model_stats": [ensemble]}
+
+
+def encode_class_names(spec: TensorSpec) -> str:
+    """The classes of an output as JSON in a string: parameters of the protocol hold no lists."""
+    return orjson.dumps(spec.classes).decode()
+
+
+def _tensor_metadata(spec: TensorSpec) -> dict[str, Any]:
+    return {"name": spec.name, "datatype": spec.datatype.value, "shape": [-1, *spec.shape]}
+
+
+def _config_tensor(spec: TensorSpec) -> dict[str, Any]:
+    datatype = "STRING" if spec.text else spec.datatype.value
+    return {"name": spec.name, "data_type": f"TYPE_{datatype}", "dims": list(spec.shape)}
+
+
+def _duration(count: int, nanoseconds: int) -> dict[str, int]:
+    return {"count": count, "ns": nanoseconds}
+
+
+# `GET /openapi.json`: the endpoints of this ensemble for tools that make clients and forms; pure.
+
+
+Document = dict[str, Any]
+
+_GET_ENDPOINTS: dict[str, tuple[str, str]] = {
+    "/v2": ("Server", "name, version and extensions of the server"),
+    "/v2/health/live": ("Health", "whether the server runs"),
+    "/v2/health/ready": ("Health", "whether every member can answer"),
+    "/v2/models": ("Ensemble", "the ensemble's name"),
+    "/v2/models/{model}": ("Ensemble", "inputs and outputs"),
+    "/v2/models/{model}/ready": ("Health", "whether the ensemble can answer"),
+    "/v2/models/{model}/config": ("Ensemble", "the configuration in Triton's terms"),
+    "/v2/models/{model}/stats": ("Ensemble", "statistics in Triton's format"),
+    "/v2/ensemble/devices": ("Ensemble", "the devices that members run on"),
+}
+_MAX_EXAMPLE_VALUES = 64
+"""Most of a request that is shown."""
+
+
+def openapi_document(config: RuntimeConfig) -> Document:
+    """The document, in OpenAPI 3.1, with this ensemble's tensors."""
+    paths: Document = {
+        path.format(model=config.name): {"get": _operation(tag, f"Tells {summary}.")}
+        for path, (tag, summary) in _GET_ENDPOINTS.items()
+    }
+    infer = _operation("Inference", "Predicts some rows.") | {"requestBody": _request_body(config)}
+    infer["responses"]["200"] = _response_object("The prediction.", {"$ref": "#/components/schemas/Answer"})
+    paths[f"/v2/models/{config.name}/infer"] = {"post": infer}
+    document: Document = {
+        "openapi": "3.1.0",
+        "info": {"title": config.name, "version": config.version, "summary": f"ensemblectl {version('ensemblectl')}"},
+        "paths": paths,
+        "components": {"schemas": _schemas(config)},
+    }
+    if config.serving.api_keys is not None:
+        document["components"]["securitySchemes"] = {"key": {"type": "http", "scheme": "bearer"}}
+        document["security"] = [{"key": []}]
+    return document
+
+
+def _operation(tag: str, summary: str) -> Document:
+    refusal = _response_object("What is wrong.", {"$ref": "#/components/schemas/Error"})
+    return {
+        "tags": [tag],
+        "summary": summary,
+        "responses": {"200": _response_object("The answer.", {}), "default": refusal},
+    }
+
+
+def _response_object(description: str, schema: Document) -> Document:
+    return {"description": description, "content": {"application/json": {"schema": schema}}}
+
+
+def _request_body(config: RuntimeConfig) -> Document:
+    content: Document = {"schema": {"$ref": "#/components/schemas/Request"}}
+    rows = [(spec, [1, *(1 if size == -1 else size for size in spec.shape)]) for spec in config.inputs]
+    if all(_count(shape) <= _MAX_EXAMPLE_VALUES for _, shape in rows):
+        zeros = [
+            {
+                "name": spec.name,
+                "datatype": spec.datatype.value,
+                "shape": shape,
+                "data": _example_data(spec, _count(shape)),
+            }
+            for spec, shape in rows
+        ]
+        content["example"] = {"inputs": zeros}
+    return {"required": True, "content": {"application/json": content}}
+
+
+def _example_data(spec: TensorSpec, count: int) -> list[Any]:
+    return spec.texts(count) if spec.text else [False if spec.datatype is Datatype.BOOL else 0] * count
+
+
+def _count(shape: list[int]) -> int:
+    count = 1
+    for size in shape:
+        count *= size
+    return count
+
+
+def _schemas(config: RuntimeConfig) -> Document:
+    parameters = {"type": "object", "description": "See docs/requests.md."}
+    inputs = {
+        "type": "array",
+        "minItems": len(config.inputs),
+        "items": {"oneOf": [_tensor_schema(i) for i in config.inputs]},
+    }
+    chosen = {
+        "type": "object",
+        "required": ["name"],
+        "properties": {"name": {"type": "string"}, "parameters": parameters},
+    }
+    return {
+        "Request": {
+            "type": "object",
+            "required": ["inputs"],
+            "properties": {
+                "id": {"type": "string"},
+                "inputs": inputs,
+                "outputs": {"type": "array", "items": chosen},
+                "parameters": parameters,
+            },
+        },
+        "Answer": {
+            "type": "object",
+            "required": ["model_name", "outputs"],
+            "properties": {
+                "model_name": {"const": config.name},
+                "model_version": {"type": "string"},
+                "id": {"type": "string"},
+                "parameters": parameters,
+                "outputs": {
+                    "type": "array",
+                    "items": {"anyOf": [*(_tensor_schema(o) for o in config.outputs), _extra_output_schema()]},
+                },
+            },
+        },
+        "Error": {"type": "object", "required": ["error"], "properties": {"error": {"type": "string"}}},
+    }
+
+
+def _tensor_schema(spec: TensorSpec) -> Document:
+    sizes = [
+        {"type": "integer", "minimum": 1},
+        *({"const": s} if s > 0 else {"maximum": spec.max_length} for s in spec.shape),
+    ]
+    whole = "number" if spec.datatype.fractions else "integer"
+    kind = {Datatype.BOOL: "boolean", Datatype.BYTES: "string"}.get(spec.datatype, whole)
+    return _tensor_object(
+        {"const": spec.name},
+        {"const": spec.datatype.value},
+        {"type": "array", "prefixItems": sizes, "minItems": len(sizes), "maxItems": len(sizes)},
+        {"type": "array", "description": "Nested or flat.", "items": {"type": [kind, "array"]}},
+    )
+
+
+def _extra_output_schema() -> Document:
+    """Outputs that are asked for: of single members, signals of disagreement, classes."""
+    return _tensor_object({"type": "string"}, {"type": "string"}, {"type": "array"}, {"type": "array"})
+
+
+def _tensor_object(name: Document, datatype: Document, shape: Document, data: Document) -> Document:
+    properties = {"name": name, "datatype": datatype, "shape": shape, "data": data}
+    return {"type": "object", "required": ["name", "datatype", "shape", "data"], "properties": properties}

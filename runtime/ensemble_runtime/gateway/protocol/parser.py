@@ -1,0 +1,481 @@
+"""The Open Inference Protocol's inference request: JSON and sizes in, a checked and frozen request out.
+
+Follows the Open Inference Protocol v2 (inference_rest) with Triton's binary tensor data extension and its parameters
+`priority` and `timeout` (microseconds). Ours besides: `min_members` and `deadline` (milliseconds), `return_members`,
+`disagreement`, `classes`, `cascade`; and the outputs `<output>@<member>` and `disagreement.<signal>`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+from difflib import get_close_matches
+from itertools import islice
+from math import prod
+from typing import Any, Generic, TypeVar
+
+from numpy.typing import NDArray
+
+from ensemble_runtime.config import Rule, RuntimeConfig, TensorSpec
+from ensemble_runtime.dispatch.port import RequestOptions
+from ensemble_runtime.gateway.errors import bad_request, payload_too_large
+from ensemble_runtime.gateway.protocol.json_tensors import MAX_METADATA_BYTES, decode_tensor
+from ensemble_runtime.gateway.protocol.request_json import read_json
+from ensemble_runtime.gateway.protocol.shared_memory import RegionSlice
+from ensemble_runtime.util.wire_elements import ENCODED_TYPES, encoded_size_bounds
+
+# A bounded memory of what some bytes were parsed to.
+
+
+V = TypeVar("V")
+
+
+class ParseCache(Generic[V]):
+    """Values by the exact bytes they were made from; beyond its bounds it forgets the oldest.
+
+    Clients on keep-alive connections repeat their heads, and often their JSON headers, to the byte: looking them up
+    replaces parsing them. What is used much and forgotten is simply parsed once more.
+    """
+
+    __slots__ = ("_entries", "_entry_bytes", "_most", "get")
+
+    def __init__(self, most: int, entry_bytes: int) -> None:
+        """Hold at most `most` entries, and none made from more than `entry_bytes` bytes."""
+        self._entries: dict[bytes, V] = {}
+        self._most = most
+        self._entry_bytes = entry_bytes
+        self.get = self._entries.get
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    def clear(self) -> None:
+        """Forget everything."""
+        self._entries.clear()
+
+    def put(self, key: bytes, value: V) -> None:
+        """Cache `value`, unless its key is too long."""
+        if len(key) > self._entry_bytes:
+            return
+        if len(self._entries) >= self._most:
+            del self._entries[next(iter(self._entries))]
+        self._entries[key] = value
+
+
+# Parameters that are unknown, but look like a known one; others pass, as the protocol has it.
+
+
+_MAX_CHECKED_PARAMETERS = 16
+"""Parameters of a request that are looked at for misspelt names: it takes as long as the rest of a small request."""
+REQUEST_PARAMETERS = frozenset(
+    {
+        "binary_data_output",
+        "cascade",
+        "classes",
+        "deadline",
+        "disagreement",
+        "min_members",
+        "priority",
+        "return_members",
+        "timeout",
+    }
+    | {"sequence_end", "sequence_id", "sequence_start"}  # Triton's, which say nothing here
+)
+_OUTPUT_PARAMETERS = frozenset(
+    {"binary_data", "classification", "shared_memory_byte_size", "shared_memory_offset", "shared_memory_region"}
+)
+
+
+def suggest_parameters(parameters: Mapping[str, Any], outputs: Iterable[Mapping[str, Any]]) -> str | None:
+    """A hint for the client, if there is something to say.
+
+    Args:
+        parameters: Of the request.
+        outputs: That it asks for, with parameters of their own.
+    """
+    asked = [(parameters, REQUEST_PARAMETERS)] if not parameters.keys() <= REQUEST_PARAMETERS else []
+    for output in outputs:
+        if (given := output.get("parameters")) and not given.keys() <= _OUTPUT_PARAMETERS:
+            asked.append((given, _OUTPUT_PARAMETERS))
+    if not asked:
+        return None
+    unknown = ((name, known) for given, known in asked for name in given if name not in known)
+    near = {
+        name: close[0]
+        for name, known in islice(unknown, _MAX_CHECKED_PARAMETERS)
+        if (close := get_close_matches(name[:64], known, 1, 0.85))
+    }
+    return "; ".join(f"parameter '{name[:64]}' is unknown: '{close}'?" for name, close in near.items()) or None
+
+
+SIGNALS = ("variance", "predictive_entropy", "mutual_information", "vote_margin")
+"""What `Lease.disagreement` tells per row."""
+
+_HOUR_US = 3_600_000_000
+
+
+@dataclass(frozen=True, slots=True)
+class RequestedOutput:
+    """One tensor of the answer: a combined output, a member's own, or a signal of disagreement."""
+
+    name: str
+    binary: bool
+    index: int = 0
+    """Which of the ensemble's outputs, if it is not a signal."""
+    member: str | None = None
+    signal: str | None = None
+    classes: bool = False
+    """Whether the names of its classes are told."""
+    place: RegionSlice | None = None
+    """Where in shared memory it goes, rather than into the answer."""
+    highest: int = 0
+    """So many of each row's values are told as classes, by Triton's extension; 0: all of them as numbers."""
+
+
+@dataclass(frozen=True, slots=True)
+class InferRequest:
+    """One checked request; inputs are numbered as in the configuration."""
+
+    id: str | None
+    rows: int
+    shapes: tuple[tuple[int, ...], ...]
+    """By input, without the batch axis."""
+    arrays: tuple[tuple[int, NDArray[Any]], ...]
+    """Inputs that came as JSON."""
+    binary: tuple[int, ...]
+    """Inputs whose bytes follow the JSON, in that order."""
+    binary_bytes: int
+    """How many bytes follow the JSON."""
+    options: RequestOptions
+    outputs: tuple[RequestedOutput, ...]
+    hint: str | None = None
+    """Hints for the client, e.g. about a misspelled parameter."""
+    places: tuple[tuple[int, RegionSlice], ...] = ()
+    """Inputs that are in shared memory."""
+    coded: tuple[tuple[int, int], ...] = ()
+    """Inputs whose bytes are not as the arena has them, and how many these are."""
+    lone_text: bool = False
+    """Whether the body is the one text that there is, without its length."""
+
+    def check_size(self, rest: int) -> None:
+        """Refuse a body with another number of bytes behind the JSON than its inputs take."""
+        if rest != self.binary_bytes:
+            raise bad_request(
+                f"the inputs' binary_data_size add up to {self.binary_bytes} bytes, but {rest} follow the JSON; "
+                "check Inference-Header-Content-Length and Content-Length"
+            )
+
+
+class RequestParser:
+    """Knows the ensemble's tensors, members and limits."""
+
+    coded = ENCODED_TYPES
+    """Types whose bytes are not as the arena has them."""
+
+    def __init__(self, config: RuntimeConfig, max_rows: int) -> None:
+        self._inputs = {spec.name: i for i, spec in enumerate(config.inputs)}
+        self._specs = config.inputs
+        self._outputs = {spec.name: i for i, spec in enumerate(config.outputs)}
+        self._texts = frozenset(spec.name for spec in config.outputs if spec.text)
+        self._classes = frozenset(i for i, spec in enumerate(config.outputs) if spec.classes)
+        self._members = tuple(member.name for member in config.members if not member.shadow)
+        self._quorum = config.serving.quorum
+        self._stacking = config.combination.rule is Rule.STACKING
+        self._timeout = config.serving.timeout_ms / 1e3
+        self._max_rows = max_rows
+        self._most_bytes = config.serving.max_body_mib << 20
+        self._most_numbers = max_rows * sum(spec.row_bytes // spec.itemsize for spec in config.inputs)
+
+    def check_commas(self, found: int) -> None:
+        """Refuse long JSON that has more of them than any request, before all of it is there."""
+        if found > self._most_numbers + MAX_METADATA_BYTES:
+            raise bad_request(
+                f"inputs: more than the {self._most_numbers} numbers that {self._max_rows} rows have; a request may "
+                "have so many, send several requests"
+            )
+
+    def parse(self, raw: bytes | bytearray | memoryview) -> InferRequest:
+        """Check the JSON of a request; `data` is converted, binary inputs are only measured.
+
+        Raises:
+            RefusedError: 400 with the field, what was expected and what to do.
+        """
+        document = _require_object(read_json(raw), "the request")
+        parameters = _get_parameters(document, "parameters")
+        request_id = document.get("id")
+        if request_id is not None and not isinstance(request_id, str):
+            raise bad_request(f"id: expected a string, got {_describe_type(request_id)}")
+        request = self._parse_inputs(document)
+        outputs = self._parse_outputs(document, parameters)
+        options = self._parse_options(parameters)
+        if any(choice.signal for choice in outputs):
+            options = replace(options, disagreement=True)
+        if any(choice.member for choice in outputs):
+            options = replace(options, individually=True)
+        hint = suggest_parameters(parameters, document.get("outputs") or ())
+        return replace(request, id=request_id, options=options, outputs=outputs, hint=hint)
+
+    def parse_raw(self, size: int) -> InferRequest:
+        """A raw request: the body is the one input of one row, without JSON; all outputs are binary.
+
+        Raises:
+            RefusedError: 400 if the ensemble or the size does not allow it.
+        """
+        if len(self._specs) != 1:
+            raise bad_request(
+                f"Inference-Header-Content-Length: 0 needs a model with one input, this has {len(self._specs)}"
+            )
+        spec = self._specs[0]
+        outputs = tuple(RequestedOutput(name, True, i) for name, i in self._outputs.items())
+        coded = ((0, size),) if spec.datatype in self.coded else ()
+        if spec.text:
+            if not all(dim in (1, -1) for dim in spec.shape):
+                raise bad_request("Inference-Header-Content-Length: 0 needs an input of one text a row")
+            shape = (1,) * len(spec.shape)
+            return InferRequest(
+                None, 1, (shape,), (), (0,), size, RequestOptions(), outputs, coded=coded, lone_text=True
+            )
+        known = (2 if coded else spec.itemsize) * prod(dim for dim in spec.shape if dim != -1)
+        variable = spec.shape.count(-1)
+        length, rest = divmod(size, known)
+        if variable > 1 or rest or (variable == 0 and length != 1) or not 1 <= length <= spec.max_length:
+            raise bad_request(
+                f"the body has {size} bytes; expected one row of input '{spec.name}', shape {list(spec.shape)} "
+                f"{spec.datatype}, with at most one variable dimension of 1 to {spec.max_length}"
+            )
+        shape = tuple(length if dim == -1 else dim for dim in spec.shape)
+        return InferRequest(None, 1, (shape,), (), (0,), size, RequestOptions(), outputs, coded=coded)
+
+    def _parse_inputs(self, document: dict[str, Any]) -> InferRequest:
+        tensors = document.get("inputs")
+        if not isinstance(tensors, list):
+            raise bad_request(f"inputs: expected an array of tensors, got {_describe_type(tensors)}")
+        rows = 0
+        shapes: dict[int, tuple[int, ...]] = {}
+        arrays: list[tuple[int, NDArray[Any]]] = []
+        places: list[tuple[int, RegionSlice]] = []
+        binary: list[int] = []
+        coded: list[tuple[int, int]] = []
+        binary_bytes = 0
+        for position, item in enumerate(tensors):
+            where = f"inputs[{position}]"
+            tensor = _require_object(item, where)
+            index = _lookup_name(tensor.get("name"), self._inputs, f"{where}.name")
+            if index in shapes:
+                raise bad_request(f"{where}.name: input '{tensor['name']}' is given twice")
+            spec = self._specs[index]
+            shape = self._shape(tensor, spec, where)
+            if shapes and shape[0] != rows:
+                raise bad_request(f"{where}.shape: expected {rows} rows as in the inputs before, got {shape[0]}")
+            rows, shapes[index] = shape[0], shape[1:]
+            parameters = _get_parameters(tensor, f"{where}.parameters")
+            if (place := _parse_region_slice(parameters, f"{where}.parameters")) is not None:
+                size = self._binary_size(place.size, spec, shape, tensor, where, "shared_memory_byte_size")
+                places.append((index, place))
+            elif (stated := parameters.get("binary_data_size")) is not None:
+                size = self._binary_size(stated, spec, shape, tensor, where, "binary_data_size")
+                binary.append(index)
+                binary_bytes += size
+            else:
+                arrays.append((index, _parse_data(tensor, spec, prod(shape), where)))
+                size = arrays[-1][1].nbytes if spec.text else 0
+            if size and spec.datatype in self.coded:
+                coded.append((index, size))
+        if missing := [name for name, index in self._inputs.items() if index not in shapes]:
+            raise bad_request(f"inputs: missing {', '.join(missing)}")
+        ordered = tuple(shapes[i] for i in range(len(self._specs)))
+        if sum(place.size for _, place in places) > self._most_bytes:
+            raise payload_too_large(self._most_bytes)
+        found = InferRequest(None, rows, ordered, tuple(arrays), tuple(binary), binary_bytes, RequestOptions(), ())
+        return replace(found, places=tuple(places), coded=tuple(coded)) if places or coded else found
+
+    def _binary_size(
+        self, size: object, spec: TensorSpec, shape: tuple[int, ...], tensor: dict[str, Any], where: str, name: str
+    ) -> int:
+        """What a tensor in bytes takes, checked."""
+        least, most = (
+            encoded_size_bounds(spec, prod(shape))
+            if spec.datatype in self.coded
+            else (prod(shape) * spec.itemsize,) * 2
+        )
+        if type(size) is not int or not least <= size <= most:
+            expected = f"{least} bytes" if least == most else f"{least} to {most} bytes, lengths included,"
+            raise bad_request(
+                f"{where}.parameters.{name}: expected {expected} for shape {list(shape)} {spec.datatype}, "
+                f"got {_format_value(size)}" + (f"; `maxBytes` in the manifest is {spec.itemsize}" if spec.text else "")
+            )
+        if "data" in tensor:
+            raise bad_request(f"{where}: expected either `data` or `parameters.{name}`, got both")
+        return size
+
+    def _shape(self, tensor: dict[str, Any], spec: TensorSpec, where: str) -> tuple[int, ...]:
+        if (datatype := tensor.get("datatype")) != spec.datatype.value:
+            raise bad_request(
+                f"{where}.datatype: expected {spec.datatype} for input '{spec.name}', got {_format_value(datatype)}"
+            )
+        shape = tensor.get("shape")
+        if not isinstance(shape, list) or any(type(dim) is not int or dim < 1 for dim in shape):
+            raise bad_request(
+                f"{where}.shape: expected an array of positive integers, the batch first, got {_format_value(shape)}"
+            )
+        if len(shape) != len(spec.shape) + 1 or any(
+            got > spec.max_length if dim == -1 else got != dim for got, dim in zip(shape[1:], spec.shape, strict=True)
+        ):
+            expected = ", ".join(["batch", *(f"1..{spec.max_length}" if dim == -1 else str(dim) for dim in spec.shape)])
+            bound = "" if spec.fixed else "; `maxLength` in the manifest is the upper bound"
+            raise bad_request(
+                f"{where}.shape: expected [{expected}] for input '{spec.name}', got {_format_value(shape)}{bound}"
+            )
+        if shape[0] > self._max_rows:
+            raise bad_request(
+                f"{where}.shape: at most {self._max_rows} rows a request, got {shape[0]}; send several requests"
+            )
+        return tuple(shape)
+
+    def _parse_outputs(self, document: dict[str, Any], parameters: dict[str, Any]) -> tuple[RequestedOutput, ...]:
+        all_binary = _get_flag(parameters, "binary_data_output")
+        asked = document.get("outputs")
+        if asked is not None and not isinstance(asked, list):
+            raise bad_request(f"outputs: expected an array of outputs, got {_describe_type(asked)}")
+        if asked and len(asked) > (most := len(self._outputs) * (1 + len(self._members)) + len(SIGNALS)):
+            raise bad_request(f"outputs: there are {most} at most, members' own included, got {len(asked)}")
+        if asked:
+            choices = [self._output(item, all_binary, f"outputs[{i}]") for i, item in enumerate(asked)]
+        else:
+            choices = [RequestedOutput(name, all_binary, i) for name, i in self._outputs.items()]
+        if _get_flag(parameters, "return_members"):
+            combined = [choice for choice in choices if choice.member is None and choice.signal is None]
+            choices += [
+                replace(choice, name=f"{choice.name}@{member}", member=member, place=None)
+                for choice in combined
+                for member in self._members
+            ]
+        if _get_flag(parameters, "disagreement"):
+            choices += [RequestedOutput(f"disagreement.{signal}", all_binary, signal=signal) for signal in SIGNALS]
+        if self._classes and _get_flag(parameters, "classes"):
+            choices = [replace(c, classes=c.signal is None and c.index in self._classes) for c in choices]
+        return tuple({choice.name: choice for choice in choices}.values())
+
+    def _output(self, item: object, all_binary: bool, where: str) -> RequestedOutput:
+        document = _require_object(item, where)
+        parameters = _get_parameters(document, f"{where}.parameters")
+        place = _parse_region_slice(parameters, f"{where}.parameters")
+        highest = _get_integer(parameters, "classification", 1, 2**31 - 1, f"{where}.parameters") or 0
+        binary = _get_flag(parameters, "binary_data", all_binary, f"{where}.parameters")
+        name = document.get("name")
+        if not isinstance(name, str):
+            raise bad_request(f"{where}.name: expected the name of an output, got {_format_value(name)}")
+        if highest and name.partition("@")[0] in self._texts:
+            raise bad_request(f"{where}.parameters.classification: '{name}' is text already; leave it out")
+        if place and highest:
+            raise bad_request(f"{where}.parameters.classification: classes do not go into shared memory")
+        if name in self._outputs:
+            return RequestedOutput(name, binary, self._outputs[name], place=place, highest=highest)
+        output, _, member = name.rpartition("@")
+        if output in self._outputs and member in self._members:
+            return RequestedOutput(name, binary, self._outputs[output], member, place=place, highest=highest)
+        prefix, _, signal = name.partition(".")
+        if prefix == "disagreement" and signal in SIGNALS:
+            return RequestedOutput(name, binary, signal=signal)
+        known = ", ".join(self._outputs)
+        raise bad_request(
+            f"{where}.name: no output is named {_format_value(name)}; expected one of {known}, "
+            f"<output>@<member> with a member of {', '.join(self._members)}, or disagreement.<{'|'.join(SIGNALS)}>"
+        )
+
+    def _parse_options(self, parameters: dict[str, Any]) -> RequestOptions:
+        timeout = (
+            _get_number(parameters, "timeout", "microseconds", _HOUR_US) if parameters.get("timeout") != 0 else None
+        )
+        deadline = _get_number(parameters, "deadline", "milliseconds", _HOUR_US / 1e3)
+        members = _get_integer(parameters, "min_members", 1, len(self._members))
+        if self._stacking and (members or deadline):
+            raise bad_request("parameters: rule Stacking needs every member; leave out min_members and deadline")
+        if self._quorum is None and (members is None) != (deadline is None):
+            lacking = "deadline (milliseconds)" if deadline is None else "min_members"
+            raise bad_request(f"parameters: a quorum needs min_members and deadline; add {lacking}")
+        return RequestOptions(
+            priority=_get_integer(parameters, "priority", 0, 2**31 - 1) or 0,
+            # A client may ask for less than the server's limit, not for more.
+            timeout=None if timeout is None else min(timeout / 1e6, self._timeout),
+            min_members=members,
+            deadline=None if deadline is None else deadline / 1e3,
+            disagreement=_get_flag(parameters, "disagreement"),
+            cascade=_get_flag(parameters, "cascade", True),
+        )
+
+
+def _parse_data(tensor: dict[str, Any], spec: TensorSpec, count: int, where: str) -> NDArray[Any]:
+    if "data" not in tensor:
+        raise bad_request(f"{where}: expected `data`, or `parameters.binary_data_size` with the bytes after the JSON")
+    try:
+        return decode_tensor(tensor["data"], spec.datatype, count, spec.itemsize)
+    except ValueError as error:
+        raise bad_request(f"{where}.data: {error}") from None
+
+
+def _parse_region_slice(parameters: dict[str, Any], where: str) -> RegionSlice | None:
+    """Where in shared memory a tensor is, or goes."""
+    if (region := parameters.get("shared_memory_region")) is None:
+        return None
+    if not isinstance(region, str):
+        raise bad_request(f"{where}.shared_memory_region: expected a name, got {_describe_type(region)}")
+    size = _get_integer(parameters, "shared_memory_byte_size", 1, 2**62, where)
+    if size is None:
+        raise bad_request(f"{where}.shared_memory_byte_size: missing")
+    return RegionSlice(region, _get_integer(parameters, "shared_memory_offset", 0, 2**62, where) or 0, size)
+
+
+def _require_object(value: object, where: str) -> dict[str, Any]:
+    if not isinstance(value, dict):
+        raise bad_request(f"{where}: expected a JSON object, got {_describe_type(value)}")
+    return value
+
+
+def _get_parameters(document: dict[str, Any], where: str) -> dict[str, Any]:
+    value = document.get("parameters")
+    return {} if value is None else _require_object(value, where)
+
+
+def _lookup_name(name: object, names: dict[str, int], where: str) -> int:
+    if not isinstance(name, str) or name not in names:
+        raise bad_request(f"{where}: expected one of {', '.join(names)}, got {_format_value(name)}")
+    return names[name]
+
+
+def _get_flag(parameters: dict[str, Any], name: str, default: bool = False, where: str = "parameters") -> bool:
+    value = parameters.get(name, default)
+    if not isinstance(value, bool):
+        raise bad_request(f"{where}.{name}: expected true or false, got {_format_value(value)}")
+    return value
+
+
+def _get_integer(parameters: dict[str, Any], name: str, least: int, most: int, where: str = "parameters") -> int | None:
+    value = parameters.get(name)
+    if value is None:
+        return None
+    if type(value) is not int or not least <= value <= most:
+        raise bad_request(f"{where}.{name}: expected an integer from {least} to {most}, got {_format_value(value)}")
+    return value
+
+
+def _get_number(parameters: dict[str, Any], name: str, unit: str, most: float) -> float | None:
+    value = parameters.get(name)
+    if value is None:
+        return None
+    if type(value) not in (int, float) or not 0 < value <= most:
+        raise bad_request(
+            f"parameters.{name}: expected {unit}, above 0 and at most {most:g}, got {_format_value(value)}"
+        )
+    return float(value)
+
+
+def _describe_type(value: object) -> str:
+    names = {dict: "an object", list: "an array", str: "a string", bool: "a boolean", type(None): "nothing"}
+    return names.get(type(value), "a number")
+
+
+def _format_value(value: object) -> str:
+    """A value of the client's for a message, cut short."""
+    text = "nothing" if value is None else repr(value)
+    return text if len(text) <= 80 else f"{text[:77]}..."

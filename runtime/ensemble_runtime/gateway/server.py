@@ -1,0 +1,285 @@
+"""The gateway on a listening socket: both lanes, their limits, and graceful shutdown."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import resource
+import signal
+import socket
+import ssl
+import sys
+from collections.abc import Awaitable, Callable
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import uvloop
+from aiohttp import web
+
+from ensemble_runtime.config import RuntimeConfig, Serving
+from ensemble_runtime.dispatch.batching import Batcher
+from ensemble_runtime.dispatch.port import Pipeline
+from ensemble_runtime.gateway.accepting import Peers, accept
+from ensemble_runtime.gateway.auth import ApiKeyStore, ServerCertificate
+from ensemble_runtime.gateway.http.aiohttp_connection import AiohttpConnection
+from ensemble_runtime.gateway.http.app import build_app, build_metrics_app
+from ensemble_runtime.gateway.http.fastlane import BUSY_IDLE_SECONDS, IDLE_SECONDS, FastLaneConnection, FastLaneServer
+from ensemble_runtime.gateway.http.headers import HeaderParser
+from ensemble_runtime.gateway.request import InferenceService
+from ensemble_runtime.gateway.response import refresh_date_header
+from ensemble_runtime.gateway.shard import ShardService
+from ensemble_runtime.gateway.telemetry.tracing import Tracer
+from ensemble_runtime.shm.arena import Arena
+from ensemble_runtime.shm.doorbells import Doorbells
+from ensemble_runtime.shm.gateway_tables import GatewayTables, SharedCounters
+from ensemble_runtime.supervise.listeners import Listeners
+from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
+
+MAX_CONNECTIONS = 4096
+"""At most; fewer where the process may not open as many files."""
+_SPARE_FILES = 64
+_AIOHTTP_SETTINGS: dict[str, Any] = {"access_log": None, "auto_decompress": False}
+"""Of aiohttp's connections; see `codings`."""
+_SPAN_FLUSH_SECONDS = 1.0
+RELOAD_SECONDS = 5
+"""So often, keys and certificate are looked at."""
+
+StopServer = Callable[[float], Awaitable[object]]
+"""Ends a server beside this one, within so many seconds."""
+
+logger = logging.getLogger(__name__)
+
+
+async def serve(
+    pipeline: Pipeline[Any],
+    listeners: Listeners,
+    stop: asyncio.Event,
+    leaving: asyncio.Event | None = None,
+    tables: GatewayTables | None = None,
+    gateway: int = 0,
+    loaded: Callable[[], None] | None = None,
+) -> None:
+    """Serve until `stop` is set; then answer what is in flight, for `serving.drainMs` at the most, and close.
+
+    Args:
+        pipeline: Where requests go.
+        listeners: Perhaps shared with other gateways; closed at the end.
+        stop: Set it to end.
+        leaving: Set it some time before: requests are answered as ever, and each answer closes its connection, so that
+            no client is just about to use one that is closed at the end.
+        tables: What this gateway knows together with others; None: there is but this one.
+        gateway: Which one it is.
+        loaded: Called when everything is there that will stay, before clients are let in.
+    """
+    leaving = leaving or asyncio.Event()
+    loop = asyncio.get_running_loop()
+    config = pipeline.config
+    tables = tables or GatewayTables.alone(config)
+    inference = (
+        InferenceService(pipeline, tables, gateway)
+        if config.shard is None
+        else ShardService(pipeline, config.shard, tables, gateway)
+    )
+    inference.tracer = _create_tracer(config)
+    certificate = ServerCertificate(config.serving.tls) if config.serving.tls is not None else None
+    drain_seconds = config.serving.drain_ms / 1e3
+    app = build_app(inference)
+
+    async def close_when_leaving(_: web.Request, response: web.StreamResponse) -> None:
+        if leaving.is_set():
+            response.headers["Connection"] = "close"
+            response.force_close()
+
+    app.on_response_prepare.append(close_when_leaving)
+    runner = web.AppRunner(app, handler_cancellation=True, shutdown_timeout=drain_seconds)
+    await runner.setup()
+    manager = runner.server
+    assert manager is not None
+
+    def hand_over() -> asyncio.Protocol:
+        return AiohttpConnection(manager, loop=loop, **_AIOHTTP_SETTINGS)
+
+    most = _compute_connection_limit()
+
+    def crowded() -> bool:
+        return len(entrance.connections) + len(manager.connections) >= most
+
+    target = f"/v2/models/{config.name}"
+    targets = (
+        (f"{target}/infer", f"{target}/versions/{config.version}/infer")
+        if config.shard is None
+        else (SHARD_INFER_PATH,)
+    )
+    alone = not config.serving.allowed_origins
+    heads = HeaderParser(targets, inference.max_body, inference.authorization, inference.clients, from_pages=alone)
+    entrance = FastLaneServer(inference, heads, hand_over, crowded, leaving)
+    # First: whoever is told that the server is ready may ask in any way.
+    context = certificate.https if certificate is not None else None
+    beside = [
+        *await _start_grpc(inference, listeners, Peers(gateway, tables.connections["grpc"]), certificate),
+        *await _start_extra_ports(inference, listeners, context),
+    ]
+    if loaded is not None:
+        loaded()
+    server = await accept(
+        lambda: FastLaneConnection(entrance), listeners.main, Peers(gateway, tables.connections["http"]), context
+    )
+    refresh_date_header()
+    sweeper = asyncio.create_task(_sweep_periodically(entrance, manager, most, inference.beat))
+    refresher = asyncio.create_task(_reload_credentials(inference, certificate, heads))
+    logger.info("gateway of '%s' serves on %s", config.name, listeners.main.getsockname())
+    try:
+        await stop.wait()
+    finally:
+        server.close()
+        await asyncio.gather(
+            entrance.drain(drain_seconds), runner.cleanup(), *(stop_beside(drain_seconds) for stop_beside in beside)
+        )
+        sweeper.cancel()
+        refresher.cancel()
+        if inference.tracer is not None:
+            await asyncio.to_thread(inference.tracer.stop, _SPAN_FLUSH_SECONDS)
+
+
+def _create_tracer(config: RuntimeConfig) -> Tracer | None:
+    """What follows requests, where a collector or shards are to hear of it; what spans need is imported only then."""
+    if config.serving.tracing is None:
+        return Tracer(config, None) if config.remotes else None
+    from ensemble_runtime.gateway.telemetry.otlp import OtlpExporter
+
+    return Tracer(config, OtlpExporter(config, config.serving.tracing))
+
+
+async def _start_grpc(
+    inference: InferenceService, listeners: Listeners, peers: Peers, certificate: ServerCertificate | None
+) -> list[StopServer]:
+    """The server for gRPC, if there is to be one; what it needs is imported only then."""
+    if not inference.config.serving.grpc_port or inference.config.shard is not None:
+        return []
+    from ensemble_runtime.gateway.grpc.server import start
+
+    return [await start(inference, listeners, peers, certificate)]
+
+
+async def _start_extra_ports(
+    inference: InferenceService, listeners: Listeners, context: ssl.SSLContext | None
+) -> list[StopServer]:
+    """The ports for metrics and for people, where they have their own."""
+    config = inference.config
+    apps: list[tuple[socket.socket, web.Application, ssl.SSLContext | None]] = []
+    if (port := config.serving.metrics_port) is not None and config.shard is None:
+        apps.append((listeners.at("metricsPort", config.listen, port), build_metrics_app(inference), None))
+    if (port := config.serving.page_port) is not None and config.shard is None:
+        apps.append((listeners.at("pagePort", config.listen, port), build_app(inference, for_people=True), context))
+    return [await _start_site(app, sock, encrypted) for sock, app, encrypted in apps]
+
+
+async def _start_site(app: web.Application, sock: socket.socket, context: ssl.SSLContext | None) -> StopServer:
+    runner = web.AppRunner(app, handler_cancellation=True, **_AIOHTTP_SETTINGS)
+    await runner.setup()
+    await web.SockSite(runner, sock, ssl_context=context).start()
+    return lambda _: runner.cleanup()
+
+
+async def _reload_credentials(
+    inference: InferenceService, certificate: ServerCertificate | None, heads: HeaderParser
+) -> None:
+    """Take up renewed keys and certificates."""
+    while inference.clients is not None or certificate is not None:
+        await asyncio.sleep(RELOAD_SECONDS)
+        try:
+            if certificate is not None:
+                certificate.refresh()
+            if inference.clients is not None and inference.clients.refresh():
+                heads.forget()
+        except OSError as error:  # replaced while they were read: the next look sees that
+            logger.warning("certificate or keys cannot be read now: %s", error)
+
+
+def _compute_connection_limit() -> int:
+    files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    opened = len(list(Path("/proc/self/fd").iterdir()))
+    return max(1, min(MAX_CONNECTIONS, files - opened - _SPARE_FILES))
+
+
+async def _sweep_periodically(
+    entrance: FastLaneServer, manager: web.Server, most: int, beat: Callable[[], None]
+) -> None:
+    while True:
+        beat()
+        await asyncio.sleep(1)
+        sweep_connections(entrance, manager, most)
+
+
+def sweep_connections(entrance: FastLaneServer, manager: web.Server, most: int) -> None:
+    """A second has passed, in both lanes, which have `most` connections at the most."""
+    refresh_date_header()
+    crowded = len(entrance.connections) + len(manager.connections) > most / 2
+    entrance.idle_seconds = BUSY_IDLE_SECONDS if crowded else IDLE_SECONDS
+    entrance.sweep()
+    for connection in manager.connections:
+        assert isinstance(connection, AiohttpConnection)
+        connection.sweep(entrance.idle_seconds)
+
+
+# A gateway's process: one event loop for batching and both lanes.
+
+
+_GIL_SWITCH_SECONDS = 1e-4
+"""After which the event loop asks a thread for the interpreter, at each step of a request.
+
+It has to ask within the half millisecond after which numpy releases the lock for a moment, in a thread that reads long
+JSON: that wakes the event loop, which comes too late each time, and begins to wait anew without ever having asked.
+"""
+
+
+def validate_serving_files(serving: Serving) -> None:
+    """Find out now that certificate or keys cannot be read, and not in a process that is started again and again.
+
+    Raises:
+        ManifestError: They cannot.
+        ModuleNotFoundError: The packages for tracing are not installed.
+    """
+    if serving.tls is not None:
+        ServerCertificate(serving.tls)
+    if serving.api_keys is not None:
+        ApiKeyStore(serving.api_keys)
+    if serving.tracing is not None:
+        import_module("opentelemetry.exporter.otlp.proto.http")
+
+
+def serve_until_stopped(arena: Arena, doorbells: Doorbells, listeners: Listeners, gateway: int) -> int:
+    """Serve until SIGTERM, then drain; returns 0. After SIGUSR1 each answer closes its connection.
+
+    Args:
+        arena: The ensemble's arena.
+        doorbells: One for each process that sleeps.
+        listeners: They outlive this process, so that a restart refuses no connection.
+        gateway: Which one of the runtime's gateways this is.
+    """
+
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+        stop, leaving = asyncio.Event(), asyncio.Event()
+        loop.add_signal_handler(signal.SIGTERM, stop.set)
+        loop.add_signal_handler(signal.SIGUSR1, leaving.set)
+        pipeline: Pipeline[Any] = Batcher(arena, doorbells, loop, gateway)
+        if arena.config.combination.cascade is not None:
+            from ensemble_runtime.dispatch.cascade.pipeline import (
+                CascadePipeline,  # here: most ensembles ask all their members
+            )
+
+            pipeline = CascadePipeline(pipeline, loop, counts=SharedCounters(arena.gateway_tables.cascade, gateway))
+        await serve(pipeline, listeners, stop, leaving, arena.gateway_tables, gateway, loaded=_freeze_gc)
+
+    sys.setswitchinterval(_GIL_SWITCH_SECONDS)
+    uvloop.run(main())
+    return 0
+
+
+def _freeze_gc() -> None:
+    """Leave what is there to stay out of garbage collection: to go through it keeps every request waiting for 50 ms."""
+    gc.collect()
+    gc.freeze()

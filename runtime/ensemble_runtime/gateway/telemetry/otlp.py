@@ -1,0 +1,188 @@
+"""Turns traces into spans and sends them to an OpenTelemetry collector, in a thread of its own."""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import threading
+import time
+from collections import deque
+
+from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+from opentelemetry.sdk.resources import Resource
+from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
+from opentelemetry.sdk.trace.export import SpanExportResult
+from opentelemetry.sdk.trace.id_generator import IdGenerator
+from opentelemetry.sdk.trace.sampling import ALWAYS_ON
+from opentelemetry.trace import (
+    NonRecordingSpan,
+    SpanContext,
+    SpanKind,
+    StatusCode,
+    TraceFlags,
+    TraceState,
+    set_span_in_context,
+)
+
+from ensemble_runtime.config import RuntimeConfig, Tracing
+from ensemble_runtime.gateway.telemetry.tracing import Attributes, MemberSpan, RequestTrace, build_member_spans
+from ensemble_runtime.util.trace_context import TraceContext, member_span_id, new_span_id
+
+MAX_QUEUED_TRACES = 2048
+"""Traces that wait for the collector; beyond, they are dropped."""
+_EXPORT_BATCH_SIZE = 256
+_EXPORT_INTERVAL_SECONDS = 1.0
+_EXPORT_TIMEOUT_SECONDS = 5.0
+_WARNING_INTERVAL_SECONDS = 60.0
+
+logger = logging.getLogger(__name__)
+
+
+class OtlpExporter:
+    """See `tracing.Collector`."""
+
+    def __init__(self, config: RuntimeConfig, tracing: Tracing) -> None:
+        """For the ensemble whose requests are traced."""
+        logging.getLogger("opentelemetry").setLevel(logging.CRITICAL)  # a line for each attempt; ours is below
+        self._spans = SpanBuilder(config)
+        self._url = tracing.url
+        self._exporter = OTLPSpanExporter(tracing.url, timeout=_EXPORT_TIMEOUT_SECONDS)
+        self._waiting: deque[RequestTrace] = deque()
+        self._lost = 0
+        self._complained = -_WARNING_INTERVAL_SECONDS
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="spans", daemon=True)
+        self._thread.start()
+
+    def put(self, trace: RequestTrace) -> None:
+        """See `tracing.Collector`."""
+        if len(self._waiting) < MAX_QUEUED_TRACES:
+            self._waiting.append(trace)
+        else:
+            self._lost += 1
+
+    def stop(self, seconds: float) -> None:
+        """Send what there is, for so long at the most."""
+        self._stopping.set()
+        self._thread.join(seconds)
+        self._exporter.shutdown()  # type: ignore[no-untyped-call]
+
+    def _run(self) -> None:
+        while not self._stopping.wait(_EXPORT_INTERVAL_SECONDS):
+            self._send()
+        self._send()
+
+    def _send(self) -> None:
+        while self._waiting:
+            traces = [self._waiting.popleft() for _ in range(min(_EXPORT_BATCH_SIZE, len(self._waiting)))]
+            try:
+                sent = self._exporter.export(self._spans.of(traces)) is SpanExportResult.SUCCESS
+            except Exception:
+                logger.exception("spans could not be made")
+                sent = False
+            if not sent:
+                self._lost += len(traces)
+                break
+        if self._lost and time.monotonic() - self._complained >= _WARNING_INTERVAL_SECONDS:
+            logger.warning("the collector at %s did not take the spans of %d requests", self._url, self._lost)
+            self._lost, self._complained = 0, time.monotonic()
+
+
+class SpanBuilder:
+    """Makes spans with OpenTelemetry's SDK; for one thread."""
+
+    def __init__(self, config: RuntimeConfig) -> None:
+        self._name = config.name
+        self._is_shard = config.shard is not None
+        # What the environment says of the service counts more.
+        named = {} if os.environ.get("OTEL_SERVICE_NAME") else {"service.name": config.name}
+        resource = Resource.create({"service.instance.id": socket.gethostname(), **named})
+        self._ids, self._made = _PresetIdGenerator(), _SpanBuffer()
+        provider = TracerProvider(ALWAYS_ON, resource, shutdown_on_exit=False, id_generator=self._ids)
+        provider.add_span_processor(self._made)
+        self._tracer = provider.get_tracer("ensembles")
+
+    def of(self, traces: list[RequestTrace]) -> list[ReadableSpan]:
+        """The spans of these traces."""
+        offset = time.time_ns() - time.monotonic_ns()
+        for trace in traces:
+            if self._is_shard:
+                self._add_to_head(trace, offset)
+            else:
+                self._add(trace, offset)
+        return self._made.taken()
+
+    def _add(self, trace: RequestTrace, offset: int) -> None:
+        """A request's span, and one of each member."""
+        own = trace.context
+        attributes: Attributes = {"ensemble.rows": trace.rows, "ensemble.status": trace.status}
+        if trace.missing:
+            attributes = {**attributes, "ensemble.missing": sorted(trace.missing)}
+        error = trace.error if trace.status >= 500 else None  # what is wrong with a request is no fault of the server
+        kind, parent = SpanKind.SERVER, next(iter(trace.parents), None)
+        self._span(f"infer {self._name}", own, parent, kind, (trace.began, trace.ended), attributes, error, offset)
+        for times in build_member_spans(trace):
+            member = TraceContext(own.trace_id, member_span_id(own.span_id, times.member), True, own.state)
+            self._add_member(times, member, own, offset)
+
+    def _add_to_head(self, trace: RequestTrace, offset: int) -> None:
+        """Below the spans that the head makes of members: what became of them here."""
+        for times in build_member_spans(trace):
+            for request in trace.parents:
+                parent = TraceContext(request.trace_id, member_span_id(request.span_id, times.member), True)
+                self._add_member(times, TraceContext(request.trace_id, new_span_id(), True), parent, offset)
+
+    def _add_member(self, times: MemberSpan, own: TraceContext, parent: TraceContext, offset: int) -> None:
+        extent = times.began, times.ended
+        self._span(times.member, own, parent, SpanKind.INTERNAL, extent, times.attributes, times.error, offset)
+
+    def _span(
+        self,
+        name: str,
+        own: TraceContext,
+        parent: TraceContext | None,
+        kind: SpanKind,
+        extent: tuple[int, int],
+        attributes: Attributes,
+        error: str | None,
+        offset: int,
+    ) -> None:
+        self._ids.next = own
+        context = set_span_in_context(NonRecordingSpan(_to_span_context(parent))) if parent is not None else None
+        span = self._tracer.start_span(name, context, kind, attributes, start_time=extent[0] + offset)
+        if error is not None:
+            span.set_status(StatusCode.ERROR, error)
+        span.end(extent[1] + offset)
+
+
+def _to_span_context(parent: TraceContext) -> SpanContext:
+    state = TraceState.from_header([parent.state]) if parent.state else None
+    trace, span = int(parent.trace_id, 16), int(parent.span_id, 16)
+    return SpanContext(trace, span, is_remote=True, trace_flags=TraceFlags(TraceFlags.SAMPLED), trace_state=state)
+
+
+class _PresetIdGenerator(IdGenerator):
+    """Those that shards and clients were told before the span was made."""
+
+    next: TraceContext
+
+    def generate_span_id(self) -> int:
+        return int(self.next.span_id, 16)
+
+    def generate_trace_id(self) -> int:
+        return int(self.next.trace_id, 16)
+
+
+class _SpanBuffer(SpanProcessor):
+    """Keeps the spans that have ended, until they are taken."""
+
+    def __init__(self) -> None:
+        self._spans: list[ReadableSpan] = []
+
+    def on_end(self, span: ReadableSpan) -> None:
+        self._spans.append(span)
+
+    def taken(self) -> list[ReadableSpan]:
+        spans, self._spans = self._spans, []
+        return spans

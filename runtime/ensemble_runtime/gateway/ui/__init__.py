@@ -1,0 +1,85 @@
+"""What the page shows, in as few bytes as it takes: it asks every two seconds."""
+
+from __future__ import annotations
+
+import re
+from base64 import b64encode
+from functools import cache
+from hashlib import sha256
+from importlib.resources import files
+from typing import Any
+
+from ensemble_runtime.dispatch.port import CascadeStatus, Health
+from ensemble_runtime.gateway.request import InferenceService
+from ensemble_runtime.gateway.telemetry.counters import LATENCY_BOUNDS_SECONDS
+
+# The page at the server's address: the ensemble at work, for people in a browser.
+
+
+@cache
+def load_page() -> tuple[bytes, str]:
+    """The page, and the Content-Security-Policy that lets it run nothing but its own script."""
+    text = files(__name__).joinpath("page.html").read_text(encoding="utf-8")
+    sources = {
+        kind: " ".join(f"'sha256-{_csp_hash(part)}'" for part in re.findall(rf"<{tag}>(.*?)</{tag}>", text, re.DOTALL))
+        for kind, tag in (("script-src", "script"), ("style-src", "style"))
+    }
+    rules = "; ".join(f"{kind} {allowed}" for kind, allowed in sources.items())
+    policy = f"default-src 'none'; {rules}; connect-src 'self'; img-src blob: data:; frame-ancestors 'none'"
+    return text.encode(), policy
+
+
+def _csp_hash(text: str) -> str:
+    return b64encode(sha256(text.encode()).digest()).decode()
+
+
+def build_status(inference: InferenceService, health: Health) -> dict[str, Any]:
+    """Counters since the start, the state of each cell, and what failed last."""
+    counters, config = inference.counters, inference.config
+    bounds = [*LATENCY_BOUNDS_SECONDS, None]
+    return {
+        "model": config.name,
+        "ready": health.ready,
+        "reason": health.reason,
+        "requests": counters.succeeded,
+        "rows": counters.rows,
+        "partial": counters.partial,
+        "failed": {reason.value: count for reason, count in counters.failed.items() if count},
+        "latency": [[bound, count] for bound, count in zip(bounds, counters.buckets, strict=True) if count],
+        "members": {
+            one.name: [
+                one.rows,
+                one.agreeing if one.distance_sum is None else one.distance_sum,
+                one.distance_sum is None,
+            ]
+            for one in health.members
+            if one.rows
+        },
+        "cascade": _cascade_status(health.cascade),
+        "missing": {member: count for member, count in counters.missing.items() if count},
+        "queues": {member: rows for member, rows in health.queue_rows.items() if rows},
+        "cells": [
+            [c.device, c.member, c.batch_size, c.state, c.rows, round(c.busy_seconds, 3), c.errors, c.restarts]
+            for c in health.cells
+        ],
+        "troubles": [
+            {"at": round(trouble.at / 1e9), "status": trouble.status, "message": trouble.message}
+            for trouble in inference.troubles
+        ],
+    }
+
+
+def _cascade_status(cascade: CascadeStatus | None) -> dict[str, Any] | None:
+    if cascade is None:
+        return None
+    stages = zip(cascade.stages, cascade.reached, strict=True)
+    return {
+        "predictions": sum(len(stage) * rows for stage, rows in stages),
+        "rows": cascade.reached[0],
+        "members": sum(map(len, cascade.stages)),
+        "asked": cascade.target_agreement,
+        "audited": cascade.audited,
+        "agreeing": cascade.agreeing,
+        "widened": cascade.widened,
+        "relaxed": cascade.relaxed,
+    }
