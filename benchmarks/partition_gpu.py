@@ -30,7 +30,7 @@ from ensemble_runtime.config import (
     TensorSpec,
 )
 from ensemble_runtime.devices.binding import bind, release_cores
-from ensemble_runtime.devices.local import discover
+from ensemble_runtime.devices.discovery import discover
 from ensemble_runtime.devices.nvidia import find_gpu
 from ensemble_runtime.partition.execute.executor import PartitionExecutor
 from ensemble_runtime.partition.graph.operator_graph import parse_graph

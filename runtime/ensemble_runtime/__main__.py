@@ -130,7 +130,7 @@ def default_cache() -> Path:
 def _serve(options: argparse.Namespace) -> int:
     # Before numpy is imported: its linear algebra would start threads, which a fork does not survive.
     os.environ["OPENBLAS_NUM_THREADS"] = "1"
-    from ensemble_runtime.devices import slots
+    from ensemble_runtime.devices import discovery
     from ensemble_runtime.gateway.server import serve_until_stopped, validate_serving_files
     from ensemble_runtime.supervise import supervisor
 
@@ -139,7 +139,9 @@ def _serve(options: argparse.Namespace) -> int:
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     config = _read_document(options.document, RuntimeConfig)
     validate_serving_files(config.serving)
-    config = config.model_copy(update={"devices": slots.resolve_slots(config.devices, slots.required_memory(config))})
+    config = config.model_copy(
+        update={"devices": discovery.resolve_slots(config.devices, discovery.required_memory(config))}
+    )
     try:
         return supervisor.run(config, options.cache, serve_until_stopped)
     except ModelNotCachedError as error:
@@ -198,12 +200,12 @@ def _progress_reporter(member: str) -> Callable[[int, int | None], None]:
 
 def _profile(options: argparse.Namespace) -> int:
     os.environ["OPENBLAS_NUM_THREADS"] = "1"  # before numpy is imported, as in `_serve`
-    from ensemble_runtime.devices import slots
+    from ensemble_runtime.devices import discovery
     from ensemble_runtime.profiling.profiler import ProfileRequest, profile
 
     request = _read_document(options.document, ProfileRequest)
     nothing = {device.name: 0 for device in request.devices}  # what they need is to be found out
-    request = request.model_copy(update={"devices": slots.resolve_slots(request.devices, nothing)})
+    request = request.model_copy(update={"devices": discovery.resolve_slots(request.devices, nothing)})
     measured: dict[tuple[object, ...], dict[str, Any]] = {}
     for record in profile(request, options.cache):
         _emit(record)
@@ -216,11 +218,11 @@ def _profile(options: argparse.Namespace) -> int:
 
 def _check(options: argparse.Namespace) -> int:
     os.environ["OPENBLAS_NUM_THREADS"] = "1"  # before numpy is imported, as in `_serve`
-    from ensemble_runtime.devices import slots
+    from ensemble_runtime.devices import discovery
     from ensemble_runtime.profiling.profiler import CheckRequest, check
 
     request = _read_document(options.document, CheckRequest)
-    (device,) = slots.resolve_slots((request.device,))
+    (device,) = discovery.resolve_slots((request.device,))
     for record in check(request.model_copy(update={"device": device}), options.cache):
         _emit(record)
     return 0
@@ -228,11 +230,11 @@ def _check(options: argparse.Namespace) -> int:
 
 def _lengths(options: argparse.Namespace) -> int:
     os.environ["OPENBLAS_NUM_THREADS"] = "1"  # before numpy is imported, as in `_serve`
-    from ensemble_runtime.devices import slots
+    from ensemble_runtime.devices import discovery
     from ensemble_runtime.tools.lengths import LengthsRequest, measure_lengths
 
     request = _read_document(options.document, LengthsRequest)
-    (device,) = slots.resolve_slots((request.device,))
+    (device,) = discovery.resolve_slots((request.device,))
     for record in measure_lengths(request.model_copy(update={"device": device}), options.cache):
         _emit(record)
     return 0
@@ -249,12 +251,12 @@ def _interference(options: argparse.Namespace) -> int:
 
 def _partition(options: argparse.Namespace) -> int:
     os.environ["OPENBLAS_NUM_THREADS"] = "1"  # before numpy is imported, as in `_serve`
-    from ensemble_runtime.devices import slots
+    from ensemble_runtime.devices import discovery
     from ensemble_runtime.partition.report import PROFILE_KEYS, PartitionRequest, report_partitions
 
     request = _read_document(options.document, PartitionRequest)
     if request.simulated is None:
-        first, second = slots.resolve_slots(request.devices, {device.name: 0 for device in request.devices})
+        first, second = discovery.resolve_slots(request.devices, {device.name: 0 for device in request.devices})
         request = request.model_copy(update={"devices": (first, second)})
     measured: list[dict[str, Any]] = []
 
@@ -277,7 +279,7 @@ def _evaluate(options: argparse.Namespace) -> int:
 
 
 def _devices(options: argparse.Namespace) -> int:
-    from ensemble_runtime.devices.local import discover
+    from ensemble_runtime.devices.discovery import discover
 
     found = discover(cores_per_device=options.cores_per_device)
     _emit([device.model_dump(mode="json", by_alias=True, exclude_defaults=True) for device in found])

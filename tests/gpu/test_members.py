@@ -27,7 +27,7 @@ from ensemble_runtime.config import (
     TensorSpec,
 )
 from ensemble_runtime.devices import nvidia
-from ensemble_runtime.devices.local import discover
+from ensemble_runtime.devices.discovery import discover
 from ensemble_runtime.errors import DeviceUnavailableError, OutOfMemoryError
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.profiling.profiler import ProfileRequest, profile

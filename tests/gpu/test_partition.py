@@ -21,8 +21,7 @@ from ensemble_runtime.partition.execute.executor import PartitionExecutor
 from ensemble_runtime.partition.graph.operator_graph import Placement, parse_graph
 from ensemble_runtime.partition.measure import measure_links, measure_operators
 from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_partitioned, load_split
-from ensemble_runtime.partition.rewrite.alternation import alternate_layers
-from ensemble_runtime.partition.rewrite.recurrent import split_recurrent, splittable_operators
+from ensemble_runtime.partition.rewrite.recurrent import alternate_layers, split_recurrent, splittable_operators
 from ensemble_runtime.partition.trial import Proposal, mismatch, output_tolerance, reference_batches
 
 MEMORY = PartitionObjective.MEMORY

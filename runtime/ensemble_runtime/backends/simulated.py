@@ -9,7 +9,7 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array, dtype_of
 from ensemble_runtime.config import Device, TensorSpec
-from ensemble_runtime.devices.simulated_clock import STAGES, SimulatedClock
+from ensemble_runtime.devices.simulated import STAGES, SimulatedClock
 
 
 def simulated_outputs(inputs: Sequence[Array], outputs: Sequence[TensorSpec], column: int) -> list[Array]:

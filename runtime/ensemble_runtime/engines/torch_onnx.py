@@ -17,7 +17,7 @@ from ensemble_runtime.backends.base import Array
 from ensemble_runtime.backends.onnx.model import session_options
 from ensemble_runtime.backends.torch.graph import freeze_module, suppress_warnings
 from ensemble_runtime.config import Device
-from ensemble_runtime.devices.cgroup import available_memory
+from ensemble_runtime.devices.resources import available_memory
 from ensemble_runtime.engines.fusion.torch_stacking import StackedModule
 
 _MAX_WEIGHT_BYTES = 2**29

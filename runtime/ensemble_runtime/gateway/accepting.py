@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
-from ensemble_runtime.devices.local import usable_cores
+from ensemble_runtime.devices.discovery import usable_cores
 from ensemble_runtime.shm.gateway_tables import CONNECTIONS, LOOKS
 
 BACKLOG = 1024

@@ -24,7 +24,7 @@ from ensemble_runtime.backends.checks import (
 )
 from ensemble_runtime.backends.wrappers import FixedBatchModel
 from ensemble_runtime.config import Device, DeviceKind, Member, ModelFormat, TensorSpec
-from ensemble_runtime.devices.cuda_errors import find_cuda_error
+from ensemble_runtime.devices.cuda import find_cuda_error
 from ensemble_runtime.engines.autotune import TuningCache
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
 

@@ -17,7 +17,7 @@ from ensemble_runtime.backends.checks import random_rows, summarize_error
 from ensemble_runtime.backends.onnx.graph import read_graph_with_weights
 from ensemble_runtime.backends.onnx.model import OnnxModel
 from ensemble_runtime.config import Device, DeviceKind, Member, ModelFormat, Partition, PartitionObjective, TensorSpec
-from ensemble_runtime.devices.working_memory import eager_memory_release
+from ensemble_runtime.devices.resources import eager_memory_release
 from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.partition.execute.executor import PartitionExecutor
 from ensemble_runtime.partition.graph.operator_graph import Graph, parse_graph
@@ -29,8 +29,7 @@ from ensemble_runtime.partition.planning import (
     measure_variants,
     replan,
 )
-from ensemble_runtime.partition.rewrite.alternation import alternate_layers
-from ensemble_runtime.partition.rewrite.recurrent import select_splits, split_recurrent
+from ensemble_runtime.partition.rewrite.recurrent import alternate_layers, select_splits, split_recurrent
 from ensemble_runtime.partition.schedule.scheduling_problem import SCARCE
 from ensemble_runtime.partition.trial import (
     Proposal,

@@ -18,7 +18,7 @@ from typing import Any
 from ensemble_runtime.backends.checks import classify_error, summarize_error
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.devices.binding import bind, reclaim_cores, release_cores
-from ensemble_runtime.devices.working_memory import retain_freed_memory
+from ensemble_runtime.devices.resources import retain_freed_memory
 from ensemble_runtime.engines.batch_adapter import SyntheticBatches
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.profiling.processes import GpuMemoryMeter, import_libraries, read_process_memory

@@ -17,8 +17,12 @@ from ensemble_runtime.config import Device, DeviceKind, Partition, PartitionObje
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.partition.graph.operator_graph import Graph, Placement, check_static_shapes
 from ensemble_runtime.partition.measure import measure_links, measure_operators, measure_placement
-from ensemble_runtime.partition.rewrite.alternation import alternate_layers
-from ensemble_runtime.partition.rewrite.recurrent import select_splits, split_recurrent, splittable_operators
+from ensemble_runtime.partition.rewrite.recurrent import (
+    alternate_layers,
+    select_splits,
+    split_recurrent,
+    splittable_operators,
+)
 from ensemble_runtime.partition.schedule.branch_and_bound import (
     MAX_TASKS,
     Proof,

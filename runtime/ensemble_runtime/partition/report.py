@@ -30,7 +30,7 @@ from ensemble_runtime.config import (
 )
 from ensemble_runtime.config.sizes import GPU_CELL_BYTES
 from ensemble_runtime.devices.binding import bind, release_cores
-from ensemble_runtime.devices.working_memory import release_memory_eagerly
+from ensemble_runtime.devices.resources import release_memory_eagerly
 from ensemble_runtime.errors import ManifestError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.partition.execute.executor import PROCESS_BYTES
 from ensemble_runtime.partition.graph.operator_graph import Graph, Tensor, parse_graph

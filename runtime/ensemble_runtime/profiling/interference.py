@@ -24,7 +24,7 @@ from pydantic import Field
 from ensemble_runtime.backends.checks import classify_error, summarize_error
 from ensemble_runtime.config import BatchSize, Device, DeviceKind, Member, Name, Schema, TensorSpec
 from ensemble_runtime.devices.binding import bind
-from ensemble_runtime.devices.working_memory import retain_freed_memory
+from ensemble_runtime.devices.resources import retain_freed_memory
 from ensemble_runtime.engines.batch_adapter import SyntheticBatches
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelInvalidError
 from ensemble_runtime.members.loader import load_member

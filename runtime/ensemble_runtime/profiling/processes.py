@@ -21,8 +21,7 @@ from typing import Any, Protocol, Self
 from ensemble_runtime.backends.checks import classify_error, summarize_error
 from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.devices.binding import bind
-from ensemble_runtime.devices.cgroup import available_memory
-from ensemble_runtime.devices.working_memory import retain_freed_memory
+from ensemble_runtime.devices.resources import available_memory, retain_freed_memory
 from ensemble_runtime.engines.batch_adapter import SyntheticBatches
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.members.loader import Model, load_member, preload_modules

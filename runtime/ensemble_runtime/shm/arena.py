@@ -31,7 +31,7 @@ from ensemble_runtime.config.sizes import (
     shared_preprocess_groups,
     tensor_bytes,
 )
-from ensemble_runtime.devices.cgroup import available_memory
+from ensemble_runtime.devices.resources import available_memory
 from ensemble_runtime.errors import SharedMemoryError
 from ensemble_runtime.members.preprocess_cache import CACHE_LOCKS, CacheRegion, PreprocessCache
 from ensemble_runtime.shm.codes import ACTIVE, HIGH, NORMAL, RETRY, SLOT, TAILS

@@ -22,7 +22,7 @@ from ensemble_runtime.combine.combiner import run_combination
 from ensemble_runtime.combine.rules.stacking import COMBINATION_MODEL
 from ensemble_runtime.config import DeviceKind, Rule, RuntimeConfig
 from ensemble_runtime.config.sharding import expand_config
-from ensemble_runtime.devices.working_memory import retain_freed_memory
+from ensemble_runtime.devices.resources import retain_freed_memory
 from ensemble_runtime.errors import StartupError
 from ensemble_runtime.shm.arena import SERVICES, Arena
 from ensemble_runtime.shm.codes import FAILED, STARTING

@@ -15,7 +15,7 @@ from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import check_outputs, exclude_nan_inputs, find_non_finite_rows
 from ensemble_runtime.backends.simulated import SimulatedModel
 from ensemble_runtime.config import IN_FLIGHT
-from ensemble_runtime.devices.simulated_clock import STAGES
+from ensemble_runtime.devices.simulated import STAGES
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
 from ensemble_runtime.engines.cuda.executor import BatchExecutor, RequestIds, ThreadBoundModel, create_compute_thread
 from ensemble_runtime.members.preprocess_cache import PreprocessCache

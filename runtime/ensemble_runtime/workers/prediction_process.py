@@ -15,7 +15,7 @@ from ensemble_runtime.combine.partial_sums import fused_sum_terms
 from ensemble_runtime.config import Device, DeviceKind
 from ensemble_runtime.config.fusion import summed_groups
 from ensemble_runtime.devices.binding import SchedBatchPolicy, bind, reclaim_cores, release_cores
-from ensemble_runtime.devices.working_memory import trim_heap
+from ensemble_runtime.devices.resources import trim_heap
 from ensemble_runtime.engines.autotune import TuningCache
 from ensemble_runtime.engines.batch_adapter import BatchAdapter
 from ensemble_runtime.engines.cuda.executor import BatchExecutor, SyncExecutor

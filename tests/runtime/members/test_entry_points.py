@@ -15,7 +15,7 @@ import pytest
 from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_runtime.config import Device, Member, ModelSource
-from ensemble_runtime.devices.local import discover
+from ensemble_runtime.devices.discovery import discover
 from ensemble_runtime.errors import DigestMismatchError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.profiling.processes import ProfiledMember, ProfilingProcess
 from ensemble_runtime.storage.cache import fetch

@@ -14,13 +14,13 @@ import torch
 from absent_gpu import DEVICE
 from kernels_on_cores import compute_on_cores
 
-from ensemble_runtime.devices import binding, local, nvidia
+from ensemble_runtime.devices import binding, discovery, nvidia
 
 assert torch.cuda.get_device_name() == "absent"
 assert "CUDAExecutionProvider" in onnxruntime.get_available_providers()
 PATCH = pytest.MonkeyPatch()
 PATCH.setattr(nvidia, "gpus", lambda: [DEVICE])
-PATCH.setattr(local, "discover", lambda: [DEVICE])
+PATCH.setattr(discovery, "discover", lambda: [DEVICE])
 PATCH.setattr(binding, "bind", lambda device: device.name)
 CORES = compute_on_cores(Path(os.environ["STUB_OF_CUDA"]))
 

@@ -44,7 +44,7 @@ def with_stub(stub_nvml: Path) -> Callable[..., Finished]:
 def discovered(with_stub: Callable[..., Finished]) -> Callable[..., list[dict[str, Any]]]:
     """The devices that a process with the stub finds."""
     code = (
-        "import json; from ensemble_runtime.devices.local import discover;"
+        "import json; from ensemble_runtime.devices.discovery import discover;"
         "print(json.dumps([d.model_dump(mode='json') for d in discover()]))"
     )
 

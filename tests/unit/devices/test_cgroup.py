@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from ensemble_runtime.devices.cgroup import available_memory, core_quota
+from ensemble_runtime.devices.resources import available_memory, core_quota
 
 GIB = 2**30
 UNLIMITED_V1 = 9223372036854771712

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.devices.cgroup import available_memory
-from ensemble_runtime.devices.local import discover, usable_cores
+from ensemble_runtime.devices.discovery import discover, usable_cores
+from ensemble_runtime.devices.resources import available_memory
 from ensemble_runtime.errors import DeviceUnavailableError
 
 
@@ -31,18 +31,18 @@ def test_one_device_of_all_cores(size):
 
 def test_cores_that_do_not_fill_a_device_are_left_over(monkeypatch):
     monkeypatch.setattr("os.sched_getaffinity", lambda _: {9, 3, 4, 7, 8})
-    monkeypatch.setattr("ensemble_runtime.devices.cgroup.core_quota", lambda: float("inf"))
+    monkeypatch.setattr("ensemble_runtime.devices.resources.core_quota", lambda: float("inf"))
     assert [device.cores for device in core_sets(2)] == [(3, 4), (7, 8)]
 
 
 def test_a_quota_of_processor_time_bounds_the_cores(monkeypatch):
     monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(64)))
-    monkeypatch.setattr("ensemble_runtime.devices.cgroup.core_quota", lambda: 2.5)
+    monkeypatch.setattr("ensemble_runtime.devices.resources.core_quota", lambda: 2.5)
     assert [device.cores for device in core_sets(1)] == [(0,), (1,)]
 
 
 def test_less_than_a_core_of_quota_is_still_one_core(monkeypatch):
-    monkeypatch.setattr("ensemble_runtime.devices.cgroup.core_quota", lambda: 0.1)
+    monkeypatch.setattr("ensemble_runtime.devices.resources.core_quota", lambda: 0.1)
     assert len(core_sets(1)) == 1
 
 

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from ensemble_runtime.devices.cgroup import available_memory
-from ensemble_runtime.devices.local import GPU_RESERVE_BYTES
+from ensemble_runtime.devices.discovery import GPU_RESERVE_BYTES
+from ensemble_runtime.devices.resources import available_memory
 
 MIB = 2**20
 FIND = "from ensemble_runtime.devices import nvidia; nvidia.find('GPU-none')"

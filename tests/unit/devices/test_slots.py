@@ -10,14 +10,14 @@ import pytest
 
 from ensemble_operator.inventory.product import compute_usable_bytes
 from ensemble_runtime.config import Device, RuntimeConfig
-from ensemble_runtime.devices.slots import required_memory, resolve_slots
+from ensemble_runtime.devices.discovery import required_memory, resolve_slots
 from ensemble_runtime.errors import DeviceUnavailableError
 
 FIRST = "GPU-c1c1c1c1-0000-0000-0000-000000000000"
 CODE = """
 import json, sys
 from ensemble_runtime.config import Device
-from ensemble_runtime.devices.slots import resolve_slots as bound
+from ensemble_runtime.devices.discovery import resolve_slots as bound
 from ensemble_runtime.errors import EnsembleError
 devices, needs = DEVICES, NEEDS
 try:
@@ -53,8 +53,8 @@ def with_gpus(with_stub: Callable[..., Any]) -> Bound:
 def machine(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     def make(cores: set[int], quota: float = float("inf"), memory: int = 2**40) -> None:
         monkeypatch.setattr("os.sched_getaffinity", lambda _: cores)
-        monkeypatch.setattr("ensemble_runtime.devices.cgroup.core_quota", lambda: quota)
-        monkeypatch.setattr("ensemble_runtime.devices.cgroup.available_memory", lambda: memory)
+        monkeypatch.setattr("ensemble_runtime.devices.resources.core_quota", lambda: quota)
+        monkeypatch.setattr("ensemble_runtime.devices.resources.available_memory", lambda: memory)
 
     return make
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_runtime.devices.visible import parse_visible_devices
+from ensemble_runtime.devices.nvidia import parse_visible_devices
 
 A, B, C = "GPU-aaaa0000-1", "GPU-aabb0000-2", "GPU-cccc0000-3"
 ONE, TWO = "MIG-11110000-4", "MIG-22220000-5"
@@ -91,7 +91,7 @@ def test_the_variable_is_told_where_it_may_be_why_a_gpu_is_missing(with_stub, mo
     slot = {"name": "gpu0", "kind": "GPU", "type": "x", "memoryBytes": 1}
     code = f"""
 from ensemble_runtime.config import Device
-from ensemble_runtime.devices.slots import resolve_slots as bound
+from ensemble_runtime.devices.discovery import resolve_slots as bound
 bound([Device.model_validate_json({json.dumps(json.dumps(slot))})])
 """
     assert "planned 1 GPUs, got no GPU (CUDA_VISIBLE_DEVICES is '')" in with_stub(code).stderr

@@ -7,7 +7,7 @@ import sys
 
 SCRIPT = """
 from pathlib import Path
-from ensemble_runtime.devices.working_memory import trim_heap as drop_freed_memory, retain_freed_memory as keep_memory
+from ensemble_runtime.devices.resources import trim_heap as drop_freed_memory, retain_freed_memory as keep_memory
 
 def mebibytes():
     line = next(x for x in Path("/proc/self/status").read_text().splitlines() if x.startswith("RssAnon"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ensemble_runtime.backends.checks import classify_error
-from ensemble_runtime.devices.cuda_errors import find_cuda_error
+from ensemble_runtime.devices.cuda import find_cuda_error
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
 
 ADVICE = (

@@ -15,8 +15,7 @@ from ensemble_runtime.errors import DeviceUnavailableError
 from ensemble_runtime.partition.execute.program import build_program, root_tensor
 from ensemble_runtime.partition.execute.sessions import extract_subgraph, open_session
 from ensemble_runtime.partition.graph.operator_graph import Graph, Placement, parse_graph
-from ensemble_runtime.partition.rewrite.alternation import alternate_layers
-from ensemble_runtime.partition.rewrite.recurrent import split_recurrent
+from ensemble_runtime.partition.rewrite.recurrent import alternate_layers, split_recurrent
 
 
 def layers(count: int, steps: int, chunk: int) -> Graph:

@@ -19,7 +19,7 @@ from ensemble_runtime.backends.onnx.architecture import io_names
 from ensemble_runtime.backends.onnx.graph import read_graph_with_weights, remove_zipmaps, rename_tensor
 from ensemble_runtime.backends.onnx.model import OnnxModel
 from ensemble_runtime.config import DeviceKind
-from ensemble_runtime.devices.cgroup import available_memory
+from ensemble_runtime.devices.resources import available_memory
 from ensemble_runtime.engines.fusion.group import FusionGroup, UnstackableError
 from ensemble_runtime.engines.fusion.onnx_stacking import stack_graphs
 from ensemble_runtime.members.fusion import MAX_SMALL_GROUP_BYTES

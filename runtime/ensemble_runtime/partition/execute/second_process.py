@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ensemble_runtime.config import Device, DeviceKind
-from ensemble_runtime.devices.working_memory import release_memory_eagerly, retain_freed_memory
+from ensemble_runtime.devices.resources import release_memory_eagerly, retain_freed_memory
 from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError
 from ensemble_runtime.partition.execute.sessions import descriptor_path, make_run_callable, open_session
 from ensemble_runtime.util.process import die_with_pipe

@@ -14,7 +14,7 @@ import numpy as np
 import onnx
 from onnx import helper
 
-from ensemble_runtime.partition.graph.operator_graph import Graph
+from ensemble_runtime.partition.graph.operator_graph import Graph, Placement
 from ensemble_runtime.partition.rewrite.rewriter import ChunkedTensor, GraphRewriter, default_opset, propagate_chunks
 
 RECURRENT = ("LSTM", "GRU", "RNN")
@@ -358,3 +358,21 @@ def _concat_directions(rewriting: GraphRewriter, parts: list[str], name: str, ax
         rewriting.add("Identity", parts, [name], f"{name}/name")
     if turn:
         rewriting.add("Transpose", [joined], [name], f"{name}/turn", perm=turn)
+
+
+# Layers alternate between two devices, so that both have work at once.
+
+
+def alternate_layers(graph: Graph) -> Placement:
+    """Every other recurrent layer on the second device, and what follows a layer on the device of that layer.
+
+    All chunks of a layer, which share recurrent weights, are on one device; directions and branches count as layers.
+    """
+    layers: dict[tuple[str, ...], int] = {}
+    device: dict[str, int] = {}
+    for operator in graph.operators:
+        if operator.op_type in RECURRENT:
+            device[operator.name] = layers.setdefault(tuple(graph.nodes[operator.name].input[2:3]), len(layers)) % 2
+        else:
+            device[operator.name] = next((device[x] for x in graph.predecessors[operator.name]), 0)
+    return Placement(device)
