@@ -21,10 +21,9 @@ from ensemble_operator.cli.output import OutputFormat, emit
 from ensemble_operator.inventory.cpu import compute_memory_per_core
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests import labels
-from ensemble_operator.manifests.cascade_stages import with_stage_ratios
-from ensemble_operator.manifests.fitting_profiles import RowSize, select_profiles
-from ensemble_operator.manifests.planning_problem import build_problem
-from ensemble_operator.manifests.way_in import describe_gateway_bottleneck
+from ensemble_operator.manifests.gateway_capacity import describe_gateway_bottleneck
+from ensemble_operator.manifests.planning_problem import build_problem, with_stage_ratios
+from ensemble_operator.manifests.profiling import RowSize, select_profiles
 from ensemble_operator.planner.given import given_plan
 from ensemble_operator.planner.pairs import with_pairs
 from ensemble_operator.planner.plan import Plan

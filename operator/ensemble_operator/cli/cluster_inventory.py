@@ -8,13 +8,16 @@ from typing import TYPE_CHECKING, Any
 
 from ensemble_operator.cli.cluster import Cluster, KubeObject
 from ensemble_operator.cli.output import OutputFormat, emit, titled_table
-from ensemble_operator.inventory.claim_record import parse_claim_usage
+from ensemble_operator.inventory.builder import build_inventory
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.node import Inventory, Node
-from ensemble_operator.inventory.node_record import parse_node
-from ensemble_operator.inventory.pod_record import collect_broken_devices, collect_held_devices, parse_pod_usage
+from ensemble_operator.inventory.node import Inventory, Node, parse_node
 from ensemble_operator.inventory.slices import parse_slice
-from ensemble_operator.inventory.survey import build_inventory
+from ensemble_operator.inventory.usage import (
+    collect_broken_devices,
+    collect_held_devices,
+    parse_claim_usage,
+    parse_pod_usage,
+)
 from ensemble_operator.manifests.labels import ENSEMBLE, parse_devices
 from ensemble_runtime.config import DeviceKind
 

@@ -18,7 +18,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.cli.output import progress
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.runtime_command import run_runtime_command
-from ensemble_operator.manifests.deployment import STACKING
+from ensemble_operator.manifests.replica import STACKING
 from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
 from ensemble_operator.profiles.store import get_default_root
 from ensemble_runtime.config import DeviceKind, Member

@@ -13,7 +13,7 @@ from ensemble_operator.cli.pages import save_html
 from ensemble_operator.cli.partition_chart import render_gantt
 from ensemble_operator.cli.partition_page import format_gap, render_partition_html
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.local_devices import discover_local_devices
+from ensemble_operator.inventory.local import discover_local_devices
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.manifests.runtime_config import to_runtime_device
 from ensemble_operator.profiles.table import MIB

@@ -16,9 +16,8 @@ from ensemble_operator.cli.member_checks import check_members
 from ensemble_operator.cli.output import note
 from ensemble_operator.cli.profile_measurement import measure_interference, measure_profiles
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.local_devices import discover_local_devices
-from ensemble_operator.inventory.simulated import build_simulated_devices
-from ensemble_operator.manifests.fold_groups import add_missing_fusion_costs
+from ensemble_operator.inventory.local import build_simulated_devices, discover_local_devices
+from ensemble_operator.manifests.fusion import add_missing_fusion_costs
 from ensemble_operator.manifests.planning_problem import (
     build_problem,
     list_required_pair_profiles,

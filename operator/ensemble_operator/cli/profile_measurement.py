@@ -10,7 +10,7 @@ from ensemble_operator.api.ensemble import EnsembleSpec, MemberSpec
 from ensemble_operator.cli.output import note, note_if_no_tty, progress
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
-from ensemble_operator.manifests.fold_groups import can_be_fused
+from ensemble_operator.manifests.fusion import can_be_fused
 from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
 from ensemble_operator.planner.pairs import pair_of
 from ensemble_operator.planner.plan import Plan

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from ensemble_operator.cli.planning_input import PlanningInput
-from ensemble_operator.inventory.local_devices import discover_local_devices
+from ensemble_operator.inventory.local import discover_local_devices
+from ensemble_operator.manifests.gateway_capacity import count_required_gateways, describe_gateway_bottleneck
 from ensemble_operator.manifests.runtime_config import build_local_config
-from ensemble_operator.manifests.way_in import count_required_gateways, describe_gateway_bottleneck
 from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.config import DeviceKind, Listen, RuntimeConfig, core_count
 from ensemble_runtime.config.sizes import shared_memory_bound

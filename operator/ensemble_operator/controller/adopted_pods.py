@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from ensemble_operator.controller.records import ManagedPod
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests import labels
-from ensemble_operator.manifests.edition import SPEC_REVISION_LABEL
+from ensemble_operator.manifests.revision import SPEC_REVISION_LABEL
 
 
 @dataclass(frozen=True, slots=True)

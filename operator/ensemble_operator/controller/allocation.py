@@ -28,10 +28,10 @@ from ensemble_operator.controller.ledger import Ledger, device_class
 from ensemble_operator.controller.node_choice import place_replica
 from ensemble_operator.controller.request import DeviceRequest, Replica, ReplicaPlacement
 from ensemble_operator.controller.shortfall import _explain_shortfall
+from ensemble_operator.inventory.constraints import explain_unschedulable, must_leave
 from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
-from ensemble_operator.inventory.terms import explain_unschedulable, must_leave
 from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError

@@ -8,7 +8,7 @@ from dataclasses import replace
 from ensemble_operator.controller.adopted_pods import AdoptedPod
 from ensemble_operator.controller.request import Replica
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.slot_numbers import get_pod_group
+from ensemble_operator.inventory.pools import get_pod_group
 from ensemble_operator.planner.plan import Plan
 
 

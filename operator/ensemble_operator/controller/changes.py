@@ -32,18 +32,18 @@ from ensemble_operator.controller.resource_kinds import (
     Resource,
 )
 from ensemble_operator.manifests import labels
-from ensemble_operator.manifests.budget import build_disruption_budget
-from ensemble_operator.manifests.deployment import build_replica_objects, spans_nodes
-from ensemble_operator.manifests.edition import hash_spec_revision
-from ensemble_operator.manifests.exposure import with_default_ports
-from ensemble_operator.manifests.names import hash_json, make_config_map_name, make_pod_name
-from ensemble_operator.manifests.network import build_shard_network_policy
-from ensemble_operator.manifests.objects import Owner
-from ensemble_operator.manifests.pod_plans import split_plan_by_pod
-from ensemble_operator.manifests.revision import hash_replica
-from ensemble_operator.manifests.service import build_service, build_shards_service
+from ensemble_operator.manifests.exposure import build_token_secret, with_default_ports
+from ensemble_operator.manifests.objects import Owner, hash_json, make_config_map_name, make_pod_name
+from ensemble_operator.manifests.replica import build_replica_objects, spans_nodes
+from ensemble_operator.manifests.resources import split_plan_by_pod
+from ensemble_operator.manifests.revision import hash_replica, hash_spec_revision
+from ensemble_operator.manifests.services import (
+    build_disruption_budget,
+    build_service,
+    build_shard_network_policy,
+    build_shards_service,
+)
 from ensemble_operator.manifests.settings import PodSettings
-from ensemble_operator.manifests.token import build_token_secret
 from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.config import Serving
 from ensemble_runtime.errors import EnsembleError

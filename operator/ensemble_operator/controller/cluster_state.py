@@ -21,9 +21,9 @@ from ensemble_operator.controller.resource_kinds import (
     TAINT_RULES,
     VOLUMES,
 )
+from ensemble_operator.inventory.constraints import VolumeRecord
 from ensemble_operator.inventory.static import StaticInventory, parse_static_inventory
-from ensemble_operator.inventory.volume_record import VolumeRecord
-from ensemble_operator.manifests.container_limits import ResourceLimits, merge_limits
+from ensemble_operator.manifests.resource_limits import ResourceLimits, merge_limits
 from ensemble_runtime.errors import EnsembleError
 
 GIVEN_UP = ("", "given-up")

@@ -12,10 +12,10 @@ from functools import partial
 from ensemble_operator.api.objective import Goal
 from ensemble_operator.controller.ledger import DeviceClass, Ledger, Offer, device_class
 from ensemble_operator.controller.request import DeviceRequest, Replica, ReplicaPlacement, RunningCells
+from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
 from ensemble_operator.inventory.cpu import MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory
-from ensemble_operator.inventory.terms import NodeConstraints, explain_unschedulable
 from ensemble_operator.planner.fold_parts import as_one
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import PlanMember, Problem

@@ -12,8 +12,8 @@ from typing import Any
 from ensemble_operator.controller.cluster_state import ClusterState, State
 from ensemble_operator.controller.decision_cache import SchedulerCache
 from ensemble_operator.controller.decision_round import _SchedulingCycle
+from ensemble_operator.inventory.builder import LINUX
 from ensemble_operator.inventory.slices import DriverSchema
-from ensemble_operator.inventory.survey import LINUX
 
 
 class Scheduler:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.manifests.fitting_profiles import RowSize
+from ensemble_operator.manifests.profiling import RowSize
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.profiles.profile import Point
 from ensemble_runtime.config import Partition

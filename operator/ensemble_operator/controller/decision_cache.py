@@ -21,33 +21,28 @@ from ensemble_operator.controller.parsed_ensembles import EnsembleParser
 from ensemble_operator.controller.records import EnsembleRecord, ManagedPod, ProfileRecord
 from ensemble_operator.controller.request import Replica
 from ensemble_operator.controller.solver import CachingSolver
+from ensemble_operator.inventory.builder import LINUX, build_inventory
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import list_gpu_resources
-from ensemble_operator.inventory.node import Inventory
-from ensemble_operator.inventory.node_record import NodeRecord
-from ensemble_operator.inventory.planned_nodes import (
+from ensemble_operator.inventory.node import Inventory, NodeRecord
+from ensemble_operator.inventory.pools import (
+    NodeShapes,
     add_pool_gpu_labels,
     add_pool_prices,
-    list_planned_nodes,
-    reserve_new_nodes,
-)
-from ensemble_operator.inventory.pod_record import collect_broken_devices, collect_held_devices
-from ensemble_operator.inventory.pool import StaticPool
-from ensemble_operator.inventory.pool_contents import (
-    NodeShapes,
     apply_node_shapes,
     dump_node_shapes,
+    get_planned_node_number,
+    list_planned_nodes,
     observe_node_shapes,
     parse_node_shapes,
+    reserve_new_nodes,
 )
 from ensemble_operator.inventory.slices import DRIVERS, DriverSchema
-from ensemble_operator.inventory.slot_numbers import get_planned_node_number
-from ensemble_operator.inventory.survey import LINUX, build_inventory
-from ensemble_operator.manifests.cascade_stages import with_stage_ratios
-from ensemble_operator.manifests.edition import hash_spec_revision
-from ensemble_operator.manifests.fitting_profiles import RowSize, is_measured, select_profiles
-from ensemble_operator.manifests.planning_problem import build_problem
-from ensemble_operator.manifests.revision import hash_pod_revision
+from ensemble_operator.inventory.static import StaticPool
+from ensemble_operator.inventory.usage import collect_broken_devices, collect_held_devices
+from ensemble_operator.manifests.planning_problem import build_problem, with_stage_ratios
+from ensemble_operator.manifests.profiling import RowSize, is_measured, select_profiles
+from ensemble_operator.manifests.revision import hash_pod_revision, hash_spec_revision
 from ensemble_operator.planner.pairs import is_pair
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import Problem

@@ -44,14 +44,12 @@ from ensemble_operator.controller.rolling_allocation import allocate_rolling
 from ensemble_operator.controller.row_sizes import RowSizes
 from ensemble_operator.controller.shortfall import explain_no_devices
 from ensemble_operator.controller.stage_shares import have_ratios_drifted
+from ensemble_operator.inventory.constraints import NodeConstraints, restrict_to_nodes
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import GPU
-from ensemble_operator.inventory.planned_nodes import make_pool_wildcard
-from ensemble_operator.inventory.terms import NodeConstraints
-from ensemble_operator.inventory.volume_record import restrict_to_nodes
-from ensemble_operator.manifests.edition import hash_spec_revision, restore_spec
+from ensemble_operator.inventory.pools import make_pool_wildcard
 from ensemble_operator.manifests.model_volumes import list_ensemble_claims
-from ensemble_operator.manifests.revision import hash_pod_revision
+from ensemble_operator.manifests.revision import hash_pod_revision, hash_spec_revision, restore_spec
 from ensemble_operator.planner.problem import Problem
 from ensemble_operator.profiles.table import ProfileTable
 from ensemble_runtime.config import DeviceKind

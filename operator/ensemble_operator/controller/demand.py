@@ -11,9 +11,8 @@ from ensemble_operator.api.rollout import Mode, Preemption, Replan, Strategy
 from ensemble_operator.controller.cluster_state import ObjectKey
 from ensemble_operator.controller.records import EnsembleRecord
 from ensemble_operator.controller.request import DeviceRequest, Replica
+from ensemble_operator.inventory.constraints import NodeAffinity, NodeConstraints
 from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS
-from ensemble_operator.inventory.terms import NodeConstraints
-from ensemble_operator.inventory.volume_record import NodeAffinity
 from ensemble_operator.manifests.resources import MIB, PROCESSES_BYTES, TORCH_BYTES, compute_extra_gateway_millis
 from ensemble_operator.planner.problem import Problem
 from ensemble_runtime.config import DeviceKind

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ensemble_operator.manifests.edition import (
+from ensemble_operator.manifests.revision import (
     FAILURE_ANNOTATION,
     ON_GPUS_ANNOTATION,
     SERVED_ANNOTATION,

@@ -11,11 +11,10 @@ from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.controller.decision import Decision, MissingProfile
 from ensemble_operator.controller.missing_profiles import ProfilingDevices, profiling_pod_name
 from ensemble_operator.controller.records import ManagedPod
+from ensemble_operator.inventory.constraints import NodeConstraints
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.terms import NodeConstraints
-from ensemble_operator.manifests.fitting_profiles import is_measured
-from ensemble_operator.manifests.fold_groups import add_missing_fusion_costs
-from ensemble_operator.manifests.profiling import hash_profiling_inputs
+from ensemble_operator.manifests.fusion import add_missing_fusion_costs
+from ensemble_operator.manifests.profiling import hash_profiling_inputs, is_measured
 from ensemble_operator.profiles.table import ProfileTable, parse_model_profiles
 
 

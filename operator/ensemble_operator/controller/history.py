@@ -9,13 +9,13 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.controller.decision import Decision
 from ensemble_operator.controller.edition_record import SpecRevisionRecord
 from ensemble_operator.controller.progress import Progress
-from ensemble_operator.manifests.edition import (
+from ensemble_operator.manifests.objects import Object, Owner
+from ensemble_operator.manifests.revision import (
     RolloutFailure,
     build_controller_revision,
     hash_desired_spec,
     hash_spec_revision,
 )
-from ensemble_operator.manifests.objects import Object, Owner
 
 _HISTORY_LIMIT = 3
 """Editions that have served which are kept besides the present one."""

@@ -8,10 +8,10 @@ from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass
 
+from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
 from ensemble_operator.inventory.cpu import MILLIS, build_cpu_devices, compute_memory_per_core, count_cores
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory, Node
-from ensemble_operator.inventory.terms import NodeConstraints, explain_unschedulable
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.base import legacy_device_types
 

@@ -10,10 +10,10 @@ from ensemble_operator.controller.decision import MissingProfile, ProfileKey
 from ensemble_operator.controller.ledger import Ledger
 from ensemble_operator.controller.pending_pods import awaited_pool
 from ensemble_operator.controller.records import ManagedPod
+from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
 from ensemble_operator.inventory.cpu import MILLIS
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.terms import NodeConstraints, explain_unschedulable
-from ensemble_operator.manifests.names import make_profiling_name
+from ensemble_operator.manifests.objects import make_profiling_name
 from ensemble_operator.manifests.profiling import hash_profiling_inputs
 from ensemble_operator.manifests.resources import TORCH_BYTES
 from ensemble_operator.planner.pairs import pair_type, possible_pair_types

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from ensemble_operator.controller.cache import ObjectCache
 from ensemble_operator.controller.resource_kinds import LIMIT_RANGES, QUOTAS
-from ensemble_operator.manifests.container_limits import merge_limits
+from ensemble_operator.manifests.resource_limits import merge_limits
 from ensemble_operator.manifests.settings import PodSettings
 
 

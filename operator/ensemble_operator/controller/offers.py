@@ -9,10 +9,10 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.controller.copy_placement import sample_devices
 from ensemble_operator.controller.decision import DeviceSupply
 from ensemble_operator.controller.ledger import Ledger
+from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
 from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.local import build_simulated_devices
 from ensemble_operator.inventory.node import Inventory
-from ensemble_operator.inventory.simulated import build_simulated_devices
-from ensemble_operator.inventory.terms import NodeConstraints, explain_unschedulable
 
 
 @dataclass(frozen=True, slots=True)

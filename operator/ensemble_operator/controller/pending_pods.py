@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping
 
 from ensemble_operator.controller.records import ManagedPod
-from ensemble_operator.inventory.planned_nodes import get_pool_name
+from ensemble_operator.inventory.pools import get_pool_name
 from ensemble_operator.manifests import labels
 
 GATED = "SchedulingGated"

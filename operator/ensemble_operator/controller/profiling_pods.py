@@ -18,10 +18,9 @@ from ensemble_operator.controller.namespace_rules import namespace_pod_settings
 from ensemble_operator.controller.object_writer import ObjectWriter
 from ensemble_operator.controller.records import COMPONENT, URI, ChildRecord, EnsembleRecord, ManagedPod, ProfileRecord
 from ensemble_operator.controller.resource_kinds import CONFIG_MAPS, NODES, PODS, PROFILES, TEMPLATES, Resource
-from ensemble_operator.inventory.node_record import NodeRecord
+from ensemble_operator.inventory.node import NodeRecord
 from ensemble_operator.manifests import labels
-from ensemble_operator.manifests.fitting_profiles import RowSize, select_profiles
-from ensemble_operator.manifests.profiling import build_profiling_objects, parse_profiles
+from ensemble_operator.manifests.profiling import RowSize, build_profiling_objects, parse_profiles, select_profiles
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.planner.pairs import is_pair
 from ensemble_operator.profiles.profile import Profile

@@ -28,14 +28,18 @@ from ensemble_operator.controller.resource_kinds import (
     VOLUMES,
     Resource,
 )
-from ensemble_operator.inventory.claim_record import parse_claim_usage
-from ensemble_operator.inventory.node_record import parse_node
-from ensemble_operator.inventory.pod_record import CONTAINER, PodUsage, compute_injected_requests, parse_pod_usage
-from ensemble_operator.inventory.slices import parse_slice
-from ensemble_operator.inventory.taint_rule import parse_taint_rule
-from ensemble_operator.inventory.volume_record import parse_volume
-from ensemble_operator.manifests.container_limits import parse_limit_range, parse_quota
+from ensemble_operator.inventory.constraints import parse_volume
+from ensemble_operator.inventory.node import parse_node
+from ensemble_operator.inventory.slices import parse_slice, parse_taint_rule
+from ensemble_operator.inventory.usage import (
+    CONTAINER,
+    PodUsage,
+    compute_injected_requests,
+    parse_claim_usage,
+    parse_pod_usage,
+)
 from ensemble_operator.manifests.labels import MANAGER
+from ensemble_operator.manifests.resource_limits import parse_limit_range, parse_quota
 from ensemble_runtime.errors import ModelEvictedError
 
 DIGEST = "ensembles.dev/digest"

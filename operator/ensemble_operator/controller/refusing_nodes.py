@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from ensemble_operator.controller.backoff import Backoff
 from ensemble_operator.controller.pending_pods import awaited_pool
 from ensemble_operator.controller.records import ManagedPod
-from ensemble_operator.inventory.planned_nodes import make_pool_wildcard
+from ensemble_operator.inventory.pools import make_pool_wildcard
 from ensemble_operator.manifests import labels
 
 _GRACE_SECONDS = 5.0

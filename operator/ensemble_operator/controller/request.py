@@ -6,8 +6,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from ensemble_operator.api.objective import Goal, Objective
+from ensemble_operator.inventory.constraints import NodeConstraints
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.terms import NodeConstraints
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import PlanMember, Problem
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.controller.cluster_state import ClusterState
 from ensemble_operator.controller.records import EnsembleRecord
-from ensemble_operator.manifests.fitting_profiles import RowSize, lacks_row_size
+from ensemble_operator.manifests.profiling import RowSize, lacks_row_size
 
 
 class RowSizes:

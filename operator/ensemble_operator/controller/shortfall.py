@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 
 from ensemble_operator.controller.ledger import DeviceClass, Ledger, Offer
 from ensemble_operator.controller.request import DeviceRequest
-from ensemble_operator.inventory.terms import NodeConstraints, explain_unschedulable
+from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable
 from ensemble_operator.planner.problem import PlanMember
 from ensemble_runtime.errors import EnsembleError, OutOfMemoryError
 

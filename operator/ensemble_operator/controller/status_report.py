@@ -20,10 +20,9 @@ from ensemble_operator.controller.pending_pods import (
 )
 from ensemble_operator.controller.records import EnsembleRecord, ManagedPod
 from ensemble_operator.manifests import labels
-from ensemble_operator.manifests.names import hash_json
-from ensemble_operator.manifests.objects import Owner
-from ensemble_operator.manifests.service import make_endpoint_url
-from ensemble_operator.manifests.way_in import describe_gateway_bottleneck
+from ensemble_operator.manifests.gateway_capacity import describe_gateway_bottleneck
+from ensemble_operator.manifests.objects import Owner, hash_json
+from ensemble_operator.manifests.services import make_endpoint_url
 from ensemble_operator.planner.plan import Plan
 
 _HEALTHY_STATUS: Mapping[ConditionType, ConditionStatus] = {

@@ -10,10 +10,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.node import InventorySource
-from ensemble_operator.inventory.node_record import NodeRecord
-from ensemble_operator.inventory.offer import GpuOffer
-from ensemble_operator.inventory.product import compute_usable_bytes, device_type
+from ensemble_operator.inventory.node import GpuOffer, InventorySource, NodeRecord, compute_usable_bytes, device_type
 from ensemble_runtime.config import DeviceKind
 
 GPU = "nvidia.com/gpu"

@@ -9,14 +9,44 @@ from typing import Any
 
 from pydantic import Field
 
-from ensemble_operator.inventory.claim_record import DeviceId
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.node import InventorySource
-from ensemble_operator.inventory.offer import GpuOffer
-from ensemble_operator.inventory.product import compute_usable_bytes, device_type
-from ensemble_operator.inventory.quantity import parse_quantity
-from ensemble_operator.inventory.taint_rule import TaintRule
+from ensemble_operator.inventory.node import (
+    GpuOffer,
+    InventorySource,
+    compute_usable_bytes,
+    device_type,
+    parse_quantity,
+)
+from ensemble_operator.inventory.usage import DeviceId
 from ensemble_runtime.config import DeviceKind, Schema
+
+# The record of a DeviceTaintRule: taints that an administrator puts on published devices.
+
+
+@dataclass(frozen=True, slots=True)
+class TaintRule:
+    """A taint, and the devices that it is for."""
+
+    driver: str | None
+    pool: str | None
+    device: str | None
+    effect: str
+
+    def covers(self, device: DeviceId) -> bool:
+        """Whether a device has the taint; what is not stated fits all."""
+        wanted = (self.driver, self.pool, self.device)
+        return all(want in (None, there) for want, there in zip(wanted, device, strict=True))
+
+
+def parse_taint_rule(body: Mapping[str, Any]) -> TaintRule | None:
+    """Read a DeviceTaintRule as the API server gives it; None where it is for no device: an empty selector fits all."""
+    selector = body["spec"].get("deviceSelector")
+    if selector is None:
+        return None
+    return TaintRule(
+        selector.get("driver"), selector.get("pool"), selector.get("device"), body["spec"]["taint"]["effect"]
+    )
+
 
 _MIB = 2**20
 _BLOCKING_EFFECTS = ("NoSchedule", "NoExecute")

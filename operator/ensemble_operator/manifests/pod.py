@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
+import json
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from ensemble_operator.api.placement import Placement
-from ensemble_operator.inventory.pod_record import CONTAINER
+from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.usage import CONTAINER
 from ensemble_operator.manifests import model_volumes as models
+from ensemble_operator.manifests.exposure import TOKEN_FOLDER
 from ensemble_operator.manifests.model_volumes import CACHE, FetchStep
-from ensemble_operator.manifests.names import make_shards_name, make_token_name
-from ensemble_operator.manifests.objects import Object
+from ensemble_operator.manifests.objects import Object, make_shards_name, make_token_name
 from ensemble_operator.manifests.resources import Resources, format_memory
 from ensemble_operator.manifests.runtime_config import PORT
 from ensemble_operator.manifests.settings import PodSettings
-from ensemble_operator.manifests.token import TOKEN_FOLDER
 from ensemble_runtime.config import Serving
 
 CONFIG_FOLDER = "/etc/ensemble"
@@ -255,3 +256,37 @@ def _collect_placement_fields(placement: Placement, settings: PodSettings) -> Ob
         "imagePullSecrets": [{"name": name} for name in secrets] or None,
     }
     return {name: value for name, value in given.items() if value is not None}
+
+
+# The ResourceClaimTemplate of a pod for single GPUs, as ResourceSlices publish them.
+
+
+def build_claim_template(metadata: Object, devices: Sequence[Device], settings: PodSettings) -> Object:
+    """A ResourceClaimTemplate with one request for each device, by UUID; the claim comes and goes with its pod.
+
+    Args:
+        metadata: Its name is the pod's.
+        devices: GPUs that drivers publish, 32 at the most: what one claim can hold.
+        settings: Tells of the drivers.
+    """
+    requests = [
+        {"name": f"slot-{i}", "exactly": _build_device_request(device, settings)} for i, device in enumerate(devices)
+    ]
+    return {
+        "apiVersion": "resource.k8s.io/v1",
+        "kind": "ResourceClaimTemplate",
+        "metadata": metadata,
+        "spec": {"metadata": {"labels": dict(metadata["labels"])}, "spec": {"devices": {"requests": requests}}},
+    }
+
+
+def _build_device_request(device: Device, settings: PodSettings) -> Object:
+    assert device.driver is not None
+    words, driver = settings.drivers[device.driver], json.dumps(device.driver)
+    # Guarded: to read an attribute that a device lacks is an error, which ends the search for all devices.
+    attribute = f"device.attributes[{driver}].{words.uuid}"
+    selects = f"device.driver == {driver} && has({attribute}) && {attribute} == {json.dumps(device.uuid)}"
+    return {
+        "deviceClassName": device.device_class or words.device_class or device.driver,
+        "selectors": [{"cel": {"expression": selects}}],
+    }

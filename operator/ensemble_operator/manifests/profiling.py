@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble, MemberSpec
+from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import get_resource_name
 from ensemble_operator.manifests import labels, model_volumes
-from ensemble_operator.manifests.claim import build_claim_template
-from ensemble_operator.manifests.container_limits import MEMORY, ResourceLimits
-from ensemble_operator.manifests.fold_groups import can_be_fused
+from ensemble_operator.manifests.fusion import can_be_fused
 from ensemble_operator.manifests.model_volumes import CACHE
-from ensemble_operator.manifests.names import hash_json as hashed
-from ensemble_operator.manifests.names import make_profiling_name
-from ensemble_operator.manifests.objects import Object, Owner, build_config_map
-from ensemble_operator.manifests.pod import CONFIG_FOLDER, TERMINATION_LOG, build_pod_spec
+from ensemble_operator.manifests.objects import Object, Owner, build_config_map, make_profiling_name
+from ensemble_operator.manifests.objects import hash_json as hashed
+from ensemble_operator.manifests.pod import CONFIG_FOLDER, TERMINATION_LOG, build_claim_template, build_pod_spec
+from ensemble_operator.manifests.resource_limits import MEMORY, ResourceLimits
 from ensemble_operator.manifests.resources import MIB, TORCH_BYTES, Resources
 from ensemble_operator.manifests.runtime_config import to_runtime_device
 from ensemble_operator.manifests.settings import PodSettings
@@ -28,6 +28,50 @@ from ensemble_operator.profiles.table import dump_known_point, parse_point
 from ensemble_runtime.config import DeviceKind, Member, TensorSpec, core_count
 from ensemble_runtime.config.sizes import GPU_CELL_BYTES
 from ensemble_runtime.util.termination_message import unpack
+
+# Which ModelProfiles hold for the rows of an ensemble: a model costs more the larger they are. Pure.
+
+
+@dataclass(frozen=True, slots=True)
+class RowSize:
+    """The rows that an ensemble gives its models."""
+
+    row_bytes: int
+    elsewhere: frozenset[str] = frozenset()
+    """Digests of models that an older ensemble gives rows of another size."""
+
+
+def is_measured(document: ModelProfile) -> bool:
+    """Whether an operator has measured it; otherwise somebody wrote it."""
+    return document.metadata.labels.get("app.kubernetes.io/managed-by") == labels.MANAGER
+
+
+def lacks_row_size(document: ModelProfile) -> bool:
+    """Whether it was measured with rows of a size that nobody noted."""
+    return document.spec.row_bytes is None and is_measured(document)
+
+
+def select_profiles(documents: Iterable[ModelProfile], rows: RowSize) -> tuple[ModelProfile, ...]:
+    """The profiles that hold for such rows; of one point the last counts, so what is written for these is last."""
+    possible = [document for document in documents if document.spec.row_bytes in (None, rows.row_bytes)]
+    stated = {_get_profile_key(document) for document in possible if document.spec.row_bytes is not None}
+    holding = [
+        document
+        for document in possible
+        if not lacks_row_size(document) or _is_assumed_to_match(document, rows, stated)
+    ]
+    return tuple(sorted(holding, key=lambda one: one.spec.row_bytes is not None and not is_measured(one)))
+
+
+def _is_assumed_to_match(document: ModelProfile, rows: RowSize, stated: Container[object]) -> bool:
+    """Whether what notes no size is taken for one of these rows."""
+    return document.spec.model.sha256 not in rows.elsewhere and _get_profile_key(document) not in stated
+
+
+def _get_profile_key(document: ModelProfile) -> object:
+    spec = document.spec
+    return spec.model.sha256, spec.device_type, spec.precision, spec.partition
+
 
 REQUEST_FILE = "request.json"
 DEADLINE_SECONDS = 3600

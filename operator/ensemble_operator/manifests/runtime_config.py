@@ -8,13 +8,16 @@ from dataclasses import dataclass
 
 from ensemble_operator.api.ensemble import InferenceEnsemble, MemberSpec
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.manifests.cascade_stages import apply_planned_stages
-from ensemble_operator.manifests.exposure import configure_head_serving, configure_shard_serving
-from ensemble_operator.manifests.fold_groups import split_groups_by_stage
+from ensemble_operator.manifests.exposure import TOKEN_FILE, configure_head_serving, configure_shard_serving
+from ensemble_operator.manifests.fusion import split_groups_by_stage
 from ensemble_operator.manifests.model_volumes import resolve_source_in_pod
-from ensemble_operator.manifests.pod_plans import PodPlan
-from ensemble_operator.manifests.resources import get_cell_bytes, get_incremental_bytes, get_second_device_bytes
-from ensemble_operator.manifests.token import TOKEN_FILE
+from ensemble_operator.manifests.planning_problem import apply_planned_stages
+from ensemble_operator.manifests.resources import (
+    PodPlan,
+    get_cell_bytes,
+    get_incremental_bytes,
+    get_second_device_bytes,
+)
 from ensemble_operator.planner.plan import Plan
 from ensemble_runtime import config
 from ensemble_runtime.config import (

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.slices import DRIVERS, DriverSchema
-from ensemble_operator.manifests.container_limits import ResourceLimits
 from ensemble_operator.manifests.model_volumes import CACHE
+from ensemble_operator.manifests.resource_limits import ResourceLimits
 from ensemble_runtime.config import DeviceKind, ModelFormat
 
 USER = 65532

@@ -10,7 +10,7 @@ from typing import Any
 
 from ensemble_operator.api.objective import Goal
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.slot_numbers import get_pod_group
+from ensemble_operator.inventory.pools import get_pod_group
 from ensemble_operator.planner.problem import Problem
 
 

@@ -18,8 +18,8 @@ from typing import Any, Self
 
 from beds.client import Manifest
 from beds.kwok import Kwok
-from ensemble_operator.inventory.node_record import parse_resource_list
-from ensemble_operator.inventory.pod_record import parse_pod_usage
+from ensemble_operator.inventory.node import parse_resource_list
+from ensemble_operator.inventory.usage import parse_pod_usage
 
 _PERIOD = 0.2
 

@@ -21,7 +21,7 @@ from ensemble_operator.cli.output import OutputFormat
 from ensemble_operator.cli.plan_tables import render_plan
 from ensemble_operator.cli.planning_input import PlanningInput, prepare_planning
 from ensemble_operator.cli.profile_report import show_profiles
-from ensemble_operator.inventory.local_devices import discover_local_devices
+from ensemble_operator.inventory.local import discover_local_devices
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.store import ProfileStore, get_default_root, read_cpu_model

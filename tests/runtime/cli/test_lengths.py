@@ -11,7 +11,7 @@ from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.input_lengths import apply_length_limits
-from ensemble_operator.inventory.local_devices import discover_local_devices
+from ensemble_operator.inventory.local import discover_local_devices
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.storage.cache import fetch
 

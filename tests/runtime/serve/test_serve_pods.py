@@ -13,8 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 from sample_plans import SETTINGS, UID, cpu, make_ensemble, make_plan_on
 
-from ensemble_operator.manifests.deployment import build_replica_objects
-from ensemble_operator.manifests.token import TOKEN_FILE
+from ensemble_operator.manifests.exposure import TOKEN_FILE
+from ensemble_operator.manifests.replica import build_replica_objects
 
 Serve = Callable[[dict[str, Any]], Any]
 Weights = dict[Path, NDArray[np.float32]]

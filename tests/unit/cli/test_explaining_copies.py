@@ -11,9 +11,8 @@ from sample_plans import DIGESTS, MIB, SETTINGS, UID, gpu, make_ensemble
 
 from ensemble_operator.cli.cluster_explain import show_explanation
 from ensemble_operator.cli.output import OutputFormat
-from ensemble_operator.manifests.cascade_stages import with_stage_ratios
-from ensemble_operator.manifests.deployment import build_replica_objects
-from ensemble_operator.manifests.planning_problem import build_problem
+from ensemble_operator.manifests.planning_problem import build_problem, with_stage_ratios
+from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import ProfileTable

@@ -14,7 +14,7 @@ from rich.console import Console
 
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.plan_tables import defer_first_interrupt, find_best_plans, render_plan
-from ensemble_operator.inventory.simulated import build_simulated_devices
+from ensemble_operator.inventory.local import build_simulated_devices
 from ensemble_operator.manifests.planning_problem import build_problem
 from ensemble_operator.planner.problem import Problem
 from ensemble_operator.profiles.table import parse_model_profiles

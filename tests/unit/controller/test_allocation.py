@@ -11,9 +11,9 @@ import pytest
 from ensemble_operator.api.objective import Goal, Objective
 from ensemble_operator.controller.allocation import Allocation, allocate
 from ensemble_operator.controller.copy_placement import DeviceRequest, Replica, plan_on_devices, sample_devices
+from ensemble_operator.inventory.constraints import NodeConstraints
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory, Node, Taint
-from ensemble_operator.inventory.terms import NodeConstraints
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import PlanMember, Problem
 from ensemble_operator.planner.solve import make_plan

@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 
 from ensemble_operator.controller.allocation import Allocation, allocate
 from ensemble_operator.controller.copy_placement import DeviceRequest, Replica
+from ensemble_operator.inventory.constraints import NodeConstraints
 from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS, count_cores
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory, Node
-from ensemble_operator.inventory.terms import NodeConstraints
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import PlanMember, Problem
 from ensemble_operator.planner.solve import make_plan

@@ -10,10 +10,10 @@ from ensemble_operator.controller.decision import OVERVIEW
 from ensemble_operator.controller.missing_profiles import profiling_pod_name
 from ensemble_operator.controller.records import parse_record
 from ensemble_operator.controller.resource_kinds import ENSEMBLES, NODES, PODS, PROFILES, QUOTAS, REVISIONS, VOLUMES
-from ensemble_operator.manifests.deployment import build_replica_objects
-from ensemble_operator.manifests.edition import RolloutFailure, build_controller_revision, hash_desired_spec
 from ensemble_operator.manifests.objects import Owner
 from ensemble_operator.manifests.profiling import build_profiling_objects
+from ensemble_operator.manifests.replica import build_replica_objects
+from ensemble_operator.manifests.revision import RolloutFailure, build_controller_revision, hash_desired_spec
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_runtime.config import Partition, PartitionObjective
 

@@ -13,7 +13,7 @@ from ensemble_operator.controller.cluster_state import GIVEN_UP, REFUSED
 from ensemble_operator.controller.decide import Scheduler
 from ensemble_operator.controller.records import parse_record
 from ensemble_operator.controller.resource_kinds import ENSEMBLES
-from ensemble_operator.manifests.deployment import build_replica_objects
+from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_runtime.config import RuntimeConfig
 
 EDITS = {"edited": "abCdef", "added first": "gabcdef", "added between": "abgcdef", "added last": "abcdefg"}

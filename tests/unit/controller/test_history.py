@@ -9,8 +9,8 @@ from ensemble_operator.controller.history import find_failure, find_last_good, u
 from ensemble_operator.controller.progress import Progress
 from ensemble_operator.controller.records import parse_record
 from ensemble_operator.controller.resource_kinds import REVISIONS
-from ensemble_operator.manifests.edition import RolloutFailure, hash_desired_spec, hash_spec_revision, restore_spec
 from ensemble_operator.manifests.objects import Owner
+from ensemble_operator.manifests.revision import RolloutFailure, hash_desired_spec, hash_spec_revision, restore_spec
 
 OWNER = Owner("digits", "n", "uid")
 DIGESTS = {"a": "a" * 64}

@@ -11,7 +11,7 @@ from ensemble_operator.controller.pod_rollout import RolloutStep
 from ensemble_operator.controller.records import ContainerExit, EnsembleRecord, ManagedPod
 from ensemble_operator.controller.status_report import RuntimeStats, StatusInput, compute_status
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.manifests.deployment import build_replica_objects
+from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import PlanMember, Problem

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from ensemble_operator.inventory.product import compute_usable_bytes
+from ensemble_operator.inventory.node import compute_usable_bytes
 from ensemble_runtime.config import Device, RuntimeConfig
 from ensemble_runtime.devices.discovery import required_memory, resolve_slots
 from ensemble_runtime.errors import DeviceUnavailableError

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ensemble_operator.inventory.gpu_labels import assign_slot_names, get_resource_name, offer_labelled_gpus
-from ensemble_operator.inventory.node_record import parse_node
+from ensemble_operator.inventory.node import parse_node
 
 MIB = 2**20
 RESERVE = 600 * MIB

@@ -10,10 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_operator.inventory.node_record import parse_node
-from ensemble_operator.inventory.pod_record import collect_broken_devices, collect_held_devices, parse_pod_usage
-from ensemble_operator.inventory.product import device_type
-from ensemble_operator.inventory.quantity import parse_quantity
+from ensemble_operator.inventory.node import device_type, parse_node, parse_quantity
+from ensemble_operator.inventory.usage import collect_broken_devices, collect_held_devices, parse_pod_usage
 
 
 @pytest.mark.parametrize(

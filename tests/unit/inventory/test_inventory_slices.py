@@ -6,10 +6,15 @@ from typing import Any
 
 import pytest
 
-from ensemble_operator.inventory.claim_record import collect_foreign_devices, parse_claim_usage
-from ensemble_operator.inventory.offer import GpuOffer
-from ensemble_operator.inventory.slices import DRIVERS, DriverSchema, offer_published_gpus, parse_slice
-from ensemble_operator.inventory.taint_rule import parse_taint_rule
+from ensemble_operator.inventory.node import GpuOffer
+from ensemble_operator.inventory.slices import (
+    DRIVERS,
+    DriverSchema,
+    offer_published_gpus,
+    parse_slice,
+    parse_taint_rule,
+)
+from ensemble_operator.inventory.usage import collect_foreign_devices, parse_claim_usage
 
 MIB = 2**20
 

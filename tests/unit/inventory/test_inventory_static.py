@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from ensemble_operator.inventory.builder import build_inventory
 from ensemble_operator.inventory.static import parse_static_inventory
-from ensemble_operator.inventory.survey import build_inventory
 from ensemble_runtime.errors import ManifestError
 
 TEXT = """\

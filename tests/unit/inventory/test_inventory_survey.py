@@ -10,15 +10,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ensemble_operator.api.placement import Toleration
-from ensemble_operator.inventory.claim_record import parse_claim_usage
+from ensemble_operator.inventory.builder import build_inventory
+from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable, must_leave
 from ensemble_operator.inventory.cpu import build_cpu_devices, count_cores
-from ensemble_operator.inventory.node import Inventory, Node
-from ensemble_operator.inventory.node_record import parse_node
-from ensemble_operator.inventory.pod_record import collect_held_devices, parse_pod_usage
+from ensemble_operator.inventory.node import Inventory, Node, parse_node
 from ensemble_operator.inventory.slices import parse_slice
 from ensemble_operator.inventory.static import parse_static_inventory
-from ensemble_operator.inventory.survey import build_inventory
-from ensemble_operator.inventory.terms import NodeConstraints, explain_unschedulable, must_leave
+from ensemble_operator.inventory.usage import collect_held_devices, parse_claim_usage, parse_pod_usage
 
 
 def survey(nodes: list[Any], pods: Any = (), slices: Any = (), claims: Any = (), **more: Any) -> Inventory:

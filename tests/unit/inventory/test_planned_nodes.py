@@ -6,13 +6,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_operator.inventory.node_record import NodeRecord
-from ensemble_operator.inventory.planned_nodes import list_planned_nodes, reserve_new_nodes
-from ensemble_operator.inventory.pod_record import PodUsage
-from ensemble_operator.inventory.pool import StaticPool
-from ensemble_operator.inventory.slot_numbers import SLOTS_PER_NODE, get_planned_node_number
-from ensemble_operator.inventory.terms import NodeConstraints, explain_unschedulable
-from ensemble_operator.inventory.volume_record import parse_volume
+from ensemble_operator.inventory.constraints import NodeConstraints, explain_unschedulable, parse_volume
+from ensemble_operator.inventory.node import NodeRecord
+from ensemble_operator.inventory.pools import (
+    SLOTS_PER_NODE,
+    get_planned_node_number,
+    list_planned_nodes,
+    reserve_new_nodes,
+)
+from ensemble_operator.inventory.static import StaticPool
+from ensemble_operator.inventory.usage import PodUsage
 
 GPU = "nvidia.com/gpu"
 

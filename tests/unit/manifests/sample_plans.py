@@ -10,14 +10,17 @@ import yaml
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.manifests.budget import build_disruption_budget
-from ensemble_operator.manifests.deployment import build_replica_objects, spans_nodes
 from ensemble_operator.manifests.exposure import with_default_ports
-from ensemble_operator.manifests.network import build_shard_network_policy
 from ensemble_operator.manifests.objects import Owner
-from ensemble_operator.manifests.pod_plans import split_plan_by_pod
+from ensemble_operator.manifests.replica import build_replica_objects, spans_nodes
+from ensemble_operator.manifests.resources import split_plan_by_pod
 from ensemble_operator.manifests.revision import hash_pod_revision
-from ensemble_operator.manifests.service import build_service, build_shards_service
+from ensemble_operator.manifests.services import (
+    build_disruption_budget,
+    build_service,
+    build_shard_network_policy,
+    build_shards_service,
+)
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import PlanMember, Problem

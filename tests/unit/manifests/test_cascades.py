@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from sample_plans import DIGESTS, cpu, make_ensemble, make_plan
 
-from ensemble_operator.manifests.cascade_stages import build_open_stages, get_member_loads
+from ensemble_operator.manifests.planning_problem import build_open_stages, get_member_loads
 from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_operator.planner.staging import with_loads
 from ensemble_runtime.config import Listen, Rule

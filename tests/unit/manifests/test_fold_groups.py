@@ -11,7 +11,7 @@ import yaml
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.manifests.fold_groups import add_missing_fusion_costs, can_be_fused, find_fusion_groups
+from ensemble_operator.manifests.fusion import add_missing_fusion_costs, can_be_fused, find_fusion_groups
 from ensemble_operator.manifests.planning_problem import build_problem
 from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_operator.planner.solve import make_plan

@@ -10,10 +10,10 @@ import pytest
 from sample_plans import DIGESTS, SETTINGS, UID, children, cpu, gpu, make_ensemble, make_plan
 
 from ensemble_operator.manifests import labels
-from ensemble_operator.manifests.deployment import build_replica_objects
 from ensemble_operator.manifests.model_volumes import plan_fetch_steps
-from ensemble_operator.manifests.names import MAX_NAME, append_suffix, make_config_map_name, make_pod_name
+from ensemble_operator.manifests.objects import MAX_NAME, append_suffix, make_config_map_name, make_pod_name
 from ensemble_operator.manifests.profiling import build_profiling_objects, parse_profiles
+from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_operator.manifests.revision import hash_pod_revision
 from ensemble_operator.manifests.runtime_config import to_runtime_member
 from ensemble_operator.manifests.settings import PodSettings

@@ -9,8 +9,8 @@ import pytest
 from sample_plans import SETTINGS, UID, cpu, gpu, make_ensemble
 
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.manifests.container_limits import ResourceLimits, merge_limits, parse_limit_range, parse_quota
 from ensemble_operator.manifests.profiling import build_profiling_objects
+from ensemble_operator.manifests.resource_limits import ResourceLimits, merge_limits, parse_limit_range, parse_quota
 
 MIB = 2**20
 

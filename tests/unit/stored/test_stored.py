@@ -17,8 +17,7 @@ from ensemble_operator.cli.planning_input import PlanningInput, prepare_planning
 from ensemble_operator.controller.edition_record import parse_spec_revision
 from ensemble_operator.controller.records import ProfileRecord, parse_record
 from ensemble_operator.controller.resource_kinds import PROFILES
-from ensemble_operator.manifests.edition import hash_desired_spec, hash_spec_revision, restore_spec
-from ensemble_operator.manifests.revision import hash_pod_revision
+from ensemble_operator.manifests.revision import hash_desired_spec, hash_pod_revision, hash_spec_revision, restore_spec
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.store import ProfileStore, get_default_root
 from ensemble_operator.profiles.table import parse_model_profiles

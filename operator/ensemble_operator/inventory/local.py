@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from pydantic import TypeAdapter
 
+from ensemble_operator.api.ensemble import SimulatedDevices
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_runtime import config
+from ensemble_runtime.config import DeviceKind
 
 _DEVICES = TypeAdapter(tuple[config.Device, ...])
 
@@ -30,4 +32,19 @@ def discover_local_devices(
     return tuple(
         Device(d.name, node, d.kind, d.type, d.memory_bytes, d.cores, d.uuid, source="local")
         for d in _DEVICES.validate_python(found)
+    )
+
+
+# The simulated devices of a manifest.
+
+
+MIB = 2**20
+
+
+def build_simulated_devices(stated: Iterable[SimulatedDevices], node: str = "local") -> tuple[Device, ...]:
+    """Devices sim0, sim1, ... in the order stated, all on one node."""
+    types = [entry for entry in stated for _ in range(entry.count)]
+    return tuple(
+        Device(f"sim{i}", node, DeviceKind.SIMULATED, entry.type, entry.memory_mib * MIB, source="manifest")
+        for i, entry in enumerate(types)
     )

@@ -10,7 +10,7 @@ from typing import Any
 
 from ensemble_operator.inventory.cpu import compute_pod_millis
 from ensemble_operator.inventory.gpu_labels import is_slot
-from ensemble_operator.inventory.node_record import parse_resource_list
+from ensemble_operator.inventory.node import parse_resource_list
 from ensemble_runtime.config import core_count
 
 DEVICES = "ensembles.dev/devices"
@@ -143,3 +143,37 @@ def _compute_pod_requests(spec: Mapping[str, Any]) -> dict[str, int]:
 
 def _parse_container_requests(container: Mapping[str, Any]) -> Counter[str]:
     return Counter(parse_resource_list((container.get("resources") or {}).get("requests") or {}))
+
+
+# The record of a ResourceClaim: its allocated devices.
+
+
+DeviceId = tuple[str, str, str]
+"""Driver, pool and name of a published device."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimUsage:
+    """A claim that has devices."""
+
+    namespace: str
+    name: str
+    ours: bool
+    devices: frozenset[DeviceId]
+
+
+def parse_claim_usage(claim: Mapping[str, Any]) -> ClaimUsage | None:
+    """The devices of a ResourceClaim; None where it has none. Administrators' access reserves no device."""
+    metadata = claim["metadata"]
+    allocation = (claim.get("status") or {}).get("allocation") or {}
+    results = (allocation.get("devices") or {}).get("results") or ()
+    devices = frozenset((r["driver"], r["pool"], r["device"]) for r in results if not r.get("adminAccess"))
+    if not devices:
+        return None
+    ours = (metadata.get("labels") or {}).get(MANAGED_BY) == MANAGER
+    return ClaimUsage(metadata.get("namespace") or "", metadata["name"], ours, devices)
+
+
+def collect_foreign_devices(claims: Iterable[ClaimUsage]) -> frozenset[DeviceId]:
+    """The devices that claims of others have."""
+    return frozenset(device for claim in claims if not claim.ours for device in claim.devices)

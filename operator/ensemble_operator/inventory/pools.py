@@ -2,20 +2,48 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
+import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import count, islice
 
+from pydantic import TypeAdapter, ValidationError
+
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.gpu_labels import GPU
-from ensemble_operator.inventory.node import InventorySource, Node, Taint
-from ensemble_operator.inventory.node_record import NodeRecord
-from ensemble_operator.inventory.pod_record import PodUsage
-from ensemble_operator.inventory.pool import StaticPool, is_spot
-from ensemble_operator.inventory.product import compute_usable_bytes, device_type
-from ensemble_operator.inventory.slot_numbers import SLOTS_PER_NODE, get_planned_node_number
-from ensemble_runtime.config import DeviceKind
+from ensemble_operator.inventory.gpu_labels import GPU, get_resource_name, offer_labelled_gpus
+from ensemble_operator.inventory.node import InventorySource, Node, NodeRecord, Taint, compute_usable_bytes, device_type
+from ensemble_operator.inventory.static import StaticGpus, StaticPool, is_spot
+from ensemble_operator.inventory.usage import PodUsage
+from ensemble_runtime.config import DeviceKind, Schema
+
+# Numbers of slots: those of nodes to come tell which node that was to be, wherever their pod has landed.
+#
+# A slot keeps its name when its node comes, and no other slot of the cluster has the same: so a plan for a node to come
+# is the same plan on the node that came, and the pods that serve it stay.
+
+
+SLOTS_PER_NODE = 10_000
+"""More than any node has of one kind: the slots of the N-th node to come have numbers from N times this on."""
+
+_SLOT_NUMBER = re.compile(r"\d{1,9}$")
+
+
+def get_planned_node_number(name: str) -> int:
+    """Which node to come an anonymous slot belongs to; 0: none, its node was there."""
+    found = _SLOT_NUMBER.search(name)
+    return int(found[0]) // SLOTS_PER_NODE if found else 0
+
+
+def get_pod_group(device: Device) -> str:
+    """What the devices of one pod have in common: their node, or the node to come that they were planned on."""
+    if device.uuid is not None or device.kind is DeviceKind.SIMULATED:
+        return device.node
+    number = get_planned_node_number(device.name)
+    return f"+{number}" if number else device.node
+
 
 _MAX_PLANNED_NODES = 16
 """Most nodes of a pool that are offered at a time besides those that pods wait for: the next cycle offers more."""
@@ -160,3 +188,87 @@ def _build_planned_gpus(
     for number in range(first, first + gpus.count):
         type_, source, price = device_type(gpus.type), InventorySource.STATIC, (pool.price or 0.0) / gpus.count
         yield Device(f"gpu{number}", node, DeviceKind.GPU, type_, memory, source=source, price=price, awaits=awaits)
+
+
+# What nodes of a pool have, as seen on earlier ones: it takes precedence over what is stated.
+
+
+class NodeShape(Schema):
+    """What pods can have of a node."""
+
+    gpus: StaticGpus | None = None
+    cores: int
+    memory_mib: int
+
+
+NodeShapes = Mapping[str, NodeShape]
+"""By what tells a pool as it is stated: who states it otherwise means another."""
+_SHAPES = TypeAdapter(dict[str, NodeShape])
+
+
+def observe_node_shapes(
+    pools: Sequence[StaticPool], nodes: Iterable[NodeRecord], pods: Iterable[PodUsage], before: NodeShapes
+) -> NodeShapes:
+    """What is known of the pools by now.
+
+    Args:
+        pools: As stated.
+        nodes: Those that are there.
+        pods: What pods take; daemons take their part of every node.
+        before: What was known.
+    """
+    if not pools:
+        return {}
+    daemons: dict[str, Counter[str]] = {}
+    for pod in pods:
+        if pod.daemon:
+            daemons.setdefault(pod.node, Counter()).update(pod.requests)
+    found = {key: before[key] for pool in pools if (key := _make_pool_key(pool)) in before}
+    ready = [node for node in nodes if node.ready]
+    for pool in pools:
+        own = [_measure_node(node, daemons.get(node.name, {})) for node in ready if pool.owns(node.labels)]
+        # GPUs are told of later than their node, and not at all while their plugin starts anew.
+        key = _make_pool_key(pool)
+        expects = pool.gpus is not None or (key in found and found[key].gpus is not None)
+        whole = [shape for shape in own if shape.cores > 0 and (shape.gpus is not None or not expects)]
+        if whole:
+            found[key] = min(whole, key=_rank_shape)
+    return found
+
+
+def apply_node_shapes(pools: Iterable[StaticPool], shapes: NodeShapes) -> tuple[StaticPool, ...]:
+    """The pools with what is known of their nodes; without pools of which nothing is known."""
+    known = (pool.model_copy(update=dict(shapes.get(_make_pool_key(pool), ()))) for pool in pools)
+    return tuple(pool for pool in known if pool.cores and pool.memory_mib)
+
+
+def dump_node_shapes(shapes: NodeShapes) -> str:
+    """As it is kept, for an operator that starts while a pool is empty."""
+    plain = {name: shape.model_dump(mode="json", by_alias=True, exclude_none=True) for name, shape in shapes.items()}
+    return json.dumps(plain, sort_keys=True)
+
+
+def parse_node_shapes(text: str) -> NodeShapes:
+    """What was kept; nothing where that cannot be read."""
+    try:
+        return _SHAPES.validate_json(text)
+    except ValidationError:
+        return {}
+
+
+def _make_pool_key(pool: StaticPool) -> str:
+    stated = pool.model_dump_json(include={"labels", "gpus", "cores", "memory_mib"})
+    return f"{pool.name}-{hashlib.sha256(stated.encode()).hexdigest()[:8]}"
+
+
+def _measure_node(node: NodeRecord, daemons: Mapping[str, int]) -> NodeShape:
+    gpus = [device for device in offer_labelled_gpus(node, {}, (), 0).devices if get_resource_name(device) == GPU]
+    alike = StaticGpus(type=gpus[0].type, count=len(gpus), memory_mib=gpus[0].memory_bytes // _MIB) if gpus else None
+    cores = (node.allocatable.get("cpu", 0) - daemons.get("cpu", 0)) // 1000
+    memory = (node.allocatable.get("memory", 0) - daemons.get("memory", 0)) // _MIB
+    return NodeShape(gpus=alike, cores=max(0, cores), memory_mib=max(0, memory))
+
+
+def _rank_shape(shape: NodeShape) -> tuple[int, int, int, int]:
+    count, memory = (shape.gpus.count, shape.gpus.memory_mib) if shape.gpus else (0, 0)
+    return count, memory, shape.cores, shape.memory_mib

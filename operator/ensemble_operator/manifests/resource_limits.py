@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ensemble_operator.inventory.gpu_labels import GPU
-from ensemble_operator.inventory.node_record import parse_resource_list
+from ensemble_operator.inventory.node import parse_resource_list
 
 CPU, MEMORY = "cpu", "memory"
 _LIMIT_TO_REQUEST_RATIO = 4

@@ -8,23 +8,33 @@ from dataclasses import dataclass
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.manifests import labels, model_volumes
-from ensemble_operator.manifests.claim import build_claim_template
-from ensemble_operator.manifests.edition import SPEC_REVISION_LABEL, hash_spec_revision
 from ensemble_operator.manifests.exposure import mount_serving_secrets
 from ensemble_operator.manifests.model_volumes import CACHE
-from ensemble_operator.manifests.names import make_config_map_name, make_pod_name, make_shards_name
-from ensemble_operator.manifests.objects import Object, Owner, build_config_map, hash_config_data
+from ensemble_operator.manifests.objects import (
+    Object,
+    Owner,
+    build_config_map,
+    hash_config_data,
+    make_config_map_name,
+    make_pod_name,
+    make_shards_name,
+)
 from ensemble_operator.manifests.pod import (
     CONFIG_FILE,
     CONFIG_FOLDER,
     TERMINATION_LOG,
     add_serving_settings,
     add_shard_settings,
+    build_claim_template,
     build_pod_spec,
 )
-from ensemble_operator.manifests.pod_plans import PodPlan, split_plan_by_pod
-from ensemble_operator.manifests.resources import compute_resources
-from ensemble_operator.manifests.revision import hash_pod_revision, hash_replica
+from ensemble_operator.manifests.resources import PodPlan, compute_resources, split_plan_by_pod
+from ensemble_operator.manifests.revision import (
+    SPEC_REVISION_LABEL,
+    hash_pod_revision,
+    hash_replica,
+    hash_spec_revision,
+)
 from ensemble_operator.manifests.runtime_config import (
     PORT,
     RemotePart,

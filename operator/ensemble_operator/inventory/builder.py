@@ -6,22 +6,19 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
-from ensemble_operator.inventory.claim_record import ClaimUsage, collect_foreign_devices
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import list_gpu_resources, offer_labelled_gpus
-from ensemble_operator.inventory.node import UNLIMITED_PODS, Inventory, InventorySource, Node
-from ensemble_operator.inventory.node_record import NodeRecord
-from ensemble_operator.inventory.offer import GpuOffer
-from ensemble_operator.inventory.pod_record import PodUsage
+from ensemble_operator.inventory.node import UNLIMITED_PODS, GpuOffer, Inventory, InventorySource, Node, NodeRecord
 from ensemble_operator.inventory.slices import (
     DRIVERS,
     DriverSchema,
     ResourceSlice,
+    TaintRule,
     find_unknown_drivers,
     offer_published_gpus,
 )
 from ensemble_operator.inventory.static import StaticInventory, assume_node_record, offer_static_gpus
-from ensemble_operator.inventory.taint_rule import TaintRule
+from ensemble_operator.inventory.usage import ClaimUsage, PodUsage, collect_foreign_devices
 
 GPU_RESERVE_BYTES = 600 * 2**20
 LINUX = ("linux",)
