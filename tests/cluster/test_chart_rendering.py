@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from beds.helm import CHART, Helm, HelmError, Object
-from ensemble_operator.controller.operator_settings import Settings, env_var_name
+from ensemble_operator.controller.settings import Settings, env_var_name
 from ensemble_operator.inventory.static import parse_static_inventory
 from ensemble_operator.manifests import labels
 

@@ -12,7 +12,7 @@ from beds.controlplane import ControlPlane
 from beds.kwok import Kwok, gpu_node
 from beds.operating import A100, ENSEMBLES, Operator, Space, digest, ensemble, profile
 from beds.processes import wait_for
-from ensemble_operator.controller.missing_profiles import profiling_pod_name
+from ensemble_operator.controller.scheduler.profiles import profiling_pod_name
 from ensemble_runtime.util.termination_message import pack
 
 pytestmark = pytest.mark.timeout(300)

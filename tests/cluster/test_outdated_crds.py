@@ -10,8 +10,8 @@ import pytest
 
 from beds.controlplane import ControlPlane
 from beds.processes import wait_for
-from ensemble_operator.controller.crd_check import find_missing_crd_fields
-from ensemble_operator.controller.kube import connect
+from ensemble_operator.controller.kube.client import connect
+from ensemble_operator.controller.main import find_missing_crd_fields
 
 CRD = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/inferenceensembles.ensembles.dev"
 CRDS = Path(__file__).parents[2] / "crds"

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from ensemble_operator.controller.operator_metrics import Metrics
+from ensemble_operator.controller.metrics import Metrics
 
 ROOT = Path(__file__).parents[2]
 FILES = ROOT / "charts" / "ensembles" / "files"

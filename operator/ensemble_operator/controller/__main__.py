@@ -8,8 +8,8 @@ import os
 import sys
 from importlib.metadata import version
 
-from ensemble_operator.controller.operator_process import run
-from ensemble_operator.controller.operator_settings import Settings, describe_settings
+from ensemble_operator.controller.main import run
+from ensemble_operator.controller.settings import Settings, describe_settings
 from ensemble_runtime.errors import EnsembleError
 
 

@@ -10,12 +10,45 @@ import signal
 import time
 import traceback
 from collections.abc import Callable, Hashable, Mapping
+from dataclasses import dataclass
 from multiprocessing.connection import Connection
-from typing import Any
+from typing import Any, Generic, TypeVar
 
-from ensemble_operator.controller.state_sync import Delta, apply_delta, compute_delta
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.process import die_with_spawner
+
+# Keeps a mapping in sync between two processes: only changes are sent.
+
+
+K = TypeVar("K", bound=Hashable)
+V = TypeVar("V")
+
+
+@dataclass(frozen=True, slots=True)
+class Delta(Generic[K, V]):
+    """From one state of a mapping to the next."""
+
+    changed: dict[K, V]
+    gone: tuple[K, ...]
+
+
+def compute_delta(before: Mapping[K, V], now: Mapping[K, V]) -> Delta[K, V]:
+    """What takes one mapping to the other."""
+    changed = {key: value for key, value in now.items() if key not in before or not _is_unchanged(before[key], value)}
+    return Delta(changed, tuple(key for key in before if key not in now))
+
+
+def _is_unchanged(a: object, b: object) -> bool:
+    """Identity first: most values are the very same object, and comparing those would take most of the time."""
+    return a is b or a == b
+
+
+def apply_delta(mapping: dict[K, V], delta: Delta[K, V]) -> None:
+    """Bring a mapping to the next state."""
+    for key in delta.gone:
+        mapping.pop(key, None)
+    mapping.update(delta.changed)
+
 
 Decide = Callable[[Mapping[Any, Any], float], Mapping[Any, Any]]
 """From the state and the moment (of the monotonic clock) by which planning has to end to the decisions."""

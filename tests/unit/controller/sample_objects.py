@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ensemble_operator.controller.resource_kinds import ENSEMBLES, NODES, PODS, PROFILES
+from ensemble_operator.controller.kube.resources import ENSEMBLES, NODES, PODS, PROFILES
 from ensemble_operator.manifests.settings import PodSettings
 
 A100, L4 = "NVIDIA-A100-SXM4-40GB", "NVIDIA-L4"

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from ensemble_operator.api.objective import Goal, Objective
-from ensemble_operator.controller.allocation import Allocation, allocate
-from ensemble_operator.controller.copy_placement import DeviceRequest, Replica, plan_on_devices, sample_devices
+from ensemble_operator.controller.scheduler.allocation import Allocation, allocate
+from ensemble_operator.controller.scheduler.placement import DeviceRequest, Replica, plan_on_devices, sample_devices
 from ensemble_operator.inventory.constraints import NodeConstraints
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory, Node, Taint

@@ -8,8 +8,8 @@ from collections import Counter
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ensemble_operator.controller.allocation import Allocation, allocate
-from ensemble_operator.controller.copy_placement import DeviceRequest, Replica
+from ensemble_operator.controller.scheduler.allocation import Allocation, allocate
+from ensemble_operator.controller.scheduler.placement import DeviceRequest, Replica
 from ensemble_operator.inventory.constraints import NodeConstraints
 from ensemble_operator.inventory.cpu import GPU_EXCLUSIVE_MILLIS, GPU_MILLIS, count_cores
 from ensemble_operator.inventory.device import Device

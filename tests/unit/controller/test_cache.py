@@ -1,8 +1,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_operator.controller.cache import ObjectCache
-from ensemble_operator.controller.resource_kinds import NODES, SERVICES
+from ensemble_operator.controller.kube.cache import ObjectCache
+from ensemble_operator.controller.kube.resources import NODES, SERVICES
 
 
 def read(_, body):

@@ -7,9 +7,9 @@ from typing import Any
 
 from sample_plans import DIGESTS, SETTINGS, UID, cpu, make_ensemble, make_plan_on
 
-from ensemble_operator.controller.changes import Changes, ObservedObjects, compute_changes
 from ensemble_operator.controller.decision import Decision
-from ensemble_operator.controller.records import EnsembleRecord, ManagedPod
+from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod
+from ensemble_operator.controller.rollout.diff import Changes, ObservedObjects, compute_changes
 from ensemble_operator.manifests.revision import hash_pod_revision
 
 ENSEMBLE = make_ensemble()

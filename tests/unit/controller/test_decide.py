@@ -4,12 +4,11 @@ import time
 import pytest
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.controller.cluster_state import GIVEN_UP, REACHED, REFUSED
-from ensemble_operator.controller.decide import Scheduler
-from ensemble_operator.controller.decision import OVERVIEW
-from ensemble_operator.controller.missing_profiles import profiling_pod_name
-from ensemble_operator.controller.records import parse_record
-from ensemble_operator.controller.resource_kinds import ENSEMBLES, NODES, PODS, PROFILES, QUOTAS, REVISIONS, VOLUMES
+from ensemble_operator.controller.decision import GIVEN_UP, OVERVIEW, REACHED, REFUSED
+from ensemble_operator.controller.kube.records import parse_record
+from ensemble_operator.controller.kube.resources import ENSEMBLES, NODES, PODS, PROFILES, QUOTAS, REVISIONS, VOLUMES
+from ensemble_operator.controller.scheduler.cycle import Scheduler
+from ensemble_operator.controller.scheduler.profiles import profiling_pod_name
 from ensemble_operator.manifests.objects import Owner
 from ensemble_operator.manifests.profiling import build_profiling_objects
 from ensemble_operator.manifests.replica import build_replica_objects

@@ -14,12 +14,11 @@ from sample_objects import IMAGES, KINDS, L4, Body, ensemble, node, pool, profil
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.cli.cluster_explain import _read_replicas
-from ensemble_operator.controller.changes import ObservedObjects, compute_changes
-from ensemble_operator.controller.cluster_state import GIVEN_UP, LEARNT, REFUSED
-from ensemble_operator.controller.decide import Scheduler
-from ensemble_operator.controller.decision import OVERVIEW, Decision
-from ensemble_operator.controller.records import parse_record
-from ensemble_operator.controller.resource_kinds import CONFIG_MAPS, ENSEMBLES, PODS
+from ensemble_operator.controller.decision import GIVEN_UP, LEARNT, OVERVIEW, REFUSED, Decision
+from ensemble_operator.controller.kube.records import parse_record
+from ensemble_operator.controller.kube.resources import CONFIG_MAPS, ENSEMBLES, PODS
+from ensemble_operator.controller.rollout.diff import ObservedObjects, compute_changes
+from ensemble_operator.controller.scheduler.cycle import Scheduler
 
 
 class Cluster:

@@ -4,7 +4,7 @@ import aiohttp
 import pytest
 from prometheus_client import CollectorRegistry
 
-from ensemble_operator.controller.endpoints import Heartbeat, serve_health_and_metrics
+from ensemble_operator.controller.metrics import Heartbeat, serve_health_and_metrics
 
 
 @pytest.mark.parametrize(

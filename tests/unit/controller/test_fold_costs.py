@@ -5,12 +5,12 @@ import json
 import pytest
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.controller.cache import ObjectCache
 from ensemble_operator.controller.decision import Decision, MissingProfile
-from ensemble_operator.controller.missing_profiles import profiling_pod_name
-from ensemble_operator.controller.profiling_pods import ProfilingManager, ProfilingRequest
-from ensemble_operator.controller.records import parse_record
-from ensemble_operator.controller.resource_kinds import ENSEMBLES, PODS, PROFILES
+from ensemble_operator.controller.kube.cache import ObjectCache
+from ensemble_operator.controller.kube.records import parse_record
+from ensemble_operator.controller.kube.resources import ENSEMBLES, PODS, PROFILES
+from ensemble_operator.controller.profiling import ProfilingManager, ProfilingRequest
+from ensemble_operator.controller.scheduler.profiles import profiling_pod_name
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.profiles.profile import Point

@@ -9,10 +9,10 @@ import pytest
 from sample_objects import A100, IMAGES, KINDS, ensemble, node, profile, stamped
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.controller.cluster_state import GIVEN_UP, REFUSED
-from ensemble_operator.controller.decide import Scheduler
-from ensemble_operator.controller.records import parse_record
-from ensemble_operator.controller.resource_kinds import ENSEMBLES
+from ensemble_operator.controller.decision import GIVEN_UP, REFUSED
+from ensemble_operator.controller.kube.records import parse_record
+from ensemble_operator.controller.kube.resources import ENSEMBLES
+from ensemble_operator.controller.scheduler.cycle import Scheduler
 from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_runtime.config import RuntimeConfig
 

@@ -7,9 +7,9 @@ import time
 import pytest
 from sample_objects import KINDS, Body, ensemble, node, profile
 
-from ensemble_operator.controller.decide import Scheduler
 from ensemble_operator.controller.decision import Decision
-from ensemble_operator.controller.records import parse_record
+from ensemble_operator.controller.kube.records import parse_record
+from ensemble_operator.controller.scheduler.cycle import Scheduler
 
 
 def decided(*bodies: Body) -> Decision:

@@ -4,11 +4,9 @@ import pytest
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.controller.decision import Decision, Rollback
-from ensemble_operator.controller.edition_record import SpecRevisionRecord
-from ensemble_operator.controller.history import find_failure, find_last_good, update_history
-from ensemble_operator.controller.progress import Progress
-from ensemble_operator.controller.records import parse_record
-from ensemble_operator.controller.resource_kinds import REVISIONS
+from ensemble_operator.controller.kube.records import SpecRevisionRecord, parse_record
+from ensemble_operator.controller.kube.resources import REVISIONS
+from ensemble_operator.controller.rollout.history import Progress, find_failure, find_last_good, update_history
 from ensemble_operator.manifests.objects import Owner
 from ensemble_operator.manifests.revision import RolloutFailure, hash_desired_spec, hash_spec_revision, restore_spec
 

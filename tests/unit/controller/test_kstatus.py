@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from ensemble_operator.api.status import ConditionType
-from ensemble_operator.controller.kstatus import Condition, derive_kstatus, serialize_conditions
+from ensemble_operator.controller.status.conditions import Condition, derive_kstatus, serialize_conditions
 
 HEALTH = Path(__file__).parents[3] / "examples" / "argocd" / "health.lua"
 WELL = {

@@ -4,9 +4,9 @@ import pytest
 from aiohttp import web
 from kubernetes.aio.client import ApiClient, Configuration
 
-from ensemble_operator.controller.kube import KubeClient, KubeError, retry_until_available
-from ensemble_operator.controller.operator_process import kopf_settings
-from ensemble_operator.controller.resource_kinds import PODS
+from ensemble_operator.controller.kube.client import KubeClient, KubeError, retry_until_available
+from ensemble_operator.controller.kube.resources import PODS
+from ensemble_operator.controller.main import kopf_settings
 
 POD = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "n"}}
 

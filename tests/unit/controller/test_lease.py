@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from ensemble_operator.controller.kube import FORBIDDEN, KubeError
-from ensemble_operator.controller.lease import LeaderElection, RenewalTracker
+from ensemble_operator.controller.kube.client import FORBIDDEN, KubeError
+from ensemble_operator.controller.kube.leader_election import LeaderElection, RenewalTracker
 
 
 class NoRightToWrite:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ensemble_operator.controller.ledger import Ledger
+from ensemble_operator.controller.scheduler.ledger import Ledger
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.node import Inventory, Node
 from ensemble_runtime.config import DeviceKind

@@ -1,7 +1,7 @@
 import kopf
 import pytest
 
-from ensemble_operator.controller.kopf_watches import login
+from ensemble_operator.controller.kube.watch import login
 
 
 @pytest.mark.parametrize(

@@ -6,14 +6,14 @@ from collections import Counter
 
 import pytest
 
-from ensemble_operator.controller.cache import ObjectCache
-from ensemble_operator.controller.decide import Scheduler
-from ensemble_operator.controller.kube import KubeError, Listing
-from ensemble_operator.controller.loop import Reconciler
-from ensemble_operator.controller.operator_metrics import Metrics
-from ensemble_operator.controller.operator_settings import Settings
-from ensemble_operator.controller.resource_kinds import ENSEMBLES, NODES, PODS, PROFILES
-from ensemble_operator.controller.status_report import RuntimeStats
+from ensemble_operator.controller.kube.cache import ObjectCache
+from ensemble_operator.controller.kube.client import KubeError, Listing
+from ensemble_operator.controller.kube.resources import ENSEMBLES, NODES, PODS, PROFILES
+from ensemble_operator.controller.metrics import Metrics
+from ensemble_operator.controller.reconciler import Reconciler
+from ensemble_operator.controller.scheduler.cycle import Scheduler
+from ensemble_operator.controller.settings import Settings
+from ensemble_operator.controller.status.conditions import RuntimeStats
 from ensemble_runtime.util.termination_message import pack
 
 A100 = "NVIDIA-A100-SXM4-40GB"

@@ -12,12 +12,11 @@ import pytest
 from sample_objects import A100, IMAGES, KINDS, L4, Body, ensemble, node, pool, profile, stamped
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.controller.changes import ObservedObjects, compute_changes
-from ensemble_operator.controller.cluster_state import GIVEN_UP, LEARNT, REFUSED
-from ensemble_operator.controller.decide import Scheduler
-from ensemble_operator.controller.decision import OVERVIEW
-from ensemble_operator.controller.records import parse_record
-from ensemble_operator.controller.resource_kinds import CONFIG_MAPS, ENSEMBLES, PODS
+from ensemble_operator.controller.decision import GIVEN_UP, LEARNT, OVERVIEW, REFUSED
+from ensemble_operator.controller.kube.records import parse_record
+from ensemble_operator.controller.kube.resources import CONFIG_MAPS, ENSEMBLES, PODS
+from ensemble_operator.controller.rollout.diff import ObservedObjects, compute_changes
+from ensemble_operator.controller.scheduler.cycle import Scheduler
 
 GPU = "nvidia.com/gpu"
 READY = {"type": "Ready", "status": "True"}

@@ -3,7 +3,7 @@
 import pytest
 
 from ensemble_operator.api.remedies import REMEDIES, advised, unadvised
-from ensemble_operator.controller.notices import events_for_transitions
+from ensemble_operator.controller.status.events import events_for_transitions
 
 
 def status(ready=0, **conditions):

@@ -2,9 +2,9 @@ import asyncio
 
 import pytest
 
-from ensemble_operator.controller.cache import ObjectCache
-from ensemble_operator.controller.object_writer import ObjectWriter
-from ensemble_operator.controller.resource_kinds import PODS, SERVICES
+from ensemble_operator.controller.kube.cache import ObjectCache
+from ensemble_operator.controller.kube.resources import PODS, SERVICES
+from ensemble_operator.controller.kube.writer import ObjectWriter
 
 LEAVES = {"name": "p", "namespace": "n", "uid": "u", "deletionTimestamp": "2026-01-01T00:00:00Z"}
 

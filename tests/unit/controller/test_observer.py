@@ -5,10 +5,10 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from ensemble_operator.controller.cache import ObjectCache
-from ensemble_operator.controller.observer import PodObserver
-from ensemble_operator.controller.resource_kinds import PODS
-from ensemble_operator.controller.status_report import RuntimeStats
+from ensemble_operator.controller.kube.cache import ObjectCache
+from ensemble_operator.controller.kube.resources import PODS
+from ensemble_operator.controller.status.conditions import RuntimeStats
+from ensemble_operator.controller.status.observer import PodObserver
 
 
 def pod(name, ready="True"):

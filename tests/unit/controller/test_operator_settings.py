@@ -1,6 +1,6 @@
 import pytest
 
-from ensemble_operator.controller.operator_settings import Settings, SettingsError, env_var_name
+from ensemble_operator.controller.settings import Settings, SettingsError, env_var_name
 
 IMAGES = {
     "ENSEMBLES_RUNTIME_IMAGE_ONNX": "registry/runtime:onnx",

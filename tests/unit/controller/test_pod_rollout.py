@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ensemble_operator.api.rollout import Strategy
-from ensemble_operator.controller.pod_rollout import DesiredPodSet, RunningPod, next_rollout_step, select_removals
+from ensemble_operator.controller.rollout.strategy import DesiredPodSet, RunningPod, next_rollout_step, select_removals
 
 ROLLING, RECREATE, ON_DELETE = Strategy.ROLLING_UPDATE, Strategy.RECREATE, Strategy.ON_DELETE
 

@@ -1,7 +1,7 @@
 import pytest
 
-from ensemble_operator.controller.records import parse_record
-from ensemble_operator.controller.resource_kinds import PODS
+from ensemble_operator.controller.kube.records import parse_record
+from ensemble_operator.controller.kube.resources import PODS
 
 FAILED = {"exitCode": 66, "reason": "Error", "message": "starts\nHTTP 404\n", "finishedAt": "2026-01-01T00:00:00Z"}
 TOLD = "container fetch-0 ended with 66: HTTP 404"

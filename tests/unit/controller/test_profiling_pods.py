@@ -2,9 +2,9 @@
 
 import pytest
 
-from ensemble_operator.controller.cache import ObjectCache
-from ensemble_operator.controller.profiling_pods import ProfilingManager
-from ensemble_operator.controller.resource_kinds import NODES, PODS
+from ensemble_operator.controller.kube.cache import ObjectCache
+from ensemble_operator.controller.kube.resources import NODES, PODS
+from ensemble_operator.controller.profiling import ProfilingManager
 from ensemble_operator.manifests.settings import PodSettings
 
 IMAGES = PodSettings("runtime:onnx", "runtime:full")

@@ -3,9 +3,9 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from ensemble_operator.controller.pod_rollout import DesiredPodSet
-from ensemble_operator.controller.progress import Progress, check_progress
-from ensemble_operator.controller.records import ManagedPod
+from ensemble_operator.controller.kube.records import ManagedPod
+from ensemble_operator.controller.rollout.history import Progress, check_progress
+from ensemble_operator.controller.rollout.strategy import DesiredPodSet
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests import labels
 from ensemble_runtime.config import DeviceKind

@@ -2,8 +2,8 @@
 
 import dataclasses
 
-from ensemble_operator.controller.records import ManagedPod
-from ensemble_operator.controller.refusing_nodes import NodeRejections
+from ensemble_operator.controller.kube.records import ManagedPod
+from ensemble_operator.controller.scheduler.rejections import NodeRejections
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests import labels
 from ensemble_runtime.config import DeviceKind

@@ -9,14 +9,13 @@ import pytest
 from sample_objects import A100, IMAGES, KINDS, Body, ensemble, node, profile
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.controller.cache import ObjectCache
-from ensemble_operator.controller.cluster_state import GIVEN_UP, REFUSED
-from ensemble_operator.controller.decide import Scheduler
-from ensemble_operator.controller.decision import Decision
-from ensemble_operator.controller.missing_profiles import model_profile_name
-from ensemble_operator.controller.profiling_pods import ProfilingManager, ProfilingRequest
-from ensemble_operator.controller.records import EnsembleRecord, parse_record
-from ensemble_operator.controller.resource_kinds import ENSEMBLES, PODS, PROFILES
+from ensemble_operator.controller.decision import GIVEN_UP, REFUSED, Decision
+from ensemble_operator.controller.kube.cache import ObjectCache
+from ensemble_operator.controller.kube.records import EnsembleRecord, parse_record
+from ensemble_operator.controller.kube.resources import ENSEMBLES, PODS, PROFILES
+from ensemble_operator.controller.profiling import ProfilingManager, ProfilingRequest
+from ensemble_operator.controller.scheduler.cycle import Scheduler
+from ensemble_operator.controller.scheduler.profiles import model_profile_name
 from ensemble_runtime.util.termination_message import pack
 
 SHORT, LONG = 16, 512

@@ -3,7 +3,7 @@ import time
 
 import pytest
 
-from ensemble_operator.controller.solver import CachingSolver
+from ensemble_operator.controller.scheduler.cache import CachingSolver
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.planner.problem import Fold, PlanMember, Problem
 from ensemble_operator.planner.solve import make_plan
@@ -50,7 +50,7 @@ def test_like_questions_are_answered_alike_and_searched_for_once(monkeypatch):
         asked.append(question)
         return make_plan(question, **rest)
 
-    monkeypatch.setattr("ensemble_operator.controller.solver.make_plan", counted)
+    monkeypatch.setattr("ensemble_operator.controller.scheduler.cache.make_plan", counted)
     solve = solver()
     first = solve(problem("gpu0", "gpu1"))
     second = solve(problem("gpu4", "gpu7", node="b", members=("u", "v")))
@@ -101,7 +101,7 @@ def test_pairs_are_planned_once_and_named_as_the_question_names_them(monkeypatch
 
     solve = solver()
     one = solve(partitioned("a", "gpu0", "cpu0"))
-    monkeypatch.setattr("ensemble_operator.controller.solver.make_plan", None)
+    monkeypatch.setattr("ensemble_operator.controller.scheduler.cache.make_plan", None)
     other = solve(partitioned("b", "gpu7", "cpu3"))
 
     assert [(d.name, d.type) for d in one.devices] == [("gpu0", "T4"), ("cpu0", "cpu-1")]

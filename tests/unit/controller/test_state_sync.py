@@ -7,8 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_operator.controller.planning_process import DecisionError, PlanningProcess
-from ensemble_operator.controller.state_sync import apply_delta, compute_delta
+from ensemble_operator.controller.planning_process import DecisionError, PlanningProcess, apply_delta, compute_delta
 
 MAPPINGS = st.dictionaries(st.integers(0, 5), st.text(max_size=2), max_size=6)
 

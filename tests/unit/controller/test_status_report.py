@@ -4,12 +4,12 @@ from dataclasses import replace
 import pytest
 
 from ensemble_operator.api.status import EnsembleStatus
-from ensemble_operator.controller.changes import Changes, ObservedObjects
 from ensemble_operator.controller.decision import Decision, DeviceSupply, MissingProfile, Rollback
-from ensemble_operator.controller.notices import events_for_transitions
-from ensemble_operator.controller.pod_rollout import RolloutStep
-from ensemble_operator.controller.records import ContainerExit, EnsembleRecord, ManagedPod
-from ensemble_operator.controller.status_report import RuntimeStats, StatusInput, compute_status
+from ensemble_operator.controller.kube.records import ContainerExit, EnsembleRecord, ManagedPod
+from ensemble_operator.controller.rollout.diff import Changes, ObservedObjects
+from ensemble_operator.controller.rollout.strategy import RolloutStep
+from ensemble_operator.controller.status.conditions import RuntimeStats, StatusInput, compute_status
+from ensemble_operator.controller.status.events import events_for_transitions
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_operator.manifests.settings import PodSettings
@@ -51,7 +51,7 @@ def pods(ready=True, trouble=None, ended=None):
     own = ManagedPod(
         "p", "t", "u", labels, meta["annotations"], "node", "10.0.0.1", "Running", ready, False, trouble, ended
     )
-    from ensemble_operator.controller.changes import desired_pod_sets
+    from ensemble_operator.controller.rollout.diff import desired_pod_sets
 
     (name,) = desired_pod_sets(ensemble(), DECISION)[0].pods
     return {name: own}

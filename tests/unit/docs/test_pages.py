@@ -14,7 +14,7 @@ from pydantic_core import PydanticUndefined
 from shown import PAGES, ROOT
 
 from ensemble_operator.cli import command_errors
-from ensemble_operator.controller.operator_settings import Settings, SettingsError
+from ensemble_operator.controller.settings import Settings, SettingsError
 from ensemble_runtime import errors
 from ensemble_runtime.config import Serving
 from ensemble_runtime.gateway.http.app import build_app

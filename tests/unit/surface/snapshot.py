@@ -162,7 +162,7 @@ def _endpoints() -> Iterator[Line]:
 
 def _metrics() -> Iterator[Line]:
     """Of the runtime and of the operator, each with its labels; all that only some ensembles have is there once."""
-    from ensemble_operator.controller.operator_metrics import Metrics
+    from ensemble_operator.controller.metrics import Metrics
     from ensemble_runtime.dispatch.port import Agreement, CellStatus, Health, RemoteStatus
     from ensemble_runtime.gateway.telemetry.counters import RequestCounters
     from ensemble_runtime.gateway.telemetry.prometheus import EnsembleCollector
@@ -214,7 +214,7 @@ def _chart() -> Iterator[Line]:
 
 def _settings() -> Iterator[Line]:
     from ensemble_operator.cli import command_errors
-    from ensemble_operator.controller.operator_settings import PREFIX, Settings, SettingsError
+    from ensemble_operator.controller.settings import PREFIX, Settings, SettingsError
     from ensemble_runtime import errors
 
     for name, field in Settings.model_fields.items():

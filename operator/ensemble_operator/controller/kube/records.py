@@ -1,0 +1,451 @@
+"""Records of the cluster's objects: slim, immutable, and equal unless something relevant changed."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import logging
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from pydantic import ValidationError
+
+from ensemble_operator.api.profile import ModelProfile
+from ensemble_operator.controller.kube.resources import (
+    CHILDREN,
+    CLAIMS,
+    ENSEMBLES,
+    LIMIT_RANGES,
+    NODES,
+    PODS,
+    PROFILES,
+    QUOTAS,
+    REVISIONS,
+    SLICES,
+    TAINT_RULES,
+    VOLUMES,
+    Resource,
+)
+from ensemble_operator.inventory.constraints import parse_volume
+from ensemble_operator.inventory.node import parse_node
+from ensemble_operator.inventory.pools import get_pool_name
+from ensemble_operator.inventory.slices import parse_slice, parse_taint_rule
+from ensemble_operator.inventory.usage import (
+    CONTAINER,
+    PodUsage,
+    compute_injected_requests,
+    parse_claim_usage,
+    parse_pod_usage,
+)
+from ensemble_operator.manifests import labels
+from ensemble_operator.manifests.labels import MANAGER
+from ensemble_operator.manifests.resource_limits import parse_limit_range, parse_quota
+from ensemble_operator.manifests.revision import (
+    FAILURE_ANNOTATION,
+    ON_GPUS_ANNOTATION,
+    SERVED_ANNOTATION,
+    SPEC_REVISION_LABEL,
+    RolloutFailure,
+)
+from ensemble_runtime.errors import ModelEvictedError
+
+# What is kept of a ControllerRevision that keeps an edition.
+
+
+@dataclass(frozen=True, slots=True)
+class SpecRevisionRecord:
+    """An edition as it is kept."""
+
+    owner: str | None
+    """Uid of its ensemble."""
+    name: str
+    edition: str
+    ordinal: int
+    created: str
+    content: str
+    """What of the spec makes it, as JSON."""
+    digests: Mapping[str, str]
+    served: bool
+    failure: RolloutFailure | None
+    accelerated: Mapping[int, frozenset[str]] = field(default_factory=dict)
+    """By copy, the members that run on GPUs, or ran there last."""
+
+
+def parse_spec_revision(body: Mapping[str, Any], owner: str | None) -> SpecRevisionRecord | None:
+    """What is kept of a ControllerRevision; None where it is not as we write it, or goes away."""
+    meta, data = body["metadata"], body.get("data") or {}
+    notes = meta.get("annotations") or {}
+    edition = (meta.get("labels") or {}).get(SPEC_REVISION_LABEL)
+    if edition is None or "deletionTimestamp" in meta:
+        return None
+    try:
+        told = json.loads(notes.get(FAILURE_ANNOTATION, "null"))  # a later release may tell more
+        failure = RolloutFailure(told["asked"], told["message"]) if told else None
+        content = json.dumps(data["spec"], sort_keys=True, separators=(",", ":"))
+        digests = {str(member): str(value) for member, value in data["digests"].items()}
+        together = json.loads(notes.get(ON_GPUS_ANNOTATION, "{}")).items()
+        accelerated = {int(copy): frozenset(members.split(",")) for members, copies in together for copy in copies}
+    except (LookupError, TypeError, ValueError, AttributeError):
+        return None
+    ordinal, served = int(body.get("revision", 0)), notes.get(SERVED_ANNOTATION) == "true"
+    created = meta["creationTimestamp"]
+    return SpecRevisionRecord(
+        owner, meta["name"], edition, ordinal, created, content, digests, served, failure, accelerated
+    )
+
+
+DIGEST = "ensembles.dev/digest"
+"""Annotation of a child: the digest of the manifest that it was made from."""
+COMPONENT = "app.kubernetes.io/component"
+URI = "ensembles.dev/uri"
+"""Annotation of a ModelProfile: where the measured file came from, which gives unpinned members their digest."""
+
+logger = logging.getLogger(__name__)
+
+Body = Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class EnsembleRecord:
+    """An InferenceEnsemble as it was written. Two are equal when the specs are, whatever the status."""
+
+    uid: str
+    namespace: str
+    name: str
+    created: str
+    generation: int
+    deleting: bool
+    document: str
+    """The spec, as canonical JSON."""
+    status: str = field(compare=False)
+    """The status, as canonical JSON."""
+
+    def manifest(self) -> dict[str, Any]:
+        """The document that `InferenceEnsemble` reads."""
+        metadata = {"name": self.name, "namespace": self.namespace}
+        spec = json.loads(self.document)
+        return {"apiVersion": ENSEMBLES.api_version, "kind": ENSEMBLES.kind, "metadata": metadata, "spec": spec}
+
+
+@dataclass(frozen=True, slots=True)
+class ProfileRecord:
+    """A ModelProfile that can be read."""
+
+    document: ModelProfile
+    uri: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class ContainerExit:
+    """How a container ended last."""
+
+    container: str
+    exit_code: int
+    message: str
+
+
+@dataclass(frozen=True, slots=True)
+class ManagedPod:
+    """A pod of ours."""
+
+    uid: str
+    created: str
+    owner: str | None
+    """Uid of the ensemble that it belongs to."""
+    labels: Mapping[str, str]
+    annotations: Mapping[str, str]
+    node: str
+    address: str
+    phase: str
+    ready: bool
+    deleting: bool
+    trouble: str | None
+    """Why it does not run: a reason in Kubernetes' words and what is behind it, e.g. 'ErrImagePull: ...'."""
+    ended: ContainerExit | None
+    """How the runtime ended last, whatever others put beside it; where it did not, another container."""
+    ready_since: str = ""
+    """When it became ready, or ceased to be."""
+    placed_since: str = ""
+    """When it got its node."""
+    sick: bool = False
+    """Whether its node reports a device that it holds as unhealthy."""
+    added: tuple[int, int] = (0, 0)
+    """Thousandths of a core and bytes that admission added to what it asks for."""
+    bereft: bool = False
+    """Whether its container cannot start again, for a model is gone from the cache which only a new pod can fetch."""
+    done: bool = False
+    """Whether its own containers have ended: the proxy of a mesh may go on running."""
+
+
+@dataclass(frozen=True, slots=True)
+class PodRecord:
+    """A pod: what it takes of its node, and all else where it is ours."""
+
+    use: PodUsage | None
+    own: ManagedPod | None
+
+
+@dataclass(frozen=True, slots=True)
+class ChildRecord:
+    """Something that we made, other than a pod."""
+
+    owner: str | None
+    digest: str | None
+    """Of the manifest that it was made from."""
+    content: str
+    """Hash of its present content: it changes when the object is edited."""
+    deleting: bool
+    component: str
+    """What it is for: serving or profiling."""
+    foreign: bool = False
+    """Whether another client has written fields of it, other than its status and finalizers."""
+    data: Mapping[str, str] = field(default_factory=dict)
+    """Of a ConfigMap that is not ours: the static inventory."""
+
+
+def parse_record(resource: Resource, body: Body) -> object | None:
+    """What to keep of an object; None where it is of no interest, or cannot be read."""
+    reader = _PARSERS.get(resource)
+    try:
+        return reader(body) if reader else None
+    except (LookupError, TypeError, ArithmeticError, ValueError, AttributeError) as error:
+        # Whatever one object says, the others are there.
+        name = "/".join(filter(None, (body["metadata"].get("namespace"), body["metadata"]["name"])))
+        logger.warning("%s %s is passed over, for it cannot be read: %r", resource.kind, name, error)
+        return None
+
+
+def to_canonical_json(value: object) -> str:
+    """JSON with one spelling."""
+    return json.dumps(value, sort_keys=True, separators=(",", ":"))
+
+
+def content_hash(body: Body) -> str:
+    """Hash of what a child says, leaving out what the server adds to its metadata and all status."""
+    said = {key: value for key, value in body.items() if key not in ("metadata", "status")}
+    return hashlib.sha256(to_canonical_json([said, body["metadata"].get("labels")]).encode()).hexdigest()[:16]
+
+
+def _parse_ensemble(body: Body) -> EnsembleRecord:
+    meta = body["metadata"]
+    return EnsembleRecord(
+        uid=meta["uid"],
+        namespace=meta["namespace"],
+        name=meta["name"],
+        created=meta["creationTimestamp"],
+        generation=meta["generation"],
+        deleting="deletionTimestamp" in meta,
+        document=to_canonical_json(body.get("spec") or {}),
+        status=to_canonical_json(body.get("status") or {}),
+    )
+
+
+def _parse_profile(body: Body) -> ProfileRecord | None:
+    meta = body["metadata"]
+    try:
+        # The API server has checked the names of the fields: one that is unknown here is a later release's.
+        document = ModelProfile.model_validate({k: v for k, v in body.items() if k != "status"}, extra="ignore")
+    except ValidationError as error:
+        problem = error.errors()[0]
+        where = ".".join(map(str, problem["loc"]))
+        name = f"{meta['namespace']}/{meta['name']}"
+        logger.warning("ModelProfile %s is passed over: %s: %s", name, where, problem["msg"], extra={"profile": name})
+        return None
+    return ProfileRecord(document, (meta.get("annotations") or {}).get(URI))
+
+
+def _parse_pod(body: Body) -> PodRecord | None:
+    use = parse_pod_usage(body)
+    own = _parse_managed_pod(body, sick=use is not None and bool(use.broken)) if _is_managed(body) else None
+    return PodRecord(use, own) if use or own else None
+
+
+def _is_managed(body: Body) -> bool:
+    return (body["metadata"].get("labels") or {}).get("app.kubernetes.io/managed-by") == MANAGER
+
+
+def _owner_uid(meta: Body) -> str | None:
+    return next((o["uid"] for o in meta.get("ownerReferences") or () if o.get("controller")), None)
+
+
+def _parse_managed_pod(body: Body, *, sick: bool) -> ManagedPod:
+    meta, status = body["metadata"], body.get("status") or {}
+    conditions = {c["type"]: c for c in status.get("conditions") or ()}
+    placed = conditions.get("PodScheduled", {})
+    # Kubernetes calls an init container started as soon as it runs, also where it runs anew after a failure.
+    before = [c if c.get("ready") else {**c, "started": False} for c in status.get("initContainerStatuses") or ()]
+    containers = [*before, *(status.get("containerStatuses") or ())]
+    return ManagedPod(
+        uid=meta["uid"],
+        created=meta["creationTimestamp"],
+        owner=_owner_uid(meta),
+        labels=dict(meta.get("labels") or {}),
+        annotations={k: v for k, v in (meta.get("annotations") or {}).items() if k.startswith("ensembles.dev/")},
+        node=body["spec"].get("nodeName") or "",
+        address=status.get("podIP") or "",
+        phase=status.get("phase") or "Pending",
+        ready=conditions.get("Ready", {}).get("status") == "True",
+        deleting="deletionTimestamp" in meta,
+        trouble=_pod_problem(status, conditions, containers),
+        ended=_last_exit(containers),
+        ready_since=conditions.get("Ready", {}).get("lastTransitionTime") or "",
+        placed_since=(placed.get("lastTransitionTime") or "") if placed.get("status") == "True" else "",
+        sick=sick,
+        done=status.get("phase") in ("Succeeded", "Failed") or _has_runtime_exited(body["spec"], containers),
+        added=compute_injected_requests(body),
+        bereft=any(
+            _last_termination(container).get("exitCode") == ModelEvictedError.exit_code for container in containers
+        ),
+    )
+
+
+def _has_runtime_exited(spec: Body, containers: list[Body]) -> bool:
+    """Whether the runtime has ended and is not started again."""
+    states = [container.get("state") or {} for container in containers if container["name"] == CONTAINER]
+    return spec.get("restartPolicy") == "Never" and any("terminated" in state for state in states)
+
+
+_SIGNAL_EXIT_CODE = 128
+"""And above: exit codes of processes that a signal has ended."""
+_ERROR_PREFIX = "ensemble-runtime: "
+"""How the line begins in which the runtime says why it ends."""
+_STARTUP_REASONS = {"ContainerCreating", "PodInitializing"}
+
+
+def _pod_problem(status: Body, conditions: Mapping[str, Body], containers: list[Body]) -> str | None:
+    told = next((told for told in map(_container_problem, containers) if told is not None), None)
+    if told is not None:
+        return told
+    if status.get("phase") == "Failed":
+        return _format_reason({"reason": status.get("reason") or "Failed", "message": status.get("message")})
+    scheduled = conditions.get("PodScheduled", {})
+    return _format_reason(scheduled) if scheduled.get("status") == "False" else None
+
+
+def _container_problem(container: Body) -> str | None:
+    """Why a container does not run or runs anew, with the words of the one before it that failed."""
+    state = container.get("state") or {}
+    waiting, end = state.get("waiting") or {}, state.get("terminated") or {}
+    if not end and not container.get("started"):
+        end = (container.get("lastState") or {}).get("terminated") or {}
+    waits = waiting.get("reason") not in (None, *_STARTUP_REASONS)
+    if not end.get("exitCode"):
+        return _format_reason(waiting) if waits else None
+    word = (waiting if waits else end).get("reason") or "Error"
+    told = f"container {container['name']} ended with {end['exitCode']}"
+    lines = (end.get("message") or "").strip().splitlines()
+    if (
+        lines and end["exitCode"] < _SIGNAL_EXIT_CODE
+    ):  # a killed process logs no reason; what it logged before explains nothing
+        # Progress is on another stream, and may come after the reason.
+        told += ": " + next((line for line in reversed(lines) if line.startswith(_ERROR_PREFIX)), lines[-1])
+    return _format_reason({"reason": word, "message": told})
+
+
+def _last_termination(container: Body) -> Body:
+    """How a container that does not run ended last."""
+    state = container.get("state") or {}
+    waits = (container.get("lastState") or {}).get("terminated") if "waiting" in state else None
+    end: Body = state.get("terminated") or waits or {}
+    return end
+
+
+def _format_reason(part: Body) -> str:
+    return ": ".join(str(part[key])[:1024] for key in ("reason", "message") if part.get(key))
+
+
+def _last_exit(containers: list[Body]) -> ContainerExit | None:
+    """The runtime where it has ended, else whatever container ended last."""
+    ends = [
+        (container["name"] == CONTAINER, end.get("finishedAt") or "", container["name"], end)
+        for container in containers
+        for end in (
+            (container.get("state") or {}).get("terminated"),
+            (container.get("lastState") or {}).get("terminated"),
+        )
+        if end
+    ]
+    if not ends:
+        return None
+    *_, name, end = max(ends, key=lambda e: e[:3])
+    return ContainerExit(name, int(end.get("exitCode", 0)), str(end.get("message") or end.get("reason") or "")[:8192])
+
+
+def _parse_child(body: Body) -> ChildRecord:
+    meta = body["metadata"]
+    return ChildRecord(
+        owner=_owner_uid(meta),
+        digest=(meta.get("annotations") or {}).get(DIGEST),
+        content=content_hash(body),
+        deleting="deletionTimestamp" in meta,
+        component=(meta.get("labels") or {}).get(COMPONENT, ""),
+        foreign=any(map(_is_foreign_manager, meta.get("managedFields") or ())),
+        data={} if _is_managed(body) else dict(body.get("data") or {}),
+    )
+
+
+def _is_foreign_manager(entry: Body) -> bool:
+    """Whether an entry of `managedFields` is another client's, and of fields that `content_hash` is made from."""
+    fields = entry.get("fieldsV1") or {}
+    said = (fields.keys() - {"f:metadata", "f:status"}) | (fields.get("f:metadata") or {}).keys() & {"f:labels"}
+    return entry.get("manager") != MANAGER and not entry.get("subresource") and bool(said)
+
+
+def _parse_revision(body: Body) -> SpecRevisionRecord | None:
+    return parse_spec_revision(body, _owner_uid(body["metadata"]))
+
+
+_PARSERS: dict[Resource, Callable[[Body], object | None]] = {
+    **dict.fromkeys(CHILDREN, _parse_child),
+    ENSEMBLES: _parse_ensemble,
+    PROFILES: _parse_profile,
+    NODES: parse_node,
+    PODS: _parse_pod,
+    REVISIONS: _parse_revision,
+    SLICES: parse_slice,
+    VOLUMES: parse_volume,
+    CLAIMS: parse_claim_usage,
+    TAINT_RULES: parse_taint_rule,
+    LIMIT_RANGES: parse_limit_range,
+    QUOTAS: parse_quota,
+}
+
+
+# Pods that wait for another controller: for nodes of an autoscaler, or for a queue, e.g. Kueue's, to admit them.
+
+
+GATED = "SchedulingGated"
+
+
+def describe_node_wait(pods: Mapping[str, ManagedPod]) -> str | None:
+    """How many pods wait for nodes of which pools; None where none does."""
+    waiting = Counter(pool for pod in pods.values() if not pod.deleting and (pool := awaited_pool(pod)) is not None)
+    if not waiting:
+        return None
+    told = ", ".join(f"{count} for pool {pool}" for pool, count in sorted(waiting.items()))
+    return f"{waiting.total()} of {len(pods)} pods wait for a node to come: {told}"
+
+
+def describe_gated_pods(pods: Mapping[str, ManagedPod]) -> str | None:
+    """How many pods have a scheduling gate; None where none has."""
+    count = sum(is_gated(pod) for pod in pods.values())
+    return f"{count} of {len(pods)} pods have a scheduling gate" if count else None
+
+
+def is_gated(pod: ManagedPod) -> bool:
+    """Whether the scheduler does not look at a pod yet."""
+    return not pod.node and not pod.deleting and (pod.trouble or "").startswith(GATED)
+
+
+def awaited_pool(pod: ManagedPod) -> str | None:
+    """The pool that a pod waits for a node of; None of a pod that has its node, or has one to go to."""
+    if pod.node:
+        return None
+    try:
+        return next(
+            (get_pool_name(device.node) for device in labels.parse_devices(pod.annotations) if device.awaits), None
+        )
+    except ValueError:
+        return None

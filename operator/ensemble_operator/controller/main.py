@@ -1,0 +1,281 @@
+"""Registration and start-up: kopf watches, and its handlers only update the cache and wake the loop.
+
+Only `on.event` handlers are registered: kopf then writes nothing to any object, neither annotations nor finalizers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+import time
+from collections.abc import Coroutine, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import kopf
+
+from ensemble_operator.api.crd import crds
+from ensemble_operator.controller.kube.cache import ObjectCache
+from ensemble_operator.controller.kube.client import KubeClient, KubeError, connect, retry_until_available
+from ensemble_operator.controller.kube.leader_election import DEFAULT_LEASE_NAMESPACE, LeaderElection
+from ensemble_operator.controller.kube.resources import (
+    BUDGETS,
+    CLAIMS,
+    CONFIG_MAPS,
+    ENSEMBLES,
+    LIMIT_RANGES,
+    NODES,
+    PODS,
+    POLICIES,
+    PROFILES,
+    QUOTAS,
+    REVISIONS,
+    SERVICES,
+    SLICES,
+    TAINT_RULES,
+    TEMPLATES,
+    VOLUMES,
+    Resource,
+)
+from ensemble_operator.controller.kube.watch import EndlessBackoff, NoDiffBase, login, outlast_errors
+from ensemble_operator.controller.metrics import Heartbeat, Metrics, serve_health_and_metrics
+from ensemble_operator.controller.planning_process import PlanningProcess
+from ensemble_operator.controller.reconciler import Reconciler
+from ensemble_operator.controller.scheduler.cycle import make_decider
+from ensemble_operator.controller.settings import Settings
+from ensemble_operator.controller.status.observer import PodObserver
+from ensemble_runtime.errors import EnsembleError
+from ensemble_runtime.util.logs import JsonFormatter
+
+PART_OF_SELECTOR = "app.kubernetes.io/part-of=ensembles"
+"""What the operator makes bears this label, and a static inventory has to: nothing else of these kinds is watched."""
+_LIVENESS_SECONDS = 180.0
+"""Longer than planning and a round of retries against a server that is away."""
+_MIB = 2**20
+
+logger = logging.getLogger(__name__)
+
+
+class OperatorError(EnsembleError):
+    """The operator cannot run; the message says why."""
+
+
+async def run(settings: Settings) -> None:
+    """Run the operator until it is told to stop.
+
+    Raises:
+        KubeError: The API server refuses what the operator needs.
+        OperatorError: A part of it has ended by itself.
+    """
+    _configure_logging(settings)
+    metrics, cache, pulse = Metrics(), ObjectCache(), Heartbeat(_LIVENESS_SECONDS)
+    reserve, claim = settings.gpu_reserve_mib * _MIB, settings.model_cache_claim
+    worker = PlanningProcess(partial(make_decider, reserve, settings.dra_drivers, settings.platforms, claim))
+    async with (
+        connect(partial(_record_request, metrics, pulse)) as kube,
+        serve_health_and_metrics(
+            liveness_port=settings.liveness_port,
+            metrics_port=settings.metrics_port,
+            fault=pulse.fault,
+            registry=metrics.registry,
+        ) as ports,
+    ):
+        logger.info("starts", extra={"livenessPort": ports[0], "metricsPort": ports[1]})
+        home, identity = (
+            settings.lease_namespace or DEFAULT_LEASE_NAMESPACE,
+            os.environ.get("HOSTNAME") or socket.gethostname(),
+        )
+        election = LeaderElection(kube, identity, settings.namespace, home, pulse.beat)
+        await retry_until_available(election.begin)
+        kube.may_write = election.holds
+        renewal = asyncio.create_task(election.keep())
+        sources = await retry_until_available(partial(discover_resources, kube, settings))
+        loop = Reconciler(settings, kube, cache, worker, metrics, sources, pulse.beat, election)
+        outlast_errors(loop.relist)
+        try:
+            await _run_until_first_exit(
+                kopf.operator(
+                    registry=build_registry(sources, partial(_handle_event, cache, loop, metrics)),
+                    settings=kopf_settings(sources),
+                    standalone=True,
+                    clusterwide=not settings.namespace,
+                    namespaces=[settings.namespace] if settings.namespace else [],
+                ),
+                loop.run(),
+                PodObserver(cache, loop.saw).run(),
+                monitor_crds(kube, metrics),
+                _await_task(renewal),
+            )
+        finally:
+            worker.close()
+            await election.end()
+
+
+async def discover_resources(kube: KubeClient, settings: Settings) -> dict[Resource, str]:
+    """The kinds that can be looked at, each with the selector of its labels.
+
+    Raises:
+        OperatorError: The CRDs are not there.
+    """
+    if not await kube.served(ENSEMBLES):
+        raise OperatorError("the API server does not serve inferenceensembles.ensembles.dev/v1alpha1: install the CRDs")
+    sources = dict.fromkeys((PROFILES, PODS, ENSEMBLES), "")
+    sources |= dict.fromkeys((CONFIG_MAPS, SERVICES, BUDGETS, POLICIES, REVISIONS), PART_OF_SELECTOR)
+    for resource in (LIMIT_RANGES, QUOTAS):
+        if await kube.permitted(resource, settings.namespace):
+            sources[resource] = ""
+    if not settings.namespace:
+        sources[NODES] = ""
+        if await kube.permitted(VOLUMES):
+            sources[VOLUMES] = ""
+        if await kube.served(SLICES):
+            sources |= {SLICES: "", CLAIMS: "", TEMPLATES: PART_OF_SELECTOR}
+            if await kube.served(TAINT_RULES) and await kube.permitted(TAINT_RULES):
+                sources[TAINT_RULES] = ""
+    return sources
+
+
+def build_registry(sources: Mapping[Resource, str], note: Any) -> kopf.OperatorRegistry:
+    """The handlers; `note` is given a kind and a raw event."""
+    registry = kopf.OperatorRegistry()
+    kopf.on.login(registry=registry)(login)  # else kopf imports another client for it
+    for resource in sources:
+        kopf.on.event(resource.group, resource.version, resource.plural, id=resource.plural, registry=registry)(
+            _make_handler(resource, note)
+        )
+    return registry
+
+
+def _make_handler(kind: Resource, note: Any) -> Any:
+    async def take_note(event: Mapping[str, Any], **_: Any) -> None:
+        note(kind, event)
+
+    return take_note
+
+
+def kopf_settings(sources: Mapping[Resource, str]) -> kopf.OperatorSettings:
+    """How kopf watches: server-side filters, no scanning for namespaces and CRDs, nothing posted."""
+    settings = kopf.OperatorSettings()
+    settings.posting.enabled = False
+    settings.scanning.disabled = True
+    settings.networking.request_timeout = 30
+    settings.networking.connect_timeout = 10
+    settings.networking.error_backoffs = EndlessBackoff()
+    settings.watching.connect_timeout = 10
+    settings.watching.chunk_size = 500
+    settings.queueing.idle_timeout = 1
+    settings.persistence.diffbase_storage = NoDiffBase()
+    for resource, selector in sources.items():
+        if selector:
+            settings.watching.label_selectors[resource.group, resource.version, resource.plural] = selector
+    return settings
+
+
+def _handle_event(
+    cache: ObjectCache, loop: Reconciler, metrics: Metrics, resource: Resource, event: Mapping[str, Any]
+) -> None:
+    metrics.events.labels(resource.kind).inc()
+    metrics.last_event.labels(resource.kind).set(time.time())
+    take = cache.forget if event["type"] == "DELETED" else cache.observe
+    if take(resource, event["object"]):
+        loop.poke()
+
+
+def _record_request(metrics: Metrics, pulse: Heartbeat, verb: str, kind: str, status: int) -> None:
+    """Each attempt at a request is a sign of life: a server that is away is no reason to restart the operator."""
+    metrics.request(verb, kind, status)
+    pulse.beat()
+
+
+async def _await_task(task: asyncio.Task[None]) -> None:
+    await task
+
+
+async def _run_until_first_exit(*jobs: Coroutine[Any, Any, None]) -> None:
+    """Run all; when one ends, by order or by failure, the others do too."""
+    tasks = [asyncio.create_task(job) for job in jobs]
+    done, rest = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    for task in rest:
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await task
+    for task in done:
+        task.result()
+
+
+def _configure_logging(settings: Settings) -> None:
+    handler = logging.StreamHandler()
+    if settings.log_format == "json":
+        handler.setFormatter(JsonFormatter())
+    else:
+        handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
+    logging.basicConfig(level=settings.log_level, handlers=[handler], force=True)
+    logging.getLogger("kopf").setLevel(logging.WARNING)
+
+
+# Checks that the API server has this operator's CRDs: it silently drops fields that its CRDs lack.
+#
+# Helm's upgrade brings new CRDs with the chart, but not where they are installed by other means.
+
+
+_CRD_CHECK_SECONDS = 300.0
+_MAX_LOGGED_FIELDS = 5
+_SERVER_MANAGED_FIELDS = frozenset({"apiVersion", "kind", "metadata"})
+
+
+_Schema = Mapping[str, Any]
+
+
+async def monitor_crds(kube: KubeClient, metrics: Metrics) -> None:
+    """Look every few minutes, until cancelled; what is missing is told once, and counted in a metric."""
+    told: tuple[str, ...] = ()
+    while True:
+        try:
+            missing = await find_missing_crd_fields(kube)
+        except KubeError as error:  # what needs the server reports it; this can wait
+            logger.debug("cannot look at the schemas: %s", error)
+        else:
+            metrics.outdated.set(len(missing))
+            if missing and missing != told:
+                logger.warning(
+                    "CRDs are older than the operator: the API server drops %s%s; apply the CRDs of this version",
+                    ", ".join(missing[:_MAX_LOGGED_FIELDS]),
+                    f" and {len(missing) - _MAX_LOGGED_FIELDS} more fields"
+                    if len(missing) > _MAX_LOGGED_FIELDS
+                    else "",
+                )
+            told = missing
+        await asyncio.sleep(_CRD_CHECK_SECONDS)
+
+
+async def find_missing_crd_fields(kube: KubeClient) -> tuple[str, ...]:
+    """Fields of the operator's CRDs that the API server does not know, by kind and path.
+
+    Raises:
+        KubeError: The API server does not say.
+    """
+    served = await kube.schemas(ENSEMBLES)
+    found: list[str] = []
+    for crd in crds().values():
+        kind = crd["spec"]["names"]["kind"]
+        if kind in served:  # it is published a moment after the CRD is there
+            found += _missing_paths(crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"], served[kind], kind)
+    return tuple(found)
+
+
+def _missing_paths(ours: _Schema, theirs: _Schema, path: str) -> Iterator[str]:
+    """Paths of what our schema has and theirs lacks."""
+    known = theirs.get("properties", {})
+    for name, field in ours.get("properties", {}).items():
+        if "." not in path and name in _SERVER_MANAGED_FIELDS:
+            continue
+        if name in known:
+            yield from _missing_paths(field, known[name], f"{path}.{name}")
+        elif known or not theirs.get("x-kubernetes-preserve-unknown-fields"):
+            yield f"{path}.{name}"
+    for inner in ("items", "additionalProperties"):
+        if isinstance(ours.get(inner), Mapping) and isinstance(theirs.get(inner), Mapping):
+            yield from _missing_paths(ours[inner], theirs[inner], f"{path}[]")

@@ -1,0 +1,155 @@
+"""The operator's own figures, in Prometheus' format."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter as Tally
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager
+
+from aiohttp import web
+from prometheus_client import (
+    CONTENT_TYPE_LATEST,
+    CollectorRegistry,
+    Counter,
+    Gauge,
+    Histogram,
+    ProcessCollector,
+    generate_latest,
+)
+
+from ensemble_operator.api.status import ConditionType
+
+_DURATION_BUCKETS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
+
+
+class Metrics:
+    """All figures, in a registry of their own."""
+
+    def __init__(self) -> None:
+        self.registry = CollectorRegistry()
+        ProcessCollector(registry=self.registry)
+
+        def named(name: str) -> str:
+            return f"ensembles_operator_{name}"
+
+        self.cycles = Histogram(
+            named("reconcile_seconds"), "Time of a cycle", buckets=_DURATION_BUCKETS, registry=self.registry
+        )
+        self.errors = Counter(
+            named("reconcile_errors"), "Failures in cycles, by what failed", ["what"], registry=self.registry
+        )
+        self.planning = Histogram(
+            named("planning_seconds"),
+            "Time of deciding within a cycle",
+            buckets=_DURATION_BUCKETS,
+            registry=self.registry,
+        )
+        self.requests = Counter(
+            named("api_requests"), "Requests to the API server", ["verb", "kind", "status"], registry=self.registry
+        )
+        self.events = Counter(named("watch_events"), "Events that watches brought", ["kind"], registry=self.registry)
+        self.last_event = Gauge(
+            named("watch_last_event_timestamp_seconds"),
+            "When a watch brought its last",
+            ["kind"],
+            registry=self.registry,
+        )
+        self.last_cycle = Gauge(
+            named("last_cycle_timestamp_seconds"), "When the last cycle ended", registry=self.registry
+        )
+        self.outdated = Gauge(
+            named("crd_missing_fields"), "Fields that the API server's CRDs lack", registry=self.registry
+        )
+        self._devices = Gauge(
+            named("devices"),
+            "Devices that ensembles may use, by type and use",
+            ["type", "state"],
+            registry=self.registry,
+        )
+        self._ensembles = Gauge(
+            named("ensembles"), "Ensembles by condition", ["condition", "status"], registry=self.registry
+        )
+
+    def request(self, verb: str, kind: str, status: int) -> None:
+        """Count a request; status 0 stands for no answer."""
+        self.requests.labels(verb, kind, status or "none").inc()
+
+    def show_devices(self, counts: Mapping[tuple[str, str], int]) -> None:
+        """Show how many devices there are, by type and by 'used' or 'free'."""
+        kinds = {kind for kind, _ in counts}
+        _set_gauge(
+            self._devices, {(kind, use): counts.get((kind, use), 0) for kind in kinds for use in ("used", "free")}
+        )
+
+    def show_ensembles(self, conditions: Iterable[Mapping[str, str]]) -> None:
+        """Show how many ensembles have which condition; each is told as condition type -> status."""
+        tally = Tally(item for one in conditions for item in one.items())
+        for kind in ConditionType:
+            for status in ("True", "False", "Unknown"):
+                tally.setdefault((kind.value, status), 0)
+        _set_gauge(self._ensembles, tally)
+
+
+def _set_gauge(gauge: Gauge, tally: Mapping[tuple[str, str], int]) -> None:
+    gauge.clear()
+    for labels, count in tally.items():
+        gauge.labels(*labels).set(count)
+
+
+# The operator's endpoints: /healthz, which proves that the loop runs, and /metrics.
+
+
+class Heartbeat:
+    """The heartbeat of the loop."""
+
+    def __init__(self, patience: float) -> None:
+        """`patience`: seconds without a beat after which the loop counts as stuck."""
+        self._patience = patience
+        self._last = time.monotonic()
+
+    def beat(self) -> None:
+        """Record a heartbeat."""
+        self._last = time.monotonic()
+
+    def fault(self) -> str | None:
+        """Why the operator is to be restarted; None while it lives."""
+        silent = time.monotonic() - self._last
+        return f"the loop has not turned for {silent:.0f} s" if silent > self._patience else None
+
+
+@asynccontextmanager
+async def serve_health_and_metrics(
+    *, liveness_port: int, metrics_port: int, fault: Callable[[], str | None], registry: CollectorRegistry
+) -> AsyncIterator[tuple[int, int]]:
+    """Serve /healthz and /metrics meanwhile; gives the ports that they are at.
+
+    Args:
+        liveness_port: 0: any free one.
+        metrics_port: As above; both may be the same port.
+        fault: Why the operator is not well; None: it is.
+        registry: What to show.
+    """
+
+    async def healthz(_: web.Request) -> web.Response:
+        problem = fault()
+        return web.Response(text=problem or "ok", status=500 if problem else 200)
+
+    async def metrics(_: web.Request) -> web.Response:
+        return web.Response(body=generate_latest(registry), headers={"Content-Type": CONTENT_TYPE_LATEST})
+
+    same = liveness_port == metrics_port != 0
+    live, shown = web.Application(), web.Application()
+    live.add_routes([web.get("/healthz", healthz), *([web.get("/metrics", metrics)] if same else [])])
+    shown.add_routes([web.get("/metrics", metrics)])
+    runners = [web.AppRunner(app, access_log=None) for app in ((live,) if same else (live, shown))]
+    try:
+        for runner, port in zip(runners, (liveness_port, metrics_port), strict=False):
+            await runner.setup()
+            # All addresses, of both families; a free port is found for each family apart, so then it is one family.
+            await web.TCPSite(runner, None if port else "127.0.0.1", port).start()
+        ports = [int(runner.addresses[0][1]) for runner in runners]
+        yield ports[0], ports[-1]
+    finally:
+        for runner in runners:
+            await runner.cleanup()

@@ -1,0 +1,375 @@
+"""Runs pods that measure missing profiles, and stores the results as ModelProfiles."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Container, Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any, Protocol
+
+from ensemble_operator.api.ensemble import MAX_BATCH_SIZES, InferenceEnsemble
+from ensemble_operator.controller.backoff import Backoff
+from ensemble_operator.controller.decision import Decision, MissingProfile
+from ensemble_operator.controller.kube.cache import ObjectCache, namespace_pod_settings
+from ensemble_operator.controller.kube.client import KubeError
+from ensemble_operator.controller.kube.records import (
+    COMPONENT,
+    URI,
+    ChildRecord,
+    EnsembleRecord,
+    ManagedPod,
+    ProfileRecord,
+)
+from ensemble_operator.controller.kube.resources import CONFIG_MAPS, NODES, PODS, PROFILES, TEMPLATES, Resource
+from ensemble_operator.controller.kube.writer import ObjectWriter
+from ensemble_operator.controller.rollout.strategy import DeletionBudget
+from ensemble_operator.controller.scheduler.profiles import model_profile_name
+from ensemble_operator.inventory.node import NodeRecord
+from ensemble_operator.manifests import labels
+from ensemble_operator.manifests.profiling import RowSize, build_profiling_objects, parse_profiles, select_profiles
+from ensemble_operator.manifests.settings import PodSettings
+from ensemble_operator.planner.pairs import is_pair
+from ensemble_operator.profiles.profile import Profile
+from ensemble_operator.profiles.table import dump_manifest_point, get_key, merge_profiles, parse_model_profiles
+
+logger = logging.getLogger(__name__)
+
+_INITIAL_BACKOFF, _MAX_BACKOFF = 30.0, 3600.0
+
+Object = dict[str, Any]
+Place = tuple[str, str]
+"""Namespace and name of a profiling pod."""
+
+
+class ErrorCallback(Protocol):
+    """Told what the API server refused of a measurement."""
+
+    def __call__(self, place: Place, error: KubeError, *, pod: bool) -> None:
+        """`pod`: whether its pod, or what that needs, could not be made."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProfilingRequest:
+    """An ensemble that waits for profiles."""
+
+    record: EnsembleRecord
+    ensemble: InferenceEnsemble
+    decision: Decision
+
+
+@dataclass(frozen=True, slots=True)
+class ProfilingDeletion:
+    """An object to delete."""
+
+    resource: Resource
+    namespace: str
+    name: str
+    uid: str
+    lost: bool = False
+    """A pod whose node is away: no kubelet would confirm its end, so it is not waited for."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProfilingActions:
+    """What to do now: first keep, then apply, then delete."""
+
+    keep: tuple[tuple[Place, Object], ...]
+    """ModelProfiles, each with the pod that measured it."""
+    apply: tuple[Object, ...]
+    delete: tuple[ProfilingDeletion, ...]
+
+
+class ProfilingManager:
+    """Keeps which measurements failed; all else is read anew in each cycle."""
+
+    def __init__(self) -> None:
+        self.backoff = Backoff(_INITIAL_BACKOFF, _MAX_BACKOFF)
+
+    def given_up(self, now: float) -> dict[Place, str]:
+        """What is not tried now, and what its last attempt said."""
+        return {place: told for place, told in self.backoff.resting(now).items() if isinstance(place, tuple)}
+
+    def refused(self, place: Place, message: str, now: float) -> None:
+        """A pod could not be made."""
+        self.backoff.failed(place, message, now)
+
+    def actions(
+        self,
+        waiting: Iterable[ProfilingRequest],
+        cache: ObjectCache,
+        settings: PodSettings,
+        now: float,
+        elsewhere: Container[str] = (),
+    ) -> ProfilingActions:
+        """What to apply and to delete now.
+
+        Args:
+            waiting: The ensembles that wait for profiles, in a fixed order.
+            cache: What is there.
+            settings: The installation's part of pods.
+            now: Seconds of a monotonic clock.
+            elsewhere: Namespaces whose measurements are another operator's.
+        """
+        there = {
+            place: record.own
+            for place, record in cache.all(PODS).items()
+            if record.own is not None
+            and record.own.labels.get(COMPONENT) == labels.PROFILER
+            and place[0] not in elsewhere
+        }
+        wanted, apply = self._wanted(
+            waiting, there, lambda namespace: namespace_pod_settings(namespace, settings, cache), now
+        )
+        nodes = {name: node for (_, name), node in cache.all(NODES).items()}
+        keep: list[tuple[Place, Object]] = []
+        delete: list[ProfilingDeletion] = []
+        for place, pod in sorted(there.items()):
+            if _is_lost(pod, nodes):
+                delete.append(ProfilingDeletion(PODS, *place, pod.uid, lost=True))
+                # Made for a device of that node, and never changed: the next measurement makes another.
+                claim = cache.get(TEMPLATES, *place)
+                delete += [ProfilingDeletion(TEMPLATES, *place, claim.uid)] if claim is not None else []
+                continue
+            if pod.deleting:
+                continue
+            if pod.done:
+                keep += [(place, body) for body in self._results(place, pod, wanted.get(place), cache, now)]
+            elif place in wanted:
+                continue
+            delete.append(ProfilingDeletion(PODS, *place, pod.uid))
+        for resource in (CONFIG_MAPS, TEMPLATES):
+            for place, child in sorted(cache.all(resource).items()):
+                if place[0] in elsewhere:
+                    continue
+                if _is_profiling_object(child) and place not in there and place not in wanted:
+                    seen = cache.get(resource, *place)
+                    delete += [ProfilingDeletion(resource, *place, seen.uid)] if seen is not None else []
+        return ProfilingActions(tuple(keep), tuple(apply), tuple(delete))
+
+    def _wanted(
+        self,
+        waiting: Iterable[ProfilingRequest],
+        there: Mapping[Place, ManagedPod],
+        settings: Callable[[str], PodSettings],
+        now: float,
+    ) -> tuple[dict[Place, tuple[ProfilingRequest, MissingProfile]], list[Object]]:
+        """The pods that are wanted, each with an ensemble and what of it is missing; and what makes those that lack."""
+        wanted: dict[Place, tuple[ProfilingRequest, MissingProfile]] = {}
+        apply: list[Object] = []
+        for one in waiting:
+            for missing in (*one.decision.missing, *one.decision.beside):
+                place = (one.record.namespace, missing.pod)
+                if place in wanted or missing.given_up is not None:
+                    continue
+                if missing.known and self._in_vain(place, there.get(place), now):
+                    continue
+                if place in there:
+                    wanted[place] = (one, missing)
+                elif missing.device is not None:
+                    wanted[place] = (one, missing)
+                    member = next(m for m in one.ensemble.spec.members if m.name == missing.member)
+                    digest = one.decision.digests.get(missing.member)
+                    apply += build_profiling_objects(
+                        one.ensemble,
+                        one.record.uid,
+                        member,
+                        missing.device,
+                        settings(one.record.namespace),
+                        second=missing.second,
+                        digest=digest,
+                        known=missing.known,
+                    )
+        return wanted, apply
+
+    def _in_vain(self, place: Place, pod: ManagedPod | None, now: float) -> bool:
+        """Whether a measurement that nobody waits for is to rest: a pod that does not run holds devices in vain."""
+        if pod is not None and pod.trouble is not None and not pod.done and not self.backoff.waits(place, now):
+            self._put_off(place, pod.trouble, now)
+        return self.backoff.waits(place, now)
+
+    def _put_off(self, place: Place, why: str, now: float) -> None:
+        """Try a measurement again later; no condition tells of one that nobody waits for."""
+        self.backoff.failed(place, why, now)
+        logger.warning("measures what a member costs as a fold later: %s", why, extra={"pod": "/".join(place)})
+
+    def _results(
+        self,
+        place: Place,
+        pod: ManagedPod,
+        wanted: tuple[ProfilingRequest, MissingProfile] | None,
+        cache: ObjectCache,
+        now: float,
+    ) -> list[Object]:
+        """The ModelProfiles that a pod which has ended leaves; where it leaves none, that is remembered."""
+        message = pod.ended.message if pod.ended is not None else pod.trouble or "it ended without a word"
+        try:
+            profiles = parse_profiles(message)
+        except ValueError:
+            profiles = ()
+        if not profiles:
+            beside = wanted is not None and wanted[1].known
+            (self._put_off if beside else self.backoff.failed)(place, message, now)
+            return []
+        self.backoff.worked(place)
+        uri = partition = None
+        rows = _annotated_rows(pod, profiles)
+        if wanted is not None:
+            one, missing = wanted
+            rows = one.decision.rows or rows
+            member = next(m for m in one.ensemble.spec.members if m.name == missing.member)
+            uri = None if member.model.sha256 else member.model.uri
+            partition = missing.want[-1]
+        # Of a pair only who waits for it knows what the split was to be best at.
+        kept = [replace(profile, partition=partition) for profile in profiles]
+        kept = [profile for profile in kept if profile.partition or not is_pair(profile.device_type)]
+        return [_merge_with_stored(cache, place[0], profile, rows, uri) for profile in kept]
+
+
+def with_api_errors(decisions: Mapping[Any, Any], told: Callable[[Place], str | None]) -> Mapping[Any, Any]:
+    """Decisions whose missing profiles say so where they were measured and could not be written.
+
+    Args:
+        decisions: By namespace and name of the ensemble, or by what else there is to decide.
+        told: What the API server said when it refused something of a measurement, by the place of its pod.
+    """
+    found = dict(decisions)
+    for key, decision in decisions.items():
+        missing = decision.missing if isinstance(decision, Decision) else ()
+        refusals = {one.pod: why for one in missing if (why := told((key[0], one.pod))) is not None}
+        if refusals:
+            troubled = (replace(m, trouble=f"ApiError: {refusals[m.pod]}") if m.pod in refusals else m for m in missing)
+            found[key] = replace(decision, missing=tuple(troubled))
+    return found
+
+
+def _annotated_rows(pod: ManagedPod, profiles: Iterable[Profile]) -> RowSize | None:
+    """The rows that a pod says it measured with; one of the first release does not."""
+    size = labels.parse_row_bytes(pod.annotations)
+    return RowSize(size, frozenset(profile.digest for profile in profiles)) if size is not None else None
+
+
+def _merge_with_stored(
+    cache: ObjectCache, namespace: str, profile: Profile, rows: RowSize | None, uri: str | None
+) -> Object:
+    """The ModelProfile of a measurement, with the points that were measured before at other ensembles' batch sizes.
+
+    Args:
+        cache: What is there.
+        namespace: Where.
+        profile: What was measured.
+        rows: With which rows, if that is known.
+        uri: Where the file came from, if that is to tell members without a digest which file they have.
+    """
+    row_bytes = rows.row_bytes if rows is not None else None
+    names = dict.fromkeys(model_profile_name(get_key(profile), size) for size in (row_bytes, None))
+    seen = [found.record for name in names if (found := cache.get(PROFILES, namespace, name)) is not None]
+    records = [record for record in seen if isinstance(record, ProfileRecord)]
+    before = parse_model_profiles(select_profiles((record.document for record in records), rows or RowSize(0))).get(
+        *get_key(profile)
+    )
+    both = merge_profiles(before, profile) if before is not None else profile
+    whole = both if len(both.points) <= MAX_BATCH_SIZES else profile
+    # Where a file is known to come from: other members may be told by it.
+    return build_model_profile(namespace, whole, row_bytes, uri or next((r.uri for r in records if r.uri), None))
+
+
+def build_model_profile(namespace: str, profile: Profile, row_bytes: int | None, uri: str | None) -> Object:
+    """The object that keeps a profile. It has no owner, so that it outlives the ensemble that needed it first.
+
+    Args:
+        namespace: Where.
+        profile: What was measured.
+        row_bytes: With which rows, if that is known.
+        uri: Where the file came from, if that is to tell members without a digest which file they have.
+    """
+    split: Object = {}
+    if profile.partition is not None:
+        split["partition"] = profile.partition.model_dump(mode="json", by_alias=True, exclude_none=True)
+    metadata: Object = {
+        "name": model_profile_name(get_key(profile), row_bytes),
+        "namespace": namespace,
+        "labels": {"app.kubernetes.io/managed-by": labels.MANAGER, "app.kubernetes.io/part-of": "ensembles"},
+    }
+    return {
+        "apiVersion": PROFILES.api_version,
+        "kind": PROFILES.kind,
+        "metadata": metadata | ({"annotations": {URI: uri}} if uri else {}),
+        "spec": {
+            "model": {"sha256": profile.digest},
+            **({"architecture": profile.architecture} if profile.architecture else {}),
+            "deviceType": profile.device_type,
+            "precision": profile.precision,
+            **({"rowBytes": row_bytes} if row_bytes else {}),
+            "points": [dump_manifest_point(point) for point in profile.points],
+        }
+        | split,
+    }
+
+
+def _is_lost(pod: ManagedPod, nodes: Mapping[str, NodeRecord]) -> bool:
+    """Whether a pod cannot finish its measurement: its node is away, or was cordoned before the pod was scheduled.
+
+    Args:
+        pod: A profiling pod.
+        nodes: Those of the cluster; none where they may not be read: then no pod counts as lost.
+    """
+    if not nodes or pod.done:
+        return False
+    try:
+        held = labels.parse_devices(pod.annotations, pod.node)
+    except ValueError:
+        return False
+    if any(device.awaits for device in held):
+        return False  # it waits for a node that is to come
+    home = pod.node or next((device.node for device in held), "")
+    node = nodes.get(home)
+    return node is None or not node.ready or (node.cordoned and not pod.node)
+
+
+def _is_profiling_object(child: ChildRecord) -> bool:
+    return child.component == labels.PROFILER and not child.deleting
+
+
+async def apply_profiling_actions(
+    actions: ProfilingActions,
+    writer: ObjectWriter,
+    refused: ErrorCallback,
+    rests: Callable[[Place], bool],
+    allowance: DeletionBudget | None = None,
+) -> None:
+    """Do it; whatever is refused, the rest is done.
+
+    Args:
+        actions: What to do.
+        writer: Writes.
+        refused: Told of each refusal.
+        rests: Whether something of a measurement was refused, and is not to be tried again yet.
+        allowance: How much may be deleted; None: nothing.
+    """
+    unkept: set[Place] = set()
+    for place, body in actions.keep:
+        if rests(place):
+            continue
+        try:
+            await writer.apply(body)
+        except KubeError as error:
+            unkept.add(place)  # its pod keeps what it has measured until that is written
+            refused(place, error, pod=False)
+    for body in actions.apply:
+        try:
+            await writer.apply(body)
+        except KubeError as error:
+            refused((body["metadata"]["namespace"], body["metadata"]["name"]), error, pod=True)
+    if allowance is None:
+        return
+    places = {(removed.namespace, removed.name) for removed in actions.delete}
+    held = unkept | {place for place in places if rests(place)}
+    wanted = [removed for removed in actions.delete if (removed.namespace, removed.name) not in held]
+    for removed in wanted[: allowance.take(len(wanted))]:
+        if removed.lost:
+            logger.warning("gives up pod %s/%s: its node is away", removed.namespace, removed.name)
+        at = removed.resource, removed.namespace, removed.name, removed.uid
+        try:
+            await writer.delete(*at, at_once=removed.lost)
+        except KubeError as error:
+            refused((removed.namespace, removed.name), error, pod=False)

@@ -1,0 +1,455 @@
+"""Caches between cycles: results that are expensive to compute, and the last allocation."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import time
+from collections import defaultdict
+from collections.abc import Collection, Container, Hashable, Iterable, Mapping, Sequence
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.api.objective import Goal
+from ensemble_operator.api.profile import ModelProfile
+from ensemble_operator.controller.decision import ClusterState, EnsembleParser
+from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod, ProfileRecord, SpecRevisionRecord
+from ensemble_operator.controller.scheduler.allocation import Grant
+from ensemble_operator.controller.scheduler.demand import AdoptedPod, Demand, adopt_pod, choose_replica_indices
+from ensemble_operator.controller.scheduler.ledger import Replica
+from ensemble_operator.controller.scheduler.profiles import profiles_without_fusion_costs
+from ensemble_operator.inventory.builder import LINUX, build_inventory
+from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.gpu_labels import list_gpu_resources
+from ensemble_operator.inventory.node import Inventory, NodeRecord
+from ensemble_operator.inventory.pools import (
+    NodeShapes,
+    add_pool_gpu_labels,
+    add_pool_prices,
+    apply_node_shapes,
+    dump_node_shapes,
+    get_planned_node_number,
+    list_planned_nodes,
+    observe_node_shapes,
+    parse_node_shapes,
+    reserve_new_nodes,
+)
+from ensemble_operator.inventory.slices import DRIVERS, DriverSchema
+from ensemble_operator.inventory.static import StaticPool
+from ensemble_operator.inventory.usage import collect_broken_devices, collect_held_devices
+from ensemble_operator.manifests.planning_problem import build_problem, with_stage_ratios
+from ensemble_operator.manifests.profiling import RowSize, is_measured, select_profiles
+from ensemble_operator.manifests.revision import hash_pod_revision, hash_spec_revision
+from ensemble_operator.planner.folds import with_folds
+from ensemble_operator.planner.pairs import is_pair, with_pairs
+from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner.problem import Fold, Problem
+from ensemble_operator.planner.solve import make_plan
+from ensemble_operator.planner.staging import with_loads
+from ensemble_operator.profiles.table import ProfileTable, parse_model_profiles
+from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.errors import EnsembleError
+
+# A cache of plans: equal problems, whatever the names in them, are solved once.
+#
+# A thousand ensembles of the same models on like nodes are one question. So the memory is by what the planner makes use
+# of, and names are put back into its answer.
+
+
+_MAX_CACHED_PLANS = 20_000
+
+
+class CachingSolver:
+    """Plans problems until a deadline; after it the first plan that fits is taken."""
+
+    def __init__(self) -> None:
+        self.until = 0.0
+        """Of the monotonic clock."""
+        self._plain: dict[Hashable, Plan | EnsembleError] = {}
+        self._named: dict[Hashable, tuple[Problem, Plan]] = {}
+
+    def __call__(self, problem: Problem) -> Plan:
+        """The plan of a problem.
+
+        Raises:
+            EnsembleError: There is none; a like problem is refused again without a search.
+        """
+        exact = _exact_key(problem)
+        if (known := self._named.pop(exact, None)) is not None:
+            self._named[exact] = known
+            return known[1]
+        found = self._solved(problem)
+        places = {_device_name(i): device.name for i, device in enumerate(problem.devices)}
+        members = {_member_name(i): member.name for i, member in enumerate(problem.members)}
+        # Where members are partitioned, the plan's rows are pairs of devices.
+        split = frozenset(members[name] for name in found.problem.split)
+        paired = with_pairs(problem, split) if found.problem.companions else problem
+        assert paired is not None, "what pairs there are does not depend on names"
+        if problem.open_stages is not None:
+            loads = [member.load for member in found.problem.members]
+            paired = dataclasses.replace(with_loads(paired, loads), open_stages=problem.open_stages)
+        if found.problem.folded:
+            paired = with_folds(paired, [[members[name] for name in fold] for fold in found.problem.folded])
+        plan = dataclasses.replace(
+            found,
+            problem=paired,
+            bottleneck=places[found.bottleneck],
+            bottleneck_member=members[found.bottleneck_member],
+        )
+        self._named[exact] = (problem, plan)
+        while len(self._named) > _MAX_CACHED_PLANS:
+            del self._named[next(iter(self._named))]
+        return plan
+
+    def _solved(self, problem: Problem) -> Plan:
+        plain = _canonicalize(problem)
+        key = _canonical_key(plain)
+        known = self._plain.pop(key, None)
+        if known is None:
+            known = self._search(plain)
+            if isinstance(known, Plan) and time.monotonic() >= self.until:
+                return known  # cut short: with more time there may be a better one
+        self._plain[key] = known
+        while len(self._plain) > _MAX_CACHED_PLANS:
+            del self._plain[next(iter(self._plain))]
+        if isinstance(known, EnsembleError):
+            raise known.with_traceback(None)
+        return known
+
+    def _search(self, problem: Problem) -> Plan | EnsembleError:
+        try:
+            return make_plan(problem, stop=lambda: time.monotonic() >= self.until)
+        except EnsembleError as error:
+            return error
+
+
+def _canonicalize(problem: Problem) -> Problem:
+    """The problem with canonical names."""
+    nodes: dict[str, str] = {}
+    by_price = problem.objective.goal is Goal.LOWEST_COST
+    devices = tuple(
+        Device(
+            _device_name(i),
+            nodes.setdefault(d.node, f"n{len(nodes):04}"),
+            d.kind,
+            d.type,
+            d.memory_bytes,
+            price=d.price if by_price else 0.0,
+        )
+        for i, d in enumerate(problem.devices)
+    )
+    names = {m.name: _member_name(i) for i, m in enumerate(problem.members)}
+    places = {(d.node, d.name): (p.node, p.name) for d, p in zip(problem.devices, devices, strict=True)}
+    return dataclasses.replace(
+        problem,
+        devices=devices,
+        members=tuple(dataclasses.replace(m, name=names[m.name]) for m in problem.members),
+        folds=tuple(Fold(tuple(names[name] for name in fold.members), fold.profiles) for fold in problem.folds),
+        interference={
+            (kind, names[a], names[b]): factor
+            for (kind, a, b), factor in problem.interference.items()
+            if a in names and b in names
+        },
+        running={
+            (*places[node, device], names[member]): batch
+            for (node, device, member), batch in problem.running.items()
+            if (node, device) in places and member in names
+        },
+    )
+
+
+def _canonical_key(problem: Problem) -> Hashable:
+    """All that the planner makes use of."""
+    return (
+        tuple((d.node, d.kind, d.type, d.memory_bytes, d.price) for d in problem.devices),
+        tuple((tuple(sorted(m.profiles.items())), tuple(sorted(m.pairs.items())), m.load) for m in problem.members),
+        problem.objective,
+        tuple(sorted(problem.interference.items())),
+        tuple(sorted(problem.running.items())),
+        problem.open_stages,
+        tuple((fold.members, tuple(sorted(fold.profiles.items()))) for fold in problem.folds),
+        problem.fixed,
+    )
+
+
+def _exact_key(problem: Problem) -> Hashable:
+    """As `_canonical_key`, with the names. Members are compared by identity: repeated requests carry the same objects."""
+    running = frozenset(problem.running.items())
+    return problem.devices, id(problem.members), problem.objective, running, problem.open_stages, problem.fixed
+
+
+def _device_name(place: int) -> str:
+    return f"d{place:04}"
+
+
+def _member_name(place: int) -> str:
+    return f"m{place:03}"
+
+
+class ProfileTables(NamedTuple):
+    """The profiles that an ensemble is planned with."""
+
+    table: ProfileTable
+    without_folds: ProfileTable
+    """Of them those that lack what folds cost."""
+
+
+class SchedulerCache:
+    """Results of earlier cycles, each valid as long as its inputs do not change."""
+
+    def __init__(
+        self,
+        gpu_reserve_bytes: int,
+        dra_drivers: Mapping[str, DriverSchema],
+        platforms: Collection[str] = LINUX,
+        cache_claim: str = "",
+    ) -> None:
+        """Nothing is remembered yet.
+
+        Args:
+            gpu_reserve_bytes: Memory of each GPU that no member gets.
+            dra_drivers: Drivers that publish GPUs, besides those that are known anyway.
+            platforms: Those of the runtime's images.
+            cache_claim: The claim of the model cache, which every pod mounts; empty: there is none.
+        """
+        self._platforms, self.cache_claim = platforms, cache_claim
+        self._reserve = gpu_reserve_bytes
+        self._drivers = {**DRIVERS, **dra_drivers}
+        self._solver = CachingSolver()
+        self._waiting: set[str] = set()
+        self._shapes: NodeShapes | None = None
+        self._parsed, self._restored = EnsembleParser(), EnsembleParser()
+        self._adopted: dict[str, tuple[ManagedPod, AdoptedPod | None]] = {}
+        self._granted: dict[str, tuple[str, dict[int, Replica]]] = {}
+        self._accelerated: dict[str, dict[int, frozenset[str]]] = {}
+        """By copy, the members that run on GPUs, or ran there when it had devices last."""
+        self._added: dict[str, tuple[int, int]] = {}
+        """By namespace."""
+        self._takers: dict[str, str | None] = {}
+        self._numbers: dict[str, frozenset[int]] = {}
+        self._hashes: dict[str, tuple[object, tuple[str, str]]] = {}
+        self._problems: dict[str, tuple[object, Problem]] = {}
+        self._tables: dict[str, tuple[tuple[ProfileRecord, ...], dict[RowSize, ProfileTables]]] = {}
+
+    def spec_of(self, record: EnsembleRecord) -> EnsembleSpec | str:
+        """The spec, or what is wrong with it."""
+        found = self._parsed.of(record)
+        return found if isinstance(found, str) else found.spec
+
+    def restored(self, record: EnsembleRecord, document: str) -> EnsembleSpec | str:
+        """The spec of an earlier edition of an ensemble, or what this operator finds wrong with it."""
+        found = self._restored.of(record, document)
+        return found if isinstance(found, str) else found.spec
+
+    def adopted(self, uid: str, pod: ManagedPod) -> AdoptedPod | None:
+        """What a pod of ours says of itself; None where it is not as we write it."""
+        known = self._adopted.get(uid)
+        if known is None or known[0] is not pod:
+            known = self._adopted[uid] = (pod, adopt_pod(pod))
+        return known[1]
+
+    def profiles_of(self, namespace: str, records: tuple[ProfileRecord, ...], rows: RowSize) -> ProfileTables:
+        """The profiles of a namespace that hold for such rows."""
+        known = self._tables.get(namespace)
+        if known is None or known[0] != records:
+            known = self._tables[namespace] = (records, {})
+        if rows not in known[1]:
+            documents = select_profiles((record.document for record in records), rows)
+            table = parse_model_profiles(document for document in documents if not _is_outdated(document))
+            known[1][rows] = ProfileTables(table, profiles_without_fusion_costs(documents))
+        return known[1][rows]
+
+    def problem_of(self, demand: Demand, devices: tuple[Device, ...], table: ProfileTable) -> Problem:
+        """The planner's problem on devices of these types; the very same object as long as nothing changes."""
+        asked = (demand.record.document, tuple(demand.digests.items()), devices, table, demand.reached)
+        known = self._problems.get(demand.record.uid)
+        if known is None or known[0] != asked:
+            spec = with_stage_ratios(demand.spec, demand.reached)
+            problem = build_problem(spec, demand.digests, devices, table, pairs=True, folds=True)
+            known = self._problems[demand.record.uid] = (asked, problem)
+        return known[1]
+
+    def hashes(self, record: EnsembleRecord, spec: EnsembleSpec, digests: Mapping[str, str]) -> tuple[str, str]:
+        """Revision and edition of a spec."""
+        asked = (record.document, tuple(digests.items()))
+        known = self._hashes.get(record.uid)
+        if known is None or known[0] != asked:
+            hashes = hash_pod_revision(spec, digests), hash_spec_revision(spec, digests)
+            known = self._hashes[record.uid] = (asked, hashes)
+        return known[1]
+
+    def note(self, uid: str, *, waits: bool) -> None:
+        """Whether an ensemble found no room in this round."""
+        (self._waiting.add if waits else self._waiting.discard)(uid)
+
+    def waits(self, uid: str) -> bool:
+        """Whether it found none in the last round that asked."""
+        return uid in self._waiting
+
+    def numbers(self, uid: str, replicas: int, pods: Collection[AdoptedPod]) -> frozenset[int]:
+        """The numbers of the copies that there are to be; an operator that starts takes them from the pods."""
+        known = self._numbers.get(uid)
+        if known is None or len(known) != replicas:
+            known = known if known is not None else frozenset(pod.copy for pod in pods if pod.serving)
+            known = self._numbers[uid] = choose_replica_indices(replicas, known, pods)
+        return known
+
+    def granted(self, uid: str) -> tuple[str, dict[int, Replica]] | None:
+        """What was granted in the last round, and for which edition."""
+        return self._granted.get(uid)
+
+    def grant(self, uid: str, edition: str, grant: Grant) -> None:
+        """Keep what an ensemble gets until the next round; most have what they had."""
+        _, known = self._granted.get(uid, ("", {}))
+        copies = dict(grant.stranded)
+        for index, plan in grant.plans.items():
+            before = known.get(index)
+            copies[index] = before if before is not None and before.plan is plan else _to_replica(plan)
+        self.remember(uid, edition, copies)
+
+    def remember(self, uid: str, edition: str, copies: dict[int, Replica]) -> None:
+        """The same of copies as they are."""
+        _, known = self._granted.get(uid, ("", {}))
+        if copies.keys() != known.keys() or any(copies[index] is not known[index] for index in copies):
+            self._accelerate(uid, copies)
+        self._granted[uid] = (edition, copies)
+
+    def accelerated(
+        self, uid: str, held: Mapping[int, Replica] = MappingProxyType({}), editions: Iterable[SpecRevisionRecord] = ()
+    ) -> Mapping[int, frozenset[str]]:
+        """By copy, the members that run on GPUs, or ran there when it had devices last.
+
+        Args:
+            uid: Of the ensemble.
+            held: What its copies hold.
+            editions: What was written down of it: an operator that starts may find no pod that tells, nor a GPU.
+        """
+        if uid not in self._accelerated:
+            latest = max(editions, key=lambda e: (e.ordinal, e.edition), default=None)
+            self._accelerated[uid] = dict(latest.accelerated) if latest is not None else {}
+        self._accelerate(uid, held)
+        return self._accelerated[uid]
+
+    def _accelerate(self, uid: str, copies: Mapping[int, Replica]) -> None:
+        """What is known of copies that have devices takes the place of what was."""
+        known = self._accelerated.get(uid, {})
+        now = {index: members for index, copy in copies.items() if (members := _gpu_members(copy))}
+        self._accelerated[uid] = {index: known[index] for index in known.keys() - copies.keys()} | now
+
+    def release(self, uid: str) -> None:
+        """An ensemble holds nothing any more."""
+        self._granted.pop(uid, None)
+        self._accelerated.pop(uid, None)
+        self._takers[uid] = None
+        self._numbers.pop(uid, None)
+
+    def taker(self, record: EnsembleRecord, grant: Grant, present: Container[str]) -> str | None:
+        """Who took devices from an ensemble that has waited ever since; `present`: who may still hold them.
+
+        No pod tells of it: an operator that starts takes it from what the one before it said. Nothing is planned by it.
+        """
+        if record.uid not in self._takers:
+            self._takers[record.uid] = json.loads(record.status).get("preemptedBy")
+        known = self._takers[record.uid]
+        still = known if grant.waiting is not None and known in present else None
+        self._takers[record.uid] = taker = grant.preempted_by or still
+        return taker
+
+    def added(self, namespace: str, pods: Iterable[AdoptedPod]) -> tuple[int, int]:
+        """What admission adds to a pod in a namespace, as its pods have it; while there are none, as the last had it.
+
+        Thousandths of a core and bytes.
+        """
+        found = [pod.added for pod in pods]
+        if found:
+            self._added[namespace] = max(millis for millis, _ in found), max(size for _, size in found)
+        return self._added.get(namespace, (0, 0))
+
+    def plan_until(self, moment: float) -> None:
+        """When planning has to come to an end in this round, of the monotonic clock."""
+        self._solver.until = moment
+
+    def solve(self, problem: Problem) -> Plan:
+        """The planner."""
+        return self._solver(problem)
+
+    def survey(self, cluster: ClusterState, pods: Iterable[AdoptedPod]) -> Inventory:
+        """What the cluster has; `pods`: those of ours."""
+        broken = collect_broken_devices(cluster.uses)
+        kept: dict[str, list[Device]] = defaultdict(list)
+        told = {node.name for node in cluster.nodes if list_gpu_resources(node)}
+        for pod in (pod for pod in pods if pod.well):
+            for device in pod.devices:
+                # Of a node that came, its labels know better than the plan, until something serves there.
+                thought = not pod.ready and get_planned_node_number(device.name) and device.node in told
+                if device.kind is DeviceKind.GPU and not thought and device.name not in broken.get(device.node, ()):
+                    kept[device.node].append(device)
+        stated = cluster.static.pools if cluster.static else ()
+        nodes = add_pool_gpu_labels(cluster.nodes, stated)
+        pools = self._known(stated, nodes, cluster)
+        there = build_inventory(
+            nodes,
+            (*cluster.uses, *reserve_new_nodes(pools, nodes, cluster.uses)),
+            cluster.slices,
+            cluster.claims,
+            cluster.static,
+            collect_held_devices(cluster.uses),
+            reserve_bytes=self._reserve,
+            drivers=self._drivers,
+            platforms=self._platforms,
+            broken=broken,
+            kept=kept,
+            taint_rules=cluster.taint_rules,
+        )
+        return Inventory(
+            (*add_pool_prices(there.nodes, pools), *list_planned_nodes(pools, nodes, cluster.uses, self._reserve))
+        )
+
+    def _known(
+        self, stated: tuple[StaticPool, ...], nodes: Sequence[NodeRecord], cluster: ClusterState
+    ) -> tuple[StaticPool, ...]:
+        """The pools that nodes can still come from, as far as it is known what these have."""
+        before = parse_node_shapes(cluster.learnt) if self._shapes is None else self._shapes
+        self._shapes = observe_node_shapes(stated, nodes, cluster.uses, before)
+        return apply_node_shapes(stated, self._shapes)
+
+    @property
+    def learnt(self) -> str:
+        """What is known of the pools, to be kept; empty where that is nothing."""
+        return dump_node_shapes(self._shapes) if self._shapes else ""
+
+    def forget_all_but(self, uids: set[str], pods: set[str]) -> None:
+        """Forget what belonged to objects that are gone."""
+        of_ensembles: tuple[dict[str, Any], ...] = (
+            self._granted,
+            self._accelerated,
+            self._takers,
+            self._numbers,
+            self._hashes,
+            self._problems,
+        )
+        for memory in of_ensembles:
+            for uid in memory.keys() - uids:
+                del memory[uid]
+        self._waiting &= uids
+        self._parsed.forget_all_but(uids)
+        self._restored.forget_all_but(uids)
+        for uid in self._adopted.keys() - pods:
+            del self._adopted[uid]
+
+
+def _to_replica(plan: Plan) -> Replica:
+    cells = {(device.node, device.name, member): size for device, member, size in plan.cells}
+    return Replica(plan.devices, cells, plan)
+
+
+def _gpu_members(copy: Replica) -> frozenset[str]:
+    """The members of a copy that have a cell on a GPU; those on planned nodes do not count."""
+    gpus = {(d.node, d.name) for d in copy.devices if d.kind is DeviceKind.GPU and not d.awaits}
+    return frozenset(member for node, device, member in copy.running if (node, device) in gpus)
+
+
+def _is_outdated(document: ModelProfile) -> bool:
+    """Whether a pair was measured before profiles said for what: it may have been for something else."""
+    return is_measured(document) and document.spec.partition is None and is_pair(document.spec.device_type)

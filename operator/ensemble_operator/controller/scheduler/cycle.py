@@ -1,0 +1,476 @@
+"""One round of decisions: devices and plans of each ensemble, computed anew from what is seen; no I/O."""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.api.rollout import Mode, Strategy
+from ensemble_operator.controller.decision import (
+    OVERVIEW,
+    ClusterOverview,
+    ClusterState,
+    Decision,
+    DeviceSupply,
+    MissingProfile,
+    ObjectKey,
+    Rollback,
+    State,
+)
+from ensemble_operator.controller.kube.records import EnsembleRecord
+from ensemble_operator.controller.rollout.history import find_failure, find_last_good
+from ensemble_operator.controller.rollout.strategy import Slot
+from ensemble_operator.controller.scheduler.allocation import Grant, explain_no_devices
+from ensemble_operator.controller.scheduler.cache import SchedulerCache
+from ensemble_operator.controller.scheduler.demand import (
+    AdoptedPod,
+    Demand,
+    allocate_rolling,
+    build_constraints,
+    build_request,
+    find_held_devices,
+    find_scheduled_replicas,
+    find_stranded_replicas,
+)
+from ensemble_operator.controller.scheduler.ledger import DeviceRequest, Ledger, Replica
+from ensemble_operator.controller.scheduler.profiles import (
+    AvailableDevices,
+    DeviceCatalog,
+    DevicePair,
+    ProfilingDevices,
+    RowSizes,
+    assign_fusion_profiling,
+    find_free_pairs,
+    find_missing_fusion_costs,
+    find_missing_profiles,
+    is_servable,
+    profiles_for_scale_up,
+)
+from ensemble_operator.controller.scheduler.rejections import NO_SURGE
+from ensemble_operator.controller.status.observer import have_ratios_drifted
+from ensemble_operator.inventory.builder import LINUX
+from ensemble_operator.inventory.constraints import NodeConstraints, restrict_to_nodes
+from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.gpu_labels import GPU
+from ensemble_operator.inventory.pools import make_pool_wildcard
+from ensemble_operator.inventory.slices import DriverSchema
+from ensemble_operator.manifests.model_volumes import list_ensemble_claims
+from ensemble_operator.manifests.revision import hash_pod_revision, hash_spec_revision, restore_spec
+from ensemble_operator.planner.problem import Problem
+from ensemble_operator.profiles.table import ProfileTable
+from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.errors import EnsembleError
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class _RollbackTarget:
+    """An earlier spec that has served."""
+
+    document: str
+    """As canonical JSON."""
+    spec: EnsembleSpec
+    digests: Mapping[str, str]
+
+
+class _SchedulingCycle:
+    """One round of decisions."""
+
+    def __init__(self, memory: SchedulerCache, cluster: ClusterState) -> None:
+        """`memory` is that of the rounds before."""
+        self._memory, self._cluster = memory, cluster
+        self._names = {"/".join(key) for key, record in cluster.ensembles.items() if not record.deleting}
+        self._decisions: dict[Any, Any] = {}
+        pods = {key: pod.own for key, pod in cluster.pods.items() if pod.own is not None}
+        self._pods: dict[ObjectKey, AdoptedPod] = {
+            key: adopted for key, pod in pods.items() if (adopted := memory.adopted(pod.uid, pod)) is not None
+        }
+        self._inventory = memory.survey(cluster, self._pods.values())
+        self._everything = Ledger(self._inventory)
+        self._of_owner: dict[str | None, list[AdoptedPod]] = defaultdict(list)
+        for _, pod in sorted(self._pods.items()):
+            self._of_owner[pod.owner].append(pod)
+        in_namespace: dict[str, list[AdoptedPod]] = defaultdict(list)
+        for (namespace, _), pod in self._pods.items():
+            in_namespace[namespace].append(pod)
+        self._added = {
+            namespace: memory.added(namespace, in_namespace.get(namespace, ()))
+            for namespace in {namespace for namespace, _ in cluster.ensembles}
+        }
+        self._held_devices = [device for _, pod in sorted(self._pods.items()) for device in pod.devices]
+        self._rows = RowSizes(cluster, memory.spec_of)
+        self._offers = DeviceCatalog(self._inventory, self._everything, self._held_devices)
+        memory.forget_all_but({r.uid for r in cluster.ensembles.values()}, {pod.uid for pod in pods.values()})
+
+    def run(self) -> dict[Any, Any]:
+        """The decision for each ensemble, and an overview."""
+        requests: dict[ObjectKey, tuple[Demand, DeviceRequest]] = {}
+        for key, record in sorted(self._cluster.ensembles.items()):
+            if record.deleting:
+                continue
+            try:
+                decision, asked = self._considered(key, record)
+            except Exception as error:  # an error in one ensemble must not affect the others
+                logger.exception("an unexpected failure", extra={"ensemble": "/".join(key)})
+                decision, asked = Decision(frozen=True, waiting=f"an unexpected failure: {error!r}"), None
+            self._decisions[key] = decision
+            if asked is not None:
+                requests[key] = asked
+        allocated = allocate_rolling(requests, self._everything, self._memory.solve, self._held_devices)
+        for key, (demand, request) in requests.items():
+            grant = allocated.allocation.grants.get(request.key)
+            self._decided(demand, request, grant, frozen=key in allocated.frozen)
+        self._find_devices_to_measure_on(allocated.allocation.left)
+        self._decisions[OVERVIEW] = self._overview()
+        return self._decisions
+
+    def _considered(
+        self, key: ObjectKey, record: EnsembleRecord
+    ) -> tuple[Decision, tuple[Demand, DeviceRequest] | None]:
+        """Decisions that need no devices, and otherwise the demand for them."""
+        spec = self._memory.spec_of(record)
+        if isinstance(spec, str):
+            return Decision(fault=spec, frozen=True), None
+        if spec.suspend:
+            self._memory.release(record.uid)
+            return Decision(suspended=True), None
+        if self._cluster.fault is not None and not spec.devices.simulated:
+            # A typing error in the spec must not cost an ensemble its devices.
+            return Decision(frozen=True, waiting=self._cluster.fault), None
+        by_uri = self._cluster.files.get(key[0], {})
+        found = ((m.name, m.digest or by_uri.get(m.model.uri)) for m in spec.members)
+        digests: Mapping[str, str] = {name: known for name, known in found if known is not None}
+        dry = spec.mode is Mode.PLAN_ONLY
+        rollback, before = self._instead(record, spec, digests) if not dry else (None, None)
+        if before is not None:
+            spec, digests = before.spec, before.digests
+            record = replace(record, document=before.document)
+        terms = self._terms(key, spec)
+        offer = self._offers.of(spec, terms)
+        rows = self._rows.of(key[0], spec, digests.values())
+        table, without_folds = self._memory.profiles_of(key[0], self._cluster.profiles.get(key[0], ()), rows)
+        needed, missing = self._missing(record, spec, digests, offer, terms, table, key[0])
+        unknown = [m.name for m in spec.members if m.name not in digests]
+        own, edition = self._memory.hashes(record, spec, digests) if not unknown else (None, "")
+        pods = self._of_owner[record.uid]
+        so_far = Decision(
+            dry=dry,
+            digests=digests,
+            rows=rows,
+            revision=own,
+            missing=missing,
+            supply=offer.supply,
+            carried=before.document if before else None,
+            away=self._away(pods),
+            rollback=rollback,
+        )
+        if own is not None and not spec.devices.simulated:
+            so_far = replace(so_far, beside=self._beside(key[0], spec, digests, offer, without_folds))
+        if own is None:
+            return replace(so_far, frozen=True, waiting=f"the digest of {', '.join(unknown)} is not known yet"), None
+        measuring = any(m.given_up is None for m in needed)
+        if measuring and not spec.devices.simulated and not any(pod.serving for pod in pods):
+            return replace(so_far, frozen=True, waiting="waits for profiles"), None
+        demand = self._demand(
+            key,
+            record,
+            spec,
+            digests,
+            terms,
+            revision=own,
+            edition=edition,
+            back=rollback is not None,
+            measuring=measuring,
+        )
+        devices = (*(d for copy in demand.held.values() for d in copy.devices), *offer.kinds, *offer.ahead)
+        kinds = tuple({(d.node, d.name): d for d in devices}.values())  # of one name as the inventory has it now
+        if not kinds:
+            return replace(so_far, waiting=explain_no_devices(terms, self._everything)), None
+        try:
+            problem = self._memory.problem_of(demand, kinds, table)
+        except EnsembleError as error:
+            return replace(so_far, frozen=True, waiting=str(error)), None
+        if spec.devices.simulated:
+            return self._simulated(so_far, demand, problem), None
+        return so_far, (demand, build_request(demand, problem))
+
+    def _missing(
+        self,
+        record: EnsembleRecord,
+        spec: EnsembleSpec,
+        digests: Mapping[str, str],
+        offer: AvailableDevices,
+        terms: NodeConstraints,
+        table: ProfileTable,
+        namespace: str,
+    ) -> tuple[tuple[MissingProfile, ...], tuple[MissingProfile, ...]]:
+        """The profiles that planning waits for, and with them those to measure ahead on nodes of pools."""
+        unmeasured = self._cluster.given_up.get(namespace, {})
+        there, pairs = self._cluster.own_pods.get(namespace, {}), self._pairs(record, spec, terms)
+
+        def lacking(devices: tuple[Device, ...]) -> tuple[MissingProfile, ...]:
+            return find_missing_profiles(spec, digests, devices, table, unmeasured, there, pairs)
+
+        waits, served = self._memory.waits(record.uid), is_servable(spec, offer)
+        ahead = profiles_for_scale_up(offer, lacking, waits=waits) if waits or not served else ()
+        needed = lacking(offer.kinds) if served else (*lacking(offer.kinds), *ahead)
+        return needed, tuple({one.want: one for one in (*needed, *ahead)}.values())
+
+    def _beside(
+        self,
+        namespace: str,
+        spec: EnsembleSpec,
+        digests: Mapping[str, str],
+        offer: AvailableDevices,
+        known: ProfileTable,
+    ) -> tuple[MissingProfile, ...]:
+        """What its members cost as folds, where that is not known."""
+        given_up, pods = self._cluster.given_up.get(namespace, {}), self._cluster.own_pods.get(namespace, {})
+        return find_missing_fusion_costs(spec, digests, offer.kinds, known, given_up, pods)
+
+    def _demand(
+        self,
+        key: ObjectKey,
+        record: EnsembleRecord,
+        spec: EnsembleSpec,
+        digests: Mapping[str, str],
+        terms: NodeConstraints,
+        *,
+        revision: str,
+        edition: str,
+        back: bool,
+        measuring: bool,
+    ) -> Demand:
+        """What an ensemble needs devices for, beside what it holds.
+
+        Args:
+            key: Its namespace and name.
+            record: With the spec that is carried out.
+            spec: That spec.
+            digests: Of the members' models.
+            terms: Which devices it may use.
+            revision: Hash of what its pods are made of.
+            edition: Hash of what it is planned by.
+            back: Whether a change was rolled back.
+            measuring: Whether a profile is missing that a lost plan may stand on next.
+        """
+        pods, refused = self._of_owner[record.uid], self._cluster.refused.get(record.uid, {})
+        avoid, alone = self._places(frozenset(refused) - {NO_SURGE}), NO_SURGE in refused
+        granted = self._memory.granted(record.uid)
+        last = granted[1] if granted is not None and granted[0] == edition and not (alone and pods) else None
+        numbers = self._memory.numbers(record.uid, spec.replicas, pods)
+        lost = () if measuring else numbers  # meanwhile nothing takes the place of what runs
+        holding = find_held_devices(pods, last, revision, edition, back=back or alone, anew=alone, copies=lost)
+        held = holding.copies
+        news = held if last is None else {}  # what was granted is known to be on GPUs, or not
+        left = self._cluster.left.get(key[0], {})
+        latest = sorted(pods, key=lambda pod: (pod.created, pod.reached))
+        planned_by = {pod.copy: pod.reached for pod in latest if pod.serving and pod.edition == edition}
+        seen = self._cluster.reached.get(record.uid, ())
+        return Demand(
+            key=key,
+            record=record,
+            spec=spec,
+            digests=digests,
+            edition=edition,
+            numbers=numbers,
+            terms=replace(terms, gpus=left.get(GPU), millis=left.get("cpu")) if left else terms,
+            held=held,
+            changing=holding.changing & numbers,  # the others end
+            settled=find_scheduled_replicas(pods, revision),
+            steady=holding.steady,
+            accelerated=self._memory.accelerated(record.uid, news, self._cluster.editions.get(record.uid, ())),
+            avoid=avoid,
+            stuck=self._stuck(record, held, avoid) if avoid else frozenset(),
+            added=self._added[key[0]],
+            reached=seen or next((shares for _, shares in sorted(planned_by.items()) if shares), ()),
+            shifted=bool(seen) and any(have_ratios_drifted(planned_by.get(copy, ()), seen) for copy in held),
+            alone=alone,
+        )
+
+    def _instead(
+        self, record: EnsembleRecord, spec: EnsembleSpec, digests: Mapping[str, str]
+    ) -> tuple[Rollback | None, _RollbackTarget | None]:
+        """What served before, where that is to serve on: the new edition was given up, or waits for deletions.
+
+        Strategy OnDelete waits until a user deletes pods. A copy that is lost with its node was not deleted by a user,
+        and comes back as it was.
+        """
+        editions = self._cluster.editions.get(record.uid, ())
+        waits = spec.rollout.strategy is Strategy.ON_DELETE and len(digests) == len(spec.members)
+        lost = {p.revision for p in self._of_owner[record.uid] if p.serving and self._away([p])} if waits else set()
+        if not lost and not any(e.failure for e in editions):
+            return None, None
+        asked = hash_spec_revision(spec, digests)
+        failure, good = find_failure(editions, asked, spec), find_last_good(editions, asked)
+        if good is None:
+            return None, None
+        document = restore_spec(json.loads(good.content), spec)
+        before = self._memory.restored(record, document)
+        if isinstance(before, str):  # written by another operator
+            return None, None
+        edition = _RollbackTarget(document, before, good.digests)
+        if failure is not None:
+            return Rollback(asked, failure.message), edition
+        # Once pods of the new edition are there, deletions have let it in.
+        return None, edition if lost == {hash_pod_revision(before, good.digests)} != {
+            hash_pod_revision(spec, digests)
+        } else None
+
+    def _away(self, pods: Iterable[AdoptedPod]) -> frozenset[str]:
+        """Of the nodes that pods hold devices on, those that are gone or not heard of."""
+        nodes = {d.node for pod in pods for d in pod.devices if d.kind is not DeviceKind.SIMULATED}
+        there = self._everything.nodes
+        return frozenset(name for name in nodes if name not in there or not there[name].ready)
+
+    def _places(self, refused: frozenset[str]) -> frozenset[str]:
+        """Nodes, with those to come of pools that give none."""
+        if not any(name.endswith("/*") for name in refused):
+            return refused
+        return refused | {
+            n.name for n in self._inventory.nodes if n.pool is not None and make_pool_wildcard(n.pool) in refused
+        }
+
+    def _stuck(self, record: EnsembleRecord, held: Mapping[int, Replica], avoid: frozenset[str]) -> frozenset[int]:
+        """Copies that are planned on a node which takes no pod of them, and have none that runs there."""
+        runs = {(pod.copy, d.node) for pod in self._of_owner[record.uid] if pod.ready for d in pod.devices}
+        return frozenset(
+            i for i, copy in held.items() for d in copy.devices if d.node in avoid and (i, d.node) not in runs
+        )
+
+    def _simulated(self, so_far: Decision, demand: Demand, problem: Problem) -> Decision:
+        """Simulated devices are unlimited: each copy has all of them."""
+        before = demand.held.get(0, Replica((), {}))
+        try:
+            plan = self._memory.solve(replace(problem, running=dict(before.running)))
+        except EnsembleError as error:
+            return replace(so_far, waiting=str(error))
+        plans = dict.fromkeys(sorted(demand.numbers), plan)
+        running = {(device.node, device.name, member): size for device, member, size in plan.cells}
+        self._memory.remember(demand.record.uid, demand.edition, {i: Replica((), running) for i in plans})
+        return replace(so_far, plans=plans, supply=DeviceSupply())
+
+    def _decided(self, demand: Demand, request: DeviceRequest, grant: Grant | None, *, frozen: bool) -> None:
+        before = self._decisions[demand.key]
+        self._memory.note(demand.record.uid, waits=grant is not None and grant.waiting is not None)
+        if grant is None or frozen:
+            blocked = "nothing can take the place of what runs; it goes on as it is"
+            self._decisions[demand.key] = replace(before, frozen=True, waiting=blocked)
+            return
+        stranded, taken = frozenset[int](), frozenset[Slot]()
+        if not request.dry:
+            stranded, taken = find_stranded_replicas(demand, grant, self._of_owner[demand.record.uid])
+            self._memory.grant(demand.record.uid, demand.edition, grant)
+        self._decisions[demand.key] = replace(
+            before,
+            plans=grant.plans,
+            waiting=grant.waiting,
+            supply=before.supply if grant.waiting is not None else DeviceSupply(),
+            accelerated=self._memory.accelerated(demand.record.uid) if demand.spec.devices.kinds is None else {},
+            preempted_by=self._memory.taker(demand.record, grant, self._names),
+            stranded=stranded,
+            taken=taken,
+        )
+
+    def _find_devices_to_measure_on(self, left: Ledger) -> None:
+        """Give each missing profile a device, or none where none is free."""
+        bench, asked = ProfilingDevices(left), dict[ObjectKey, NodeConstraints]()
+        for key, decision in self._decisions.items():
+            spec = self._memory.spec_of(self._cluster.ensembles[key])
+            if isinstance(spec, str) or spec.devices.simulated or not (decision.missing or decision.beside):
+                continue
+            terms = asked[key] = self._terms(key, spec)
+            kinds = self._offers.of(spec, terms).kinds
+            found = []
+            for one in decision.missing:
+                place = key[0], one.pod
+                device = bench.device_for(place, one.want, kinds, terms)
+                first, second = (device, None) if device else bench.pair_for(place, one.want, terms) or (None, None)
+                found.append(replace(one, device=first, second=second))
+            self._decisions[key] = replace(decision, missing=tuple(found))
+        self._decisions |= assign_fusion_profiling(self._decisions, bench, asked)
+
+    def _pairs(self, record: EnsembleRecord, spec: EnsembleSpec, terms: NodeConstraints) -> dict[str, DevicePair]:
+        """The pairs of devices that a member could be measured on now, or is."""
+        if spec.devices.simulated or not any(member.partition for member in spec.members):
+            return {}
+        left = self._everything.clone()
+        own = {(d.node, d.name) for pod in self._of_owner[record.uid] if not pod.serving for d in pod.devices}
+        left.claim(d for d in self._held_devices if (d.node, d.name) not in own)
+        return find_free_pairs(left, terms)
+
+    def _terms(self, key: ObjectKey, spec: EnsembleSpec) -> NodeConstraints:
+        """Which devices an ensemble may use, by what it says and by the volumes that its pods mount."""
+        claims = {*list_ensemble_claims(spec), *([self._memory.cache_claim] if self._memory.cache_claim else [])}
+        found = [volume for claim in sorted(claims) if (volume := self._cluster.volumes.get((key[0], claim)))]
+        reaches = [volume.reach for volume in found if volume.reach is not None]
+        ready = [pod for pod in self._of_owner[self._cluster.ensembles[key].uid] if pod.serving and pod.ready]
+        if homes := sorted({d.node for pod in ready for d in pod.devices if d.kind is not DeviceKind.SIMULATED}):
+            reaches += [restrict_to_nodes(volume.name, homes) for volume in found if volume.one_node]
+        return build_constraints(spec, tuple(reaches))
+
+    def _overview(self) -> ClusterOverview:
+        used = {(d.node, d.name) for d in self._held_devices}
+        tally = Counter(
+            (d.type, "used" if (d.node, d.name) in used else "free")
+            for n in self._inventory.nodes
+            for d in n.devices
+            if n.pool is None
+        )
+        notes = [f"{node.name}: {note}" for node in self._inventory.nodes for note in node.notes]
+        return ClusterOverview(
+            dict(tally), (*([self._cluster.fault] if self._cluster.fault else []), *notes), self._memory.learnt
+        )
+
+
+# All decisions of a cycle: devices and plans of each ensemble. Runs in the planning process; no I/O.
+#
+# Everything is computed anew from what is seen. What was granted in the round before is remembered only to bridge the
+# moment between a decision and the pods that come of it; an operator that starts adopts what its pods say of themselves.
+
+
+class Scheduler:
+    """Decides, cycle after cycle."""
+
+    def __init__(
+        self,
+        gpu_reserve_bytes: int,
+        dra_drivers: Mapping[str, DriverSchema],
+        platforms: Collection[str] = LINUX,
+        cache_claim: str = "",
+    ) -> None:
+        """Nothing is remembered yet.
+
+        Args:
+            gpu_reserve_bytes: Memory of each GPU that no member gets.
+            dra_drivers: Drivers that publish GPUs, besides those that are known anyway.
+            platforms: Those of the runtime's images.
+            cache_claim: The claim of the model cache, which every pod mounts; empty: there is none.
+        """
+        self._memory = SchedulerCache(gpu_reserve_bytes, dra_drivers, platforms, cache_claim)
+
+    def __call__(self, state: State, until: float) -> dict[Any, Any]:
+        """The decisions for all ensembles.
+
+        Args:
+            state: Records by (kind, namespace, name), and what was told of profiling.
+            until: When planning has to come to an end, of the monotonic clock.
+        """
+        self._memory.plan_until(until)
+        return _SchedulingCycle(self._memory, ClusterState(state)).run()
+
+
+def make_decider(
+    gpu_reserve_bytes: int,
+    dra_drivers: Mapping[str, DriverSchema],
+    platforms: Collection[str] = LINUX,
+    cache_claim: str = "",
+) -> Scheduler:
+    """What the worker process starts with."""
+    return Scheduler(gpu_reserve_bytes, dra_drivers, platforms, cache_claim)

@@ -1,0 +1,500 @@
+"""Computes the status of an ensemble from decision and observation. Pure: the time is given."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from ensemble_operator.api.ensemble import InferenceEnsemble
+from ensemble_operator.api.status import ConditionType
+from ensemble_operator.controller.decision import Decision, MissingProfile
+from ensemble_operator.controller.kube.records import (
+    GATED,
+    EnsembleRecord,
+    ManagedPod,
+    awaited_pool,
+    describe_gated_pods,
+    describe_node_wait,
+    is_gated,
+)
+from ensemble_operator.controller.rollout.diff import Changes, ObservedObjects, desired_pod_sets
+from ensemble_operator.manifests import labels
+from ensemble_operator.manifests.gateway_capacity import describe_gateway_bottleneck
+from ensemble_operator.manifests.objects import Owner, hash_json
+from ensemble_operator.manifests.services import make_endpoint_url
+from ensemble_operator.planner.plan import Plan
+
+# Conditions as kstatus defines them, for kubectl, Flux and Argo CD.
+
+
+ConditionStatus = Literal["True", "False", "Unknown"]
+
+
+@dataclass(frozen=True, slots=True)
+class Condition:
+    """One condition, without what only time adds."""
+
+    type: ConditionType
+    status: ConditionStatus
+    reason: str
+    message: str = ""
+
+
+DERIVED = (ConditionType.UP_TO_DATE, ConditionType.RECONCILING, ConditionType.STALLED, ConditionType.CONTESTED)
+"""Conditions that are no Events: others tell the same, or every ensemble has them at once."""
+
+_STEADY_REASONS = ("Complete", "Waiting", "Suspended", "PlanOnly")
+"""Reasons for which nothing changes, as intended."""
+_MAX_MESSAGE_LENGTH = 4096
+_STALLED_REASONS = ("UpgradeBlocked", "ProgressDeadlineExceeded", "RolledBack")
+"""Reasons for which nothing changes until a user acts."""
+
+
+def derive_kstatus(aspects: Iterable[Condition]) -> list[Condition]:
+    """UpToDate, and while it is False either Reconciling or Stalled: what kstatus goes by.
+
+    Args:
+        aspects: All other conditions.
+    """
+    by_type = {aspect.type: aspect for aspect in aspects}
+    accepted, planned = by_type[ConditionType.ACCEPTED], by_type[ConditionType.PLANNED]
+    moving, degraded = by_type[ConditionType.PROGRESSING], by_type[ConditionType.DEGRADED]
+    if accepted.status != "True":
+        return _out_of_date(accepted, stalled=True)
+    if planned.status != "True" and planned.reason != "Suspended":
+        return _out_of_date(planned, stalled=planned.reason == "NotServable")
+    if degraded.reason == "ApiError":
+        return _out_of_date(degraded, stalled=False)
+    if moving.status == "False" and moving.reason in _STEADY_REASONS:
+        return [Condition(ConditionType.UP_TO_DATE, "True", "AsAskedFor")]
+    why = degraded if degraded.status == "True" and degraded.message else moving
+    return _out_of_date(why, stalled=moving.status == "False" and moving.reason in _STALLED_REASONS)
+
+
+def _out_of_date(why: Condition, *, stalled: bool) -> list[Condition]:
+    also = ConditionType.STALLED if stalled else ConditionType.RECONCILING
+    return [
+        Condition(ConditionType.UP_TO_DATE, "False", why.reason, why.message),
+        Condition(also, "True", why.reason, why.message),
+    ]
+
+
+def serialize_conditions(
+    aspects: Iterable[Condition], before: Iterable[Mapping[str, Any]], generation: int, now: str, *, answers: bool
+) -> list[dict[str, Any]]:
+    """Conditions as they are written; the time of the last transition stays as long as the status of a condition does.
+
+    Args:
+        aspects: What they say.
+        before: The conditions as they are now.
+        generation: The present one.
+        now: The time, as Kubernetes writes it.
+        answers: Whether some copy answers that is as it is asked for.
+    """
+    old = {c["type"]: c for c in before}
+    return [
+        {
+            "type": a.type.value,
+            "status": a.status,
+            "reason": a.reason,
+            "message": a.message[:_MAX_MESSAGE_LENGTH],
+            "observedGeneration": generation if answers else _observed_generation(a, old.get(a.type.value), generation),
+            "lastTransitionTime": old[a.type.value]["lastTransitionTime"]
+            if a.type.value in old and old[a.type.value]["status"] == a.status
+            else now,
+        }
+        for a in aspects
+    ]
+
+
+def _observed_generation(aspect: Condition, before: Mapping[str, Any] | None, generation: int) -> int:
+    """The generation that a condition speaks of while nothing answers that is as the present one asks.
+
+    Ready speaks of the last one that served: what serves on while an edit is carried out, or after it failed, is no
+    answer to `kubectl wait --for=condition=Ready`, which asks for the present one.
+    """
+    if aspect.type is not ConditionType.READY or aspect.status != "True":
+        return generation
+    if before is not None and before["status"] == "True":
+        return int(before.get("observedGeneration", generation))
+    return max(0, generation - 1)
+
+
+_HEALTHY_STATUS: Mapping[ConditionType, ConditionStatus] = {
+    ConditionType.ACCEPTED: "True",
+    ConditionType.PROFILED: "True",
+    ConditionType.PLANNED: "True",
+    ConditionType.SUSPENDED: "False",
+    ConditionType.DEGRADED: "False",
+    ConditionType.READY: "True",
+    ConditionType.PROGRESSING: "False",
+}
+"""What each condition is to be, those first whose failure explains the others."""
+
+_DRIFT_MESSAGE = (
+    "fewer answers of the cascade than asked for have the whole ensemble's class: its thresholds are wider now, and "
+    "more members are asked; `ensemblectl evaluate --write` finds new ones from rows as they come today"
+)
+_DIGITS = 4
+_LONGEST = 4096
+_MAX_MATRIX_ROWS = 4096  # the CRD permits no more, and would refuse the status as a whole
+
+
+@dataclass(frozen=True, slots=True)
+class RuntimeStats:
+    """What pods report of themselves."""
+
+    uuids: Mapping[tuple[str, str], str] = field(default_factory=dict)
+    """(pod, device) -> UUID of the GPU behind the slot."""
+    rate: float | None = None
+    """Rows per second, over all heads."""
+    reached: tuple[float, ...] = ()
+    """Of a cascade: the share of the rows that comes to each stage, once enough have come to tell."""
+    drifted: bool = False
+    """Whether a cascade has found that its thresholds no longer keep the agreement."""
+
+
+@dataclass(frozen=True, slots=True)
+class StatusInput:
+    """All that a status is made from."""
+
+    record: EnsembleRecord
+    ensemble: InferenceEnsemble | None
+    """None: the spec is refused."""
+    decision: Decision
+    there: ObservedObjects
+    changes: Changes
+    problem: str | None = None
+    """What the API server refused."""
+    observed: RuntimeStats = RuntimeStats()
+    contested: str | None = None
+    """Another operator that would manage it."""
+
+
+def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> dict[str, Any]:
+    """The status; where nothing changed it is the one before.
+
+    Args:
+        view: What is known.
+        before: The status as it is now.
+        now: The time, as Kubernetes writes it.
+    """
+    aspects = _base_conditions(view)
+    aspects += derive_kstatus(aspects)
+    if view.contested is not None:
+        aspects.append(Condition(ConditionType.CONTESTED, "True", "AnotherOperator", view.contested))
+    if view.observed.drifted:
+        aspects.append(Condition(ConditionType.DRIFTED, "True", "AgreementLost", _DRIFT_MESSAGE))
+    ensemble, decision = view.ensemble, view.decision
+    plans = decision.plans
+    written = {
+        "observedGeneration": view.record.generation,
+        "conditions": serialize_conditions(
+            aspects, before.get("conditions") or (), view.record.generation, now, answers=_is_current_spec_serving(view)
+        ),
+        "replicas": len({pod.labels.get(labels.COPY) for pod in view.there.pods.values() if not pod.deleting}),
+        "readyReplicas": view.changes.steps.ready_copies,
+        "selector": labels.format_selector(labels.select_heads(view.record.name)),
+        "reason": _summary_reason(aspects),
+        "plan": _plan_hash(plans),
+        "rate": _round_significant(sum(plan.rate for plan in plans.values())) if plans else None,
+        "observedRate": _round_significant(view.observed.rate),
+        "bottleneck": _bottleneck(plans, ensemble),
+        "devices": len(_planned_devices(plans)) if plans else 0,
+        "nodes": len({node for node, _ in _planned_devices(plans)}) if plans else 0,
+        "members": _ready_members(view) if ensemble is not None else None,
+        "matrix": _matrix(view),
+        "endpoints": [make_endpoint_url(Owner.of(ensemble, view.record.uid), ensemble.spec.serving)]
+        if ensemble and view.changes.steps.ready_copies
+        else [],
+        "lastFailure": _last_failure(view.there.pods) or before.get("lastFailure"),
+        "preemptedBy": decision.preempted_by,
+        "inventory": _inventory(decision) if decision.waiting else None,
+    }
+    if decision.fault is not None or decision.frozen:  # what was said of what runs still holds
+        kept = ("plan", "rate", "bottleneck", "devices", "nodes", "matrix", "members", "preemptedBy")
+        written |= {name: before.get(name) for name in kept}
+    return {name: value for name, value in written.items() if value is not None and value != []}
+
+
+_ROLLBACK_MESSAGE = "what served before goes on, until the spec is changed"
+
+
+def condition_statuses(written: Mapping[str, Any]) -> dict[str, str]:
+    """Condition type -> status."""
+    return {c["type"]: c["status"] for c in written.get("conditions") or ()}
+
+
+def _base_conditions(view: StatusInput) -> list[Condition]:
+    decision = view.decision
+    if decision.fault is not None:
+        refused = Condition(ConditionType.ACCEPTED, "False", "Invalid", decision.fault)
+        unknown = [
+            Condition(kind, "Unknown", "NotAccepted") for kind in (ConditionType.PROFILED, ConditionType.PLANNED)
+        ]
+        return [refused, *unknown, *_pod_conditions(view)]
+    accepted = Condition(ConditionType.ACCEPTED, "True", "Valid")
+    return [accepted, _profiled_condition(decision), _planned_condition(view), *_pod_conditions(view)]
+
+
+def _profiled_condition(decision: Decision) -> Condition:
+    kind = ConditionType.PROFILED
+    if decision.suspended:
+        return Condition(kind, "Unknown", "Suspended")
+    if not decision.missing:
+        return Condition(kind, "True", "Measured")
+    failed = [m for m in decision.missing if m.given_up is not None]
+    if failed:
+        told = "; ".join(f"{_describe_profiling_pod(m)}: {m.given_up}" for m in failed)
+        return Condition(kind, "False", "ProfilingFailed", told)
+    stuck = [m for m in decision.missing if m.trouble is not None]
+    if stuck:
+        told = "; ".join(f"{_describe_profiling_pod(m)}: {m.trouble}" for m in stuck)
+        return Condition(kind, "False", _extract_reason(stuck[0].trouble or ""), told)
+    waits = ", ".join(f"{m.member} on {m.want[1]}" for m in decision.missing)
+    if not any(m.device or m.measuring for m in decision.missing):
+        return Condition(kind, "False", "NoDeviceToMeasureOn", f"no device is free to measure {waits}")
+    if awaited := _describe_profiling_wait(decision):
+        return Condition(kind, "False", "AwaitingNodes", awaited)
+    return Condition(kind, "False", "Profiling", f"measures {waits}")
+
+
+def _describe_profiling_wait(decision: Decision) -> str | None:
+    """Which nodes are to come for measurements."""
+    waits = [f"pool {m.awaits}, to measure {m.member} on {m.want[1]}" for m in decision.missing if m.awaits is not None]
+    return f"waits for a node of {', and of '.join(waits)}" if waits else None
+
+
+def _describe_profiling_pod(missing: MissingProfile) -> str:
+    return f"pod {missing.pod}, which measures {missing.member} on {missing.want[1]}"
+
+
+def _planned_condition(view: StatusInput) -> Condition:
+    kind, decision = ConditionType.PLANNED, view.decision
+    if decision.suspended:
+        return Condition(kind, "False", "Suspended")
+    if view.changes.problem is not None:
+        return Condition(kind, "False", "NotServable", view.changes.problem)
+    if decision.preempted_by is not None and decision.waiting is None:
+        return Condition(kind, "False", "Preempted", f"{decision.preempted_by} has taken its devices")
+    if decision.waiting is not None:
+        if decision.frozen and (decision.missing or decision.revision is None):
+            return Condition(kind, "Unknown", "Waiting", decision.waiting)
+        if decision.frozen and decision.revision is not None:
+            return Condition(kind, "False", "UpgradeBlocked", decision.waiting)
+        reason = "Preempted" if decision.preempted_by else "DoesNotFit"
+        by = f"{decision.preempted_by} has taken its devices; " if decision.preempted_by else ""
+        return Condition(kind, "False", reason, by + decision.waiting)
+    copies = len(decision.plans)
+    return Condition(kind, "True", "Planned", f"{copies} {'copy' if copies == 1 else 'copies'}")
+
+
+def _pod_conditions(view: StatusInput) -> list[Condition]:
+    """Progressing, Ready, Degraded and Suspended: what the pods show."""
+    decision, now, pods = view.decision, view.changes.steps, view.there.pods
+    suspended = decision.suspended or decision.dry
+    aspects = []
+    if suspended:
+        reason = "Suspended" if decision.suspended else "PlanOnly"
+        going = len(pods)
+        aspects.append(
+            Condition(ConditionType.PROGRESSING, "True", "Stopping", f"{going} pods are ending")
+            if going
+            else Condition(ConditionType.PROGRESSING, "False", reason)
+        )
+        aspects.append(Condition(ConditionType.READY, "False", reason))
+        aspects.append(Condition(ConditionType.DEGRADED, "False", reason))
+    else:
+        wanted = (
+            view.ensemble.spec.replicas if view.ensemble else len({p.labels.get(labels.COPY) for p in pods.values()})
+        )
+        aspects += [_progressing_condition(view), _ready_condition(now.ready_copies, wanted), _degraded_condition(view)]
+    off = Condition(ConditionType.SUSPENDED, "False", "Serving" if not decision.dry else "PlanOnly")
+    aspects.append(Condition(ConditionType.SUSPENDED, "True", "Suspended") if decision.suspended else off)
+    return aspects
+
+
+def _progressing_condition(view: StatusInput) -> Condition:
+    kind, decision, changes = ConditionType.PROGRESSING, view.decision, view.changes
+    if changes.steps.blocked is not None:
+        return Condition(kind, "False", "UpgradeBlocked", changes.steps.blocked)
+    if decision.fault is not None or decision.frozen:
+        awaited = _describe_profiling_wait(decision)
+        return Condition(kind, "True", "AwaitingNodes", awaited) if awaited else Condition(kind, "False", "Waiting")
+    if changes.progress.late is not None:
+        return Condition(kind, "False", "ProgressDeadlineExceeded", changes.progress.late)
+    if changes.steps.crowded is not None:
+        return Condition(kind, "True", "UpgradeBlocked", f"no room beside what runs: {changes.steps.crowded}")
+    wanted = {name for want in (_desired_sets(view)) for name in want.pods}
+    ready = {
+        name for name in wanted if (pod := view.there.pods.get(name)) is not None and pod.ready and not pod.deleting
+    }
+    others = [
+        name
+        for name, pod in view.there.pods.items()
+        if name not in wanted and int(pod.labels.get(labels.COPY, 0)) not in decision.stranded
+    ]
+    if ready == wanted and not others:
+        if decision.rollback is not None:
+            return Condition(kind, "False", "RolledBack", "what served before serves")
+        return Condition(kind, "False", "Complete" if wanted else "Waiting")
+    if awaited := describe_node_wait(view.there.pods):
+        return Condition(kind, "True", "AwaitingNodes", awaited)
+    if queued := describe_gated_pods(view.there.pods):
+        return Condition(kind, "True", GATED, queued)
+    if decision.rollback is not None:
+        return Condition(
+            kind, "True", "RollingBack", f"{len(ready)} of {len(wanted)} pods that served before are ready"
+        )
+    if others:
+        return Condition(
+            kind, "True", "Replacing", f"{len(ready)} of {len(wanted)} pods are ready, {len(others)} are to go"
+        )
+    return Condition(kind, "True", "Starting", f"{len(ready)} of {len(wanted)} pods are ready")
+
+
+def _desired_sets(view: StatusInput) -> Sequence[Any]:
+    return desired_pod_sets(view.ensemble, view.decision) if view.ensemble is not None else ()
+
+
+def _ready_condition(ready: int, wanted: int) -> Condition:
+    kind = ConditionType.READY
+    if wanted == 0:
+        return Condition(kind, "False", "NoCopies", "spec.replicas is 0")
+    if ready == 0:
+        return Condition(kind, "False", "NotReady", f"0 of {wanted} copies serve")
+    return Condition(kind, "True", "Serving", f"{ready} of {wanted} copies serve")
+
+
+def _degraded_condition(view: StatusInput) -> Condition:
+    kind = ConditionType.DEGRADED
+    if view.problem is not None:
+        return Condition(kind, "True", "ApiError", view.problem)
+    started = ((name, pod) for name, pod in view.there.pods.items() if awaited_pool(pod) is None and not is_gated(pod))
+    troubles = sorted((name, pod.trouble) for name, pod in started if pod.trouble and not pod.deleting)
+    if troubles:
+        name, trouble = troubles[0]
+        return Condition(kind, "True", _extract_reason(trouble), f"pod {name}: {trouble}")
+    if view.changes.progress.late is not None:
+        return Condition(kind, "True", "ProgressDeadlineExceeded", view.changes.progress.late)
+    if view.decision.rollback is not None:
+        return Condition(kind, "True", "RolledBack", f"{view.decision.rollback.message}; {_ROLLBACK_MESSAGE}")
+    wanted = view.ensemble.spec.replicas if view.ensemble else 0
+    served = view.changes.steps.ready_copies
+    if 0 < served < wanted:
+        return Condition(kind, "True", "FewerCopies", f"{served} of {wanted} copies serve")
+    return Condition(kind, "False", "AsPlanned")
+
+
+def _extract_reason(trouble: str) -> str:
+    """The reason at the head of what Kubernetes says, as a condition may have it."""
+    word = trouble.partition(":")[0].strip()
+    return word if word.isalnum() else "PodTrouble"
+
+
+def _summary_reason(aspects: Iterable[Condition]) -> str | None:
+    by_type = {aspect.type: aspect for aspect in aspects}
+    wrong = (
+        by_type[kind] for kind, wished in _HEALTHY_STATUS.items() if kind in by_type and by_type[kind].status != wished
+    )
+    first = next(wrong, None)
+    return first.reason if first else None
+
+
+def _is_current_spec_serving(view: StatusInput) -> bool:
+    """Whether some copy answers that is as it is asked for."""
+    decision, wanted = view.decision, {name for want in _desired_sets(view) for name in want.pods}
+    if decision.rollback is not None or decision.carried is not None or decision.revision is None:
+        return False
+    heads = {
+        name
+        for name, pod in view.there.pods.items()
+        if pod.ready and not pod.deleting and pod.labels.get(labels.REVISION) == decision.revision
+    }
+    return bool(heads if decision.frozen else heads & wanted) and view.changes.steps.serving == decision.revision
+
+
+def _planned_devices(plans: Mapping[int, Plan]) -> set[tuple[str, str]]:
+    return {(device.node, device.name) for plan in plans.values() for device in plan.devices}
+
+
+def _plan_hash(plans: Mapping[int, Plan]) -> str | None:
+    """The plan's hash; of several copies one that tells all their plans."""
+    hashes = [plan.digest for _, plan in sorted(plans.items())]
+    return None if not hashes else hashes[0] if len(hashes) == 1 else hash_json(hashes, 16)
+
+
+def _bottleneck(plans: Mapping[int, Plan], ensemble: InferenceEnsemble | None) -> str | None:
+    if not plans:
+        return None
+    slowest = min((plan for _, plan in sorted(plans.items())), key=lambda plan: plan.rate)
+    way_in = describe_gateway_bottleneck(ensemble.spec, max(plan.rate for plan in plans.values())) if ensemble else None
+    return f"{slowest.bottleneck}: {slowest.bottleneck_member}" + (f"; the way in is {way_in}" if way_in else "")
+
+
+def _ready_members(view: StatusInput) -> str:
+    """Members of the copy that is furthest along whose pods are ready, of all."""
+    assert view.ensemble is not None
+    ready = 0
+    for copy in {pod.labels.get(labels.COPY) for pod in view.there.pods.values()}:
+        members = {
+            member
+            for pod in view.there.pods.values()
+            if pod.labels.get(labels.COPY) == copy and pod.ready and not pod.deleting
+            for _, member, _ in _cells(pod)
+        }
+        ready = max(ready, len(members))
+    return f"{ready}/{len(view.ensemble.spec.members)}"
+
+
+def _cells(pod: ManagedPod) -> tuple[labels.Cell, ...]:
+    try:
+        return labels.parse_cells(pod.annotations, pod.node)
+    except ValueError:
+        return ()
+
+
+def _matrix(view: StatusInput) -> list[dict[str, Any]]:
+    rows: dict[tuple[int, str, str], dict[str, Any]] = {}
+    for copy, plan in sorted(view.decision.plans.items()):
+        for device, member, batch in plan.cells:
+            fresh = {
+                "node": device.node,
+                "device": device.name,
+                "type": device.type,
+                "source": device.source,
+                "cells": [],
+            }
+            row = rows.setdefault((copy, device.node, device.name), fresh)
+            uuid = device.uuid or _find_uuid(view, copy, device.node, device.name)
+            row |= {"uuid": uuid} if uuid else {}
+            row["cells"].append({"member": member, "batchSize": batch})
+    return [rows[key] for key in sorted(rows)][:_MAX_MATRIX_ROWS]
+
+
+def _find_uuid(view: StatusInput, copy: int, node: str, device: str) -> str | None:
+    pods = (n for n, p in view.there.pods.items() if p.labels.get(labels.COPY) == str(copy) and p.node == node)
+    return next((u for pod in pods if (u := view.observed.uuids.get((pod, device)))), None)
+
+
+def _last_failure(pods: Mapping[str, ManagedPod]) -> dict[str, Any] | None:
+    """How a container ended that ended badly."""
+    for name, pod in sorted(pods.items()):
+        if pod.ended is not None and pod.ended.exit_code != 0:
+            end = pod.ended
+            return {"pod": name, "container": end.container, "exitCode": end.exit_code, "message": end.message}
+    return None
+
+
+def _inventory(decision: Decision) -> dict[str, Any]:
+    supply = decision.supply
+    return {"devices": supply.devices, "free": supply.free, "sources": list(supply.sources)}
+
+
+def _round_significant(value: float | None) -> float | None:
+    """Few digits: what is beyond says nothing, and would make for writes. Whole numbers as the API server has them."""
+    if value is None:
+        return None
+    rounded = float(f"{value:.{_DIGITS}g}")
+    return int(rounded) if rounded.is_integer() else rounded

@@ -1,0 +1,228 @@
+"""Polls pods for the GPU behind each slot, for the rows that were served, and for cascades that have drifted.
+
+The figures are for the status alone, but those of a cascade's stages, which plans count on. Nothing waits for them. A
+pod that does not answer, because a NetworkPolicy forbids it or there is none, is asked less and less often.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import aiohttp
+
+from ensemble_operator.controller.backoff import Backoff
+from ensemble_operator.controller.kube.cache import ObjectCache
+from ensemble_operator.controller.kube.records import COMPONENT, ManagedPod
+from ensemble_operator.controller.kube.resources import PODS
+from ensemble_operator.controller.status.conditions import RuntimeStats
+from ensemble_operator.manifests import labels
+from ensemble_operator.manifests.runtime_config import PORT
+
+# The share of the rows that comes to each stage of a cascade, by what pods count.
+#
+# It changes only when it has moved so far that another plan may be better, and never by chance.
+
+
+StageRatios = tuple[float, ...]
+"""Of each stage, falling from 1."""
+
+MIN_ROWS = 10_000
+"""Rows to look at before anything is said of them."""
+_MIN_RELATIVE_CHANGE = 0.2
+"""So much more or less of a stage's work is worth another look."""
+_NOISE_SIGMAS = 8.0
+"""Standard deviations: both sides were drawn, and rows of a request are alike, which leaves chance more room."""
+_RATIO_DIGITS = 3
+
+
+def have_ratios_drifted(known: Sequence[float], seen: Sequence[float], rows: float = math.inf) -> bool:
+    """Whether shares that were seen in so many rows differ from known ones by more than chance, and enough to matter.
+
+    Who was planned without knowing any, or with those of other stages, was planned for all rows.
+    """
+    known = known if len(known) == len(seen) else (1.0,) * len(seen)
+    return any(
+        abs(before - now)
+        > max(_MIN_RELATIVE_CHANGE * max(before, now), _NOISE_SIGMAS * math.sqrt(now * (1 - now) / rows))
+        for before, now in zip(known, seen, strict=True)
+    )
+
+
+class StageRatioTracker:
+    """The shares of every ensemble."""
+
+    def __init__(self) -> None:
+        self._last: dict[str, tuple[int, ...]] = {}
+        """By pod, what it counted last."""
+        self._window: dict[str, list[int]] = {}
+        """By ensemble, the rows that came to each stage since its shares were looked at."""
+        self._known: dict[str, StageRatios] = {}
+
+    def count(self, ensemble: str, pod: str, rows: Sequence[int]) -> bool:
+        """Take note of what a pod has counted since its start, stage by stage; whether the shares are others now."""
+        now, before = tuple(rows), self._last.get(pod)
+        self._last[pod] = now
+        if before is None or len(before) != len(now) or any(b > n for b, n in zip(before, now, strict=True)):
+            return False  # seen for the first time, or its gateway has started anew
+        window = self._window.get(ensemble, [])
+        window = window if len(window) == len(now) else [0] * len(now)
+        window = [sum(parts) for parts in zip(window, now, (-b for b in before), strict=True)]
+        self._window[ensemble] = window
+        return len(window) > 1 and window[0] >= MIN_ROWS and self._look(ensemble, window)
+
+    def _look(self, ensemble: str, window: Sequence[int]) -> bool:
+        # Rows on their way are not in the later stages yet, or no longer in the first: shares still fall.
+        seen, least = list[float](), 1.0
+        for rows in window:
+            least = min(least, rows / window[0])
+            seen.append(least)
+        self._window[ensemble] = [0] * len(window)
+        known = self._known.get(ensemble)
+        if known is not None and not have_ratios_drifted(known, seen, window[0]):
+            return False
+        self._known[ensemble] = tuple(round(share, _RATIO_DIGITS) for share in seen)
+        return True
+
+    def of(self, ensemble: str) -> StageRatios:
+        """Those to plan by; empty where too few rows have come."""
+        return self._known.get(ensemble, ())
+
+    def forget_all_but(self, ensembles: Collection[str], pods: Collection[str]) -> None:
+        """Forget what belonged to objects that are gone."""
+        for memory, alive in ((self._last, pods), (self._window, ensembles), (self._known, ensembles)):
+            for uid in [uid for uid in memory if uid not in alive]:
+                del memory[uid]
+
+
+_PERIOD_SECONDS = 60.0
+_TIMEOUT_SECONDS = 2.0
+_MAX_CONCURRENT = 8
+_INITIAL_BACKOFF, _MAX_BACKOFF = 60.0, 3600.0
+_RATE_DIGITS = 2
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class PodSample:
+    """What a pod told last."""
+
+    pod: str
+    uuids: dict[str, str]
+    """By slot."""
+    rows: float
+    """Served since its start."""
+    moment: float
+    rate: float | None
+    """Rows per second since the time before."""
+    drifted: bool = False
+    """Whether it has widened the thresholds of its cascade."""
+
+
+class PodObserver:
+    """Asks all ready pods, again and again."""
+
+    def __init__(self, cache: ObjectCache, tell: Callable[[str, RuntimeStats], None], port: int = PORT) -> None:
+        """`tell` is given an ensemble's uid and what its pods report; `port` is theirs."""
+        self._cache, self._tell, self._port = cache, tell, port
+        self._backoff = Backoff(_INITIAL_BACKOFF, _MAX_BACKOFF)
+        self._sights: dict[str, PodSample] = {}
+        self._shares = StageRatioTracker()
+        self._told: set[str] = set()
+        """The ensembles of which something was told last."""
+
+    async def run(self) -> None:
+        """Ask until cancelled."""
+        timeout = aiohttp.ClientTimeout(total=_TIMEOUT_SECONDS)
+        async with aiohttp.ClientSession(timeout=timeout) as session:
+            while True:
+                await asyncio.sleep(_PERIOD_SECONDS)
+                await self.ask_all(session)
+
+    async def ask_all(self, session: aiohttp.ClientSession) -> None:
+        """Ask each ready pod once, and tell what came of it."""
+        pods = {
+            name: record.own
+            for (_, name), record in self._cache.all(PODS).items()
+            if record.own is not None and _is_serving(record.own)
+        }
+        now = time.monotonic()
+        self._backoff.look(now)
+        free = asyncio.Semaphore(_MAX_CONCURRENT)
+
+        async def one(name: str, pod: ManagedPod) -> None:
+            async with free:
+                await self._ask(session, name, pod)
+
+        await asyncio.gather(*(one(n, p) for n, p in pods.items() if not self._backoff.waits(p.uid, now)))
+        alive = {pod.uid for pod in pods.values()}
+        for uid in self._sights.keys() - alive:
+            del self._sights[uid]
+        by_owner: dict[str, list[tuple[ManagedPod, PodSample]]] = defaultdict(list)
+        for pod in pods.values():
+            if pod.owner is not None and pod.uid in self._sights:
+                by_owner[pod.owner].append((pod, self._sights[pod.uid]))
+        self._shares.forget_all_but({pod.owner for pod in pods.values() if pod.owner is not None}, alive)
+        for owner in self._told - by_owner.keys():
+            self._tell(owner, RuntimeStats())
+        for owner, sights in by_owner.items():
+            self._tell(owner, replace(aggregate_samples(sights), reached=self._shares.of(owner)))
+        self._told = set(by_owner)
+
+    async def _ask(self, session: aiohttp.ClientSession, name: str, pod: ManagedPod) -> None:
+        host = f"[{pod.address}]" if ":" in pod.address else pod.address
+        root = f"http://{host}:{pod.labels.get(labels.METRICS_PORT, self._port)}/v2"
+        before = self._sights.get(pod.uid)
+        try:
+            if before is None:
+                uuids = {
+                    d["name"]: d["uuid"] for d in await _get_json(session, f"{root}/ensemble/devices") if d.get("uuid")
+                }
+            else:
+                uuids = before.uuids
+            head = pod.labels.get(labels.ROLE) == labels.HEAD
+            model = pod.labels.get(labels.ENSEMBLE, "")
+            stats = await _get_json(session, f"{root}/models/{model}/stats") if head else {"model_stats": []}
+            rows = float(sum(entry["inference_count"] for entry in stats["model_stats"]))
+            stages = [int(one["inference_count"]) for entry in stats["model_stats"] for one in entry.get("stages", ())]
+            drifted = any((entry.get("cascade") or {}).get("widened") for entry in stats["model_stats"])
+        except (aiohttp.ClientError, TimeoutError, ValueError, LookupError, TypeError, AttributeError) as error:
+            self._backoff.failed(pod.uid, str(error), time.monotonic())
+            if before is not None:
+                self._sights[pod.uid] = replace(before, rate=None)
+            logger.debug("status request to pod %s failed: %r", name, error)
+            return
+        self._backoff.worked(pod.uid)
+        if stages and pod.owner is not None and self._shares.count(pod.owner, pod.uid, stages):
+            shares = ", ".join(f"{share:.1%}" for share in self._shares.of(pod.owner))
+            logger.info("plans of %s count on these parts of the rows at its stages: %s", model, shares)
+        moment = time.monotonic()
+        grown = before is not None and head and moment > before.moment and rows >= before.rows
+        rate = (rows - before.rows) / (moment - before.moment) if before is not None and grown else None
+        self._sights[pod.uid] = PodSample(name, uuids, rows, moment, rate, drifted)
+
+
+def aggregate_samples(sights: Iterable[tuple[ManagedPod, PodSample]]) -> RuntimeStats:
+    """What the pods of an ensemble report; the rate in few digits, for each change of it is a write."""
+    found = list(sights)
+    uuids = {(sight.pod, slot): uuid for _, sight in found for slot, uuid in sight.uuids.items()}
+    rates = [sight.rate for _, sight in found if sight.rate is not None]
+    rate = float(f"{sum(rates):.{_RATE_DIGITS}g}") if rates else None
+    return RuntimeStats(uuids, rate, drifted=any(sight.drifted for _, sight in found))
+
+
+def _is_serving(pod: ManagedPod) -> bool:
+    return pod.ready and not pod.deleting and bool(pod.address) and pod.labels.get(COMPONENT) == labels.SERVING
+
+
+async def _get_json(session: aiohttp.ClientSession, url: str) -> Any:
+    async with session.get(url) as answer:
+        answer.raise_for_status()
+        return await answer.json(content_type=None)
