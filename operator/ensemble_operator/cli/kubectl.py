@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import typer
 
-from ensemble_operator.cli.cluster_commands import add_cluster_commands
+from ensemble_operator.cli.cluster.app import add_cluster_commands
 from ensemble_operator.cli.main import run
 
 app = typer.Typer(

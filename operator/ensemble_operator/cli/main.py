@@ -6,25 +6,204 @@ import math
 import sys
 from importlib.metadata import version
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ensemble_operator.cli.cluster_commands import add_cluster_commands
-from ensemble_operator.cli.data_commands import add_data_commands
-from ensemble_operator.cli.normalization import Normalization
+from ensemble_operator.cli.cluster.app import add_cluster_commands
 from ensemble_operator.cli.options import (
+    AddressArgument,
+    ColumnsOption,
+    DecimalOption,
+    EncodingOption,
     ManifestArgument,
+    Normalization,
     OutputOption,
     PartitionGoal,
+    PixelRange,
+    PixelsOption,
     PortOption,
     ProfilesOption,
+    ResizeOption,
     parse_device_changes,
     parse_image_size,
 )
-from ensemble_operator.cli.output import OutputFormat, note
-from ensemble_operator.cli.pages import check_html_path
+from ensemble_operator.cli.output import OutputFormat, check_html_path, note
 from ensemble_runtime.errors import EnsembleError
+
+if TYPE_CHECKING:
+    from ensemble_operator.cli.data.inputs import DataOptions
+
+
+# Commands that take data: `predict`, `evaluate` and `bench`.
+
+
+def add_data_commands(app: typer.Typer) -> None:
+    """Add these commands to an application."""
+    for command in (predict, evaluate, bench):
+        app.command()(command)
+
+
+def predict(
+    address: AddressArgument,
+    data: Annotated[
+        Path,
+        typer.Option(
+            help="Rows: .npy, .npz, .csv, .tsv, .parquet, .json, .jsonl, a folder of images, or - for standard input."
+        ),
+    ],
+    port: PortOption = 8000,
+    rows: Annotated[int, typer.Option(min=1, max=65_536, help="Most rows of one request.")] = 256,
+    members: Annotated[bool, typer.Option("--members", help="Also what each member put out.")] = False,
+    disagreement: Annotated[bool, typer.Option("--disagreement", help="Also how much the members disagree.")] = False,
+    save: Annotated[
+        Path | None,
+        typer.Option(
+            help="Write the outputs to a file instead of stdout: .npz, .npy, .csv, .tsv, .parquet, .json, .jsonl."
+        ),
+    ] = None,
+    columns: ColumnsOption = "",
+    decimal: DecimalOption = None,
+    encoding: EncodingOption = None,
+    pixels: PixelsOption = None,
+    resize: ResizeOption = False,
+    output: OutputOption = OutputFormat.TABLE,
+) -> None:
+    """Predict the rows of a file with an ensemble that is being served.
+
+    [bold]Examples[/]
+
+        ensemblectl predict ensemble.yaml --data images.npy
+
+        ensemblectl predict http://127.0.0.1:8000 --data patients.csv --columns age,weight,height --save answers.csv
+
+        ensemblectl predict http://127.0.0.1:8000 --data photos/ --pixels 0-1 --resize -o json
+
+        ensemblectl predict http://127.0.0.1:8000 --data rows.npz --members --save outputs.npz
+    """
+    from ensemble_operator.cli.commands.predict import show_predictions
+
+    reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
+    wanted = {name: True for name, flag in (("return_members", members), ("disagreement", disagreement)) if flag}
+    show_predictions(
+        address, port, data, reading=reading, rows_per_request=rows, parameters=wanted, save=save, output=output
+    )
+
+
+def evaluate(
+    file: ManifestArgument,
+    data: Annotated[
+        Path, typer.Option(help="Held-out rows, in any form that `predict` takes; no model was trained on them.")
+    ],
+    labels: Annotated[
+        str | None,
+        typer.Option(
+            metavar="COLUMN|FILE",
+            help="What is right for each row: a column of the data, or a file with one. Without it members are "
+            "compared with the whole ensemble.",
+        ),
+    ] = None,
+    profiles: ProfilesOption = None,
+    html: Annotated[
+        Path | None,
+        typer.Option(callback=check_html_path, help="Also write the evaluation as one HTML page with charts."),
+    ] = None,
+    agreement: Annotated[
+        float | None,
+        typer.Option(
+            min=0.51,
+            max=0.9999,
+            help="Find a cascade of which this share of answers has the whole ensemble's class, e.g. 0.995; by default "
+            "what the manifest's `combination.cascade` asks for.",
+        ),
+    ] = None,
+    write: Annotated[
+        bool,
+        typer.Option(
+            "--write", help="Put into the manifest the cascade, and weights, if they do better beyond chance."
+        ),
+    ] = False,
+    columns: ColumnsOption = "",
+    decimal: DecimalOption = None,
+    encoding: EncodingOption = None,
+    pixels: PixelsOption = None,
+    resize: ResizeOption = False,
+    output: OutputOption = OutputFormat.TABLE,
+) -> None:
+    """Show what each member is worth: how right it is, and the ensemble without it.
+
+    Serves the ensemble for a moment, sends the rows, and compares. Also finds the members that give the most for their
+    cost, by the plan's device time, and with labels the weights that do best on rows that they were not chosen by.
+
+    [bold]Examples[/]
+
+        ensemblectl evaluate ensemble.yaml --data patients.csv --labels diagnosis
+
+        ensemblectl evaluate ensemble.yaml --data images.npy --labels classes.npy --html worth.html
+
+        ensemblectl evaluate ensemble.yaml --data rows.npz --labels y --write
+
+        ensemblectl evaluate ensemble.yaml --data rows.npz --agreement 0.995 --write
+    """
+    from ensemble_operator.cli.commands.evaluate import has_tunable_cascade, run_evaluation
+
+    if write and labels is None and agreement is None and not has_tunable_cascade(file):
+        raise typer.BadParameter(
+            "weights are found by labels, a cascade by an agreement; say which: --labels or --agreement",
+            param_hint="--write",
+        )
+    reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
+    run_evaluation(
+        file,
+        profiles or [],
+        data,
+        labels=labels,
+        reading=reading,
+        html=html,
+        write=write,
+        agreement=agreement,
+        output=output,
+    )
+
+
+def bench(
+    address: AddressArgument,
+    port: PortOption = 8000,
+    connections: Annotated[int, typer.Option("--connections", "-c", min=1, max=4096, help="Requests in flight.")] = 16,
+    rows: Annotated[int, typer.Option("--rows", "-r", min=1, max=65_536, help="Rows of each request.")] = 1,
+    seconds: Annotated[float, typer.Option("--seconds", "-s", min=0.1, max=3600, help="How long to measure.")] = 5.0,
+    output: OutputOption = OutputFormat.TABLE,
+) -> None:
+    """Put load on an ensemble that is being served, and report throughput and latency.
+
+    Each connection sends its next request when it has the answer to the last. A fifth of the time is added before, to
+    warm up. Rows are random. The load comes from this process, which takes time from a server on the same machine: hold
+    the figures against others of the same machine, connections and rows.
+
+    [bold]Examples[/]
+
+        ensemblectl bench http://127.0.0.1:8000
+
+        ensemblectl bench http://127.0.0.1:8000 -c 8 -r 64 -s 10 -o json
+    """
+    from ensemble_operator.cli.commands.bench import run_bench
+
+    run_bench(address, port, connections=connections, rows=rows, seconds=seconds, output=output)
+
+
+def _data_options(
+    columns: str, decimal: str | None, encoding: str | None, pixels: PixelRange | None, *, resize: bool
+) -> DataOptions:
+    """What the options say of the data."""
+    from ensemble_operator.cli.data.files import TextFormat
+    from ensemble_operator.cli.data.images import Pixels
+    from ensemble_operator.cli.data.inputs import DataOptions
+
+    if decimal not in (None, ".", ","):
+        raise typer.BadParameter(f"got '{decimal}', expected . or ,", param_hint="--decimal")
+    chosen = tuple(name.strip() for name in columns.split(",") if name.strip())
+    return DataOptions(chosen, TextFormat(encoding, decimal), Pixels(pixels.value) if pixels else None, resize)
+
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -127,8 +306,8 @@ def init(
 
         ensemblectl init rerankers/ --text --shape text=2 > ensemble.yaml
     """
-    from ensemble_operator.cli.init import ImageOptions, parse_rule, write_manifest
-    from ensemble_operator.cli.partition import parse_shapes
+    from ensemble_operator.cli.commands.init import ImageOptions, parse_rule, write_manifest
+    from ensemble_operator.cli.commands.partition import parse_shapes
 
     if image is None and normalize is not None:
         raise typer.BadParameter(
@@ -162,7 +341,7 @@ def export(
 
         ensemblectl init photos --image any > ensemble.yaml
     """
-    from ensemble_operator.cli.exporting import export_repositories
+    from ensemble_operator.cli.commands.export import export_repositories
 
     export_repositories(repositories, to)
 
@@ -190,7 +369,7 @@ def up(
 
         ensemblectl up ensemble.yaml --port 9000 -v
     """
-    from ensemble_operator.cli.up import serve
+    from ensemble_operator.cli.commands.up import serve
 
     sys.exit(serve(file, host, port, profiles or [], verbose=verbose, output=output))
 
@@ -239,7 +418,7 @@ def plan(
 
         ensemblectl plan ensemble.yaml -o json | jq .rate
     """
-    from ensemble_operator.cli.plan_report import show_plan
+    from ensemble_operator.cli.commands.plan import show_plan
 
     change = parse_device_changes(what_if)
     if measure and change:
@@ -273,7 +452,7 @@ def profile(
 
         ensemblectl profile ensemble.yaml --refresh -o yaml > profiles.yaml
     """
-    from ensemble_operator.cli.profile_report import show_profiles
+    from ensemble_operator.cli.commands.profile import show_profiles
 
     show_profiles(file, profiles or [], refresh=refresh, pairs=pairs, output=output)
 
@@ -324,7 +503,7 @@ def partition(
 
         ensemblectl partition model.onnx --devices gpu,cpu --shape x=1,64,256 --html partition.html
     """
-    from ensemble_operator.cli.partition import PartitionOptions, parse_shapes, show_partition
+    from ensemble_operator.cli.commands.partition import PartitionOptions, parse_shapes, show_partition
     from ensemble_runtime.config import Partition, PartitionObjective
 
     if objective is PartitionGoal.MEMORY and latency_ms is None:

@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from pathlib import Path
 from textwrap import fill
 from typing import TYPE_CHECKING, Any
+
+from ensemble_operator.cli.command_errors import DataError
 
 if TYPE_CHECKING:
     from rich.console import Console, ConsoleOptions, RenderableType
     from rich.measure import Measurement
     from rich.progress import Progress
     from rich.table import Table
+
 
 _PIPE_WIDTH = 10_000
 """Programs read lines, and no lines of lines."""
@@ -199,3 +204,33 @@ def _stdout_console() -> Console:
 
     console = Console(highlight=False)
     return console if console.is_terminal else Console(highlight=False, width=_PIPE_WIDTH)
+
+
+# HTML pages that commands write beside what they print.
+
+
+def check_html_path(file: Path | None) -> Path | None:
+    """A page's place, looked at before the work.
+
+    Raises:
+        DataError: Nothing can be written there.
+    """
+    if file is not None:
+        if not file.parent.is_dir():
+            raise DataError(f"--html: there is no folder {file.parent}")
+        if file.is_dir() or not os.access(file if file.exists() else file.parent, os.W_OK):
+            raise DataError(f"--html: {file} cannot be written")
+    return file
+
+
+def save_html(file: Path, text: str) -> None:
+    """Write a page.
+
+    Raises:
+        DataError: It cannot be written.
+    """
+    try:
+        file.write_text(text, encoding="utf-8")
+    except OSError as error:
+        raise DataError(f"{file}: {error.strerror}") from error
+    note(f"wrote {file}")

@@ -15,12 +15,12 @@ import yaml
 from onnx import TensorProto, helper, numpy_helper
 from rich.console import Console
 
-from ensemble_operator.cli import planning_input
-from ensemble_operator.cli.measured_plans import MeasuredPlan, load_measured_plan, save_measured_plan
+from ensemble_operator.cli.commands.profile import show_profiles
+from ensemble_operator.cli.local import planning
+from ensemble_operator.cli.local.measured_plans import MeasuredPlan, load_measured_plan, save_measured_plan
+from ensemble_operator.cli.local.planning import PlanningInput, prepare_planning
 from ensemble_operator.cli.output import OutputFormat
-from ensemble_operator.cli.plan_tables import render_plan
-from ensemble_operator.cli.planning_input import PlanningInput, prepare_planning
-from ensemble_operator.cli.profile_report import show_profiles
+from ensemble_operator.cli.reports.plan import render_plan
 from ensemble_operator.inventory.local import discover_local_devices
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
@@ -83,9 +83,7 @@ def test_what_folds_cost_is_measured_once_and_nothing_else(manifest: Path, monke
     what_they_are_and_cost_is_shown(manifest, first)
 
     asked: list[object] = []
-    monkeypatch.setattr(
-        planning_input, "measure_profiles", lambda *a: asked.append(a[3]) or planning_input.ProfileTable()
-    )
+    monkeypatch.setattr(planning, "measure_profiles", lambda *a: asked.append(a[3]) or planning.ProfileTable())
     assert points(prepare_planning(manifest, [])) == points(first)
     assert asked == [()]
     what_was_the_fastest_before_is_served_on(first)
@@ -150,7 +148,7 @@ def test_of_folds_that_are_edited_or_added_only_they_are_measured(
 def test_a_model_that_is_gone_is_planned_by_what_is_known(
     manifest: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(planning_input, "check_members", lambda *_: None)  # it was found to fit when it was there
+    monkeypatch.setattr(planning, "check_members", lambda *_: None)  # it was found to fit when it was there
     text = manifest.read_text()
     for path in manifest.parent.glob("*.onnx"):
         digest = sha256(path.read_bytes()).hexdigest()

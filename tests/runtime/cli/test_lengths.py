@@ -10,7 +10,7 @@ import pytest
 from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.input_lengths import apply_length_limits
+from ensemble_operator.cli.local.models import apply_length_limits
 from ensemble_operator.inventory.local import discover_local_devices
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.storage.cache import fetch
@@ -63,7 +63,7 @@ def test_the_model_bounds_the_length_and_the_manifest_is_held_to_it(text, capsys
     with pytest.raises(ModelInvalidError, match=rf"inputs\[0\]\.maxLength: got 64, .*; set maxLength: {POSITIONS}"):
         checked(text, ", maxLength: 64")
     monkeypatch.setattr(
-        "ensemble_operator.cli.input_lengths.run_runtime_command", None
+        "ensemble_operator.cli.local.models.run_runtime_command", None
     )  # what is known is not looked at again
     assert checked(text).inputs[0].max_length == POSITIONS
 

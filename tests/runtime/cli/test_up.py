@@ -31,8 +31,8 @@ from onnx import TensorProto, helper
 
 from beds.certificates import certificate
 from beds.processes import free_ports
-from ensemble_operator.cli import plan_trials
-from ensemble_operator.cli.planning_input import prepare_planning
+from ensemble_operator.cli.local import serving as plan_trials
+from ensemble_operator.cli.local.planning import prepare_planning
 from ensemble_operator.planner.given import given_plan
 from ensemble_runtime.errors import EnsembleError
 

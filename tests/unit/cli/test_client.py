@@ -13,14 +13,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from ensemble_operator.cli.client.connection import connect
+from ensemble_operator.cli.client.inference import decode_response, encode_request, split_rows, validate_inputs
+from ensemble_operator.cli.client.load_generator import Load, generate_load, random_rows
+from ensemble_operator.cli.client.predicting import predict
+from ensemble_operator.cli.client.server import ServedModel, TensorMetadata, discover_model, is_ready
 from ensemble_operator.cli.command_errors import DataError, ServerRefusedError, ServerUnreachableError
-from ensemble_operator.cli.connection import connect
-from ensemble_operator.cli.data.reading import read_rows
-from ensemble_operator.cli.load_generator import Load, generate_load, random_rows
-from ensemble_operator.cli.portions import split_rows
-from ensemble_operator.cli.predicting import predict
-from ensemble_operator.cli.served_ensemble import ServedModel, TensorMetadata, discover_model, is_ready
-from ensemble_operator.cli.tensors import decode_response, encode_request, validate_inputs
+from ensemble_operator.cli.data.files import read_rows
 from ensemble_runtime.config import Datatype
 
 

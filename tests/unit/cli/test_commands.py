@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from ensemble_operator.api.manifest import load_profiles
-from ensemble_operator.cli import plan_report
+from ensemble_operator.cli.commands import plan as plan_report
 from ensemble_operator.cli.output import OutputFormat
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
@@ -180,7 +180,7 @@ def test_planning_never_imports_torch(manifest: Path, tmp_path: Path) -> None:
     code = (
         "import sys\n"
         "from pathlib import Path\n"
-        "from ensemble_operator.cli.plan_report import show_plan\n"
+        "from ensemble_operator.cli.commands.plan import show_plan\n"
         "from ensemble_operator.cli.output import OutputFormat as Output\n"
         "choices = {'measure': False, 'seconds': 60, 'change': {}, 'page': None, 'output': Output.JSON}\n"
         f"show_plan(Path({str(manifest)!r}), [], **choices)\n"

@@ -20,14 +20,12 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 from PIL import Image
 
+from ensemble_operator.cli.client.server import ServedModel, TensorMetadata
 from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.data.fitting import map_columns
+from ensemble_operator.cli.data.files import TextFormat, read_rows, save_outputs
 from ensemble_operator.cli.data.images import ImageFolder, Pixels, list_images
-from ensemble_operator.cli.data.reading import TextFormat, read_rows
-from ensemble_operator.cli.data.saving import save_outputs
-from ensemble_operator.cli.data.tables import read_table
-from ensemble_operator.cli.data.text import decode_text
-from ensemble_operator.cli.served_ensemble import ServedModel, TensorMetadata
+from ensemble_operator.cli.data.inputs import map_columns
+from ensemble_operator.cli.data.tables import decode_text, read_table
 from ensemble_runtime.config import Datatype
 
 FRAME = pd.DataFrame({"age": [31, 45], "weight": [70.5, None], "city": ["Köln", "Bern"]})

@@ -12,14 +12,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ensemble_operator.api.manifest import load_manifest
+from ensemble_operator.cli.cascade_writing import staged_text, write_cascade
 from ensemble_operator.cli.command_errors import DataError
+from ensemble_operator.cli.commands.evaluate import run_evaluation
 from ensemble_operator.cli.data.inputs import DataOptions
-from ensemble_operator.cli.evaluation.cascade_writing import staged_text, write_cascade
-from ensemble_operator.cli.evaluation.evaluate import run_evaluation
-from ensemble_operator.cli.evaluation.evaluation_tables import _conclusions, has_better_weights
-from ensemble_operator.cli.evaluation.page import render_evaluation_html
-from ensemble_operator.cli.evaluation.writing import weighted_text, write_weights
 from ensemble_operator.cli.output import OutputFormat
+from ensemble_operator.cli.reports.evaluation import _conclusions, has_better_weights, render_evaluation_html
+from ensemble_operator.cli.weight_writing import weighted_text, write_weights
 from ensemble_runtime.config import Cascade
 
 MANIFEST = """\

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from sample_plans import DIGESTS, MIB, SETTINGS, UID, gpu, make_ensemble
 
-from ensemble_operator.cli.cluster_explain import show_explanation
+from ensemble_operator.cli.commands.explain import show_explanation
 from ensemble_operator.cli.output import OutputFormat
 from ensemble_operator.manifests.planning_problem import build_problem, with_stage_ratios
 from ensemble_operator.manifests.replica import build_replica_objects

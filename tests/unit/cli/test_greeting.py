@@ -7,7 +7,7 @@ import shlex
 
 import pytest
 
-from ensemble_operator.cli.up import ready_message
+from ensemble_operator.cli.commands.up import ready_message
 from ensemble_runtime.config import RuntimeConfig
 
 

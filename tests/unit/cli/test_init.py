@@ -22,16 +22,21 @@ from hypothesis import strategies as st
 from onnx import TensorProto, helper, numpy_helper
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.agreement import EnsembleSignature, EnsembleTensor, InspectedModel, MemberOverrides
-from ensemble_operator.cli.class_names import merge_class_orders
-from ensemble_operator.cli.common_signature import infer_signature
-from ensemble_operator.cli.manifest_text import MemberEntry, render_manifest
-from ensemble_operator.cli.model_files import (
+from ensemble_operator.cli.commands.init import (
     derive_ensemble_name,
     derive_member_names,
     file_uri,
     find_model_files,
     split_paths_and_uris,
+)
+from ensemble_operator.cli.init.manifest import MemberEntry, render_manifest
+from ensemble_operator.cli.init.signature import (
+    EnsembleSignature,
+    EnsembleTensor,
+    InspectedModel,
+    MemberOverrides,
+    infer_signature,
+    merge_class_orders,
 )
 from ensemble_runtime.backends.base import match_tensors
 from ensemble_runtime.config import Datatype, ModelFormat, Predictions, Rule, TensorSpec

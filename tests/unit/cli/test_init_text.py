@@ -11,7 +11,7 @@ import pytest
 from language_models import write_repository
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.class_names import merge_class_orders
+from ensemble_operator.cli.init.signature import merge_class_orders
 from ensemble_runtime.config import Datatype, ModelFormat
 
 Run = Callable[..., subprocess.CompletedProcess[str]]

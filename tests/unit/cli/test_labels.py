@@ -13,14 +13,15 @@ import pytest
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.command_errors import DataError
+from ensemble_operator.cli.data.files import TextFormat
 from ensemble_operator.cli.data.images import ImageFolder
 from ensemble_operator.cli.data.inputs import DataOptions
-from ensemble_operator.cli.data.reading import TextFormat
-from ensemble_operator.cli.evaluation.held_out import HeldOutSet, read_held_out
-from ensemble_operator.cli.evaluation.truth import (
+from ensemble_operator.cli.data.labels import (
+    HeldOutSet,
     _reshape_labels,
     check_zero_based,
     match_member_spelling,
+    read_held_out,
     split_labels,
     to_class_indices,
     to_numeric_targets,

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from ensemble_operator.cli.measured_plans import MeasuredPlan, load_measured_plan, save_measured_plan
-from ensemble_operator.cli.plan_tables import find_best_plans
-from ensemble_operator.cli.planning_input import PlanningInput, prepare_planning, read_manifest
+from ensemble_operator.cli.local.measured_plans import MeasuredPlan, load_measured_plan, save_measured_plan
+from ensemble_operator.cli.local.planning import PlanningInput, prepare_planning, read_manifest
+from ensemble_operator.cli.reports.plan import find_best_plans
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import build_table

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli import profile_measurement as measuring
+from ensemble_operator.cli.local import planning as measuring
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.runtime_command import RuntimeCommandError
 from ensemble_operator.manifests.planning_problem import build_problem

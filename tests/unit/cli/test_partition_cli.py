@@ -13,9 +13,8 @@ import pytest
 import yaml
 from onnx import TensorProto, helper, numpy_helper
 
-from ensemble_operator.cli.partition import _describe_speedups
-from ensemble_operator.cli.partition_chart import render_gantt
-from ensemble_operator.cli.partition_page import render_partition_html
+from ensemble_operator.cli.commands.partition import _describe_speedups
+from ensemble_operator.cli.reports.partition import render_gantt, render_partition_html
 
 pytestmark = pytest.mark.measures
 

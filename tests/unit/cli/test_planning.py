@@ -13,7 +13,7 @@ import pytest
 from rich.console import Console
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.plan_tables import defer_first_interrupt, find_best_plans, render_plan
+from ensemble_operator.cli.reports.plan import defer_first_interrupt, find_best_plans, render_plan
 from ensemble_operator.inventory.local import build_simulated_devices
 from ensemble_operator.manifests.planning_problem import build_problem
 from ensemble_operator.planner.problem import Problem

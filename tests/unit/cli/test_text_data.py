@@ -9,14 +9,13 @@ from typing import Any
 import numpy as np
 import pytest
 
+from ensemble_operator.cli.client.inference import validate_inputs
+from ensemble_operator.cli.client.server import ServedModel, TensorMetadata
 from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.data.fitting import map_columns
-from ensemble_operator.cli.data.reading import read_rows
-from ensemble_operator.cli.data.saving import save_outputs
-from ensemble_operator.cli.data.texts import text_columns_for
-from ensemble_operator.cli.evaluation.truth import encode_text_output, to_text_targets
-from ensemble_operator.cli.served_ensemble import ServedModel, TensorMetadata
-from ensemble_operator.cli.tensors import validate_inputs
+from ensemble_operator.cli.data.files import read_rows, save_outputs
+from ensemble_operator.cli.data.inputs import map_columns
+from ensemble_operator.cli.data.labels import encode_text_output, to_text_targets
+from ensemble_operator.cli.data.tables import text_columns_for
 from ensemble_runtime.config import Datatype, TensorSpec
 
 TEXT = TensorMetadata("text", Datatype.BYTES, (1,))

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from ensemble_operator.cli import way_in
-from ensemble_operator.cli.planning_input import prepare_planning
+from ensemble_operator.cli.local import serving
+from ensemble_operator.cli.local.planning import prepare_planning
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.planner.solve import make_plan
 from ensemble_runtime.config import DeviceKind, Listen
@@ -33,7 +33,7 @@ def test_the_number_follows_from_plan_cores_and_memory(
     manifest: Path, monkeypatch: pytest.MonkeyPatch, cores: int, says: str, gateways: int
 ) -> None:
     monkeypatch.setattr(
-        way_in,
+        serving,
         "discover_local_devices",
         lambda _: tuple(Device(f"cpu{i}", "local", DeviceKind.CPU, "cpu-1", 2**30) for i in range(cores)),
     )
@@ -42,5 +42,5 @@ def test_the_number_follows_from_plan_cores_and_memory(
     prepared = prepare_planning(manifest, ())
     plan = make_plan(prepared.problem)
     assert len(plan.devices) == WORKERS
-    assert way_in.local_runtime_config(prepared, plan, Listen()).serving.gateway_count == gateways
-    assert (way_in.describe_gateway_limit(prepared, plan) is None) is (gateways == 6 or "requestRows" in says)
+    assert serving.local_runtime_config(prepared, plan, Listen()).serving.gateway_count == gateways
+    assert (serving.describe_gateway_limit(prepared, plan) is None) is (gateways == 6 or "requestRows" in says)

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from sample_objects import IMAGES, KINDS, L4, Body, ensemble, node, pool, profile, stamped
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.cli.cluster_explain import _read_replicas
+from ensemble_operator.cli.commands.explain import _read_replicas
 from ensemble_operator.controller.decision import GIVEN_UP, LEARNT, OVERVIEW, REFUSED, Decision
 from ensemble_operator.controller.kube.records import parse_record
 from ensemble_operator.controller.kube.resources import CONFIG_MAPS, ENSEMBLES, PODS

@@ -95,7 +95,7 @@ def _argparse(name: str, parser: argparse.ArgumentParser) -> Iterator[Line]:
 
 def _documents() -> Iterator[Line]:
     from ensemble_operator.api.crd import crds
-    from ensemble_operator.cli.measured_plans import _StoredPlans
+    from ensemble_operator.cli.local.measured_plans import _StoredPlans
     from ensemble_operator.profiles.store import _StoredProfile
     from ensemble_runtime.config import RuntimeConfig
     from ensemble_runtime.partition.report import PartitionRequest

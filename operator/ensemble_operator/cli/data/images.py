@@ -10,8 +10,8 @@ from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ensemble_operator.cli.client.server import ServedModel, TensorMetadata
 from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.served_ensemble import ServedModel, TensorMetadata
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

@@ -2,19 +2,167 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+import re
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from ensemble_operator.cli.data.fitting import map_columns
+from ensemble_operator.cli.client.server import ServedModel, TensorMetadata
+from ensemble_operator.cli.command_errors import DataError
+from ensemble_operator.cli.data.files import TextFormat
 from ensemble_operator.cli.data.images import ImageFolder, Pixels
-from ensemble_operator.cli.data.reading import TextFormat
-from ensemble_operator.cli.served_ensemble import ServedModel
+from ensemble_operator.cli.data.tables import parse_number, select_text_columns
+from ensemble_operator.cli.output import note
+from ensemble_runtime.config import Datatype
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     Arrays = Mapping[str, NDArray[Any]]
+
+
+# From the columns of a table to the inputs of an ensemble.
+
+
+_MAX_LISTED = 8
+
+
+def map_columns(server: ServedModel, arrays: Arrays, chosen: Sequence[str] = ()) -> Arrays:
+    """The arrays by the server's inputs, where columns of a table have to be put together for them.
+
+    An input is the array of its name, or the columns ``NAME_0``, ``NAME_1`` ..., or, if there is one input alone, all
+    columns of numbers in their order, if they are as many as it takes.
+
+    Args:
+        server: Who takes them.
+        arrays: As they were read.
+        chosen: The columns that count, in this order; by default all.
+
+    Raises:
+        DataError: It is open which columns an input is made of.
+    """
+    if missing := [name for name in chosen if name not in arrays]:
+        raise DataError(f"--columns: there is no '{missing[0]}'; the data has {_format_names(arrays)}")
+    columns = _match_name_case(server, {name: arrays[name] for name in chosen or arrays})
+    names = {tensor.name for tensor in server.inputs}
+    parts = {x.name: [x.name] if x.name in columns else _numbered_columns(x.name, columns) for x in server.inputs}
+    if all(parts.values()):
+        _report_unused(columns.keys() - {name for part in parts.values() for name in part})
+        return {x.name: _assemble_input(x, parts[x.name], columns) for x in server.inputs}
+    if any(array.ndim != 1 for array in columns.values()):
+        return columns
+    if len(server.inputs) != 1:
+        raise DataError(
+            f"data: got {_format_names(columns)}, expected the inputs of '{server.model}': {_format_names(names)}"
+        )
+    (tensor,) = server.inputs
+    if tensor.datatype is Datatype.BYTES:
+        taken = select_text_columns(tensor, columns, chosen)
+        _report_unused(columns.keys() - set(taken))
+    else:
+        taken = _numeric_columns(tensor, columns, chosen)
+    return {tensor.name: _stack_columns(tensor, taken, columns)}
+
+
+def _match_name_case(server: ServedModel, columns: Arrays) -> Arrays:
+    """The columns under the server's names of its inputs, where only the letters' case is another."""
+    names = {tensor.name.lower(): tensor.name for tensor in server.inputs}
+    lower = [name.lower() for name in columns]
+    return {
+        names[low] if low in names and lower.count(low) == 1 else name: array
+        for low, (name, array) in zip(lower, columns.items(), strict=True)
+    }
+
+
+def _assemble_input(tensor: TensorMetadata, names: Sequence[str], columns: Arrays) -> NDArray[Any]:
+    """The array of the input's name as it is, though an axis of length 1 may be missing; or columns side by side."""
+    array = columns[names[0]]
+    alone = list(names) == [tensor.name] and (array.ndim != 1 or tensor.shape != (1,))
+    return array if alone else _stack_columns(tensor, names, columns)
+
+
+def _numbered_columns(name: str, columns: Arrays) -> list[str]:
+    """`x_0`, `x_1` ... in the order of their numbers; nothing if one is missing."""
+    pattern = re.compile(rf"{re.escape(name)}[_.\[ ]?(\d+)\]?", re.IGNORECASE)
+    found = {int(match[1]): column for column in columns if (match := pattern.fullmatch(column))}
+    first = min(found, default=0)
+    return [found[i] for i in sorted(found)] if found and sorted(found) == [*range(first, first + len(found))] else []
+
+
+def _numeric_columns(tensor: TensorMetadata, columns: Arrays, chosen: Sequence[str]) -> list[str]:
+    """All columns of numbers, which must be as many as the input takes."""
+    names = list(chosen) or [name for name, array in columns.items() if not _is_text(name, array)]
+    size = math.prod(tensor.shape) if -1 not in tensor.shape else len(names) if len(tensor.shape) == 1 else -1
+    if len(names) != size:
+        wanted = f"{size} values" if size >= 0 else f"rows of shape {list(tensor.shape)}"
+        raise DataError(
+            f"data: {len(names)} columns of numbers ({_format_names(names)}), '{tensor.name}' takes {wanted}"
+            + ("; say which, in their order: --columns A,B,..." if len(names) > size > 0 else "")
+        )
+    _report_unused(columns.keys() - set(names))
+    return names
+
+
+def _is_text(name: str, column: NDArray[Any]) -> bool:
+    """Whether a column holds text.
+
+    Raises:
+        DataError: Some of it is numbers: without it others would take its place.
+    """
+    if column.dtype.kind in "biuf":
+        return False
+    odd = _first_non_numeric_row(column)
+    if odd is not None and any(str(value) and parse_number(str(value), ".") is not None for value in column):
+        raise DataError(
+            f"data: column '{name}' holds numbers, and '{str(column[odd])[:40]}' in row {odd}; correct it, or say "
+            "which columns count: --columns A,B"
+        )
+    return True
+
+
+def _first_non_numeric_row(column: NDArray[Any]) -> int | None:
+    """The first row of a column of text that holds no number."""
+    return next((row for row, value in enumerate(column) if parse_number(str(value), ".") is None), None)
+
+
+def _stack_columns(tensor: TensorMetadata, names: Sequence[str], columns: Arrays) -> NDArray[Any]:
+    import numpy as np
+
+    stacked = np.stack([_convert_column(tensor, name, columns[name]) for name in names], axis=1)
+    if -1 in tensor.shape or math.prod(tensor.shape) != len(names):
+        return stacked
+    return stacked.reshape(len(stacked), *tensor.shape)
+
+
+def _convert_column(tensor: TensorMetadata, name: str, column: NDArray[Any]) -> NDArray[Any]:
+    """A column of numbers; whole ones that were written as fractions, as 5.0, are whole for an input of such."""
+    import numpy as np
+
+    if tensor.datatype is Datatype.BYTES:
+        return column
+    if column.dtype.kind not in "biuf":
+        row = _first_non_numeric_row(column) or 0
+        text = str(column[row])[:40]
+        raise DataError(f"data: column '{name}' holds text ('{text}' in row {row}), '{tensor.name}' takes numbers")
+    if np.dtype(tensor.datatype.numpy).kind in "iu" and column.dtype.kind == "f":
+        if np.isnan(column).any():
+            raise DataError(f"data: column '{name}' lacks a value in row {int(np.isnan(column).argmax())}")
+        if (column == np.trunc(column)).all() and (np.abs(column) < 2**53).all():
+            return column.astype(np.int64)
+    return column
+
+
+def _report_unused(left: set[str]) -> None:
+    if left:
+        note(f"columns left out: {_format_names(sorted(left))}")
+
+
+def _format_names(names: Mapping[str, Any] | Sequence[str] | set[str]) -> str:
+    shown = list(names)
+    return ", ".join(shown[:_MAX_LISTED]) + (
+        f" and {len(shown) - _MAX_LISTED} more" if len(shown) > _MAX_LISTED else ""
+    )
 
 
 @dataclass(frozen=True)

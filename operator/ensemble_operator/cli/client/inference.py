@@ -1,0 +1,239 @@
+"""Requests and answers of the Open Inference Protocol v2: numpy arrays to bytes and back."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
+
+from ensemble_operator.cli.client.server import ServedModel, TensorMetadata, auth_headers
+from ensemble_operator.cli.command_errors import DataError, ServerRefusedError
+from ensemble_runtime.config import Datatype
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+    Arrays = Mapping[str, NDArray[Any]]
+    Rows = slice | NDArray[Any]
+    "Places of rows, as an array is asked for them."
+    import numpy as np
+
+    Arrays = Mapping[str, NDArray[np.generic]]
+
+
+# Which rows go into one request: rows of one shape, and no more than the server answers in good time. Pure.
+
+
+_TARGET_SECONDS = 3.0
+"""What all requests at a time should take by the plan's rate: a tenth of the usual limit, since machines do more."""
+_MAX_REQUEST_BYTES = 2**24
+
+
+def split_rows(server: ServedModel, arrays: Arrays, rows: int, most: int, at_a_time: int) -> list[Rows]:
+    """The rows of each request.
+
+    Args:
+        server: Who predicts; its own limit and what its plan promised count.
+        arrays: Rows of every input; where images have sizes of their own, an array of arrays.
+        rows: How many there are.
+        most: Rows of a request that its user allows.
+        at_a_time: How many requests are on their way together.
+    """
+    import numpy as np
+
+    promised = server.predicted_rows_per_second
+    in_time = most if promised is None else int(promised * _TARGET_SECONDS / at_a_time)
+    groups = _group_by_shape(arrays, rows)
+    found: list[Rows] = []
+    for places in groups:
+        first = sum(_row_bytes(array[places[0]]) for array in arrays.values())
+        size = max(1, min(most, server.max_rows, in_time, _MAX_REQUEST_BYTES // max(first, 1)))
+        starts = range(0, len(places), size)
+        if len(groups) == 1:
+            found += [slice(start, min(start + size, rows)) for start in starts]
+        else:
+            found += [np.array(places[start : start + size]) for start in starts]
+    return found
+
+
+def _group_by_shape(arrays: Arrays, rows: int) -> list[range | list[int]]:
+    """Places of rows that can share a request."""
+    ragged = [array for array in arrays.values() if is_ragged(array)]
+    if not ragged:
+        return [range(rows)]
+    groups: dict[tuple[tuple[int, ...], ...], list[int]] = {}
+    for place in range(rows):
+        groups.setdefault(tuple(array[place].shape for array in ragged), []).append(place)
+    return list(groups.values())
+
+
+def is_ragged(array: NDArray[Any]) -> bool:
+    """Whether its rows are arrays with shapes of their own; text is an array of objects, too."""
+    return array.dtype == object and array.ndim == 1 and len(array) > 0 and hasattr(array[0], "shape")
+
+
+def _row_bytes(row: Any) -> int:
+    return int(getattr(row, "nbytes", 0))
+
+
+HEADER_LENGTH = "Inference-Header-Content-Length"
+
+
+def validate_inputs(server: ServedModel, arrays: Arrays) -> tuple[Arrays, int]:
+    """The arrays in the server's types, and how many rows they have.
+
+    Raises:
+        DataError: An input is missing or unknown, or its shape, type or values are not the server's.
+    """
+    known = {tensor.name for tensor in server.inputs}
+    if len(arrays) == len(known) == 1:  # a lone array needs no name
+        arrays = dict(zip(known, arrays.values(), strict=True))
+    if arrays.keys() != known:
+        raise DataError(
+            f"data: got {_format_names(arrays)}, expected the inputs of '{server.model}': {_format_names(known)}"
+        )
+    out = {}
+    for tensor in server.inputs:
+        array = arrays[tensor.name]
+        if is_ragged(array):
+            out[tensor.name] = _cast_ragged(tensor, array)
+            continue
+        fits = array.ndim == len(tensor.shape) + 1 and all(
+            want in (-1, have) for want, have in zip(tensor.shape, array.shape[1:], strict=True)
+        )
+        if not fits:
+            expected = ["rows", *tensor.shape]
+            raise DataError(f"data '{tensor.name}': got shape {list(array.shape)}, expected {expected}")
+        out[tensor.name] = _cast(tensor, array)
+    rows = {len(array) for array in out.values()}
+    if len(rows) != 1 or 0 in rows:
+        raise DataError(f"data: got {sorted(rows)} rows, expected the same number, at least one, of every input")
+    return out, rows.pop()
+
+
+def _cast_ragged(tensor: TensorMetadata, array: NDArray[Any]) -> NDArray[Any]:
+    """Rows of shapes of their own, each in the server's type."""
+    import numpy as np
+
+    rows = np.empty(len(array), object)
+    for place, row in enumerate(array):
+        rows[place] = validate_inputs(ServedModel("", "", (tensor,), 1, None), {tensor.name: row[None]})[0][
+            tensor.name
+        ][0]
+    return rows
+
+
+def _cast(tensor: TensorMetadata, array: NDArray[np.generic]) -> NDArray[np.generic]:
+    """The array in the server's type, with the same values; floats may lose digits, but not become infinite."""
+    import numpy as np
+
+    if tensor.datatype is Datatype.BYTES:
+        if array.dtype.kind not in "OSU":
+            raise DataError(f"data '{tensor.name}': got {array.dtype}, expected text")
+        return array
+    dtype = np.dtype(tensor.datatype.numpy)
+    integers = dtype.kind in "iu" and array.dtype.kind in "iu"
+    if not integers and not np.can_cast(array.dtype, dtype, "same_kind"):
+        raise DataError(f"data '{tensor.name}': got {array.dtype}, expected {tensor.datatype.value} ({dtype})")
+    with np.errstate(over="ignore"):
+        cast: NDArray[Any] = np.ascontiguousarray(array, dtype)
+    lost = cast != array if integers else np.isfinite(array) & ~np.isfinite(cast)
+    if lost.any():
+        limits = np.iinfo(dtype) if integers else np.finfo(dtype)
+        row, value = np.argwhere(lost)[0][0], array[lost][0]
+        expected = f"{tensor.datatype.value} ({limits.min} to {limits.max})"
+        raise DataError(f"data '{tensor.name}': got {value} in row {row}, expected {expected}")
+    return cast
+
+
+def _encode_tensor(datatype: Datatype, array: NDArray[Any]) -> bytes:
+    """An array as a binary tensor has it."""
+    if datatype not in (Datatype.BYTES, Datatype.BF16):
+        return array.tobytes()
+    from ensemble_runtime.util.wire_elements import encode_texts, to_bf16
+
+    if datatype is Datatype.BF16:
+        return to_bf16(array).tobytes()
+    try:
+        return encode_texts(text if isinstance(text, bytes) else str(text).encode() for text in array.ravel().tolist())
+    except UnicodeEncodeError as error:
+        raise DataError(f"data: {error.object[:40]!r} is no text that can be sent: it has half a character") from None
+
+
+def encode_request(server: ServedModel, arrays: Arrays, rows: Rows, parameters: Mapping[str, object]) -> bytes:
+    """An HTTP request for some rows of the inputs, as binary tensors."""
+    import numpy as np
+
+    described, tensors = [], []
+    for tensor in server.inputs:
+        part = arrays[tensor.name][rows]
+        if is_ragged(part):
+            part = np.stack(list(part))
+        tensors.append(_encode_tensor(tensor.datatype, part))
+        size = {"binary_data_size": len(tensors[-1])}
+        shape = list(part.shape)
+        described.append({"name": tensor.name, "datatype": tensor.datatype.value, "shape": shape, "parameters": size})
+    document = {"parameters": {"binary_data_output": True, **parameters}, "inputs": described}
+    header = json.dumps(document, separators=(",", ":")).encode()
+    body = header + b"".join(tensors)
+    key = "".join(f"{name}: {value}\r\n" for name, value in auth_headers().items())
+    head = (
+        f"POST {server.infer_path} HTTP/1.1\r\nHost: {urlsplit(server.base).netloc}\r\n{key}"
+        f"Content-Type: application/octet-stream\r\n{HEADER_LENGTH}: {len(header)}\r\n"
+        f"Content-Length: {len(body)}\r\n\r\n"
+    )
+    return head.encode() + body
+
+
+@dataclass(frozen=True)
+class InferenceResult:
+    """The tensors of an answer by name, and its parameters, e.g. `partial`."""
+
+    outputs: Arrays
+    parameters: Mapping[str, object]
+
+
+def decode_response(body: bytes, header_length: int | None) -> InferenceResult:
+    """Read an answer, binary, JSON or mixed.
+
+    Raises:
+        ServerRefusedError: It is not what the protocol says.
+    """
+    import numpy as np
+
+    end = len(body) if header_length is None else header_length
+    try:
+        document = json.loads(body[:end])
+        outputs = {}
+        for output in document["outputs"]:
+            datatype, shape = Datatype(output["datatype"]), output["shape"]
+            size = output.get("parameters", {}).get("binary_data_size")
+            if size is None:
+                dtype = np.dtype(np.str_ if datatype is Datatype.BYTES else datatype.numpy)
+                outputs[output["name"]] = np.asarray(output["data"], dtype).reshape(shape)
+            else:
+                outputs[output["name"]] = _decode_tensor(datatype, body[end : end + size], shape)
+                end += size
+        return InferenceResult(outputs, document.get("parameters", {}))
+    except (ValueError, LookupError, TypeError) as error:
+        raise ServerRefusedError(f"the answer is not of the Open Inference Protocol: {error!r}") from error
+
+
+def _decode_tensor(datatype: Datatype, raw: bytes, shape: Sequence[int]) -> NDArray[Any]:
+    """A binary tensor as an array."""
+    import numpy as np
+
+    if datatype not in (Datatype.BYTES, Datatype.BF16):
+        return np.frombuffer(raw, datatype.numpy).reshape(shape)
+    from ensemble_runtime.util.wire_elements import decode_texts, from_bf16
+
+    if datatype is Datatype.BF16:
+        return from_bf16(raw).reshape(shape)
+    return np.array([text.decode() for text in decode_texts(raw, math.prod(shape))], np.str_).reshape(shape)
+
+
+def _format_names(names: Iterable[str]) -> str:
+    return ", ".join(sorted(names)) or "nothing"

@@ -1,0 +1,183 @@
+"""`ensemblectl explain`: the plan that an ensemble of a cluster runs, with its reasons, and why what waits waits."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+from pydantic import ValidationError
+
+from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
+from ensemble_operator.api.profile import ModelProfile
+from ensemble_operator.api.remedies import REMEDIES, unadvised
+from ensemble_operator.cli.cluster.client import Cluster, KubeObject
+from ensemble_operator.cli.commands.inventory import read_inventory
+from ensemble_operator.cli.commands.status import is_stale
+from ensemble_operator.cli.output import OutputFormat, emit
+from ensemble_operator.cli.reports.plan import explanation_document, render_explanation
+from ensemble_operator.inventory.cpu import compute_memory_per_core
+from ensemble_operator.inventory.device import Device
+from ensemble_operator.manifests import labels
+from ensemble_operator.manifests.gateway_capacity import describe_gateway_bottleneck
+from ensemble_operator.manifests.planning_problem import build_problem, with_stage_ratios
+from ensemble_operator.manifests.profiling import RowSize, select_profiles
+from ensemble_operator.planner.given import given_plan
+from ensemble_operator.planner.pairs import with_pairs
+from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner.problem import Problem
+from ensemble_operator.profiles.table import parse_model_profiles
+from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.errors import EnsembleError, ManifestError
+
+if TYPE_CHECKING:
+    from rich.console import RenderableType
+
+Cells = dict[tuple[str, str, str], int]
+_URI_ANNOTATION = "ensembles.dev/uri"
+_HEALTHY_STATUS = {"Degraded": "False", "Progressing": "False", "Suspended": "False", "Contested": "False"}
+"""What these conditions are when nothing is to be explained; others are then True."""
+_SUMMARY_CONDITIONS = ("UpToDate", "Reconciling", "Stalled")
+"""Conditions that say again what the others do."""
+
+
+def show_explanation(cluster: Cluster, name: str, output: OutputFormat) -> None:
+    """Print why an ensemble is not as wished, if so, and the plan of each of its copies with its reasons.
+
+    Raises:
+        EnsembleError: There is none of that name, or the cluster cannot be asked.
+    """
+    (body,) = cluster.ensembles(name)
+    reasons = [*_describe_problems(body)]
+    plans: dict[int, Plan] = {}
+    pods = cluster.pods(f"{labels.ENSEMBLE}={name},app.kubernetes.io/component={labels.SERVING}")
+    for copy, (devices, cells, reached) in sorted(_read_replicas(pods).items()):
+        try:
+            plans[copy] = reconstruct_plan(_build_problem(cluster, body, devices, reached), cells)
+        except EnsembleError as error:
+            reasons.append(f"copy {copy} cannot be explained: {error}")
+    if not pods and (body.get("status") or {}).get("matrix"):
+        plans[0] = reconstruct_plan(*_read_status_matrix(cluster, body))
+    if not plans and not reasons:
+        reasons.append("it has no pods")
+    remedies = [*dict.fromkeys(REMEDIES[c["reason"]] for c in _unhealthy_conditions(body) if c["reason"] in REMEDIES)]
+    copies = [{"copy": c, **explanation_document(p)} for c, p in plans.items()]
+    document = {"name": name, "reasons": reasons, "copies": copies, "toDo": remedies}
+    emit(output, document, lambda: _render(body, reasons, plans, remedies))
+
+
+def _describe_problems(body: KubeObject) -> Iterator[str]:
+    if is_stale(body):
+        yield "the operator has not seen this spec yet"
+    for condition in _unhealthy_conditions(body):
+        said = unadvised(condition["reason"], condition.get("message", ""))
+        yield f"{condition['type']} is {condition['status']}, {condition['reason']}: {said}"
+
+
+def _unhealthy_conditions(body: KubeObject) -> list[Mapping[str, str]]:
+    """The conditions that are not as wished."""
+    conditions = (body.get("status") or {}).get("conditions") or ()
+    return [
+        c
+        for c in conditions
+        if c["type"] not in _SUMMARY_CONDITIONS and c["status"] != _HEALTHY_STATUS.get(c["type"], "True")
+    ]
+
+
+def _read_replicas(pods: list[KubeObject]) -> dict[int, tuple[tuple[Device, ...], Cells, tuple[float, ...]]]:
+    """By copy, the devices that its pods hold, the cells that they run, and the shares of a cascade's rows.
+
+    Of the newest plan where there are two.
+    """
+    sets: dict[int, dict[str, list[tuple[Mapping[str, Any], str]]]] = defaultdict(lambda: defaultdict(list))
+    for pod in sorted(pods, key=lambda pod: str(pod["metadata"]["creationTimestamp"])):
+        metadata = pod["metadata"]
+        if "deletionTimestamp" not in metadata and labels.COPY in metadata["labels"]:
+            told = metadata["annotations"], pod["spec"].get("nodeName") or ""
+            sets[int(metadata["labels"][labels.COPY])][metadata["labels"][labels.PLAN]].append(told)
+    found = {}
+    for copy, plans in sets.items():
+        of_plan = list(plans.values())[-1]
+        devices = {(d.node, d.name): d for told in of_plan for d in labels.parse_devices(*told)}
+        cells = {(d.node, d.name, m): size for told in of_plan for d, m, size in labels.parse_cells(*told)}
+        reached = max(labels.parse_stage_ratios(notes) for notes, _ in of_plan)  # only the head has them
+        found[copy] = (tuple(devices.values()), cells, reached)
+    return found
+
+
+def reconstruct_plan(problem: Problem, cells: Cells) -> Plan:
+    """The plan that cells are. Cores without any are the second device of a member with `partition`."""
+    paired = with_pairs(problem, frozenset(member.name for member in problem.members if member.pairs))
+    busy = {place[:2] for place in cells}
+    idle = paired is not None and not any((d.node, d.name) in busy for d in paired.companions.values())
+    return given_plan(paired if paired is not None and idle else problem, cells)
+
+
+def _read_status_matrix(cluster: Cluster, body: KubeObject) -> tuple[Problem, Cells]:
+    """What the status says is planned, where no pod says it: mode PlanOnly."""
+    nodes = {node.name: node for node in read_inventory(cluster, cluster.pods(everywhere=True)).nodes}
+    devices, cells = [], Cells()
+    for row in body["status"]["matrix"]:
+        node, cores = nodes.get(row["node"]), re.fullmatch(r"cpu-(\d+)", row["type"])
+        if node is None:
+            raise ManifestError(f"node {row['node']}, on which it is planned, is gone")
+        known = {device.name: device for device in node.devices}
+        if cores is not None:
+            memory = compute_memory_per_core(node) * int(cores[1])
+            devices.append(Device(row["device"], node.name, DeviceKind.CPU, row["type"], memory))
+        elif row["device"] in known:
+            devices.append(known[row["device"]])
+        cells |= {(node.name, row["device"], cell["member"]): cell["batchSize"] for cell in row["cells"]}
+    return _build_problem(cluster, body, tuple(devices)), cells
+
+
+def _build_problem(
+    cluster: Cluster, body: KubeObject, devices: tuple[Device, ...], reached: tuple[float, ...] = ()
+) -> Problem:
+    spec = with_stage_ratios(_parse_spec(body), reached)
+    profiles = list(_list_profiles(cluster))
+    by_uri = {uri: profile.spec.model.sha256 for profile, uri in profiles if uri}
+    digests = {m.name: d for m in spec.members if (d := m.digest or by_uri.get(m.model.uri)) is not None}
+    if lacking := [m.name for m in spec.members if m.name not in digests]:
+        raise ManifestError(f"no profile tells the digest of {', '.join(lacking)}")
+    known = parse_model_profiles(select_profiles((profile for profile, _ in profiles), RowSize(spec.row_bytes)))
+    return build_problem(spec, digests, devices, known, pairs=True, folds=True)
+
+
+def _parse_spec(body: KubeObject) -> EnsembleSpec:
+    metadata = {key: body["metadata"][key] for key in ("name", "namespace")}
+    document = {**body, "metadata": metadata, "status": None}
+    try:
+        return InferenceEnsemble.model_validate_json(json.dumps(document), by_alias=True, by_name=False).spec
+    except ValidationError as error:
+        raise ManifestError(f"this version does not understand the manifest: {error.errors()[0]['msg']}") from error
+
+
+def _list_profiles(cluster: Cluster) -> Iterator[tuple[ModelProfile, str | None]]:
+    for body in cluster.profiles():
+        try:
+            profile = ModelProfile.model_validate_json(json.dumps({k: v for k, v in body.items() if k != "status"}))
+        except ValidationError:
+            continue  # the operator passes it over too, and says so in its log
+        yield profile, (body["metadata"].get("annotations") or {}).get(_URI_ANNOTATION)
+
+
+def _render(body: KubeObject, reasons: list[str], plans: Mapping[int, Plan], remedies: list[str]) -> RenderableType:
+    from rich.console import Group
+    from rich.text import Text
+
+    name = body["metadata"]["name"]
+    parts: list[RenderableType] = [Text(reason) for reason in reasons]
+    for copy, plan in plans.items():
+        title = f"Copy {copy} of {name}, plan {plan.digest}" if len(plans) > 1 else f"Plan {plan.digest} of {name}"
+        parts += [
+            "",
+            Text(title, style="bold"),
+            "",
+            render_explanation(plan, way_in=describe_gateway_bottleneck(_parse_spec(body), plan.rate)),
+        ]
+    to_do = [Text(f"- {remedy}") for remedy in remedies] or [Text("Nothing: it is as asked for, or on its way there.")]
+    parts += ["", Text("What to do", style="bold"), *to_do]
+    return Group(*parts)

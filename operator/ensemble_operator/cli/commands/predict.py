@@ -1,0 +1,102 @@
+"""`ensemblectl predict`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from ensemble_operator.cli.client.addressing import resolve_server
+from ensemble_operator.cli.client.inference import InferenceResult
+from ensemble_operator.cli.client.predicting import predict
+from ensemble_operator.cli.data.files import parse_rows, read_raw
+from ensemble_operator.cli.data.files import save_outputs as save_answer
+from ensemble_operator.cli.data.inputs import DataOptions, to_inputs
+from ensemble_operator.cli.data.tables import text_columns_for
+from ensemble_operator.cli.output import OutputFormat, emit, format_number, note, progress, titled_table
+
+if TYPE_CHECKING:
+    import numpy as np
+    from numpy.typing import NDArray
+    from rich.console import RenderableType
+
+_MAX_ROWS = 20
+_MAX_VALUES = 10
+_MAX_CHARACTERS = 60
+_TOP_CLASSES = 3
+
+
+def show_predictions(
+    address: str,
+    port: int,
+    data: Path,
+    *,
+    reading: DataOptions,
+    rows_per_request: int,
+    parameters: Mapping[str, object],
+    save: Path | None,
+    output: OutputFormat,
+) -> None:
+    """Predict the rows of a file, and print or save the outputs.
+
+    Raises:
+        EnsembleError: The rows cannot be read, or the server cannot be reached or refused.
+    """
+    content, server = read_raw(data), resolve_server(address, port)
+    found = parse_rows(content, reading.spelling, text_columns_for(server.inputs))
+    arrays, names = to_inputs(found, server, reading)
+    with progress() as bar:
+        task = bar.add_task("predicting", detail="")
+        answer = predict(
+            server,
+            arrays,
+            rows_per_request=rows_per_request,
+            parameters=parameters,
+            tick=lambda done, of: bar.update(task, completed=done, total=of, detail=f"{done} of {of} rows"),
+        )
+    if answer.parameters.get("partial"):
+        note(f"partial answers; members missing: {answer.parameters.get('members_missing', 'not told')}")
+    if save is not None:
+        save_answer(save, answer.outputs, names)
+        note(f"wrote {', '.join(answer.outputs)} to {save}")
+    else:
+        emit(output, _document(answer), lambda: _render(answer, names, server.classes))
+
+
+def _document(answer: InferenceResult) -> dict[str, Any]:
+    return {
+        "outputs": {name: array.tolist() for name, array in answer.outputs.items()},
+        "parameters": dict(answer.parameters),
+    }
+
+
+def _render(answer: InferenceResult, names: Sequence[str], classes: Mapping[str, Sequence[str]]) -> RenderableType:
+    from rich.console import Group
+
+    total = len(next(iter(answer.outputs.values())))
+    rows = [
+        [
+            names[i] if names else str(i),
+            *(_format_row(array[i], classes.get(name, ())) for name, array in answer.outputs.items()),
+        ]
+        for i in range(min(total, _MAX_ROWS))
+    ]
+    table = titled_table(f"{total} rows", ["row", *answer.outputs], rows)
+    return table if total <= _MAX_ROWS else Group(table, f"and {total - _MAX_ROWS} more rows; -o json gives them all")
+
+
+def _format_row(row: NDArray[np.generic], classes: Sequence[str]) -> str:
+    """The first few values of one row's output, as short figures; of many classes the highest, by their names."""
+    import numpy as np
+
+    if row.shape == (len(classes),) and len(classes) > _MAX_VALUES:
+        highest = np.argsort(row)[::-1][:_TOP_CLASSES]
+        return ", ".join(f"{_format_value(classes[place])} {format_number(float(row[place]))}" for place in highest)
+    shown = [_format_value(value) for value in row.reshape(-1)[:_MAX_VALUES].tolist()]
+    return " ".join(shown) + (" ..." if row.size > _MAX_VALUES else "")
+
+
+def _format_value(value: float | str) -> str:
+    if not isinstance(value, str):
+        return format_number(float(value))
+    return value if len(value) <= _MAX_CHARACTERS else f"{value[: _MAX_CHARACTERS - 3]}..."

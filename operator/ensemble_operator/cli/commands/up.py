@@ -1,0 +1,93 @@
+"""`ensemblectl up`."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from ensemble_operator.cli.client.server import API_KEY_VARIABLE
+from ensemble_operator.cli.local.measured_plans import load_measured_plan
+from ensemble_operator.cli.local.models import fetch_missing, members_to_load
+from ensemble_operator.cli.local.planning import prepare_planning
+from ensemble_operator.cli.local.serving import (
+    RuntimeProcess,
+    Terminated,
+    local_runtime_config,
+    raise_on_sigterm,
+    require_free_port,
+)
+from ensemble_operator.cli.output import OutputFormat, emit, note
+from ensemble_operator.cli.reports.plan import find_best_plans, render_plan
+from ensemble_runtime.config import Datatype, Listen, RuntimeConfig, Serving
+
+_EXAMPLE_LENGTH = 4
+"""Of a variable dimension in the request that is shown."""
+_MAX_EXAMPLE_VALUES = 256
+
+
+def serve(file: Path, host: str, port: int, profiles: Sequence[Path], *, verbose: bool, output: OutputFormat) -> int:
+    """Serve a manifest until Ctrl-C, SIGTERM or the runtime's end; returns the exit code.
+
+    Raises:
+        EnsembleError: Something is wrong or missing, and nothing was started; or the runtime could not start.
+    """
+    require_free_port(host, port)
+    with raise_on_sigterm():
+        try:
+            prepared = prepare_planning(file, profiles)
+            measured = load_measured_plan(prepared)
+            plan, rate = (measured.plan, measured.rate) if measured else (find_best_plans(prepared.problem)[0], None)
+            config = local_runtime_config(prepared, plan, Listen(host=host, port=port))
+            if output is OutputFormat.TABLE:
+                emit(output, None, lambda: render_plan(plan, rate))
+            fetch_missing(members_to_load(prepared.ensemble, prepared.digests, plan))
+            with RuntimeProcess(config, log_level="INFO" if verbose else "WARNING") as runtime:
+                runtime.wait_until_ready()
+                if output is not OutputFormat.TABLE:
+                    document = {"url": runtime.url, "plan": plan.document()}
+                    emit(output, document | ({"measuredRate": rate} if rate else {}), lambda: "")
+                note(ready_message(config, runtime.url))
+                runtime.wait()
+                return 0
+        except Terminated:
+            return 0
+
+
+def ready_message(config: RuntimeConfig, url: str) -> str:
+    """What to do with a server that is ready."""
+    place = f"{url}, also for a browser" if config.serving.page else url
+    keyed = f", with a client's key in {API_KEY_VARIABLE}" if config.serving.api_keys else ""
+    lines = [
+        "",
+        f"'{config.name}' is ready at {place} (Ctrl-C stops it). In another terminal{keyed}:",
+        f"  ensemblectl bench {url}",
+        f"  ensemblectl predict {url} --data ROWS.{'csv' if any(x.text for x in config.inputs) else 'npy'}",
+    ]
+    if (request := _example_request(config)) is not None:
+        lines.append(
+            f"  curl -s {_curl_options(config.serving)}{url}/v2/models/{config.name}/infer -d {shlex.quote(request)}"
+        )
+    return "\n".join(lines)
+
+
+def _curl_options(serving: Serving) -> str:
+    trusted = "" if serving.tls is None else f"--cacert {shlex.quote(str(serving.tls.certificate_file))} "
+    return trusted + (f'-H "Authorization: Bearer ${API_KEY_VARIABLE}" ' if serving.api_keys else "")
+
+
+def _example_request(config: RuntimeConfig) -> str | None:
+    """A request in JSON; None where it is too long for a terminal."""
+    import json
+    import math
+
+    inputs: list[dict[str, Any]] = []
+    for tensor in config.inputs:
+        shape = [1, *(min(tensor.max_length, _EXAMPLE_LENGTH) if size == -1 else size for size in tensor.shape)]
+        zero = False if tensor.datatype is Datatype.BOOL else 0
+        inputs.append({"name": tensor.name, "datatype": tensor.datatype.value, "shape": shape})
+        if math.prod(shape) > _MAX_EXAMPLE_VALUES:
+            return None
+        inputs[-1]["data"] = tensor.texts(math.prod(shape)) if tensor.text else [zero] * math.prod(shape)
+    return json.dumps({"inputs": inputs}, separators=(",", ":"))

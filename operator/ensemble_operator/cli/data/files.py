@@ -1,0 +1,408 @@
+"""Rows in JSON, in the forms that programs write: lists, pandas' own, and bodies of requests."""
+
+from __future__ import annotations
+
+import csv
+import json
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from io import BytesIO
+from itertools import product
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from zipfile import BadZipFile
+
+from ensemble_operator.cli.command_errors import DataError
+from ensemble_operator.cli.data.images import ImageFolder, list_images
+from ensemble_operator.cli.data.tables import (
+    Cell,
+    TextColumns,
+    decode_text,
+    no_text_columns,
+    parse_column,
+    read_table,
+    to_text_array,
+)
+from ensemble_operator.cli.output import to_json
+from ensemble_runtime.config import Datatype
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+    Arrays = Mapping[str, NDArray[Any]]
+
+
+_WRAPPER_KEYS = ("instances", "dataframe_records", "dataframe_split")
+"""What TensorFlow Serving and MLflow put around rows."""
+
+
+def read_json(text: str, source: str, kept: TextColumns = no_text_columns) -> dict[str, NDArray[Any]]:
+    """Arrays by input or column of a JSON document; a lone array has the name ``""``.
+
+    Raises:
+        DataError: It is no JSON, or holds no rows in any of the known forms.
+    """
+    return _extract_arrays(_parse_json(text, source), source, kept)
+
+
+def read_json_lines(text: str, source: str, kept: TextColumns = no_text_columns) -> dict[str, NDArray[Any]]:
+    """The same of JSON Lines: a row a line.
+
+    Raises:
+        DataError: As `read_json`; the message names the line.
+    """
+    lines = [(i, line) for i, line in enumerate(text.splitlines(), 1) if line.strip()]
+    if not lines:
+        raise DataError(f"{source}: empty; expected a row a line")
+    return _extract_arrays([_parse_json(line, f"{source}: line {i}") for i, line in lines], source, kept)
+
+
+def _extract_arrays(value: Any, source: str, kept: TextColumns) -> dict[str, NDArray[Any]]:
+    """The arrays of a document, which may begin like one of the known forms and go on otherwise."""
+    try:
+        return _from_any_layout(value, source, kept)
+    except (AttributeError, LookupError, TypeError, ValueError, RecursionError) as error:
+        raise DataError(f"{source}: rows in none of the known forms: {error}") from error
+
+
+def _parse_json(text: str, source: str) -> Any:
+    try:
+        return json.loads(text)
+    except ValueError as error:
+        raise DataError(f"{source}: not JSON: {error}") from error
+    except RecursionError as error:
+        raise DataError(f"{source}: nested too deep") from error
+
+
+def _from_any_layout(value: Any, source: str, kept: TextColumns) -> dict[str, NDArray[Any]]:
+    if isinstance(value, list) and value and all(isinstance(row, dict) for row in value):
+        return _from_records(value, source, kept)
+    if isinstance(value, list):
+        return {"": _to_array(value, source, kept(""))}
+    if not isinstance(value, dict) or not value:
+        raise DataError(f"{source}: expected a list of rows, or a mapping from inputs or columns to lists")
+    for name in _WRAPPER_KEYS:
+        if value.keys() <= {name, "signature_name", "params"} and name in value:
+            return _from_any_layout(value[name], source, kept)
+    inputs = value.get("inputs")
+    if isinstance(inputs, list) and inputs and all(isinstance(x, dict) for x in inputs):
+        return {str(tensor.get("name")): _from_request_tensor(tensor, source, kept) for tensor in inputs}
+    if isinstance(value.get("data"), list) and (isinstance(value.get("columns"), list) or "schema" in value):
+        return _from_split(value, source, kept)
+    if all(isinstance(column, dict) for column in value.values()):
+        return _from_nested(value, source, kept)
+    return {str(name): _to_array(rows, f"{source}: '{name}'", kept(str(name))) for name, rows in value.items()}
+
+
+def _from_records(rows: Sequence[Mapping[str, Any]], source: str, kept: TextColumns) -> dict[str, NDArray[Any]]:
+    """A column each; what a row lacks is missing."""
+    names = dict.fromkeys(name for row in rows for name in row)
+    return {name: _to_array([row.get(name) for row in rows], f"{source}: '{name}'", kept(name)) for name in names}
+
+
+def _from_request_tensor(tensor: Mapping[str, Any], source: str, kept: TextColumns) -> NDArray[Any]:
+    """An input as the Open Inference Protocol has it, in the body of a request."""
+    import numpy as np
+
+    name = tensor.get("name")
+    try:
+        if tensor["datatype"] == Datatype.BYTES:
+            return _to_array(tensor["data"], f"{source}: '{name}'", True).reshape(tensor["shape"])
+        values = _to_array(tensor["data"], f"{source}: '{name}'")
+        dtype = np.dtype(Datatype(tensor["datatype"]).numpy)
+        if values.dtype.kind not in "biuf" or (values.dtype.kind == "f" and dtype.kind != "f"):
+            raise DataError(f"{source}: '{name}': its data is not {tensor['datatype']}")
+        return values.reshape(tensor["shape"]).astype(values.dtype if dtype.kind in "iu" else dtype)
+    except (KeyError, TypeError, ValueError) as error:
+        raise DataError(f"{source}: input '{name}' of the request: {error!r}") from error
+
+
+def _from_split(value: Mapping[str, Any], source: str, kept: TextColumns) -> dict[str, NDArray[Any]]:
+    """The orients `split` and `table` of pandas."""
+    rows, names = value["data"], value.get("columns")
+    if names is None:
+        records = all(isinstance(row, dict) for row in rows)
+        return _from_records(rows, source, kept) if records else {"": _to_array(rows, source, kept(""))}
+    if any(not isinstance(row, list) or len(row) != len(names) for row in rows):
+        raise DataError(f"{source}: a row of `data` has not the {len(names)} values that `columns` names")
+    return {
+        str(name): _to_array([row[i] for row in rows], f"{source}: '{name}'", kept(str(name)))
+        for i, name in enumerate(names)
+    }
+
+
+def _from_nested(value: Mapping[str, Mapping[str, Any]], source: str, kept: TextColumns) -> dict[str, NDArray[Any]]:
+    """The orients `columns` (the default) and `index` of pandas, told apart by which of the keys count rows."""
+    inner = {key for column in value.values() for key in column}
+    outer_counts, inner_counts = (all(key.isdecimal() for key in keys) for keys in (value.keys(), inner))
+    if outer_counts == inner_counts:
+        raise DataError(f"{source}: its rows and its columns look alike; save it with orient='records'")
+    if outer_counts:
+        return _from_records(list(value.values()), source, kept)
+    rows = list(next(iter(value.values())))
+    return {
+        name: _to_array([column.get(row) for row in rows], f"{source}: '{name}'", kept(name))
+        for name, column in value.items()
+    }
+
+
+def _to_array(values: Any, source: str, text: bool = False) -> NDArray[Any]:
+    """Nested lists as an array; null is NaN. With `text` as they are written.
+
+    Raises:
+        DataError: They have rows of different lengths, or objects in them.
+    """
+    import numpy as np
+
+    if text and isinstance(values, list):
+        return to_text_array(values)
+    if isinstance(values, list) and any(isinstance(value, str) for value in values):
+        return parse_column(
+            [Cell("" if value is None else str(value).strip(), i) for i, value in enumerate(values)], "."
+        )
+    try:
+        array = np.asarray(values)
+        return np.asarray(values, np.float64) if array.dtype == object else array
+    except (ValueError, TypeError, OverflowError) as error:
+        raise DataError(f"{source}: no array of numbers: {error}") from error
+
+
+# Parquet files, by way of pyarrow.
+
+
+def read_parquet(raw: bytes, source: str, kept: TextColumns = no_text_columns) -> dict[str, NDArray[Any]]:
+    """The columns of a file by name; lists are the further axes of an array, null is NaN.
+
+    Raises:
+        DataError: pyarrow is not installed, or it is no Parquet.
+    """
+    arrow, parquet = _import_pyarrow()
+    try:
+        table = parquet.read_table(BytesIO(raw))
+    except (arrow.ArrowException, OSError) as error:
+        raise DataError(f"{source}: not Parquet: {error}") from error
+    return {
+        name: _from_arrow_column(column, f"{source}: '{name}'", arrow, kept(name))
+        for name, column in zip(table.column_names, table.columns, strict=True)
+        if not name.startswith("__index_level_")  # pandas' own
+    }
+
+
+def _from_arrow_column(column: Any, source: str, arrow: Any, text: bool) -> NDArray[Any]:
+    plain = arrow.types.is_integer(column.type) or arrow.types.is_floating(column.type)
+    if plain and not text and column.null_count == 0:
+        array: NDArray[Any] = column.to_numpy()
+        return array
+    return _to_array(column.to_pylist(), source, text)
+
+
+def write_parquet(path: str, names: Sequence[str], arrays: Mapping[str, NDArray[Any]]) -> None:
+    """Write a column an output, lists where a row has several values; `names` label the rows, if there are any.
+
+    Raises:
+        DataError: pyarrow is not installed.
+        OSError: The file cannot be written.
+    """
+    arrow, parquet = _import_pyarrow()
+    columns: dict[str, Any] = {"file": list(names)} if names else {}
+    columns |= {name: values if values.ndim == 1 else _to_lists(values) for name, values in arrays.items()}
+    parquet.write_table(arrow.table(columns), path)
+
+
+def _to_lists(values: NDArray[Any]) -> list[Any]:
+    """Rows as lists; those of one axis keep their datatype."""
+    rows: list[Any] = list(values) if values.ndim == 2 else values.tolist()
+    return rows
+
+
+def _import_pyarrow() -> tuple[Any, Any]:
+    try:
+        import pyarrow
+        import pyarrow.parquet
+    except ImportError as error:
+        raise DataError("Parquet needs a further package: pip install 'ensemblectl[data]'") from error
+    return pyarrow, pyarrow.parquet
+
+
+# Reads rows from whatever people have them in: files of many kinds, folders of images, standard input.
+
+
+STDIN = Path("-")
+_FORMATS = {
+    ".npy": "npy",
+    ".npz": "npz",
+    ".json": "json",
+    ".jsonl": "lines",
+    ".ndjson": "lines",
+    ".parquet": "parquet",
+    ".pq": "parquet",
+    ".csv": "table",
+    ".tsv": "table",
+    ".tab": "table",
+    ".txt": "table",
+}
+_UNSUPPORTED = {
+    ".xlsx": "a workbook; save its sheet as CSV",
+    ".xls": "a workbook; save its sheet as CSV",
+    ".ods": "a workbook; save its sheet as CSV",
+    ".pkl": "pickled, which is never loaded; save the rows as .npz, .parquet or .csv",
+    ".pickle": "pickled, which is never loaded; save the rows as .npz, .parquet or .csv",
+    ".gz": "compressed; unpack it first",
+    ".zip": "compressed; unpack it first",
+}
+
+
+@dataclass(frozen=True)
+class TextFormat:
+    """What only the user can say of a text file."""
+
+    encoding: str | None = None
+    decimal: str | None = None
+
+
+@dataclass(frozen=True)
+class RawFile:
+    """What a file holds, before anybody knows what it is for."""
+
+    file: Path
+    source: str
+    """Its name in messages."""
+    raw: bytes = b""
+    """Nothing of a folder."""
+
+
+def read_rows(
+    file: Path, spelling: TextFormat = TextFormat(), kept: TextColumns = no_text_columns
+) -> Arrays | ImageFolder:
+    """The rows of a file; see `read_raw` and `parse_rows`."""
+    return parse_rows(read_raw(file), spelling, kept)
+
+
+def read_raw(file: Path) -> RawFile:
+    """Read a file, a folder of images, or ``-`` for standard input, whose kind is told from its content.
+
+    Raises:
+        DataError: It cannot be read, or is nothing that holds rows.
+    """
+    source = "standard input" if file == STDIN else str(file)
+    if file.is_dir():
+        return RawFile(file, source)
+    if (foreign := _UNSUPPORTED.get(file.suffix.lower())) is not None:
+        raise DataError(f"{source}: {foreign}")
+    try:
+        return RawFile(file, source, sys.stdin.buffer.read() if file == STDIN else file.read_bytes())
+    except OSError as error:
+        raise DataError(f"{source}: {error.strerror or error}") from error
+
+
+def parse_rows(content: RawFile, spelling: TextFormat, kept: TextColumns) -> Arrays | ImageFolder:
+    """Arrays by input or by column, a lone array under the name ``""``.
+
+    Args:
+        content: Of a file.
+        spelling: How a text file is written, where that is open.
+        kept: Which columns stay as they are written, and are not read as numbers.
+
+    Raises:
+        DataError: What it says is ambiguous; the message names what decides.
+    """
+    file, source, raw = content.file, content.source, content.raw
+    if file.is_dir():
+        return list_images(file)
+    kind = _FORMATS.get(file.suffix.lower()) or _detect_binary_format(raw)
+    match kind:
+        case "npy" | "npz":
+            return _read_numpy(raw, source, kind)
+        case "parquet":
+            return read_parquet(raw, source, kept)
+    text = decode_text(raw, source, spelling.encoding)
+    if kind == "table" or (kind is None and not text.lstrip().startswith(("{", "["))):
+        return read_table(text, source, spelling.decimal, kept)
+    return (read_json_lines if _is_json_lines(text, kind) else read_json)(text, source, kept)
+
+
+def _detect_binary_format(raw: bytes) -> str | None:
+    """What binary data is, by the mark that it begins with."""
+    marks = {b"\x93NUMPY": "npy", b"PK\x03\x04": "npz", b"PAR1": "parquet"}
+    return next((kind for mark, kind in marks.items() if raw.startswith(mark)), None)
+
+
+def _is_json_lines(text: str, kind: str | None) -> bool:
+    """Whether JSON has a row a line, told from it: exporters mix the names up."""
+    lines = [line.strip() for line in text.splitlines() if line.strip()]
+    if not lines or lines[0].startswith("[{"):
+        return False
+    whole = lines[0][0] + lines[0][-1] in ("{}", "[]")
+    return whole and (kind == "lines" or (len(lines) > 1 and lines[1][0] == lines[0][0]))
+
+
+def _read_numpy(raw: bytes, source: str, kind: str) -> Arrays:
+    import numpy as np
+
+    try:
+        loaded = np.load(BytesIO(raw), allow_pickle=False)
+        return {"": loaded} if isinstance(loaded, np.ndarray) else {name: loaded[name] for name in loaded.files}
+    except (OSError, ValueError, EOFError, BadZipFile) as error:
+        if "Object arrays" in str(error):  # a column of pandas
+            raise DataError(f"{source}: holds Python's objects; save text as text: array.astype(str)") from error
+        raise DataError(f"{source}: not {kind} with numbers in it: {error}") from error
+
+
+# Writes answers into files of the kinds that rows are read from.
+
+
+def save_outputs(file: Path, arrays: Arrays, names: Sequence[str] = ()) -> None:
+    """Write outputs by the file's suffix: .csv, .tsv, .parquet, .json, .jsonl, .npy, and else .npz.
+
+    Args:
+        file: Where to.
+        arrays: Outputs, rows first.
+        names: Of the rows, if they have any: of the images that they were.
+
+    Raises:
+        DataError: The file cannot be written, or its kind holds less than this.
+    """
+    import numpy as np
+
+    try:
+        match file.suffix.lower():
+            case ".csv" | ".tsv":
+                _write_table(file, arrays, names, "\t" if file.suffix.lower() == ".tsv" else ",")
+            case ".parquet" | ".pq":
+                write_parquet(str(file), names, arrays)
+            case ".json":
+                labels = {"file": list(names)} if names else {}
+                file.write_text(to_json(labels | {name: values.tolist() for name, values in arrays.items()}) + "\n")
+            case ".jsonl" | ".ndjson":
+                with file.open("w") as lines:
+                    lines.writelines(to_json(row) + "\n" for row in _to_records(arrays, names))
+            case ".npy":
+                if len(arrays) != 1:
+                    raise DataError(f"{file}: .npy holds one array, the answer has {', '.join(arrays)}; save an .npz")
+                np.save(file, next(iter(arrays.values())), allow_pickle=False)
+            case _:
+                np.savez(file, allow_pickle=False, **dict(arrays))
+    except OSError as error:
+        raise DataError(f"{file}: {error.strerror or error}") from error
+
+
+def _to_records(arrays: Arrays, names: Sequence[str]) -> Iterator[dict[str, Any]]:
+    for i in range(len(next(iter(arrays.values())))):
+        yield ({"file": names[i]} if names else {}) | {name: values[i].tolist() for name, values in arrays.items()}
+
+
+def _write_table(file: Path, arrays: Arrays, names: Sequence[str], delimiter: str) -> None:
+    """A column a value, called `y`, or `y_0`, `y_1` ... where a row has several."""
+    header: list[str] = ["file"] if names else []
+    columns: list[Sequence[str]] = [names] if names else []
+    for name, values in arrays.items():
+        single = values[0].size == 1
+        flat = values.reshape(len(values), -1).astype(str)
+        for i, index in enumerate(product(*map(range, values.shape[1:]))):
+            header.append(name if single else f"{name}_{'_'.join(map(str, index))}")
+            columns.append(flat[:, i].tolist())
+    with file.open("w", newline="", encoding="utf-8") as opened:
+        writer = csv.writer(opened, delimiter=delimiter, lineterminator="\n")
+        writer.writerow(header)
+        writer.writerows(zip(*columns, strict=True))

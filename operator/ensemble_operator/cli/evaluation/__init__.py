@@ -1,1 +1,0 @@
-"""`ensemblectl evaluate`: what members are worth on held-out rows."""

@@ -1,0 +1,355 @@
+"""Writes the ONNX graph that makes a member's input of an image: `members[].prepare`."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from ensemble_operator.cli.init.signature import EnsembleSignature, InspectedModel, infer_precision, infer_signature
+from ensemble_operator.cli.options import MEAN_AND_STD, Normalization
+from ensemble_runtime.config import Datatype
+from ensemble_runtime.config.model_description import ChannelValues, ImagePreprocessing, SampleOutput, TensorSignature
+from ensemble_runtime.errors import ManifestError, ModelInvalidError, ModelUnavailableError
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+
+# How images come to the size that a model takes, as nodes of an ONNX graph from `colours` to `scaled`.
+
+
+@dataclass(frozen=True)
+class _Subgraph:
+    """A part of a graph."""
+
+    nodes: Sequence[Any]
+    constants: Mapping[str, NDArray[Any]]
+
+
+def _resize(height: int, width: int, *, scaled: str = "scaled", **how: Any) -> _Subgraph:
+    """All of an image, squeezed where it has another form."""
+    import numpy as np
+    from onnx import helper
+
+    nodes = [
+        # The whole size: ONNX Runtime moves transpositions past a Resize, and not rightly past one with `axes`.
+        helper.make_node("Shape", ["colours"], ["rows"], start=0, end=1),
+        helper.make_node("Concat", ["rows", "plane"], ["size"], axis=0),
+        helper.make_node("Resize", ["colours", "", "", "size"], [scaled], **{"mode": "linear", "antialias": 1, **how}),
+    ]
+    return _Subgraph(nodes, {"plane": np.array([3, height, width], np.int64)})
+
+
+def _rescale_preprocessing(images: ImagePreprocessing, height: int, width: int) -> ImagePreprocessing:
+    """The same for a model that was exported for another size: it sees as much of each image."""
+    if images.shortest is None:
+        return images.model_copy(update={"height": height, "width": width})
+    shortest = images.shortest * min(height, width) // min(images.height, images.width)
+    return images.model_copy(update={"height": height, "width": width, "shortest": shortest})
+
+
+def _resize_as_published(images: ImagePreprocessing) -> _Subgraph:
+    """What a publisher's own code does, up to single steps of 256: it rounds to such, as this does."""
+    import numpy as np
+    from onnx import helper
+
+    how = {"mode": "cubic", "cubic_coeff_a": -0.5} if images.cubic else {"mode": "linear"}
+    if images.shortest is None:
+        scaling = _resize(images.height, images.width, scaled="smooth", **how)
+    else:
+        scaling = _resize_and_center_crop(images, images.shortest, how)
+    nodes = [
+        helper.make_node("Round", ["smooth"], ["whole"]),
+        helper.make_node("Clip", ["whole", "black", "white"], ["scaled"]),
+    ]
+    ends = {"black": np.array(0, np.float32), "white": np.array(255, np.float32)}
+    return _Subgraph([*scaling.nodes, *nodes], {**scaling.constants, **ends})
+
+
+def _resize_and_center_crop(images: ImagePreprocessing, shortest: int, how: Mapping[str, Any]) -> _Subgraph:
+    """The shorter side is scaled to a length, the other with it; then the middle is cut out."""
+    import numpy as np
+    from onnx import TensorProto, helper
+
+    half = [helper.make_node("Div", ["margins", "two"], ["begin"])]
+    if images.halves_to_even:
+        half = [
+            helper.make_node("Cast", ["margins"], ["both"], to=TensorProto.FLOAT),
+            helper.make_node("Div", ["both", "two"], ["one"]),
+            helper.make_node("Round", ["one"], ["rounded"]),
+            helper.make_node("Cast", ["rounded"], ["begin"], to=TensorProto.INT64),
+        ]
+    nodes = [
+        helper.make_node("Shape", ["colours"], ["rows"], start=0, end=2),
+        helper.make_node("Shape", ["colours"], ["given"], start=2, end=4),
+        helper.make_node("ReduceMin", ["given"], ["shorter"]),
+        helper.make_node("Mul", ["given", "shortest"], ["product"]),
+        helper.make_node("Div", ["product", "shorter"], ["sides"]),
+        helper.make_node("Concat", ["rows", "sides"], ["size"], axis=0),
+        helper.make_node("Resize", ["colours", "", "", "size"], ["all"], antialias=1, **how),
+        helper.make_node("Sub", ["sides", "kept"], ["margins"]),
+        *half,
+        helper.make_node("Add", ["begin", "kept"], ["end"]),
+        helper.make_node("Slice", ["all", "begin", "end", "plane"], ["smooth"]),
+    ]
+    constants = {
+        "shortest": np.array([shortest], np.int64),
+        "kept": np.array([images.height, images.width], np.int64),
+        "two": np.array([2], np.float32 if images.halves_to_even else np.int64),
+        "plane": np.array([2, 3], np.int64),
+    }
+    return _Subgraph(nodes, constants)
+
+
+_GRAPH_FILE_NAME = re.compile(r"prepare-image-\d+x\d+-[a-z0-9-]+\.onnx")
+
+
+@dataclass(frozen=True)
+class ImageGraph:
+    """Scales images to a size, normalises them, and puts the colours where a model expects them."""
+
+    height: int
+    width: int
+    trained_with: Normalization | ImagePreprocessing
+    """What the pixels were; or all that the model's publisher did, which is then done here."""
+    channels_last: bool
+
+    @property
+    def file(self) -> str:
+        """Its name, which says all of it."""
+        last = "-channels-last" if self.channels_last else ""
+        return f"prepare-image-{self.height}x{self.width}-{_preprocessing_slug(self.trained_with)}{last}.onnx"
+
+    def content(self) -> bytes:
+        """The file: always the same bytes."""
+        import numpy as np
+        from onnx import TensorProto, helper, numpy_helper
+
+        told = self.trained_with
+        mean, deviation = (np.array(values, np.float32) for values in _mean_and_std(told))
+        scaling = _resize(self.height, self.width) if isinstance(told, Normalization) else _resize_as_published(told)
+        constants = {
+            **scaling.constants,
+            "mean": (255 * mean).reshape(3, 1, 1),
+            "deviation": (255 * deviation).reshape(3, 1, 1),
+        }
+        planes = "planes" if self.channels_last else "pixels"
+        nodes = [
+            helper.make_node("Cast", ["image"], ["fractions"], to=TensorProto.FLOAT),
+            helper.make_node("Transpose", ["fractions"], ["colours"], perm=[0, 3, 1, 2]),
+            *scaling.nodes,
+            helper.make_node("Sub", ["scaled", "mean"], ["centred"]),
+            helper.make_node("Div", ["centred", "deviation"], [planes]),
+        ]
+        if self.channels_last:
+            nodes.append(helper.make_node("Transpose", [planes], ["pixels"], perm=[0, 2, 3, 1]))
+        size = [self.height, self.width]
+        shape = ["rows", *size, 3] if self.channels_last else ["rows", 3, *size]
+        graph = helper.make_graph(
+            nodes,
+            "image",
+            [helper.make_tensor_value_info("image", TensorProto.UINT8, ["rows", "height", "width", 3])],
+            [helper.make_tensor_value_info("pixels", TensorProto.FLOAT, shape)],
+            [numpy_helper.from_array(values, name) for name, values in constants.items()],
+        )
+        model = helper.make_model(graph, opset_imports=[helper.make_opsetid("", 18)], ir_version=8)
+        content: bytes = model.SerializeToString(deterministic=True)
+        return content
+
+
+def _mean_and_std(trained_with: Normalization | ImagePreprocessing) -> tuple[ChannelValues, ChannelValues]:
+    if isinstance(trained_with, Normalization):
+        return MEAN_AND_STD[trained_with]
+    return trained_with.mean, trained_with.deviation
+
+
+def _preprocessing_slug(trained_with: Normalization | ImagePreprocessing) -> str:
+    """What the pixels were in a word, or as figures where there is none; and how a publisher scales and cuts."""
+    if isinstance(trained_with, Normalization):
+        return trained_with
+    numbers = _mean_and_std(trained_with)
+    known = next((name for name, values in MEAN_AND_STD.items() if values == numbers), None)
+    parts = (
+        f"of-{trained_with.shortest}" if trained_with.shortest else "whole",
+        "even" if trained_with.halves_to_even else "",
+        "cubic" if trained_with.cubic else "linear",
+        known or hashlib.sha256(repr(numbers).encode()).hexdigest()[:8],
+    )
+    return "-".join(filter(None, parts))
+
+
+def is_image_graph(path: Path) -> bool:
+    """Whether a file among models is one that was written here, and no member."""
+    return _GRAPH_FILE_NAME.fullmatch(path.name) is not None
+
+
+def infer_image_signature(
+    models: Sequence[InspectedModel], size: int, normalize: Normalization | None
+) -> tuple[EnsembleSignature, tuple[ImageGraph, ...]]:
+    """What models have in common that all take images, and the graph that makes each do so.
+
+    Args:
+        models: What they take themselves.
+        size: Height and width of the images; -1: any.
+        normalize: What all were trained with; by default what each one's publisher tells.
+
+    Raises:
+        ModelInvalidError: One takes no colour images, or does not tell which; or they cannot be one ensemble.
+    """
+    behind = [_with_image_input(model, size, normalize) for model in models]
+    agreement = infer_signature([model for model, _ in behind])
+    remark = "any size up to maxLength" if size == -1 else "with shape [-1, -1, 3] images of any size"
+    image = replace(agreement.inputs[0], remark=f"RGB from 0 to 255; {remark}")
+    overrides = tuple(
+        replace(o, precision=infer_precision(m)) for o, m in zip(agreement.overrides, models, strict=True)
+    )
+    return replace(agreement, inputs=(image,), overrides=overrides), tuple(graph for _, graph in behind)
+
+
+def _with_image_input(
+    model: InspectedModel, size: int, normalize: Normalization | None
+) -> tuple[InspectedModel, ImageGraph]:
+    """A model as one that takes square images of a size, and the graph that makes it so.
+
+    Raises:
+        ModelInvalidError: It takes no colour images, or it is open what they were while it was trained.
+    """
+    shapes = [tensor.shape or () for tensor in model.inputs]
+    row = shapes[0][1:] if len(shapes) == 1 else ()
+    fractions = str(model.inputs[0].datatype or Datatype.FP32).startswith("FP")
+    if len(row) != 3 or 3 not in (row[0], row[2]) or not fractions:
+        found = ", ".join(f"'{x.name}' {x.datatype or ''} {list((x.shape or ())[1:])}" for x in model.inputs)
+        raise ModelInvalidError(
+            f"{model.file}: --image is for models of colour images, which take fractions of shape [3, height, width] "
+            f"or [height, width, 3]; this one takes {found}"
+        )
+    last = row[0] != 3
+    image = TensorSignature(name="image", datatype=Datatype.UINT8, shape=(-1, size, size, 3))
+    signature = model.signature.model_copy(update={"inputs": (image,)})
+    sample = model.sample.model_copy(update={"inputs": (image.shape,), "max_length": None})
+    graph = _choose_graph(model, row[:2] if last else row[1:], size, normalize, last)
+    return replace(model, signature=signature, sample=sample), graph
+
+
+def _choose_graph(
+    model: InspectedModel, taken: Sequence[int], size: int, normalize: Normalization | None, last: bool
+) -> ImageGraph:
+    told = model.images
+    if normalize is None and told is None:
+        raise ModelInvalidError(
+            f"{model.file}: no preprocessor_config.json beside it tells what images it was trained with; say it with "
+            "--normalize"
+        )
+    if normalize is None and told is not None:
+        height, width = (
+            usual if overrides == -1 else overrides
+            for overrides, usual in zip(taken, (told.height, told.width), strict=True)
+        )
+        return ImageGraph(height, width, _rescale_preprocessing(told, height, width), last)
+    if size == -1 and -1 in taken:
+        raise ModelInvalidError(f"{model.file}: takes images of any size itself; say which it is to get: --image N")
+    height, width = (size if overrides == -1 else overrides for overrides in taken)
+    assert normalize is not None
+    return ImageGraph(height, width, normalize, last)
+
+
+def write_graphs(graphs: Iterable[ImageGraph], folder: Path) -> None:
+    """Write those that are not there yet; nothing is overwritten.
+
+    Raises:
+        ModelUnavailableError: Another file has the name of one, or the folder cannot be written to.
+    """
+    for graph in dict.fromkeys(graphs):
+        path, content = folder / graph.file, graph.content()
+        try:
+            if path.exists() and path.read_bytes() == content:
+                continue
+            with path.open("xb") as file:
+                file.write(content)
+        except FileExistsError as error:
+            raise ModelUnavailableError(f"{path}: another file has this name, and is kept; move it away") from error
+        except OSError as error:
+            raise ModelUnavailableError(f"{path}: {error.strerror}") from error
+
+
+def graph_digest(graph: ImageGraph) -> str:
+    """SHA-256 of its file."""
+    return hashlib.sha256(graph.content()).hexdigest()
+
+
+# The ensemble that language models are whose own tokenizers read the text in the server. Pure.
+
+
+_TEXT_INPUT = TensorSignature(name="text", datatype=Datatype.BYTES, shape=(-1, 1))
+_TEXT_COMMENTS: dict[tuple[int, ...], str] = {
+    (1,): "at most maxLength tokens of it count; with shape [2] pairs of texts",
+    (2,): "a pair of texts, of which at most maxLength tokens count together",
+}
+
+
+def infer_text_signature(models: Sequence[InspectedModel], shapes: Mapping[str, Sequence[int]]) -> EnsembleSignature:
+    """What models have in common that all take text, each behind its tokenizer.
+
+    Args:
+        models: The members.
+        shapes: As their user states them; that of `text` says whether a row is one text or two.
+
+    Raises:
+        ManifestError: It says neither.
+        ModelInvalidError: One takes no tokens, has no tokenizer beside it, or they cannot be one ensemble.
+    """
+    agreement = infer_signature([_with_text_input(model) for model in models])
+    longest = min((model.sample.max_length for model in models if model.sample.max_length), default=None)
+    shape = tuple(shapes.get("text", (2 if any(model.pairs for model in models) else 1,)))
+    if shape not in _TEXT_COMMENTS:
+        got = ",".join(map(str, shape))
+        raise ManifestError(f"--shape: got text={got}, expected text=1, or text=2 for pairs of texts")
+    text = replace(agreement.inputs[0], shape=shape, max_length=longest, remark=_TEXT_COMMENTS[shape])
+    overrides = tuple(
+        replace(o, precision=infer_precision(m)) for o, m in zip(agreement.overrides, models, strict=True)
+    )
+    return replace(agreement, inputs=(text,), overrides=overrides)
+
+
+def _with_text_input(model: InspectedModel) -> InspectedModel:
+    """A model as one that takes a text.
+
+    Raises:
+        ModelInvalidError: It takes no tokens, has no tokenizer, or answers tokens and not texts.
+    """
+    if any(not _is_token_input(tensor) for tensor in model.inputs):
+        found = ", ".join(f"'{x.name}' {x.datatype or ''} {list((x.shape or ())[1:])}" for x in model.inputs)
+        raise ModelInvalidError(
+            f"{model.file}: --text is for models of tokens, which take whole numbers of shape [-1]; "
+            f"this one takes {found}"
+        )
+    if model.tokenizer is None:
+        raise ModelInvalidError(
+            f"{model.file}: no tokenizer.json beside it; `AutoTokenizer.from_pretrained(...).save_pretrained(FOLDER)` "
+            "writes it"
+        )
+    outputs = tuple(map(_mask_per_token_output, model.sample.outputs))
+    if not any(output.datatype for output in outputs):
+        raise ModelInvalidError(
+            f"{model.file}: answers each token, and who sends text does not know these; leave out --text, or export "
+            "the model with an output a text"
+        )
+    signature = model.signature.model_copy(update={"inputs": (_TEXT_INPUT,)})
+    sample = model.sample.model_copy(update={"inputs": (_TEXT_INPUT.shape,), "outputs": outputs, "max_length": None})
+    return replace(model, signature=signature, sample=sample)
+
+
+def _is_token_input(tensor: TensorSignature) -> bool:
+    whole = tensor.datatype in (Datatype.INT32, Datatype.INT64)
+    return whole and (tensor.shape or ())[1:] == (-1,)
+
+
+def _mask_per_token_output(output: SampleOutput) -> SampleOutput:
+    """An output, or what it is where it has an answer a token."""
+    if output.shape is None or -1 not in output.shape[1:]:
+        return output
+    return output.model_copy(update={"datatype": None, "shape": None, "kind": "an answer a token"})

@@ -1,0 +1,315 @@
+"""Measures missing profiles by way of the runtime, and stores each point at once."""
+
+from __future__ import annotations
+
+import codecs
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import combinations
+from pathlib import Path
+from typing import Any
+
+from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble, MemberSpec
+from ensemble_operator.api.manifest import Manifest, load_manifest, load_profiles
+from ensemble_operator.api.profile import ModelProfile
+from ensemble_operator.cli.local.models import apply_length_limits, check_members, fetch_digests, fetch_missing
+from ensemble_operator.cli.output import note, note_if_no_tty, progress
+from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.local import build_simulated_devices, discover_local_devices
+from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
+from ensemble_operator.manifests.fusion import add_missing_fusion_costs, can_be_fused
+from ensemble_operator.manifests.planning_problem import (
+    build_problem,
+    list_required_pair_profiles,
+    list_required_profiles,
+    select_usable_devices,
+)
+from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
+from ensemble_operator.planner.pairs import pair_of
+from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner.problem import Problem
+from ensemble_operator.planner.solve import make_plan
+from ensemble_operator.profiles.profile import Profile
+from ensemble_operator.profiles.store import ProfileStore, get_default_root, read_cpu_model
+from ensemble_operator.profiles.table import (
+    InterferenceKey,
+    ProfileRequest,
+    ProfileTable,
+    build_table,
+    dump_known_point,
+    parse_model_profiles,
+    parse_point,
+)
+from ensemble_runtime.config import DeviceKind, Schema
+from ensemble_runtime.errors import ManifestError, ModelInvalidError, OutOfMemoryError
+
+
+def measure_profiles(
+    spec: EnsembleSpec,
+    digests: Mapping[str, str],
+    devices: Sequence[Device],
+    missing: Sequence[ProfileRequest],
+    store: ProfileStore,
+) -> ProfileTable:
+    """Measure all that is missing, each type of device on the first of its type.
+
+    Raises:
+        RuntimeCommandError: A model could not be loaded or run. One that is too large for a device, or that cannot be
+            split, is only left out there; one of which just its costs as a fold are missing is planned without them.
+    """
+    found: dict[tuple[ProfileRequest, int], Profile] = {}
+    names = dict.fromkeys(_member_for(want, spec, digests).name for want in missing)
+    with progress() as bar:
+        total = sum(len(want.batch_sizes) + sum(not p.further_seconds for p in want.known) for want in missing)
+        task = bar.add_task("profiling", total=total, detail="", visible=bool(total))
+        for want in missing:
+            member = _member_for(want, spec, digests)
+            bar.update(task, detail=f"{member.name} on {want.device_type}")
+            try:
+                for profile in _profile_member(spec, member, devices, want):
+                    store.save(profile)
+                    found[want, profile.points[0].batch_size] = profile
+                    if len(found) == 1:  # not before it is seen that a model does what the manifest says
+                        note_if_no_tty(f"profiling {', '.join(names)}")
+                    bar.update(task, completed=len(found))
+            except RuntimeCommandError as error:
+                # What cannot be split is whole on its devices: there it is seen whether the model is broken.
+                spared = {OutOfMemoryError.exit_code, *([ModelInvalidError.exit_code] if want.partition else [])}
+                if error.exit_code not in spared and want.batch_sizes:
+                    raise
+                note(f"{error}; the planner does without it")
+    return build_table(found.values())
+
+
+def _member_for(want: ProfileRequest, spec: EnsembleSpec, digests: Mapping[str, str]) -> MemberSpec:
+    """A member that needs it: of two members of one file one may be whole, or split for something else."""
+    return next(
+        member
+        for member in spec.members
+        if (digests[member.name], member.precision) == (want.digest, want.precision)
+        and want.partition in (None, member.partition)
+    )
+
+
+def measure_interference(
+    spec: EnsembleSpec,
+    digests: Mapping[str, str],
+    profiles: ProfileTable,
+    plan: Plan,
+    store: ProfileStore,
+) -> ProfileTable:
+    """Measure the interference of members that a plan co-locates on real devices, where it is unknown.
+
+    Raises:
+        RuntimeCommandError: A model could not be loaded or run.
+    """
+    factors: dict[InterferenceKey, float] = {}
+    members = {member.name: member for member in spec.members}
+    wanted = [
+        (device, pair, sizes)
+        for device, pair, sizes in _colocated_pairs(plan)
+        if (device.type, *(digests[name] for name in pair)) not in profiles.interference
+    ]
+    with progress() as bar:
+        task = bar.add_task("profiling pairs", total=len(wanted), detail="", visible=bool(wanted))
+        for device, pair, sizes in wanted:
+            bar.update(task, detail=f"{' and '.join(pair)} on {device.type}")
+            request = {
+                "members": [_dump(to_runtime_member(members[name], digests[name])) for name in pair],
+                "inputs": [_dump(tensor) for tensor in spec.inputs],
+                "outputs": [_dump(tensor) for tensor in spec.outputs],
+                "device": _dump(to_runtime_device(device)),
+                "batchSizes": sizes,
+                "pairs": [pair],
+            }
+            for record in run_runtime_command("interference", document=request):
+                one, other = record["digest"], record["other"]
+                factors[device.type, one, other] = factor = min(20.0, max(0.05, record["factor"]))
+                if profile := profiles.get(one, device.type, members[pair[0]].precision.value):
+                    store.save(profile, {other: factor})
+            bar.advance(task)
+    return ProfileTable({}, factors)
+
+
+def _colocated_pairs(plan: Plan) -> Iterator[tuple[Device, tuple[str, str], dict[str, int]]]:
+    """Each pair of members that shares a device of a type, once, with the middle batch size of each there."""
+    seen: set[tuple[str, str, str]] = set()
+    folds = {name: fold for fold in plan.problem.folded for name in fold}
+    for device, row in zip(plan.problem.devices, plan.matrix, strict=True):
+        there = [member for member, batch in zip(plan.problem.members, row, strict=True) if batch]
+        sizes = {member.name: member.profiles[device.type].middle.batch_size for member in there}
+        for pair in combinations(sorted(sizes), 2):
+            as_one = pair[1] in folds.get(pair[0], ())
+            if device.kind is not DeviceKind.SIMULATED and (device.type, *pair) not in seen and not as_one:
+                seen.add((device.type, *pair))
+                yield device, pair, {name: sizes[name] for name in pair}
+
+
+def _profile_member(
+    spec: EnsembleSpec, member: MemberSpec, devices: Sequence[Device], want: ProfileRequest
+) -> Iterator[Profile]:
+    """Profiles of one point each, as the runtime measures them: of one batch size the last counts."""
+    device = next((d for d in devices if d.type == want.device_type), None)
+    if device is None:
+        yield from _profile_partitioned(spec, member, pair_of(devices, want.device_type), want)
+        return
+    request = {
+        "members": [_dump(to_runtime_member(member, want.digest))],
+        "inputs": [_dump(tensor) for tensor in spec.inputs],
+        "outputs": [_dump(tensor) for tensor in spec.outputs],
+        "devices": [_dump(to_runtime_device(device))],
+        "batchSizes": [*want.batch_sizes, *(point.batch_size for point in want.known)],
+        "folds": bool(want.known) or can_be_fused(spec, member, device.kind),
+        "known": [dump_known_point(point) for point in want.known],
+        "peers": [_dump(to_runtime_device(other)) for other in devices if other.cores and other.node == device.node],
+    }
+    for record in run_runtime_command("profile", document=request):
+        if "seconds" in record:
+            points, architecture = (parse_point(record),), record.get("architecture")
+            yield Profile(want.digest, want.device_type, want.precision, points, architecture=architecture)
+
+
+def _profile_partitioned(
+    spec: EnsembleSpec, member: MemberSpec, pair: tuple[Device, Device], want: ProfileRequest
+) -> Iterator[Profile]:
+    """The same of a member that a pair of devices shares."""
+    request = {
+        "member": _dump(to_runtime_member(member, want.digest)),
+        "inputs": [_dump(tensor) for tensor in spec.inputs],
+        "devices": [_dump(to_runtime_device(device)) for device in pair],
+        "batchSizes": want.batch_sizes,
+        "chart": False,
+    }
+    for record in run_runtime_command("partition", document=request):
+        yield Profile(want.digest, want.device_type, want.precision, (parse_point(record),), want.partition)
+
+
+def _dump(document: Schema) -> dict[str, Any]:
+    return document.model_dump(mode="json", by_alias=True)
+
+
+# Gathers the input of planning: manifest, digests, devices and profiles.
+
+
+_PHYSICAL_KINDS = (DeviceKind.GPU, DeviceKind.CPU)
+
+
+@dataclass(frozen=True)
+class PlanningInput:
+    """A manifest on these devices, with all costs known."""
+
+    ensemble: InferenceEnsemble
+    digests: dict[str, str]
+    """Of each member; see `Member.digest`."""
+    devices: tuple[Device, ...]
+    """Those that the ensemble may use."""
+    profiles: ProfileTable
+    row_bytes: int
+    """Most bytes of a row by the manifest; the members may take less."""
+
+    @property
+    def problem(self) -> Problem:
+        """The planner's problem."""
+        return build_problem(self.ensemble.spec, self.digests, self.devices, self.profiles, pairs=True, folds=True)
+
+
+def prepare_planning(
+    file: Path, profile_files: Sequence[Path], *, refresh: bool = False, to_evaluate: bool = False
+) -> PlanningInput:
+    """Read a manifest, find digests and devices, and measure what is not known yet.
+
+    What is written in the manifest or in profile files counts before what was measured earlier.
+
+    Args:
+        file: The manifest.
+        profile_files: Files of ModelProfiles besides.
+        refresh: Measure again what was measured before.
+        to_evaluate: See `load_manifest`.
+
+    Raises:
+        EnsembleError: The manifest is wrong, a model or a device is missing, or measuring failed.
+    """
+    manifest = read_manifest(file, to_evaluate=to_evaluate)
+    spec = manifest.ensemble.spec
+    row_bytes = spec.row_bytes
+    documents = (*manifest.profiles, *(p for path in profile_files for p in _read_profiles(path)))
+    stated = parse_model_profiles(document for document in documents if document.spec.row_bytes in (None, row_bytes))
+    devices = select_usable_devices(spec, _list_devices(manifest))
+    spec, digests = _resolve_digests(spec)
+    real = [device for device in devices if device.kind in _PHYSICAL_KINDS]
+    spec = apply_length_limits(spec, digests, real)
+    store = _profile_store(spec)
+    needed = (*list_required_profiles(spec, digests, real), *list_required_pair_profiles(spec, digests, real))
+    # Of a split, what is written may hold for any objective: then what was measured for this one does not count.
+    open_ = (want for want in needed if want.partition is None or stated.missing([want]))
+    kept = ProfileTable() if refresh else store.load(want.key for want in open_)
+    missing = kept.merge(stated).missing(needed)
+    unknown = {want.digest for want in missing}
+    fetch_missing(to_runtime_member(m, digests[m.name]) for m in spec.members if digests[m.name] in unknown)
+    unwritten = ProfileTable({key: profile for key, profile in kept.profiles.items() if not stated.get(*key)})
+    measured = measure_profiles(
+        spec, digests, devices, add_missing_fusion_costs(spec, digests, real, missing, unwritten), store
+    )
+    check_members(spec, digests, real, unknown & {digest for digest, *_ in measured.profiles})
+    ensemble = manifest.ensemble.model_copy(update={"spec": spec})
+    return PlanningInput(ensemble, digests, devices, kept.merge(measured).merge(stated), row_bytes)
+
+
+def with_interference(prepared: PlanningInput) -> PlanningInput:
+    """The same with the interference measured of members that the plan co-locates."""
+    spec, digests, profiles = prepared.ensemble.spec, prepared.digests, prepared.profiles
+    store = _profile_store(spec)
+    measured = measure_interference(spec, digests, profiles, make_plan(prepared.problem), store)
+    return replace(prepared, profiles=measured.merge(profiles))
+
+
+def _profile_store(spec: EnsembleSpec) -> ProfileStore:
+    """What was measured of members with rows of this size."""
+    return ProfileStore(get_default_root(), read_cpu_model(), spec.row_bytes)
+
+
+def read_manifest(file: Path, *, to_evaluate: bool = False) -> Manifest:
+    """Read and check a manifest.
+
+    Raises:
+        ManifestError: The file cannot be read, or something is wrong in it.
+    """
+    return load_manifest(_read_text(file), folder=str(file.resolve().parent), source=str(file), to_evaluate=to_evaluate)
+
+
+def _read_profiles(file: Path) -> tuple[ModelProfile, ...]:
+    return load_profiles(_read_text(file), source=str(file))
+
+
+def _read_text(file: Path) -> str:
+    try:
+        raw = file.read_bytes()
+        marked = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # as PowerShell's `>` writes it
+        return raw.decode("utf-16" if marked else "utf-8")
+    except OSError as error:
+        raise ManifestError(f"{file}: {error.strerror}") from error
+    except UnicodeDecodeError as error:
+        raise ManifestError(f"{file}: not a text file in UTF-8 (byte {error.start})") from error
+
+
+def _list_devices(manifest: Manifest) -> tuple[Device, ...]:
+    choice = manifest.ensemble.spec.devices
+    kinds = set(_PHYSICAL_KINDS) & set(choice.effective_kinds)
+    tell = note if DeviceKind.GPU in kinds else None
+    local = discover_local_devices(choice.cpu_cores_per_device, tell=tell) if kinds else ()
+    return (*local, *build_simulated_devices(choice.simulated))
+
+
+def _resolve_digests(spec: EnsembleSpec) -> tuple[EnsembleSpec, dict[str, str]]:
+    """What each member's profiles are kept under; models without a digest are fetched to find theirs.
+
+    Where more than the file counts its own digest is pinned: it could not be told from what the profiles are under.
+    """
+    unpinned = [member for member in spec.members if member.digest is None]
+    found = fetch_digests(unpinned) if unpinned else {}
+    members = tuple(_pin_digest(m, found[m.name]) if m.name in found and m.rows_interact else m for m in spec.members)
+    return spec.model_copy(update={"members": members}), {m.name: m.digest or found[m.name] for m in members}
+
+
+def _pin_digest(member: MemberSpec, sha256: str) -> MemberSpec:
+    return member.model_copy(update={"model": member.model.model_copy(update={"sha256": sha256})})

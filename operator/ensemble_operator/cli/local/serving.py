@@ -1,0 +1,259 @@
+"""A runtime as a child process of the command line."""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Self
+
+from ensemble_operator.cli.client.load_generator import Load, generate_load
+from ensemble_operator.cli.client.server import ServedModel, discover_model, get_json, is_ready
+from ensemble_operator.cli.command_errors import RuntimeEndedError, ServerRefusedError, ServerUnreachableError
+from ensemble_operator.cli.local.models import fetch_missing, members_to_load
+from ensemble_operator.cli.local.planning import PlanningInput
+from ensemble_operator.cli.output import format_number, note, progress
+from ensemble_operator.inventory.local import discover_local_devices
+from ensemble_operator.manifests.exposure import configure_shard_serving
+from ensemble_operator.manifests.gateway_capacity import count_required_gateways, describe_gateway_bottleneck
+from ensemble_operator.manifests.runtime_config import build_local_config
+from ensemble_operator.planner.plan import Plan
+from ensemble_runtime.config import DeviceKind, Listen, RuntimeConfig, core_count
+from ensemble_runtime.config.sizes import shared_memory_bound
+from ensemble_runtime.errors import EnsembleError, PortTakenError
+from ensemble_runtime.util.process import die_with_parent
+
+_POLL_SECONDS = 0.05
+_GRACE_SECONDS = 10.0
+
+
+class RuntimeProcess:
+    """`python -m ensemble_runtime serve`, as long as the context lasts.
+
+    It is asked to stop when this process dies, however it dies. It has a process group of its own, so that Ctrl-C in
+    the terminal reaches the command line alone, which then stops it in order.
+    """
+
+    def __init__(self, config: RuntimeConfig, *, log_level: str = "WARNING") -> None:
+        """Start serving a configuration, whose port must not be 0; it is not ready yet."""
+        self._config = config
+        host = config.listen.host
+        scheme = "http" if config.serving.tls is None else "https"
+        self.url = f"{scheme}://{f'[{host}]' if ':' in host else host}:{config.listen.port}"
+        command = [sys.executable, "-P", "-m", "ensemble_runtime", "--log-level", log_level, "serve", "/dev/stdin"]
+        self._process = subprocess.Popen(
+            command,
+            stdin=subprocess.PIPE,
+            stdout=sys.stderr,
+            process_group=0,
+            preexec_fn=partial(die_with_parent, os.getpid(), signal.SIGTERM),
+        )
+        assert self._process.stdin is not None
+        with suppress(BrokenPipeError), self._process.stdin:  # it ended without reading; its exit code tells why
+            self._process.stdin.write(config.model_dump_json(by_alias=True).encode())
+
+    def __enter__(self) -> Self:
+        """Keep it running."""
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Stop it in order, or by force when the drain takes too long."""
+        self.stop()
+
+    def wait_until_ready(self, *, quiet: bool = False) -> None:
+        """Wait until every member has a worker, showing how many cells are up unless quiet.
+
+        Raises:
+            RuntimeEndedError: It ended instead.
+        """
+        total = len(self._config.cells)
+        with progress(quiet=quiet) as bar:
+            task = bar.add_task("loading", total=total, detail=f"0 of {total} cells")
+            while not is_ready(self.url, own=True):
+                self._check_alive()
+                ready = _count_ready_cells(self.url)
+                bar.update(task, completed=ready, detail=f"{ready} of {total} cells")
+                time.sleep(_POLL_SECONDS)
+
+    def wait(self) -> None:
+        """Wait until it ends by itself.
+
+        Raises:
+            RuntimeEndedError: It failed.
+        """
+        if code := self._process.wait():
+            raise RuntimeEndedError(code)
+
+    def stop(self) -> None:
+        """Ask it to stop, and wait for it; after the drain time and some grace, or on Ctrl-C, it is killed."""
+        if self._process.poll() is None:
+            self._process.terminate()
+            try:
+                self._process.wait(self._config.serving.drain_ms / 1000 + _GRACE_SECONDS)
+            except (subprocess.TimeoutExpired, KeyboardInterrupt):
+                self._process.kill()
+                self._process.wait()
+
+    def _check_alive(self) -> None:
+        if (code := self._process.poll()) is not None:
+            raise RuntimeEndedError(code)
+
+
+def require_free_port(host: str, port: int) -> None:
+    """Refuse a port on which another server answers: it could be taken for ours.
+
+    Raises:
+        PortTakenError: The address is in use, or is not one of this machine's.
+    """
+    try:
+        socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET).close()
+    except OSError as error:
+        raise PortTakenError(f"cannot listen on {host}:{port}: {error.strerror}; choose another --port") from error
+
+
+@contextmanager
+def raise_on_sigterm() -> Iterator[None]:
+    """Within the context SIGTERM ends the main thread's work as an exception does, so that it tidies up."""
+    before = signal.signal(signal.SIGTERM, _raise_terminated)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
+class Terminated(BaseException):
+    """SIGTERM came."""
+
+
+def _raise_terminated(*_: Any) -> None:
+    raise Terminated
+
+
+def _count_ready_cells(url: str) -> int:
+    try:
+        model = get_json(url, "/v2/models/stats")["model_stats"][0]
+        return sum(cell["state"] == "Ready" for cell in model["cells"])
+    except (ServerUnreachableError, ServerRefusedError, LookupError, TypeError):  # it may ask for a key
+        return 0
+
+
+# The runtime of a plan on this machine, with a way in that is as wide as the plan needs.
+
+
+_MAX_SHARED_MEMORY_BYTES = 2**30
+"""Of shared memory, that several gateways may take unasked."""
+
+
+def local_runtime_config(prepared: PlanningInput, plan: Plan, listen: Listen) -> RuntimeConfig:
+    """What `ensemblectl` serves; where the manifest does not say how many gateways, the plan does."""
+    config = build_local_config(prepared.ensemble, prepared.digests, plan, listen)
+    needed = count_required_gateways(prepared.ensemble.spec, plan.rate)
+    if needed == 1 or config.serving.gateways is not None:
+        return config
+    gateways = min(needed, _spare_cores(plan), _MAX_SHARED_MEMORY_BYTES // shared_memory_bound(config))
+    if gateways <= 1:
+        return config
+    return config.model_copy(update={"serving": config.serving.model_copy(update={"gateways": gateways})})
+
+
+def describe_gateway_limit(prepared: PlanningInput, plan: Plan) -> str | None:
+    """What to tell of a plan that computes more than those gateways read; None: they do not limit it."""
+    gateways = local_runtime_config(prepared, plan, Listen()).serving.gateway_count
+    return describe_gateway_bottleneck(prepared.ensemble.spec, plan.rate, gateways)
+
+
+def _spare_cores(plan: Plan) -> int:
+    """Cores of this machine beside those of the plan's workers and of the combiner."""
+    cores = sum(device.kind is DeviceKind.CPU for device in discover_local_devices(1))
+    return cores - sum(core_count(d.type) if d.kind is DeviceKind.CPU else 1 for d in plan.devices) - 1
+
+
+# `plan --measure`: starts a runtime with each of the best few plans, and puts load on it.
+
+
+_HOST = "127.0.0.1"
+_TRIAL_SECONDS = 5.0
+_MAX_TRIAL_ROWS = 256
+_TRIAL_CONNECTIONS = (4, 64)
+
+
+@dataclass(frozen=True)
+class PlanTrial:
+    """A plan, and what it reached, live on this machine."""
+
+    plan: Plan
+    rate: float
+    """Rows per second; 0 if it failed."""
+    failure: str | None = None
+
+
+def run_trials(prepared: PlanningInput, plans: Sequence[Plan]) -> list[PlanTrial]:
+    """Try plans one after the other; one that fails does not keep the others from being tried.
+
+    Raises:
+        EnsembleError: All failed: what the first one met, a runtime that could not start or that answered with errors.
+    """
+    needed = {m.name: m for plan in plans for m in members_to_load(prepared.ensemble, prepared.digests, plan)}
+    fetch_missing(needed.values())
+    with progress() as bar:
+        task = bar.add_task("measuring", total=len(plans), detail="")
+        trials: list[PlanTrial] = []
+        failures: list[EnsembleError] = []
+        for i, plan in enumerate(plans):
+            best = max((trial.rate for trial in trials), default=0.0)
+            so_far = f", best so far {format_number(best)} rows/s" if best else ""
+            bar.update(task, completed=i, detail=f"plan {i + 1} of {len(plans)}{so_far}")
+            try:
+                trials.append(PlanTrial(plan, _measure_rate(prepared, plan)))
+            except EnsembleError as error:
+                note(f"plan {plan.digest}: {error}")
+                failures.append(error)
+                trials.append(PlanTrial(plan, 0.0, str(error)))
+    if len(failures) == len(plans):
+        raise failures[0]
+    return trials
+
+
+def _measure_rate(prepared: PlanningInput, plan: Plan) -> float:
+    with serve_privately(prepared, plan, quiet=True) as server:
+        return generate_load(server, saturating_load(server, plan, _TRIAL_SECONDS)).rows_per_second
+
+
+@contextmanager
+def serve_privately(prepared: PlanningInput, plan: Plan, *, quiet: bool = False) -> Iterator[ServedModel]:
+    """Serve a plan for this process alone, also where the ensemble is being served already.
+
+    Args:
+        prepared: The manifest.
+        plan: Who runs where.
+        quiet: Show no progress.
+    """
+    config = local_runtime_config(prepared, plan, Listen(host=_HOST, port=find_free_port(_HOST)))
+    config = config.model_copy(update={"serving": configure_shard_serving(config.serving)})
+    with RuntimeProcess(config) as runtime:
+        runtime.wait_until_ready(quiet=quiet)
+        yield discover_model(runtime.url, prepared.ensemble.metadata.name)
+
+
+def saturating_load(server: ServedModel, plan: Plan, seconds: float) -> Load:
+    """A load that leaves no worker idle: twice as many rows in flight as the fullest column takes at once."""
+    batches = [batch for row in plan.matrix for batch in row]
+    rows = min(max(batches), server.max_rows, _MAX_TRIAL_ROWS)
+    at_once = max(map(sum, zip(*plan.matrix, strict=True)))
+    least, most = _TRIAL_CONNECTIONS
+    return Load(max(least, min(most, math.ceil(2 * at_once / rows))), rows, seconds)
+
+
+def find_free_port(host: str) -> int:
+    """A port that is free at this moment."""
+    with socket.socket() as probe:
+        probe.bind((host, 0))
+        return int(probe.getsockname()[1])

@@ -1,0 +1,255 @@
+"""Plans with a progress bar, and shows plans as tables."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import signal
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from ensemble_operator.cli.output import fits_stdout, format_number, has_colour, note, progress, save_html, titled_table
+
+if TYPE_CHECKING:
+    from rich.console import RenderableType
+
+    from ensemble_operator.planner.campaign import Progress
+    from ensemble_operator.planner.explain import Explanation, OneMore
+    from ensemble_operator.planner.plan import Plan
+    from ensemble_operator.planner.problem import Problem
+    from ensemble_operator.planner.saving import Saving
+
+
+def find_best_plans(
+    problem: Problem, count: int = 1, *, anytime: bool = False, seconds: float = math.inf
+) -> list[Plan]:
+    """The best few different plans, best first.
+
+    Args:
+        problem: The planner's question.
+        count: How many at the most.
+        anytime: Ctrl-C ends the search with the best so far, rather than everything.
+        seconds: After so many the search ends with the best so far, too.
+
+    Raises:
+        OutOfMemoryError: The members do not fit into the devices.
+    """
+    from ensemble_operator.planner.solve import candidates
+
+    until = time.monotonic() + seconds
+    with progress() as bar, defer_first_interrupt() if anytime else nullcontext(_never) as interrupted:
+        task = bar.add_task("planning", detail="")
+
+        def tell(at: Progress) -> None:
+            detail = f"{format_number(at.rate)} rows/s, at most {format_number(at.bound)} possible"
+            bar.update(task, completed=at.evaluated, total=at.of, detail=detail)
+
+        def stop() -> bool:
+            return interrupted() or time.monotonic() >= until
+
+        return candidates(problem, count, stop=stop, progress=tell)
+
+
+def _never() -> bool:
+    return False
+
+
+@contextmanager
+def defer_first_interrupt() -> Iterator[Callable[[], bool]]:
+    """Within the context, the first Ctrl-C is only noted; gives the question whether it came. The second interrupts."""
+    came = False
+
+    def note_it(*_: Any) -> None:
+        nonlocal came
+        if came:
+            raise KeyboardInterrupt
+        came = True
+        note("stopping the search; the best plan so far counts")
+
+    before = signal.signal(signal.SIGINT, note_it)
+    try:
+        yield lambda: came
+    finally:
+        signal.signal(signal.SIGINT, before)
+
+
+def render_plan(plan: Plan, measured: float | None = None) -> RenderableType:
+    """The allocation matrix, and what it promises.
+
+    Args:
+        plan: The plan.
+        measured: Rows per second that it was seen to reach.
+    """
+    from rich.console import Group
+
+    return Group(
+        _render_allocation(plan),
+        "\n".join(f"{name + ':':<12} {value}" for name, value in _summary_lines(plan, measured)),
+    )
+
+
+def _summary_lines(plan: Plan, measured: float | None) -> Iterator[tuple[str, str]]:
+    yield "predicted", f"{format_number(plan.rate)} rows/s, within {plan.gap:.1%} of the best possible"
+    if measured is not None:
+        yield "measured", f"{format_number(measured)} rows/s, {measured / plan.rate:.0%} of the prediction"
+    yield "baseline", f"{format_number(plan.baseline_rate)} rows/s with the best batch sizes and one worker a member"
+    yield "gain", f"{plan.gain:.2f}x"
+    for fold in plan.problem.folded:
+        yield "as one", f"{', '.join(fold)}: {len(fold)} folds of one model"
+    yield "bottleneck", f"device {plan.bottleneck}, member {plan.bottleneck_member}"
+    if plan.members_per_row < len(plan.problem.members):
+        yield "cascade", f"a row sees {format_number(plan.members_per_row)} of {len(plan.problem.members)} members"
+    if plan.p99_seconds is not None:
+        yield "p99", f"{format_number(plan.p99_seconds * 1000)} ms, predicted"
+    if plan.goodput is not None:
+        yield "goodput", f"{format_number(plan.goodput)} rows/s, predicted"
+    if plan.fewest_devices is not None:
+        yield "fewest", f"no plan meets the rate with less than {plan.fewest_devices} devices"
+
+
+def _render_allocation(plan: Plan) -> RenderableType:
+    """The matrix: a heat map on a coloured terminal, figures elsewhere, and a line a worker where it is too wide."""
+    from rich.text import Text
+
+    from ensemble_operator.planner.render import terminal
+
+    heat = Text.from_markup(terminal(plan))
+    if has_colour() and fits_stdout(heat):
+        title = f"Batch sizes, on the colour of their share of time; device {plan.bottleneck} is the bottleneck\n\n"
+        return Text.assemble((title, "bold"), heat, "\n")
+    return matrix if fits_stdout(matrix := _matrix_table(plan)) else _cells_table(plan)
+
+
+def _matrix_table(plan: Plan) -> RenderableType:
+    """Devices x members: batch size, and the share of the device's time."""
+    names = [member.name for member in plan.problem.members]
+    rows = [
+        [
+            device.name + (" *" if device.name == plan.bottleneck else ""),
+            device.type,
+            *(f"{batch} ({share:.0%})" if batch else "." for batch, share in zip(batches, shares, strict=True)),
+        ]
+        for device, batches, shares in zip(plan.problem.devices, plan.matrix, plan.shares, strict=True)
+    ]
+    return titled_table("Batch sizes (share of time); * bottleneck", ["device", "type", *names], rows, left=2)
+
+
+def _cells_table(plan: Plan) -> RenderableType:
+    """One line a worker, where the matrix would be too wide."""
+    rows = [
+        [device.name + (" *" if device.name == plan.bottleneck else ""), member.name, str(batch), f"{share:.0%}"]
+        for device, batches, shares in zip(plan.problem.devices, plan.matrix, plan.shares, strict=True)
+        for member, batch, share in zip(plan.problem.members, batches, shares, strict=True)
+        if batch
+    ]
+    return titled_table("Workers; * bottleneck", ["device", "member", "batch size", "share of time"], rows, left=2)
+
+
+# Plans with their reasons: as tables, as plain data, and as an HTML page.
+
+
+_MAX_LINES = 24
+_REPLAN_SECONDS = 5.0
+"""Of planning again with one more device of each type, at the most."""
+
+
+def explanation_document(plan: Plan) -> dict[str, Any]:
+    """The plan and its reasons as plain data; times are shares, rates rows per second."""
+    from pydantic.alias_generators import to_camel
+
+    from ensemble_operator.planner.explain import explain
+
+    reasons, gained = explain(plan), _cascade_saving(plan)
+    return plan.document() | {
+        **({} if gained is None else {"cascade": gained.document()}),
+        "explanation": {
+            "bottleneck": reasons.bottleneck,
+            **{
+                name: [{to_camel(key): value for key, value in dataclasses.asdict(item).items()} for item in items]
+                for name, items in (("devices", reasons.devices), ("cells", reasons.cells))
+            },
+        },
+    }
+
+
+def render_explanation(plan: Plan, measured: float | None = None, way_in: str | None = None) -> RenderableType:
+    """The plan, what each device is used for, why each worker is where it is, and what one more device would bring.
+
+    `way_in`: what is to be said where the gateways are the bottleneck.
+    """
+    from rich.console import Group
+
+    from ensemble_operator.planner.explain import explain
+
+    reasons = explain(plan, cells=_MAX_LINES)
+    return Group(
+        render_plan(plan, measured),
+        *([f"{'way in:':<12} {way_in}"] if way_in else []),
+        *_saving_lines(_cascade_saving(plan)),
+        "",
+        *_reason_tables(reasons, len(plan.cells)),
+        *_extra_device_lines(_plan_extra_devices(plan)),
+    )
+
+
+def write_plan_html(plan: Plan, file: Path, measured: float | None, change: Mapping[str, int]) -> None:
+    """Write one HTML page with all of that, and the throughput against the number of devices."""
+    from ensemble_operator.planner.explain import curve, explain, one_more
+    from ensemble_operator.planner.render import html
+
+    with progress() as bar:
+        bar.add_task("explaining", total=None, detail="planning again with more and with fewer devices")
+        gained = _cascade_saving(plan)
+        points = curve(plan.problem)
+        page = html(plan, explain(plan), one_more(plan), points, measured=measured, change=change, saving=gained)
+    save_html(file, page)
+
+
+def _cascade_saving(plan: Plan) -> Saving | None:
+    from ensemble_operator.planner.saving import saving
+
+    until = time.monotonic() + _REPLAN_SECONDS
+    return saving(plan, stop=lambda: time.monotonic() > until)
+
+
+def _saving_lines(saving: Saving | None) -> Iterator[str]:
+    """What the cascade gains over none, in line with the plan's other figures."""
+    if saving is not None:
+        yield f"{'':<12} {saving.told}"
+
+
+def _reason_tables(reasons: Explanation, workers: int) -> Iterator[RenderableType]:
+    from ensemble_operator.planner.page_parts import natural
+
+    ordered = sorted(reasons.devices, key=lambda device: natural(device.name))
+    devices = [[d.name, d.type, f"{d.time:.0%}", f"{d.memory_mib:,} of {d.of_mib:,}"] for d in ordered[:_MAX_LINES]]
+    yield titled_table("Devices", ["device", "type", "busy", "MiB"], devices, left=2)
+    yield from _omitted_lines(len(reasons.devices), "devices")
+    by_device = sorted(reasons.cells, key=lambda cell: natural(cell.device))
+    cells = [[c.device, c.member, c.reason, str(c.batch_size), format_number(c.rate)] for c in by_device]
+    yield titled_table("Why", ["device", "member", "reason", "batch size", "rows/s"], cells, left=3)
+    yield from _omitted_lines(workers, "workers")
+
+
+def _omitted_lines(count: int, what: str) -> Iterator[str]:
+    if count > _MAX_LINES:
+        yield f"and {count - _MAX_LINES} more {what}; -o json gives them all\n"
+
+
+def _plan_extra_devices(plan: Plan) -> Sequence[OneMore]:
+    from ensemble_operator.planner.explain import one_more
+
+    until = time.monotonic() + _REPLAN_SECONDS
+    with progress() as bar:
+        bar.add_task("explaining", total=None, detail="planning again with one more device")
+        return one_more(plan, stop=lambda: time.monotonic() > until)
+
+
+def _extra_device_lines(outcomes: Sequence[OneMore]) -> Iterator[str]:
+    for more in outcomes:
+        yield f"one more {more.type}: {format_number(more.rate)} rows/s, {more.gain - 1:+.1%}"
+    if not outcomes:
+        yield "one more device: ask with --what-if devices=+1xTYPE"
