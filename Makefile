@@ -13,7 +13,7 @@ LOCK := $(COMPILE) --python-platform linux
 LOCK_HERE := $(COMPILE) --universal pyproject.toml requirements/build.in
 INSTALL := $(BIN)/python -m pip install --disable-pip-version-check
 # Builds Kubernetes and the images where they are missing, then runs a command where real nodes may start.
-ENCLOSED = $(BIN)/python tests/cluster/beds/enclosure.py
+ENCLOSED = $(BIN)/python tests/support/testbed/enclosure.py
 # A machine that is lent for its GPU may have torch, but no network to make .venv with.
 TORCH_PYTHON = $(firstword $(wildcard $(BIN)/python) $(PYTHON))
 CODE := operator runtime tests examples benchmarks
@@ -37,7 +37,7 @@ test-slow: $(DEV_READY) ## The tests that take minutes: lost and drained nodes, 
 	ENSEMBLES_BUILD_ALL=true $(ENCLOSED) $(BIN)/pytest --numprocesses 2 -m slow
 
 test-hub: $(DEV_READY) ## Published models from Hugging Face (a GiB), exported, served and compared with transformers
-	$(BIN)/pytest tests/hub
+	$(BIN)/pytest tests/integration/hub
 
 test-quick: $(DEV_READY) ## The tests that need neither a cluster nor processes that serve
 	$(BIN)/pytest tests/unit --numprocesses 2 -m "not slow and not measures"
@@ -59,16 +59,16 @@ test-gpu: $(GPU_READY) ## Run the tests that need a GPU; changes .venv: onnxrunt
 	$(BIN)/pytest tests/gpu
 
 announce:
-	@$(PYTHON) tests/cluster/beds/enclosure.py --announce
+	@$(PYTHON) tests/support/testbed/enclosure.py --announce
 
 cluster-check:
-	@$(PYTHON) tests/cluster/beds/enclosure.py --check
+	@$(PYTHON) tests/support/testbed/enclosure.py --check
 
 cluster-demo: cluster-check $(DEV_READY) ## Bring up a cluster of real nodes, install the chart, serve the digits example, show it
-	$(ENCLOSED) $(BIN)/python tests/cluster/beds/play.py demo
+	$(ENCLOSED) $(BIN)/python tests/support/testbed/play.py demo
 
 cluster-shell: cluster-check $(DEV_READY) ## The same, and then a shell with kubectl and helm
-	$(ENCLOSED) $(BIN)/python tests/cluster/beds/play.py shell
+	$(ENCLOSED) $(BIN)/python tests/support/testbed/play.py shell
 
 lint: $(DEV_READY) ## Check style, format and the floors of the rooms
 	$(BIN)/ruff check $(CODE)

@@ -15,14 +15,14 @@ from statistics import median
 import numpy as np
 from common import Effort, Report, main, progress, verdict
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "cluster"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
-from beds import binaries, enclosure
-from beds.cluster import Cluster
-from beds.machines import Machines
-from beds.models import COLUMNS
-from beds.processes import wait_for
-from beds.served import Served
+from support.testbed import binaries, enclosure
+from support.testbed.cluster import Cluster
+from support.testbed.machines import Machines
+from support.testbed.models import COLUMNS
+from support.testbed.processes import wait_for
+from support.testbed.served import Served
 
 SECONDS = 15.0
 ROWS = np.linspace(-1, 1, 2 * COLUMNS, dtype=np.float32).reshape(2, COLUMNS)

@@ -10,9 +10,9 @@ from pathlib import Path
 
 from common import Effort, Report, main, progress
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "cluster"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
-from beds.images import BASE, FULL, OPERATOR, RUNTIME, Image, ImageError, provide
+from support.testbed.images import BASE, FULL, OPERATOR, RUNTIME, Image, ImageError, provide
 
 IMAGES = {
     "operator": Image(OPERATOR, "operator/Dockerfile"),

@@ -13,13 +13,13 @@ from statistics import median
 
 from common import Effort, Report, main, progress
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "cluster"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
-from beds import binaries, enclosure
-from beds.cluster import Cluster
-from beds.machines import GRACE_SECONDS, Machines
-from beds.processes import wait_for
-from beds.served import Served
+from support.testbed import binaries, enclosure
+from support.testbed.cluster import Cluster
+from support.testbed.machines import GRACE_SECONDS, Machines
+from support.testbed.processes import wait_for
+from support.testbed.served import Served
 
 
 def benchmark(effort: Effort) -> Report:

@@ -12,12 +12,12 @@ from itertools import combinations
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
-sys.path.insert(0, str(ROOT / "tests" / "cluster"))
+sys.path.insert(0, str(ROOT / "tests"))
 
-from beds.binaries import CONTROL_PLANE, provide  # noqa: E402  # the path to it is set above
-from beds.controlplane import ControlPlane  # noqa: E402
-from beds.kwok import Kwok, gpu_node  # noqa: E402
-from beds.operating import Space  # noqa: E402
+from support.testbed.binaries import CONTROL_PLANE, provide  # noqa: E402  # the path to it is set above
+from support.testbed.controlplane import ControlPlane  # noqa: E402
+from support.testbed.kwok import Kwok, gpu_node  # noqa: E402
+from support.testbed.operating import Space  # noqa: E402
 
 GPUS = 8
 MODELS = tuple(f"model-{i:02}" for i in range(20))

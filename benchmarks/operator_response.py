@@ -8,8 +8,8 @@ import time
 from common import Effort, Report, main
 from operator_bed import bed, members, moments
 
-from beds.operating import Operator, Space
-from beds.processes import wait_for
+from support.testbed.operating import Operator, Space
+from support.testbed.processes import wait_for
 
 THERE, FRESH, NODES = 200, 100, 80
 SECONDS = 2.0

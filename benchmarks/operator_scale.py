@@ -11,9 +11,9 @@ import psutil
 from common import Effort, Report, main
 from operator_bed import bed, members
 
-from beds.controlplane import ADMIN, ControlPlane
-from beds.operating import Operator, Space
-from beds.processes import wait_for
+from support.testbed.controlplane import ADMIN, ControlPlane
+from support.testbed.operating import Operator, Space
+from support.testbed.processes import wait_for
 
 COUNT = 1000
 RESYNC_SECONDS, MEMORY_MIB, IDLE_SHARE = 15.0, 512.0, 0.05

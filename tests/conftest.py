@@ -21,9 +21,9 @@ settings.load_profile("ensembles")
 STREAMS = (
     "tests/cluster/machines/",
     "tests/cluster/",
-    "tests/runtime/members/",
-    "tests/runtime/gateway/",
-    "tests/runtime/",
+    "tests/integration/members/",
+    "tests/integration/gateway/",
+    "tests/integration/",
 )
 """Tests that share a cluster, or the cores: one after the other, the longest stream first."""
 

@@ -25,11 +25,11 @@ from pathlib import Path
 
 import pytest
 
-from beds.binaries import FIXTURES, missing, provide
-from beds.controlplane import ControlPlane
-from beds.helm import Helm
-from beds.kwok import Kwok
-from beds.operating import Operator, Space
+from support.testbed.binaries import FIXTURES, missing, provide
+from support.testbed.controlplane import ControlPlane
+from support.testbed.helm import Helm
+from support.testbed.kwok import Kwok
+from support.testbed.operating import Operator, Space
 
 CRDS = Path(__file__).parents[2] / "crds"
 

@@ -19,7 +19,7 @@ import torch
 from onnx import TensorProto, helper, numpy_helper
 from tritonclient import http as triton
 
-from beds.images import FULL, build
+from support.testbed.images import FULL, build
 
 pytestmark = pytest.mark.timeout(3600)
 INSIDE = "/models"

@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 import yaml
-
-from beds.binaries import provide
-from beds.helm import CHART, Helm, Object
-from beds.kwok import Kwok, gpu_node
-from beds.operating import Operator, Space, ensemble
-from beds.processes import wait_for
 from test_chart_rendering import EVERYTHING, VALUES, of_kind
+
+from support.testbed.binaries import provide
+from support.testbed.helm import CHART, Helm, Object
+from support.testbed.kwok import Kwok, gpu_node
+from support.testbed.operating import Operator, Space, ensemble
+from support.testbed.processes import wait_for
 
 pytestmark = pytest.mark.timeout(300)
 # The first three are the Prometheus operator's; the test pod needs its ServiceAccount first, and has a test of its own.

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 import yaml
 
-from beds.helm import CHART, Helm, HelmError, Object
 from ensemble_operator.controller.settings import Settings, env_var_name
 from ensemble_operator.inventory.static import parse_static_inventory
 from ensemble_operator.manifests import labels
+from support.testbed.helm import CHART, Helm, HelmError, Object
 
 ROOT = Path(__file__).parents[2]
 EVERYTHING = {

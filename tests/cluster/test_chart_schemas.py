@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 import yaml
-
-from beds.controlplane import ControlPlane
-from beds.helm import Helm
 from test_chart_rendering import VALUES
+
+from support.testbed.controlplane import ControlPlane
+from support.testbed.helm import Helm
 
 NOT_KUBERNETES = "ServiceMonitor,PodMonitor,PrometheusRule"
 

@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
-from beds.binaries import provide
-from beds.kwok import Kwok, gpu_node, resource_slice
-from beds.operating import Space
-from beds.processes import wait_for
+from support.testbed.binaries import provide
+from support.testbed.kwok import Kwok, gpu_node, resource_slice
+from support.testbed.operating import Space
+from support.testbed.processes import wait_for
 
 pytestmark = pytest.mark.timeout(300)
 NODES = (gpu_node("look-a", count=2), gpu_node("look-b", count=1))

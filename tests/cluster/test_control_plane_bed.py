@@ -8,9 +8,9 @@ import time
 
 import pytest
 
-from beds.client import ApiError
-from beds.controlplane import ControlPlane
-from beds.faults import FaultyProxy
+from support.testbed.client import ApiError
+from support.testbed.controlplane import ControlPlane
+from support.testbed.faults import FaultyProxy
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

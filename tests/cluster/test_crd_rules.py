@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 import yaml
 
-from beds.client import ApiError, Manifest
-from beds.controlplane import ControlPlane
 from ensemble_operator.api.crd import crds
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.api.validations import VALIDATIONS
 from ensemble_runtime.errors import ManifestError
+from support.testbed.client import ApiError, Manifest
+from support.testbed.controlplane import ControlPlane
 
 pytestmark = pytest.mark.timeout(300)  # the first test starts the control plane
 SHA = "0123456789abcdef" * 4

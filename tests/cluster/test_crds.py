@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from beds.client import ApiError, Manifest
-from beds.controlplane import ControlPlane
+from support.testbed.client import ApiError, Manifest
+from support.testbed.controlplane import ControlPlane
 
 pytestmark = pytest.mark.timeout(300)  # the first test starts the control plane
 PLURAL = "inferenceensembles"

@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 import yaml
-from shown import ROOT, Command, mentioned, typed
 
-from beds.binaries import cached, find
-from beds.controlplane import ControlPlane
-from beds.helm import Helm
-from beds.quick_start import commands as quick_start
+from support.doc_examples import ROOT, Command, mentioned, typed
+from support.testbed.binaries import cached, find
+from support.testbed.controlplane import ControlPlane
+from support.testbed.helm import Helm
+from support.testbed.quick_start import commands as quick_start
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 NOT_RUN = {

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import yaml
 
-from beds.controlplane import ControlPlane
+from support.testbed.controlplane import ControlPlane
 
 ROOT = Path(__file__).parents[2]
 

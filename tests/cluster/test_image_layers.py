@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from beds import images
+from support.testbed import images
 
 STAGES = "FROM scratch AS build\nCOPY a /a\nCOPY a /b\nFROM scratch\nCOPY --from=build /b /c\n"
 

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from beds.client import Manifest
-from beds.kwok import Kwok, gpu_node, node, resource_slice
-from beds.operating import A100, Operator, Space, profile
-from beds.processes import wait_for
+from support.testbed.client import Manifest
+from support.testbed.kwok import Kwok, gpu_node, node, resource_slice
+from support.testbed.operating import A100, Operator, Space, profile
+from support.testbed.processes import wait_for
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from beds.client import Manifest
-from beds.controlplane import ControlPlane
-from beds.kwok import Kwok, gpu_node, resource_slice
-from beds.processes import wait_for
+from support.testbed.client import Manifest
+from support.testbed.controlplane import ControlPlane
+from support.testbed.kwok import Kwok, gpu_node, resource_slice
+from support.testbed.processes import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

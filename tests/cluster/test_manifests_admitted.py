@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import yaml
 
-from beds.controlplane import ControlPlane
+from support.testbed.controlplane import ControlPlane
 
 pytestmark = pytest.mark.timeout(300)  # the first test starts the control plane
 GOLDEN = sorted((Path(__file__).parents[1] / "unit" / "manifests" / "golden").glob("*.yaml"))

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from beds.client import ApiError, Manifest
-from beds.kwok import Kwok, gpu_node
-from beds.operating import A100, Operator, Space, digest, ensemble
-from beds.processes import wait_for
 from ensemble_runtime.util.termination_message import pack
+from support.testbed.client import ApiError, Manifest
+from support.testbed.kwok import Kwok, gpu_node
+from support.testbed.operating import A100, Operator, Space, digest, ensemble
+from support.testbed.processes import wait_for
 
 pytestmark = pytest.mark.timeout(300)
 NODES = (gpu_node("ruled", count=4, cores=16, memory_gib=128),)

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from beds.client import Manifest
-from beds.kwok import Kwok, node, resource_slice
-from beds.operating import A100, ENSEMBLES, Operator, Space, digest, profile
-from beds.processes import wait_for
 from ensemble_runtime.util.termination_message import pack
+from support.testbed.client import Manifest
+from support.testbed.kwok import Kwok, node, resource_slice
+from support.testbed.operating import A100, ENSEMBLES, Operator, Space, digest, profile
+from support.testbed.processes import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

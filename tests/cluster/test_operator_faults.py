@@ -10,10 +10,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from beds.controlplane import ControlPlane
-from beds.kwok import Kwok, gpu_node
-from beds.operating import Operator, Space
-from beds.processes import wait_for
+from support.testbed.controlplane import ControlPlane
+from support.testbed.kwok import Kwok, gpu_node
+from support.testbed.operating import Operator, Space
+from support.testbed.processes import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

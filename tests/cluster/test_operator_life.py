@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from beds.kwok import Kwok, gpu_node
-from beds.operating import Operator, Space, ensemble
-from beds.processes import wait_for
+from support.testbed.kwok import Kwok, gpu_node
+from support.testbed.operating import Operator, Space, ensemble
+from support.testbed.processes import wait_for
 
 pytestmark = pytest.mark.timeout(300)
 NODES = (gpu_node("life-a", count=4), gpu_node("life-b", count=4))

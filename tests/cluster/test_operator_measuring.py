@@ -7,13 +7,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from beds.client import Manifest
-from beds.controlplane import ControlPlane
-from beds.kwok import Kwok, gpu_node
-from beds.operating import A100, ENSEMBLES, Operator, Space, digest, ensemble, profile
-from beds.processes import wait_for
 from ensemble_operator.controller.scheduler.profiles import profiling_pod_name
 from ensemble_runtime.util.termination_message import pack
+from support.testbed.client import Manifest
+from support.testbed.controlplane import ControlPlane
+from support.testbed.kwok import Kwok, gpu_node
+from support.testbed.operating import A100, ENSEMBLES, Operator, Space, digest, ensemble, profile
+from support.testbed.processes import wait_for
 
 pytestmark = pytest.mark.timeout(300)
 NODES = (gpu_node("measure-a", count=4), gpu_node("measure-b", count=4))

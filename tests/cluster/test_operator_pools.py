@@ -7,11 +7,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from beds.autoscaler import Autoscaler, Group
-from beds.kwok import Kwok, gpu_node, node, resource_slice
-from beds.operating import A100, Operator, Space, digest
-from beds.processes import wait_for
 from ensemble_runtime.util.termination_message import pack
+from support.testbed.autoscaler import Autoscaler, Group
+from support.testbed.kwok import Kwok, gpu_node, node, resource_slice
+from support.testbed.operating import A100, Operator, Space, digest
+from support.testbed.processes import wait_for
 
 pytestmark = pytest.mark.timeout(300)
 NODES = (node("pools-cores"),)

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 import yaml
 
-from beds.kwok import Kwok, gpu_node
-from beds.operating import A100, Operator, Space
-from beds.processes import wait_for
-from beds.unreliable import Unreliable
+from support.testbed.kwok import Kwok, gpu_node
+from support.testbed.operating import A100, Operator, Space
+from support.testbed.processes import wait_for
+from support.testbed.unreliable import Unreliable
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

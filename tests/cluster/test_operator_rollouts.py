@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from beds.kwok import Kwok, gpu_node
-from beds.operating import Operator, Space
-from beds.processes import wait_for
+from support.testbed.kwok import Kwok, gpu_node
+from support.testbed.operating import Operator, Space
+from support.testbed.processes import wait_for
 
 pytestmark = pytest.mark.timeout(300)
 NODES = (gpu_node("roll-a", count=2), gpu_node("roll-b", count=2))

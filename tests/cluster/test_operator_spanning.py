@@ -6,10 +6,10 @@ import json
 
 import pytest
 
-from beds.client import Manifest
-from beds.kwok import Kwok, gpu_node
-from beds.operating import Operator, Space
-from beds.processes import wait_for
+from support.testbed.client import Manifest
+from support.testbed.kwok import Kwok, gpu_node
+from support.testbed.operating import Operator, Space
+from support.testbed.processes import wait_for
 
 pytestmark = pytest.mark.timeout(300)
 NODES = tuple(gpu_node(f"span-{i}", count=1) for i in range(3))

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from beds.client import Manifest
-from beds.kwok import Kwok, gpu_node, node
-from beds.operating import Operator, Space, digest, ensemble
-from beds.processes import wait_for
+from support.testbed.client import Manifest
+from support.testbed.kwok import Kwok, gpu_node, node
+from support.testbed.operating import Operator, Space, digest, ensemble
+from support.testbed.processes import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 NODES = (gpu_node("steady-a", count=3), gpu_node("steady-b", count=3), node("steady-cores", cores=4))

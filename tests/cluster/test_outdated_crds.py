@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from beds.controlplane import ControlPlane
-from beds.processes import wait_for
 from ensemble_operator.controller.kube.client import connect
 from ensemble_operator.controller.main import find_missing_crd_fields
+from support.testbed.controlplane import ControlPlane
+from support.testbed.processes import wait_for
 
 CRD = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/inferenceensembles.ensembles.dev"
 CRDS = Path(__file__).parents[2] / "crds"

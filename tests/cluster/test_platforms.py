@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from beds.client import ApiError, Manifest
-from beds.kwok import gpu_node
-from beds.operating import Operator, Space
-from beds.processes import wait_for
+from support.testbed.client import ApiError, Manifest
+from support.testbed.kwok import gpu_node
+from support.testbed.operating import Operator, Space
+from support.testbed.processes import wait_for
 
 pytestmark = pytest.mark.timeout(300)
 ZONE = "topology.kubernetes.io/zone"

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from sample_plans import DIGESTS, SETTINGS, children, cpu, gpu, make_ensemble, make_plan
 
-from beds.kwok import Kwok, gpu_node, node, resource_slice
-from beds.processes import wait_for
 from ensemble_operator.inventory.device import Device
+from support.sample_plans import DIGESTS, SETTINGS, children, cpu, gpu, make_ensemble, make_plan
+from support.testbed.kwok import Kwok, gpu_node, node, resource_slice
+from support.testbed.processes import wait_for
 
 pytestmark = pytest.mark.timeout(300)  # the first test starts the control plane
 CLASS = {

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from beds.kwok import Kwok, gpu_node
-from beds.operating import A100, Operator, Space
-from beds.processes import wait_for
+from support.testbed.kwok import Kwok, gpu_node
+from support.testbed.operating import A100, Operator, Space
+from support.testbed.processes import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

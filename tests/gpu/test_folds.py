@@ -1,6 +1,6 @@
 """Folds on a GPU: as one model in every format, or side by side, with the answers of their members.
 
-The same checks hold on a GPU that is not there (tests/runtime/partition/test_gpu_folds.py).
+The same checks hold on a GPU that is not there (tests/integration/partition/test_gpu_folds.py).
 """
 
 from __future__ import annotations
@@ -9,12 +9,12 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from over_gpu import FORMATS, LARGE, SMALL, Fold, check_fold
 
 from ensemble_runtime.config import Device
 from ensemble_runtime.engines.cuda import fused as module
 from ensemble_runtime.engines.cuda.fused import ConcurrentExecutor
 from ensemble_runtime.profiling.profiler import ProfileRequest, profile
+from support.gpu.member_checks import FORMATS, LARGE, SMALL, Fold, check_fold
 
 
 @pytest.mark.parametrize("suffix", FORMATS)

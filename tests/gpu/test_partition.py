@@ -12,7 +12,6 @@ import onnx
 import onnxruntime
 import pytest
 from onnx import TensorProto, helper, numpy_helper
-from spreading import BUILDS, backend_cases, batches, spread, with_weights
 
 from ensemble_runtime.backends.onnx.model import OnnxModel
 from ensemble_runtime.config import Device, PartitionObjective
@@ -23,6 +22,7 @@ from ensemble_runtime.partition.measure import measure_links, measure_operators
 from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_partitioned, load_split
 from ensemble_runtime.partition.rewrite.recurrent import alternate_layers, split_recurrent, splittable_operators
 from ensemble_runtime.partition.trial import Proposal, mismatch, output_tolerance, reference_batches
+from support.partitions import BUILDS, backend_cases, batches, spread, with_weights
 
 MEMORY = PartitionObjective.MEMORY
 Whole = Callable[[onnx.ModelProto], onnxruntime.InferenceSession]

@@ -1,6 +1,6 @@
 """Batches on their way over a GPU: answered as on cores in every format, as CUDA graphs and operator by operator.
 
-The same checks hold on a GPU that is not there (tests/runtime/partition/test_gpu_rows.py).
+The same checks hold on a GPU that is not there (tests/integration/partition/test_gpu_rows.py).
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from over_gpu import FORMATS, LARGE, LARGEST, ROWS, SMALL, Member, check_batches, check_sharing, numbers
 
 from ensemble_runtime.config import IN_FLIGHT, Device
 from ensemble_runtime.devices.cuda import CudaContext
@@ -22,6 +21,17 @@ from ensemble_runtime.engines.cuda.memory import DeviceInputs
 from ensemble_runtime.engines.cuda.selection import select_executor
 from ensemble_runtime.profiling.gpu import GpuProfiler
 from ensemble_runtime.workers.instances import GpuInstance
+from support.gpu.member_checks import (
+    FORMATS,
+    LARGE,
+    LARGEST,
+    ROWS,
+    SMALL,
+    Member,
+    check_batches,
+    check_sharing,
+    numbers,
+)
 
 
 @pytest.fixture(params=FORMATS)

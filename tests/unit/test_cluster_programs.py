@@ -4,7 +4,7 @@ import os
 import subprocess
 import sys
 
-from beds import binaries, enclosure
+from support.testbed import binaries, enclosure
 
 
 def test_all_programs_of_the_fixtures_are_built_before_there_is_no_network() -> None:

@@ -1,4 +1,4 @@
-"""How a profile settles what it has seen; the measuring itself is tested with real processes, in tests/runtime."""
+"""How a profile settles what it has seen; the measuring itself is tested with real processes, in tests/integration."""
 
 from __future__ import annotations
 

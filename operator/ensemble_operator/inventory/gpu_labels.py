@@ -10,8 +10,9 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.node import GpuOffer, InventorySource, NodeRecord, compute_usable_bytes, device_type
+from ensemble_operator.inventory.node import GpuOffer, InventorySource, NodeRecord, compute_usable_bytes
 from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.config.base import device_type
 
 GPU = "nvidia.com/gpu"
 _MIG = "nvidia.com/mig-"

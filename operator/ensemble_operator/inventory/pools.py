@@ -14,10 +14,11 @@ from pydantic import TypeAdapter, ValidationError
 
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import GPU, get_resource_name, offer_labelled_gpus
-from ensemble_operator.inventory.node import InventorySource, Node, NodeRecord, Taint, compute_usable_bytes, device_type
+from ensemble_operator.inventory.node import InventorySource, Node, NodeRecord, Taint, compute_usable_bytes
 from ensemble_operator.inventory.static import StaticGpus, StaticPool, is_spot
 from ensemble_operator.inventory.usage import PodUsage
 from ensemble_runtime.config import DeviceKind, Schema
+from ensemble_runtime.config.base import device_type
 
 # Numbers of slots: those of nodes to come tell which node that was to be, wherever their pod has landed.
 #

@@ -10,15 +10,10 @@ from typing import Any
 from pydantic import Field
 
 from ensemble_operator.inventory.device import Device
-from ensemble_operator.inventory.node import (
-    GpuOffer,
-    InventorySource,
-    compute_usable_bytes,
-    device_type,
-    parse_quantity,
-)
+from ensemble_operator.inventory.node import GpuOffer, InventorySource, compute_usable_bytes, parse_quantity
 from ensemble_operator.inventory.usage import DeviceId
 from ensemble_runtime.config import DeviceKind, Schema
+from ensemble_runtime.config.base import device_type
 
 # The record of a DeviceTaintRule: taints that an administrator puts on published devices.
 

@@ -17,8 +17,9 @@ from ensemble_operator.api.faults import explain
 from ensemble_operator.api.placement import LabelKey, LabelValue, TaintEffect
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.gpu_labels import GPU, assign_slot_names
-from ensemble_operator.inventory.node import GpuOffer, InventorySource, NodeRecord, compute_usable_bytes, device_type
+from ensemble_operator.inventory.node import GpuOffer, InventorySource, NodeRecord, compute_usable_bytes
 from ensemble_runtime.config import DeviceKind, Name, ObjectName, Schema
+from ensemble_runtime.config.base import device_type
 from ensemble_runtime.errors import ManifestError
 
 # GPUs in a static inventory.

@@ -29,13 +29,13 @@ from pathlib import Path
 
 import pytest
 
-from beds import binaries, enclosure
-from beds.access import Access
-from beds.chart import Chart, images
-from beds.cluster import Cluster
-from beds.foreign import Foreign
-from beds.machines import Machines
-from beds.served import Served
+from support.testbed import binaries, enclosure
+from support.testbed.access import Access
+from support.testbed.chart import Chart, images
+from support.testbed.cluster import Cluster
+from support.testbed.foreign import Foreign
+from support.testbed.machines import Machines
+from support.testbed.served import Served
 
 KUBECONFIG = "ENSEMBLES_TEST_KUBECONFIG"
 

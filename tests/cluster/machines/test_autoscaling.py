@@ -9,14 +9,14 @@ import numpy as np
 import pytest
 import yaml
 
-from beds.custom_metrics import CustomMetrics
-from beds.images import REPOSITORY
-from beds.load import Load, Rows
-from beds.machines import OUTSIDE_ADDRESS, Machines
-from beds.operating import A100
-from beds.processes import wait_for
-from beds.scraping import samples
-from beds.served import Served
+from support.testbed.custom_metrics import CustomMetrics
+from support.testbed.images import REPOSITORY
+from support.testbed.load import Load, Rows
+from support.testbed.machines import OUTSIDE_ADDRESS, Machines
+from support.testbed.operating import A100
+from support.testbed.processes import wait_for
+from support.testbed.scraping import samples
+from support.testbed.served import Served
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # the first test brings the cluster up
 EXAMPLE = REPOSITORY / "examples" / "kubernetes" / "autoscaling.yaml"

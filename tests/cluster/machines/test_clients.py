@@ -10,11 +10,11 @@ from contextlib import contextmanager
 import numpy as np
 import pytest
 import tritonclient.grpc
-from collector import collecting
 
-from beds.machines import OUTSIDE_ADDRESS, Machines
-from beds.models import COLUMNS
-from beds.served import Served
+from support.collector import collecting
+from support.testbed.machines import OUTSIDE_ADDRESS, Machines
+from support.testbed.models import COLUMNS
+from support.testbed.served import Served
 
 pytestmark = pytest.mark.timeout(600)  # the first test brings the cluster up
 ROWS = np.linspace(-2, 2, 5 * COLUMNS, dtype=np.float32).reshape(5, COLUMNS)

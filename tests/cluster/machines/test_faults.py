@@ -8,10 +8,10 @@ import signal
 
 import pytest
 
-from beds.machines import Machines
-from beds.processes import wait_for
-from beds.scraping import samples
-from beds.served import Served
+from support.testbed.machines import Machines
+from support.testbed.processes import wait_for
+from support.testbed.scraping import samples
+from support.testbed.served import Served
 
 pytestmark = pytest.mark.timeout(600)  # the first test brings the cluster up
 

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from beds.images import RUNTIME
-from beds.machines import Machines
-from beds.operating import A100
-from beds.processes import wait_for
-from beds.served import Served
+from support.testbed.images import RUNTIME
+from support.testbed.machines import Machines
+from support.testbed.operating import A100
+from support.testbed.processes import wait_for
+from support.testbed.served import Served
 
 pytestmark = pytest.mark.timeout(600)  # the first test brings the cluster up
 NODE = "node-3"

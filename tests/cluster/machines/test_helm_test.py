@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from beds.cluster import Cluster
+from support.testbed.cluster import Cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

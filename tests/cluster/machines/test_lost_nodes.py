@@ -13,11 +13,11 @@ from typing import Any
 import numpy as np
 import pytest
 
-from beds.load import Load, Rows
-from beds.machines import Machines
-from beds.models import COLUMNS, combined
-from beds.processes import wait_for
-from beds.served import Served
+from support.testbed.load import Load, Rows
+from support.testbed.machines import Machines
+from support.testbed.models import COLUMNS, combined
+from support.testbed.processes import wait_for
+from support.testbed.served import Served
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # the first test brings the cluster up
 ROW = np.linspace(-1, 1, COLUMNS, dtype=np.float32).reshape(1, COLUMNS)

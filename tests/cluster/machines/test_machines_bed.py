@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from beds import images
-from beds.client import Manifest
-from beds.machines import Machines
-from beds.processes import wait_for
+from support.testbed import images
+from support.testbed.client import Manifest
+from support.testbed.machines import Machines
+from support.testbed.processes import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # the first test brings the cluster up
 PATIENCE = 120.0

@@ -6,11 +6,11 @@ from collections.abc import Callable
 
 import pytest
 
-from beds.chart import SELECTOR
-from beds.cluster import OPERATORS, Cluster
-from beds.machines import Machines
-from beds.processes import wait_for
-from beds.served import Served
+from support.testbed.chart import SELECTOR
+from support.testbed.cluster import OPERATORS, Cluster
+from support.testbed.machines import Machines
+from support.testbed.processes import wait_for
+from support.testbed.served import Served
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # the first test brings the cluster up
 ONE_CORE = {"kinds": ["CPU"], "max": 1}

@@ -10,15 +10,15 @@ import numpy as np
 import pytest
 import yaml
 
-from beds.access import Access
-from beds.chart import SELECTOR
-from beds.client import Manifest
-from beds.cluster import Cluster
-from beds.images import REPOSITORY, RUNTIME
-from beds.machines import Machines
-from beds.models import COLUMNS
-from beds.processes import wait_for
-from beds.served import Served
+from support.testbed.access import Access
+from support.testbed.chart import SELECTOR
+from support.testbed.client import Manifest
+from support.testbed.cluster import Cluster
+from support.testbed.images import REPOSITORY, RUNTIME
+from support.testbed.machines import Machines
+from support.testbed.models import COLUMNS
+from support.testbed.processes import wait_for
+from support.testbed.served import Served
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # the first test brings the cluster up
 ROWS = np.linspace(-2, 2, 4 * COLUMNS, dtype=np.float32).reshape(4, COLUMNS)

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from beds import enclosure
-from beds.images import RUNTIME
-from beds.machines import Machines
-from beds.processes import wait_for
-from beds.served import Served
+from support.testbed import enclosure
+from support.testbed.images import RUNTIME
+from support.testbed.machines import Machines
+from support.testbed.processes import wait_for
+from support.testbed.served import Served
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # the first test brings the cluster up
 SECONDS = 30.0

@@ -8,9 +8,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from beds.cluster import Cluster
-from beds.machines import Machines
-from beds.quick_start import ENSEMBLE, KUBERNETES, QuickStart
+from support.testbed.cluster import Cluster
+from support.testbed.machines import Machines
+from support.testbed.quick_start import ENSEMBLE, KUBERNETES, QuickStart
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # the first test brings the cluster up
 

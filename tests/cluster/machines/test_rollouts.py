@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from beds.models import CLASSIFIERS, member
-from beds.processes import wait_for
-from beds.served import Served
+from support.testbed.models import CLASSIFIERS, member
+from support.testbed.processes import wait_for
+from support.testbed.served import Served
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # the first test brings the cluster up
 

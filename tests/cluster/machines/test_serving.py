@@ -13,14 +13,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from beds.binaries import provide
-from beds.certificates import certificate
-from beds.chart import Chart
-from beds.client import Manifest
-from beds.cluster import Cluster
-from beds.machines import Machines
-from beds.models import CLASSIFIERS, COLUMNS, member
-from beds.served import Served
+from support.testbed.binaries import provide
+from support.testbed.certificates import certificate
+from support.testbed.chart import Chart
+from support.testbed.client import Manifest
+from support.testbed.cluster import Cluster
+from support.testbed.machines import Machines
+from support.testbed.models import CLASSIFIERS, COLUMNS, member
+from support.testbed.served import Served
 
 pytestmark = pytest.mark.timeout(600)  # the first test brings the cluster up
 ROWS = np.linspace(-2, 2, 50 * COLUMNS, dtype=np.float32).reshape(50, COLUMNS)

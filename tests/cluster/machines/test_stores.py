@@ -14,15 +14,15 @@ import numpy as np
 import pytest
 import yaml
 
-from beds.binaries import provide
-from beds.chart import Chart
-from beds.cluster import OPERATORS, Cluster
-from beds.images import REPOSITORY
-from beds.machines import OUTSIDE_ADDRESS, Machines
-from beds.models import COLUMNS, LARGE, Classifier
-from beds.processes import wait_for
-from beds.served import Served
-from beds.store import KEY, SECRET, Store
+from support.testbed.binaries import provide
+from support.testbed.chart import Chart
+from support.testbed.cluster import OPERATORS, Cluster
+from support.testbed.images import REPOSITORY
+from support.testbed.machines import OUTSIDE_ADDRESS, Machines
+from support.testbed.models import COLUMNS, LARGE, Classifier
+from support.testbed.processes import wait_for
+from support.testbed.served import Served
+from support.testbed.store import KEY, SECRET, Store
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # the first test brings the cluster up
 EXAMPLES = REPOSITORY / "examples" / "kubernetes"

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from beds.load import Load
-from beds.processes import wait_for
-from beds.served import Served
+from support.testbed.load import Load
+from support.testbed.processes import wait_for
+from support.testbed.served import Served
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # the first test brings the cluster up
 WEIGHTED = {"rule": "WeightedMean", "predictions": "Probabilities"}

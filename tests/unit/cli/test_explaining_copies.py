@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from sample_plans import DIGESTS, MIB, SETTINGS, UID, gpu, make_ensemble
 
 from ensemble_operator.cli.commands.explain import show_explanation
 from ensemble_operator.cli.output import OutputFormat
@@ -16,6 +15,7 @@ from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import ProfileTable
+from support.sample_plans import DIGESTS, MIB, SETTINGS, UID, gpu, make_ensemble
 
 
 @dataclass

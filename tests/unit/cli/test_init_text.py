@@ -8,11 +8,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from language_models import write_repository
 
 from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.init.signature import merge_class_orders
 from ensemble_runtime.config import Datatype, ModelFormat
+from support.language_models import write_repository
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
 

@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from stepped_pipeline import arena_of, make_config
 
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.combine.completions import OutputAccumulators
@@ -17,6 +16,7 @@ from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.config.fusion import partial_sum_leaders, summed_groups
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
 from ensemble_runtime.engines.fusion.sums import FusedSums
+from support.stepped_pipeline import arena_of, make_config
 
 NAMES = "abcd"
 OUTPUTS = [{"name": "y", "datatype": "FP32", "shape": [2, 3]}, {"name": "z", "datatype": "FP64", "shape": []}]

@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from stepped_pipeline import SteppedLoop, arena_of, make_config
 
 from ensemble_runtime.combine.combiner import Combiner
 from ensemble_runtime.dispatch.batching import Batcher
@@ -16,6 +15,7 @@ from ensemble_runtime.dispatch.port import COMPLETE, Outcome, RequestOptions
 from ensemble_runtime.shm.codes import ARRIVED, CODE, RAISED, READY
 from ensemble_runtime.shm.doorbells import ring
 from ensemble_runtime.shm.member_queue import QueueConsumer
+from support.stepped_pipeline import SteppedLoop, arena_of, make_config
 
 MEMBERS = ["a", "b", "c", "d"]
 STAGES = [["a", "b"], ["c", "d"]]

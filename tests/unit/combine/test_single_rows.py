@@ -7,7 +7,6 @@ from collections.abc import Iterator
 
 import numpy as np
 import pytest
-from stepped_pipeline import SteppedLoop, arena_of, make_config, rung
 
 from ensemble_runtime.combine.combiner import Combiner, CombinerLock, InlineCombiner
 from ensemble_runtime.dispatch.batching import Batcher
@@ -18,6 +17,7 @@ from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.shm.member_queue import QueueConsumer
 from ensemble_runtime.supervise.recovery import requeue_in_flight
 from ensemble_runtime.workers.wakeups import CombinerWakeups
+from support.stepped_pipeline import SteppedLoop, arena_of, make_config, rung
 
 MEMBERS = 3
 

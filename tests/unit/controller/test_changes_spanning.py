@@ -5,12 +5,11 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Any
 
-from sample_plans import DIGESTS, SETTINGS, UID, cpu, make_ensemble, make_plan_on
-
 from ensemble_operator.controller.decision import Decision
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod
 from ensemble_operator.controller.rollout.diff import Changes, ObservedObjects, compute_changes
 from ensemble_operator.manifests.revision import hash_pod_revision
+from support.sample_plans import DIGESTS, SETTINGS, UID, cpu, make_ensemble, make_plan_on
 
 ENSEMBLE = make_ensemble()
 RECORD = EnsembleRecord(UID, "team", "trio", "2026-01-01T00:00:00Z", 1, False, "{}", "{}")

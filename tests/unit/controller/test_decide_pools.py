@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from sample_objects import IMAGES, KINDS, L4, Body, ensemble, node, pool, profile, stamped
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.cli.commands.explain import _read_replicas
@@ -19,6 +18,7 @@ from ensemble_operator.controller.kube.records import parse_record
 from ensemble_operator.controller.kube.resources import CONFIG_MAPS, ENSEMBLES, PODS
 from ensemble_operator.controller.rollout.diff import ObservedObjects, compute_changes
 from ensemble_operator.controller.scheduler.cycle import Scheduler
+from support.sample_objects import IMAGES, KINDS, L4, Body, ensemble, node, pool, profile, stamped
 
 
 class Cluster:

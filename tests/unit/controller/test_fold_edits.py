@@ -6,7 +6,6 @@ import time
 from collections import Counter
 
 import pytest
-from sample_objects import A100, IMAGES, KINDS, ensemble, node, profile, stamped
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.controller.decision import GIVEN_UP, REFUSED
@@ -15,6 +14,7 @@ from ensemble_operator.controller.kube.resources import ENSEMBLES
 from ensemble_operator.controller.scheduler.cycle import Scheduler
 from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_runtime.config import RuntimeConfig
+from support.sample_objects import A100, IMAGES, KINDS, ensemble, node, profile, stamped
 
 EDITS = {"edited": "abCdef", "added first": "gabcdef", "added between": "abgcdef", "added last": "abcdefg"}
 """A letter a member; a capital one has other weights."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 import time
 
 import pytest
-from sample_objects import KINDS, Body, ensemble, node, profile
 
 from ensemble_operator.controller.decision import Decision
 from ensemble_operator.controller.kube.records import parse_record
 from ensemble_operator.controller.scheduler.cycle import Scheduler
+from support.sample_objects import KINDS, Body, ensemble, node, profile
 
 
 def decided(*bodies: Body) -> Decision:

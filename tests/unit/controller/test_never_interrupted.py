@@ -9,7 +9,6 @@ from datetime import UTC, datetime
 from typing import Any
 
 import pytest
-from sample_objects import A100, IMAGES, KINDS, L4, Body, ensemble, node, pool, profile, stamped
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.controller.decision import GIVEN_UP, LEARNT, OVERVIEW, REFUSED
@@ -17,6 +16,7 @@ from ensemble_operator.controller.kube.records import parse_record
 from ensemble_operator.controller.kube.resources import CONFIG_MAPS, ENSEMBLES, PODS
 from ensemble_operator.controller.rollout.diff import ObservedObjects, compute_changes
 from ensemble_operator.controller.scheduler.cycle import Scheduler
+from support.sample_objects import A100, IMAGES, KINDS, L4, Body, ensemble, node, pool, profile, stamped
 
 GPU = "nvidia.com/gpu"
 READY = {"type": "Ready", "status": "True"}

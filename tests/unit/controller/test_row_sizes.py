@@ -6,7 +6,6 @@ import time
 from typing import Any
 
 import pytest
-from sample_objects import A100, IMAGES, KINDS, Body, ensemble, node, profile
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.controller.decision import GIVEN_UP, REFUSED, Decision
@@ -17,6 +16,7 @@ from ensemble_operator.controller.profiling import ProfilingManager, ProfilingRe
 from ensemble_operator.controller.scheduler.cycle import Scheduler
 from ensemble_operator.controller.scheduler.profiles import model_profile_name
 from ensemble_runtime.util.termination_message import pack
+from support.sample_objects import A100, IMAGES, KINDS, Body, ensemble, node, profile
 
 SHORT, LONG = 16, 512
 WANT = ("a" * 64, A100, "FP32", None)

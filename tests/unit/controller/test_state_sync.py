@@ -29,8 +29,8 @@ def test_nothing_travels_when_nothing_changed(state):
 @pytest.fixture
 def deciders(monkeypatch):
     """Functions of a module that other processes can import too."""
-    monkeypatch.syspath_prepend(Path(__file__).parent)
-    return importlib.import_module("sample_deciders")
+    monkeypatch.syspath_prepend(Path(__file__).parents[2])
+    return importlib.import_module("support.sample_deciders")
 
 
 def test_the_worker_decides_on_the_whole_state_though_only_changes_travel(deciders):

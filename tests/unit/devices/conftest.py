@@ -19,7 +19,7 @@ Finished = subprocess.CompletedProcess[str]
 def stub_nvml(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder that holds a libnvidia-ml.so.1."""
     folder = tmp_path_factory.mktemp("nvml")
-    source = Path(__file__).with_name("stub_nvml.c")
+    source = Path(__file__).parents[2] / "support" / "gpu" / "stub_nvml.c"
     subprocess.run(
         ["gcc", "-shared", "-fPIC", "-Wall", "-Werror", "-o", folder / "libnvidia-ml.so.1", source], check=True
     )

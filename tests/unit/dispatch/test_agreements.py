@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from stepped_pipeline import arena_of, make_config
 
 from ensemble_runtime.dispatch.leases import RowLease, TensorViews
 from ensemble_runtime.dispatch.monitoring import AgreementTracker
 from ensemble_runtime.dispatch.port import Agreement
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED, SKIPPED
+from support.stepped_pipeline import arena_of, make_config
 
 A, SHADE = range(2)
 MEMBERS = ["a", {"name": "shade", "shadow": True}]

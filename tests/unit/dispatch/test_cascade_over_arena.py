@@ -14,7 +14,6 @@ from typing import Any
 import numpy as np
 import pytest
 from hypothesis import settings
-from stepped_pipeline import SteppedLoop, arena_of, make_config
 
 from ensemble_runtime.combine.combiner import Combiner, CombinerLock, InlineCombiner
 from ensemble_runtime.config import RuntimeConfig
@@ -27,6 +26,7 @@ from ensemble_runtime.shm.codes import ARRIVED, CANCELLED, CODE, RAISED, READY, 
 from ensemble_runtime.shm.doorbells import Doorbells, ring
 from ensemble_runtime.shm.member_queue import QueueConsumer
 from ensemble_runtime.workers.remote.process import ConnectionConsumer, report_together
+from support.stepped_pipeline import SteppedLoop, arena_of, make_config
 
 MEMBERS = ["a", "b", "c"]
 ROWS, STEPS = 24, 1500

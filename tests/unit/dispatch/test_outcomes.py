@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import os
 
-from stepped_pipeline import arena_of, make_config
-
 from ensemble_runtime.dispatch.leases import OutcomeReader, RowLease, TensorViews
 from ensemble_runtime.dispatch.port import Outcome, Verdict
 from ensemble_runtime.gateway.response import outcome_error
 from ensemble_runtime.shm.arena import SERVICES
 from ensemble_runtime.shm.codes import ARRIVED, TIMED_OUT
+from support.stepped_pipeline import arena_of, make_config
 
 
 def test_members_are_not_blamed_while_no_combiner_runs() -> None:

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 import typer
-from shown import CHECKED_IN, PAGES, ROOT, Command, mentioned, typed
 
 from ensemble_operator.cli import kubectl, main
 from ensemble_runtime.__main__ import _build_parser
+from support.doc_examples import CHECKED_IN, PAGES, ROOT, Command, mentioned, typed
 
 NOT_RUN = {
     "docker": "needs a Docker daemon; tests/cluster/machines builds and runs the images of the same files",

@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 import yaml
-from shown import ROOT, Block, blocks
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.manifest import load_manifest
@@ -20,6 +19,7 @@ from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.cli import reference
 from ensemble_operator.inventory.static import parse_static_inventory
 from ensemble_runtime.config import RuntimeConfig
+from support.doc_examples import ROOT, Block, blocks
 
 OURS = {"InferenceEnsemble": InferenceEnsemble, "ModelProfile": ModelProfile}
 OTHERS = {

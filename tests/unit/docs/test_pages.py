@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 import yaml
 from pydantic_core import PydanticUndefined
-from shown import PAGES, ROOT
 
 from ensemble_operator.cli import command_errors
 from ensemble_operator.controller.settings import Settings, SettingsError
 from ensemble_runtime import errors
 from ensemble_runtime.config import Serving
 from ensemble_runtime.gateway.http.app import build_app
+from support.doc_examples import PAGES, ROOT
 
 DOCS = ROOT / "docs"
 DIARY = r"\b(no longer|previously|formerly|as is done now|used to be|20\d\d-\d\d-\d\d)\b"

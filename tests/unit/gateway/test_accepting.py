@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 import uvloop
 
-from beds.certificates import certificate
 from ensemble_runtime.gateway import accepting
 from ensemble_runtime.shm.gateway_tables import CONNECTIONS, LOOKS
+from support.testbed.certificates import certificate
 
 WAVES, CLIENTS = 5, 8
 

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from stepped_pipeline import arena_of, make_config
 
 from ensemble_runtime.config import ApiKeys
 from ensemble_runtime.gateway.auth import ApiClient, ApiKeyStore
@@ -16,6 +15,7 @@ from ensemble_runtime.gateway.protocol.shared_memory import RegionSlice, SharedM
 from ensemble_runtime.gateway.telemetry.counters import RequestCounters
 from ensemble_runtime.gateway.telemetry.recent_errors import RecentErrors
 from ensemble_runtime.shm.gateway_tables import GatewayTables, SharedCounters
+from support.stepped_pipeline import arena_of, make_config
 
 GATEWAYS = 0, 1
 KEY = f"ensembles-tables-{os.getpid()}"

@@ -6,7 +6,6 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from sample_plans import DIGESTS, cpu, make_ensemble, make_plan
 
 from ensemble_operator.manifests.planning_problem import build_open_stages, get_member_loads
 from ensemble_operator.manifests.runtime_config import build_local_config
@@ -14,6 +13,7 @@ from ensemble_operator.planner.staging import with_loads
 from ensemble_runtime.config import Listen, Rule
 from ensemble_runtime.config.combination import default_stages
 from ensemble_runtime.errors import ManifestError
+from support.sample_plans import DIGESTS, cpu, make_ensemble, make_plan
 
 SCORES = [{"name": "y", "datatype": "FP32", "shape": [3]}]
 LABEL = {"name": "label", "datatype": "BYTES", "shape": []}

@@ -6,11 +6,11 @@ import json
 from typing import Any
 
 import pytest
-from sample_plans import DIGESTS, SETTINGS, UID, children, cpu, gpu, make_ensemble, make_plan_on
 
 from ensemble_operator.manifests.runtime_config import build_local_config
 from ensemble_runtime.config import Listen
 from ensemble_runtime.errors import ManifestError
+from support.sample_plans import DIGESTS, SETTINGS, UID, children, cpu, gpu, make_ensemble, make_plan_on
 
 CLOSED = {"tls": {"secretName": "cert"}, "apiKeys": {"secretName": "keys", "maxRequests": 8}, "grpcPort": 8002}
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from sample_plans import DIGESTS, SETTINGS, UID, children, gpu, make_ensemble, make_plan_on
+from support.sample_plans import DIGESTS, SETTINGS, UID, children, gpu, make_ensemble, make_plan_on
 
 CELLS = [("a", "gpu0", "one", 8), ("a", "gpu0", "two", 8), ("b", "gpu1", "three", 8)]
 PLAN = make_plan_on([gpu("gpu0", "a"), gpu("gpu1", "b")], CELLS)

@@ -9,10 +9,21 @@ from typing import Any
 
 import pytest
 import yaml
-from sample_plans import DIGESTS, SETTINGS, UID, children, cpu, gpu, make_ensemble, make_plan, make_plan_on, simulated
 
 from ensemble_operator.manifests.profiling import build_profiling_objects
 from ensemble_runtime.config import Partition
+from support.sample_plans import (
+    DIGESTS,
+    SETTINGS,
+    UID,
+    children,
+    cpu,
+    gpu,
+    make_ensemble,
+    make_plan,
+    make_plan_on,
+    simulated,
+)
 
 GOLDEN = Path(__file__).parent / "golden"
 ALL_ON = {("gpu0", "one"): 8, ("gpu0", "two"): 32, ("gpu1", "three"): 1}

@@ -6,10 +6,10 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from sample_plans import DIGESTS, SETTINGS, UID, children, cpu, gpu, make_ensemble, make_plan, make_plan_on
 
 from ensemble_operator.manifests.profiling import build_profiling_objects
 from ensemble_operator.manifests.settings import PodSettings
+from support.sample_plans import DIGESTS, SETTINGS, UID, children, cpu, gpu, make_ensemble, make_plan, make_plan_on
 
 Object = dict[str, Any]
 

@@ -8,14 +8,14 @@ from typing import Any
 
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from pod_security import violations
-from sample_plans import DIGESTS, MIB, SETTINGS, UID, children, cpu, gpu, make_ensemble, make_plan, simulated
 
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests import labels
 from ensemble_operator.planner.plan import Plan
 from ensemble_runtime.config import DeviceKind, RuntimeConfig, core_count
 from ensemble_runtime.config.sizes import shared_memory_bound
+from support.pod_security import violations
+from support.sample_plans import DIGESTS, MIB, SETTINGS, UID, children, cpu, gpu, make_ensemble, make_plan, simulated
 
 DNS_LABEL = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
 LABEL_VALUE = re.compile(r"([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?")

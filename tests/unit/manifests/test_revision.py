@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from sample_plans import DIGESTS, SETTINGS, UID, children, cpu, gpu, make_ensemble, make_plan
 
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.model_volumes import plan_fetch_steps
@@ -20,6 +19,7 @@ from ensemble_operator.manifests.settings import PodSettings
 from ensemble_operator.profiles.profile import Point
 from ensemble_runtime.config import Member
 from ensemble_runtime.util.termination_message import pack
+from support.sample_plans import DIGESTS, SETTINGS, UID, children, cpu, gpu, make_ensemble, make_plan
 
 PLAN = make_plan([cpu("cpu0")], {("cpu0", m): 8 for m in DIGESTS})
 

@@ -6,11 +6,11 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from sample_plans import SETTINGS, UID, cpu, gpu, make_ensemble
 
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.manifests.profiling import build_profiling_objects
 from ensemble_operator.manifests.resource_limits import ResourceLimits, merge_limits, parse_limit_range, parse_quota
+from support.sample_plans import SETTINGS, UID, cpu, gpu, make_ensemble
 
 MIB = 2**20
 

@@ -6,13 +6,13 @@ from typing import Any
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from sample_plans import DIGESTS, SETTINGS, UID, children, cpu, gpu, make_ensemble, make_plan_on
 
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.exposure import TOKEN_FILE, build_token_secret
 from ensemble_operator.manifests.objects import Owner
 from ensemble_operator.manifests.replica import build_replica_objects, spans_nodes
 from ensemble_runtime.config import RuntimeConfig
+from support.sample_plans import DIGESTS, SETTINGS, UID, children, cpu, gpu, make_ensemble, make_plan_on
 
 Object = dict[str, Any]
 

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from stepped_pipeline import make_config
 
 from ensemble_runtime.shm.arena import Geometry
 from ensemble_runtime.shm.doorbells import Doorbell, Doorbells, ring, wait_for_ring, wait_for_ring_timeout
+from support.stepped_pipeline import make_config
 
 
 @pytest.fixture(params=["semaphore", "descriptor"])

@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from stepped_pipeline import DiedError, MortalCell, arena_of, make_config, push
 
 from ensemble_runtime.config import IN_FLIGHT
 from ensemble_runtime.shm.arena import Arena
@@ -20,6 +19,7 @@ from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.shm.member_queue import QueueConsumer, recover_in_flight
 from ensemble_runtime.shm.rings import ENTRY_BYTES
 from ensemble_runtime.supervise import recovery
+from support.stepped_pipeline import DiedError, MortalCell, arena_of, make_config, push
 
 WRITES_OF_A_TAKE = 5
 """Ring, first index, mark of a report and count in the journal; then the queue's head."""

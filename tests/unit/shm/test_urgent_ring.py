@@ -7,12 +7,12 @@ from itertools import product
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from stepped_pipeline import DiedError, MortalCell, arena_of, make_config, push
 
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import FIRST_ROW, HIGH, NORMAL, READY
 from ensemble_runtime.shm.member_queue import QueueConsumer
 from ensemble_runtime.supervise import recovery
+from support.stepped_pipeline import DiedError, MortalCell, arena_of, make_config, push
 
 ROWS = 16
 

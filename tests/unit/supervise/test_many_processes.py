@@ -7,7 +7,6 @@ import sys
 from collections.abc import Callable
 
 import pytest
-from stepped_pipeline import arena_of, make_config
 
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.dispatch.sending import WorkerNotifier
@@ -17,6 +16,7 @@ from ensemble_runtime.supervise.listeners import Listeners
 from ensemble_runtime.supervise.supervisor import Supervisor
 from ensemble_runtime.workers.device_turns import DeviceLock
 from ensemble_runtime.workers.wakeups import CombinerWakeups
+from support.stepped_pipeline import arena_of, make_config
 
 
 def on_cores(cells: int) -> RuntimeConfig:

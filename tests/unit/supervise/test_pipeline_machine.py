@@ -15,7 +15,6 @@ import pytest
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
-from stepped_pipeline import DiedError, MortalCell, SteppedLoop, arena_of, make_config, mortal, rung
 
 from ensemble_runtime.combine.combiner import Combiner, CombinerLock, InlineCombiner, gateways_with_unread_completions
 from ensemble_runtime.combine.disagreement import disagreement
@@ -29,6 +28,7 @@ from ensemble_runtime.shm.doorbells import ring, wait_for_ring
 from ensemble_runtime.shm.rings import view_packed_rows
 from ensemble_runtime.supervise import recovery
 from ensemble_runtime.workers.wakeups import CombinerWakeups
+from support.stepped_pipeline import DiedError, MortalCell, SteppedLoop, arena_of, make_config, mortal, rung
 
 ROWS, SLOTS, TIMEOUT = 12, 5, 8.0
 EXAMPLES = settings().max_examples

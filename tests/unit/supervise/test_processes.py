@@ -6,7 +6,6 @@ import signal
 import time
 
 import pytest
-from stepped_pipeline import arena_of, make_config
 
 from ensemble_runtime.dispatch.monitoring import HealthReader
 from ensemble_runtime.shm.arena import gateway_roles
@@ -18,6 +17,7 @@ from ensemble_runtime.supervise.processes import (
     record_load_crash,
     startup_error,
 )
+from support.stepped_pipeline import arena_of, make_config
 
 
 def test_a_process_that_dies_before_the_forge_has_told_of_it_is_dead() -> None:

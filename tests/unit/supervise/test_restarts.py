@@ -7,10 +7,10 @@ import socket
 import time
 
 import pytest
-from stepped_pipeline import arena_of, make_config
 
 from ensemble_runtime.supervise.listeners import Listeners
 from ensemble_runtime.supervise.supervisor import Supervisor
+from support.stepped_pipeline import arena_of, make_config
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from snapshot import surface
+
+from support.surface import surface
 
 RELEASED = Path(__file__).parent / "released.tsv"
 LOWER, UPPER = ("minimum", "exclusiveMinimum", "minItems"), ("maximum", "exclusiveMaximum", "maxLength", "maxItems")

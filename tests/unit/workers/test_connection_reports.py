@@ -7,12 +7,12 @@ from typing import Any
 
 import numpy as np
 import pytest
-from stepped_pipeline import DiedError, MortalCell, arena_of, make_config, push
 
 from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.shm.codes import NORMAL
 from ensemble_runtime.shm.member_queue import recover_in_flight
 from ensemble_runtime.workers.remote.process import ConnectionConsumer, report_together
+from support.stepped_pipeline import DiedError, MortalCell, arena_of, make_config, push
 
 WORK = [(0, 0, 1, 0), (1, 1, 2, 0)]
 

@@ -10,12 +10,12 @@ from multiprocessing import get_context
 from typing import Any
 
 import pytest
-from stepped_pipeline import arena_of, make_config, push, rung
 
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import LOADING, NORMAL, READY
 from ensemble_runtime.shm.doorbells import Doorbells, wait_for_ring
 from ensemble_runtime.workers.device_turns import DeviceLock, is_device_shared
+from support.stepped_pipeline import arena_of, make_config, push, rung
 
 A, B, C = range(3)
 

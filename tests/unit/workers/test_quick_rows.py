@@ -7,13 +7,13 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 import pytest
-from stepped_pipeline import arena_of, make_config, push
 
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import NORMAL
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.shm.member_queue import QueueConsumer
 from ensemble_runtime.workers.quick_rows import QuickRows
+from support.stepped_pipeline import arena_of, make_config, push
 
 OWN, OTHER = range(2)
 QUICK, SLOW = 20_000, 200_000

@@ -7,13 +7,13 @@ from itertools import permutations
 from typing import Any
 
 import pytest
-from stepped_pipeline import arena_of, make_config, push
 
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import HAS_DEADLINE, HIGH, NORMAL, RETRY
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.shm.member_queue import QueueConsumer
 from ensemble_runtime.workers.wakeups import CombinerWakeups
+from support.stepped_pipeline import arena_of, make_config, push
 
 A, B, C = range(3)
 MEMBERS = ["a", "b", "c"]

@@ -1,0 +1,235 @@
+"""What a server has where more than friends can reach it: certificates, keys, origins, and ports of their own."""
+
+from __future__ import annotations
+
+import ssl
+import subprocess
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from urllib.request import urlopen
+
+import numpy as np
+import pytest
+import tritonclient.grpc as triton
+
+from ensemble_runtime.gateway import server
+from support.browser import Browser
+from support.testbed.certificates import certificate
+from support.testbed.processes import free_ports
+
+Start = Callable[..., Any]
+ROW = {"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 4], "data": [1, 2, 3, 4]}]}
+KEY, OTHER = "correct-horse-1", "battery-staple-2"
+
+
+@pytest.fixture(autouse=True)
+def often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "RELOAD_SECONDS", 0.02)
+
+
+@pytest.fixture
+def keys(tmp_path: Path) -> Path:
+    file = tmp_path / "keys"
+    file.write_text(f"# who may ask\nalice={KEY}\nbob = {OTHER}\n")
+    return file
+
+
+def tls(folder: Path, name: str = "server") -> dict[str, str]:
+    """`serving.tls` with a new certificate, in the same files each time."""
+    made, key = certificate(folder, name, "IP:127.0.0.1")
+    return {"certificateFile": str(made), "keyFile": str(key)}
+
+
+def until(so: Callable[[], bool]) -> None:
+    limit = time.monotonic() + 20
+    while not so():
+        assert time.monotonic() < limit
+        time.sleep(0.01)
+
+
+def bearer(key: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {key}"}
+
+
+def test_only_clients_with_a_key_are_answered(start: Start, keys: Path, lane: str) -> None:
+    served = start(serving={"apiKeys": {"file": str(keys)}})
+    for refused in (served.post_json(ROW, lane), served.post_json(ROW, lane, **bearer("guess"))):
+        assert refused.status == 401 and refused.headers["www-authenticate"] == "Bearer"
+        assert "Authorization: Bearer KEY" in refused.json["error"] and "guess" not in refused.json["error"]
+    assert served.post_json(ROW, lane, **bearer(KEY)).status == 200
+    assert served.post_json(ROW, lane, Authorization=f"bearer  {OTHER}").status == 200
+
+
+def test_what_tells_of_the_ensemble_needs_a_key_and_probes_need_none(start: Start, keys: Path) -> None:
+    served = start(serving={"apiKeys": {"file": str(keys)}})
+    closed = ("/v2", "/v2/models/digits", "/v2/models/digits/stats", "/v2/ensemble/status", "/metrics", "/nowhere")
+    assert {served.get(path).status for path in closed} == {401}
+    assert {served.get(path).status for path in ("/v2/health/live", "/v2/health/ready", "/v2/models/digits/ready")} == {
+        200
+    }
+
+
+def test_metrics_count_the_requests_of_each_client(start: Start, keys: Path, lane: str) -> None:
+    served = start(serving={"apiKeys": {"file": str(keys)}})
+    for _ in range(3):
+        served.post_json(ROW, lane, **bearer(KEY))
+    told = served.exchange(
+        f"GET /metrics HTTP/1.1\r\nHost: h\r\nAuthorization: Bearer {OTHER}\r\n\r\n".encode()
+    ).body.decode()
+    assert 'ensemble_client_requests_total{client="alice"} 3.0' in told
+    assert 'ensemble_client_pending_requests{client="alice"} 0.0' in told
+    assert KEY not in told
+
+
+def test_a_client_has_so_many_requests_in_flight_and_others_are_not_held_up(
+    start: Start, keys: Path, lane: str
+) -> None:
+    served = start(serving={"apiKeys": {"file": str(keys), "maxRequests": 2}})
+    served.pipeline.delays = {"a": 0.5}
+    answers: list[int] = []
+    asking = [
+        threading.Thread(target=lambda: answers.append(served.post_json(ROW, lane, **bearer(KEY)).status))
+        for _ in range(2)
+    ]
+    for thread in asking:
+        thread.start()
+    until(lambda: served.pipeline.in_flight == 2)
+    crowded = served.post_json(ROW, lane, **bearer(KEY))
+    assert crowded.status == 429 and crowded.headers["retry-after"] == "1"
+    assert "alice" in crowded.json["error"] and "maxRequests" in crowded.json["error"]
+    assert served.post_json(ROW, lane, **bearer(OTHER)).status == 200
+    for thread in asking:
+        thread.join()
+    assert answers == [200, 200]
+    assert served.post_json(ROW, lane, **bearer(KEY)).status == 200
+
+
+def test_keys_are_read_again_and_faulty_ones_change_nothing(start: Start, keys: Path, lane: str) -> None:
+    served = start(serving={"apiKeys": {"file": str(keys)}})
+    assert served.post_json(ROW, lane, **bearer(KEY)).status == 200
+    keys.write_text("alice=\n")
+    time.sleep(0.1)
+    assert served.post_json(ROW, lane, **bearer(KEY)).status == 200
+    keys.write_text("carol=a-new-key-of-hers\n")
+    until(lambda: served.post_json(ROW, lane, **bearer("a-new-key-of-hers")).status == 200)
+    assert served.post_json(ROW, lane, **bearer(KEY)).status == 401
+
+
+def test_https_on_one_connection_and_with_a_renewed_certificate(start: Start, tmp_path: Path) -> None:
+    served = start(serving={"tls": tls(tmp_path / "tls", "first")})
+
+    def curl(*options: str) -> str:
+        url = f"https://{served.url}{served.path}"
+        command = [
+            "curl",
+            "-sS",
+            "--cacert",
+            str(tmp_path / "tls/tls.crt"),
+            *options,
+            url,
+            url,
+            "-w",
+            "%{http_code} %{num_connects}\n",
+        ]
+        done = subprocess.run(command, capture_output=True, text=True, check=True)
+        return done.stdout
+
+    row = '{"inputs":[{"name":"x","datatype":"FP32","shape":[1,4],"data":[1,2,3,4]}]}'
+    for options in (("-d", row), ("-d", row, "-H", "Content-Encoding: identity")):  # either lane
+        said = curl(*options)
+        assert said.count('"data":[2.0,3.0,4.0,5.0]') == 2 and "200 0" in said, said
+    before = ssl.get_server_certificate(served.address)
+    tls(tmp_path / "tls", "second")
+    until(lambda: ssl.get_server_certificate(served.address) != before)
+    assert curl("-d", row).count("200") == 2
+
+
+def test_large_bodies_come_and_go_over_https(start: Start, tmp_path: Path) -> None:
+    served = start(
+        serving={"tls": tls(tmp_path / "tls", "x")},
+        tensors=[{"name": "x", "datatype": "FP32", "shape": [65536]}],
+    )
+    context = ssl.create_default_context(cafile=str(tmp_path / "tls/tls.crt"))
+    import tritonclient.http as client
+
+    rows = np.random.default_rng(0).random((16, 65536), np.float32)
+    tensor = client.InferInput("x", list(rows.shape), "FP32")
+    tensor.set_data_from_numpy(rows)
+    with client.InferenceServerClient(served.url, ssl=True, ssl_context_factory=lambda: context) as triton_http:
+        np.testing.assert_allclose(triton_http.infer("digits", [tensor]).as_numpy("y"), rows + 1, rtol=1e-6)
+
+
+def test_grpc_has_the_same_certificate_and_keys(start: Start, keys: Path, tmp_path: Path) -> None:
+    (port,), files = free_ports(1), tls(tmp_path / "tls", "x")
+    served = start(serving={"grpcPort": port, "tls": files, "apiKeys": {"file": str(keys)}})
+    ssl.get_server_certificate(served.address)  # it answers, and so does the port beside it
+    tensor = triton.InferInput("x", [1, 4], "FP32")
+    tensor.set_data_from_numpy(np.ones((1, 4), np.float32))
+    with triton.InferenceServerClient(
+        f"127.0.0.1:{port}", ssl=True, root_certificates=files["certificateFile"]
+    ) as client:
+        assert client.is_server_ready()
+        assert client.infer("digits", [tensor], headers={"authorization": f"Bearer {KEY}"}).as_numpy("y").shape == (
+            1,
+            4,
+        )
+        with pytest.raises(triton.InferenceServerException, match="no key") as refused:
+            client.infer("digits", [tensor])
+        assert refused.value.status() == "StatusCode.UNAUTHENTICATED"
+    tls(tmp_path / "tls", "renewed")
+
+    def renewed() -> bool:
+        try:
+            with triton.InferenceServerClient(
+                f"127.0.0.1:{port}", ssl=True, root_certificates=files["certificateFile"]
+            ) as client:
+                return bool(client.is_server_live())
+        except triton.InferenceServerException:
+            return False
+
+    until(renewed)
+
+
+def test_metrics_and_people_have_ports_of_their_own(start: Start, keys: Path) -> None:
+    metrics, people = free_ports(2)
+    served = start(serving={"metricsPort": metrics, "pagePort": people, "apiKeys": {"file": str(keys)}})
+    assert served.get("/v2/health/ready").status == 200  # and so are the ports beside it
+    with urlopen(f"http://127.0.0.1:{metrics}/metrics", timeout=20) as answer:
+        assert b"ensemble_ready" in answer.read()
+    with urlopen(f"http://127.0.0.1:{metrics}/v2/health/ready", timeout=20) as answer:
+        assert answer.status == 200
+    asked = f"GET %s HTTP/1.1\r\nHost: h\r\nAccept: text/html\r\nAuthorization: Bearer {KEY}\r\n\r\n"
+    assert f"port {metrics}" in served.exchange((asked % "/metrics").encode()).json["error"]
+    assert f"port {people}" in served.exchange((asked % "/v2/ensemble/status").encode()).json["error"]
+    assert "application/json" in served.exchange((asked % "/").encode()).headers["content-type"]
+
+
+def test_the_page_shows_nothing_until_it_has_a_key(browser: Browser, start: Start, keys: Path) -> None:
+    (people,) = free_ports(1)
+    start(serving={"pagePort": people, "apiKeys": {"file": str(keys)}})
+    browser.open(f"http://127.0.0.1:{people}/")
+    assert "digits" not in browser.shows("a key is needed", "asks for a key")
+    enter = "document.getElementById('key').value = {!r}; document.querySelector('#door button').click()"
+    browser.run(enter.format("guess"))
+    browser.shows("the key is unknown")
+    browser.run(enter.format(KEY))
+    assert "asks for a key" not in browser.shows("✓ ready", "digits", "cpu-0")
+    browser.run("document.querySelector('#try button.main').click()")
+    browser.shows("answered in", where="#answer")
+
+
+def test_pages_of_stated_origins_may_ask_and_no_others(browser: Browser, start: Start, keys: Path) -> None:
+    friend, stranger = start(), start()
+    served = start(serving={"allowedOrigins": [f"http://{friend.url}"], "apiKeys": {"file": str(keys)}})
+    ask = (
+        f"fetch('http://{served.url}{served.path}', {{method: 'POST', headers: {{Authorization: 'Bearer {KEY}'}}, "
+        """body: '{"inputs":[{"name":"x","datatype":"FP32","shape":[1,4],"data":[1,2,3,4]}]}'})"""
+        ".then(a => a.json()).then(a => a.outputs[0].data.join(), error => 'refused')"
+    )
+    for page, expected in ((friend, "2,3,4,5"), (stranger, "refused")):
+        browser.open(f"http://{page.url}/v2")
+        browser.shows("triton" if "triton" in str(page.get("/v2").json) else "name")
+        assert browser.run(ask) == expected

@@ -1,0 +1,42 @@
+"""The table of docs/formats.md says how a model file is made; each of its expressions makes one."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+import torch
+from torch.export import Dim
+
+from ensemble_runtime.backends.registry import read_signature
+from ensemble_runtime.config import ModelFormat
+from support.doc_examples import ROOT
+
+ROWS = re.findall(r"^\| `(\w+)` \| `(\.\w+)` \| (.+) \|$", (ROOT / "docs" / "formats.md").read_text(), re.MULTILINE)
+NOT_RUN = {
+    "ONNX": "torch's exporter needs onnxscript, which is none of our tools; test_exporters.py has what it writes"
+}
+MADE = [
+    (kind, suffix, code)
+    for kind, suffix, cell in ROWS
+    for code in re.findall(r"`(torch\..+?)`", cell)
+    if kind not in NOT_RUN
+]
+
+
+@pytest.mark.parametrize(("kind", "suffix", "code"), MADE, ids=lambda part: str(part)[:40])
+def test_an_expression_makes_a_model_file(kind: str, suffix: str, code: str, tmp_path: Path) -> None:
+    path = str(tmp_path / f"model{suffix}")
+    known = {"torch": torch, "Dim": Dim, "model": torch.nn.Linear(4, 3), "example": (torch.zeros(2, 4),), "path": path}
+    eval(code, known)
+    signature = read_signature(Path(path), ModelFormat(kind))
+    assert signature.format is ModelFormat(kind)
+
+
+def test_every_format_is_in_the_table() -> None:
+    assert (
+        {kind for kind, *_ in ROWS}
+        == {kind.value for kind in ModelFormat if kind is not ModelFormat.TOKENIZER}  # no model; docs/text.md has it
+        == {kind for kind, *_ in MADE} | NOT_RUN.keys()
+    )

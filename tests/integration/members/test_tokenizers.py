@@ -1,0 +1,155 @@
+"""Language models that take text, which their own tokenizer reads."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+
+from ensemble_runtime.backends.base import Model
+from ensemble_runtime.backends.checks import warm_up
+from ensemble_runtime.backends.tokenizer import MAX_BATCH_TOKENS, bucket_by_length
+from ensemble_runtime.backends.torch.graph import suppress_warnings
+from ensemble_runtime.config import Datatype, Device, Member, ModelFormat, ModelSource, TensorSpec
+from ensemble_runtime.config.model_description import DescriptionRequest
+from ensemble_runtime.engines.fusion.group import FusionGroup
+from ensemble_runtime.errors import ModelInvalidError
+from ensemble_runtime.members.fusion import fuse_members
+from ensemble_runtime.members.loader import load_member
+from ensemble_runtime.tools.describe import describe
+from support.language_models import write_repository, write_tokenizer
+
+Behind = Callable[..., Model]
+TEXT = TensorSpec(name="text", datatype=Datatype.BYTES, shape=(1,))
+LOGITS = TensorSpec(name="logits", datatype=Datatype.FP32, shape=(2,))
+FILMS = {"good": (0, 4), "bad": (4, 0), "film": (0, 0)}
+
+
+def rows(*texts: str | tuple[str, str]) -> list[np.ndarray]:
+    return [np.array([[part.encode() for part in ([t] if isinstance(t, str) else t)] for t in texts], TEXT.numpy)]
+
+
+def member_of(model: Path, tokenizer: Path, kind: ModelFormat = ModelFormat.ONNX, name: str = "m") -> Member:
+    sources = [
+        ModelSource(uri=path.as_uri(), format=each, sha256=hashlib.sha256(path.read_bytes()).hexdigest())
+        for path, each in ((model, kind), (tokenizer, ModelFormat.TOKENIZER))
+    ]
+    return Member(name=name, model=sources[0], prepare=sources[1])
+
+
+@pytest.fixture
+def behind(core: Device) -> Behind:
+    """Loads a model behind a tokenizer."""
+
+    def run(model: Path, tokenizer: Path, text: TensorSpec = TEXT, kind: ModelFormat = ModelFormat.ONNX) -> Model:
+        return load_member(member_of(model, tokenizer, kind), model, (text,), (LOGITS,), core, prepare=tokenizer)
+
+    return run
+
+
+def test_texts_of_any_length_are_answered_together_as_alone(behind: Behind, tmp_path: Path) -> None:
+    folder = write_repository(tmp_path / "films", FILMS)
+    model = behind(folder / "model.onnx", folder / "tokenizer.json")
+    warm_up("m", model, (TEXT,), (LOGITS,), 8)
+    (together,) = model.predict(rows("Good", "a BAD bad film", "", "nothing of it"))
+    # Between the mark that begins a text and the one that ends it; what fills a row up does not count.
+    np.testing.assert_allclose(together, [[0, 4 / 3], [8 / 6, 0], [0, 0], [0, 0]], rtol=1e-6)
+    together = together.copy()
+    alone = [model.predict(rows(text))[0][0].copy() for text in ("Good", "a BAD bad film")]
+    np.testing.assert_allclose(together[:2], alone, rtol=1e-6)
+
+
+def test_a_text_is_cut_where_its_model_takes_no_more_or_the_manifest_says_so(
+    behind: Behind, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    folder = write_repository(tmp_path / "films", FILMS, positions=12)
+    files = folder / "model.onnx", folder / "tokenizer.json"
+    long = rows("bad " * 10 + "good " * 100)
+    np.testing.assert_allclose(behind(*files).predict(long)[0], [[40 / 12, 0]], rtol=1e-6)
+    assert capfd.readouterr().err == ""  # ONNX Runtime would tell of each length that was tried
+    short = TEXT.model_copy(update={"max_length": 6})
+    np.testing.assert_allclose(behind(*files, short).predict(long)[0], [[16 / 6, 0]], rtol=1e-6)
+
+
+def test_pairs_of_texts_are_told_apart_by_their_types(behind: Behind, tmp_path: Path) -> None:
+    folder = write_repository(tmp_path / "films", FILMS, types=True)
+    pair = TensorSpec(name="text", datatype=Datatype.BYTES, shape=(2,))
+    model = behind(folder / "model.onnx", folder / "tokenizer.json", pair)
+    (answer,) = model.predict(rows(("good", "bad"), ("bad film", "good")))
+    np.testing.assert_allclose(answer, [[40 / 23, 4 / 23], [4 / 24, 40 / 24]], rtol=1e-6)
+
+
+def test_folds_have_a_text_read_once_for_all(behind: Behind, core: Device, tmp_path: Path) -> None:
+    scores = [{"good": (0, 4), "bad": (4, 0)}, {"good": (1, 2), "bad": (3, 1)}]
+    folders = [write_repository(tmp_path / str(i), each) for i, each in enumerate(scores)]
+    tokenizer, paths = folders[0] / "tokenizer.json", [folder / "model.onnx" for folder in folders]
+    members = [member_of(path, tokenizer, name=path.parent.name) for path in paths]
+    models = [behind(path, tokenizer) for path in paths]
+    together = fuse_members(FusionGroup(members, models, paths, (TEXT,), (LOGITS,), core), 4)
+    texts = rows("good", "a bad, bad film")
+    expected = [model.predict(texts)[0].copy() for model in models]
+    np.testing.assert_allclose(together.predict(texts), expected, rtol=1e-5)
+
+
+def test_a_torch_model_of_tokens_reads_text_too(behind: Behind, tmp_path: Path) -> None:
+    class Counts(torch.nn.Module):
+        def forward(self, tokens: torch.Tensor) -> torch.Tensor:
+            return torch.stack([(tokens == 4).sum(1), (tokens == 5).sum(1)], 1).float()
+
+    with suppress_warnings():
+        torch.jit.script(Counts()).save(tmp_path / "counts.pt")
+    write_tokenizer(tmp_path / "tokenizer.json", ["good", "bad"])
+    model = behind(tmp_path / "counts.pt", tmp_path / "tokenizer.json", kind=ModelFormat.TORCH_SCRIPT)
+    assert model.predict(rows("good bad good", "bad"))[0].tolist() == [[2, 1], [0, 1]]
+
+
+def test_what_a_tokenizer_cannot_be_used_for_is_told(
+    behind: Behind, onnx_mlp: Callable[..., Path], tmp_path: Path
+) -> None:
+    folder = write_repository(tmp_path / "films", FILMS)
+    model, tokenizer = folder / "model.onnx", folder / "tokenizer.json"
+    with pytest.raises(ModelInvalidError, match=r"`prepare`: cannot be read as a tokenizer\.json"):
+        behind(model, folder / "config.json")
+    with pytest.raises(ModelInvalidError, match=r"one input of BYTES, of shape \[1\].*'text' BYTES \[3\]"):
+        behind(model, tokenizer, TEXT.model_copy(update={"shape": (3,)}))
+    with pytest.raises(ModelInvalidError, match=r"a tokenizer puts out input_ids, .*; the model takes x: say"):
+        behind(onnx_mlp(), tokenizer)
+
+
+def test_rows_of_tokens_are_as_long_as_real_ones_may_be(tmp_path: Path) -> None:
+    class Positions(torch.nn.Module):
+        """As in RoBERTa: what fills a row up has no position of its own."""
+
+        def __init__(self) -> None:
+            super().__init__()
+            self.table = torch.nn.Embedding(21, 2)
+
+        def forward(self, input_ids: torch.Tensor) -> torch.Tensor:
+            return self.table((input_ids != 1).cumsum(1)).sum(1)
+
+    with suppress_warnings():
+        torch.jit.trace(Positions(), torch.ones(2, 5, dtype=torch.int64)).save(tmp_path / "positions.pt")
+    (found,) = describe(DescriptionRequest(files=(str(tmp_path / "positions.pt"),)), tmp_path / "cache")
+    assert found.sample and found.sample.max_length == 20
+
+
+def test_a_long_text_makes_short_ones_beside_it_no_longer(behind: Behind, tmp_path: Path) -> None:
+    folder = write_repository(tmp_path / "films", FILMS, positions=700)
+    model = behind(folder / "model.onnx", folder / "tokenizer.json")
+    texts = [("good " if i % 2 else "bad ") * (600 if i == 3 else 1 + i % 5) for i in range(12)]
+    together = model.predict(rows(*texts))[0].copy()
+    np.testing.assert_allclose(together, [model.predict(rows(text))[0][0].copy() for text in texts], rtol=1e-5)
+    assert [len(part) for part in bucket_by_length([5, 6, 600, 7, 3])] == [4, 1]
+
+
+@given(st.lists(st.integers(0, 512), min_size=1, max_size=128))
+def test_every_row_is_computed_once_and_no_call_is_larger_than_was_tried(lengths: list[int]) -> None:
+    parts = bucket_by_length(lengths)
+    assert sorted(row for part in parts for row in part) == list(range(len(lengths)))
+    assert all(len(part) * max(lengths[row] for row in part) <= MAX_BATCH_TOKENS for part in parts)

@@ -1,0 +1,227 @@
+"""Whole members on a GPU that is not there: some rows go up and some answers come down while others are computed."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+
+from ensemble_runtime.config import IN_FLIGHT, Device, DeviceKind
+from ensemble_runtime.devices.cuda import CudaContext, Stream
+from ensemble_runtime.engines.batch_adapter import BatchAdapter, SyntheticBatches
+from ensemble_runtime.engines.cuda import selection, torch_graphs
+from ensemble_runtime.engines.cuda.executor import SyncExecutor
+from ensemble_runtime.engines.cuda.memory import DeviceInputs, DeviceRows, contiguous_ranges
+from ensemble_runtime.engines.cuda.streams import StreamExecutor, padded_sizes
+from ensemble_runtime.profiling.gpu import GpuProfiler
+from support.gpu.fake_gpu import DEVICE, AbsentGpu, Queued, at
+from support.gpu.member_checks import CLASSES, LARGE, LARGEST, SMALL, Member, check_batches, check_sharing
+
+pytestmark = pytest.mark.slow
+
+CORE = Device(name="core", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=2**30, cores=(0,))
+
+
+class LateTorch:
+    """What torch does in a stream, done by a core when the stream comes to it."""
+
+    refuses = False
+    captures = 0
+
+    def __init__(self, gpu: AbsentGpu, stream: Stream) -> None:
+        self._gpu, self._stream = gpu, stream
+
+    def tensor(self, rows: DeviceRows) -> torch.Tensor:
+        found = at(rows.at(0), rows.shape[0] * rows.row_bytes).view(rows.dtype)
+        return torch.from_numpy(found.reshape(rows.shape))
+
+    def repeated(self, compute: Callable[[], None]) -> Callable[[], None]:
+        def on_one_core(_: object) -> None:
+            torch.set_num_threads(1)  # else each stream's thread gets a team of its own, which spins
+            compute()
+
+        def run() -> None:
+            self._gpu.kept.append(Queued(on_one_core))
+            assert self._gpu.stub.cuLaunchHostFunc(self._stream.handle, self._gpu.kept[-1], None) == 0
+
+        return run
+
+    def captured(self, compute: Callable[[], None]) -> Callable[[], None]:
+        if LateTorch.refuses:
+            raise RuntimeError("called a synchronizing CUDA operation")
+        LateTorch.captures += 1
+        return self.repeated(compute)
+
+
+@pytest.fixture(params=["onnx", "pt"])
+def suffix(gpu: AbsentGpu, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> str:
+    monkeypatch.setattr(torch_graphs, "TorchStream", partial(LateTorch, gpu))
+    monkeypatch.setattr(LateTorch, "refuses", False)
+    return str(request.param)
+
+
+def made(folder: Path, suffix: str, width: int = LARGE) -> Member:
+    """What torch computes on the device, it computes on a core here: see `LateTorch`."""
+    return Member(folder, suffix, width, DEVICE if suffix == "onnx" else CORE)
+
+
+@pytest.fixture
+def member(suffix: str, tmp_path: Path) -> Member:
+    return made(tmp_path, suffix)
+
+
+@pytest.mark.parametrize("graphs", [True, False], ids=["graphs", "operators"])
+@pytest.mark.parametrize("width", [SMALL, LARGE], ids=["small rows", "large rows"])
+def test_each_batch_is_answered_from_its_own_rows(suffix: str, tmp_path: Path, width: int, graphs: bool) -> None:
+    member = made(tmp_path, suffix, width)
+    adapter = member.adapter()
+    check_batches(member, adapter, member.way(adapter, DeviceInputs(CudaContext(), [member.x]), graphs=graphs))
+
+
+@pytest.mark.usefixtures("suffix")
+def test_members_share_the_rows_that_are_there(gpu: AbsentGpu, tmp_path: Path) -> None:
+    members = [made(tmp_path, suffix) for suffix in ("onnx", "pt")]
+    x = members[0].x
+    uploads = DeviceInputs(CudaContext(), [x])
+    check_sharing(members, uploads, x)
+    first, second = (member.way(member.adapter(x), uploads, graphs=False) for member in members)
+    row = x[0].nbytes
+    gpu.clear()
+    begun = [first.begin(slice(4, 9), np.arange(5)), second.begin([6, 7, 8, 9, 20], np.array([2, 3, 4, 5, 6]))]
+    for finish in [queue() for queue in begun]:
+        finish()
+    assert [(up.host - x.ctypes.data, up.size) for up in gpu.crossed if not up.down] == [
+        (4 * row, 5 * row), (9 * row, row), (20 * row, row)
+    ]  # fmt: skip
+
+
+def test_rows_cross_pinned_as_they_are(gpu: AbsentGpu, member: Member) -> None:
+    adapter = member.adapter()
+    way = member.way(adapter, DeviceInputs(CudaContext(), [member.x]))
+    gpu.clear()
+    way.begin(slice(4, 9), np.arange(5))()()
+    up, down = gpu.crossed
+    assert (up.host, up.size) == (member.x[4:].ctypes.data, 5 * member.x[0].nbytes), "whole numbers, from their place"
+    assert down.size == 5 * CLASSES * 4, "without the rows that filled the batch up"
+    assert up.pinned and down.pinned
+
+
+def test_batches_are_queued_while_the_device_computes_others(gpu: AbsentGpu, tmp_path: Path) -> None:
+    """ONNX Runtime waits for its stream unless it is told otherwise; meanwhile nothing would be queued behind it."""
+    member = made(tmp_path, "onnx")
+    adapter = member.adapter()
+    way = member.way(adapter, DeviceInputs(CudaContext(), [member.x]))
+    with gpu.held_up():
+        batches = [slice(i, i + 3) for i in range(IN_FLIGHT)]
+        before = gpu.awaited
+        begun = [way.begin(rows, np.arange(3) + 10 * i) for i, rows in enumerate(batches)]
+        finishes = [queue() for queue in begun]
+        assert gpu.awaited == before
+        gpu.let_go()
+        for rows, finish in zip(batches, finishes, strict=True):
+            finish()
+            member.check(adapter, rows)
+
+
+def test_memory_that_cannot_be_pinned_crosses_all_the_same(gpu: AbsentGpu, member: Member) -> None:
+    gpu.stub.stub_let_pin(0)
+    adapter = member.adapter()
+    member.way(adapter, DeviceInputs(CudaContext(), [member.x])).begin(slice(4, 9), np.arange(5))()()
+    member.check(adapter, slice(4, 9))
+
+
+def quickest(member: Member, adapter: BatchAdapter) -> Any:
+    return selection.select_executor(
+        member.member, member.inputs, adapter, LARGEST, DeviceInputs(CudaContext(), [member.x])
+    )
+
+
+@pytest.fixture
+def overlapping_wins(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A clock on which whatever is measured later takes less time; a model by itself is measured first."""
+    moments = itertools.count(1)
+    monkeypatch.setattr(selection.time, "perf_counter", lambda: next(moments) ** 0.5)
+
+
+@pytest.mark.usefixtures("overlapping_wins")
+def test_the_quicker_way_is_taken_and_the_model_still_computes_by_itself(gpu: AbsentGpu, member: Member) -> None:
+    adapter, before = member.adapter(), LateTorch.captures
+    way = quickest(member, adapter)
+    assert isinstance(way, StreamExecutor)
+    captures = gpu.captures + LateTorch.captures - before
+    assert captures == len(padded_sizes(LARGEST))
+    way.begin(slice(0, 5), np.arange(5))()()
+    adapter.compute([8, 20])
+    member.check(adapter, [0, 1, 2, 3, 4, 8, 20])
+    assert gpu.captures + LateTorch.captures - before == captures, "nothing is captured while others are served"
+
+
+@pytest.mark.usefixtures("overlapping_wins")
+def test_what_cannot_be_captured_is_computed_operator_by_operator(
+    gpu: AbsentGpu, member: Member, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(LateTorch, "refuses", True)
+    gpu.host_only = {"Conv"}
+    adapter, before = member.adapter(), gpu.captures
+    way = quickest(member, adapter)
+    assert isinstance(way, StreamExecutor) and gpu.captures == before
+    gpu.host_only = set()
+    way.begin(slice(0, 5), np.arange(5))()()
+    member.check(adapter, slice(0, 5))
+
+
+@pytest.mark.usefixtures("overlapping_wins")
+def test_whoever_answers_differently_that_way_is_left_as_it_was(gpu: AbsentGpu, member: Member) -> None:
+    adapter = member.adapter()
+    gpu.stub.stub_let_copies_up(0)
+    way = quickest(member, adapter)
+    assert isinstance(way, SyncExecutor)
+    way.begin(slice(0, 6), np.arange(6))()()
+    member.check(adapter, slice(0, 6))
+
+
+def test_batches_are_filled_up_to_a_few_sizes() -> None:
+    assert padded_sizes(1) == [1]
+    assert padded_sizes(6) == [1, 2, 4, 6]
+    assert padded_sizes(64) == [1, 2, 4, 8, 16, 32, 64]
+
+
+@given(st.lists(st.integers(0, 40), min_size=1, unique=True))
+def test_runs_are_the_rows_in_their_order(rows: list[int]) -> None:
+    found = contiguous_ranges(rows)
+    assert [first + i for first, count in found for i in range(count)] == rows
+    assert all(a + count != b for (a, count), (b, _) in itertools.pairwise(found)), "no two could cross together"
+
+
+@pytest.mark.parametrize("slower_alone", [True, False])
+def test_a_profile_has_copies_apart_where_they_take_place_beside_other_batches(
+    gpu: AbsentGpu, member: Member, slower_alone: bool
+) -> None:
+    """What is measured is called here, to the end, and costs as the test says."""
+    rows = SyntheticBatches(member.member.name, member.model, member.inputs, member.outputs, LARGEST)
+    on_gpu = GpuProfiler(member.member, rows)
+    costs = iter([9.0 if slower_alone else 0.5, 1.0, 0.25, 0.125] * 2)
+    crossed = []
+
+    def mean(compute: Callable[[], object]) -> float:
+        gpu.clear()
+        for _ in range(IN_FLIGHT + 2):
+            compute()
+        crossed.append((len(gpu.up) > 0, len(gpu.down) > 0))
+        return next(costs)
+
+    found = on_gpu.seconds(4, mean)
+    if not slower_alone:
+        assert found == {"seconds": 0.5}
+        return
+    assert found == {"seconds": 1.0, "uploadSeconds": 0.25, "downloadSeconds": 0.125}
+    assert crossed[2:] == [(True, False), (False, True)]
+    assert not crossed[1][0], "rows that are there need not cross again"

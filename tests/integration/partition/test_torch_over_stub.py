@@ -1,0 +1,41 @@
+"""The tests for a GPU pass on one that is not there, with torch's own CUDA: its streams, its allocator, its graphs."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from support.gpu.stub_libraries import environment
+
+HERE = Path(__file__).parent
+GPU_TESTS = HERE.parents[1] / "gpu"
+
+
+@pytest.fixture(scope="session")
+def stubs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """Variables with which torch finds the stand-ins, also in the servers that a test starts."""
+    return environment(tmp_path_factory.mktemp("stubs")) | {"STUB_NVML_UUIDS": "GPU-0"}
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("file", "which"),
+    [
+        pytest.param("test_ways.py", "not apart", id="members"),
+        pytest.param("test_traces.py", "", id="traces"),
+        pytest.param("test_serving.py", "failed_assertion", id="an assertion on the device"),
+        pytest.param("test_members.py", "torch_member or assertion", id="processes", marks=pytest.mark.slow),
+        pytest.param("test_folds.py", "rows-pt2", id="exported folds", marks=pytest.mark.slow),
+        pytest.param("test_folds.py", "rows-pt and not pt2", id="traced folds", marks=pytest.mark.slow),
+    ],
+)
+def test_members_answer_through_torchs_own_cuda(stubs: dict[str, str], file: str, which: str) -> None:
+    """But for those that measure."""
+    own = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
+    command = [sys.executable, "-m", "pytest", "-p", "support.gpu.pytest_plugin", "-q", GPU_TESTS / file, "-k", which]
+    done = subprocess.run(command, env=own | stubs, capture_output=True, text=True, cwd=HERE.parents[2])
+    assert done.returncode == 0, done.stdout[-5000:] + done.stderr[-2000:]

@@ -1,0 +1,179 @@
+"""Two gateways behind one port look like one, also while one of them dies."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import os
+import signal
+import ssl
+import threading
+import urllib.request
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import tritonclient.grpc
+import tritonclient.http
+import tritonclient.utils.shared_memory as shared
+
+from support.testbed.certificates import certificate
+from support.testbed.processes import free_ports
+
+ROLES = "gateway", "gateway-2"
+CONNECTIONS = 4
+
+
+@pytest.fixture
+def server(serve: Callable[..., Any], quick_config: dict[str, Any]) -> Any:
+    """Its gateways share the port for gRPC as well."""
+    (port,) = free_ports(1)
+    serving = {"gateways": 2, "sharedMemory": True, "grpcPort": port}
+    return serve({**quick_config, "serving": serving})
+
+
+@pytest.fixture
+def connections(server: Any) -> Iterator[dict[str, list[http.client.HTTPConnection]]]:
+    """Open ones, by the role of the gateway that has them: the one that runs while the other is stopped."""
+    host, port = server.address().split(":")
+    with ExitStack() as stack:
+        found = {}
+        for role, other in zip(ROLES, reversed(ROLES), strict=True):
+            opened = [http.client.HTTPConnection(host, int(port), timeout=30) for _ in range(CONNECTIONS)]
+            os.kill(server.pid(other), signal.SIGSTOP)
+            try:
+                with ThreadPoolExecutor(CONNECTIONS) as pool:
+                    [*pool.map(ask, opened)]
+            finally:
+                os.kill(server.pid(other), signal.SIGCONT)
+            for one in opened:
+                stack.enter_context(closing(one))
+            found[role] = opened
+        yield found
+
+
+def ask(connection: http.client.HTTPConnection, rows: int = 1) -> None:
+    """One request, whose answer must be right."""
+    values = np.random.default_rng().random((rows, 4), "f4")
+    tensor = {"name": "x", "shape": [rows, 4], "datatype": "FP32", "data": values.tolist()}
+    connection.request("POST", "/v2/models/ensemble/infer", json.dumps({"inputs": [tensor]}))
+    answer = connection.getresponse()
+    body = json.loads(answer.read())
+    assert answer.status == 200, body
+    expected = values.mean(axis=1, keepdims=True) + np.arange(3) / 3
+    np.testing.assert_allclose(np.reshape(body["outputs"][0]["data"], (rows, 3)), expected, rtol=1e-5)
+
+
+def test_one_dies_and_no_request_of_the_other_is_lost(server: Any, connections: dict[str, list[Any]]) -> None:
+    before = answered(server)
+    stop, counts = threading.Event(), dict.fromkeys(ROLES, 0)
+
+    def go_on(role: str, connection: http.client.HTTPConnection) -> None:
+        while not stop.is_set():
+            try:
+                ask(connection, rows=1 + counts[role] % 9)
+            except (ConnectionError, http.client.HTTPException):
+                assert role == ROLES[1], "this one's gateway lives"
+                return
+            counts[role] += 1
+
+    with ThreadPoolExecutor(8) as pool:
+        clients = [pool.submit(go_on, role, one) for role in ROLES for one in connections[role]]
+        try:
+            server.until(lambda: min(counts.values()) > 20)
+            pid = server.pid(ROLES[1])
+            os.kill(pid, signal.SIGKILL)
+            server.until(lambda: server.pid(ROLES[1]) not in (None, pid))
+            seen = counts[ROLES[0]]
+            server.until(lambda: counts[ROLES[0]] > seen + 20)
+        finally:
+            stop.set()
+        for client in clients:
+            client.result(30)
+    # What the dead gateway had counted is not lost with it; it may have died before it sent its last answers.
+    assert 0 <= answered(server) - before - sum(counts.values()) <= 4
+    server.until(lambda: [*server.metric("ensemble_inference_pending_request_count").values()] == [0])
+
+
+def answered(server: Any) -> float:
+    (count,) = server.metric("ensemble_inference_request_success_total").values()
+    return float(count)
+
+
+def test_every_connection_tells_of_all_requests(server: Any, connections: dict[str, list[Any]]) -> None:
+    total = answered(server)
+    for role in ROLES:
+        ask(connections[role][0], rows=2)
+    for role in ROLES:
+        for path in ("/v2/models/ensemble/stats", "/v2/ensemble/status"):
+            connections[role][0].request("GET", path)
+            document = json.loads(connections[role][0].getresponse().read())
+            if path.endswith("stats"):
+                assert document["model_stats"][0]["execution_count"] == total + 2
+            else:
+                assert document["requests"] == total + 2
+
+
+def test_a_region_works_over_every_connection(server: Any, connections: dict[str, list[Any]]) -> None:
+    key = f"/ensembles-gateways-{os.getpid()}"
+    made = shared.create_shared_memory_region("ours", key, 64)
+    try:
+        shared.set_shared_memory_region(made, [np.ones((1, 4), "f4")])
+        with tritonclient.http.InferenceServerClient(server.address()) as client:
+            client.register_system_shared_memory("ours", key, 64)
+        tensor = {"name": "x", "shape": [1, 4], "datatype": "FP32"}
+        place = {"shared_memory_region": "ours", "shared_memory_byte_size": 16}
+        body = json.dumps({"inputs": [tensor | {"parameters": place}]})
+        for role in (*ROLES, *ROLES):
+            connections[role][0].request("POST", "/v2/models/ensemble/infer", body)
+            answer = connections[role][0].getresponse()
+            assert answer.status == 200, answer.read()
+            np.testing.assert_allclose(json.loads(answer.read())["outputs"][0]["data"], 1 + np.arange(3) / 3)
+        connections[ROLES[1]][0].request("POST", "/v2/systemsharedmemory/unregister")
+        assert connections[ROLES[1]][0].getresponse().read() == b""
+        connections[ROLES[0]][0].request("POST", "/v2/models/ensemble/infer", body)
+        assert b"no region 'ours' is registered" in connections[ROLES[0]][0].getresponse().read()
+    finally:
+        shared.destroy_shared_memory_region(made)
+
+
+def test_each_serves_grpc_with_a_certificate(
+    serve: Callable[..., Any], quick_config: dict[str, Any], tmp_path: Path
+) -> None:
+    (port,), (made, key) = free_ports(1), certificate(tmp_path, "server", "IP:127.0.0.1")
+    files = {"certificateFile": str(made), "keyFile": str(key)}
+    server = serve({**quick_config, "serving": {"gateways": 2, "grpcPort": port, "tls": files}})
+    host, own = server.address().split(":")
+    ssl.get_server_certificate((host, int(own)))  # it answers, and so does the port beside it
+    tensor = tritonclient.grpc.InferInput("x", [1, 4], "FP32")
+    tensor.set_data_from_numpy(np.ones((1, 4), "f4"))
+    said = [json.loads(line) for line in server.log.read_text().splitlines() if line.startswith("{")]
+    gateways = {entry["process"] for entry in said if entry["message"].startswith("gRPC of")}
+    assert len(gateways) == len(ROLES)
+    for stopped in gateways:
+        os.kill(stopped, signal.SIGSTOP)
+        try:
+            with tritonclient.grpc.InferenceServerClient(
+                f"127.0.0.1:{port}",
+                ssl=True,
+                root_certificates=str(made),
+                channel_args=[("grpc.use_local_subchannel_pool", 1)],
+            ) as client:
+                answer = client.infer("ensemble", [tensor], client_timeout=30).as_numpy("y")
+        finally:
+            os.kill(stopped, signal.SIGCONT)
+        np.testing.assert_allclose(answer, [1 + np.arange(3) / 3], rtol=1e-6)
+
+
+def test_all_drain_on_sigterm(server: Any, connections: dict[str, list[Any]]) -> None:
+    for role in ROLES:
+        ask(connections[role][0])
+    with urllib.request.urlopen(f"http://{server.address()}/v2/health/ready", timeout=30) as answer:
+        assert answer.status == 200
+    server.process.send_signal(signal.SIGTERM)
+    assert server.process.wait(30) == 0
+    server.assert_gone()

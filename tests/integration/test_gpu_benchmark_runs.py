@@ -1,0 +1,30 @@
+"""`make bench-gpu` goes through on a machine with a GPU: here one that is not there, with small models."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from support.gpu.stub_libraries import environment
+
+BENCHMARK = Path(__file__).parents[2] / "benchmarks" / "gpu.py"
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_every_side_that_can_run_has_a_figure(tmp_path: Path) -> None:
+    """LitServe and mosec are measured only where there are wheels of them; that is no reason to fail."""
+    options = ["--small", "--ensembles", "D", "--seconds", "0.5", "--rounds", "1", "--record", tmp_path / "table.md"]
+    done = subprocess.run(
+        [sys.executable, BENCHMARK, *options], env=os.environ | environment(tmp_path), capture_output=True, text=True
+    )
+    assert done.returncode == 0, done.stderr[-3000:]
+    rows = [line.split(" | ") for line in (tmp_path / "table.md").read_text().splitlines() if line.startswith("| D")]
+    found = {side: rate for _, side, rate, *_ in rows}
+    assert len(found) == 9
+    missing = {side for side, rate in found.items() if rate.startswith("not measured")}
+    assert missing <= {"LitServe", "mosec"}, found

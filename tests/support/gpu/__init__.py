@@ -1,0 +1,1 @@
+"""Stubs of NVIDIA libraries, on which the GPU tests run without a GPU."""

@@ -1,0 +1,279 @@
+"""The public surface, read from the code: `python tests/support/surface.py > tests/unit/surface/released.tsv`.
+
+One line each: what kind of thing, its name, and what is promised of it in JSON. `released.tsv` holds what the released
+versions had; it only ever grows, by being written anew at a release.
+"""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+import inspect
+import json
+import os
+import pkgutil
+import re
+import tomllib
+from collections.abc import Iterator
+from enum import Enum
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
+from typing import Any
+
+import typer
+import yaml
+from pydantic import BaseModel
+from pydantic_core import PydanticUndefined
+
+ROOT = Path(__file__).parents[2]
+MODULES = (
+    "ensemble_runtime.config",
+    "ensemble_runtime.errors",
+    "ensemble_operator.api",
+    "ensemble_operator.planner",
+    "ensemble_operator.profiles.profile",
+    "ensemble_operator.inventory.device",
+)
+"""What programs may import, with all modules below them."""
+BOUNDS = ("minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum", "maxLength", "minItems", "maxItems")
+
+Line = tuple[str, str, dict[str, Any]]
+
+
+def surface() -> Iterator[Line]:
+    """All of it."""
+    yield from _commands()
+    yield from _documents()
+    yield from _endpoints()
+    yield from _metrics()
+    yield from _words()
+    yield from _chart()
+    yield from _settings()
+    yield from _package()
+    for name in MODULES:
+        yield from _module(importlib.import_module(name))
+
+
+def _commands() -> Iterator[Line]:
+    from ensemble_operator.cli import kubectl, main
+    from ensemble_runtime.__main__ import _build_parser
+
+    for program, app in (("ensemblectl", main.app), ("kubectl-ensemble", kubectl.app)):
+        yield from _click(program, typer.main.get_command(app))
+    yield from _argparse("ensemble-runtime", _build_parser())
+
+
+def _click(name: str, command: Any) -> Iterator[Line]:
+    yield "command", name, {}
+    position = 0
+    for parameter in command.params:
+        default = parameter.default
+        promise: dict[str, Any] = {"required": parameter.required}
+        if isinstance(default, Enum):
+            promise |= {"enum": [choice.value for choice in type(default)], "default": default.value}
+        elif isinstance(default, (str, int, float, bool)):
+            promise["default"] = default
+        flags = [*parameter.opts, *parameter.secondary_opts]
+        if parameter.param_type_name == "argument":
+            flags, position = [f"<{position}>"], position + 1
+        for flag in flags:
+            yield "option", f"{name} {flag}", promise
+    for below, inner in sorted(getattr(command, "commands", {}).items()):
+        yield from _click(f"{name} {below}", inner)
+
+
+def _argparse(name: str, parser: argparse.ArgumentParser) -> Iterator[Line]:
+    yield "command", name, {}
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for below, inner in sorted(action.choices.items()):
+                yield from _argparse(f"{name} {below}", inner)
+            continue
+        for flag in action.option_strings or [f"<{action.dest}>"]:
+            yield "option", f"{name} {flag}", {"required": action.required}
+
+
+def _documents() -> Iterator[Line]:
+    from ensemble_operator.api.crd import crds
+    from ensemble_operator.cli.local.measured_plans import _StoredPlans
+    from ensemble_operator.profiles.store import _StoredProfile
+    from ensemble_runtime.config import RuntimeConfig
+    from ensemble_runtime.partition.report import PartitionRequest
+    from ensemble_runtime.profiling.interference import PairsRequest
+    from ensemble_runtime.profiling.profiler import FetchRequest, ProfileRequest
+
+    for crd in crds().values():
+        kind, version = crd["spec"]["names"]["kind"], crd["spec"]["versions"][0]
+        names = [crd["spec"]["names"]["plural"], *crd["spec"]["names"]["shortNames"]]
+        promise = {"subresources": sorted(version.get("subresources", ())), "names": names}
+        yield "crd", f"{crd['spec']['group']}/{version['name']} {kind}", promise
+        yield from _fields("field", kind, version["schema"]["openAPIV3Schema"], {})
+        for column in version["additionalPrinterColumns"]:
+            yield "column", f"{kind} {column['name']}", {}
+    documents: dict[str, type[BaseModel]] = {
+        model.__name__: model for model in (RuntimeConfig, FetchRequest, ProfileRequest, PairsRequest, PartitionRequest)
+    }
+    for name, model in (documents | {"file of a profile": _StoredProfile, "file of a plan": _StoredPlans}).items():
+        schema = model.model_json_schema(by_alias=True)
+        yield from _fields("field", name, schema, schema.get("$defs", {}))
+
+
+def _fields(kind: str, path: str, node: dict[str, Any], defs: dict[str, Any]) -> Iterator[Line]:
+    """Every field below a node of a JSON schema, with its types and bounds."""
+    for name, inner in node.get("properties", {}).items():
+        forms = [_resolved(form, defs) for form in inner.get("anyOf", [inner])]
+        promise: dict[str, Any] = {
+            "type": sorted({form["type"] for form in forms if "type" in form} - {"null"}),
+            "required": name in node.get("required", ()),
+        }
+        values = [value for form in forms for value in form.get("enum", ())]
+        promise |= {"enum": values} if values else {}
+        promise |= {"default": inner["default"]} if isinstance(inner.get("default"), (str, int, float, bool)) else {}
+        promise |= {bound: form[bound] for form in forms for bound in BOUNDS if bound in form}
+        yield kind, f"{path}.{name}", promise
+        for form in forms:
+            yield from _fields(kind, f"{path}.{name}", form, defs)
+            if isinstance(form.get("items"), dict):
+                yield from _fields(kind, f"{path}.{name}[]", _resolved(form["items"], defs), defs)
+
+
+def _resolved(node: dict[str, Any], defs: dict[str, Any]) -> dict[str, Any]:
+    reference = node.get("$ref") or next((part["$ref"] for part in node.get("allOf", ()) if "$ref" in part), None)
+    return {**defs[reference.rpartition("/")[2]], **node} if reference else node
+
+
+def _endpoints() -> Iterator[Line]:
+    from ensemble_runtime.config import Serving
+    from ensemble_runtime.gateway.http.app import build_app
+    from ensemble_runtime.gateway.protocol.parser import REQUEST_PARAMETERS, SIGNALS
+
+    for role, shard in (("route", None), ("route of a shard", object())):
+        inference: Any = SimpleNamespace(
+            config=SimpleNamespace(shard=shard, serving=Serving()), pipeline=None, clients=None
+        )
+        for route in build_app(inference).router.routes():
+            assert route.resource is not None
+            yield role, f"{route.method} {route.resource.canonical}", {}
+    for parameter in sorted(REQUEST_PARAMETERS):
+        yield "parameter", parameter, {}
+    for signal in SIGNALS:
+        yield "output", f"disagreement.{signal}", {}
+
+
+def _metrics() -> Iterator[Line]:
+    """Of the runtime and of the operator, each with its labels; all that only some ensembles have is there once."""
+    from ensemble_operator.controller.metrics import Metrics
+    from ensemble_runtime.dispatch.port import Agreement, CellStatus, Health, RemoteStatus
+    from ensemble_runtime.gateway.telemetry.counters import RequestCounters
+    from ensemble_runtime.gateway.telemetry.prometheus import EnsembleCollector
+
+    cell = CellStatus("device", "member", 1, "Ready", os.getpid(), 0, 0, 0, 0.0, 0, "")
+    remote, shadow = RemoteStatus("remote", "", 0, 0, 0, 0, 0), Agreement("shadow", 0, 0.0, 0.0)
+    health = Health(True, "", (cell,), {}, {"member": 0}, (remote,), (shadow,))
+    config = SimpleNamespace(name="", version="")
+    pipeline: Any = SimpleNamespace(config=config, in_flight=0, health=lambda: health)
+    counters = RequestCounters(["member"])
+    counters.lacked(["member"])
+    operator = Metrics()
+    operator.request("GET", "pods", 200)
+    operator.show_devices({("type", "used"): 1})
+    operator.show_ensembles([])
+    for counted in (operator.errors, operator.events, operator.last_event):
+        counted.labels("")
+    samples = {
+        sample.name: sorted(sample.labels)
+        for metric in (*EnsembleCollector(pipeline, counters).collect(), *operator.registry.collect())
+        for sample in metric.samples
+        if not sample.name.endswith("_created")
+    }
+    for name, labels in samples.items():
+        yield "metric", name, {"labels": labels}
+
+
+def _words() -> Iterator[Line]:
+    """Labels, annotations and reasons of conditions, which other programs select by."""
+    sources = {path: path.read_text() for path in sorted((ROOT / "operator").rglob("*.py"))}
+    marks = {mark for text in sources.values() for mark in re.findall(r'"(?:ensembles\.dev|{GROUP})/([a-z]+)"', text)}
+    for mark in sorted(marks):
+        yield "label", f"ensembles.dev/{mark}", {}
+    said = [text for path, text in sources.items() if path.parent.name == "controller"]
+    for reason in sorted({word for text in said for word in re.findall(r'"([A-Z][a-z]+[A-Za-z]*)"', text)}):
+        yield "reason", reason, {}
+
+
+def _chart() -> Iterator[Line]:
+    def leaves(path: str, node: Any) -> Iterator[Line]:
+        if isinstance(node, dict) and node:
+            for name, inner in node.items():
+                yield from leaves(f"{path}.{name}" if path else name, inner)
+        else:
+            yield "value", path, {"default": node}
+
+    yield from leaves("", yaml.safe_load((ROOT / "charts/ensembles/values.yaml").read_text()))
+
+
+def _settings() -> Iterator[Line]:
+    from ensemble_operator.cli import command_errors
+    from ensemble_operator.controller.settings import PREFIX, Settings, SettingsError
+    from ensemble_runtime import errors
+
+    for name, field in Settings.model_fields.items():
+        default = {} if field.default is PydanticUndefined else {"default": field.default}
+        yield "environment", PREFIX + name.upper(), {"required": field.is_required(), **default}
+    for error in [*vars(errors).values(), *vars(command_errors).values(), SettingsError]:
+        if isinstance(error, type) and issubclass(error, errors.EnsembleError):
+            yield "exit code", error.__name__, {"default": error.exit_code}
+
+
+def _package() -> Iterator[Line]:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    yield "python", "3", {"minimum": int(project["requires-python"].removeprefix(">=3."))}
+    for marker in ROOT.glob("*/*/py.typed"):
+        yield "typed", marker.parent.name, {}
+    for extra in project["optional-dependencies"]:
+        yield "extra", extra, {}
+    for script in project["scripts"]:
+        yield "script", script, {}
+
+
+def _module(module: ModuleType) -> Iterator[Line]:
+    yield "module", module.__name__, {}
+    for name, thing in sorted(vars(module).items()):
+        if name.startswith("_") or inspect.ismodule(thing):
+            continue
+        home = getattr(thing, "__module__", None)
+        if isinstance(home, str) and not home.startswith("ensemble_"):
+            continue  # what a module imports from elsewhere is not its own
+        if home and home != module.__name__ and module.__name__ != "ensemble_runtime.config":
+            # What a module imports is promised of `config` alone, which gathers; elsewhere it only may have moved.
+            yield "import", f"{module.__name__}.{name}", _signature(thing)
+            continue
+        yield "name", f"{module.__name__}.{name}", _signature(thing)
+        if isinstance(thing, type):
+            for inner in sorted(key for key in vars(thing) if not key.startswith("_")):
+                member = inspect.getattr_static(thing, inner)
+                callable_ = member if inspect.isfunction(member) else getattr(member, "__func__", None)
+                yield "name", f"{module.__name__}.{name}.{inner}", _signature(callable_) if callable_ else {}
+    for below in pkgutil.iter_modules(getattr(module, "__path__", ())):
+        yield from _module(importlib.import_module(f"{module.__name__}.{below.name}"))
+
+
+def _signature(thing: Any) -> dict[str, Any]:
+    if isinstance(thing, type) and issubclass(thing, BaseModel):
+        return {
+            "parameters": [
+                [name, "KEYWORD_ONLY", not field.is_required()] for name, field in thing.model_fields.items()
+            ]
+        }
+    try:
+        parameters = inspect.signature(thing).parameters.values() if callable(thing) else ()
+    except ValueError:
+        return {}
+    listed = [[one.name, one.kind.name, one.default is not one.empty or "VAR_" in one.kind.name] for one in parameters]
+    return {"parameters": listed} if listed else {}
+
+
+if __name__ == "__main__":
+    for one, name, promise in surface():
+        if one != "import":
+            print(one, name, json.dumps(promise, sort_keys=True, default=str), sep="\t")

@@ -1,0 +1,128 @@
+"""Runs a command in a network, process and mount namespace of its own: nothing leaves the machine, nothing outlives it.
+
+`python tests/support/testbed/enclosure.py pytest tests/cluster` first builds what needs a network, then goes inside. Where
+the machine cannot do it, one line says why and the command runs outside: tests that need the machines then skip.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import platform
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import NoReturn
+
+if __name__ == "__main__":
+    sys.path.insert(0, str(Path(__file__).parents[2]))
+
+from support.testbed import binaries, images
+
+MARK = "ENSEMBLES_ENCLOSED"
+PROGRAMS = binaries.ALL
+"""All that the tests want: inside, nothing can be built."""
+PACKAGES = {
+    "buildah": "buildah",
+    "debootstrap": "debootstrap",
+    "gcc": "gcc",
+    "ip": "iproute2",
+    "ipset": "ipset",
+    "iptables": "iptables",
+    "runc": "runc",
+    "unshare": "util-linux",
+}
+CNI = Path("/usr/lib/cni")
+ROOT = Path(__file__).parents[3]
+
+
+def inside() -> bool:
+    """Whether this process runs in an enclosure already."""
+    return MARK in os.environ
+
+
+def archives() -> list[Path]:
+    """The images that were built before this enclosure was entered, for its nodes to load."""
+    return [Path(path) for path in os.environ[MARK].split(os.pathsep)]
+
+
+def lacking() -> list[str]:
+    """All that this machine lacks for real nodes, a line each."""
+    if sys.platform != "linux" or os.geteuid() != 0:
+        return ["real nodes need root on Linux"]
+    absent = [package for tool, package in PACKAGES.items() if shutil.which(tool) is None]
+    if not (CNI / "ptp").exists():
+        absent.append("containernetworking-plugins")
+    programs = binaries.missing(PROGRAMS)
+    return ([f"apt-get install {' '.join(sorted(absent))}"] if absent else []) + ([programs] if programs else [])
+
+
+def missing() -> str | None:
+    """One line that says what this machine lacks for real nodes; None where nothing."""
+    return next(iter(lacking()), None)
+
+
+def check() -> int:
+    """Say all that is missing, before anything is installed; 1 where something is."""
+    wanted = [f"Python 3.11 or newer (this is {platform.python_version()})"] if sys.version_info < (3, 11) else []
+    if importlib.util.find_spec("ensurepip") is None:
+        wanted.append("apt-get install python3-venv")
+    if found := [*wanted, *lacking()]:
+        print("this machine cannot bring real nodes up yet:", *(f"  {line}" for line in found), sep="\n")
+        print("any cluster will do instead: see docs/install.md")
+    return len(found[:1])
+
+
+def announce() -> int:
+    """Say what the first `make test` of a machine does before any test runs, and what it cannot do here."""
+    for line in lacking():
+        print(f"tests on real nodes are left out: {line}")
+    if not (ROOT / ".venv").exists():
+        print("a virtual environment with the tools, torch among them, is made once: about 3 minutes")
+    if to_build := binaries.unbuilt(PROGRAMS):
+        print(to_build)
+    return 0
+
+
+def enter(command: list[str], images: list[Path]) -> NoReturn:
+    """This process becomes the enclosure and ends with the command's exit code; all inside ends with it."""
+    marked = os.environ | {MARK: os.pathsep.join(map(str, images))}
+    flags = ["--net", "--pid", "--fork", "--kill-child", "--mount", "--mount-proc"]
+    os.execvpe("unshare", ["unshare", *flags, "--", sys.executable, __file__, "--inside", *command], marked)
+
+
+def _supervise(command: list[str]) -> int:
+    """The first process of the namespace: brings loopback up, and buries whatever containers leave behind."""
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    process = subprocess.Popen(command)
+    while True:
+        try:
+            pid, status = os.wait()
+        except KeyboardInterrupt:  # the command got it as well, and decides
+            continue
+        if pid == process.pid:
+            return os.waitstatus_to_exitcode(status)
+
+
+def main(arguments: list[str]) -> int:
+    """The command line."""
+    if arguments[0] == "--inside":
+        return _supervise(arguments[1:])
+    if arguments[0] == "--check":
+        return check()
+    if arguments[0] == "--announce":
+        return announce()
+    if why := missing():
+        print(f"no real nodes here: {why}", file=sys.stderr, flush=True)
+        return 1 if os.environ.get("CI") == "true" else subprocess.run(arguments).returncode
+
+    def say(line: str) -> None:
+        print(line, flush=True)
+
+    binaries.provide(PROGRAMS, say)
+    enter(arguments, images.provide(images.PROJECT, say))
+
+
+if __name__ == "__main__":
+    raise SystemExit(abs(main(sys.argv[1:])))
