@@ -1,0 +1,114 @@
+"""The `Engine` extension point: a faster way to execute a loaded model on a device.
+
+An engine registers in the entry-point group ``ensembles.engines`` as ``<framework>.<kind>.<name>``. The framework is
+the ``framework`` attribute of the loaded model, such as ``onnx`` or ``torch``. The kind determines when the engine is
+tried, and its types:
+
+================  ==========================  ===============================================================
+kind              target                      result
+================  ==========================  ===============================================================
+``cpu``, ``gpu``  `ModelTarget`               A `Model` that replaces the member's.
+``fusion``        `fusion.group.FusionGroup`  A `Model` that returns the outputs of all members, in order.
+``stream``        `cuda.streams.StreamTarget` A `cuda.streams.StreamModel`.
+================  ==========================  ===============================================================
+
+An engine is imported only when a model of its framework needs its kind, so its module may import heavy libraries.
+It does not verify or time its result: `autotune.autotune` does.
+
+Example::
+
+    # [project.entry-points."ensembles.engines"]
+    # "onnx.cpu.openvino" = "my_package:OpenVinoEngine"
+    class OpenVinoEngine(Engine[ModelTarget, Model]):
+        def applies(self, target: ModelTarget) -> bool:
+            return target.member.precision.full
+
+        def build(self, target: ModelTarget) -> Model:
+            return OpenVinoModel(target.path, target.inputs, target.outputs)
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any, Generic, TypeVar
+
+from ensemble_runtime.backends.base import Model
+from ensemble_runtime.config import Device, Member, TensorSpec
+
+TargetT = TypeVar("TargetT")
+ResultT = TypeVar("ResultT")
+
+
+@dataclass(frozen=True, slots=True)
+class ModelTarget:
+    """A member's reference model, as its backend loaded it."""
+
+    member: Member
+    model: Model
+    path: Path
+    inputs: tuple[TensorSpec, ...]
+    outputs: tuple[TensorSpec, ...]
+    device: Device
+    scratch: dict[str, Any] = field(default_factory=dict)
+    """Intermediate results that engines share. They are released when autotuning ends."""
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate(Generic[ResultT]):
+    """An engine bound to a target, ready for `autotune`. See `Engine` for the fields."""
+
+    name: str
+    build: Callable[[], ResultT | None]
+    max_time_ratio: float | None = 1.0
+    tolerance: float | None = None
+    propagates_out_of_memory: bool = False
+    close: Callable[[ResultT], None] | None = None
+
+
+class Engine(ABC, Generic[TargetT, ResultT]):
+    """Builds an optimized equivalent of a loaded model."""
+
+    priority: int = 100
+    """Engines of one framework and kind are tried in ascending order."""
+    max_time_ratio: float | None = 1.0
+    """The engine is selected if it takes at most this multiple of the best time so far. None selects it untimed."""
+    propagates_out_of_memory: bool = False
+    """Whether running out of memory fails the load. By default it only skips the engine."""
+
+    def __init__(self, name: str) -> None:
+        """Create the engine under the name of its entry point."""
+        self.name = name
+
+    @abstractmethod
+    def applies(self, target: TargetT) -> bool:
+        """Return whether the engine is worth building for the target. This must be cheap and free of side effects."""
+
+    @abstractmethod
+    def build(self, target: TargetT) -> ResultT | None:
+        """Build the optimized model, or return None if the model turns out to be unsupported.
+
+        Raises:
+            Exception: Any error of the underlying library. `autotune` logs it and skips the engine.
+        """
+
+    def tolerance(self, target: TargetT) -> float | None:
+        """Return the allowed relative error of the outputs, or None for the default of the member's precision."""
+        return None
+
+    def close(self, result: ResultT) -> None:  # an optional hook
+        """Release a result that was not selected. Override this if dropping the reference is not enough."""
+
+    def bind(self, target: TargetT) -> Candidate[ResultT]:
+        """Return the candidate that builds this engine for the target."""
+        return Candidate(
+            self.name,
+            partial(self.build, target),
+            self.max_time_ratio,
+            self.tolerance(target),
+            self.propagates_out_of_memory,
+            self.close,
+        )
