@@ -15,7 +15,6 @@ import psutil
 from numpy.typing import NDArray
 from serving import processor_seconds
 
-from ensemble_runtime.gateway.grpc.framing import framed
 from ensemble_runtime.gateway.grpc.messages import INFERENCE_SERVICE, message_class
 
 WARM = 1
@@ -45,7 +44,8 @@ def infer(port: int, process: psutil.Process, model: str, rows: NDArray[np.float
     """A `ModelInfer` with one raw input `x`."""
     request = message_class("inference.ModelInferRequest")(model_name=model, raw_input_contents=[rows.tobytes()])
     request.inputs.add(name="x", datatype="FP32", shape=rows.shape)
-    return GrpcTarget(port, process, framed(request.SerializeToString()))
+    message = request.SerializeToString()
+    return GrpcTarget(port, process, b"\0" + len(message).to_bytes(4, "big") + message)
 
 
 def h2load(target: GrpcTarget, connections: int, seconds: float) -> GrpcLoad:

@@ -14,13 +14,11 @@ from mmap import MAP_ANONYMOUS, MAP_PRIVATE, mmap
 from time import perf_counter_ns
 from typing import Any, Protocol
 
-# Memory for long bodies that are gathered outside the arena.
-#
-# A growing `bytearray` is copied now and then, 32 MiB at a time at the last, and everybody else would wait for that.
-
-
 LARGE_BODY_BYTES = 1 << 20
 """Shorter ones are copied in no time."""
+_MAX_OVERTAKES = 32
+_POLL_SECONDS = 0.01
+"""Rows also become free without the gateway's doing, as when a process that held some has reported."""
 
 
 class LargeBodyBuffer:
@@ -28,10 +26,10 @@ class LargeBodyBuffer:
 
     __slots__ = ("_memory", "_size")
 
-    def __init__(self, begin: bytes | bytearray, most: int) -> None:
-        self._memory = mmap(-1, most, MAP_PRIVATE | MAP_ANONYMOUS)
+    def __init__(self, initial: bytes | bytearray, max_bytes: int) -> None:
+        self._memory = mmap(-1, max_bytes, MAP_PRIVATE | MAP_ANONYMOUS)
         self._size = 0
-        self.extend(begin)
+        self.extend(initial)
 
     def __len__(self) -> int:
         return self._size
@@ -52,32 +50,27 @@ def view_body(body: bytearray | LargeBodyBuffer) -> memoryview:
     return memoryview(body) if isinstance(body, bytearray) else body.view()
 
 
-_MAX_OVERTAKES = 32
-_POLL_SECONDS = 0.01
-"""Rows also become free without the gateway's doing, as when a process that held some has reported."""
-
-
 class QueuedRequest(Protocol):
     """A request as the queue sees it."""
 
     @property
-    def over(self) -> bool:
+    def is_done(self) -> bool:
         """Whether it has ended, and needs no room."""
 
-    def admit(self, room: Any) -> None:
-        """There is room: what `find` has found."""
+    def admit(self, grant: Any) -> None:
+        """There is room: what `allocate` has found."""
 
-    def turn_away(self) -> None:
+    def reject(self) -> None:
         """There was none in time."""
 
 
 @dataclass(order=True, slots=True)
 class _QueueEntry:
     rank: float
-    number: int
-    until: int = field(compare=False)
+    sequence: int
+    deadline_ns: int = field(compare=False)
     request: QueuedRequest = field(compare=False)
-    find: Callable[[], Any] = field(compare=False)
+    allocate: Callable[[], Any] = field(compare=False)
     passed: int = field(default=0, compare=False)
 
 
@@ -87,23 +80,23 @@ class AdmissionQueue:
     def __init__(self) -> None:
         self.entries: list[_QueueEntry] = []
         """The requests that wait; every request checks whether it is empty."""
-        self._number = 0
+        self._sequence = 0
         self._admitting = False
         self._timer: asyncio.TimerHandle | None = None
 
-    def enter(self, request: QueuedRequest, priority: int, until: int, find: Callable[[], Any]) -> None:
+    def enqueue(self, request: QueuedRequest, priority: int, deadline_ns: int, allocate: Callable[[], Any]) -> None:
         """Add a request.
 
         Args:
             request: The one that waits.
             priority: As in the protocol: 1 before 2, and 0, the default, last.
-            until: When it is refused, on the clock of `perf_counter_ns`.
-            find: Allocates room; None if there is none.
+            deadline_ns: When it is refused, on the clock of `perf_counter_ns`.
+            allocate: Allocates room; None if there is none.
         """
-        self._number += 1
-        insort(self.entries, _QueueEntry(priority or float("inf"), self._number, until, request, find))
+        self._sequence += 1
+        insort(self.entries, _QueueEntry(priority or float("inf"), self._sequence, deadline_ns, request, allocate))
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(_POLL_SECONDS, self._look)
+            self._timer = asyncio.get_running_loop().call_later(_POLL_SECONDS, self._poll)
 
     def admit(self) -> None:
         """Some room may have become free."""
@@ -119,77 +112,72 @@ class AdmissionQueue:
     def _admit_one(self) -> bool:
         passed: list[_QueueEntry] = []
         for entry in self.entries:
-            lease = None if entry.request.over else entry.find()
-            if lease is not None or entry.request.over:
+            grant = None if entry.request.is_done else entry.allocate()
+            if grant is not None or entry.request.is_done:
                 self.entries.remove(entry)
-                if lease is not None:
+                if grant is not None:
                     for other in passed:
                         other.passed += 1
-                    entry.request.admit(lease)
+                    entry.request.admit(grant)
                 return True
             if entry.passed >= _MAX_OVERTAKES or len(passed) >= _MAX_OVERTAKES:
                 return False
             passed.append(entry)
         return False
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         self._timer = None
         now = perf_counter_ns()
-        late = [entry for entry in self.entries if entry.until <= now]
-        self.entries = [entry for entry in self.entries if entry.until > now]
-        for entry in late:
-            if not entry.request.over:
-                entry.request.turn_away()
+        expired = [entry for entry in self.entries if entry.deadline_ns <= now]
+        self.entries = [entry for entry in self.entries if entry.deadline_ns > now]
+        for entry in expired:
+            if not entry.request.is_done:
+                entry.request.reject()
         self.admit()
         if self.entries and self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(_POLL_SECONDS, self._look)
-
-
-# Memory for bodies that are gathered outside the arena, as JSON is: what is beyond it waits unread, as requests do.
-#
-# When it is full, many may have come in part, and none as a whole. One of them goes on all the same, then the next.
+            self._timer = asyncio.get_running_loop().call_later(_POLL_SECONDS, self._poll)
 
 
 class BufferedRequest(QueuedRequest, Protocol):
     """A body that is on its way."""
 
     @property
-    def unkept(self) -> int:
+    def pending_bytes(self) -> int:
         """How many bytes have come for which there was no memory."""
 
 
 class BodyMemoryBudget:
     """What all bodies take together."""
 
-    def __init__(self, most: int) -> None:
-        """`most` is in bytes."""
-        self._most = most
-        self._taken = 0
-        self._first: BufferedRequest | None = None
+    def __init__(self, max_bytes: int) -> None:
+        """`max_bytes` is in bytes."""
+        self._max_bytes = max_bytes
+        self._reserved = 0
+        self._exempt: BufferedRequest | None = None
         """The one that goes on although the memory is full."""
         self._queue = AdmissionQueue()
 
-    def take(self, body: BufferedRequest, size: int, *, small: bool = False) -> bool:
+    def try_reserve(self, body: BufferedRequest, size: int, *, is_small: bool = False) -> bool:
         """Take memory for so many bytes more, if there is some; a small body never waits for large ones."""
-        if not small and self._taken + size > self._most and body is not self._first:
+        if not is_small and self._reserved + size > self._max_bytes and body is not self._exempt:
             return False
-        self._taken += size
+        self._reserved += size
         return True
 
-    def wait(self, body: BufferedRequest, until: int) -> None:
-        """Admit it once there is memory for what has come; else turn it away at `until`, as `AdmissionQueue` does."""
-        self._queue.enter(body, 0, until, lambda: self._find(body))
+    def wait(self, body: BufferedRequest, deadline_ns: int) -> None:
+        """Admit it once there is memory for what has come; else turn it away at `deadline_ns`, as `AdmissionQueue` does."""
+        self._queue.enqueue(body, 0, deadline_ns, lambda: self._allocate(body))
         self._queue.admit()
 
-    def free(self, body: BufferedRequest, size: int) -> None:
+    def release(self, body: BufferedRequest, size: int) -> None:
         """A body is read, or needed no more."""
-        self._taken -= size
-        if self._first is body:
-            self._first = None
+        self._reserved -= size
+        if self._exempt is body:
+            self._exempt = None
         if self._queue.entries:
             self._queue.admit()
 
-    def _find(self, body: BufferedRequest) -> int | None:
-        if self._first is None and self._taken + body.unkept > self._most:
-            self._first = body
-        return body.unkept if self.take(body, body.unkept) else None
+    def _allocate(self, body: BufferedRequest) -> int | None:
+        if self._exempt is None and self._reserved + body.pending_bytes > self._max_bytes:
+            self._exempt = body
+        return body.pending_bytes if self.try_reserve(body, body.pending_bytes) else None

@@ -15,7 +15,11 @@ from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.gateway.errors import unauthorized
 from ensemble_runtime.shm.gateway_tables import ClientTable, SharedCounters
 
-# Tells whether files have changed: certificates and keys are renewed while the server runs.
+_NAME_PATTERN = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")
+_KEY_PATTERN = re.compile(r"[\x21-\x7e]{8,4096}")
+_BEARER_PREFIX = b"bearer "
+
+logger = logging.getLogger(__name__)
 
 
 class FileWatcher:
@@ -24,14 +28,14 @@ class FileWatcher:
     def __init__(self, paths: Iterable[str]) -> None:
         """Look for the first time."""
         self._paths = tuple(map(Path, paths))
-        self._seen = self._look()
+        self._previous = self._snapshot()
 
-    def changed(self) -> bool:
+    def has_changed(self) -> bool:
         """Whether any is another than the last time. A mounted Secret changes by links, which are followed."""
-        before, self._seen = self._seen, self._look()
-        return before != self._seen
+        before, self._previous = self._previous, self._snapshot()
+        return before != self._previous
 
-    def _look(self) -> frozenset[tuple[str, int, int, int]]:
+    def _snapshot(self) -> frozenset[tuple[str, int, int, int]]:
         return frozenset(_stat_file(file) for path in self._paths for file in list_files(path))
 
 
@@ -50,57 +54,50 @@ def _stat_file(file: Path) -> tuple[str, int, int, int]:
     return str(file), found.st_ino, found.st_mtime_ns, found.st_size
 
 
-_NAME_PATTERN = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")
-_KEY_PATTERN = re.compile(r"[\x21-\x7e]{8,4096}")
-_BEARER_PREFIX = b"bearer "
-
-logger = logging.getLogger(__name__)
-
-
 class ApiClient:
     """One client: what it has asked for, and what it still waits for, at all gateways together."""
 
-    __slots__ = ("_in_flight", "_line", "_requests", "most", "name")
+    __slots__ = ("_in_flight", "_requests", "_slot", "max_requests", "name")
 
-    def __init__(self, name: str, most: int | None, lines: ClientTable | None = None, gateway: int = 0) -> None:
-        """`lines`: where several gateways count; without one each counts for itself."""
+    def __init__(self, name: str, max_requests: int | None, table: ClientTable | None = None, gateway: int = 0) -> None:
+        """`table`: where several gateways count; without one each counts for itself."""
         self.name = name
-        self.most = most
-        line = None if lines is None else lines.of(name)
-        shared = lines is not None and line is not None
-        self._line = line or 0
-        self._requests = SharedCounters(lines.requests, gateway) if lines and shared else SharedCounters.alone(1)
-        self._in_flight = SharedCounters(lines.in_flight, gateway) if lines and shared else SharedCounters.alone(1)
+        self.max_requests = max_requests
+        line = None if table is None else table.of(name)
+        shared = table is not None and line is not None
+        self._slot = line or 0
+        self._requests = SharedCounters(table.requests, gateway) if table and shared else SharedCounters.alone(1)
+        self._in_flight = SharedCounters(table.in_flight, gateway) if table and shared else SharedCounters.alone(1)
 
     @property
     def requests(self) -> int:
         """All that it has asked."""
-        return self._requests.total(self._line)
+        return self._requests.total(self._slot)
 
     @property
     def in_flight(self) -> int:
         """Those that are not answered yet."""
-        return self._in_flight.total(self._line)
+        return self._in_flight.total(self._slot)
 
     @property
-    def crowded(self) -> bool:
+    def is_over_limit(self) -> bool:
         """Whether it has more requests in flight than it may."""
-        return self.most is not None and self.in_flight > self.most
+        return self.max_requests is not None and self.in_flight > self.max_requests
 
     def begin(self) -> None:
         """A request of it has come."""
-        self._requests.own[self._line] += 1
-        self._in_flight.own[self._line] += 1
+        self._requests.own[self._slot] += 1
+        self._in_flight.own[self._slot] += 1
 
     def end(self) -> None:
         """One is over."""
-        self._in_flight.own[self._line] -= 1
+        self._in_flight.own[self._slot] -= 1
 
 
 class ApiKeyStore:
     """All clients by their keys. Of a key only its digest is kept: looking one up tells nothing of the others."""
 
-    def __init__(self, keys: ApiKeys, lines: ClientTable | None = None, gateway: int = 0) -> None:
+    def __init__(self, keys: ApiKeys, table: ClientTable | None = None, gateway: int = 0) -> None:
         """Read the keys.
 
         Raises:
@@ -109,44 +106,44 @@ class ApiKeyStore:
         if keys.file is None:
             raise ManifestError("serving.apiKeys: expected a file; Secrets are only for a cluster")
         self._path = Path(keys.file)
-        self._new = partial(ApiClient, most=keys.max_requests, lines=lines, gateway=gateway)
+        self._create_client = partial(ApiClient, max_requests=keys.max_requests, table=table, gateway=gateway)
         self._files = FileWatcher([keys.file])
         self.by_name: dict[str, ApiClient] = {}
         self._by_digest: dict[bytes, ApiClient] = {}
-        self._take(read_keys(self._path))
+        self._set_keys(read_keys(self._path))
 
-    def known(self, authorization: bytes | None) -> ApiClient:
+    def authenticate(self, authorization: bytes | None) -> ApiClient:
         """The client that an Authorization header is of.
 
         Raises:
             RefusedError: It is nobody's, or there is none.
         """
         if (client := self.find(authorization)) is None:
-            raise unauthorized(sent=authorization is not None)
+            raise unauthorized(has_key=authorization is not None)
         return client
 
     def find(self, authorization: bytes | None) -> ApiClient | None:
         """The client that an Authorization header is of, if it is anybody's."""
-        given = authorization or b""
-        if given[: len(_BEARER_PREFIX)].lower() != _BEARER_PREFIX:
+        header = authorization or b""
+        if header[: len(_BEARER_PREFIX)].lower() != _BEARER_PREFIX:
             return None
-        return self._by_digest.get(_hash_key(given[len(_BEARER_PREFIX) :].strip()))
+        return self._by_digest.get(_hash_key(header[len(_BEARER_PREFIX) :].strip()))
 
     def refresh(self) -> bool:
         """Read the keys again if they have changed; whether they have. Keys that cannot be read change nothing."""
-        if not self._files.changed():
+        if not self._files.has_changed():
             return False
         try:
             keys = read_keys(self._path)
         except ManifestError as error:
             logger.error("the keys stay as they were: %s", error)
             return False
-        self._take(keys)
+        self._set_keys(keys)
         logger.info("%d clients have keys", len(keys))
         return True
 
-    def _take(self, keys: Mapping[str, str]) -> None:
-        self.by_name = {name: self.by_name.get(name) or self._new(name) for name in keys}
+    def _set_keys(self, keys: Mapping[str, str]) -> None:
+        self.by_name = {name: self.by_name.get(name) or self._create_client(name) for name in keys}
         self._by_digest = {_hash_key(key.encode()): self.by_name[name] for name, key in keys.items()}
 
 
@@ -195,9 +192,6 @@ def _hash_key(key: bytes) -> bytes:
     return sha256(key).digest()
 
 
-# The server's certificate: for HTTPS and gRPC, renewed while both run.
-
-
 class ServerCertificate:
     """A certificate with its key, as files."""
 
@@ -211,35 +205,32 @@ class ServerCertificate:
             raise ManifestError("serving.tls: expected certificateFile and keyFile; Secrets are only for a cluster")
         self._certificate, self._key = tls.certificate_file, tls.key_file
         self._files = FileWatcher([self._certificate, self._key])
-        self.https = self._loaded("http/1.1")
+        self.https = self._create_context()
         """It stays the same one when the files are renewed."""
-        self.grpc = self._loaded("h2")
-        """The same for gRPC."""
-        self.pem = self._read()
+        self.pem = self._read_pem()
         """Key and certificates, as grpcio takes them; another pair after each renewal."""
 
     def refresh(self) -> bool:
         """Serve new connections with the files as they are now; whether they are others. Faulty ones change nothing."""
-        if not self._files.changed():
+        if not self._files.has_changed():
             return False
         try:
-            self._loaded("http/1.1")
+            self._create_context()
         except ManifestError as error:
             logger.error("the certificate stays as it was: %s", error)
             return False
-        for context in (self.https, self.grpc):
-            context.load_cert_chain(self._certificate, self._key, password="")
-        self.pem = self._read()
+        self.https.load_cert_chain(self._certificate, self._key, password="")
+        self.pem = self._read_pem()
         logger.info("the certificate was renewed")
         return True
 
-    def _read(self) -> tuple[bytes, bytes]:
+    def _read_pem(self) -> tuple[bytes, bytes]:
         return Path(self._key).read_bytes(), Path(self._certificate).read_bytes()
 
-    def _loaded(self, protocol: str) -> ssl.SSLContext:
+    def _create_context(self) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
-        context.set_alpn_protocols([protocol])
+        context.set_alpn_protocols(["http/1.1"])
         try:
             # Without a password given here, OpenSSL would ask for that of an encrypted key on the terminal.
             context.load_cert_chain(self._certificate, self._key, password="")

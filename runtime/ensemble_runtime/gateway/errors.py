@@ -33,7 +33,7 @@ class RequestError(Exception):
         self.reason = reason
         self.retry_after = retry_after
 
-    def alone(self) -> RequestError:
+    def detach(self) -> RequestError:
         """Without the frames that it has passed. They know the body, and often who keeps this error: a cycle."""
         self.__traceback__ = self.__context__ = None
         return self
@@ -59,15 +59,15 @@ def load_parameters_unsupported(model: str) -> RequestError:
     return bad_request(f"'{model}' is served as it was started; load it without `parameters`")
 
 
-def unauthorized(sent: bool) -> RequestError:
+def unauthorized(has_key: bool) -> RequestError:
     """No key, or none that is known: 401."""
     expected = "expected the header `Authorization: Bearer KEY`, with a key of this server"
-    return RequestError(401, f"{'the key is unknown' if sent else 'no key'}; {expected}", FailureReason.INVALID)
+    return RequestError(401, f"{'the key is unknown' if has_key else 'no key'}; {expected}", FailureReason.INVALID)
 
 
-def too_many_requests(client: str, most: int) -> RequestError:
+def too_many_requests(client: str, limit: int) -> RequestError:
     """A client has as many requests in flight as it may: 429 with Retry-After."""
-    message = f"client '{client}' has {most} requests in flight, the most that it may (serving.apiKeys.maxRequests)"
+    message = f"client '{client}' has {limit} requests in flight, the most that it may (serving.apiKeys.maxRequests)"
     return RequestError(429, message, FailureReason.REJECTED, 1.0)
 
 

@@ -17,16 +17,15 @@ from ensemble_runtime.gateway.admission import LARGE_BODY_BYTES
 from ensemble_runtime.gateway.errors import FailureReason, RequestError, unavailable
 from ensemble_runtime.util.wire_elements import Array
 
-# Long arrays in the JSON of answers, written in pieces of which none holds the interpreter's lock for long.
-#
-# They are parts of the answer of their own: to join them would hold it, too.
-
-
 CHUNK_ELEMENTS = 16_384
 """Numbers or texts that are written at once, in a millisecond or two."""
 
 _ARRAY_PLACEHOLDER = token_hex(16).encode()
 """Marks the place of an array that is written apart; no client and no model can write it."""
+MIN_COMPRESS_BYTES = 1024
+"""Smaller bodies are not compressed: they fit into a packet."""
+ZLIB_WBITS = {"gzip": 16 + zlib.MAX_WBITS, "deflate": zlib.MAX_WBITS}
+_REASON_PHRASES = {status.value: status.phrase for status in HTTPStatus}
 
 
 class ChunkedArrayWriter:
@@ -37,18 +36,18 @@ class ChunkedArrayWriter:
         self.has_null = False
         """Whether a number may be missing in one."""
 
-    def data(self, values: Array, readable: Callable[[Array], Array | list[str]]) -> object:
+    def data(self, values: Array, to_json: Callable[[Array], Array | list[str]]) -> object:
         """What stands for the values of a tensor in the document that `orjson` writes.
 
         Args:
             values: All of them, flat.
-            readable: Makes of them what `orjson` can write.
+            to_json: Makes of them what `orjson` can write.
         """
         if values.size <= CHUNK_ELEMENTS:
-            return readable(values)
+            return to_json(values)
         parts = []
         for at in range(0, values.size, CHUNK_ELEMENTS):
-            text = orjson.dumps(readable(values[at : at + CHUNK_ELEMENTS]), option=orjson.OPT_SERIALIZE_NUMPY)
+            text = orjson.dumps(to_json(values[at : at + CHUNK_ELEMENTS]), option=orjson.OPT_SERIALIZE_NUMPY)
             self.has_null |= b"null" in text
             parts.append(memoryview(b"%b%b" % (b"," if at else b"[", text[1:-1])))
         self._texts.append([*parts, memoryview(b"]")])
@@ -72,13 +71,6 @@ def join_buffers(parts: Sequence[bytes | memoryview]) -> memoryview:
     return whole.data
 
 
-MIN_COMPRESS_BYTES = 1024
-"""Smaller bodies are not compressed: they fit into a packet."""
-
-ZLIB_WBITS = {"gzip": 16 + zlib.MAX_WBITS, "deflate": zlib.MAX_WBITS}
-_REASON_PHRASES = {status.value: status.phrase for status in HTTPStatus}
-
-
 class Response:
     """A response to the client.
 
@@ -87,11 +79,11 @@ class Response:
         parts: JSON, or JSON and the binary tensors: joined only once they are sent, and long ones not even then.
         json_bytes: How much of the body is JSON; None if all of it.
         retry_after: For a Retry-After header, in seconds.
-        coding: The content coding of the body; None: as it is.
-        head: The prepared head of the response on a kept-alive connection, without its first two lines.
+        encoding: The content coding of the body; None: as it is.
+        cached_headers: The prepared head of the response on a kept-alive connection, without its first two lines.
     """
 
-    __slots__ = ("coding", "head", "json_bytes", "parts", "retry_after", "status")
+    __slots__ = ("cached_headers", "encoding", "json_bytes", "parts", "retry_after", "status")
 
     def __init__(
         self,
@@ -99,15 +91,15 @@ class Response:
         parts: Sequence[bytes | memoryview],
         json_bytes: int | None = None,
         retry_after: float | None = None,
-        coding: str | None = None,
-        head: bytes | None = None,
+        encoding: str | None = None,
+        cached_headers: bytes | None = None,
     ) -> None:
         self.status = status
         self.parts = parts
         self.json_bytes = json_bytes
         self.retry_after = retry_after
-        self.coding = coding
-        self.head = head
+        self.encoding = encoding
+        self.cached_headers = cached_headers
 
     @property
     def body(self) -> bytes:
@@ -125,49 +117,49 @@ class Response:
         if self.json_bytes is not None:
             headers["Content-Type"] = "application/octet-stream"
             headers["Inference-Header-Content-Length"] = str(self.json_bytes)
-        if self.coding is not None:
-            headers["Content-Encoding"] = self.coding
+        if self.encoding is not None:
+            headers["Content-Encoding"] = self.encoding
         if self.retry_after is not None:
             headers["Retry-After"] = str(ceil(self.retry_after))
         if self.status == HTTPStatus.UNAUTHORIZED:
             headers["WWW-Authenticate"] = "Bearer"
         return headers
 
-    def worth(self, coding: str | None) -> bool:
+    def should_compress(self, encoding: str | None) -> bool:
         """Whether to send it in this coding. Errors stay as they are: clients read them without decoding."""
-        return coding is not None and self.status == 200 and self.size >= MIN_COMPRESS_BYTES
+        return encoding is not None and self.status == 200 and self.size >= MIN_COMPRESS_BYTES
 
-    def compressed(self, coding: str) -> Response:
+    def compress(self, encoding: str) -> Response:
         """The same answer in gzip or deflate (in zlib's format, as RFC 9110 has it)."""
-        packer = zlib.compressobj(1, wbits=ZLIB_WBITS[coding])
-        body = b"".join((*map(packer.compress, self.parts), packer.flush()))
+        compressor = zlib.compressobj(1, wbits=ZLIB_WBITS[encoding])
+        body = b"".join((*map(compressor.compress, self.parts), compressor.flush()))
         part = memoryview(body) if len(body) > LARGE_BODY_BYTES else body
-        return Response(self.status, (part,), self.json_bytes, self.retry_after, coding)
+        return Response(self.status, (part,), self.json_bytes, self.retry_after, encoding)
 
-    def joined(self) -> Response:
+    def join(self) -> Response:
         """The same with its body in one part; a thread does it for a long one."""
-        return Response(self.status, (join_buffers(self.parts),), self.json_bytes, self.retry_after, self.coding)
+        return Response(self.status, (join_buffers(self.parts),), self.json_bytes, self.retry_after, self.encoding)
 
     @property
-    def long(self) -> bool:
+    def is_large(self) -> bool:
         """Whether to join its parts would hold up others."""
         return memoryview in map(type, self.parts)
 
-    def response(self, keep_alive: bool) -> bytes:
+    def serialize(self, keep_alive: bool) -> bytes:
         """The bytes of the whole HTTP/1.1 response."""
-        return b"".join(self.pieces(keep_alive))
+        return b"".join(self.to_buffers(keep_alive))
 
-    def pieces(self, keep_alive: bool) -> Sequence[bytes | memoryview]:
+    def to_buffers(self, keep_alive: bool) -> Sequence[bytes | memoryview]:
         """The same, as it is."""
-        if keep_alive and self.head is not None:
-            return _CachedHeaders.ok, self.head, *self.parts
+        if keep_alive and self.cached_headers is not None:
+            return _CachedHeaders.ok, self.cached_headers, *self.parts
         status = f"HTTP/1.1 {self.status} {_REASON_PHRASES[self.status]}\r\n".encode("latin-1")
         return status, _CachedHeaders.date, serialize_headers(self, self.size, keep_alive), *self.parts
 
 
-def serialize_headers(answer: Response, content_length: int, keep_alive: bool) -> bytes:
+def serialize_headers(response: Response, content_length: int, keep_alive: bool) -> bytes:
     """The bytes of a response from its third line up to its body, the empty line included."""
-    fields = answer.headers() | {"Content-Length": str(content_length)}
+    fields = response.headers() | {"Content-Length": str(content_length)}
     if not keep_alive:
         fields["Connection"] = "close"
     return "\r\n".join((*(f"{k}: {v}" for k, v in fields.items()), "", "")).encode("latin-1")

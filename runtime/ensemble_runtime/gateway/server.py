@@ -21,7 +21,6 @@ from aiohttp import web
 from ensemble_runtime.config import RuntimeConfig, Serving
 from ensemble_runtime.dispatch.batching import Batcher
 from ensemble_runtime.dispatch.port import Pipeline
-from ensemble_runtime.gateway.accepting import Peers, accept
 from ensemble_runtime.gateway.auth import ApiKeyStore, ServerCertificate
 from ensemble_runtime.gateway.http.aiohttp_connection import AiohttpConnection
 from ensemble_runtime.gateway.http.app import build_app, build_metrics_app
@@ -39,6 +38,7 @@ from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
 
 MAX_CONNECTIONS = 4096
 """At most; fewer where the process may not open as many files."""
+_BACKLOG = 1024
 _SPARE_FILES = 64
 _AIOHTTP_SETTINGS: dict[str, Any] = {"access_log": None, "auto_decompress": False}
 """Of aiohttp's connections; see `codings`."""
@@ -49,6 +49,13 @@ RELOAD_SECONDS = 5
 StopServer = Callable[[float], Awaitable[object]]
 """Ends a server beside this one, within so many seconds."""
 
+_GIL_SWITCH_SECONDS = 1e-4
+"""After which the event loop asks a thread for the interpreter, at each step of a request.
+
+It has to ask within the half millisecond after which numpy releases the lock for a moment, in a thread that reads long
+JSON: that wakes the event loop, which comes too late each time, and begins to wait anew without ever having asked.
+"""
+
 logger = logging.getLogger(__name__)
 
 
@@ -56,10 +63,10 @@ async def serve(
     pipeline: Pipeline[Any],
     listeners: Listeners,
     stop: asyncio.Event,
-    leaving: asyncio.Event | None = None,
+    closing: asyncio.Event | None = None,
     tables: GatewayTables | None = None,
     gateway: int = 0,
-    loaded: Callable[[], None] | None = None,
+    on_loaded: Callable[[], None] | None = None,
 ) -> None:
     """Serve until `stop` is set; then answer what is in flight, for `serving.drainMs` at the most, and close.
 
@@ -67,44 +74,44 @@ async def serve(
         pipeline: Where requests go.
         listeners: Perhaps shared with other gateways; closed at the end.
         stop: Set it to end.
-        leaving: Set it some time before: requests are answered as ever, and each answer closes its connection, so that
+        closing: Set it some time before: requests are answered as ever, and each answer closes its connection, so that
             no client is just about to use one that is closed at the end.
         tables: What this gateway knows together with others; None: there is but this one.
         gateway: Which one it is.
-        loaded: Called when everything is there that will stay, before clients are let in.
+        on_loaded: Called when everything is there that will stay, before clients are let in.
     """
-    leaving = leaving or asyncio.Event()
+    closing = closing or asyncio.Event()
     loop = asyncio.get_running_loop()
     config = pipeline.config
     tables = tables or GatewayTables.alone(config)
-    inference = (
+    service = (
         InferenceService(pipeline, tables, gateway)
         if config.shard is None
         else ShardService(pipeline, config.shard, tables, gateway)
     )
-    inference.tracer = _create_tracer(config)
+    service.tracer = _create_tracer(config)
     certificate = ServerCertificate(config.serving.tls) if config.serving.tls is not None else None
     drain_seconds = config.serving.drain_ms / 1e3
-    app = build_app(inference)
+    app = build_app(service)
 
-    async def close_when_leaving(_: web.Request, response: web.StreamResponse) -> None:
-        if leaving.is_set():
+    async def add_close_header(_: web.Request, response: web.StreamResponse) -> None:
+        if closing.is_set():
             response.headers["Connection"] = "close"
             response.force_close()
 
-    app.on_response_prepare.append(close_when_leaving)
+    app.on_response_prepare.append(add_close_header)
     runner = web.AppRunner(app, handler_cancellation=True, shutdown_timeout=drain_seconds)
     await runner.setup()
     manager = runner.server
     assert manager is not None
 
-    def hand_over() -> asyncio.Protocol:
+    def create_fallback() -> asyncio.Protocol:
         return AiohttpConnection(manager, loop=loop, **_AIOHTTP_SETTINGS)
 
-    most = _compute_connection_limit()
+    max_connections = _compute_connection_limit()
 
-    def crowded() -> bool:
-        return len(entrance.connections) + len(manager.connections) >= most
+    def is_full() -> bool:
+        return len(lane.connections) + len(manager.connections) >= max_connections
 
     target = f"/v2/models/{config.name}"
     targets = (
@@ -112,35 +119,37 @@ async def serve(
         if config.shard is None
         else (SHARD_INFER_PATH,)
     )
-    alone = not config.serving.allowed_origins
-    heads = HeaderParser(targets, inference.max_body, inference.authorization, inference.clients, from_pages=alone)
-    entrance = FastLaneServer(inference, heads, hand_over, crowded, leaving)
+    accept_origin = not config.serving.allowed_origins
+    header_parser = HeaderParser(
+        targets, service.max_body, service.authorization, service.clients, accept_origin=accept_origin
+    )
+    lane = FastLaneServer(service, header_parser, create_fallback, is_full, closing)
     # First: whoever is told that the server is ready may ask in any way.
     context = certificate.https if certificate is not None else None
-    beside = [
-        *await _start_grpc(inference, listeners, Peers(gateway, tables.connections["grpc"]), certificate),
-        *await _start_extra_ports(inference, listeners, context),
+    other_servers = [
+        *await _start_grpc(service, listeners, certificate),
+        *await _start_extra_ports(service, listeners, context),
     ]
-    if loaded is not None:
-        loaded()
-    server = await accept(
-        lambda: FastLaneConnection(entrance), listeners.main, Peers(gateway, tables.connections["http"]), context
+    if on_loaded is not None:
+        on_loaded()
+    server = await loop.create_server(
+        lambda: FastLaneConnection(lane), sock=listeners.main, backlog=_BACKLOG, ssl=context
     )
     refresh_date_header()
-    sweeper = asyncio.create_task(_sweep_periodically(entrance, manager, most, inference.beat))
-    refresher = asyncio.create_task(_reload_credentials(inference, certificate, heads))
+    sweeper = asyncio.create_task(_sweep_periodically(lane, manager, max_connections, service.record_heartbeat))
+    refresher = asyncio.create_task(_reload_credentials(service, certificate, header_parser))
     logger.info("gateway of '%s' serves on %s", config.name, listeners.main.getsockname())
     try:
         await stop.wait()
     finally:
         server.close()
         await asyncio.gather(
-            entrance.drain(drain_seconds), runner.cleanup(), *(stop_beside(drain_seconds) for stop_beside in beside)
+            lane.drain(drain_seconds), runner.cleanup(), *(stop_server(drain_seconds) for stop_server in other_servers)
         )
         sweeper.cancel()
         refresher.cancel()
-        if inference.tracer is not None:
-            await asyncio.to_thread(inference.tracer.stop, _SPAN_FLUSH_SECONDS)
+        if service.tracer is not None:
+            await asyncio.to_thread(service.tracer.stop, _SPAN_FLUSH_SECONDS)
 
 
 def _create_tracer(config: RuntimeConfig) -> Tracer | None:
@@ -153,27 +162,27 @@ def _create_tracer(config: RuntimeConfig) -> Tracer | None:
 
 
 async def _start_grpc(
-    inference: InferenceService, listeners: Listeners, peers: Peers, certificate: ServerCertificate | None
+    service: InferenceService, listeners: Listeners, certificate: ServerCertificate | None
 ) -> list[StopServer]:
     """The server for gRPC, if there is to be one; what it needs is imported only then."""
-    if not inference.config.serving.grpc_port or inference.config.shard is not None:
+    if not service.config.serving.grpc_port or service.config.shard is not None:
         return []
-    from ensemble_runtime.gateway.grpc.server import start
+    from ensemble_runtime.gateway.grpc.server import start_grpc_server
 
-    return [await start(inference, listeners, peers, certificate)]
+    return [await start_grpc_server(service, certificate, reuse_port="grpcPort" in listeners.extra)]
 
 
 async def _start_extra_ports(
-    inference: InferenceService, listeners: Listeners, context: ssl.SSLContext | None
+    service: InferenceService, listeners: Listeners, context: ssl.SSLContext | None
 ) -> list[StopServer]:
     """The ports for metrics and for people, where they have their own."""
-    config = inference.config
+    config = service.config
     apps: list[tuple[socket.socket, web.Application, ssl.SSLContext | None]] = []
     if (port := config.serving.metrics_port) is not None and config.shard is None:
-        apps.append((listeners.at("metricsPort", config.listen, port), build_metrics_app(inference), None))
+        apps.append((listeners.at("metricsPort", config.listen, port), build_metrics_app(service), None))
     if (port := config.serving.page_port) is not None and config.shard is None:
-        apps.append((listeners.at("pagePort", config.listen, port), build_app(inference, for_people=True), context))
-    return [await _start_site(app, sock, encrypted) for sock, app, encrypted in apps]
+        apps.append((listeners.at("pagePort", config.listen, port), build_app(service, ui_port=True), context))
+    return [await _start_site(app, sock, tls) for sock, app, tls in apps]
 
 
 async def _start_site(app: web.Application, sock: socket.socket, context: ssl.SSLContext | None) -> StopServer:
@@ -184,16 +193,16 @@ async def _start_site(app: web.Application, sock: socket.socket, context: ssl.SS
 
 
 async def _reload_credentials(
-    inference: InferenceService, certificate: ServerCertificate | None, heads: HeaderParser
+    service: InferenceService, certificate: ServerCertificate | None, header_parser: HeaderParser
 ) -> None:
     """Take up renewed keys and certificates."""
-    while inference.clients is not None or certificate is not None:
+    while service.clients is not None or certificate is not None:
         await asyncio.sleep(RELOAD_SECONDS)
         try:
             if certificate is not None:
                 certificate.refresh()
-            if inference.clients is not None and inference.clients.refresh():
-                heads.forget()
+            if service.clients is not None and service.clients.refresh():
+                header_parser.clear_cache()
         except OSError as error:  # replaced while they were read: the next look sees that
             logger.warning("certificate or keys cannot be read now: %s", error)
 
@@ -205,34 +214,23 @@ def _compute_connection_limit() -> int:
 
 
 async def _sweep_periodically(
-    entrance: FastLaneServer, manager: web.Server, most: int, beat: Callable[[], None]
+    lane: FastLaneServer, manager: web.Server, max_connections: int, record_heartbeat: Callable[[], None]
 ) -> None:
     while True:
-        beat()
+        record_heartbeat()
         await asyncio.sleep(1)
-        sweep_connections(entrance, manager, most)
+        sweep_connections(lane, manager, max_connections)
 
 
-def sweep_connections(entrance: FastLaneServer, manager: web.Server, most: int) -> None:
-    """A second has passed, in both lanes, which have `most` connections at the most."""
+def sweep_connections(lane: FastLaneServer, manager: web.Server, max_connections: int) -> None:
+    """A second has passed, in both lanes, which have `max_connections` connections at the most."""
     refresh_date_header()
-    crowded = len(entrance.connections) + len(manager.connections) > most / 2
-    entrance.idle_seconds = BUSY_IDLE_SECONDS if crowded else IDLE_SECONDS
-    entrance.sweep()
+    is_busy = len(lane.connections) + len(manager.connections) > max_connections / 2
+    lane.idle_seconds = BUSY_IDLE_SECONDS if is_busy else IDLE_SECONDS
+    lane.sweep()
     for connection in manager.connections:
         assert isinstance(connection, AiohttpConnection)
-        connection.sweep(entrance.idle_seconds)
-
-
-# A gateway's process: one event loop for batching and both lanes.
-
-
-_GIL_SWITCH_SECONDS = 1e-4
-"""After which the event loop asks a thread for the interpreter, at each step of a request.
-
-It has to ask within the half millisecond after which numpy releases the lock for a moment, in a thread that reads long
-JSON: that wakes the event loop, which comes too late each time, and begins to wait anew without ever having asked.
-"""
+        connection.sweep(lane.idle_seconds)
 
 
 def validate_serving_files(serving: Serving) -> None:
@@ -262,9 +260,9 @@ def serve_until_stopped(arena: Arena, doorbells: Doorbells, listeners: Listeners
 
     async def main() -> None:
         loop = asyncio.get_running_loop()
-        stop, leaving = asyncio.Event(), asyncio.Event()
+        stop, closing = asyncio.Event(), asyncio.Event()
         loop.add_signal_handler(signal.SIGTERM, stop.set)
-        loop.add_signal_handler(signal.SIGUSR1, leaving.set)
+        loop.add_signal_handler(signal.SIGUSR1, closing.set)
         pipeline: Pipeline[Any] = Batcher(arena, doorbells, loop, gateway)
         if arena.config.combination.cascade is not None:
             from ensemble_runtime.dispatch.cascade.pipeline import (
@@ -272,7 +270,7 @@ def serve_until_stopped(arena: Arena, doorbells: Doorbells, listeners: Listeners
             )
 
             pipeline = CascadePipeline(pipeline, loop, counts=SharedCounters(arena.gateway_tables.cascade, gateway))
-        await serve(pipeline, listeners, stop, leaving, arena.gateway_tables, gateway, loaded=_freeze_gc)
+        await serve(pipeline, listeners, stop, closing, arena.gateway_tables, gateway, on_loaded=_freeze_gc)
 
     sys.setswitchinterval(_GIL_SWITCH_SECONDS)
     uvloop.run(main())

@@ -57,7 +57,7 @@ class ShardRequest(InferRequest):
 class ShardParser(RequestParser):
     """Requests for the outputs of some members, each of which may fail on its own; rows come as the arena has them."""
 
-    coded = frozenset()
+    encoded_types = frozenset()
 
     def __init__(self, config: RuntimeConfig, max_rows: int) -> None:
         super().__init__(config, max_rows)
@@ -73,9 +73,9 @@ class ShardParser(RequestParser):
             )
         summed = partial.shares if partial else ()
         named = (*(choice.member for choice in request.outputs if choice.member), *summed)
-        asked = expand_fused_groups(self._config, named)
+        requested = expand_fused_groups(self._config, named)
         fields = {field.name: getattr(request, field.name) for field in dataclasses.fields(request)}
-        return ShardRequest(**fields | {"options": RequestOptions(min_members=1, only=asked), "partial": partial})
+        return ShardRequest(**fields | {"options": RequestOptions(min_members=1, only=requested), "partial": partial})
 
     def parse_raw(self, size: int) -> InferRequest:
         """See `RequestParser.parse_raw`; refused, since a head always names the members."""
@@ -85,7 +85,7 @@ class ShardParser(RequestParser):
 class ShardEncoder(ResponseEncoder):
     """Encodes the rows that there are, as the arena has them, and the reasons for missing ones."""
 
-    coded = frozenset()
+    encoded_types = frozenset()
 
     def template(self, request: InferRequest) -> ResponseTemplate | None:
         """See `Encoder.template`: whose outputs there are is known at the end."""
@@ -98,8 +98,8 @@ class ShardEncoder(ResponseEncoder):
         summed = [member for member in shares if member not in outcome.missing]
         if request.partial is None or not summed:
             own = tuple(choice for choice in request.outputs if choice.member is not None)
-            return self._encoded(replace(request, outputs=own), outcome, lease)
-        return self._encoded(request, outcome, _PartialSums(lease, request.partial, summed))
+            return self._encode_outputs(replace(request, outputs=own), outcome, lease)
+        return self._encode_outputs(request, outcome, _PartialSums(lease, request.partial, summed))
 
     def _parameters(self, outcome: Outcome) -> dict[str, Any]:
         return {"missing": outcome.missing} if outcome.missing else {}

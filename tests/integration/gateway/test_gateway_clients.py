@@ -44,7 +44,7 @@ def request(served: Any, lane: str = "fast") -> bytes:
     return bytes(served.head(body, lane, Inference_Header_Content_Length=len(header)) + body)
 
 
-def holding(served: Any, count: int) -> bool:
+def wait_for_leases(served: Any, count: int) -> bool:
     """Wait until so many requests hold a lease."""
     waiter = threading.Event()
     for _ in range(500):
@@ -64,7 +64,7 @@ def test_a_client_that_leaves_within_its_body_gives_its_rows_back(served: Any, l
     data = request(served, lane)
     with served.wire() as wire:
         wire.say(data[:-1])
-        assert holding(served, 1)
+        assert wait_for_leases(served, 1)
     assert served.idle()
     assert canceled(served) == 1
 
@@ -73,7 +73,7 @@ def test_a_client_that_leaves_while_it_waits_gives_its_rows_back(served: Any, la
     served.pipeline.delays["a"] = 60
     with served.wire() as wire:
         wire.say(request(served, lane))
-        assert holding(served, 1)
+        assert wait_for_leases(served, 1)
     assert served.idle()
     assert canceled(served) == 1
 
@@ -83,7 +83,7 @@ def test_a_client_of_http_1_0_that_leaves_gives_its_rows_back(served: Any) -> No
     served.pipeline.delays["a"] = 60
     with served.wire() as wire:
         wire.say(request(served).replace(b"HTTP/1.1", b"HTTP/1.0", 1))
-        assert holding(served, 1)
+        assert wait_for_leases(served, 1)
     assert served.idle()
 
 
@@ -91,7 +91,7 @@ def test_a_client_that_resets_its_connection_gives_its_rows_back(served: Any, la
     served.pipeline.delays["a"] = 60
     with served.wire() as wire:
         wire.say(request(served, lane))
-        assert holding(served, 1)
+        assert wait_for_leases(served, 1)
         wire.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
     assert served.idle()
 
@@ -164,7 +164,7 @@ def test_a_body_that_takes_too_long_is_408(start: Any, lane: str) -> None:
     served = start(serving={"timeoutMs": 300})
     with served.wire() as wire:
         wire.say(request(served, lane)[:-1])
-        assert holding(served, 1)
+        assert wait_for_leases(served, 1)
         response = wire.hear()
         assert response is not None and response.status == 408
         assert response.json == {"error": "the request took longer than 0.3 s to arrive"}
@@ -187,23 +187,23 @@ def test_what_a_body_takes_is_part_of_the_requests_time(served: Any, lane: str) 
 def test_bodies_that_are_gathered_are_bounded_together(start: Any) -> None:
     """Four are as large as all may be; the fifth waits, and small ones do not."""
     served = start(serving={"maxBodyMib": 1})
-    inference = InferenceService(served.pipeline)
-    most = memoryview(bytes((1 << 20) - 1))
+    service = InferenceService(served.pipeline)
+    limit = memoryview(bytes((1 << 20) - 1))
 
     async def scenario() -> None:
-        bodies = [InferenceCall(inference, 1 << 20, None) for _ in range(6)]
-        for exchange in bodies:
-            exchange.feed(most)
-        assert [exchange.waits for exchange in bodies] == [False] * 5 + [True]  # one goes on all the same
-        small = InferenceCall(inference, None, None)
+        bodies = [InferenceCall(service, 1 << 20, None) for _ in range(6)]
+        for call in bodies:
+            call.feed(limit)
+        assert [call.is_waiting for call in bodies] == [False] * 5 + [True]  # one goes on all the same
+        small = InferenceCall(service, None, None)
         small.feed(json.dumps({"inputs": [TENSOR | {"data": [0] * 4}]}).encode())
-        assert not small.waits and (await concluded(small)).status == 200
-        assert (await concluded(bodies[0])).status == 400
-        assert bodies[5].waits
+        assert not small.is_waiting and (await get_response(small)).status == 200
+        assert (await get_response(bodies[0])).status == 400
+        assert bodies[5].is_waiting
         bodies[1].cancel()
-        assert not bodies[5].waits and (await concluded(bodies[5])).status == 400
-        for exchange in bodies:
-            exchange.cancel()
+        assert not bodies[5].is_waiting and (await get_response(bodies[5])).status == 400
+        for call in bodies:
+            call.cancel()
 
     asyncio.run(scenario())
     assert served.pipeline.in_flight == 0
@@ -211,17 +211,17 @@ def test_bodies_that_are_gathered_are_bounded_together(start: Any) -> None:
 
 @pytest.mark.parametrize("item", [b"1,", b"[],"])
 def test_more_numbers_than_rows_have_are_refused_before_all_is_there(served: Any, item: bytes) -> None:
-    inference = InferenceService(served.pipeline)
+    service = InferenceService(served.pipeline)
 
     async def scenario() -> Response:
-        exchange = InferenceCall(inference, None, None)
-        exchange.feed(b'{"inputs": [{"name": "x", "shape": [1, 4], "datatype": "FP32", "data": [')
+        call = InferenceCall(service, None, None)
+        call.feed(b'{"inputs": [{"name": "x", "shape": [1, 4], "datatype": "FP32", "data": [')
         for _ in range(MAX_METADATA_BYTES >> 16):
-            exchange.feed(item * (1 << 16))
-            assert not exchange.refused
-        exchange.feed(item * (1 << 17))
-        assert exchange.refused
-        return await concluded(exchange)
+            call.feed(item * (1 << 16))
+            assert not call.has_failed
+        call.feed(item * (1 << 17))
+        assert call.has_failed
+        return await get_response(call)
 
     answer = asyncio.run(scenario())
     assert answer.status == 400 and b"64 rows" in answer.body
@@ -230,13 +230,13 @@ def test_more_numbers_than_rows_have_are_refused_before_all_is_there(served: Any
 
 def test_what_is_wrong_with_a_long_body_does_not_keep_it(served: Any) -> None:
     """An error knows the frames that it has passed, and they know the body: it would stay until the collector comes."""
-    inference = InferenceService(served.pipeline)
+    service = InferenceService(served.pipeline)
 
     async def scenario() -> None:
-        exchange = InferenceCall(inference, None, None)
+        call = InferenceCall(service, None, None)
         for _ in range(3 * LARGE_BODY_BYTES >> 16):
-            exchange.feed(b"[],[],[]" * (1 << 13))
-        assert kept() == before + 1 and (await concluded(exchange)).status == 400
+            call.feed(b"[],[],[]" * (1 << 13))
+        assert kept() == before + 1 and (await get_response(call)).status == 400
 
     def kept() -> int:
         return sum(isinstance(one, mmap) for one in gc.get_objects())
@@ -272,10 +272,10 @@ def test_large_json_of_many_clients_is_answered_one_after_the_other(start: Any, 
         assert [*pool.map(ask, range(16))] == [200] * 16
 
 
-async def concluded(exchange: InferenceCall) -> Response:
+async def get_response(call: InferenceCall) -> Response:
     """What a request whose body is complete is answered."""
     answered = asyncio.get_running_loop().create_future()
-    exchange.conclude(answered.set_result)
+    call.end_body(answered.set_result)
     return await asyncio.wait_for(answered, 10)
 
 
@@ -322,38 +322,40 @@ Pass = Callable[[int], Awaitable[None]]
 """Lets so many seconds pass."""
 
 
-def on_a_clock(
+def run_with_clock(
     served: Any,
     scenario: Callable[[Pass, Callable[[], int], asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]],
-    most: int = MAX_CONNECTIONS,
+    limit: int = MAX_CONNECTIONS,
 ) -> None:
     """Run a scenario with a clock, a count of the open connections, and one of them; both lanes are there."""
 
     async def main() -> None:
         loop = asyncio.get_running_loop()
-        inference = InferenceService(served.pipeline)
-        runner = web.AppRunner(build_app(inference), handler_cancellation=True)
+        service = InferenceService(served.pipeline)
+        runner = web.AppRunner(build_app(service), handler_cancellation=True)
         await runner.setup()
         manager = runner.server
         assert manager is not None
-        entrance = FastLaneServer(
-            inference,
+        lane_server = FastLaneServer(
+            service,
             HeaderParser([served.path], 1 << 26),
             lambda: AiohttpConnection(manager, loop=loop),
             lambda: False,
             asyncio.Event(),
         )
-        server = await loop.create_server(lambda: FastLaneConnection(entrance), "127.0.0.1", 0)
+        server = await loop.create_server(lambda: FastLaneConnection(lane_server), "127.0.0.1", 0)
         reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname(), limit=1024)
 
         async def pass_seconds(seconds: int) -> None:
             await asyncio.sleep(0.05)
             for _ in range(seconds):
-                sweep_connections(entrance, manager, most)
+                sweep_connections(lane_server, manager, limit)
             await asyncio.sleep(0.05)
 
         async with asyncio.timeout(20):
-            await scenario(pass_seconds, lambda: len(entrance.connections) + len(manager.connections), reader, writer)
+            await scenario(
+                pass_seconds, lambda: len(lane_server.connections) + len(manager.connections), reader, writer
+            )
         writer.close()
         server.close()
         await runner.cleanup()
@@ -362,22 +364,22 @@ def on_a_clock(
         runner.run(main())
 
 
-@pytest.mark.parametrize(("most", "patience"), [(MAX_CONNECTIONS, IDLE_SECONDS), (1, BUSY_IDLE_SECONDS)])
-def test_an_idle_connection_is_closed_in_time(served: Any, lane: str, most: int, patience: float) -> None:
+@pytest.mark.parametrize(("limit", "timeout"), [(MAX_CONNECTIONS, IDLE_SECONDS), (1, BUSY_IDLE_SECONDS)])
+def test_an_idle_connection_is_closed_in_time(served: Any, lane: str, limit: int, timeout: float) -> None:
     async def scenario(
         pass_seconds: Pass, connections: Callable[[], int], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        await pass_seconds(int(patience))
+        await pass_seconds(int(timeout))
         for _ in range(2):
             writer.write(request(served, lane))
             assert b"200 OK" in await reader.readuntil(b"\r\n\r\n")
-            await pass_seconds(int(patience))
+            await pass_seconds(int(timeout))
             assert connections()
         await pass_seconds(1)
         assert b"error" not in await reader.read()
         assert not connections()
 
-    on_a_clock(served, scenario, most)
+    run_with_clock(served, scenario, limit)
 
 
 @pytest.mark.parametrize("line", ["POST /v2/models/digits/infer HTTP/1.1", "GET /v2 HTTP/1.1"])
@@ -403,7 +405,7 @@ def test_an_unfinished_head_is_408_in_time(served: Any, line: str, again: bool) 
         assert answer.startswith(b"HTTP/1.1 408") and b'{"error":' in answer
         assert not connections()
 
-    on_a_clock(served, scenario)
+    run_with_clock(served, scenario)
 
 
 def test_a_request_in_the_pipeline_is_the_pipelines_to_time(served: Any, lane: str) -> None:
@@ -416,7 +418,7 @@ def test_a_request_in_the_pipeline_is_the_pipelines_to_time(served: Any, lane: s
         await pass_seconds(1000)
         assert b"200 OK" in await reader.readuntil(b"\r\n\r\n")
 
-    on_a_clock(served, scenario)
+    run_with_clock(served, scenario)
 
 
 @pytest.mark.parametrize("stays", [True, False], ids=["stays", "closes"])
@@ -439,10 +441,10 @@ def test_a_client_that_never_reads_is_cut_off(start: Any, lane: str, stays: bool
     ) -> None:
         writer.write(served.head(body, lane, Inference_Header_Content_Length=len(header), **keep) + body)
         await writer.drain()
-        assert await asyncio.to_thread(lambda: holding(served, 1) and holding(served, 0))
+        assert await asyncio.to_thread(lambda: wait_for_leases(served, 1) and wait_for_leases(served, 0))
         await pass_seconds(int(WRITE_TIMEOUT_SECONDS))
         assert connections()
         await pass_seconds(1)
         assert not connections()
 
-    on_a_clock(served, scenario)
+    run_with_clock(served, scenario)

@@ -20,8 +20,6 @@ from tritonclient.grpc import service_pb2, service_pb2_grpc
 from tritonclient.grpc.model_config_pb2 import TYPE_FP32, ModelInstanceGroup
 from tritonclient.utils import InferenceServerException
 
-from ensemble_runtime.gateway.grpc import server
-from ensemble_runtime.gateway.grpc.framing import framed
 from support.testbed.processes import free_ports
 
 Start = Callable[..., Any]
@@ -38,18 +36,6 @@ def speaking(start: Start, **changes: Any) -> tuple[Any, str]:
             grpc.channel_ready_future(channel).result(PATIENCE / 2)
             return served, address
     pytest.fail("nobody speaks gRPC there")
-
-
-@pytest.fixture(autouse=True, params=["libnghttp2", "grpcio"])
-def carrier(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """What carries HTTP/2."""
-    if request.param == "grpcio":
-        monkeypatch.setattr(server, "library", _absent)
-    return str(request.param)
-
-
-def _absent() -> None:
-    raise OSError("not installed")
 
 
 @pytest.fixture
@@ -314,6 +300,11 @@ def test_unknown_methods_and_other_protocols_are_refused(spoken: tuple[Any, str]
         while plain.recv(4096):  # it ends, whatever it says
             pass
     assert channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=PATIENCE) == b"\x08\x01"
+
+
+def framed(message: bytes) -> bytes:
+    """Prefix a message with gRPC's compression flag and length."""
+    return b"\0" + len(message).to_bytes(4, "big") + message
 
 
 def http2(kind: int, flags: int, stream: int, payload: bytes) -> bytes:

@@ -23,7 +23,7 @@ class Writer:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.taken, self.free = threading.Event(), threading.Event()
-        put: Callable[[StagedInputs], None] = StagedInputs.put
+        put: Callable[[StagedInputs], None] = StagedInputs.write
 
         def held(staged: StagedInputs) -> None:
             self.taken.set()
@@ -31,7 +31,7 @@ class Writer:
             put(staged)
 
         monkeypatch.setattr(staging, "_INLINE_COPY_BYTES", 0)
-        monkeypatch.setattr(StagedInputs, "put", held)
+        monkeypatch.setattr(StagedInputs, "write", held)
 
 
 @pytest.fixture

@@ -20,6 +20,7 @@ import pytest
 import tritonclient.grpc
 import tritonclient.http
 import tritonclient.utils.shared_memory as shared
+from tritonclient.utils import InferenceServerException
 
 from support.testbed.certificates import certificate
 from support.testbed.processes import free_ports
@@ -154,19 +155,26 @@ def test_each_serves_grpc_with_a_certificate(
     said = [json.loads(line) for line in server.log.read_text().splitlines() if line.startswith("{")]
     gateways = {entry["process"] for entry in said if entry["message"].startswith("gRPC of")}
     assert len(gateways) == len(ROLES)
+    options = [("grpc.use_local_subchannel_pool", 1)]
+
+    def try_infer() -> Any:
+        """Return None if the kernel assigned the connection to the stopped gateway."""
+        with tritonclient.grpc.InferenceServerClient(
+            f"127.0.0.1:{port}", ssl=True, root_certificates=str(made), channel_args=options
+        ) as client:
+            try:
+                return client.infer("ensemble", [tensor], client_timeout=0.5).as_numpy("y")
+            except InferenceServerException as error:
+                assert error.status() == "StatusCode.DEADLINE_EXCEEDED"
+                return None
+
     for stopped in gateways:
         os.kill(stopped, signal.SIGSTOP)
         try:
-            with tritonclient.grpc.InferenceServerClient(
-                f"127.0.0.1:{port}",
-                ssl=True,
-                root_certificates=str(made),
-                channel_args=[("grpc.use_local_subchannel_pool", 1)],
-            ) as client:
-                answer = client.infer("ensemble", [tensor], client_timeout=30).as_numpy("y")
+            output = next(result for _ in range(40) if (result := try_infer()) is not None)
         finally:
             os.kill(stopped, signal.SIGCONT)
-        np.testing.assert_allclose(answer, [1 + np.arange(3) / 3], rtol=1e-6)
+        np.testing.assert_allclose(output, [1 + np.arange(3) / 3], rtol=1e-6)
 
 
 def test_all_drain_on_sigterm(server: Any, connections: dict[str, list[Any]]) -> None:

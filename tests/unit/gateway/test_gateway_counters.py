@@ -26,7 +26,7 @@ def test_times_add_up_and_every_request_is_in_one_bucket(requests: list[tuple[in
     counters = RequestCounters(["a"])
     for rows, times in requests:
         submitted, finished = sorted(times)
-        counters.success(rows, 0, submitted, finished)
+        counters.record_success(rows, 0, submitted, finished)
     assert counters.succeeded == len(requests) == sum(counters.buckets)
     assert counters.rows == sum(rows for rows, _ in requests)
     assert counters.request_ns == counters.receive_ns + counters.pipeline_ns + counters.encode_ns
@@ -36,7 +36,7 @@ def test_times_add_up_and_every_request_is_in_one_bucket(requests: list[tuple[in
 def test_failures_are_told_apart() -> None:
     counters = RequestCounters(["a", "b"])
     assert counters.last_inference_ms() == 0
-    counters.failure(FailureReason.REJECTED, 0)
+    counters.record_failure(FailureReason.REJECTED, 0)
     counters.lacked({"b": "slow"})
     assert counters.failed == dict.fromkeys(FailureReason, 0) | {FailureReason.REJECTED: 1}
     assert counters.missing == {"a": 0, "b": 1}

@@ -21,7 +21,7 @@ TARGETS = ("/v2/models/digits/infer", "/v2/models/digits/versions/3/infer")
 
 
 @pytest.fixture
-def reader() -> HeaderParser:
+def parser() -> HeaderParser:
     return HeaderParser(TARGETS, max_body=1000)
 
 
@@ -32,38 +32,40 @@ def head(*fields: str, line: str = f"POST {TARGETS[0]} HTTP/1.1", length: str | 
     return "\r\n".join([*lines, "", ""]).encode()
 
 
-def test_a_plain_head_is_read(reader: HeaderParser) -> None:
-    assert reader.read(head()) == RequestHeaders(10, None, True, None)
+def test_a_plain_head_is_read(parser: HeaderParser) -> None:
+    assert parser.parse(head()) == RequestHeaders(10, None, True, None)
     full = head(
         "INFERENCE-header-Content-LENGTH: 7", "connection: close", "Accept-Encoding: br, gzip",
         line=f"POST {TARGETS[1]} HTTP/1.1",
     )  # fmt: skip
-    assert reader.read(full) == RequestHeaders(10, 7, False, "gzip")
+    assert parser.parse(full) == RequestHeaders(10, 7, False, "gzip")
 
 
-def test_a_head_is_remembered_by_its_bytes(reader: HeaderParser) -> None:
+def test_a_head_is_remembered_by_its_bytes(parser: HeaderParser) -> None:
     raw = head()
-    assert reader.known(raw) is None
-    first = reader.read(raw)
-    assert reader.known(raw) is first
-    assert reader.known(raw.replace(b"here", b"HERE")) is None
+    assert parser.get_cached(raw) is None
+    first = parser.parse(raw)
+    assert parser.get_cached(raw) is first
+    assert parser.get_cached(raw.replace(b"here", b"HERE")) is None
 
 
 TRACE = {"traceparent": "00-" + "1" * 32 + "-" + "2" * 16 + "-01", "tracestate": "a=1"}
 
 
-def test_a_head_is_remembered_without_its_trace(reader: HeaderParser) -> None:
-    plain = reader.read(head("X: 1"))
+def test_a_head_is_remembered_without_its_trace(parser: HeaderParser) -> None:
+    plain = parser.parse(head("X: 1"))
     assert plain is not None and plain.trace is None
     for number in range(3):
         trace = TRACE | {"tracestate": f"a={number}"}
-        traced = reader.read(head(f"TraceParent: {trace['traceparent']}", "X: 1", f"tracestate:{trace['tracestate']} "))
+        traced = parser.parse(
+            head(f"TraceParent: {trace['traceparent']}", "X: 1", f"tracestate:{trace['tracestate']} ")
+        )
         assert traced == replace(plain, trace=trace)
-    assert len(reader._memo) == 1
+    assert len(parser._cache) == 1
 
 
-def test_repeated_lines_of_a_trace_are_one_list(reader: HeaderParser) -> None:
-    found = reader.read(head("tracestate: a=1", "tracestate: b=2"))
+def test_repeated_lines_of_a_trace_are_one_list(parser: HeaderParser) -> None:
+    found = parser.parse(head("tracestate: a=1", "tracestate: b=2"))
     assert found is not None and found.trace == {"tracestate": "a=1,b=2"}
 
 
@@ -71,10 +73,10 @@ def test_repeated_lines_of_a_trace_are_one_list(reader: HeaderParser) -> None:
     st.lists(st.sampled_from([*(f"{k}: {v}" for k, v in TRACE.items()), "X: 1", " folded", "\t", "X\x00", "a\nb: 1"]))
 )
 def test_a_trace_makes_no_head_plain_that_is_none_without_it(fields: list[str]) -> None:
-    reader = HeaderParser(TARGETS, 1000)
-    traced = reader.read(head("Y: 1", *fields))
+    parser = HeaderParser(TARGETS, 1000)
+    traced = parser.parse(head("Y: 1", *fields))
     others = [field for field in fields if not field.startswith("trace")]
-    assert traced is None or reader.read(head("Y: 1", *others)) == replace(traced, trace=None)
+    assert traced is None or parser.parse(head("Y: 1", *others)) == replace(traced, trace=None)
 
 
 @pytest.mark.parametrize(
@@ -113,14 +115,14 @@ def test_a_trace_makes_no_head_plain_that_is_none_without_it(fields: list[str]) 
         b"\x00" * 40 + b"\r\n\r\n",
     ],
 )
-def test_anything_else_is_left_to_aiohttp(reader: HeaderParser, raw: bytes) -> None:
-    assert reader.read(raw) is None
-    assert reader.known(raw) is None
+def test_anything_else_is_left_to_aiohttp(parser: HeaderParser, raw: bytes) -> None:
+    assert parser.parse(raw) is None
+    assert parser.get_cached(raw) is None
 
 
 @given(st.binary(max_size=200))
 def test_random_heads_are_left_to_aiohttp(noise: bytes) -> None:
-    assert HeaderParser(TARGETS, 1000).read(noise + b"\r\n\r\n") is None
+    assert HeaderParser(TARGETS, 1000).parse(noise + b"\r\n\r\n") is None
 
 
 @pytest.mark.parametrize(
@@ -151,9 +153,9 @@ def test_the_preferred_coding_is_the_clients(accepted: str, coding: str | None) 
 
 @given(st.lists(st.binary(max_size=12), max_size=60))
 def test_a_memo_is_bounded_and_never_wrong(keys: list[bytes]) -> None:
-    memo = ParseCache[bytes](most=5, entry_bytes=8)
+    cache = ParseCache[bytes](max_entries=5, max_key_bytes=8)
     for key in keys:
-        memo.put(key, key)
-        assert len(memo) <= 5
-        assert memo.get(key) == (key if len(key) <= 8 else None)
-    assert all(memo.get(key) in (None, key) for key in keys)
+        cache.put(key, key)
+        assert len(cache) <= 5
+        assert cache.get(key) == (key if len(key) <= 8 else None)
+    assert all(cache.get(key) in (None, key) for key in keys)

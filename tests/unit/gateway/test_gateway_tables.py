@@ -43,8 +43,8 @@ def regions(tables: GatewayTables) -> Iterator[list[SharedMemoryRegistry]]:
 def test_counts_add_up(tables: GatewayTables) -> None:
     counters = [RequestCounters("abc", SharedCounters(tables.requests, gateway)) for gateway in GATEWAYS]
     for rows, one in zip((2, 3), counters, strict=True):
-        one.success(rows, 0, 0, 0)
-        one.failure(FailureReason.REJECTED, 0)
+        one.record_success(rows, 0, 0, 0)
+        one.record_failure(FailureReason.REJECTED, 0)
         one.lacked("b")
     for one in counters:
         assert (one.succeeded, one.rows, one.failed[FailureReason.REJECTED]) == (2, 5, 2)
@@ -57,14 +57,14 @@ def test_a_clients_limit_is_one_over_all(tables: GatewayTables, tmp_path: Path) 
     keys = ApiKeys(file=str(tmp_path / "keys"), max_requests=2)
     first, second = (ApiKeyStore(keys, tables.clients, gateway).by_name for gateway in GATEWAYS)
 
-    def crowded(*clients: ApiClient) -> list[bool]:
-        return [client.crowded for client in clients]
+    def is_over_limit(*clients: ApiClient) -> list[bool]:
+        return [client.is_over_limit for client in clients]
 
     for gateway in (first, second, second):
         gateway["ann"].begin()
-    assert crowded(first["ann"], second["ann"], first["bob"]) == [True, True, False]
+    assert is_over_limit(first["ann"], second["ann"], first["bob"]) == [True, True, False]
     first["ann"].end()
-    assert crowded(first["ann"], second["ann"]) == [False, False]
+    assert is_over_limit(first["ann"], second["ann"]) == [False, False]
     assert (first["ann"].requests, first["ann"].in_flight) == (3, 2)
     tables.forget(1)
     assert (first["ann"].requests, first["ann"].in_flight) == (3, 0), "nobody waits at a gateway that has died"
@@ -108,7 +108,7 @@ def test_what_has_no_room_changes_nothing(regions: list[SharedMemoryRegistry]) -
 def test_the_latest_troubles_are_told_in_their_order_also_by_a_successor(tables: GatewayTables) -> None:
     first, second = (RecentErrors(tables.troubles, gateway) for gateway in GATEWAYS)
     for number in range(14):
-        (first if number % 3 else second).note(500, str(number))
+        (first if number % 3 else second).record(500, str(number))
     successor = RecentErrors(tables.troubles, 0)
-    successor.note(503, "14")
-    assert [trouble.message for trouble in second.latest()] == [str(number) for number in range(5, 15)]
+    successor.record(503, "14")
+    assert [record.message for record in second.latest()] == [str(number) for number in range(5, 15)]

@@ -16,7 +16,7 @@ from ensemble_runtime.config import Datatype
 from ensemble_runtime.gateway.errors import RequestError
 from ensemble_runtime.gateway.protocol import json_tensors
 from ensemble_runtime.gateway.protocol.json_tensors import decode_tensor
-from ensemble_runtime.gateway.protocol.request_json import read_json
+from ensemble_runtime.gateway.protocol.parser import read_json
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -16,7 +16,7 @@ def batch(member: str, taken: int, began: int, ended: int, device: str = "gpu-0"
 def trace(*batches: MemberBatch, **missing: str) -> RequestTrace:
     """A request that all members got after a millisecond, and that was answered after 100."""
     found = RequestTrace(TraceContext("1" * 32, "2" * 16, sampled=True), (), None)
-    found.sendings, found.batches, found.missing, found.ended = [(MS, None)], batches, missing, 100 * MS
+    found.dispatches, found.batches, found.missing, found.ended = [(MS, None)], batches, missing, 100 * MS
     return found
 
 
@@ -52,11 +52,11 @@ def test_a_member_that_is_late_ends_when_it_was_done() -> None:
 
 def test_members_of_later_stages_begin_when_they_are_asked() -> None:
     found = trace(batch("a", 2, 2, 3), batch("b", 6, 6, 7))
-    found.sendings = [(MS, ("a",)), (5 * MS, ("b",))]
+    found.dispatches = [(MS, ("a",)), (5 * MS, ("b",))]
     assert [(times.member, times.began) for times in build_member_spans(found)] == [("a", MS), ("b", 5 * MS)]
 
 
 def test_a_request_that_no_member_was_asked_has_none() -> None:
     found = trace()
-    found.sendings = []
+    found.dispatches = []
     assert build_member_spans(found) == []

@@ -7,7 +7,7 @@ import pytest
 from ensemble_runtime.gateway.http.headers import HeaderParser
 from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
 
-READER = HeaderParser((SHARD_INFER_PATH,), 1000, b"Bearer word")
+PARSER = HeaderParser((SHARD_INFER_PATH,), 1000, b"Bearer word")
 
 
 def head(*authorizations: str, target: str = SHARD_INFER_PATH) -> bytes:
@@ -17,7 +17,7 @@ def head(*authorizations: str, target: str = SHARD_INFER_PATH) -> bytes:
 
 
 def test_who_knows_the_token_is_served() -> None:
-    found = READER.read(head("Bearer word"))
+    found = PARSER.parse(head("Bearer word"))
     assert found is not None and found.length == 10
 
 
@@ -28,5 +28,5 @@ def test_who_knows_the_token_is_served() -> None:
      head("Bearer word", target="/v2/models/ensemble/infer")],
 )  # fmt: skip
 def test_anybody_else_is_left_to_the_lane_that_explains(raw: bytes) -> None:
-    assert READER.read(raw) is None
-    assert READER.known(raw) is None
+    assert PARSER.parse(raw) is None
+    assert PARSER.get_cached(raw) is None

@@ -1,1 +1,1 @@
-"""gRPC beside HTTP: the same requests in other clothes."""
+"""The Open Inference Protocol over gRPC, served by grpcio."""

@@ -1,235 +1,159 @@
-"""Messages of the Open Inference Protocol over gRPC, with Triton's additions, and of gRPC's health check.
+"""Protobuf messages of the gRPC services, and their conversion to and from the HTTP binary tensor format.
 
-They stand in a pool of their own: clients' libraries register the same names, and may be in the same process.
+The descriptors live in a private pool, because tritonclient and kserve register the same names in the default pool and
+may be imported in the same process. After editing a .proto file, run this command in this directory:
+
+    python -m grpc_tools.protoc -I. --descriptor_set_out=descriptors.binpb inference.proto health.proto
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import cache
+from importlib.resources import files
 from typing import Any
 
-from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto, FileDescriptorProto
+import numpy as np
+import orjson
+from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.descriptor_pool import DescriptorPool
+from google.protobuf.message import DecodeError
 from google.protobuf.message_factory import GetMessageClass
+from numpy.typing import NDArray
+
+from ensemble_runtime.config import Datatype
+from ensemble_runtime.gateway.errors import bad_request
+from ensemble_runtime.gateway.response import CHUNK_ELEMENTS, Response
+from ensemble_runtime.util.wire_elements import encode_texts
 
 INFERENCE_SERVICE = "inference.GRPCInferenceService"
 HEALTH_SERVICE = "grpc.health.v1.Health"
 
-_MODEL = ("string name", "string version")
-_TENSOR = ("string name", "string datatype", "repeated int64 shape")
-_PARAMETERS = "map:InferParameter parameters"
-_REGION = ("string name", "string key", "uint64 offset", "uint64 byte_size")
-_REPOSITORY = ("string repository_name", "string model_name", "map:ModelRepositoryParameter parameters")
-
-_INFERENCE_MESSAGES = {
-    "ServerLiveRequest": (),
-    "ServerLiveResponse": ("bool live",),
-    "ServerReadyRequest": (),
-    "ServerReadyResponse": ("bool ready",),
-    "ModelReadyRequest": _MODEL,
-    "ModelReadyResponse": ("bool ready",),
-    "ServerMetadataRequest": (),
-    "ServerMetadataResponse": ("string name", "string version", "repeated string extensions"),
-    "ModelMetadataRequest": _MODEL,
-    "TensorMetadata": _TENSOR,
-    "ModelMetadataResponse": (
-        "string name",
-        "repeated string versions",
-        "string platform",
-        "repeated TensorMetadata inputs",
-        "repeated TensorMetadata outputs",
-    ),
-    # Of these and of the next one field is set.
-    "InferParameter": (
-        "bool bool_param",
-        "int64 int64_param",
-        "string string_param",
-        "double double_param",
-        "uint64 uint64_param",
-    ),
-    "ModelRepositoryParameter": ("bool bool_param", "int64 int64_param", "string string_param", "bytes bytes_param"),
-    "InferTensorContents": (
-        "repeated bool bool_contents",
-        "repeated int32 int_contents",
-        "repeated int64 int64_contents",
-        "repeated uint32 uint_contents",
-        "repeated uint64 uint64_contents",
-        "repeated float fp32_contents",
-        "repeated double fp64_contents",
-        "repeated bytes bytes_contents",
-    ),
-    "InferTensor": (*_TENSOR, _PARAMETERS, "InferTensorContents contents"),
-    "InferRequestedOutput": ("string name", _PARAMETERS),
-    "ModelInferRequest": (
-        "string model_name",
-        "string model_version",
-        "string id",
-        _PARAMETERS,
-        "repeated InferTensor inputs",
-        "repeated InferRequestedOutput outputs",
-        "repeated bytes raw_input_contents",
-    ),
-    "ModelInferResponse": (
-        "string model_name",
-        "string model_version",
-        "string id",
-        _PARAMETERS,
-        "repeated InferTensor outputs",
-        "repeated bytes raw_output_contents",
-    ),
-    "ModelStreamInferResponse": ("string error_message", "ModelInferResponse infer_response"),
-    "RepositoryIndexRequest": ("string repository_name", "bool ready"),
-    "ModelIndex": ("string name", "string version", "string state", "string reason"),
-    "RepositoryIndexResponse": ("repeated ModelIndex models",),
-    "RepositoryModelLoadRequest": _REPOSITORY,
-    "RepositoryModelLoadResponse": (),
-    "RepositoryModelUnloadRequest": _REPOSITORY,
-    "RepositoryModelUnloadResponse": (),
-    "ModelConfigRequest": _MODEL,
-    "ModelInput": ("string name", "DataType data_type", "repeated int64 dims=4"),
-    "ModelOutput": ("string name", "DataType data_type", "repeated int64 dims"),
-    "ModelInstanceGroup": ("string name", "int32 count", "InstanceKind kind=4"),
-    "ModelParameter": ("string string_value",),
-    "ModelConfig": (
-        "string name",
-        "string platform",
-        "int32 max_batch_size=4",
-        "repeated ModelInput input=5",
-        "repeated ModelOutput output=6",
-        "repeated ModelInstanceGroup instance_group=7",
-        "map:ModelParameter parameters=14",
-    ),
-    "ModelConfigResponse": ("ModelConfig config",),
-    "ModelStatisticsRequest": _MODEL,
-    "StatisticDuration": ("uint64 count", "uint64 ns"),
-    "InferStatistics": (
-        "StatisticDuration success",
-        "StatisticDuration fail",
-        "StatisticDuration queue",
-        "StatisticDuration compute_input",
-        "StatisticDuration compute_infer",
-        "StatisticDuration compute_output",
-        "StatisticDuration cache_hit",
-        "StatisticDuration cache_miss",
-    ),
-    "ModelStatistics": (
-        *_MODEL,
-        "uint64 last_inference",
-        "uint64 inference_count",
-        "uint64 execution_count",
-        "InferStatistics inference_stats",
-    ),
-    "ModelStatisticsResponse": ("repeated ModelStatistics model_stats",),
-    "RegionStatus": _REGION,
-    "SystemSharedMemoryStatusRequest": ("string name",),
-    "SystemSharedMemoryStatusResponse": ("map:RegionStatus regions",),
-    "SystemSharedMemoryRegisterRequest": _REGION,
-    "SystemSharedMemoryRegisterResponse": (),
-    "SystemSharedMemoryUnregisterRequest": ("string name",),
-    "SystemSharedMemoryUnregisterResponse": (),
+_CONTENTS_FIELDS = {
+    Datatype.BOOL: "bool_contents",
+    **dict.fromkeys((Datatype.INT8, Datatype.INT16, Datatype.INT32), "int_contents"),
+    Datatype.INT64: "int64_contents",
+    **dict.fromkeys((Datatype.UINT8, Datatype.UINT16, Datatype.UINT32), "uint_contents"),
+    Datatype.UINT64: "uint64_contents",
+    Datatype.FP32: "fp32_contents",
+    Datatype.FP64: "fp64_contents",
+    Datatype.BYTES: "bytes_contents",
 }
-"""Fields by message; a field's number is its place, from 1, where none is stated."""
-
-_HEALTH_MESSAGES = {"HealthCheckRequest": ("string service",), "HealthCheckResponse": ("ServingStatus status",)}
-SERVING_STATUS = ("UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN")
-_DATA_TYPES = "INVALID BOOL UINT8 UINT16 UINT32 UINT64 INT8 INT16 INT32 INT64 FP16 FP32 FP64 STRING BF16"
-
-_INFERENCE_ENUMS = {
-    "DataType": [f"TYPE_{name}" for name in _DATA_TYPES.split()],
-    "InstanceKind": ("KIND_AUTO", "KIND_GPU", "KIND_CPU", "KIND_MODEL"),
-}
-_HEALTH_ENUMS = {"ServingStatus": SERVING_STATUS}
-_ENUMS = {*_INFERENCE_ENUMS, *_HEALTH_ENUMS}
-
-_INFERENCE_METHODS = (
-    "ServerLive",
-    "ServerReady",
-    "ModelReady",
-    "ServerMetadata",
-    "ModelMetadata",
-    "ModelInfer",
-    "ModelStreamInfer",
-    "ModelConfig",
-    "ModelStatistics",
-    "RepositoryIndex",
-    "RepositoryModelLoad",
-    "RepositoryModelUnload",
-    "SystemSharedMemoryStatus",
-    "SystemSharedMemoryRegister",
-    "SystemSharedMemoryUnregister",
-)
+"""The `InferTensorContents` field of each datatype. FP16 and BF16 can only be sent as raw contents."""
+_PARAMETER_FIELDS = {bool: "bool_param", int: "int64_param", float: "double_param"}
+_REGION_PARAMETER = "shared_memory_region"
 
 
-def _file(
-    package: str, messages: Mapping[str, Sequence[str]], enums: Mapping[str, Sequence[str]]
-) -> FileDescriptorProto:
-    """The messages as protoc would describe them."""
-    file = FileDescriptorProto(name=f"{package}.proto", package=package, syntax="proto3")
-    for name, fields in messages.items():
-        message = file.message_type.add(name=name)
-        for number, text in enumerate(fields, start=1):
-            _add_field(package, message, number, text)
-    for name, values in enums.items():
-        enum = file.enum_type.add(name=name)
-        for number, value in enumerate(values):
-            enum.value.add(name=value, number=number)
-    return file
+def _load_pool() -> DescriptorPool:
+    pool = DescriptorPool()
+    serialized = files("ensemble_runtime.gateway.grpc").joinpath("descriptors.binpb").read_bytes()
+    for file in FileDescriptorSet.FromString(serialized).file:
+        pool.AddSerializedFile(file.SerializeToString())
+    return pool
 
 
-def _add_field(package: str, message: DescriptorProto, number: int, text: str) -> None:
-    *labels, kind, stated = text.split(" ")
-    name, _, elsewhere = stated.partition("=")
-    field = message.field.add(name=name, number=int(elsewhere or number))
-    field.label = FieldDescriptorProto.LABEL_REPEATED if labels else FieldDescriptorProto.LABEL_OPTIONAL
-    if kind.startswith("map:"):
-        entry = message.nested_type.add(name=f"{name.title()}Entry")
-        entry.options.map_entry = True
-        _add_field(package, entry, 1, "string key")
-        _add_field(package, entry, 2, f"{kind[4:]} value")
-        field.label = FieldDescriptorProto.LABEL_REPEATED
-        field.type = FieldDescriptorProto.TYPE_MESSAGE
-        field.type_name = f".{package}.{message.name}.{entry.name}"
-    elif kind in _ENUMS:
-        field.type, field.type_name = FieldDescriptorProto.TYPE_ENUM, f".{package}.{kind}"
-    elif kind[0].isupper():
-        field.type, field.type_name = FieldDescriptorProto.TYPE_MESSAGE, f".{package}.{kind}"
-    else:
-        field.type = FieldDescriptorProto.Type.Value(f"TYPE_{kind.upper()}")
-    if message.name in ("InferParameter", "ModelRepositoryParameter"):
-        if not message.oneof_decl:
-            message.oneof_decl.add(name="parameter_choice")
-        field.oneof_index = 0
+POOL = _load_pool()
 
 
-def _described() -> tuple[FileDescriptorProto, FileDescriptorProto]:
-    inference = _file("inference", _INFERENCE_MESSAGES, _INFERENCE_ENUMS)
-    service = inference.service.add(name=INFERENCE_SERVICE.rpartition(".")[2])
-    for name in _INFERENCE_METHODS:
-        streams = name == "ModelStreamInfer"
-        request = "ModelInferRequest" if streams else f"{name}Request"
-        service.method.add(
-            name=name,
-            input_type=f".inference.{request}",
-            output_type=f".inference.{name}Response",
-            client_streaming=streams,
-            server_streaming=streams,
-        )
-    health = _file("grpc.health.v1", _HEALTH_MESSAGES, _HEALTH_ENUMS)
-    service = health.service.add(name="Health")
-    for name, streams in (("Check", False), ("Watch", True)):
-        types = {
-            "input_type": ".grpc.health.v1.HealthCheckRequest",
-            "output_type": ".grpc.health.v1.HealthCheckResponse",
-        }
-        service.method.add(name=name, server_streaming=streams, **types)
-    return inference, health
-
-
-POOL = DescriptorPool()
-for _one in _described():
-    POOL.AddSerializedFile(_one.SerializeToString())
-
-
+@cache
 def message_class(name: str) -> Any:
-    """The class of a message, by its full name."""
+    """Return the message class with this fully qualified name."""
     return GetMessageClass(POOL.FindMessageTypeByName(name))
+
+
+def parse_message(name: str, raw: bytes) -> Any:
+    """Deserialize a message of the named type.
+
+    Raises:
+        RequestError: The bytes are not such a message.
+    """
+    try:
+        return message_class(name).FromString(raw)
+    except DecodeError as error:
+        raise bad_request(f"the request is no {name}: {error}") from None
+
+
+def to_http_body(request: Any) -> list[bytes]:
+    """Convert a `ModelInferRequest` to a JSON header followed by its binary tensors.
+
+    The header omits the request ID, so that similar requests hit the parse cache.
+
+    Raises:
+        RequestError: The tensor contents violate the protocol. The JSON parser validates everything else.
+    """
+    raw = request.raw_input_contents
+    inline = [tensor for tensor in request.inputs if _REGION_PARAMETER not in tensor.parameters]
+    if raw and len(raw) != len(inline):
+        raise bad_request(f"raw_input_contents: got {len(raw)}, expected one for each of {len(inline)} inputs")
+    tensors = list(raw) if raw else [_pack_contents(tensor) for tensor in inline]
+    sizes = map(len, tensors)
+    document: dict[str, Any] = {
+        "parameters": {**_read_parameters(request.parameters), "binary_data_output": True},
+        "inputs": [
+            {
+                "name": tensor.name,
+                "datatype": tensor.datatype,
+                "shape": list(tensor.shape),
+                "parameters": _read_parameters(tensor.parameters)
+                | ({} if _REGION_PARAMETER in tensor.parameters else {"binary_data_size": next(sizes)}),
+            }
+            for tensor in request.inputs
+        ],
+    }
+    if request.outputs:
+        document["outputs"] = [{"name": o.name, "parameters": _read_parameters(o.parameters)} for o in request.outputs]
+    return [orjson.dumps(document), *tensors]
+
+
+def to_infer_response(response: Response, request_id: str) -> Any:
+    """Convert a successful response to a `ModelInferResponse`."""
+    header, *tensors = response.parts
+    document, raw = orjson.loads(header), map(bytes, tensors)
+    message = message_class("inference.ModelInferResponse")(
+        model_name=document["model_name"], model_version=document["model_version"], id=request_id
+    )
+    _write_parameters(message.parameters, document.get("parameters", {}))
+    for output in document["outputs"]:
+        parameters = output.get("parameters", {})
+        is_inline = parameters.pop("binary_data_size", None) is not None  # otherwise it is in shared memory
+        tensor = message.outputs.add(name=output["name"], datatype=output["datatype"], shape=output["shape"])
+        _write_parameters(tensor.parameters, parameters)
+        message.raw_output_contents.append(next(raw) if is_inline else b"")
+    return message
+
+
+def _pack_contents(tensor: Any) -> bytes:
+    """Convert a tensor's typed contents to raw contents."""
+    try:
+        datatype = Datatype(tensor.datatype)
+    except ValueError:
+        raise bad_request(f"inputs: '{tensor.name[:80]}' has the unknown datatype '{tensor.datatype[:80]}'") from None
+    field = _CONTENTS_FIELDS.get(datatype)
+    if field is None:
+        raise bad_request(f"inputs: {datatype} values of '{tensor.name[:80]}' are sent in raw_input_contents alone")
+    values, dtype = getattr(tensor.contents, field), np.dtype(datatype.numpy)
+    if datatype is Datatype.BYTES:
+        return encode_texts(values)
+    array = _to_array(values, {"int_contents": np.int64, "uint_contents": np.uint64}.get(field, dtype))
+    cast = array.astype(dtype)
+    if (cast != array).any() and dtype.kind in "iu":
+        raise bad_request(f"inputs: '{tensor.name[:80]}' holds a number that is no {datatype}")
+    return cast.tobytes()
+
+
+def _to_array(values: Sequence[Any], dtype: Any) -> NDArray[Any]:
+    """Convert a repeated field in chunks, each of which holds the GIL for about a millisecond."""
+    if len(values) <= CHUNK_ELEMENTS:
+        return np.array(values, dtype)
+    starts = range(0, len(values), CHUNK_ELEMENTS)
+    return np.concatenate([np.array(values[start : start + CHUNK_ELEMENTS], dtype) for start in starts])
+
+
+def _read_parameters(parameters: Mapping[str, Any]) -> dict[str, Any]:
+    choices = ((name, value, value.WhichOneof("parameter_choice")) for name, value in parameters.items())
+    return {name: getattr(value, choice) for name, value, choice in choices if choice is not None}
+
+
+def _write_parameters(parameters: Any, values: Mapping[str, Any]) -> None:
+    for name, value in values.items():
+        setattr(parameters[name], _PARAMETER_FIELDS.get(type(value), "string_param"), value)

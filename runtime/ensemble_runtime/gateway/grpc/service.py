@@ -1,242 +1,255 @@
-"""The services over one ensemble: inference, one by one or in a stream, metadata and health."""
+"""The gRPC methods: inference, streaming inference, metadata, shared memory and health."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from functools import partial
-from math import ceil
-from typing import Any
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from typing import Any, NamedTuple, TypeAlias
 
-import grpc
+import orjson
 from google.protobuf.json_format import ParseDict
 
+from ensemble_runtime.gateway.admission import LARGE_BODY_BYTES
 from ensemble_runtime.gateway.auth import ApiClient
-from ensemble_runtime.gateway.errors import FailureReason, RequestError, load_parameters_unsupported, unload_unsupported
-from ensemble_runtime.gateway.grpc.callers import Context, client_of, trace_of
-from ensemble_runtime.gateway.grpc.codes import CODES
-from ensemble_runtime.gateway.grpc.conversion import to_body, to_response
-from ensemble_runtime.gateway.grpc.direct_inference import parsed, refusal_of
-from ensemble_runtime.gateway.grpc.messages import HEALTH_SERVICE, INFERENCE_SERVICE, SERVING_STATUS, message_class
-from ensemble_runtime.gateway.protocol import metadata as documents
+from ensemble_runtime.gateway.errors import (
+    FailureReason,
+    RequestError,
+    load_parameters_unsupported,
+    not_found,
+    unload_unsupported,
+)
+from ensemble_runtime.gateway.grpc.messages import (
+    HEALTH_SERVICE,
+    INFERENCE_SERVICE,
+    message_class,
+    parse_message,
+    to_http_body,
+    to_infer_response,
+)
+from ensemble_runtime.gateway.protocol import metadata
 from ensemble_runtime.gateway.request import InferenceCall, InferenceService
-from ensemble_runtime.gateway.response import Response
 
-_AT_ONCE = 64
-"""Requests of one stream that are computed at a time."""
-_LOOKS_SECONDS = 1.0
-_SERVING, _NOT_SERVING = SERVING_STATUS.index("SERVING"), SERVING_STATUS.index("NOT_SERVING")
+Method: TypeAlias = Callable[[Any], Any]
+"""Maps a request message to a response message, or raises `RequestError`."""
 
-
-def handlers(inference: InferenceService) -> tuple[grpc.GenericRpcHandler, ...]:
-    """The handlers of both services."""
-    service = _Service(inference)
-    unary = {
-        "ServerLive": service.live,
-        "ServerReady": service.ready,
-        "ModelReady": service.model_ready,
-        "ServerMetadata": service.server_metadata,
-        "ModelMetadata": service.model_metadata,
-        "ModelConfig": service.model_config,
-        "ModelStatistics": service.statistics,
-        "RepositoryIndex": service.index,
-        "RepositoryModelLoad": service.load,
-        "RepositoryModelUnload": service.unload,
-        "ModelInfer": service.infer,
-        "SystemSharedMemoryStatus": service.regions,
-        "SystemSharedMemoryRegister": service.register,
-        "SystemSharedMemoryUnregister": service.unregister,
-    }
-    found = {name: _unary(f"inference.{name}Request", handler) for name, handler in unary.items()}
-    found["ModelStreamInfer"] = grpc.stream_stream_rpc_method_handler(
-        service.stream,
-        request_deserializer=partial(parsed, "inference.ModelInferRequest"),
-        response_serializer=_serialised,
-    )
-    check = "grpc.health.v1.HealthCheckRequest"
-    health = {
-        "Check": _unary(check, service.check),
-        "Watch": grpc.unary_stream_rpc_method_handler(
-            service.watch, request_deserializer=message_class(check).FromString, response_serializer=_serialised
-        ),
-    }
-    return (
-        grpc.method_handlers_generic_handler(INFERENCE_SERVICE, found),
-        grpc.method_handlers_generic_handler(HEALTH_SERVICE, health),
-    )
+_STREAM_CONCURRENCY = 64
+"""Requests of one stream that are in flight at a time."""
+_YIELD_BYTES = 1 << 19
+"""Tensor bytes to copy into the arena before yielding to the event loop."""
+_HEALTH_POLL_SECONDS = 1.0
 
 
-def _unary(request: str, handler: Callable[[Any, Context], Awaitable[Any]]) -> Any:
-    """A method that answers one request; a refusal becomes the call's status."""
+class DecodedRequest(NamedTuple):
+    """A `ModelInferRequest` in the HTTP binary tensor format."""
 
-    async def guarded(raw: bytes, context: Context) -> Any:
+    id: str
+    parts: deque[bytes]
+    """The JSON header and the tensors. Each is removed, and so freed, once it is in the arena."""
+    error: RequestError | None = None
+    """Set if the message is well-formed but invalid. Unlike a malformed message, it does not end a stream."""
+
+
+class GrpcService:
+    """Implements the gRPC methods for one ensemble.
+
+    Attributes:
+        public: Unary methods of the inference service that need no API key, by name.
+        protected: Its other unary methods, except `ModelInfer`.
+    """
+
+    def __init__(self, service: InferenceService) -> None:
+        self._service = service
+        self._config = service.config
+        self._pipeline = service.pipeline
+        self.public: dict[str, Method] = {
+            "ServerLive": lambda _: _build_response("ServerLive", live=True),
+            "ServerReady": lambda _: _build_response("ServerReady", ready=self._pipeline.health().ready),
+            "ModelReady": self._get_model_ready,
+        }
+        self.protected: dict[str, Method] = {
+            "ServerMetadata": lambda _: _build_response("ServerMetadata", **metadata.server_metadata(self._config)),
+            "ModelMetadata": self._get_model_metadata,
+            "ModelConfig": self._get_model_config,
+            "ModelStatistics": self._get_statistics,
+            "RepositoryIndex": self._get_repository_index,
+            "RepositoryModelLoad": self._load_model,
+            "RepositoryModelUnload": self._unload_model,
+            "SystemSharedMemoryStatus": self._get_regions,
+            "SystemSharedMemoryRegister": self._register_region,
+            "SystemSharedMemoryUnregister": self._unregister_region,
+        }
+
+    async def decode(self, raw: bytes) -> DecodedRequest:
+        """Decode a `ModelInferRequest`, in a thread if it is large.
+
+        Raises:
+            RequestError: The message is malformed.
+        """
+        return await asyncio.to_thread(self._decode, raw) if len(raw) > LARGE_BODY_BYTES else self._decode(raw)
+
+    async def infer(self, request: DecodedRequest, client: ApiClient | None, trace: Mapping[str, str] | None) -> Any:
+        """Run one request and return its `ModelInferResponse`.
+
+        Raises:
+            RequestError: The request failed.
+        """
+        if request.error is not None:
+            raise request.error
+        parts = request.parts
+        call = InferenceCall(self._service, sum(map(len, parts)), len(parts[0]), client, trace)
         try:
-            return await handler(parsed(request, raw), context)
-        except RequestError as error:
-            await _abort(context, error)
+            while parts:
+                await _feed(call, parts.popleft())
+            response = await call.get_response()
+        finally:
+            call.cancel()  # frees the rows if the client has disconnected or its deadline has passed
+        if response.status != 200:
+            message = orjson.loads(response.body)["error"]
+            raise RequestError(response.status, message, FailureReason.INVALID, response.retry_after)
+        if response.is_large:
+            return await asyncio.to_thread(to_infer_response, response, request.id)
+        return to_infer_response(response, request.id)
 
-    return grpc.unary_unary_rpc_method_handler(guarded, response_serializer=_serialised)
+    async def stream_infer(
+        self, requests: AsyncIterator[bytes], client: ApiClient | None, trace: Mapping[str, str] | None
+    ) -> AsyncGenerator[Any]:
+        """Run the requests of a stream concurrently, and yield their responses in request order.
 
+        Reading pauses while `_STREAM_CONCURRENCY` requests, or `serving.maxBodyMib` of them, await their responses.
 
-async def _abort(context: Context, error: RequestError) -> None:
-    wait = () if error.retry_after is None else (("retry-after", str(ceil(error.retry_after))),)
-    await context.abort(CODES.get(error.status, grpc.StatusCode.INTERNAL), error.message, wait)
-
-
-def _serialised(answer: Any) -> bytes:
-    raw: bytes = answer.SerializeToString()
-    return raw
-
-
-class _Service:
-    def __init__(self, inference: InferenceService) -> None:
-        self._inference = inference
-        self._config = inference.config
-
-    async def live(self, request: Any, context: Context) -> Any:
-        return message_class("inference.ServerLiveResponse")(live=True)
-
-    async def ready(self, request: Any, context: Context) -> Any:
-        return message_class("inference.ServerReadyResponse")(ready=self._inference.pipeline.health().ready)
-
-    async def model_ready(self, request: Any, context: Context) -> Any:
-        self._check(request.name, request.version)
-        return message_class("inference.ModelReadyResponse")(ready=self._inference.pipeline.health().ready)
-
-    async def server_metadata(self, request: Any, context: Context) -> Any:
-        client_of(self._inference, context)
-        return message_class("inference.ServerMetadataResponse")(**documents.server_metadata(self._config))
-
-    async def model_metadata(self, request: Any, context: Context) -> Any:
-        client_of(self._inference, context)
-        self._check(request.name, request.version)
-        return message_class("inference.ModelMetadataResponse")(**documents.model_metadata(self._config))
-
-    async def index(self, request: Any, context: Context) -> Any:
-        client_of(self._inference, context)
-        models = documents.repository_index(self._config, self._inference.pipeline.health(), request.ready)
-        return message_class("inference.RepositoryIndexResponse")(models=models)
-
-    async def model_config(self, request: Any, context: Context) -> Any:
-        client_of(self._inference, context)
-        self._check(request.name, request.version)
-        config = documents.model_config(self._config, self._inference.pipeline.max_rows)
-        return ParseDict({"config": config}, message_class("inference.ModelConfigResponse")())
-
-    async def statistics(self, request: Any, context: Context) -> Any:
-        client_of(self._inference, context)
-        if request.name:
-            self._check(request.name, request.version)
-        told = documents.model_statistics(self._config, self._inference.counters, self._inference.pipeline.health())
-        # Over HTTP there is more in it than Triton's message has places for.
-        return ParseDict(told, message_class("inference.ModelStatisticsResponse")(), ignore_unknown_fields=True)
-
-    async def load(self, request: Any, context: Context) -> Any:
-        client_of(self._inference, context)
-        self._check(request.model_name, "")
-        if request.parameters:
-            raise load_parameters_unsupported(self._config.name)
-        return message_class("inference.RepositoryModelLoadResponse")()
-
-    async def unload(self, request: Any, context: Context) -> Any:
-        client_of(self._inference, context)
-        self._check(request.model_name, "")
-        raise unload_unsupported(self._config.name)
-
-    async def regions(self, request: Any, context: Context) -> Any:
-        client_of(self._inference, context)
-        found = {region["name"]: region for region in self._inference.regions.status(request.name)}
-        return message_class("inference.SystemSharedMemoryStatusResponse")(regions=found)
-
-    async def register(self, request: Any, context: Context) -> Any:
-        client_of(self._inference, context)
-        self._inference.regions.register(request.name, request.key, request.offset, request.byte_size)
-        return message_class("inference.SystemSharedMemoryRegisterResponse")()
-
-    async def unregister(self, request: Any, context: Context) -> Any:
-        client_of(self._inference, context)
-        self._inference.regions.unregister(request.name)
-        return message_class("inference.SystemSharedMemoryUnregisterResponse")()
-
-    async def infer(self, request: Any, context: Context) -> Any:
-        return await self._predicted(request, client_of(self._inference, context), trace_of(self._inference, context))
-
-    async def stream(self, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
-        """Answers in the order of the requests, several of which are computed at a time."""
-        try:
-            client, trace = client_of(self._inference, context), trace_of(self._inference, context)
-        except RequestError as error:
-            await _abort(context, error)
-        started: asyncio.Queue[asyncio.Task[Any] | None] = asyncio.Queue(_AT_ONCE)
+        Raises:
+            RequestError: A message is malformed.
+        """
+        pending: asyncio.Queue[tuple[asyncio.Task[Any], int] | None] = asyncio.Queue()
+        has_capacity = asyncio.Event()
         tasks: set[asyncio.Task[Any]] = set()
+        pending_bytes = 0
 
         async def read() -> None:
+            nonlocal pending_bytes
             try:
-                async for request in requests:
-                    task = asyncio.create_task(self._streamed(request, client, trace))
+                async for raw in requests:
+                    task = asyncio.create_task(self._infer_in_stream(await self.decode(raw), client, trace))
                     tasks.add(task)
-                    task.add_done_callback(tasks.discard)
-                    await started.put(task)
+                    pending_bytes += len(raw)
+                    pending.put_nowait((task, len(raw)))
+                    while len(tasks) >= _STREAM_CONCURRENCY or pending_bytes > self._service.max_body:
+                        has_capacity.clear()
+                        await has_capacity.wait()
             finally:
-                await started.put(None)
+                pending.put_nowait(None)
 
         reader = asyncio.create_task(read())
         try:
-            while (task := await started.get()) is not None:
+            while (entry := await pending.get()) is not None:
+                task, size = entry
                 yield await task
-            await reader  # it knows of a message that is none
-        except RequestError as error:
-            await _abort(context, error)
+                tasks.discard(task)
+                pending_bytes -= size
+                has_capacity.set()
+            await reader  # raises if a message was malformed
         finally:
             for task in (reader, *tasks):
                 task.cancel()
 
-    async def check(self, request: Any, context: Context) -> Any:
+    def check_health(self, request: Any) -> Any:
+        """Implement `grpc.health.v1.Health/Check`."""
         if request.service not in ("", INFERENCE_SERVICE, HEALTH_SERVICE, self._config.name):
-            raise RequestError(404, f"unknown service '{request.service[:80]}'", FailureReason.INVALID)
-        return self._health()
+            raise not_found(f"unknown service '{request.service[:80]}'")
+        return self._get_health()
 
-    async def watch(self, request: Any, context: Context) -> AsyncIterator[Any]:
-        told = None
+    async def watch_health(self) -> AsyncIterator[Any]:
+        """Yield the serving status, and again whenever it changes."""
+        previous = None
         while True:
-            health = self._health()
-            if health != told:
-                told = health
+            if (health := self._get_health()) != previous:
+                previous = health
                 yield health
-            await asyncio.sleep(_LOOKS_SECONDS)
+            await asyncio.sleep(_HEALTH_POLL_SECONDS)
 
-    def _health(self) -> Any:
-        ready = self._inference.pipeline.health().ready
-        return message_class("grpc.health.v1.HealthCheckResponse")(status=_SERVING if ready else _NOT_SERVING)
-
-    def _check(self, name: str, version: str) -> None:
-        self._inference.check_model(name, version or None)
-
-    async def _streamed(self, request: Any, client: ApiClient | None, trace: Mapping[str, str] | None) -> Any:
-        """What a stream tells of one request: an error is a message there, and the stream goes on."""
-        streamed = message_class("inference.ModelStreamInferResponse")
+    def _decode(self, raw: bytes) -> DecodedRequest:
+        request = parse_message("inference.ModelInferRequest", raw)
         try:
-            return streamed(infer_response=await self._predicted(request, client, trace))
+            self._check_model(request.model_name, request.model_version)
+            return DecodedRequest(request.id, deque(to_http_body(request)))
         except RequestError as error:
-            return streamed(error_message=error.message)
+            # A copy is raised later. The original's traceback would keep the message alive.
+            return DecodedRequest(request.id, deque(), RequestError(error.status, error.message, error.reason))
 
-    async def _predicted(self, request: Any, client: ApiClient | None, trace: Mapping[str, str] | None) -> Any:
-        self._check(request.model_name, request.model_version)
-        json, tensors = to_body(request)
-        answer = await self._exchanged(json, tensors, client, trace)
-        if answer.status != 200:
-            raise refusal_of(answer)
-        return to_response(answer, request.id)
-
-    async def _exchanged(
-        self, json: bytes, tensors: list[bytes], client: ApiClient | None, trace: Mapping[str, str] | None
-    ) -> Response:
-        exchange = InferenceCall(self._inference, len(json) + sum(map(len, tensors)), len(json), client, trace)
-        answered: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
+    async def _infer_in_stream(
+        self, request: DecodedRequest, client: ApiClient | None, trace: Mapping[str, str] | None
+    ) -> Any:
+        """Run one request of a stream. A failure is reported in the response, and the stream continues."""
         try:
-            for part in (json, *tensors):
-                exchange.feed(memoryview(part))
-            exchange.conclude(lambda answer: None if answered.done() else answered.set_result(answer))
-            return await answered
-        finally:
-            exchange.cancel()  # when the client has gone, or its deadline has passed
+            return _build_response("ModelStreamInfer", infer_response=await self.infer(request, client, trace))
+        except RequestError as error:
+            return _build_response("ModelStreamInfer", error_message=error.message)
+
+    def _get_health(self) -> Any:
+        status = "SERVING" if self._pipeline.health().ready else "NOT_SERVING"
+        return message_class("grpc.health.v1.HealthCheckResponse")(status=status)
+
+    def _get_model_ready(self, request: Any) -> Any:
+        self._check_model(request.name, request.version)
+        return _build_response("ModelReady", ready=self._pipeline.health().ready)
+
+    def _get_model_metadata(self, request: Any) -> Any:
+        self._check_model(request.name, request.version)
+        return _build_response("ModelMetadata", **metadata.model_metadata(self._config))
+
+    def _get_model_config(self, request: Any) -> Any:
+        self._check_model(request.name, request.version)
+        config = metadata.model_config(self._config, self._pipeline.max_rows)
+        return ParseDict({"config": config}, _build_response("ModelConfig"))
+
+    def _get_statistics(self, request: Any) -> Any:
+        if request.name:
+            self._check_model(request.name, request.version)
+        statistics = metadata.model_statistics(self._config, self._service.counters, self._pipeline.health())
+        # The HTTP document has fields that Triton's message lacks.
+        return ParseDict(statistics, _build_response("ModelStatistics"), ignore_unknown_fields=True)
+
+    def _get_repository_index(self, request: Any) -> Any:
+        models = metadata.repository_index(self._config, self._pipeline.health(), request.ready)
+        return _build_response("RepositoryIndex", models=models)
+
+    def _load_model(self, request: Any) -> Any:
+        self._check_model(request.model_name)
+        if request.parameters:
+            raise load_parameters_unsupported(self._config.name)
+        return _build_response("RepositoryModelLoad")
+
+    def _unload_model(self, request: Any) -> Any:
+        self._check_model(request.model_name)
+        raise unload_unsupported(self._config.name)
+
+    def _get_regions(self, request: Any) -> Any:
+        regions = {region["name"]: region for region in self._service.regions.status(request.name)}
+        return _build_response("SystemSharedMemoryStatus", regions=regions)
+
+    def _register_region(self, request: Any) -> Any:
+        self._service.regions.register(request.name, request.key, request.offset, request.byte_size)
+        return _build_response("SystemSharedMemoryRegister")
+
+    def _unregister_region(self, request: Any) -> Any:
+        self._service.regions.unregister(request.name)
+        return _build_response("SystemSharedMemoryUnregister")
+
+    def _check_model(self, name: str, version: str = "") -> None:
+        self._service.check_model(name, version or None)
+
+
+async def _feed(call: InferenceCall, data: bytes) -> None:
+    """Feed `data` in chunks, so that a large tensor neither blocks the event loop nor is copied while it is queued."""
+    view = memoryview(data)
+    for start in range(0, len(view), _YIELD_BYTES):
+        if start:
+            await asyncio.sleep(0)
+        call.feed(view[start : start + _YIELD_BYTES])
+        if not await call.wait_for_admission():
+            return
+
+
+def _build_response(method: str, **fields: Any) -> Any:
+    return message_class(f"inference.{method}Response")(**fields)

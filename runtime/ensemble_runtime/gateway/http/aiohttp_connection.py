@@ -12,7 +12,6 @@ from ensemble_runtime.gateway.errors import FailureReason, RequestError, interna
 from ensemble_runtime.gateway.http import tcp
 from ensemble_runtime.gateway.http.fastlane import HEADER_TIMEOUT_SECONDS, WRITE_TIMEOUT_SECONDS
 from ensemble_runtime.gateway.http.headers import force_http_1_1, unsupported_version
-from ensemble_runtime.gateway.http.tcp import send_quick_ack
 from ensemble_runtime.gateway.response import Response, error_response
 
 _VERSION_ERRORS = ("Invalid HTTP version", "PRI/Upgrade")
@@ -24,16 +23,16 @@ logger = logging.getLogger(__name__)
 class AiohttpConnection(web.RequestHandler):
     """aiohttp's connection, with the fast lane's limits, and its own refusals (a malformed head, above all) in JSON."""
 
-    __slots__ = ("_begun", "_ended", "_last_body", "_link", "_stalled", "_waited")
+    __slots__ = ("_eof", "_in_headers", "_last_body", "_raw_transport", "_stalled", "_waited")
 
-    _link: asyncio.Transport
+    _raw_transport: asyncio.Transport
 
     def __init__(self, manager: web.Server, *, loop: asyncio.AbstractEventLoop, **settings: Any) -> None:
         """See `web.RequestHandler`."""
         super().__init__(manager, loop=loop, **settings)
-        self._begun = True
+        self._in_headers = True
         """Whether the beginning of a head is there; it is what brings a connection into this lane."""
-        self._ended = False
+        self._eof = False
         """Whether the client sends no more."""
         self._last_body: StreamReader | None = None
         self._stalled = False
@@ -41,33 +40,35 @@ class AiohttpConnection(web.RequestHandler):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """A connection comes over from the fast lane."""
-        self._link = cast(asyncio.Transport, transport)  # aiohttp forgets it when it closes, not when it is closed
+        self._raw_transport = cast(
+            asyncio.Transport, transport
+        )  # aiohttp forgets it when it closes, not when it is closed
         super().connection_made(transport)
 
     def data_received(self, data: bytes) -> None:
         """Bytes of a head, or of a body."""
-        if data and self._waiter is not None and not self._begun:
-            self._begun, self._waited = True, 0
+        if data and self._waiter is not None and not self._in_headers:
+            self._in_headers, self._waited = True, 0
         super().data_received(data)
         if self._messages:
-            self._begun, self._last_body = False, self._messages[-1][1]
+            self._in_headers, self._last_body = False, self._messages[-1][1]
             if not self._stalled:
                 self._waited = 0
-        if self._begun or not (self._last_body is None or self._last_body.is_eof()):
-            send_quick_ack(self._link)
+        if self._in_headers or not (self._last_body is None or self._last_body.is_eof()):
+            tcp.send_quick_ack(self._raw_transport)
 
     def eof_received(self) -> bool:  # type: ignore[override]
         """The client sends no more; whether it may wait for an answer. If not, the transport closes."""
         idle = self._waiter is not None and not self._messages
-        whole = self._last_body is not None and self._last_body.is_eof()
-        if idle or not whole or not tcp.supports_half_close(self._link):
+        is_complete = self._last_body is not None and self._last_body.is_eof()
+        if idle or not is_complete or not tcp.supports_half_close(self._raw_transport):
             return False
-        self._ended = True
-        self._close_behind_last()
-        tcp.watch_half_closed(self._link, self._asked_by_1_1)
+        self._eof = True
+        self._close_after_last_request()
+        tcp.watch_half_closed(self._raw_transport, self._is_http_1_1)
         return True
 
-    def _close_behind_last(self) -> None:
+    def _close_after_last_request(self) -> None:
         if not self._messages:
             self.close()  # once the request that was taken from them is answered
 
@@ -75,11 +76,11 @@ class AiohttpConnection(web.RequestHandler):
         self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
     ) -> tuple[web.StreamResponse, bool]:
         """Send an answer."""
-        if self._ended:
-            self._close_behind_last()
+        if self._eof:
+            self._close_after_last_request()
         return await super().finish_response(request, resp, start_time)
 
-    def _asked_by_1_1(self) -> bool | None:
+    def _is_http_1_1(self) -> bool | None:
         """Whether the request that is being answered came by HTTP/1.1; None: of its answer something is written."""
         return None if self._current_request is None else self._current_request.version >= HttpVersion11
 
@@ -96,13 +97,15 @@ class AiohttpConnection(web.RequestHandler):
     def sweep(self, idle_seconds: float) -> None:
         """Call once a second: ends what has taken too long, but for the body, whose reader looks at the clock."""
         self._waited += 1
-        if self._stalled or self._link.is_closing():
+        if self._stalled or self._raw_transport.is_closing():
             if self._waited > WRITE_TIMEOUT_SECONDS:
-                self._link.abort()
+                self._raw_transport.abort()
         elif self._waiter is None:
             self._waited = 0
-        elif self._begun and self._waited > HEADER_TIMEOUT_SECONDS:
-            self._link.write(error_response(request_timeout(HEADER_TIMEOUT_SECONDS)).response(keep_alive=False))
+        elif self._in_headers and self._waited > HEADER_TIMEOUT_SECONDS:
+            self._raw_transport.write(
+                error_response(request_timeout(HEADER_TIMEOUT_SECONDS)).serialize(keep_alive=False)
+            )
             self.force_close()
         elif self._waited > idle_seconds:
             self.force_close()
@@ -136,7 +139,7 @@ class AiohttpConnection(web.RequestHandler):
         return response
 
 
-def to_aiohttp_response(answer: Response) -> web.Response:
+def to_aiohttp_response(response: Response) -> web.Response:
     """An answer as aiohttp sends it."""
-    body = answer.parts[0] if len(answer.parts) == 1 else answer.body
-    return web.Response(body=body, status=answer.status, headers=answer.headers())
+    body = response.parts[0] if len(response.parts) == 1 else response.body
+    return web.Response(body=body, status=response.status, headers=response.headers())

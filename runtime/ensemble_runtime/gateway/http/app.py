@@ -34,16 +34,13 @@ from ensemble_runtime.gateway.http.headers import (
     parse_length,
     validate_headers,
 )
-from ensemble_runtime.gateway.protocol import metadata as documents
+from ensemble_runtime.gateway.protocol import metadata
 from ensemble_runtime.gateway.protocol.metadata import openapi_document
 from ensemble_runtime.gateway.request import INLINE_BYTES, InferenceCall, InferenceService
 from ensemble_runtime.gateway.response import Response, error_response
 from ensemble_runtime.gateway.telemetry.prometheus import CONTENT_TYPE, render_metrics
 from ensemble_runtime.gateway.ui import build_status, load_page
 from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
-
-# Who may ask over HTTP: clients by their keys, and pages of other origins in a browser (CORS).
-
 
 Handler: TypeAlias = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -64,6 +61,11 @@ _PUBLIC_ROUTES = frozenset(
 _REQUEST_HEADERS = "Authorization, Content-Type, Content-Encoding, Inference-Header-Content-Length"
 _RESPONSE_HEADERS = "Inference-Header-Content-Length, Retry-After"
 _PREFLIGHT_MAX_AGE_SECONDS = 600
+MAX_CONTROL_BODY_BYTES = 4096
+"""Largest body of a request that is no inference."""
+_REGIONS = "/v2/systemsharedmemory"
+
+logger = logging.getLogger(__name__)
 
 
 def api_key_middleware(clients: ApiKeyStore) -> Middleware:
@@ -73,8 +75,8 @@ def api_key_middleware(clients: ApiKeyStore) -> Middleware:
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
         resource = request.match_info.route.resource
         if resource is None or resource.canonical not in _PUBLIC_ROUTES:
-            given = request.headers.get("Authorization")
-            request[CLIENT] = clients.known(None if given is None else given.encode("utf-8", "replace"))
+            header = request.headers.get("Authorization")
+            request[CLIENT] = clients.authenticate(None if header is None else header.encode("utf-8", "replace"))
         return await handler(request)
 
     return check
@@ -84,15 +86,15 @@ def cors_middleware(origins: Collection[str]) -> Middleware:
     """A middleware that lets browsers pass on answers to pages of these origins; `*`: of all."""
 
     @web.middleware
-    async def share(request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def add_cors_headers(request: web.Request, handler: Handler) -> web.StreamResponse:
         origin = request.headers.get("Origin", "")
         if not origin or not (origin in origins or "*" in origins):
             return await handler(request)
-        asks = request.method == "OPTIONS" and "Access-Control-Request-Method" in request.headers
-        response = web.Response(status=204) if asks else await handler(request)
+        is_preflight = request.method == "OPTIONS" and "Access-Control-Request-Method" in request.headers
+        response = web.Response(status=204) if is_preflight else await handler(request)
         response.headers["Access-Control-Allow-Origin"] = origin
         response.headers["Vary"] = ", ".join(filter(None, (response.headers.get("Vary"), "Origin")))
-        if asks:
+        if is_preflight:
             response.headers["Access-Control-Allow-Methods"] = "GET, HEAD, POST"
             response.headers["Access-Control-Allow-Headers"] = _REQUEST_HEADERS
             response.headers["Access-Control-Max-Age"] = str(_PREFLIGHT_MAX_AGE_SECONDS)
@@ -100,28 +102,19 @@ def cors_middleware(origins: Collection[str]) -> Middleware:
             response.headers["Access-Control-Expose-Headers"] = _RESPONSE_HEADERS
         return response
 
-    return share
+    return add_cors_headers
 
 
-MAX_CONTROL_BODY_BYTES = 4096
-"""Largest body of a request that is no inference."""
-_REGIONS = "/v2/systemsharedmemory"
-
-logger = logging.getLogger(__name__)
-
-
-def build_app(inference: InferenceService, *, for_people: bool = False) -> web.Application:
-    """The application over one ensemble; `for_people`: that of `serving.pagePort`."""
-    serving = inference.config.serving
-    endpoints = Endpoints(inference, page=serving.page and for_people is (serving.page_port is not None))
-    shard, origins = inference.config.shard is not None, serving.allowed_origins
-    guards = [] if inference.clients is None else [api_key_middleware(inference.clients)]
-    app = web.Application(
-        middlewares=[*([cors_middleware(origins)] if origins else []), json_error_middleware, *guards]
-    )
+def build_app(service: InferenceService, *, ui_port: bool = False) -> web.Application:
+    """The application over one ensemble; `ui_port`: that of `serving.pagePort`."""
+    serving = service.config.serving
+    endpoints = Endpoints(service, page=serving.page and ui_port is (serving.page_port is not None))
+    shard, origins = service.config.shard is not None, serving.allowed_origins
+    auth = [] if service.clients is None else [api_key_middleware(service.clients)]
+    app = web.Application(middlewares=[*([cors_middleware(origins)] if origins else []), json_error_middleware, *auth])
     _add_routes(
         app,
-        (_model_paths("/infer"), "POST", endpoints.not_here if shard else endpoints.infer),
+        (_model_paths("/infer"), "POST", endpoints.reject_on_shard if shard else endpoints.infer),
         ((SHARD_INFER_PATH,) if shard else (), "POST", endpoints.infer_for_head),
         (("/",), "GET", endpoints.page),
         (("/v2", "/v2/"), "GET", endpoints.server),
@@ -130,7 +123,7 @@ def build_app(inference: InferenceService, *, for_people: bool = False) -> web.A
         (("/v2/health/ready",), "GET", endpoints.ready),
         (("/v2/models",), "GET", endpoints.models),
         (("/v2/models/stats", *_model_paths("/stats")), "GET", endpoints.statistics),
-        (_model_paths(""), "GET", endpoints.metadata),
+        (_model_paths(""), "GET", endpoints.model_metadata),
         (_model_paths("/ready"), "GET", endpoints.model_ready),
         (_model_paths("/config"), "GET", endpoints.config),
         (("/v2/repository/index",), "POST", endpoints.index),
@@ -141,14 +134,14 @@ def build_app(inference: InferenceService, *, for_people: bool = False) -> web.A
         ((f"{_REGIONS}/unregister", f"{_REGIONS}/region/{{region}}/unregister"), "POST", endpoints.unregister),
         (("/v2/ensemble/devices",), "GET", endpoints.devices),
         (("/v2/ensemble/status",), "GET", endpoints.status),
-        (("/metrics",), "GET", endpoints.metrics if serving.metrics_port is None else endpoints.moved),
+        (("/metrics",), "GET", endpoints.metrics if serving.metrics_port is None else endpoints.metrics_moved),
     )
     return app
 
 
-def build_metrics_app(inference: InferenceService) -> web.Application:
+def build_metrics_app(service: InferenceService) -> web.Application:
     """What `serving.metricsPort` serves: for Prometheus, probes and the operator."""
-    endpoints = Endpoints(inference, page=False)
+    endpoints = Endpoints(service, page=False)
     app = web.Application(middlewares=[json_error_middleware])
     _add_routes(
         app,
@@ -171,11 +164,11 @@ def _add_routes(app: web.Application, *routes: tuple[tuple[str, ...], str, Handl
 class Endpoints:
     """The handlers of the endpoints."""
 
-    def __init__(self, inference: InferenceService, page: bool) -> None:
-        self._inference = inference
-        self._page = page and inference.config.shard is None
-        self._pipeline = inference.pipeline
-        self._config = inference.config
+    def __init__(self, service: InferenceService, page: bool) -> None:
+        self._service = service
+        self._page = page and service.config.shard is None
+        self._pipeline = service.pipeline
+        self._config = service.config
 
     async def page(self, request: web.Request) -> web.Response:
         """The page for people in a browser; programs get the server's metadata."""
@@ -190,11 +183,11 @@ class Endpoints:
         if not self._page:
             port = self._config.serving.page_port if self._config.serving.page else None
             raise not_found(f"the page is {'switched off (serving.page)' if port is None else f'on port {port}'}")
-        return _json_response(build_status(self._inference, self._pipeline.health()))
+        return _json_response(build_status(self._service, self._pipeline.health()))
 
     async def server(self, request: web.Request) -> web.Response:
         """Server metadata."""
-        return _json_response(documents.server_metadata(self._config))
+        return _json_response(metadata.server_metadata(self._config))
 
     async def openapi(self, request: web.Request) -> web.Response:
         """The endpoints for tools."""
@@ -216,14 +209,14 @@ class Endpoints:
         """The one model's name."""
         return _json_response({"models": [self._config.name]})
 
-    async def metadata(self, request: web.Request) -> web.Response:
+    async def model_metadata(self, request: web.Request) -> web.Response:
         """Inputs and outputs."""
-        self._check(request)
-        return _json_response(documents.model_metadata(self._config))
+        self._check_model(request)
+        return _json_response(metadata.model_metadata(self._config))
 
     async def model_ready(self, request: web.Request) -> web.Response:
         """Whether the ensemble serves."""
-        self._check(request)
+        self._check_model(request)
         health = self._pipeline.health()
         if not health.ready:
             raise unavailable(f"model '{self._config.name}' is not ready: {health.reason}")
@@ -231,52 +224,50 @@ class Endpoints:
 
     async def config(self, request: web.Request) -> web.Response:
         """The configuration in Triton's words."""
-        self._check(request)
-        return _json_response(documents.model_config(self._config, self._pipeline.max_rows))
+        self._check_model(request)
+        return _json_response(metadata.model_config(self._config, self._pipeline.max_rows))
 
     async def statistics(self, request: web.Request) -> web.Response:
         """What was served so far."""
         if "model" in request.match_info:
-            self._check(request)
-        return _json_response(
-            documents.model_statistics(self._config, self._inference.counters, self._pipeline.health())
-        )
+            self._check_model(request)
+        return _json_response(metadata.model_statistics(self._config, self._service.counters, self._pipeline.health()))
 
     async def index(self, request: web.Request) -> web.Response:
         """The model repository, which holds one model."""
-        only_ready = (await self._document(request)).get("ready", False)
+        only_ready = (await self._read_json(request)).get("ready", False)
         if not isinstance(only_ready, bool):
             raise bad_request("expected a JSON object with `ready`: true or false")
-        return _json_response(documents.repository_index(self._config, self._pipeline.health(), only_ready))
+        return _json_response(metadata.repository_index(self._config, self._pipeline.health(), only_ready))
 
     async def regions(self, request: web.Request) -> web.Response:
         """Regions of shared memory that clients have registered."""
-        return _json_response(self._inference.regions.status(request.match_info.get("region", "")))
+        return _json_response(self._service.regions.status(request.match_info.get("region", "")))
 
     async def register(self, request: web.Request) -> web.Response:
         """Take up a region of shared memory."""
-        document = await self._document(request)
+        document = await self._read_json(request)
         key, offset, size = (document.get(name, 0) for name in ("key", "offset", "byte_size"))
         if not isinstance(key, str) or type(offset) is not int or type(size) is not int or offset < 0 or size < 1:
             raise bad_request("expected a JSON object with `key`, `byte_size` and perhaps `offset`")
-        self._inference.regions.register(request.match_info["region"], key, offset, size)
+        self._service.regions.register(request.match_info["region"], key, offset, size)
         return web.Response()
 
     async def unregister(self, request: web.Request) -> web.Response:
         """Forget a region of shared memory, or all."""
-        self._inference.regions.unregister(request.match_info.get("region", ""))
+        self._service.regions.unregister(request.match_info.get("region", ""))
         return web.Response()
 
-    async def _document(self, request: web.Request) -> dict[str, Any]:
+    async def _read_json(self, request: web.Request) -> dict[str, Any]:
         """The small JSON object that a request has as its body, if it has one."""
         raw = bytearray()
 
-        def take(chunk: bytes) -> bool:
+        def consume(chunk: bytes) -> bool:
             raw.extend(chunk)
             return len(raw) <= MAX_CONTROL_BODY_BYTES
 
         if (request.content_length or 0) <= MAX_CONTROL_BODY_BYTES:
-            await read_body(request, self._inference.receive_seconds, take)
+            await read_body(request, self._service.receive_seconds, consume)
         if max(request.content_length or 0, len(raw)) > MAX_CONTROL_BODY_BYTES:
             raise RequestError(413, f"the body is larger than {MAX_CONTROL_BODY_BYTES} bytes", FailureReason.INVALID)
         try:
@@ -289,90 +280,79 @@ class Endpoints:
 
     async def load(self, request: web.Request) -> web.Response:
         """The one model is loaded as long as this server runs."""
-        self._check(request)
-        if (await self._document(request)).get("parameters"):
+        self._check_model(request)
+        if (await self._read_json(request)).get("parameters"):
             raise load_parameters_unsupported(self._config.name)
         return web.Response()
 
     async def unload(self, request: web.Request) -> web.Response:
         """Refused: the model is loaded as long as the server runs."""
-        self._check(request)
+        self._check_model(request)
         raise unload_unsupported(self._config.name)
 
     async def devices(self, request: web.Request) -> web.Response:
         """The real devices behind those of the configuration."""
-        return _json_response(documents.device_list(self._config))
+        return _json_response(metadata.device_list(self._config))
 
     async def metrics(self, request: web.Request) -> web.Response:
         """Counters for Prometheus."""
-        clients = self._inference.clients
+        clients = self._service.clients
         named = clients.by_name.values() if clients is not None else ()
-        body = render_metrics(self._pipeline, self._inference.counters, named)
+        body = render_metrics(self._pipeline, self._service.counters, named)
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE})
 
-    async def moved(self, request: web.Request) -> web.Response:
+    async def metrics_moved(self, request: web.Request) -> web.Response:
         """Metrics where they have a port of their own: refused here."""
         raise not_found(f"metrics are on port {self._config.serving.metrics_port} (serving.metricsPort)")
 
     async def infer(self, request: web.Request) -> web.Response:
         """Inference, with content codings both ways."""
-        self._check(request)
+        self._check_model(request)
         return await self._infer(request)
 
     async def infer_for_head(self, request: web.Request) -> web.Response:
         """Inference in a shard, with the ensemble's token."""
-        given = request.headers.get("Authorization", "").encode("utf-8", "replace")
-        if not compare_digest(given, self._inference.authorization or b""):
+        header = request.headers.get("Authorization", "").encode("utf-8", "replace")
+        if not compare_digest(header, self._service.authorization or b""):
             raise RequestError(403, "a shard answers only to its ensemble; the token is wrong", FailureReason.INVALID)
         return await self._infer(request)
 
-    async def not_here(self, request: web.Request) -> web.Response:
+    async def reject_on_shard(self, request: web.Request) -> web.Response:
         """Inference in a shard without the token: refused."""
         raise RequestError(403, f"this is a shard of '{self._config.name}'; ask its head", FailureReason.INVALID)
 
     async def _infer(self, request: web.Request) -> web.Response:
-        inference = self._inference
-        length = request.content_length if BodyDecompressor.of(request) is None else None
-        if length is not None and length > inference.max_body:
-            raise payload_too_large(inference.max_body)
+        service = self._service
+        length = request.content_length if BodyDecompressor.for_request(request) is None else None
+        if length is not None and length > service.max_body:
+            raise payload_too_large(service.max_body)
         json_bytes = request.headers.getall("Inference-Header-Content-Length", ())
         size = parse_length(",".join(json_bytes).strip()) if json_bytes else None
-        exchange = InferenceCall(inference, length, size, request.get(CLIENT), extract_trace_headers(request.headers))
+        call = InferenceCall(service, length, size, request.get(CLIENT), extract_trace_headers(request.headers))
         try:
-            answer = await self._run(exchange, request)
+            result = await self._run(call, request)
         finally:
             # When the client goes, aiohttp cancels this task: then the rows are given back here.
-            exchange.cancel()
-        response = to_aiohttp_response(await _encode_body(answer, request))
+            call.cancel()
+        response = to_aiohttp_response(await _encode_body(result, request))
         if request.content.exception() is not None:  # where the next request begins is unknown
             response.force_close()
         return response
 
-    async def _run(self, exchange: InferenceCall, request: web.Request) -> Response:
-        room = asyncio.Event()
-        exchange.on_room = room.set
-
-        def take(chunk: bytes) -> bool:
-            exchange.feed(memoryview(chunk))
-            return not exchange.refused
-
-        async def wait() -> bool:
-            while exchange.waits:
-                await room.wait()
-                room.clear()  # it may wait once more
-            return not exchange.refused
+    async def _run(self, call: InferenceCall, request: web.Request) -> Response:
+        def consume(chunk: bytes) -> bool:
+            call.feed(memoryview(chunk))
+            return not call.has_failed
 
         try:
-            await read_body(request, self._inference.receive_seconds, take, wait)
+            await read_body(request, self._service.receive_seconds, consume, call.wait_for_admission)
         except RequestError as error:
-            exchange.cancel(error.reason)
+            call.cancel(error.reason)
             return error_response(error)
-        answered: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
-        exchange.conclude(lambda answer: None if answered.done() else answered.set_result(answer))
-        return await answered
+        return await call.get_response()
 
-    def _check(self, request: web.Request) -> None:
-        self._inference.check_model(request.match_info["model"], request.match_info.get("version"))
+    def _check_model(self, request: web.Request) -> None:
+        self._service.check_model(request.match_info["model"], request.match_info.get("version"))
 
 
 @web.middleware
@@ -396,13 +376,13 @@ async def json_error_middleware(request: web.Request, handler: Handler) -> web.S
         return to_aiohttp_response(error_response(internal_error()))
 
 
-async def _encode_body(answer: Response, request: web.Request) -> Response:
-    coding = negotiate_encoding(request.headers.get("Accept-Encoding", ""))
-    if coding is None or not answer.worth(coding):
-        return await asyncio.get_running_loop().run_in_executor(None, answer.joined) if answer.long else answer
-    if answer.size <= INLINE_BYTES:
-        return answer.compressed(coding)
-    return await asyncio.get_running_loop().run_in_executor(None, answer.compressed, coding)
+async def _encode_body(response: Response, request: web.Request) -> Response:
+    encoding = negotiate_encoding(request.headers.get("Accept-Encoding", ""))
+    if encoding is None or not response.should_compress(encoding):
+        return await asyncio.get_running_loop().run_in_executor(None, response.join) if response.is_large else response
+    if response.size <= INLINE_BYTES:
+        return response.compress(encoding)
+    return await asyncio.get_running_loop().run_in_executor(None, response.compress, encoding)
 
 
 def _model_paths(suffix: str) -> tuple[str, str]:

@@ -16,37 +16,39 @@ from aiohttp import ClientError, web
 from ensemble_runtime.gateway.errors import FailureReason, RequestError, bad_request, request_timeout
 from ensemble_runtime.gateway.http.headers import send_continue
 from ensemble_runtime.gateway.request import INLINE_BYTES
+from ensemble_runtime.gateway.response import ZLIB_WBITS
 
-_FORMATS = {"gzip": 16 + zlib.MAX_WBITS, "deflate": zlib.MAX_WBITS}
 _RAW_DEFLATE_WBITS = -zlib.MAX_WBITS
+_YIELD_BYTES = 2**18
+"""Of a body that are taken in one turn of the event loop."""
 
 
 class BodyDecompressor:
     """Decompresses one body."""
 
-    def __init__(self, coding: str) -> None:
+    def __init__(self, encoding: str) -> None:
         """For gzip or deflate."""
-        self._coding = coding
+        self._encoding = encoding
         self._inflater: Any = None
 
     @staticmethod
-    def of(request: web.BaseRequest) -> BodyDecompressor | None:
+    def for_request(request: web.BaseRequest) -> BodyDecompressor | None:
         """What a request's body needs, if anything.
 
         Raises:
             RequestError: 415 for an unknown coding.
         """
-        stated = request.headers.get("Content-Encoding", "identity").strip().lower()
-        if stated in ("", "identity"):
+        declared = request.headers.get("Content-Encoding", "identity").strip().lower()
+        if declared in ("", "identity"):
             return None
-        coding = stated.removeprefix("x-")  # once these were only tried out (RFC 9110, 8.4.1.3)
-        if coding not in _FORMATS:
+        encoding = declared.removeprefix("x-")  # once these were only tried out (RFC 9110, 8.4.1.3)
+        if encoding not in ZLIB_WBITS:
             raise RequestError(
-                415, f"Content-Encoding: expected gzip or deflate, got '{stated[:80]}'", FailureReason.INVALID
+                415, f"Content-Encoding: expected gzip or deflate, got '{declared[:80]}'", FailureReason.INVALID
             )
-        return BodyDecompressor(coding)
+        return BodyDecompressor(encoding)
 
-    def pieces(self, chunk: bytes) -> Iterator[bytes]:
+    def decompress_chunks(self, chunk: bytes) -> Iterator[bytes]:
         """What a part of the body holds.
 
         Raises:
@@ -58,7 +60,7 @@ class BodyDecompressor:
             try:
                 piece = self._inflater.decompress(chunk, INLINE_BYTES)
             except zlib.error:
-                raise bad_request(f"the body cannot be read: it is not in {self._coding}, or damaged") from None
+                raise bad_request(f"the body cannot be read: it is not in {self._encoding}, or damaged") from None
             if piece:
                 yield piece
             chunk = self._inflater.unconsumed_tail or self._inflater.unused_data
@@ -70,52 +72,45 @@ class BodyDecompressor:
             RequestError: 400 if something is missing.
         """
         if self._inflater is not None and not self._inflater.eof:
-            raise bad_request(f"the body cannot be read: its {self._coding} is cut short")
+            raise bad_request(f"the body cannot be read: its {self._encoding} is cut short")
 
     def _format(self, chunk: bytes) -> int:
         # Some clients leave out the header that RFC 9110, 8.4.1.2, has around deflate.
-        return _RAW_DEFLATE_WBITS if self._coding == "deflate" and chunk[0] & 0xF != 8 else _FORMATS[self._coding]
-
-
-# Bodies of requests in aiohttp's lane, taken as they come.
-
-
-_YIELD_BYTES = 2**18
-"""Of a body that are taken in one turn of the event loop."""
+        return _RAW_DEFLATE_WBITS if self._encoding == "deflate" and chunk[0] & 0xF != 8 else ZLIB_WBITS[self._encoding]
 
 
 async def read_body(
     request: web.Request,
     seconds: float,
-    take: Callable[[bytes], bool],
+    consume: Callable[[bytes], bool],
     wait: Callable[[], Awaitable[bool]] | None = None,
 ) -> None:
-    """Pass the body on in pieces, to its end or until `take`, or `wait` before the next piece, stops.
+    """Pass the body on in pieces, to its end or until `consume`, or `wait` before the next piece, stops.
 
     Args:
         request: Whose body it is.
         seconds: In which it has to be there.
-        take: Gets each piece; says whether it wants more.
+        consume: Gets each piece; says whether it wants more.
         wait: Returns when there is room for the next piece; says whether it is wanted still.
 
     Raises:
         RefusedError: 408 if that takes too long, 400 or 415 if the body is not what its head says.
     """
-    unpacker = BodyDecompressor.of(request)
-    taken = 0
+    decompressor = BodyDecompressor.for_request(request)
+    received = 0
     await send_continue(request)
     try:
         async with asyncio.timeout(seconds):
             async for chunk in request.content.iter_any():
-                for part in unpacker.pieces(chunk) if unpacker else (chunk,):
-                    if not take(part) or (wait is not None and not await wait()):
+                for part in decompressor.decompress_chunks(chunk) if decompressor else (chunk,):
+                    if not consume(part) or (wait is not None and not await wait()):
                         return
-                    taken += len(part)
-                    if taken > _YIELD_BYTES:
-                        taken = 0
+                    received += len(part)
+                    if received > _YIELD_BYTES:
+                        received = 0
                         await asyncio.sleep(0)  # a few bytes may unpack to millions, and others wait
-        if unpacker:
-            unpacker.end()
+        if decompressor:
+            decompressor.end()
     except TimeoutError:
         raise request_timeout(seconds) from None
     except (web.RequestPayloadError, ClientError, ValueError) as error:

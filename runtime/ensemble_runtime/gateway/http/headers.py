@@ -16,14 +16,18 @@ from ensemble_runtime.gateway.errors import FailureReason, RequestError, bad_req
 from ensemble_runtime.gateway.protocol.parser import ParseCache
 from ensemble_runtime.util.trace_context import TRACE_HEADERS
 
-# What RFC 9110 and RFC 9112 ask of a server, and aiohttp leaves to its user.
-
-
 _HOST_PATTERN = re.compile(r"[\w.~%!$&'()*+,;=:\[\]-]*", re.ASCII)
 """What the header may say: a name or an address, and a port (RFC 9110, 7.2); it may be empty."""
 
 _VERSIONS = (HttpVersion10, HttpVersion11)
 _CONTINUE = "100-continue"
+MAX_HEADER_BYTES = 16_384
+"""Longest head that the fast lane waits for; aiohttp refuses longer ones."""
+_TRACE_LINE = re.compile(rb"\r\n(" + "|".join(TRACE_HEADERS).encode() + rb"):([ -~\t]*)(?=\r\n[^ \t])", re.IGNORECASE)
+"""One that goes on in the next line is left to the parser."""
+_REQUEST_LINE_PREFIX = b"POST /v2/"
+_ENCODINGS = ("gzip", "deflate")
+_FALLBACK_HEADERS = frozenset((b"transfer-encoding", b"content-encoding", b"expect", b"upgrade", b"trailer", b"te"))
 
 
 def validate_headers(request: web.BaseRequest) -> None:
@@ -37,9 +41,9 @@ def validate_headers(request: web.BaseRequest) -> None:
         raise unsupported_version()
     if request.version >= HttpVersion11 and request.headers.get("Expect", _CONTINUE).lower() != _CONTINUE:
         raise RequestError(417, f"Expect: only {_CONTINUE} is understood", FailureReason.INVALID)
-    coding = request.headers.get("Transfer-Encoding", "chunked").strip().lower()
-    if coding != "chunked":
-        raise RequestError(501, f"Transfer-Encoding: expected chunked, got '{coding[:80]}'", FailureReason.INVALID)
+    encoding = request.headers.get("Transfer-Encoding", "chunked").strip().lower()
+    if encoding != "chunked":
+        raise RequestError(501, f"Transfer-Encoding: expected chunked, got '{encoding[:80]}'", FailureReason.INVALID)
     if not _HOST_PATTERN.fullmatch(host := request.headers.get("Host", "")):
         raise bad_request(f"Host: expected a name or an address, got '{host[:80]}'")
 
@@ -70,17 +74,6 @@ def expects_continue(request: web.BaseRequest) -> bool:
     return request.version >= HttpVersion11 and request.headers.get("Expect", "").lower() == _CONTINUE
 
 
-MAX_HEADER_BYTES = 16_384
-"""Longest head that the fast lane waits for; aiohttp refuses longer ones."""
-
-_TRACE_LINE = re.compile(rb"\r\n(" + "|".join(TRACE_HEADERS).encode() + rb"):([ -~\t]*)(?=\r\n[^ \t])", re.IGNORECASE)
-"""One that goes on in the next line is left to the parser."""
-
-_REQUEST_LINE_PREFIX = b"POST /v2/"
-_ENCODINGS = ("gzip", "deflate")
-_FALLBACK_HEADERS = frozenset((b"transfer-encoding", b"content-encoding", b"expect", b"upgrade", b"trailer", b"te"))
-
-
 @dataclass(frozen=True, slots=True)
 class RequestHeaders:
     """What the fast lane needs to know of a plain infer request."""
@@ -90,7 +83,7 @@ class RequestHeaders:
     json_bytes: int | None
     """Inference-Header-Content-Length; None if absent, -1 if it is no number."""
     keep_alive: bool
-    coding: str | None
+    encoding: str | None
     """The content coding that the client would like the answer in."""
     client: ApiClient | None = None
     """Who asks, where clients have keys."""
@@ -108,7 +101,7 @@ class HeaderParser:
         authorization: bytes | None = None,
         clients: ApiKeyStore | None = None,
         *,
-        from_pages: bool = True,
+        accept_origin: bool = True,
     ) -> None:
         """Serve only these request targets, and bodies up to `max_body` bytes.
 
@@ -117,30 +110,35 @@ class HeaderParser:
             max_body: Bytes.
             authorization: The one header that requests must have; None: any or none.
             clients: Whose keys requests must have; None: anybody may ask.
-            from_pages: Whether requests that a page of another origin makes are answered like any other.
+            accept_origin: Whether requests that a page of another origin makes are answered like any other.
         """
         self._authorization = authorization
         self._clients = clients
-        self._not_plain = _FALLBACK_HEADERS if from_pages else _FALLBACK_HEADERS | {b"origin"}
+        self._fallback_headers = _FALLBACK_HEADERS if accept_origin else _FALLBACK_HEADERS | {b"origin"}
         self._targets = frozenset(target.encode() for target in targets)
         self._max_body = max_body
-        self._memo = ParseCache[RequestHeaders](most=4096, entry_bytes=2048)
-        self.known = self._memo.get
+        self._cache = ParseCache[RequestHeaders](max_entries=4096, max_key_bytes=2048)
+        self.get_cached = self._cache.get
 
-    def read(self, raw: bytes) -> RequestHeaders | None:
+    def parse(self, raw: bytes) -> RequestHeaders | None:
         """Parse a head, up to and with its empty line; None if it is not plain and aiohttp must serve it."""
         if len(raw) > MAX_HEADER_BYTES:
             return None
         # They differ from request to request: without them the rest may be a head that is known.
         if traced := _TRACE_LINE.findall(raw):
             rest = _TRACE_LINE.sub(b"", raw)
-            head = self.known(rest) or self._read(rest)
-            return head and RequestHeaders(
-                head.length, head.json_bytes, head.keep_alive, head.coding, head.client, _merge_headers(traced)
+            headers = self.get_cached(rest) or self._parse_uncached(rest)
+            return headers and RequestHeaders(
+                headers.length,
+                headers.json_bytes,
+                headers.keep_alive,
+                headers.encoding,
+                headers.client,
+                _merge_headers(traced),
             )
-        return self._read(raw)
+        return self._parse_uncached(raw)
 
-    def _read(self, raw: bytes) -> RequestHeaders | None:
+    def _parse_uncached(self, raw: bytes) -> RequestHeaders | None:
         fields = _HeaderCollector()
         parser = httptools.HttpRequestParser(fields)
         try:
@@ -149,37 +147,41 @@ class HeaderParser:
             return None
         if not fields.complete or fields.body or fields.url not in self._targets:
             return None
-        hosts = fields.all(b"host")
+        hosts = fields.get_all(b"host")
         if len(hosts) != 1 or not _HOST_PATTERN.fullmatch(
             hosts[0].decode("latin-1")
         ):  # refused there, by RFC 9112, 3.2
             return None
-        if parser.get_method() != b"POST" or parser.get_http_version() != "1.1" or fields.names & self._not_plain:
+        if (
+            parser.get_method() != b"POST"
+            or parser.get_http_version() != "1.1"
+            or fields.names & self._fallback_headers
+        ):
             return None
-        length = fields.one(b"content-length")
+        length = fields.get_single(b"content-length")
         if length is None or not length.isdigit() or not 1 <= int(length) <= self._max_body:
             return None
         if self._authorization is not None and not compare_digest(
-            fields.one(b"authorization") or b"", self._authorization
+            fields.get_single(b"authorization") or b"", self._authorization
         ):
             return None
         client = None
-        if self._clients is not None and (client := self._clients.find(fields.one(b"authorization"))) is None:
+        if self._clients is not None and (client := self._clients.find(fields.get_single(b"authorization"))) is None:
             return None
-        json_bytes = fields.one(b"inference-header-content-length")
-        head = RequestHeaders(
+        json_bytes = fields.get_single(b"inference-header-content-length")
+        headers = RequestHeaders(
             length=int(length),
             json_bytes=None if json_bytes is None else parse_length(json_bytes.decode("latin-1")),
             keep_alive=parser.should_keep_alive(),
-            coding=negotiate_encoding(b",".join(fields.all(b"accept-encoding")).decode("latin-1")),
+            encoding=negotiate_encoding(b",".join(fields.get_all(b"accept-encoding")).decode("latin-1")),
             client=client,
         )
-        self._memo.put(raw, head)
-        return head
+        self._cache.put(raw, headers)
+        return headers
 
-    def forget(self) -> None:
+    def clear_cache(self) -> None:
         """Parse all heads anew: other keys are valid now."""
-        self._memo.clear()
+        self._cache.clear()
 
 
 def can_match_fast_lane(view: memoryview) -> bool:
@@ -213,11 +215,11 @@ class _HeaderCollector:
     def on_message_complete(self) -> None:
         self.body = True
 
-    def all(self, name: bytes) -> list[bytes]:
+    def get_all(self, name: bytes) -> list[bytes]:
         return [value for key, value in self._fields if key == name]
 
-    def one(self, name: bytes) -> bytes | None:
-        values = self.all(name)
+    def get_single(self, name: bytes) -> bytes | None:
+        values = self.get_all(name)
         if len(values) > 1:
             return b"repeated"
         return values[0].strip() if values else None
@@ -251,11 +253,11 @@ def negotiate_encoding(accepted: str) -> str | None:
     for item in accepted.split(","):
         name, _, parameter = item.partition(";")
         key, _, weight = parameter.partition("=")
-        coding = name.strip().lower().removeprefix("x-")
+        encoding = name.strip().lower().removeprefix("x-")
         try:
-            weights[coding] = float(weight) if key.strip().lower() == "q" else 1.0
+            weights[encoding] = float(weight) if key.strip().lower() == "q" else 1.0
         except ValueError:
-            weights[coding] = 0.0
+            weights[encoding] = 0.0
     others = weights.get("*", 0.0)
-    best = max(_ENCODINGS, key=lambda coding: weights.get(coding, others))
+    best = max(_ENCODINGS, key=lambda encoding: weights.get(encoding, others))
     return best if weights.get(best, others) > weights.get("identity", others) else None

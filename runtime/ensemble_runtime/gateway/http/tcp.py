@@ -22,38 +22,32 @@ def supports_half_close(transport: asyncio.Transport) -> bool:
     return transport.can_write_eof()
 
 
-def watch_half_closed(transport: asyncio.Transport, asked: Callable[[], bool | None]) -> None:
+def watch_half_closed(transport: asyncio.Transport, is_http_1_1: Callable[[], bool | None]) -> None:
     """Cut a connection off once its client turns out to have left.
 
     Args:
         transport: Of a client that sends no more.
-        asked: Whether the request that is being answered came by HTTP/1.1; None: of its answer something is written.
+        is_http_1_1: Whether the request that is being answered came by HTTP/1.1; None: of its answer something is written.
     """
     loop = asyncio.get_running_loop()
-    patient_until, told = loop.time() + _HTTP_1_0_GRACE_SECONDS, False
+    deadline, probed = loop.time() + _HTTP_1_0_GRACE_SECONDS, False
 
-    def look() -> None:
-        nonlocal told
+    def poll() -> None:
+        nonlocal probed
         if transport.is_closing():
             return
-        modern = asked()
+        can_probe = is_http_1_1()
         # The event loop does not look at a connection from which nothing is to be read.
-        gone = transport.get_extra_info("socket").getsockopt(SOL_SOCKET, SO_ERROR)
-        if gone or (modern is False and loop.time() > patient_until):
+        socket_error = transport.get_extra_info("socket").getsockopt(SOL_SOCKET, SO_ERROR)
+        if socket_error or (can_probe is False and loop.time() > deadline):
             transport.abort()
             return
-        if modern and not told:
-            told = True
+        if can_probe and not probed:
+            probed = True
             transport.write(_INTERIM_RESPONSE)
-        loop.call_later(_POLL_SECONDS, look)
+        loop.call_later(_POLL_SECONDS, poll)
 
-    loop.call_later(_POLL_SECONDS, look)
-
-
-# Bytes that are followed by more are acknowledged at once.
-#
-# Many clients write head and body one after the other and leave `TCP_NODELAY` off, nginx among them. Their machine holds
-# the second back until the first is acknowledged, and this one would take 40 ms, in the hope of sending an answer along.
+    loop.call_later(_POLL_SECONDS, poll)
 
 
 def send_quick_ack(transport: asyncio.Transport) -> None:

@@ -26,60 +26,55 @@ from ensemble_runtime.gateway.response import (
 )
 from ensemble_runtime.util.wire_elements import ENCODED_TYPES, encode_elements, encode_texts, to_json_elements
 
-# Triton's classification extension: the highest values of each row with their places and names, as text.
-
-
 _MAX_CLASSIFIED_VALUES, _MAX_CLASS_LABELS = 2**20, 2**16
 """Of an answer: more would hold up other requests."""
+_FLOAT32 = np.dtype("<f4")
 
 
-def top_classes(values: NDArray[Any], most: int, names: Sequence[str] = ()) -> list[list[str]]:
-    """For each row up to `most` of its values as ``VALUE:PLACE``, with ``:NAME`` where classes have names.
+def top_classes(values: NDArray[Any], top_k: int, names: Sequence[str] = ()) -> list[list[str]]:
+    """For each row up to `top_k` of its values as ``VALUE:PLACE``, with ``:NAME`` where classes have names.
 
     Raises:
         RefusedError: They are so many that other requests would wait.
     """
-    if values.size > _MAX_CLASSIFIED_VALUES or len(values) * min(most, values[0].size) > _MAX_CLASS_LABELS:
+    if values.size > _MAX_CLASSIFIED_VALUES or len(values) * min(top_k, values[0].size) > _MAX_CLASS_LABELS:
         raise bad_request("classification: too many classes for one answer; ask for fewer of them, or send fewer rows")
     rows = values.reshape(len(values), -1).astype(np.float64)
-    places = np.argsort(-rows, axis=1, kind="stable")[:, :most]
+    indices = np.argsort(-rows, axis=1, kind="stable")[:, :top_k]
     return [
         [f"{row[i]:f}:{i}" + (f":{names[i]}" if names else "") for i in order]
-        for row, order in zip(rows, places, strict=True)
+        for row, order in zip(rows, indices, strict=True)
     ]
-
-
-_FLOAT32 = np.dtype("<f4")
 
 
 @dataclass(frozen=True, slots=True)
 class ResponseTemplate:
     """The complete answer of a request but for its tensors, where these are all binary and of known size."""
 
-    head: bytes
+    cached_headers: bytes
     json: bytes
     sizes: tuple[tuple[int, int], ...]
     """(output, bytes) in order."""
-    long: bool
+    is_large: bool
     """Whether a thread is to copy the tensors."""
-    others: dict[int, ResponseTemplate] = field(default_factory=dict)
+    by_outcome: dict[int, ResponseTemplate] = field(default_factory=dict)
     """For answers that say more, by the id of their outcome; the outcomes of a cascade are few, and stay."""
 
     def fill(self, lease: Lease) -> Response | None:
         """The answer with the lease's outputs; None if these are not as expected."""
         parts: list[bytes | memoryview] = [self.json]
         for index, size in self.sizes:
-            tensor = _copy_tensor(lease.output(index)) if self.long else lease.output(index).tobytes()
+            tensor = _copy_tensor(lease.output(index)) if self.is_large else lease.output(index).tobytes()
             if len(tensor) != size:
                 return None
             parts.append(tensor)
-        return Response(200, parts, len(self.json), head=self.head)
+        return Response(200, parts, len(self.json), cached_headers=self.cached_headers)
 
 
 class ResponseEncoder:
     """Turns outcomes into answers, for one ensemble."""
 
-    coded = ENCODED_TYPES
+    encoded_types = ENCODED_TYPES
     """Types whose bytes in an answer are not as the arena has them."""
 
     def __init__(self, config: RuntimeConfig, regions: SharedMemoryRegistry | None = None) -> None:
@@ -97,17 +92,17 @@ class ResponseEncoder:
 
     def template(self, request: InferRequest) -> ResponseTemplate | None:
         """Prepare the complete answer, if all but the tensors follows from the request alone."""
-        return self._prepared(request, COMPLETE)
+        return self._build_template(request, COMPLETE)
 
-    def _prepared(self, request: InferRequest, outcome: Outcome) -> ResponseTemplate | None:
+    def _build_template(self, request: InferRequest, outcome: Outcome) -> ResponseTemplate | None:
         choices = request.outputs
         if any(
-            self._specs[c.index].datatype in self.coded
+            self._specs[c.index].datatype in self.encoded_types
             or c.index in self._geometric
             or c.member
             or c.signal
-            or c.highest
-            or c.place
+            or c.top_k
+            or c.region_slice
             or not c.binary
             or not self._specs[c.index].fixed
             for c in choices
@@ -121,17 +116,19 @@ class ResponseEncoder:
             sizes.append((choice.index, size))
         document = self._json(request, _hint_parameters(request) | self._parameters(outcome), entries)
         size = sum(size for _, size in sizes)
-        head = serialize_headers(Response(200, (), len(document)), len(document) + size, True)
-        return ResponseTemplate(head, document, tuple(sizes), size > LARGE_BODY_BYTES)
+        cached_headers = serialize_headers(Response(200, (), len(document)), len(document) + size, True)
+        return ResponseTemplate(cached_headers, document, tuple(sizes), size > LARGE_BODY_BYTES)
 
-    def of_cascade(self, template: ResponseTemplate, request: InferRequest, outcome: Outcome) -> ResponseTemplate:
+    def get_cascade_template(
+        self, template: ResponseTemplate, request: InferRequest, outcome: Outcome
+    ) -> ResponseTemplate:
         """The template that also says who was asked."""
-        known = template.others.get(id(outcome))
-        if known is None:
-            known = self._prepared(request, outcome)
-            assert known is not None  # as for the same request without an outcome
-            template.others[id(outcome)] = known
-        return known
+        cached = template.by_outcome.get(id(outcome))
+        if cached is None:
+            cached = self._build_template(request, outcome)
+            assert cached is not None  # as for the same request without an outcome
+            template.by_outcome[id(outcome)] = cached
+        return cached
 
     def encode(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
         """The answer of a request; copies out of the arena.
@@ -141,58 +138,58 @@ class ResponseEncoder:
         """
         if not outcome.answered:
             raise outcome_error(outcome)
-        return self._encoded(request, outcome, lease)
+        return self._encode_outputs(request, outcome, lease)
 
-    def takes_long(self, request: InferRequest, lease: Lease) -> bool:
+    def needs_thread(self, request: InferRequest, lease: Lease) -> bool:
         """Whether the answer is so long, in text above all, that a thread had better write it, lest others wait."""
         outputs = [lease.output(index) for index in range(len(self._specs))]
-        read = [choice for choice in request.outputs if choice.highest or not choice.binary]
+        read = [choice for choice in request.outputs if choice.top_k or not choice.binary]
         numbers = sum(request.rows if choice.signal else outputs[choice.index].size for choice in read)
         size = sum(outputs[choice.index].nbytes for choice in request.outputs if not choice.signal)
         return numbers > CHUNK_ELEMENTS or size > LARGE_BODY_BYTES
 
-    def _encoded(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
+    def _encode_outputs(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
         entries: list[dict[str, Any]] = []
         tensors: list[bytes | memoryview] = []
-        long = ChunkedArrayWriter()
+        arrays = ChunkedArrayWriter()
         for choice in request.outputs:
             if choice.member in outcome.missing:
                 continue
-            array = self._values(choice, lease)
-            coded = choice.signal is None and self._specs[choice.index].datatype in self.coded
-            if choice.place is not None and self._regions is not None:
-                data = memoryview(encode_elements(array)) if coded else array.data.cast("B")
-                self._regions.write(choice.place, data)
-                entry = self._placed(choice, choice.place, array, len(data))
-            elif choice.highest:
-                entry, tensor = self._classified(choice, array)
+            array = self._read_output(choice, lease)
+            is_encoded = choice.signal is None and self._specs[choice.index].datatype in self.encoded_types
+            if choice.region_slice is not None and self._regions is not None:
+                data = memoryview(encode_elements(array)) if is_encoded else array.data.cast("B")
+                self._regions.write(choice.region_slice, data)
+                entry = self._region_entry(choice, choice.region_slice, array, len(data))
+            elif choice.top_k:
+                entry, tensor = self._classify(choice, array)
                 tensors += [tensor] if choice.binary else []
-            elif coded and choice.binary:
+            elif is_encoded and choice.binary:
                 tensors.append(encode_elements(array))
                 entry = self._entry(choice, array.shape, len(tensors[-1]))
             elif choice.binary:
                 entry, _ = self._binary_entry(choice, array.shape, array.dtype)
                 tensors.append(_copy_tensor(array) if array.nbytes > LARGE_BODY_BYTES else array.tobytes())
             else:
-                written = long.data(array.ravel(), to_json_elements if coded else lambda numbers: numbers)
+                written = arrays.data(array.ravel(), to_json_elements if is_encoded else lambda numbers: numbers)
                 entry = self._entry(choice, array.shape) | {"data": written}
             entries.append(entry)
         document = self._json(request, _hint_parameters(request) | self._parameters(outcome), entries)
-        if long.has_null or b"null" in document:
-            self._check_numbers([c for c in request.outputs if c.member not in outcome.missing], lease)
-        parts = long.parts(document)
+        if arrays.has_null or b"null" in document:
+            self._check_finite([c for c in request.outputs if c.member not in outcome.missing], lease)
+        parts = arrays.parts(document)
         return Response(200, (*parts, *tensors), sum(map(len, parts)) if tensors else None)
 
-    def _check_numbers(self, choices: Iterable[RequestedOutput], lease: Lease) -> None:
+    def _check_finite(self, choices: Iterable[RequestedOutput], lease: Lease) -> None:
         """Refuse JSON with null in place of a number, which a model may answer to a row that lacks some."""
         for choice in choices:
-            if choice.binary or choice.highest or choice.place or choice.signal:  # there may be no such signal
+            if choice.binary or choice.top_k or choice.region_slice or choice.signal:  # there may be no such signal
                 continue
-            values = self._values(choice, lease)
-            if values.dtype.kind == "f" and not (there := np.isfinite(values)).all():
-                raise non_finite_output(choice.name, int(np.argmin(there.reshape(len(there), -1).all(1))))
+            values = self._read_output(choice, lease)
+            if values.dtype.kind == "f" and not (is_finite := np.isfinite(values)).all():
+                raise non_finite_output(choice.name, int(np.argmin(is_finite.reshape(len(is_finite), -1).all(1))))
 
-    def _values(self, choice: RequestedOutput, lease: Lease) -> NDArray[Any]:
+    def _read_output(self, choice: RequestedOutput, lease: Lease) -> NDArray[Any]:
         if choice.signal is not None:
             return np.ascontiguousarray(lease.disagreement()[choice.signal], _FLOAT32)
         if choice.member is not None:
@@ -203,18 +200,20 @@ class ResponseEncoder:
                 raise geometric_mean_undefined(choice.name)
         return np.ascontiguousarray(values, self._types[choice.index])
 
-    def _placed(self, choice: RequestedOutput, place: RegionSlice, array: NDArray[Any], size: int) -> dict[str, Any]:
+    def _region_entry(
+        self, choice: RequestedOutput, region: RegionSlice, array: NDArray[Any], size: int
+    ) -> dict[str, Any]:
         entry = self._entry(choice, array.shape)
         entry["parameters"] = entry.get("parameters", {}) | {
-            "shared_memory_region": place.region,
+            "shared_memory_region": region.region,
             "shared_memory_byte_size": size,
-            "shared_memory_offset": place.offset,
+            "shared_memory_offset": region.offset,
         }
         return entry
 
-    def _classified(self, choice: RequestedOutput, values: NDArray[Any]) -> tuple[dict[str, Any], bytes]:
+    def _classify(self, choice: RequestedOutput, values: NDArray[Any]) -> tuple[dict[str, Any], bytes]:
         names = self._specs[choice.index].classes or ()
-        texts = top_classes(values, choice.highest, names if values[0].size == len(names) else ())
+        texts = top_classes(values, choice.top_k, names if values[0].size == len(names) else ())
         entry = {"name": choice.name, "shape": (len(texts), len(texts[0])), "datatype": "BYTES"}
         if not choice.binary:
             return entry | {"data": [text for row in texts for text in row]}, b""

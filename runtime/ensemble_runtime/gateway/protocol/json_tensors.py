@@ -65,10 +65,10 @@ class DeferredArray:
             ValueError: the message says what was expected.
         """
         numbers, filled, nesting = np.empty(count, dtype), 0, _NestingValidator()
-        for piece in _split_at_commas(self._text):
+        for chunk in _split_at_commas(self._text):
             try:
                 # Python's own JSON has NaN; there are no strings here that could hold it.
-                values = orjson.loads(b"[%b]" % piece.translate(_BRACKETS_TO_SPACES).replace(b"NaN", b"null"))
+                values = orjson.loads(b"[%b]" % chunk.translate(_BRACKETS_TO_SPACES).replace(b"NaN", b"null"))
             except orjson.JSONDecodeError:
                 raise ValueError("expected an array of elements, flat or nested") from None
             if filled + len(values) > count:
@@ -76,7 +76,7 @@ class DeferredArray:
             if values:
                 numbers[filled : filled + len(values)] = check(values)
             filled += len(values)
-            nesting.take(piece.translate(None, _NOT_STRUCTURE))
+            nesting.feed(chunk.translate(None, _NOT_STRUCTURE))
         if filled != count:
             raise ValueError(f"expected {count} elements, as the shape says, got {filled}")
         nesting.end(count)
@@ -87,51 +87,51 @@ class _NestingValidator:
     """Checks that arrays of one depth all have the same length, given only brackets and commas."""
 
     def __init__(self) -> None:
-        self._at = 0
+        self._index = 0
         self._closed = 0
         self._sizes: list[int] = []
         """Elements of an inner array, by depth from the innermost."""
         self._closings: list[int] = []
         self._depth = 0
 
-    def take(self, structure: bytes) -> None:
+    def feed(self, structure: bytes) -> None:
         """The structure of the next elements, which are at least one; most have no brackets beside them."""
-        begin, brackets = self._at, 0
+        begin, brackets = self._index, 0
         for found in _BRACKET_RUN.finditer(structure):
-            self._pass(begin + found.start() - brackets)
-            self._take_one(found[0])
+            self._skip_to(begin + found.start() - brackets)
+            self._feed_brackets(found[0])
             brackets += len(found[0])
-        self._pass(begin + structure.count(b",") + 1)
+        self._skip_to(begin + structure.count(b",") + 1)
 
-    def _pass(self, at: int) -> None:
+    def _skip_to(self, at: int) -> None:
         """No brackets stand beside the elements before this one."""
-        if self._at < at:
+        if self._index < at:
             if self._closed:
                 raise ValueError("expected nested arrays of equal length")
-            self._at = at
+            self._index = at
 
-    def _take_one(self, token: bytes) -> None:
+    def _feed_brackets(self, token: bytes) -> None:
         """The brackets beside one element."""
         opened, closed = token.count(b"["), token.count(b"]")
         if token != b"[" * opened + b"]" * closed:
             raise ValueError("expected nested arrays of equal length")
-        if self._at == 0:
+        if self._index == 0:
             self._depth = opened
         elif opened != self._closed:
             raise ValueError("expected nested arrays of equal length")
         else:
-            self._boundary(opened)
-        self._at, self._closed = self._at + 1, closed
+            self._check_boundary(opened)
+        self._index, self._closed = self._index + 1, closed
 
-    def _boundary(self, depth: int) -> None:
+    def _check_boundary(self, depth: int) -> None:
         """So many arrays end before this element, and as many begin with it."""
         if depth >= self._depth:
             raise ValueError("expected one array of elements, flat or nested")
         for level in range(depth):
             if level == len(self._sizes):
-                self._sizes.append(self._at)
+                self._sizes.append(self._index)
                 self._closings.append(0)
-            if self._at % self._sizes[level]:
+            if self._index % self._sizes[level]:
                 raise ValueError("expected nested arrays of equal length")
             self._closings[level] += 1
 
@@ -175,12 +175,12 @@ def _extract_arrays(view: memoryview) -> tuple[list[bytes | memoryview], list[De
     """The JSON in parts, with marks in the place of arrays of numbers, and these."""
     parts: list[bytes | memoryview] = []
     arrays: list[DeferredArray] = []
-    kept = at = others = 0
+    kept = at = metadata_bytes = 0
     while True:
-        if others + min(at, len(view)) - kept > MAX_METADATA_BYTES:
+        if metadata_bytes + min(at, len(view)) - kept > MAX_METADATA_BYTES:
             raise ValueError(
-                f"more than {MAX_METADATA_BYTES} bytes of it are not the numbers of an input; send long texts as binary "
-                "tensors, or in several requests"
+                f"more than {MAX_METADATA_BYTES} bytes of it are not the numbers of an input; send long texts as "
+                "binary tensors, or in several requests"
             )
         if len(arrays) > MAX_ARRAYS:
             raise ValueError(f"expected the numbers of {MAX_ARRAYS} inputs at the most")
@@ -195,7 +195,7 @@ def _extract_arrays(view: memoryview) -> tuple[list[bytes | memoryview], list[De
         at = max(begin, end)
         if end > begin:
             parts += [view[kept:begin], orjson.dumps(f"{_PLACEHOLDER}{len(arrays)}")]
-            others += len(parts[-2]) + len(parts[-1])
+            metadata_bytes += len(parts[-2]) + len(parts[-1])
             arrays.append(DeferredArray(view[begin:end]))
             kept = end
 
@@ -208,21 +208,21 @@ def _find_array_end(view: memoryview, begin: int) -> int:
     stop = found.start() if at < len(view) and found else len(view)
     tail = bytes(view[max(begin, stop - 4096) : stop]).rstrip(_TRAILING_BYTES)
     end = stop - (min(stop - begin, 4096) - len(tail))
-    pieces = (bytes(view[at : min(at + CHUNK_BYTES, end)]) for at in range(begin, end, CHUNK_BYTES))
-    whole = tail.endswith(b"]") and sum(piece.count(b"[") - piece.count(b"]") for piece in pieces) == 0
+    chunks = (bytes(view[at : min(at + CHUNK_BYTES, end)]) for at in range(begin, end, CHUNK_BYTES))
+    whole = tail.endswith(b"]") and sum(chunk.count(b"[") - chunk.count(b"]") for chunk in chunks) == 0
     return end if whole else begin
 
 
 def _restore_arrays(document: Any, arrays: list[DeferredArray]) -> Any:
     """The document with the arrays in their places; one level after the other, as nested as JSON may be."""
-    waiting = [document]
-    while waiting:
-        node = waiting.pop()
+    stack = [document]
+    while stack:
+        node = stack.pop()
         for key, value in node.items() if isinstance(node, dict) else enumerate(node) if isinstance(node, list) else ():
             if isinstance(value, str) and value.startswith(_PLACEHOLDER):
                 node[key] = arrays[int(value.removeprefix(_PLACEHOLDER))]
             elif isinstance(value, (dict, list)):
-                waiting.append(value)
+                stack.append(value)
     return document
 
 
@@ -244,19 +244,14 @@ def _split_at_commas(text: memoryview) -> Iterator[bytes]:
         at = end + 1
 
 
-# Tensor data in JSON: lists, flat or nested, to typed arrays; strictly, for numpy alone would guess.
-#
-# A number that is missing is null, since JSON has no NaN; in fractions it becomes NaN.
-
-
-def decode_tensor(data: object, datatype: Datatype, count: int, most_bytes: int = TEXT_BYTES) -> NDArray[Any]:
+def decode_tensor(data: object, datatype: Datatype, count: int, max_bytes: int = TEXT_BYTES) -> NDArray[Any]:
     """Convert the `data` of one tensor.
 
     Args:
         data: What stood in the JSON.
         datatype: The element type that it must have.
         count: How many elements the tensor's shape holds.
-        most_bytes: Of a text.
+        max_bytes: Of a text.
 
     Returns:
         A contiguous array of `count` elements, row-major; of text the bytes of a binary tensor.
@@ -265,19 +260,19 @@ def decode_tensor(data: object, datatype: Datatype, count: int, most_bytes: int 
         ValueError: the message says what was expected.
     """
     if isinstance(data, DeferredArray):
-        return data.convert(datatype.numpy, count, lambda values: _convert_values(values, datatype, most_bytes))
+        return data.convert(datatype.numpy, count, lambda values: _convert_values(values, datatype, max_bytes))
     values = _flatten(data)
     if len(values) != count:
         raise ValueError(f"expected {count} elements, as the shape says, got {len(values)}")
-    return _convert_values(values, datatype, most_bytes)
+    return _convert_values(values, datatype, max_bytes)
 
 
-def _convert_values(values: list[Any], datatype: Datatype, most_bytes: int) -> NDArray[Any]:
+def _convert_values(values: list[Any], datatype: Datatype, max_bytes: int) -> NDArray[Any]:
     _check_types(values, datatype)
     if datatype.fractions:
         return _convert_floats(values, datatype)
     if datatype is Datatype.BYTES:
-        return np.frombuffer(encode_texts(validate_texts([value.encode() for value in values], most_bytes)), np.uint8)
+        return np.frombuffer(encode_texts(validate_texts([value.encode() for value in values], max_bytes)), np.uint8)
     if datatype is not Datatype.BOOL:
         bounds = np.iinfo(datatype.numpy)
         if min(values) < bounds.min or max(values) > bounds.max:
@@ -300,18 +295,18 @@ def _flatten(data: object) -> list[Any]:
 def _check_types(values: list[Any], datatype: Datatype) -> None:
     allowed: set[type]
     if datatype is Datatype.BOOL:
-        allowed, words = {bool}, "true or false"
+        allowed, expected = {bool}, "true or false"
     elif datatype.fractions:
-        allowed, words = {int, float, type(None)}, "numbers"
+        allowed, expected = {int, float, type(None)}, "numbers"
     elif datatype is Datatype.BYTES:
-        allowed, words = {str}, "strings"
+        allowed, expected = {str}, "strings"
     else:
-        allowed, words = {int}, "integers"
+        allowed, expected = {int}, "integers"
     found = set(map(type, values))
     if wrong := found - allowed:
         names = {"NoneType": "null", "str": "a string", "dict": "an object", "bool": "a boolean", "list": "an array"}
         listed = ", ".join(sorted(names.get(kind.__name__, f"a {kind.__name__}") for kind in wrong))
-        raise ValueError(f"expected {words} for {datatype}, found {listed}")
+        raise ValueError(f"expected {expected} for {datatype}, found {listed}")
 
 
 def _convert_floats(values: list[Any], datatype: Datatype) -> NDArray[Any]:

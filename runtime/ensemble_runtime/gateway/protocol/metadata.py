@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from importlib.metadata import version
+from math import prod
 from typing import Any
 
 import orjson
@@ -15,6 +16,20 @@ from ensemble_runtime.gateway.telemetry.counters import RequestCounters
 EXTENSIONS = ("binary_tensor_data", "classification", "model_configuration", "model_repository", "statistics")
 
 _INSTANCE_KINDS = {DeviceKind.GPU: "KIND_GPU", DeviceKind.CPU: "KIND_CPU", DeviceKind.SIMULATED: "KIND_CPU"}
+Document = dict[str, Any]
+_GET_ENDPOINTS: dict[str, tuple[str, str]] = {
+    "/v2": ("Server", "name, version and extensions of the server"),
+    "/v2/health/live": ("Health", "whether the server runs"),
+    "/v2/health/ready": ("Health", "whether every member can answer"),
+    "/v2/models": ("Ensemble", "the ensemble's name"),
+    "/v2/models/{model}": ("Ensemble", "inputs and outputs"),
+    "/v2/models/{model}/ready": ("Health", "whether the ensemble can answer"),
+    "/v2/models/{model}/config": ("Ensemble", "the configuration in Triton's terms"),
+    "/v2/models/{model}/stats": ("Ensemble", "statistics in Triton's format"),
+    "/v2/ensemble/devices": ("Ensemble", "the devices that members run on"),
+}
+_MAX_EXAMPLE_VALUES = 64
+"""Most of a request that is shown."""
 
 
 def server_metadata(config: RuntimeConfig) -> dict[str, Any]:
@@ -54,18 +69,20 @@ def model_config(config: RuntimeConfig, max_rows: int) -> dict[str, Any]:
     kinds = {device.name: _INSTANCE_KINDS[device.kind] for device in config.devices}
     kinds |= {remote.name: "KIND_MODEL" for remote in config.remotes}
     cells = dict.fromkeys((cell.member, cell.device) for cell in config.cells)
-    facts = {
+    parameters = {
         "rule": config.combination.rule.value,
         "predictions": config.combination.predictions.value,
         "members": ",".join(member.name for member in config.members),
     } | {f"max_length.{spec.name}": str(spec.max_length) for spec in config.inputs if not spec.fixed}
-    facts |= {f"max_bytes.{spec.name}": str(spec.itemsize) for spec in config.inputs if spec.text}
-    facts |= {f"examples.{spec.name}": orjson.dumps(spec.examples).decode() for spec in config.inputs if spec.examples}
-    facts |= {f"classes.{spec.name}": encode_class_names(spec) for spec in config.outputs if spec.classes}
+    parameters |= {f"max_bytes.{spec.name}": str(spec.itemsize) for spec in config.inputs if spec.text}
+    parameters |= {
+        f"examples.{spec.name}": orjson.dumps(spec.examples).decode() for spec in config.inputs if spec.examples
+    }
+    parameters |= {f"classes.{spec.name}": encode_class_names(spec) for spec in config.outputs if spec.classes}
     if config.predicted_rows_per_second is not None:  # the plan's promise, for those who measure
-        facts["predicted_rows_per_second"] = f"{config.predicted_rows_per_second:.9g}"
+        parameters["predicted_rows_per_second"] = f"{config.predicted_rows_per_second:.9g}"
     if (cascade := config.combination.cascade) is not None and cascade.reached:
-        facts["predicted_members_per_row"] = f"{members_per_row(cascade, len(config.members)):.9g}"
+        parameters["predicted_members_per_row"] = f"{members_per_row(cascade, len(config.members)):.9g}"
     return {
         "name": config.name,
         "platform": "ensemble",
@@ -75,7 +92,7 @@ def model_config(config: RuntimeConfig, max_rows: int) -> dict[str, Any]:
         "instance_group": [
             {"name": f"{member}@{device}", "kind": kinds[device], "count": 1} for member, device in cells
         ],
-        "parameters": {key: {"string_value": value} for key, value in facts.items()},
+        "parameters": {key: {"string_value": value} for key, value in parameters.items()},
     }
 
 
@@ -158,26 +175,6 @@ def _duration(count: int, nanoseconds: int) -> dict[str, int]:
     return {"count": count, "ns": nanoseconds}
 
 
-# `GET /openapi.json`: the endpoints of this ensemble for tools that make clients and forms; pure.
-
-
-Document = dict[str, Any]
-
-_GET_ENDPOINTS: dict[str, tuple[str, str]] = {
-    "/v2": ("Server", "name, version and extensions of the server"),
-    "/v2/health/live": ("Health", "whether the server runs"),
-    "/v2/health/ready": ("Health", "whether every member can answer"),
-    "/v2/models": ("Ensemble", "the ensemble's name"),
-    "/v2/models/{model}": ("Ensemble", "inputs and outputs"),
-    "/v2/models/{model}/ready": ("Health", "whether the ensemble can answer"),
-    "/v2/models/{model}/config": ("Ensemble", "the configuration in Triton's terms"),
-    "/v2/models/{model}/stats": ("Ensemble", "statistics in Triton's format"),
-    "/v2/ensemble/devices": ("Ensemble", "the devices that members run on"),
-}
-_MAX_EXAMPLE_VALUES = 64
-"""Most of a request that is shown."""
-
-
 def openapi_document(config: RuntimeConfig) -> Document:
     """The document, in OpenAPI 3.1, with this ensemble's tensors."""
     paths: Document = {
@@ -200,11 +197,11 @@ def openapi_document(config: RuntimeConfig) -> Document:
 
 
 def _operation(tag: str, summary: str) -> Document:
-    refusal = _response_object("What is wrong.", {"$ref": "#/components/schemas/Error"})
+    error = _response_object("What is wrong.", {"$ref": "#/components/schemas/Error"})
     return {
         "tags": [tag],
         "summary": summary,
-        "responses": {"200": _response_object("The answer.", {}), "default": refusal},
+        "responses": {"200": _response_object("The answer.", {}), "default": error},
     }
 
 
@@ -215,13 +212,13 @@ def _response_object(description: str, schema: Document) -> Document:
 def _request_body(config: RuntimeConfig) -> Document:
     content: Document = {"schema": {"$ref": "#/components/schemas/Request"}}
     rows = [(spec, [1, *(1 if size == -1 else size for size in spec.shape)]) for spec in config.inputs]
-    if all(_count(shape) <= _MAX_EXAMPLE_VALUES for _, shape in rows):
+    if all(prod(shape) <= _MAX_EXAMPLE_VALUES for _, shape in rows):
         zeros = [
             {
                 "name": spec.name,
                 "datatype": spec.datatype.value,
                 "shape": shape,
-                "data": _example_data(spec, _count(shape)),
+                "data": _example_data(spec, prod(shape)),
             }
             for spec, shape in rows
         ]
@@ -233,13 +230,6 @@ def _example_data(spec: TensorSpec, count: int) -> list[Any]:
     return spec.texts(count) if spec.text else [False if spec.datatype is Datatype.BOOL else 0] * count
 
 
-def _count(shape: list[int]) -> int:
-    count = 1
-    for size in shape:
-        count *= size
-    return count
-
-
 def _schemas(config: RuntimeConfig) -> Document:
     parameters = {"type": "object", "description": "See docs/requests.md."}
     inputs = {
@@ -247,7 +237,7 @@ def _schemas(config: RuntimeConfig) -> Document:
         "minItems": len(config.inputs),
         "items": {"oneOf": [_tensor_schema(i) for i in config.inputs]},
     }
-    chosen = {
+    requested = {
         "type": "object",
         "required": ["name"],
         "properties": {"name": {"type": "string"}, "parameters": parameters},
@@ -259,7 +249,7 @@ def _schemas(config: RuntimeConfig) -> Document:
             "properties": {
                 "id": {"type": "string"},
                 "inputs": inputs,
-                "outputs": {"type": "array", "items": chosen},
+                "outputs": {"type": "array", "items": requested},
                 "parameters": parameters,
             },
         },
@@ -286,8 +276,8 @@ def _tensor_schema(spec: TensorSpec) -> Document:
         {"type": "integer", "minimum": 1},
         *({"const": s} if s > 0 else {"maximum": spec.max_length} for s in spec.shape),
     ]
-    whole = "number" if spec.datatype.fractions else "integer"
-    kind = {Datatype.BOOL: "boolean", Datatype.BYTES: "string"}.get(spec.datatype, whole)
+    number_type = "number" if spec.datatype.fractions else "integer"
+    kind = {Datatype.BOOL: "boolean", Datatype.BYTES: "string"}.get(spec.datatype, number_type)
     return _tensor_object(
         {"const": spec.name},
         {"const": spec.datatype.value},

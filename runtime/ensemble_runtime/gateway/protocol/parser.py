@@ -14,57 +14,17 @@ from itertools import islice
 from math import prod
 from typing import Any, Generic, TypeVar
 
+import orjson
 from numpy.typing import NDArray
 
 from ensemble_runtime.config import Rule, RuntimeConfig, TensorSpec
 from ensemble_runtime.dispatch.port import RequestOptions
-from ensemble_runtime.gateway.errors import bad_request, payload_too_large
-from ensemble_runtime.gateway.protocol.json_tensors import MAX_METADATA_BYTES, decode_tensor
-from ensemble_runtime.gateway.protocol.request_json import read_json
+from ensemble_runtime.gateway.errors import RequestError, bad_request, payload_too_large
+from ensemble_runtime.gateway.protocol.json_tensors import MAX_METADATA_BYTES, decode_tensor, load_json
 from ensemble_runtime.gateway.protocol.shared_memory import RegionSlice
 from ensemble_runtime.util.wire_elements import ENCODED_TYPES, encoded_size_bounds
 
-# A bounded memory of what some bytes were parsed to.
-
-
 V = TypeVar("V")
-
-
-class ParseCache(Generic[V]):
-    """Values by the exact bytes they were made from; beyond its bounds it forgets the oldest.
-
-    Clients on keep-alive connections repeat their heads, and often their JSON headers, to the byte: looking them up
-    replaces parsing them. What is used much and forgotten is simply parsed once more.
-    """
-
-    __slots__ = ("_entries", "_entry_bytes", "_most", "get")
-
-    def __init__(self, most: int, entry_bytes: int) -> None:
-        """Hold at most `most` entries, and none made from more than `entry_bytes` bytes."""
-        self._entries: dict[bytes, V] = {}
-        self._most = most
-        self._entry_bytes = entry_bytes
-        self.get = self._entries.get
-
-    def __len__(self) -> int:
-        return len(self._entries)
-
-    def clear(self) -> None:
-        """Forget everything."""
-        self._entries.clear()
-
-    def put(self, key: bytes, value: V) -> None:
-        """Cache `value`, unless its key is too long."""
-        if len(key) > self._entry_bytes:
-            return
-        if len(self._entries) >= self._most:
-            del self._entries[next(iter(self._entries))]
-        self._entries[key] = value
-
-
-# Parameters that are unknown, but look like a known one; others pass, as the protocol has it.
-
-
 _MAX_CHECKED_PARAMETERS = 16
 """Parameters of a request that are looked at for misspelt names: it takes as long as the rest of a small request."""
 REQUEST_PARAMETERS = frozenset(
@@ -84,6 +44,41 @@ REQUEST_PARAMETERS = frozenset(
 _OUTPUT_PARAMETERS = frozenset(
     {"binary_data", "classification", "shared_memory_byte_size", "shared_memory_offset", "shared_memory_region"}
 )
+SIGNALS = ("variance", "predictive_entropy", "mutual_information", "vote_margin")
+"""What `Lease.disagreement` tells per row."""
+_HOUR_US = 3_600_000_000
+
+
+class ParseCache(Generic[V]):
+    """Values by the exact bytes they were made from; beyond its bounds it forgets the oldest.
+
+    Clients on keep-alive connections repeat their heads, and often their JSON headers, to the byte: looking them up
+    replaces parsing them. What is used much and forgotten is simply parsed once more.
+    """
+
+    __slots__ = ("_entries", "_max_entries", "_max_key_bytes", "get")
+
+    def __init__(self, max_entries: int, max_key_bytes: int) -> None:
+        """Hold at most `maximum` entries, and none made from more than `max_key_bytes` bytes."""
+        self._entries: dict[bytes, V] = {}
+        self._max_entries = max_entries
+        self._max_key_bytes = max_key_bytes
+        self.get = self._entries.get
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    def clear(self) -> None:
+        """Forget everything."""
+        self._entries.clear()
+
+    def put(self, key: bytes, value: V) -> None:
+        """Cache `value`, unless its key is too long."""
+        if len(key) > self._max_key_bytes:
+            return
+        if len(self._entries) >= self._max_entries:
+            del self._entries[next(iter(self._entries))]
+        self._entries[key] = value
 
 
 def suggest_parameters(parameters: Mapping[str, Any], outputs: Iterable[Mapping[str, Any]]) -> str | None:
@@ -93,25 +88,19 @@ def suggest_parameters(parameters: Mapping[str, Any], outputs: Iterable[Mapping[
         parameters: Of the request.
         outputs: That it asks for, with parameters of their own.
     """
-    asked = [(parameters, REQUEST_PARAMETERS)] if not parameters.keys() <= REQUEST_PARAMETERS else []
+    requested = [(parameters, REQUEST_PARAMETERS)] if not parameters.keys() <= REQUEST_PARAMETERS else []
     for output in outputs:
         if (given := output.get("parameters")) and not given.keys() <= _OUTPUT_PARAMETERS:
-            asked.append((given, _OUTPUT_PARAMETERS))
-    if not asked:
+            requested.append((given, _OUTPUT_PARAMETERS))
+    if not requested:
         return None
-    unknown = ((name, known) for given, known in asked for name in given if name not in known)
-    near = {
+    unknown = ((name, known) for given, known in requested for name in given if name not in known)
+    suggestions = {
         name: close[0]
         for name, known in islice(unknown, _MAX_CHECKED_PARAMETERS)
         if (close := get_close_matches(name[:64], known, 1, 0.85))
     }
-    return "; ".join(f"parameter '{name[:64]}' is unknown: '{close}'?" for name, close in near.items()) or None
-
-
-SIGNALS = ("variance", "predictive_entropy", "mutual_information", "vote_margin")
-"""What `Lease.disagreement` tells per row."""
-
-_HOUR_US = 3_600_000_000
+    return "; ".join(f"parameter '{name[:64]}' is unknown: '{close}'?" for name, close in suggestions.items()) or None
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,9 +115,9 @@ class RequestedOutput:
     signal: str | None = None
     classes: bool = False
     """Whether the names of its classes are told."""
-    place: RegionSlice | None = None
+    region_slice: RegionSlice | None = None
     """Where in shared memory it goes, rather than into the answer."""
-    highest: int = 0
+    top_k: int = 0
     """So many of each row's values are told as classes, by Triton's extension; 0: all of them as numbers."""
 
 
@@ -150,11 +139,11 @@ class InferRequest:
     outputs: tuple[RequestedOutput, ...]
     hint: str | None = None
     """Hints for the client, e.g. about a misspelled parameter."""
-    places: tuple[tuple[int, RegionSlice], ...] = ()
+    shared_inputs: tuple[tuple[int, RegionSlice], ...] = ()
     """Inputs that are in shared memory."""
-    coded: tuple[tuple[int, int], ...] = ()
+    encoded_sizes: tuple[tuple[int, int], ...] = ()
     """Inputs whose bytes are not as the arena has them, and how many these are."""
-    lone_text: bool = False
+    is_raw_text: bool = False
     """Whether the body is the one text that there is, without its length."""
 
     def check_size(self, rest: int) -> None:
@@ -169,7 +158,7 @@ class InferRequest:
 class RequestParser:
     """Knows the ensemble's tensors, members and limits."""
 
-    coded = ENCODED_TYPES
+    encoded_types = ENCODED_TYPES
     """Types whose bytes are not as the arena has them."""
 
     def __init__(self, config: RuntimeConfig, max_rows: int) -> None:
@@ -183,14 +172,14 @@ class RequestParser:
         self._stacking = config.combination.rule is Rule.STACKING
         self._timeout = config.serving.timeout_ms / 1e3
         self._max_rows = max_rows
-        self._most_bytes = config.serving.max_body_mib << 20
-        self._most_numbers = max_rows * sum(spec.row_bytes // spec.itemsize for spec in config.inputs)
+        self._max_bytes = config.serving.max_body_mib << 20
+        self._max_elements = max_rows * sum(spec.row_bytes // spec.itemsize for spec in config.inputs)
 
     def check_commas(self, found: int) -> None:
         """Refuse long JSON that has more of them than any request, before all of it is there."""
-        if found > self._most_numbers + MAX_METADATA_BYTES:
+        if found > self._max_elements + MAX_METADATA_BYTES:
             raise bad_request(
-                f"inputs: more than the {self._most_numbers} numbers that {self._max_rows} rows have; a request may "
+                f"inputs: more than the {self._max_elements} numbers that {self._max_rows} rows have; a request may "
                 "have so many, send several requests"
             )
 
@@ -227,15 +216,24 @@ class RequestParser:
             )
         spec = self._specs[0]
         outputs = tuple(RequestedOutput(name, True, i) for name, i in self._outputs.items())
-        coded = ((0, size),) if spec.datatype in self.coded else ()
+        encoded_sizes = ((0, size),) if spec.datatype in self.encoded_types else ()
         if spec.text:
             if not all(dim in (1, -1) for dim in spec.shape):
                 raise bad_request("Inference-Header-Content-Length: 0 needs an input of one text a row")
             shape = (1,) * len(spec.shape)
             return InferRequest(
-                None, 1, (shape,), (), (0,), size, RequestOptions(), outputs, coded=coded, lone_text=True
+                None,
+                1,
+                (shape,),
+                (),
+                (0,),
+                size,
+                RequestOptions(),
+                outputs,
+                encoded_sizes=encoded_sizes,
+                is_raw_text=True,
             )
-        known = (2 if coded else spec.itemsize) * prod(dim for dim in spec.shape if dim != -1)
+        known = (2 if encoded_sizes else spec.itemsize) * prod(dim for dim in spec.shape if dim != -1)
         variable = spec.shape.count(-1)
         length, rest = divmod(size, known)
         if variable > 1 or rest or (variable == 0 and length != 1) or not 1 <= length <= spec.max_length:
@@ -244,7 +242,7 @@ class RequestParser:
                 f"{spec.datatype}, with at most one variable dimension of 1 to {spec.max_length}"
             )
         shape = tuple(length if dim == -1 else dim for dim in spec.shape)
-        return InferRequest(None, 1, (shape,), (), (0,), size, RequestOptions(), outputs, coded=coded)
+        return InferRequest(None, 1, (shape,), (), (0,), size, RequestOptions(), outputs, encoded_sizes=encoded_sizes)
 
     def _parse_inputs(self, document: dict[str, Any]) -> InferRequest:
         tensors = document.get("inputs")
@@ -253,70 +251,74 @@ class RequestParser:
         rows = 0
         shapes: dict[int, tuple[int, ...]] = {}
         arrays: list[tuple[int, NDArray[Any]]] = []
-        places: list[tuple[int, RegionSlice]] = []
+        shared_inputs: list[tuple[int, RegionSlice]] = []
         binary: list[int] = []
-        coded: list[tuple[int, int]] = []
+        encoded_sizes: list[tuple[int, int]] = []
         binary_bytes = 0
         for position, item in enumerate(tensors):
-            where = f"inputs[{position}]"
-            tensor = _require_object(item, where)
-            index = _lookup_name(tensor.get("name"), self._inputs, f"{where}.name")
+            path = f"inputs[{position}]"
+            tensor = _require_object(item, path)
+            index = _lookup_name(tensor.get("name"), self._inputs, f"{path}.name")
             if index in shapes:
-                raise bad_request(f"{where}.name: input '{tensor['name']}' is given twice")
+                raise bad_request(f"{path}.name: input '{tensor['name']}' is given twice")
             spec = self._specs[index]
-            shape = self._shape(tensor, spec, where)
+            shape = self._shape(tensor, spec, path)
             if shapes and shape[0] != rows:
-                raise bad_request(f"{where}.shape: expected {rows} rows as in the inputs before, got {shape[0]}")
+                raise bad_request(f"{path}.shape: expected {rows} rows as in the inputs before, got {shape[0]}")
             rows, shapes[index] = shape[0], shape[1:]
-            parameters = _get_parameters(tensor, f"{where}.parameters")
-            if (place := _parse_region_slice(parameters, f"{where}.parameters")) is not None:
-                size = self._binary_size(place.size, spec, shape, tensor, where, "shared_memory_byte_size")
-                places.append((index, place))
-            elif (stated := parameters.get("binary_data_size")) is not None:
-                size = self._binary_size(stated, spec, shape, tensor, where, "binary_data_size")
+            parameters = _get_parameters(tensor, f"{path}.parameters")
+            if (region_slice := _parse_region_slice(parameters, f"{path}.parameters")) is not None:
+                size = self._binary_size(region_slice.size, spec, shape, tensor, path, "shared_memory_byte_size")
+                shared_inputs.append((index, region_slice))
+            elif (declared := parameters.get("binary_data_size")) is not None:
+                size = self._binary_size(declared, spec, shape, tensor, path, "binary_data_size")
                 binary.append(index)
                 binary_bytes += size
             else:
-                arrays.append((index, _parse_data(tensor, spec, prod(shape), where)))
+                arrays.append((index, _parse_data(tensor, spec, prod(shape), path)))
                 size = arrays[-1][1].nbytes if spec.text else 0
-            if size and spec.datatype in self.coded:
-                coded.append((index, size))
+            if size and spec.datatype in self.encoded_types:
+                encoded_sizes.append((index, size))
         if missing := [name for name, index in self._inputs.items() if index not in shapes]:
             raise bad_request(f"inputs: missing {', '.join(missing)}")
         ordered = tuple(shapes[i] for i in range(len(self._specs)))
-        if sum(place.size for _, place in places) > self._most_bytes:
-            raise payload_too_large(self._most_bytes)
+        if sum(region_slice.size for _, region_slice in shared_inputs) > self._max_bytes:
+            raise payload_too_large(self._max_bytes)
         found = InferRequest(None, rows, ordered, tuple(arrays), tuple(binary), binary_bytes, RequestOptions(), ())
-        return replace(found, places=tuple(places), coded=tuple(coded)) if places or coded else found
+        return (
+            replace(found, shared_inputs=tuple(shared_inputs), encoded_sizes=tuple(encoded_sizes))
+            if shared_inputs or encoded_sizes
+            else found
+        )
 
     def _binary_size(
-        self, size: object, spec: TensorSpec, shape: tuple[int, ...], tensor: dict[str, Any], where: str, name: str
+        self, size: object, spec: TensorSpec, shape: tuple[int, ...], tensor: dict[str, Any], path: str, name: str
     ) -> int:
         """What a tensor in bytes takes, checked."""
-        least, most = (
+        minimum, maximum = (
             encoded_size_bounds(spec, prod(shape))
-            if spec.datatype in self.coded
+            if spec.datatype in self.encoded_types
             else (prod(shape) * spec.itemsize,) * 2
         )
-        if type(size) is not int or not least <= size <= most:
-            expected = f"{least} bytes" if least == most else f"{least} to {most} bytes, lengths included,"
+        if type(size) is not int or not minimum <= size <= maximum:
+            expected = f"{minimum} bytes" if minimum == maximum else f"{minimum} to {maximum} bytes, lengths included,"
             raise bad_request(
-                f"{where}.parameters.{name}: expected {expected} for shape {list(shape)} {spec.datatype}, "
+                f"{path}.parameters.{name}: expected {expected} for shape {list(shape)} {spec.datatype}, "
                 f"got {_format_value(size)}" + (f"; `maxBytes` in the manifest is {spec.itemsize}" if spec.text else "")
             )
         if "data" in tensor:
-            raise bad_request(f"{where}: expected either `data` or `parameters.{name}`, got both")
+            raise bad_request(f"{path}: expected either `data` or `parameters.{name}`, got both")
         return size
 
-    def _shape(self, tensor: dict[str, Any], spec: TensorSpec, where: str) -> tuple[int, ...]:
+    def _shape(self, tensor: dict[str, Any], spec: TensorSpec, path: str) -> tuple[int, ...]:
         if (datatype := tensor.get("datatype")) != spec.datatype.value:
             raise bad_request(
-                f"{where}.datatype: expected {spec.datatype} for input '{spec.name}', got {_format_value(datatype)}"
+                f"{path}.datatype: expected {spec.datatype} for input '{spec.name}', got {_format_value(datatype)}"
             )
         shape = tensor.get("shape")
         if not isinstance(shape, list) or any(type(dim) is not int or dim < 1 for dim in shape):
             raise bad_request(
-                f"{where}.shape: expected an array of positive integers, the batch first, got {_format_value(shape)}"
+                f"{path}.shape: expected an array of positive integers, the batch first, got {_format_value(shape)}"
             )
         if len(shape) != len(spec.shape) + 1 or any(
             got > spec.max_length if dim == -1 else got != dim for got, dim in zip(shape[1:], spec.shape, strict=True)
@@ -324,29 +326,29 @@ class RequestParser:
             expected = ", ".join(["batch", *(f"1..{spec.max_length}" if dim == -1 else str(dim) for dim in spec.shape)])
             bound = "" if spec.fixed else "; `maxLength` in the manifest is the upper bound"
             raise bad_request(
-                f"{where}.shape: expected [{expected}] for input '{spec.name}', got {_format_value(shape)}{bound}"
+                f"{path}.shape: expected [{expected}] for input '{spec.name}', got {_format_value(shape)}{bound}"
             )
         if shape[0] > self._max_rows:
             raise bad_request(
-                f"{where}.shape: at most {self._max_rows} rows a request, got {shape[0]}; send several requests"
+                f"{path}.shape: at most {self._max_rows} rows a request, got {shape[0]}; send several requests"
             )
         return tuple(shape)
 
     def _parse_outputs(self, document: dict[str, Any], parameters: dict[str, Any]) -> tuple[RequestedOutput, ...]:
         all_binary = _get_flag(parameters, "binary_data_output")
-        asked = document.get("outputs")
-        if asked is not None and not isinstance(asked, list):
-            raise bad_request(f"outputs: expected an array of outputs, got {_describe_type(asked)}")
-        if asked and len(asked) > (most := len(self._outputs) * (1 + len(self._members)) + len(SIGNALS)):
-            raise bad_request(f"outputs: there are {most} at most, members' own included, got {len(asked)}")
-        if asked:
-            choices = [self._output(item, all_binary, f"outputs[{i}]") for i, item in enumerate(asked)]
+        requested = document.get("outputs")
+        if requested is not None and not isinstance(requested, list):
+            raise bad_request(f"outputs: expected an array of outputs, got {_describe_type(requested)}")
+        if requested and len(requested) > (maximum := len(self._outputs) * (1 + len(self._members)) + len(SIGNALS)):
+            raise bad_request(f"outputs: there are {maximum} at most, members' own included, got {len(requested)}")
+        if requested:
+            choices = [self._output(item, all_binary, f"outputs[{i}]") for i, item in enumerate(requested)]
         else:
             choices = [RequestedOutput(name, all_binary, i) for name, i in self._outputs.items()]
         if _get_flag(parameters, "return_members"):
             combined = [choice for choice in choices if choice.member is None and choice.signal is None]
             choices += [
-                replace(choice, name=f"{choice.name}@{member}", member=member, place=None)
+                replace(choice, name=f"{choice.name}@{member}", member=member, region_slice=None)
                 for choice in combined
                 for member in self._members
             ]
@@ -356,30 +358,30 @@ class RequestParser:
             choices = [replace(c, classes=c.signal is None and c.index in self._classes) for c in choices]
         return tuple({choice.name: choice for choice in choices}.values())
 
-    def _output(self, item: object, all_binary: bool, where: str) -> RequestedOutput:
-        document = _require_object(item, where)
-        parameters = _get_parameters(document, f"{where}.parameters")
-        place = _parse_region_slice(parameters, f"{where}.parameters")
-        highest = _get_integer(parameters, "classification", 1, 2**31 - 1, f"{where}.parameters") or 0
-        binary = _get_flag(parameters, "binary_data", all_binary, f"{where}.parameters")
+    def _output(self, item: object, all_binary: bool, path: str) -> RequestedOutput:
+        document = _require_object(item, path)
+        parameters = _get_parameters(document, f"{path}.parameters")
+        region_slice = _parse_region_slice(parameters, f"{path}.parameters")
+        top_k = _get_integer(parameters, "classification", 1, 2**31 - 1, f"{path}.parameters") or 0
+        binary = _get_flag(parameters, "binary_data", all_binary, f"{path}.parameters")
         name = document.get("name")
         if not isinstance(name, str):
-            raise bad_request(f"{where}.name: expected the name of an output, got {_format_value(name)}")
-        if highest and name.partition("@")[0] in self._texts:
-            raise bad_request(f"{where}.parameters.classification: '{name}' is text already; leave it out")
-        if place and highest:
-            raise bad_request(f"{where}.parameters.classification: classes do not go into shared memory")
+            raise bad_request(f"{path}.name: expected the name of an output, got {_format_value(name)}")
+        if top_k and name.partition("@")[0] in self._texts:
+            raise bad_request(f"{path}.parameters.classification: '{name}' is text already; leave it out")
+        if region_slice and top_k:
+            raise bad_request(f"{path}.parameters.classification: classes do not go into shared memory")
         if name in self._outputs:
-            return RequestedOutput(name, binary, self._outputs[name], place=place, highest=highest)
+            return RequestedOutput(name, binary, self._outputs[name], region_slice=region_slice, top_k=top_k)
         output, _, member = name.rpartition("@")
         if output in self._outputs and member in self._members:
-            return RequestedOutput(name, binary, self._outputs[output], member, place=place, highest=highest)
+            return RequestedOutput(name, binary, self._outputs[output], member, region_slice=region_slice, top_k=top_k)
         prefix, _, signal = name.partition(".")
         if prefix == "disagreement" and signal in SIGNALS:
             return RequestedOutput(name, binary, signal=signal)
         known = ", ".join(self._outputs)
         raise bad_request(
-            f"{where}.name: no output is named {_format_value(name)}; expected one of {known}, "
+            f"{path}.name: no output is named {_format_value(name)}; expected one of {known}, "
             f"<output>@<member> with a member of {', '.join(self._members)}, or disagreement.<{'|'.join(SIGNALS)}>"
         )
 
@@ -392,8 +394,8 @@ class RequestParser:
         if self._stacking and (members or deadline):
             raise bad_request("parameters: rule Stacking needs every member; leave out min_members and deadline")
         if self._quorum is None and (members is None) != (deadline is None):
-            lacking = "deadline (milliseconds)" if deadline is None else "min_members"
-            raise bad_request(f"parameters: a quorum needs min_members and deadline; add {lacking}")
+            absent = "deadline (milliseconds)" if deadline is None else "min_members"
+            raise bad_request(f"parameters: a quorum needs min_members and deadline; add {absent}")
         return RequestOptions(
             priority=_get_integer(parameters, "priority", 0, 2**31 - 1) or 0,
             # A client may ask for less than the server's limit, not for more.
@@ -405,67 +407,95 @@ class RequestParser:
         )
 
 
-def _parse_data(tensor: dict[str, Any], spec: TensorSpec, count: int, where: str) -> NDArray[Any]:
+def is_gzip(raw: bytes | bytearray | memoryview) -> bool:
+    """Whether a body begins as gzip does."""
+    return bytes(raw[:2]) == b"\x1f\x8b"
+
+
+def undeclared_gzip() -> RequestError:
+    """It is in gzip, and no header says so: 400."""
+    return bad_request("the request is in gzip; say so in the header `Content-Encoding: gzip`")
+
+
+def read_json(raw: bytes | bytearray | memoryview) -> object:
+    """The document.
+
+    Raises:
+        RequestError: It is none.
+    """
+    try:
+        return load_json(raw)
+    except orjson.JSONDecodeError as error:
+        if is_gzip(raw):
+            raise undeclared_gzip() from None
+        raise bad_request(f"the request is not valid JSON: {error}") from None
+    except ValueError as error:
+        raise bad_request(f"the request: {error}") from None
+
+
+def _parse_data(tensor: dict[str, Any], spec: TensorSpec, count: int, path: str) -> NDArray[Any]:
     if "data" not in tensor:
-        raise bad_request(f"{where}: expected `data`, or `parameters.binary_data_size` with the bytes after the JSON")
+        raise bad_request(f"{path}: expected `data`, or `parameters.binary_data_size` with the bytes after the JSON")
     try:
         return decode_tensor(tensor["data"], spec.datatype, count, spec.itemsize)
     except ValueError as error:
-        raise bad_request(f"{where}.data: {error}") from None
+        raise bad_request(f"{path}.data: {error}") from None
 
 
-def _parse_region_slice(parameters: dict[str, Any], where: str) -> RegionSlice | None:
+def _parse_region_slice(parameters: dict[str, Any], path: str) -> RegionSlice | None:
     """Where in shared memory a tensor is, or goes."""
     if (region := parameters.get("shared_memory_region")) is None:
         return None
     if not isinstance(region, str):
-        raise bad_request(f"{where}.shared_memory_region: expected a name, got {_describe_type(region)}")
-    size = _get_integer(parameters, "shared_memory_byte_size", 1, 2**62, where)
+        raise bad_request(f"{path}.shared_memory_region: expected a name, got {_describe_type(region)}")
+    size = _get_integer(parameters, "shared_memory_byte_size", 1, 2**62, path)
     if size is None:
-        raise bad_request(f"{where}.shared_memory_byte_size: missing")
-    return RegionSlice(region, _get_integer(parameters, "shared_memory_offset", 0, 2**62, where) or 0, size)
+        raise bad_request(f"{path}.shared_memory_byte_size: missing")
+    return RegionSlice(region, _get_integer(parameters, "shared_memory_offset", 0, 2**62, path) or 0, size)
 
 
-def _require_object(value: object, where: str) -> dict[str, Any]:
+def _require_object(value: object, path: str) -> dict[str, Any]:
     if not isinstance(value, dict):
-        raise bad_request(f"{where}: expected a JSON object, got {_describe_type(value)}")
+        raise bad_request(f"{path}: expected a JSON object, got {_describe_type(value)}")
     return value
 
 
-def _get_parameters(document: dict[str, Any], where: str) -> dict[str, Any]:
+def _get_parameters(document: dict[str, Any], path: str) -> dict[str, Any]:
     value = document.get("parameters")
-    return {} if value is None else _require_object(value, where)
+    return {} if value is None else _require_object(value, path)
 
 
-def _lookup_name(name: object, names: dict[str, int], where: str) -> int:
+def _lookup_name(name: object, names: dict[str, int], path: str) -> int:
     if not isinstance(name, str) or name not in names:
-        raise bad_request(f"{where}: expected one of {', '.join(names)}, got {_format_value(name)}")
+        raise bad_request(f"{path}: expected one of {', '.join(names)}, got {_format_value(name)}")
     return names[name]
 
 
-def _get_flag(parameters: dict[str, Any], name: str, default: bool = False, where: str = "parameters") -> bool:
+def _get_flag(parameters: dict[str, Any], name: str, default: bool = False, path: str = "parameters") -> bool:
     value = parameters.get(name, default)
     if not isinstance(value, bool):
-        raise bad_request(f"{where}.{name}: expected true or false, got {_format_value(value)}")
+        raise bad_request(f"{path}.{name}: expected true or false, got {_format_value(value)}")
     return value
 
 
-def _get_integer(parameters: dict[str, Any], name: str, least: int, most: int, where: str = "parameters") -> int | None:
+def _get_integer(
+    parameters: dict[str, Any], name: str, minimum: int, maximum: int, path: str = "parameters"
+) -> int | None:
     value = parameters.get(name)
     if value is None:
         return None
-    if type(value) is not int or not least <= value <= most:
-        raise bad_request(f"{where}.{name}: expected an integer from {least} to {most}, got {_format_value(value)}")
+    if type(value) is not int or not minimum <= value <= maximum:
+        raise bad_request(f"{path}.{name}: expected an integer from {minimum} to {maximum}, got {_format_value(value)}")
     return value
 
 
-def _get_number(parameters: dict[str, Any], name: str, unit: str, most: float) -> float | None:
+def _get_number(parameters: dict[str, Any], name: str, unit: str, maximum: float) -> float | None:
     value = parameters.get(name)
     if value is None:
         return None
-    if type(value) not in (int, float) or not 0 < value <= most:
+    if type(value) not in (int, float) or not 0 < value <= maximum:
         raise bad_request(
-            f"parameters.{name}: expected {unit}, above 0 and at most {most:g}, got {_format_value(value)}"
+            f"parameters.{name}: expected {unit}, above 0 and at most {maximum:g}, got {_format_value(value)}"
         )
     return float(value)
 

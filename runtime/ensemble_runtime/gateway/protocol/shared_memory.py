@@ -46,11 +46,11 @@ class _Region:
 class _OpenFile:
     """Closed once nobody uses it: a thread may still read from a region that is forgotten."""
 
-    def __init__(self, number: int) -> None:
-        self.number = number
+    def __init__(self, fd: int) -> None:
+        self.fd = fd
 
     def __del__(self) -> None:
-        os.close(self.number)
+        os.close(self.fd)
 
 
 class SharedMemoryRegistry:
@@ -59,10 +59,10 @@ class SharedMemoryRegistry:
     They are read and written as files, not mapped: whoever cuts one short gets a refusal, and ends no process.
     """
 
-    def __init__(self, enabled: bool, board: RegionRegistry | None = None) -> None:
-        """`board`: what all gateways know; None: there is but this one."""
+    def __init__(self, enabled: bool, table: RegionRegistry | None = None) -> None:
+        """`table`: what all gateways know; None: there is but this one."""
         self._enabled = enabled
-        self._board = board
+        self._table = table
         self._edition = 0
         self._regions: dict[str, _Region] = {}
         self._files: dict[str, _OpenFile] = {}
@@ -76,10 +76,10 @@ class SharedMemoryRegistry:
         """
         if not self._enabled:
             raise bad_request("shared memory is switched off: serving.sharedMemory in the manifest")
-        with self._changing():
-            self._take_up(name, key, offset, byte_size)
+        with self._transaction():
+            self._add(name, key, offset, byte_size)
 
-    def _take_up(self, name: str, key: str, offset: int, byte_size: int) -> None:
+    def _add(self, name: str, key: str, offset: int, byte_size: int) -> None:
         if name in self._regions:
             raise bad_request(f"region '{name}' is registered already; unregister it first")
         if len(self._regions) >= _MAX_REGIONS:
@@ -87,18 +87,18 @@ class SharedMemoryRegistry:
         if not _KEY_PATTERN.fullmatch(key):
             raise bad_request(f"key: expected the name of a shared memory object, got '{key[:80]}'")
         file = _open_object(key)
-        there = os.fstat(file.number)
-        if not stat.S_ISREG(there.st_mode) or there.st_size < offset + byte_size:
-            raise bad_request(f"'{key[:80]}' has {there.st_size} bytes, expected at least {offset + byte_size}")
-        self._regions[name] = _Region(name, key, offset, byte_size, there.st_ino)
+        info = os.fstat(file.fd)
+        if not stat.S_ISREG(info.st_mode) or info.st_size < offset + byte_size:
+            raise bad_request(f"'{key[:80]}' has {info.st_size} bytes, expected at least {offset + byte_size}")
+        self._regions[name] = _Region(name, key, offset, byte_size, info.st_ino)
         self._files[name] = file
 
     def unregister(self, name: str = "") -> None:
         """Forget a region, or all; one that is not there is no fault."""
-        with self._changing():
-            for one in [name] if name else list(self._regions):
-                self._regions.pop(one, None)
-                self._files.pop(one, None)
+        with self._transaction():
+            for region_name in [name] if name else list(self._regions):
+                self._regions.pop(region_name, None)
+                self._files.pop(region_name, None)
 
     def status(self, name: str = "") -> list[dict[str, Any]]:
         """A region, or all.
@@ -106,52 +106,54 @@ class SharedMemoryRegistry:
         Raises:
             RefusedError: There is none of this name.
         """
-        self._catch_up()
-        found = [self._known(name)] if name else self._regions.values()
+        self._sync()
+        found = [self._get_region(name)] if name else self._regions.values()
         return [{"name": r.name, "key": r.key, "offset": r.offset, "byte_size": r.byte_size} for r in found]
 
-    def read(self, place: RegionSlice, into: memoryview) -> None:
+    def read(self, location: RegionSlice, into: memoryview) -> None:
         """Copy a tensor out of its region.
 
         Raises:
             RefusedError: It is not there.
         """
-        file, at = self._inside(place)
-        if os.preadv(file.number, [into], at) != len(into):
-            raise bad_request(f"region '{place.region}' has become smaller")
+        file, at = self._locate(location)
+        if os.preadv(file.fd, [into], at) != len(into):
+            raise bad_request(f"region '{location.region}' has become smaller")
 
-    def write(self, place: RegionSlice, data: memoryview) -> None:
+    def write(self, location: RegionSlice, data: memoryview) -> None:
         """Copy a tensor into its region.
 
         Raises:
             RefusedError: There is no room for it.
         """
-        file, at = self._inside(place)
-        if len(data) > place.size:
-            raise bad_request(f"region '{place.region}': {place.size} bytes are too few for an output of {len(data)}")
-        if os.fstat(file.number).st_size < at + len(data):  # a write would enlarge it
-            raise bad_request(f"region '{place.region}' has become smaller")
-        os.pwrite(file.number, data, at)
+        file, at = self._locate(location)
+        if len(data) > location.size:
+            raise bad_request(
+                f"region '{location.region}': {location.size} bytes are too few for an output of {len(data)}"
+            )
+        if os.fstat(file.fd).st_size < at + len(data):  # a write would enlarge it
+            raise bad_request(f"region '{location.region}' has become smaller")
+        os.pwrite(file.fd, data, at)
 
-    def _known(self, name: str) -> _Region:
+    def _get_region(self, name: str) -> _Region:
         if (region := self._regions.get(name)) is None:
             raise bad_request(f"no region '{name[:80]}' is registered")
         return region
 
-    def _inside(self, place: RegionSlice) -> tuple[_OpenFile, int]:
+    def _locate(self, location: RegionSlice) -> tuple[_OpenFile, int]:
         """The file of a tensor, and where it begins there."""
-        self._catch_up()
-        region = self._known(place.region)
-        if place.offset + place.size > region.byte_size:
+        self._sync()
+        region = self._get_region(location.region)
+        if location.offset + location.size > region.byte_size:
             raise bad_request(
-                f"region '{place.region}' has {region.byte_size} bytes, asked for {place.offset + place.size}"
+                f"region '{location.region}' has {region.byte_size} bytes, asked for {location.offset + location.size}"
             )
-        return self._file(region), region.offset + place.offset
+        return self._get_file(region), region.offset + location.offset
 
-    def _file(self, region: _Region) -> _OpenFile:
+    def _get_file(self, region: _Region) -> _OpenFile:
         if (file := self._files.get(region.name)) is None:
             file = _open_object(region.key)
-            if os.fstat(file.number).st_ino != region.inode:
+            if os.fstat(file.fd).st_ino != region.inode:
                 raise bad_request(
                     f"region '{region.name}': '{region.key[:80]}' is another object now; register it again"
                 )
@@ -161,37 +163,37 @@ class SharedMemoryRegistry:
     # -- other gateways -----------------------------------------------------------------------------------------------
 
     @contextmanager
-    def _changing(self) -> Iterator[None]:
+    def _transaction(self) -> Iterator[None]:
         """All gateways hear of what changes meanwhile."""
-        if self._board is None:
+        if self._table is None:
             yield
             return
-        with self._board.lock:
-            self._read(self._board)
+        with self._table.lock:
+            self._reload(self._table)
             before = dict(self._regions)
             yield
             if self._regions == before:
                 return
             document = orjson.dumps([*self._regions.values()])
-            if not self._board.can_store(document):
+            if not self._table.can_store(document):
                 for name in self._regions.keys() - before.keys():
                     self._files.pop(name, None)
                 self._regions = before
                 raise bad_request("the names of all registered regions are too long together; unregister some")
-            self._board.write(document)
-            self._edition = self._board.version
+            self._table.write(document)
+            self._edition = self._table.version
 
-    def _catch_up(self) -> None:
+    def _sync(self) -> None:
         """Learn of what other gateways have heard."""
-        if self._board is not None and self._board.version != self._edition:
-            with self._board.lock:
-                self._read(self._board)
+        if self._table is not None and self._table.version != self._edition:
+            with self._table.lock:
+                self._reload(self._table)
 
-    def _read(self, board: RegionRegistry) -> None:
-        if board.version == self._edition:
+    def _reload(self, table: RegionRegistry) -> None:
+        if table.version == self._edition:
             return
-        known, version = self._regions, board.version
-        found = (_Region(**fields) for fields in orjson.loads(board.read() or b"[]"))
+        known, version = self._regions, table.version
+        found = (_Region(**fields) for fields in orjson.loads(table.read() or b"[]"))
         self._regions = {region.name: region for region in found}
         for name, region in known.items():
             if self._regions.get(name) != region:

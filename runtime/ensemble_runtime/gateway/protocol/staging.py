@@ -28,40 +28,35 @@ class StagedInputs:
         self, specs: Sequence[TensorSpec], request: InferRequest, lease: Lease, regions: SharedMemoryRegistry
     ) -> None:
         self._specs, self._request, self._lease, self._regions = specs, request, lease, regions
-        self._coded: Mapping[int, bytearray] = {index: bytearray(size) for index, size in request.coded}
-
-    @staticmethod
-    def needed(request: InferRequest, booleans: Sequence[int]) -> bool:
-        """Whether a request has any; `booleans` are the inputs whose bytes are looked at."""
-        return bool(request.arrays or request.coded or request.places or booleans)
+        self._encoded: Mapping[int, bytearray] = {index: bytearray(size) for index, size in request.encoded_sizes}
 
     @property
-    def long(self) -> bool:
-        """Whether `put` would hold up others for more than a millisecond or two."""
-        coded, rows = self._coded.values(), map(self._lease.input, range(len(self._specs)))
-        return sum(map(len, coded)) > CHUNK_BYTES or sum(map(len, rows)) > _INLINE_COPY_BYTES
+    def is_large(self) -> bool:
+        """Whether `write` would hold up others for more than a millisecond or two."""
+        encoded, rows = self._encoded.values(), map(self._lease.input, range(len(self._specs)))
+        return sum(map(len, encoded)) > CHUNK_BYTES or sum(map(len, rows)) > _INLINE_COPY_BYTES
 
-    def room(self, index: int) -> memoryview:
+    def get_buffer(self, index: int) -> memoryview:
         """Where the bytes of an input go; those of the others go into the arena."""
-        return memoryview(self._coded[index]) if index in self._coded else self._lease.input(index)
+        return memoryview(self._encoded[index]) if index in self._encoded else self._lease.input(index)
 
-    def put(self) -> None:
+    def write(self) -> None:
         """Write them into the arena; changes nothing else, so that a thread may do it.
 
         Raises:
             RefusedError: They are not what the inputs take.
         """
         for index, array in self._request.arrays:
-            self.room(index)[:] = array.data.cast("B")
-        for index, place in self._request.places:
-            self._regions.read(place, self.room(index))
-        for index, raw in self._coded.items():
+            self.get_buffer(index)[:] = array.data.cast("B")
+        for index, region_slice in self._request.shared_inputs:
+            self._regions.read(region_slice, self.get_buffer(index))
+        for index, raw in self._encoded.items():
             try:
                 self._convert(index, raw)
             except ValueError as error:
                 raise bad_request(f"inputs: '{self._specs[index].name}': {error}") from None
         for index, spec in enumerate(self._specs):
-            if spec.datatype is Datatype.BOOL and self._highest(index) > 1:
+            if spec.datatype is Datatype.BOOL and self._max_byte(index) > 1:
                 raise bad_request(f"inputs: the bytes of BOOL input '{spec.name}' must be 0 or 1")
 
     def _convert(self, index: int, raw: bytearray) -> None:
@@ -69,10 +64,10 @@ class StagedInputs:
         rows = np.frombuffer(self._lease.input(index), spec.numpy)
         if not spec.text:
             rows[:] = from_bf16(raw)
-        elif self._request.lone_text:
+        elif self._request.is_raw_text:
             rows[:] = validate_texts([bytes(raw)], spec.itemsize)
         else:
             decode_texts_into(raw, rows)
 
-    def _highest(self, index: int) -> int:
+    def _max_byte(self, index: int) -> int:
         return int(np.frombuffer(self._lease.input(index), np.uint8).max(initial=0))

@@ -18,7 +18,7 @@ _BOUNDS_NS = tuple(round(bound * 1e9) for bound in LATENCY_BOUNDS_SECONDS)
 # requests that a member was missing from.
 _ROWS, _PARTIAL, _RECEIVE, _PIPELINE, _ENCODE, _FAILED_NS, _LAST, _COMBINATION, _BUCKETS = range(9)
 _FAILED = _BUCKETS + len(LATENCY_BOUNDS_SECONDS) + 1
-_REASONS = {reason: _FAILED + place for place, reason in enumerate(FailureReason)}
+_REASONS = {reason: _FAILED + index for index, reason in enumerate(FailureReason)}
 _MISSING = REQUEST_WORDS
 assert _FAILED + len(FailureReason) <= _MISSING
 
@@ -26,16 +26,16 @@ assert _FAILED + len(FailureReason) <= _MISSING
 class RequestCounters:
     """Requests since the runtime started, at all of its gateways. Durations are in nanoseconds."""
 
-    __slots__ = ("_own", "_places", "_tally", "_total")
+    __slots__ = ("_member_indices", "_own", "_tally", "_total")
 
     def __init__(self, members: Iterable[str], tally: SharedCounters | None = None) -> None:
         """`tally`: that of all gateways; None: there is but this one."""
         # Where members have answered and their combination failed, that is what was missing.
-        self._places = {"combination": _COMBINATION} | {name: _MISSING + m for m, name in enumerate(members)}
-        self._tally = tally or SharedCounters.alone(_MISSING + len(self._places))
+        self._member_indices = {"combination": _COMBINATION} | {name: _MISSING + m for m, name in enumerate(members)}
+        self._tally = tally or SharedCounters.alone(_MISSING + len(self._member_indices))
         self._own, self._total = self._tally.own, self._tally.total
 
-    def success(self, rows: int, started: int, submitted: int, finished: int) -> None:
+    def record_success(self, rows: int, started: int, submitted: int, finished: int) -> None:
         """Count a request that is answered now; times are of `perf_counter_ns`."""
         now, own = perf_counter_ns(), self._own
         own[_ROWS] += rows
@@ -45,11 +45,11 @@ class RequestCounters:
         own[_BUCKETS + bisect_left(_BOUNDS_NS, now - started)] += 1
         own[_LAST] = now
 
-    def partially(self) -> None:
+    def record_partial(self) -> None:
         """One of those has an answer without all members."""
         self._own[_PARTIAL] += 1
 
-    def failure(self, reason: FailureReason, started: int) -> None:
+    def record_failure(self, reason: FailureReason, started: int) -> None:
         """Count a request that ends now without a prediction."""
         now, own = perf_counter_ns(), self._own
         own[_REASONS[reason]] += 1
@@ -59,7 +59,7 @@ class RequestCounters:
     def lacked(self, members: Iterable[str]) -> None:
         """Count the members that were missing from an answer or a failed request."""
         for member in members:
-            self._own[self._places[member]] += 1
+            self._own[self._member_indices[member]] += 1
 
     @property
     def succeeded(self) -> int:
@@ -79,7 +79,7 @@ class RequestCounters:
     @property
     def buckets(self) -> list[int]:
         """Them by their time; bounds as in `LATENCY_BOUNDS_SECONDS`."""
-        return [self._total(place) for place in range(_BUCKETS, _FAILED)]
+        return [self._total(index) for index in range(_BUCKETS, _FAILED)]
 
     @property
     def receive_ns(self) -> int:
@@ -104,7 +104,7 @@ class RequestCounters:
     @property
     def failed(self) -> dict[FailureReason, int]:
         """Requests without a prediction, by reason."""
-        return {reason: self._total(place) for reason, place in _REASONS.items()}
+        return {reason: self._total(index) for reason, index in _REASONS.items()}
 
     @property
     def failed_ns(self) -> int:
@@ -114,8 +114,8 @@ class RequestCounters:
     @property
     def missing(self) -> dict[str, int]:
         """By member, the requests that it was missing from."""
-        counts = {name: self._total(place) for name, place in self._places.items()}
-        return {name: count for name, count in counts.items() if count or self._places[name] != _COMBINATION}
+        counts = {name: self._total(index) for name, index in self._member_indices.items()}
+        return {name: count for name, count in counts.items() if count or self._member_indices[name] != _COMBINATION}
 
     def last_inference_ms(self) -> int:
         """When the last request ended, in milliseconds since the epoch; 0 if there was none."""

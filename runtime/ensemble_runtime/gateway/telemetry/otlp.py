@@ -48,19 +48,19 @@ class OtlpExporter:
         self._spans = SpanBuilder(config)
         self._url = tracing.url
         self._exporter = OTLPSpanExporter(tracing.url, timeout=_EXPORT_TIMEOUT_SECONDS)
-        self._waiting: deque[RequestTrace] = deque()
-        self._lost = 0
-        self._complained = -_WARNING_INTERVAL_SECONDS
+        self._queue: deque[RequestTrace] = deque()
+        self._dropped = 0
+        self._last_warning = -_WARNING_INTERVAL_SECONDS
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="spans", daemon=True)
         self._thread.start()
 
     def put(self, trace: RequestTrace) -> None:
         """See `tracing.Collector`."""
-        if len(self._waiting) < MAX_QUEUED_TRACES:
-            self._waiting.append(trace)
+        if len(self._queue) < MAX_QUEUED_TRACES:
+            self._queue.append(trace)
         else:
-            self._lost += 1
+            self._dropped += 1
 
     def stop(self, seconds: float) -> None:
         """Send what there is, for so long at the most."""
@@ -74,19 +74,19 @@ class OtlpExporter:
         self._send()
 
     def _send(self) -> None:
-        while self._waiting:
-            traces = [self._waiting.popleft() for _ in range(min(_EXPORT_BATCH_SIZE, len(self._waiting)))]
+        while self._queue:
+            traces = [self._queue.popleft() for _ in range(min(_EXPORT_BATCH_SIZE, len(self._queue)))]
             try:
-                sent = self._exporter.export(self._spans.of(traces)) is SpanExportResult.SUCCESS
+                sent = self._exporter.export(self._spans.build(traces)) is SpanExportResult.SUCCESS
             except Exception:
                 logger.exception("spans could not be made")
                 sent = False
             if not sent:
-                self._lost += len(traces)
+                self._dropped += len(traces)
                 break
-        if self._lost and time.monotonic() - self._complained >= _WARNING_INTERVAL_SECONDS:
-            logger.warning("the collector at %s did not take the spans of %d requests", self._url, self._lost)
-            self._lost, self._complained = 0, time.monotonic()
+        if self._dropped and time.monotonic() - self._last_warning >= _WARNING_INTERVAL_SECONDS:
+            logger.warning("the collector at %s did not take the spans of %d requests", self._url, self._dropped)
+            self._dropped, self._last_warning = 0, time.monotonic()
 
 
 class SpanBuilder:
@@ -98,12 +98,12 @@ class SpanBuilder:
         # What the environment says of the service counts more.
         named = {} if os.environ.get("OTEL_SERVICE_NAME") else {"service.name": config.name}
         resource = Resource.create({"service.instance.id": socket.gethostname(), **named})
-        self._ids, self._made = _PresetIdGenerator(), _SpanBuffer()
+        self._ids, self._buffer = _PresetIdGenerator(), _SpanBuffer()
         provider = TracerProvider(ALWAYS_ON, resource, shutdown_on_exit=False, id_generator=self._ids)
-        provider.add_span_processor(self._made)
+        provider.add_span_processor(self._buffer)
         self._tracer = provider.get_tracer("ensembles")
 
-    def of(self, traces: list[RequestTrace]) -> list[ReadableSpan]:
+    def build(self, traces: list[RequestTrace]) -> list[ReadableSpan]:
         """The spans of these traces."""
         offset = time.time_ns() - time.monotonic_ns()
         for trace in traces:
@@ -111,7 +111,7 @@ class SpanBuilder:
                 self._add_to_head(trace, offset)
             else:
                 self._add(trace, offset)
-        return self._made.taken()
+        return self._buffer.drain()
 
     def _add(self, trace: RequestTrace, offset: int) -> None:
         """A request's span, and one of each member."""
@@ -183,6 +183,6 @@ class _SpanBuffer(SpanProcessor):
     def on_end(self, span: ReadableSpan) -> None:
         self._spans.append(span)
 
-    def taken(self) -> list[ReadableSpan]:
+    def drain(self) -> list[ReadableSpan]:
         spans, self._spans = self._spans, []
         return spans

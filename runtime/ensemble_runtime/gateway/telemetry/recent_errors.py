@@ -23,16 +23,16 @@ class RecentError:
 class RecentErrors:
     """Those of all gateways, each of which notes its own."""
 
-    def __init__(self, lines: Sequence[Sequence[ErrorRecord]], gateway: int) -> None:
-        self._lines = lines
-        self._next = cycle(sorted(lines[gateway], key=lambda line: line.get()[0]))
+    def __init__(self, slots: Sequence[Sequence[ErrorRecord]], gateway: int) -> None:
+        self._slots = slots
+        self._next = cycle(sorted(slots[gateway], key=lambda slot: slot.get()[0]))
         """Those of this gateway, the oldest first: an earlier process may have written some."""
 
-    def note(self, status: int, message: str) -> None:
+    def record(self, status: int, message: str) -> None:
         """One has failed now."""
         next(self._next).set(time_ns(), status, message)
 
     def latest(self) -> list[RecentError]:
         """The latest, in the order in which they came."""
-        found = [RecentError(*line.get()) for line in chain(*self._lines)]
-        return sorted((trouble for trouble in found if trouble.at), key=lambda trouble: trouble.at)[-MAX_RECENT_ERRORS:]
+        found = [RecentError(*slot.get()) for slot in chain(*self._slots)]
+        return sorted((record for record in found if record.at), key=lambda record: record.at)[-MAX_RECENT_ERRORS:]

@@ -20,6 +20,8 @@ from ensemble_runtime.util.trace_context import (
     new_trace_id,
 )
 
+Attributes: TypeAlias = Mapping[str, str | int | float | Sequence[str]]
+
 
 class TraceExporter(Protocol):
     """Where traces of finished requests go; never waits."""
@@ -34,32 +36,32 @@ class TraceExporter(Protocol):
 class Tracer:
     """Finds the requests that belong to a trace, and begins one for some of the others."""
 
-    def __init__(self, config: RuntimeConfig, collector: TraceExporter | None) -> None:
-        """`collector`: None where contexts only go through to shards."""
+    def __init__(self, config: RuntimeConfig, exporter: TraceExporter | None) -> None:
+        """`exporter`: None where contexts only go through to shards."""
         tracing = config.serving.tracing
-        self._share = tracing.share if tracing is not None else 0.0
-        self._collector = collector
+        self._sample_ratio = tracing.share if tracing is not None else 0.0
+        self._exporter = exporter
         self._is_shard = config.shard is not None
 
     def begin(self, headers: Mapping[str, str] | None) -> RequestTrace | None:
         """The trace of a request with these headers, their names in lower case; None if it has none."""
         if self._is_shard:
             parents = extract_batch_contexts(headers) if headers else ()
-            return RequestTrace(parents[0], parents, self._collector) if parents and self._collector else None
+            return RequestTrace(parents[0], parents, self._exporter) if parents and self._exporter else None
         parent = extract_request_context(headers) if headers else None
         if parent is None:
-            if self._collector is None or random.random() >= self._share:
+            if self._exporter is None or random.random() >= self._sample_ratio:
                 return None
-            return RequestTrace(TraceContext(new_trace_id(), new_span_id(), sampled=True), (), self._collector)
-        if self._collector is None or not parent.sampled:
+            return RequestTrace(TraceContext(new_trace_id(), new_span_id(), sampled=True), (), self._exporter)
+        if self._exporter is None or not parent.sampled:
             return RequestTrace(parent, (parent,), None)
         own = TraceContext(parent.trace_id, new_span_id(), sampled=True, state=parent.state)
-        return RequestTrace(own, (parent,), self._collector)
+        return RequestTrace(own, (parent,), self._exporter)
 
     def stop(self, seconds: float) -> None:
         """See `Collector.stop`."""
-        if self._collector is not None:
-            self._collector.stop(seconds)
+        if self._exporter is not None:
+            self._exporter.stop(seconds)
 
 
 class RequestTrace:
@@ -74,74 +76,68 @@ class RequestTrace:
         error: Why there is no prediction.
         rows: How many; 0 where it was refused before that was known.
         missing: Members that are not in the answer, and why.
-        sendings: When it was sent, and to which members.
+        dispatches: When it was sent, and to which members.
         batches: In which members had rows of it.
     """
 
     __slots__ = (
-        "_collector",
-        "_waits",
+        "_exporter",
+        "_in_pipeline",
         "batches",
         "began",
         "context",
+        "dispatches",
         "ended",
         "error",
         "missing",
         "parents",
         "records_batches",
         "rows",
-        "sendings",
         "status",
     )
 
-    def __init__(self, context: TraceContext, parents: Sequence[TraceContext], collector: TraceExporter | None) -> None:
+    def __init__(self, context: TraceContext, parents: Sequence[TraceContext], exporter: TraceExporter | None) -> None:
         self.context = context
         self.parents = parents
-        self.records_batches = collector is not None
-        self._collector = collector
-        self._waits = False
+        self.records_batches = exporter is not None
+        self._exporter = exporter
+        self._in_pipeline = False
         self.began = monotonic_ns()
         self.ended = 0
         self.status = 0
         self.error = ""
         self.rows = 0
         self.missing: Mapping[str, str] = {}
-        self.sendings: list[tuple[int, Sequence[str] | None]] = []
+        self.dispatches: list[tuple[int, Sequence[str] | None]] = []
         self.batches: Sequence[MemberBatch] = ()
 
     @property
     def since(self) -> int:
         """See `port.Trace`."""
-        return self.sendings[0][0]
+        return self.dispatches[0][0]
 
     def sent(self, members: Sequence[str] | None) -> None:
         """See `port.Trace`."""
-        self._waits = True
-        self.sendings.append((monotonic_ns(), members))
+        self._in_pipeline = True
+        self.dispatches.append((monotonic_ns(), members))
 
     def settled(self, batches: Sequence[MemberBatch]) -> None:
         """See `port.Trace`."""
-        self._waits = False
+        self._in_pipeline = False
         self.batches = batches
-        self._hand_over()
+        self._export_if_complete()
 
-    def end(self, status: int, request: InferRequest | None, refusal: RequestError | None) -> None:
+    def end(self, status: int, request: InferRequest | None, error: RequestError | None) -> None:
         """The request has been answered, or given up; it may have been refused before it was understood."""
         self.ended, self.status = monotonic_ns(), status
         self.rows = 0 if request is None else request.rows
-        self.error = "" if refusal is None else refusal.message
-        self._hand_over()
+        self.error = "" if error is None else error.message
+        self._export_if_complete()
 
-    def _hand_over(self) -> None:
+    def _export_if_complete(self) -> None:
         """Members may have rows of a request for longer than it waits for them, or be done before it is answered."""
-        if self._collector is not None and self.ended and not self._waits:
-            self._collector.put(self)
-
-
-# What became of a traced request at each member, from the notes of its cells.
-
-
-Attributes: TypeAlias = Mapping[str, str | int | float | Sequence[str]]
+        if self._exporter is not None and self.ended and not self._in_pipeline:
+            self._exporter.put(self)
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,12 +159,12 @@ def build_member_spans(trace: RequestTrace) -> list[MemberSpan]:
     by_member: dict[str, list[MemberBatch]] = {member: [] for member in trace.missing}
     for batch in trace.batches:
         by_member.setdefault(batch.member, []).append(batch)
-    found = [_build_member_span(trace, member, batches) for member, batches in by_member.items() if trace.sendings]
+    found = [_build_member_span(trace, member, batches) for member, batches in by_member.items() if trace.dispatches]
     return sorted(found, key=lambda times: times.ended)
 
 
 def _build_member_span(trace: RequestTrace, member: str, batches: list[MemberBatch]) -> MemberSpan:
-    sent = next(at for at, members in reversed(trace.sendings) if members is None or member in members)
+    sent = next(at for at, members in reversed(trace.dispatches) if members is None or member in members)
     ended = max((batch.ended or trace.ended for batch in batches), default=trace.ended)
     return MemberSpan(member, sent, max(sent, ended), _batch_attributes(sent, batches), trace.missing.get(member))
 

@@ -13,8 +13,6 @@ from ensemble_runtime.dispatch.port import CascadeStatus, Health
 from ensemble_runtime.gateway.request import InferenceService
 from ensemble_runtime.gateway.telemetry.counters import LATENCY_BOUNDS_SECONDS
 
-# The page at the server's address: the ensemble at work, for people in a browser.
-
 
 @cache
 def load_page() -> tuple[bytes, str]:
@@ -33,9 +31,9 @@ def _csp_hash(text: str) -> str:
     return b64encode(sha256(text.encode()).digest()).decode()
 
 
-def build_status(inference: InferenceService, health: Health) -> dict[str, Any]:
+def build_status(service: InferenceService, health: Health) -> dict[str, Any]:
     """Counters since the start, the state of each cell, and what failed last."""
-    counters, config = inference.counters, inference.config
+    counters, config = service.counters, service.config
     bounds = [*LATENCY_BOUNDS_SECONDS, None]
     return {
         "model": config.name,
@@ -47,13 +45,13 @@ def build_status(inference: InferenceService, health: Health) -> dict[str, Any]:
         "failed": {reason.value: count for reason, count in counters.failed.items() if count},
         "latency": [[bound, count] for bound, count in zip(bounds, counters.buckets, strict=True) if count],
         "members": {
-            one.name: [
-                one.rows,
-                one.agreeing if one.distance_sum is None else one.distance_sum,
-                one.distance_sum is None,
+            member.name: [
+                member.rows,
+                member.agreeing if member.distance_sum is None else member.distance_sum,
+                member.distance_sum is None,
             ]
-            for one in health.members
-            if one.rows
+            for member in health.members
+            if member.rows
         },
         "cascade": _cascade_status(health.cascade),
         "missing": {member: count for member, count in counters.missing.items() if count},
@@ -63,8 +61,8 @@ def build_status(inference: InferenceService, health: Health) -> dict[str, Any]:
             for c in health.cells
         ],
         "troubles": [
-            {"at": round(trouble.at / 1e9), "status": trouble.status, "message": trouble.message}
-            for trouble in inference.troubles
+            {"at": round(record.at / 1e9), "status": record.status, "message": record.message}
+            for record in service.recent_errors
         ],
     }
 

@@ -11,8 +11,8 @@ from contextlib import ExitStack
 import pytest
 import uvloop
 
-from ensemble_runtime.gateway.http import joint_writes
-from ensemble_runtime.gateway.http.joint_writes import JointWrites
+from ensemble_runtime.gateway.http import batched_writes
+from ensemble_runtime.gateway.http.batched_writes import BatchedWriter
 
 
 class Server(asyncio.Protocol):
@@ -25,7 +25,7 @@ class Server(asyncio.Protocol):
         self._connected.put_nowait(transport)
 
 
-Script = Callable[[JointWrites, list[asyncio.Transport], list[socket.socket]], Awaitable[None]]
+Script = Callable[[BatchedWriter, list[asyncio.Transport], list[socket.socket]], Awaitable[None]]
 
 
 def play(clients: int, script: Script) -> None:
@@ -40,7 +40,7 @@ def play(clients: int, script: Script) -> None:
                 sockets.append(stack.enter_context(socket.create_connection(server.sockets[0].getsockname())))
                 sockets[-1].setblocking(False)
                 transports.append(await connected.get())
-            await script(JointWrites(loop), transports, sockets)
+            await script(BatchedWriter(loop), transports, sockets)
         for transport in transports:
             transport.abort()
         server.close()
@@ -59,13 +59,13 @@ async def received(client: socket.socket, size: int) -> bytes:
 def able(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
     """Whether the kernel takes several writes at once; there is no system call of the other number."""
     if request.param == "forbidden":
-        monkeypatch.setattr(joint_writes, "_SETUP", 9999)
+        monkeypatch.setattr(batched_writes, "_SETUP", 9999)
     return bool(request.param == "together")
 
 
 def test_each_client_gets_what_is_its_own_in_order(able: bool) -> None:
-    async def script(writes: JointWrites, transports: list[asyncio.Transport], clients: list[socket.socket]) -> None:
-        files, rng = [writes.file(transport) for transport in transports], random.Random(0)
+    async def script(writes: BatchedWriter, transports: list[asyncio.Transport], clients: list[socket.socket]) -> None:
+        files, rng = [writes.get_fd(transport) for transport in transports], random.Random(0)
         assert (None not in files) is able
         sent = [b""] * len(clients)
         for _ in range(30):
@@ -82,8 +82,8 @@ def test_each_client_gets_what_is_its_own_in_order(able: bool) -> None:
 
 
 def test_nothing_overtakes_what_a_slow_client_has_not_read_yet() -> None:
-    async def script(writes: JointWrites, transports: list[asyncio.Transport], clients: list[socket.socket]) -> None:
-        files, lines = [writes.file(transport) for transport in transports], 0
+    async def script(writes: BatchedWriter, transports: list[asyncio.Transport], clients: list[socket.socket]) -> None:
+        files, lines = [writes.get_fd(transport) for transport in transports], 0
 
         def write_to_all() -> None:
             for transport, file in zip(transports, files, strict=True):
@@ -104,9 +104,9 @@ def test_nothing_overtakes_what_a_slow_client_has_not_read_yet() -> None:
 
 
 def test_a_connection_that_has_ended_gets_no_answer_any_more() -> None:
-    async def script(writes: JointWrites, transports: list[asyncio.Transport], clients: list[socket.socket]) -> None:
+    async def script(writes: BatchedWriter, transports: list[asyncio.Transport], clients: list[socket.socket]) -> None:
         for transport in transports:
-            writes.write(transport, writes.file(transport), b"answer")
+            writes.write(transport, writes.get_fd(transport), b"answer")
         transports[0].abort()
         assert await received(clients[0], 6) == b""
         assert [await received(client, 6) for client in clients[1:]] == [b"answer"] * 2
