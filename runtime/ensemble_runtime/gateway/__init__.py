@@ -1,1 +1,1 @@
-"""The way in: the Open Inference Protocol v2 over HTTP, by a fast lane and by aiohttp."""
+"""The gateway: serves the Open Inference Protocol v2 over HTTP and gRPC, in front of the batching pipeline."""

@@ -1,7 +1,6 @@
-"""The queue of requests that wait for room in the arena: their bodies stay unread, which is backpressure by TCP.
+"""Admission control: queues for arena rows and for the memory of buffered request bodies.
 
-By priority, then by arrival. A request that fits may overtake others that do not, but only so often: otherwise small
-requests would starve a large one.
+The body of a queued request stays unread, so TCP applies backpressure to its client.
 """
 
 from __future__ import annotations
@@ -15,14 +14,17 @@ from time import perf_counter_ns
 from typing import Any, Protocol
 
 LARGE_BODY_BYTES = 1 << 20
-"""Shorter ones are copied in no time."""
+"""Copying more bytes than this would noticeably block the event loop."""
 _MAX_OVERTAKES = 32
 _POLL_SECONDS = 0.01
-"""Rows also become free without the gateway's doing, as when a process that held some has reported."""
+"""The queue also polls, because other processes can free rows without notifying the gateway."""
 
 
 class LargeBodyBuffer:
-    """Grows up to a size that is known from the start; only what is filled takes memory."""
+    """An append-only buffer with a fixed capacity, in which only the filled pages use memory.
+
+    A growing `bytearray` is reallocated and copied, up to 32 MiB at a time, which would block the event loop.
+    """
 
     __slots__ = ("_memory", "_size")
 
@@ -35,33 +37,33 @@ class LargeBodyBuffer:
         return self._size
 
     def extend(self, data: bytes | bytearray | memoryview) -> None:
-        """Add to it."""
+        """Append `data`."""
         end = self._size + len(data)
         self._memory[self._size : end] = data
         self._size = end
 
     def view(self) -> memoryview:
-        """All of it."""
+        """Return the filled part."""
         return memoryview(self._memory)[: self._size]
 
 
 def view_body(body: bytearray | LargeBodyBuffer) -> memoryview:
-    """A body of any length."""
+    """Return a view of either kind of buffer."""
     return memoryview(body) if isinstance(body, bytearray) else body.view()
 
 
 class QueuedRequest(Protocol):
-    """A request as the queue sees it."""
+    """The interface that `AdmissionQueue` needs from a request."""
 
     @property
     def is_done(self) -> bool:
-        """Whether it has ended, and needs no room."""
+        """Whether the request has ended and needs no capacity."""
 
     def admit(self, grant: Any) -> None:
-        """There is room: what `allocate` has found."""
+        """Resume the request with the result of its `allocate` callback."""
 
     def reject(self) -> None:
-        """There was none in time."""
+        """Fail the request, because no capacity became available in time."""
 
 
 @dataclass(order=True, slots=True)
@@ -75,11 +77,15 @@ class _QueueEntry:
 
 
 class AdmissionQueue:
-    """The queue, in the order in which requests get room."""
+    """Admits requests by priority, then by arrival.
+
+    A request that fits may overtake one that does not, but only a limited number of times, so that small requests
+    cannot starve a large one.
+    """
 
     def __init__(self) -> None:
         self.entries: list[_QueueEntry] = []
-        """The requests that wait; every request checks whether it is empty."""
+        """The queued requests. Public so that the hot path can test for emptiness without a call."""
         self._sequence = 0
         self._admitting = False
         self._timer: asyncio.TimerHandle | None = None
@@ -88,10 +94,10 @@ class AdmissionQueue:
         """Add a request.
 
         Args:
-            request: The one that waits.
-            priority: As in the protocol: 1 before 2, and 0, the default, last.
-            deadline_ns: When it is refused, on the clock of `perf_counter_ns`.
-            allocate: Allocates room; None if there is none.
+            request: The request to queue.
+            priority: The protocol's priority: 1 before 2, and the default 0 last.
+            deadline_ns: When to reject the request, on the `perf_counter_ns` clock.
+            allocate: Allocates the capacity, or returns None if there is none.
         """
         self._sequence += 1
         insort(self.entries, _QueueEntry(priority or float("inf"), self._sequence, deadline_ns, request, allocate))
@@ -99,8 +105,8 @@ class AdmissionQueue:
             self._timer = asyncio.get_running_loop().call_later(_POLL_SECONDS, self._poll)
 
     def admit(self) -> None:
-        """Some room may have become free."""
-        if self._admitting:  # a request that was just admitted has ended: the running round sees the room that it freed
+        """Admit the queued requests that fit. Call this whenever capacity may have been freed."""
+        if self._admitting:  # re-entrant call; the running loop will find the freed capacity
             return
         self._admitting = True
         try:
@@ -139,38 +145,40 @@ class AdmissionQueue:
 
 
 class BufferedRequest(QueuedRequest, Protocol):
-    """A body that is on its way."""
+    """A request whose body is being buffered."""
 
     @property
     def pending_bytes(self) -> int:
-        """How many bytes have come for which there was no memory."""
+        """The number of received bytes that wait for memory."""
 
 
 class BodyMemoryBudget:
-    """What all bodies take together."""
+    """Limits the total size of the bodies that are buffered outside the arena, such as JSON bodies.
+
+    Partial bodies could fill the budget and deadlock, so one request at a time may exceed it.
+    """
 
     def __init__(self, max_bytes: int) -> None:
-        """`max_bytes` is in bytes."""
         self._max_bytes = max_bytes
         self._reserved = 0
         self._exempt: BufferedRequest | None = None
-        """The one that goes on although the memory is full."""
+        """The request that may exceed the budget."""
         self._queue = AdmissionQueue()
 
     def try_reserve(self, body: BufferedRequest, size: int, *, is_small: bool = False) -> bool:
-        """Take memory for so many bytes more, if there is some; a small body never waits for large ones."""
+        """Reserve `size` more bytes if they are available. A small body always gets them."""
         if not is_small and self._reserved + size > self._max_bytes and body is not self._exempt:
             return False
         self._reserved += size
         return True
 
     def wait(self, body: BufferedRequest, deadline_ns: int) -> None:
-        """Admit it once there is memory for what has come; else turn it away at `deadline_ns`, as `AdmissionQueue` does."""
+        """Queue a request until its pending bytes fit, or reject it at `deadline_ns`."""
         self._queue.enqueue(body, 0, deadline_ns, lambda: self._allocate(body))
         self._queue.admit()
 
     def release(self, body: BufferedRequest, size: int) -> None:
-        """A body is read, or needed no more."""
+        """Return `size` bytes to the budget."""
         self._reserved -= size
         if self._exempt is body:
             self._exempt = None

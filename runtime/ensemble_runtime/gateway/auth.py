@@ -1,4 +1,4 @@
-"""Clients with a key each: who asks, and how many requests each has in flight."""
+"""API-key authentication and TLS certificates, both reloaded when their files change."""
 
 from __future__ import annotations
 
@@ -23,15 +23,14 @@ logger = logging.getLogger(__name__)
 
 
 class FileWatcher:
-    """What some files, and those in some folders, looked like last. Names that begin with a dot do not count."""
+    """Detects changes to files and to the contents of directories, ignoring dotfiles."""
 
     def __init__(self, paths: Iterable[str]) -> None:
-        """Look for the first time."""
         self._paths = tuple(map(Path, paths))
         self._previous = self._snapshot()
 
     def has_changed(self) -> bool:
-        """Whether any is another than the last time. A mounted Secret changes by links, which are followed."""
+        """Return whether a file changed since the last call. Follows symlinks, which mounted Secrets use."""
         before, self._previous = self._previous, self._snapshot()
         return before != self._previous
 
@@ -40,7 +39,7 @@ class FileWatcher:
 
 
 def list_files(path: Path) -> list[Path]:
-    """A file itself, or what is in a folder."""
+    """Return the files in a directory, or `path` itself if it is not a directory."""
     if not path.is_dir():
         return [path]
     return sorted(file for file in path.iterdir() if not file.name.startswith(".") and file.is_file())
@@ -49,18 +48,18 @@ def list_files(path: Path) -> list[Path]:
 def _stat_file(file: Path) -> tuple[str, int, int, int]:
     try:
         found = file.stat()
-    except OSError:  # between two versions
+    except OSError:  # the file is being replaced
         return str(file), 0, 0, 0
     return str(file), found.st_ino, found.st_mtime_ns, found.st_size
 
 
 class ApiClient:
-    """One client: what it has asked for, and what it still waits for, at all gateways together."""
+    """The holder of an API key, with request counts summed over all gateways."""
 
     __slots__ = ("_in_flight", "_requests", "_slot", "max_requests", "name")
 
     def __init__(self, name: str, max_requests: int | None, table: ClientTable | None = None, gateway: int = 0) -> None:
-        """`table`: where several gateways count; without one each counts for itself."""
+        """`table` shares the counts between gateways. Without it, each gateway counts separately."""
         self.name = name
         self.max_requests = max_requests
         line = None if table is None else table.of(name)
@@ -71,37 +70,37 @@ class ApiClient:
 
     @property
     def requests(self) -> int:
-        """All that it has asked."""
+        """The total number of requests."""
         return self._requests.total(self._slot)
 
     @property
     def in_flight(self) -> int:
-        """Those that are not answered yet."""
+        """The number of requests in flight."""
         return self._in_flight.total(self._slot)
 
     @property
     def is_over_limit(self) -> bool:
-        """Whether it has more requests in flight than it may."""
+        """Whether the client exceeds its concurrency limit."""
         return self.max_requests is not None and self.in_flight > self.max_requests
 
     def begin(self) -> None:
-        """A request of it has come."""
+        """Count the start of a request."""
         self._requests.own[self._slot] += 1
         self._in_flight.own[self._slot] += 1
 
     def end(self) -> None:
-        """One is over."""
+        """Count the end of a request."""
         self._in_flight.own[self._slot] -= 1
 
 
 class ApiKeyStore:
-    """All clients by their keys. Of a key only its digest is kept: looking one up tells nothing of the others."""
+    """Maps API keys to clients. Only digests are stored, so lookup timing reveals nothing about the keys."""
 
     def __init__(self, keys: ApiKeys, table: ClientTable | None = None, gateway: int = 0) -> None:
-        """Read the keys.
+        """Load the keys.
 
         Raises:
-            ManifestError: They cannot be read.
+            ManifestError: The keys cannot be read.
         """
         if keys.file is None:
             raise ManifestError("serving.apiKeys: expected a file; Secrets are only for a cluster")
@@ -113,24 +112,24 @@ class ApiKeyStore:
         self._set_keys(read_keys(self._path))
 
     def authenticate(self, authorization: bytes | None) -> ApiClient:
-        """The client that an Authorization header is of.
+        """Return the client for an Authorization header.
 
         Raises:
-            RefusedError: It is nobody's, or there is none.
+            RequestError: The key is missing or unknown.
         """
         if (client := self.find(authorization)) is None:
             raise unauthorized(has_key=authorization is not None)
         return client
 
     def find(self, authorization: bytes | None) -> ApiClient | None:
-        """The client that an Authorization header is of, if it is anybody's."""
+        """Return the client for an Authorization header, or None."""
         header = authorization or b""
         if header[: len(_BEARER_PREFIX)].lower() != _BEARER_PREFIX:
             return None
         return self._by_digest.get(_hash_key(header[len(_BEARER_PREFIX) :].strip()))
 
     def refresh(self) -> bool:
-        """Read the keys again if they have changed; whether they have. Keys that cannot be read change nothing."""
+        """Reload the keys if their files changed, and return whether it did. Invalid files keep the current keys."""
         if not self._files.has_changed():
             return False
         try:
@@ -148,10 +147,10 @@ class ApiKeyStore:
 
 
 def read_keys(path: Path) -> dict[str, str]:
-    """Names and keys: of the lines NAME=KEY of a file, or of a folder whose files are named so, as a mounted Secret is.
+    """Read keys by client name from a file of NAME=KEY lines, or from a directory such as a mounted Secret.
 
     Raises:
-        ManifestError: They cannot be read, or what is there is no such thing. No message holds a key.
+        ManifestError: The keys are unreadable or malformed. The message never contains a key.
     """
     try:
         if path.is_dir():
@@ -177,7 +176,7 @@ def read_keys(path: Path) -> dict[str, str]:
 
 
 def _parse_key_lines(text: str) -> list[tuple[str, str, str]]:
-    """Name, key and place of each line that is neither empty nor a comment; quotes around a key are not part of it."""
+    """Return the name, unquoted key and location of each line, skipping blank lines and comments."""
     found = []
     for number, line in enumerate(text.splitlines(), 1):
         if line.strip() and not line.lstrip().startswith("#"):
@@ -193,25 +192,25 @@ def _hash_key(key: bytes) -> bytes:
 
 
 class ServerCertificate:
-    """A certificate with its key, as files."""
+    """The TLS certificate and private key for HTTPS and gRPC."""
 
     def __init__(self, tls: Tls) -> None:
-        """Read them.
+        """Load the certificate and key.
 
         Raises:
-            ManifestError: They cannot be read, or do not belong together.
+            ManifestError: The files are unreadable or do not match.
         """
         if tls.certificate_file is None or tls.key_file is None:
             raise ManifestError("serving.tls: expected certificateFile and keyFile; Secrets are only for a cluster")
         self._certificate, self._key = tls.certificate_file, tls.key_file
         self._files = FileWatcher([self._certificate, self._key])
         self.https = self._create_context()
-        """It stays the same one when the files are renewed."""
+        """The HTTPS context, which is updated in place on renewal."""
         self.pem = self._read_pem()
-        """Key and certificates, as grpcio takes them; another pair after each renewal."""
+        """The key and certificate chain for grpcio. Renewal replaces the tuple."""
 
     def refresh(self) -> bool:
-        """Serve new connections with the files as they are now; whether they are others. Faulty ones change nothing."""
+        """Reload changed files for new connections, and return whether it did. Invalid files are ignored."""
         if not self._files.has_changed():
             return False
         try:
@@ -232,7 +231,7 @@ class ServerCertificate:
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.set_alpn_protocols(["http/1.1"])
         try:
-            # Without a password given here, OpenSSL would ask for that of an encrypted key on the terminal.
+            # Without an explicit password, OpenSSL would prompt on the terminal for an encrypted key.
             context.load_cert_chain(self._certificate, self._key, password="")
         except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
             reason = getattr(error, "reason", None) or getattr(error, "strerror", None) or type(error).__name__

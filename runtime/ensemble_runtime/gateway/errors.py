@@ -1,4 +1,4 @@
-"""A request that gets no prediction: its status, and the one line that the client reads."""
+"""Request errors, each with an HTTP status and a one-line message for the client."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from enum import StrEnum
 
 
 class FailureReason(StrEnum):
-    """Reasons of failures, as in the metrics."""
+    """Values of the `reason` label of the failure metric."""
 
     INVALID = "invalid"
     REJECTED = "rejected"
@@ -17,13 +17,13 @@ class FailureReason(StrEnum):
 
 
 class RequestError(Exception):
-    """The request ends with this status and message.
+    """Ends a request with an error response.
 
     Attributes:
         status: The HTTP status.
-        message: For the client: what is wrong, what was expected, what to do.
-        reason: For the metrics.
-        retry_after: In seconds; sent along when trying again makes sense.
+        message: The problem, the expected value and the remedy, for the client.
+        reason: The label under which the failure is counted.
+        retry_after: The Retry-After value in seconds, if a retry can succeed.
     """
 
     def __init__(self, status: int, message: str, reason: FailureReason, retry_after: float | None = None) -> None:
@@ -34,62 +34,62 @@ class RequestError(Exception):
         self.retry_after = retry_after
 
     def detach(self) -> RequestError:
-        """Without the frames that it has passed. They know the body, and often who keeps this error: a cycle."""
+        """Drop the traceback and return self. Its frames would keep the request body alive in a reference cycle."""
         self.__traceback__ = self.__context__ = None
         return self
 
 
 def bad_request(message: str) -> RequestError:
-    """The request itself is wrong: 400."""
+    """Return a 400 error."""
     return RequestError(400, message, FailureReason.INVALID)
 
 
 def not_found(message: str) -> RequestError:
-    """No such model or version: 404."""
+    """Return a 404 error."""
     return RequestError(404, message, FailureReason.INVALID)
 
 
 def unload_unsupported(model: str) -> RequestError:
-    """The one model is not unloaded: 400."""
+    """Return the 400 error for an attempt to unload the model."""
     return bad_request(f"'{model}' is all that this server serves, until it is stopped")
 
 
 def load_parameters_unsupported(model: str) -> RequestError:
-    """The one model is not loaded with another configuration or other files: 400."""
+    """Return the 400 error for an attempt to load the model with another configuration or other files."""
     return bad_request(f"'{model}' is served as it was started; load it without `parameters`")
 
 
 def unauthorized(has_key: bool) -> RequestError:
-    """No key, or none that is known: 401."""
+    """Return the 401 error for a missing or unknown API key."""
     expected = "expected the header `Authorization: Bearer KEY`, with a key of this server"
     return RequestError(401, f"{'the key is unknown' if has_key else 'no key'}; {expected}", FailureReason.INVALID)
 
 
 def too_many_requests(client: str, limit: int) -> RequestError:
-    """A client has as many requests in flight as it may: 429 with Retry-After."""
+    """Return the 429 error, with Retry-After, for a client at its concurrency limit."""
     message = f"client '{client}' has {limit} requests in flight, the most that it may (serving.apiKeys.maxRequests)"
     return RequestError(429, message, FailureReason.REJECTED, 1.0)
 
 
 def request_timeout(seconds: float) -> RequestError:
-    """The request did not arrive in time: 408."""
+    """Return the 408 error for a request that did not arrive in time."""
     return RequestError(408, f"the request took longer than {seconds:g} s to arrive", FailureReason.INVALID)
 
 
 def payload_too_large(limit: int) -> RequestError:
-    """The body is beyond the limit: 413."""
+    """Return the 413 error for a body above `limit` bytes."""
     message = f"the body is larger than {limit} bytes (serving.maxBodyMib), also after decompression; send fewer rows"
     return RequestError(413, message, FailureReason.INVALID)
 
 
 def geometric_mean_undefined(output: str) -> RequestError:
-    """Members gave numbers that the rule has no answer for: 500."""
+    """Return the 500 error for a geometric mean over negative member outputs."""
     message = f"'{output}': a member gave a number below 0, and such have no GeometricMean; choose another rule"
     return RequestError(500, message, FailureReason.MEMBER_FAILED)
 
 
 def non_finite_output(output: str, row: int) -> RequestError:
-    """JSON cannot say what a model answers to a row that lacks numbers: 400."""
+    """Return the 400 error for a NaN or infinite output, which JSON cannot encode."""
     return bad_request(
         f"inputs: row {row} lacks numbers, and so does its answer '{output}', which JSON cannot say; fill them in, or "
         "ask for this output in binary"
@@ -97,10 +97,10 @@ def non_finite_output(output: str, row: int) -> RequestError:
 
 
 def unavailable(message: str, retry_after: float = 1.0) -> RequestError:
-    """No room or not ready at the moment: 503 with Retry-After."""
+    """Return a 503 error with Retry-After, for a server that is overloaded or not ready."""
     return RequestError(503, message, FailureReason.REJECTED, retry_after)
 
 
 def internal_error() -> RequestError:
-    """An internal error: 500. The log has the details, the answer has not."""
+    """Return a 500 error without details; the caller logs them."""
     return RequestError(500, "internal error; the server's log tells more", FailureReason.INTERNAL)

@@ -1,4 +1,4 @@
-"""A request as it arrives: its body on the way into the arena, or waiting for room there."""
+"""The life of an inference request: receive its body into the arena, submit it, and deliver the response."""
 
 from __future__ import annotations
 
@@ -59,19 +59,19 @@ _CLIENT_CLOSED_STATUS = 499
 _MIN_AGE_NS = 1_000_000
 """The resolution of the pipeline's deadlines. A shorter receive time is not deducted from them."""
 BUDGET_BODIES = 4
-"""JSON bodies wait outside the arena; together they may take this many times the largest body."""
+"""The memory budget for buffered bodies, as a multiple of the largest body."""
 
 _MAX_LOGGED_HINTS = 100
-"""Different ones that are logged."""
+"""The number of distinct client hints to log."""
 
 logger = logging.getLogger(__name__)
 
 
 class InferenceService:
-    """What all requests share: the pipeline, the ensemble's protocol, limits and counters."""
+    """State shared by all requests of one gateway: the pipeline, parser, encoder, limits and counters."""
 
     def __init__(self, pipeline: Pipeline[Any], tables: GatewayTables | None = None, gateway: int = 0) -> None:
-        """`tables`: what this gateway knows together with others; None: there is but this one."""
+        """`tables` holds the state shared between gateways. None creates private tables."""
         config = pipeline.config
         tables = tables or GatewayTables.alone(config)
         self._heartbeat = tables.heartbeats[gateway]
@@ -88,11 +88,11 @@ class InferenceService:
         self.bool_inputs = tuple(i for i, spec in enumerate(config.inputs) if spec.datatype is Datatype.BOOL)
         self.parser = RequestParser(config, pipeline.max_rows)
         self.authorization: bytes | None = None
-        """The Authorization header that requests of a head need; None: this is no shard."""
+        """On a shard, the Authorization value that its head must send. Otherwise None."""
         keys = config.serving.api_keys
         self.clients = ApiKeyStore(keys, tables.clients, gateway) if keys is not None else None
         self.tracer: Tracer | None = None
-        """Set where requests may belong to a trace that somebody wants to hear of."""
+        """Set if traces are exported or propagated to shards."""
         self._cache = ParseCache[tuple[InferRequest, ResponseTemplate | None]](max_entries=1024, max_key_bytes=4096)
         self._get_cached = self._cache.get
         self.queue = AdmissionQueue()
@@ -102,47 +102,51 @@ class InferenceService:
         self._recent_errors = RecentErrors(tables.troubles, gateway)
 
     def record_heartbeat(self) -> None:
-        """The event loop runs."""
+        """Record for the supervisor that the event loop is running."""
         self._heartbeat[0] = monotonic_ns()
 
     def check_model(self, name: str, version: str | None = None) -> None:
-        """Refuse names and versions other than the ensemble's, with 404."""
+        """Raise a 404 error unless the name and version are the ensemble's."""
         if name != self.config.name:
             raise not_found(f"unknown model '{name}'; this server serves '{self.config.name}'")
         if version is not None and version != self.config.version:
             raise not_found(f"unknown version '{version}' of model '{name}'; it has version '{self.config.version}'")
 
     def parse_request(self, json: bytes) -> tuple[InferRequest, ResponseTemplate | None]:
-        """Parse the JSON before binary tensors, or take it from the cache."""
+        """Parse the JSON header of a binary request, using the cache."""
         cached = self._get_cached(json)
         if cached is None:
             request = self.parser.parse(json)
             cached = request, self.encoder.template(request)
             self.log_hint(request)
-            # An identified request is not repeated.
+            # A request with an ID is never repeated.
             if request.id is None:
                 self._cache.put(json, cached)
         return cached
 
     def record_failure(self, error: RequestError, started: int) -> None:
-        """Count a request that ends now without a prediction."""
+        """Count a failed request, and record it for the web UI unless the client caused it."""
         self.counters.record_failure(error.reason, started)
-        if error.reason is not FailureReason.INVALID:  # what is wrong with a request is its client's alone to know
+        if error.reason is not FailureReason.INVALID:  # errors in a request are private to its client
             self._recent_errors.record(error.status, error.message)
 
     @property
     def recent_errors(self) -> list[RecentError]:
-        """The latest, of all gateways."""
+        """The latest errors of all gateways."""
         return self._recent_errors.latest()
 
     def log_hint(self, request: InferRequest) -> None:
-        """Log each hint to a client once."""
+        """Log each distinct client hint once."""
         if request.hint is not None and request.hint not in self._hints and len(self._hints) < _MAX_LOGGED_HINTS:
             self._hints.add(request.hint)
             logger.warning("a client asks for something unknown: %s", request.hint)
 
     def try_lease(self, request: InferRequest) -> Lease | None:
-        """Take rows for a request; None where there is no room now. Refused with 503 until members have been ready."""
+        """Lease arena rows for a request, or return None if the arena is full.
+
+        Raises:
+            RequestError: 503 until the ensemble has been ready once, and 400 if the request can never fit.
+        """
         if not self._was_ready:
             self._check_ready()
         try:
@@ -157,7 +161,7 @@ class InferenceService:
     def encode_response(
         self, request: InferRequest, template: ResponseTemplate | None, outcome: Outcome, lease: Lease
     ) -> Response | RequestError:
-        """What a request gets; changes nothing, so that a thread may write it."""
+        """Return the response or the error for an outcome. This may run in a thread."""
         try:
             response = None
             if template is not None and outcome.used is not None:
@@ -170,22 +174,27 @@ class InferenceService:
             return internal_error()
 
     def overload_error(self) -> RequestError:
-        """Explain why a request got no room in time."""
+        """Return the 503 error for a request that was not admitted in time."""
         return unavailable(str(self._overload), self._overload.retry_after)
 
     def _check_ready(self) -> None:
         health = self.pipeline.health()
         if not health.ready:
             raise unavailable(f"model '{self.config.name}' is not ready: {health.reason}")
-        # Once ready, the pipeline decides: queued requests may survive the restart of a worker, or meet a quorum.
+        # From here on the pipeline decides: a queued request may outlast a worker restart or meet a quorum.
         self._was_ready = True
 
 
 class InferenceCall:
-    """The part of an `Exchange` that takes the body.
+    """One inference request, from the first byte of its body to its response.
 
-    Tensors after a short JSON go straight into the arena; a body that is all JSON, or raw, is gathered first. Where
-    there is no room for it, it `is_waiting`, and `on_resume` is called when it goes on.
+    A transport passes the body to `feed`, or receives it into `get_buffer`, and then calls `end_body`. Binary tensors
+    after a small JSON header stream straight into the arena, while JSON and raw bodies are buffered first. Invalid
+    input never raises; it becomes an error response.
+
+    Attributes:
+        is_waiting: Whether the request is queued for arena rows or buffer memory. The transport should stop reading.
+        on_resume: Called when the request leaves the queue, whether admitted or rejected.
     """
 
     __slots__ = (
@@ -226,14 +235,14 @@ class InferenceCall:
         client: ApiClient | None = None,
         trace_headers: Mapping[str, str] | None = None,
     ) -> None:
-        """Begin a request.
+        """Start a request.
 
         Args:
-            service: What all requests share.
-            length: The body's bytes, where they are known beforehand.
-            json_bytes: The value of Inference-Header-Content-Length; None: absent, -1: not a number.
-            client: Who asks, where clients have keys.
-            trace_headers: Those of the request that `trace_context` reads, if it has any.
+            service: State shared by all requests.
+            length: The size of the body in bytes, if known in advance.
+            json_bytes: Inference-Header-Content-Length: None if absent, and -1 if malformed.
+            client: The authenticated client, if API keys are configured.
+            trace_headers: The request's trace headers, if it has any.
         """
         self._service = service
         self._length = length
@@ -268,27 +277,27 @@ class InferenceCall:
 
     @property
     def has_failed(self) -> bool:
-        """Whether the request has failed, so that the rest of the body is ignored."""
+        """Whether the request has failed, so that the rest of its body is ignored."""
         return self._error is not None
 
     @property
     def is_done(self) -> bool:
-        """Whether it has ended, and needs no room."""
+        """Whether the request has ended and needs no capacity."""
         return self._ended or self._error is not None
 
     def get_buffer(self) -> memoryview | None:
-        """The buffer for the body's next bytes; `advance` is called with the number that was received into it."""
+        """Return the buffer for the next tensor bytes, or None. Call `advance` after receiving into it."""
         view = self._view
         return view[self._offset :] if view is not None and self._offset < len(view) else None
 
     def advance(self, count: int) -> None:
-        """So many bytes were received into `buffer`."""
+        """Record that `count` bytes were received into the buffer from `get_buffer`."""
         self._offset += count
         if self._view is not None and self._offset == len(self._view) and self._views:
             self._view, self._offset = self._views.pop(0), 0
 
     def feed(self, data: memoryview | bytes) -> None:
-        """Take the body's next bytes."""
+        """Consume the next bytes of the body."""
         if self._error is not None:
             return
         try:
@@ -308,11 +317,11 @@ class InferenceCall:
 
     @property
     def pending_bytes(self) -> int:
-        """How many bytes of the body wait with it."""
+        """The number of body bytes held while the request is queued."""
         return len(self._pending or b"")
 
     def admit(self, grant: Lease | int) -> None:
-        """A request that waited for room has got it: rows, or memory for what has come of its body."""
+        """Resume a queued request with a lease of arena rows, or with buffer memory for its pending bytes."""
         self.is_waiting = False
         pending, self._pending = self._pending, None
         assert pending is not None
@@ -333,14 +342,14 @@ class InferenceCall:
             self.on_resume()
 
     def reject(self) -> None:
-        """There was no room in time."""
+        """Fail a queued request whose deadline has passed."""
         self.is_waiting, self._pending = False, None
         self._fail(self._service.overload_error())
         if self.on_resume is not None:
             self.on_resume()
 
     def end_body(self, done: Callable[[Response], None]) -> None:
-        """The body is complete: send it on, once a thread has decoded what would hold up the event loop."""
+        """Submit the complete request, decoding a large body in a thread first. `done` receives the response."""
         if self._request is not None or not self._needs_decode_thread():
             self._submit(done)
             return
@@ -348,7 +357,7 @@ class InferenceCall:
         decoding.add_done_callback(lambda _: None if self._ended else self._submit(done))
 
     def cancel(self, reason: FailureReason = FailureReason.CANCELED) -> None:
-        """The client has disconnected or was too slow: free its rows. Does nothing once the answer is sent."""
+        """Free the request's resources after a disconnect or timeout. Does nothing once it has a response."""
         if not self._ended:
             self._end(_CLIENT_CLOSED_STATUS)
             self._release_body()
@@ -370,7 +379,7 @@ class InferenceCall:
         return await future
 
     def _feed_header(self, data: memoryview | bytes) -> None:
-        """The JSON first; what follows it goes into the arena."""
+        """Collect the JSON header, then lease rows and pass the remaining bytes to the arena."""
         size = self._json_bytes or 0
         if not self._body and len(data) >= size:
             json, data = bytes(data[:size]), data[size:]
@@ -416,7 +425,7 @@ class InferenceCall:
 
     def _feed_tensors(self, data: memoryview | bytes) -> None:
         view = self._view
-        if view is not None and not self._offset and len(view) == len(data):  # mostly a tensor comes as a whole
+        if view is not None and not self._offset and len(view) == len(data):  # common case: the whole tensor at once
             view[:] = data
             self.advance(len(data))
             return
@@ -443,13 +452,13 @@ class InferenceCall:
         self._service.body_budget.wait(self, self._deadline_ns(self._service.receive_seconds))
 
     def _append_body(self, data: memoryview | bytes | bytearray, size: int) -> None:
-        """Add to a body, which has so many bytes then."""
+        """Append to the buffered body, whose size then is `size`."""
         if size > LARGE_BODY_BYTES and isinstance(self._body, bytearray):
             self._body = LargeBodyBuffer(self._body, self._length or self._service.max_body)
         self._body.extend(data)
 
     def _deadline_ns(self, seconds: float) -> int:
-        """When a request that waits is refused, which has so many seconds from its start."""
+        """Return when to reject the queued request, given a timeout of `seconds` from its start."""
         return self._started + int((seconds - _REJECT_MARGIN_SECONDS) * 1e9)
 
     def _validate_body(self) -> None:
@@ -472,12 +481,12 @@ class InferenceCall:
             raise bad_request("the body has fewer bytes than its inputs' binary_data_size add up to")
 
     def _needs_decode_thread(self) -> bool:
-        """Whether it would hold up others to decode the body."""
+        """Return whether decoding the body would block the event loop."""
         is_unparsed = self._request is None and self._error is None and not self.is_waiting
         return is_unparsed and len(self._body) > INLINE_BYTES
 
     def _decode(self) -> None:
-        """Parse a gathered body; touches nothing but this exchange, so that a thread may do it."""
+        """Parse a buffered body. This only modifies the call itself, so it may run in a thread."""
         body, parser = view_body(self._body), self._service.parser
         try:
             self._request = (
@@ -494,7 +503,7 @@ class InferenceCall:
         return len(self._body) if self._json_bytes is None else self._json_bytes
 
     def _fail(self, error: RequestError) -> None:
-        """Free the rows; the rest of the body is read and ignored."""
+        """Record an error and free the rows. The rest of the body is read and discarded."""
         self._error = error.detach()
         self._release_body()
         self._cancel_lease()
@@ -503,7 +512,7 @@ class InferenceCall:
         held, self._body = [self._body], bytearray()
         if not self._is_streamed and held[0]:
             self._service.body_budget.release(self, len(held[0]))
-        if isinstance(held[0], LargeBodyBuffer):  # a thread drops the last reference: to unmap tens of MiB takes long
+        if isinstance(held[0], LargeBodyBuffer):  # unmapping tens of MiB is slow, so do it in a thread
             asyncio.get_running_loop().run_in_executor(None, held.clear)
         self._view, self._views = None, []
 
@@ -514,12 +523,12 @@ class InferenceCall:
             self._service.queue.admit()
 
     def _submit(self, done: Callable[[Response], None]) -> None:
-        """The body is complete: send the request to the members. `done` gets the answer, possibly at once."""
+        """Send the complete request to the pipeline. `done` receives the response, possibly at once."""
         try:
             if self._error is None:
                 self._validate_body()
             if self.is_waiting:
-                # Not before: a request that finds room in `_validate_body` goes on here, and must not be sent twice.
+                # Set only here: a request admitted within `_validate_body` must not be submitted twice.
                 self.on_resume = partial(self.end_body, done)
                 return
             if self._staged is not None and self._error is None:
@@ -549,10 +558,10 @@ class InferenceCall:
         self._respond_with_error()
 
     def _stage_in_thread(self, staged: StagedInputs, done: Callable[[Response], None]) -> None:
-        """A thread writes into the rows, which stay this request's until that is over."""
+        """Write the staged inputs in a thread. The lease is kept until it finishes, even after a cancel."""
 
         def resume(staging: asyncio.Future[None]) -> None:
-            error = staging.exception()  # asked for in any case: asyncio logs one that nobody has seen
+            error = staging.exception()  # always retrieve it, or asyncio logs it
             self._staged, self._is_staging = None, False
             if self._ended:
                 self._cancel_lease()
@@ -573,7 +582,7 @@ class InferenceCall:
         assert request is not None and lease is not None
         if self._trace is not None:
             self._trace.missing = outcome.missing
-        self._lease = None  # released below, also when the client leaves meanwhile
+        self._lease = None  # released below, even if the client disconnects meanwhile
         service, template = self._service, self._template
         is_small = template is not None and not template.is_large
         if is_small and template is not None and outcome is COMPLETE and (response := template.fill(lease)) is not None:
@@ -595,7 +604,7 @@ class InferenceCall:
         service.pipeline.release(lease)
         if service.queue.entries:
             service.queue.admit()
-        if self._ended:  # the client has left while a thread wrote its answer
+        if self._ended:  # the client disconnected while a thread encoded the response
             return
         if outcome.missing:
             counters.lacked(outcome.missing)

@@ -1,4 +1,4 @@
-"""Answers: a status, a body and the headers that describe it, as both lanes send them."""
+"""HTTP responses for both lanes, and helpers that build large bodies without holding the GIL for long."""
 
 from __future__ import annotations
 
@@ -18,30 +18,30 @@ from ensemble_runtime.gateway.errors import FailureReason, RequestError, unavail
 from ensemble_runtime.util.wire_elements import Array
 
 CHUNK_ELEMENTS = 16_384
-"""Numbers or texts that are written at once, in a millisecond or two."""
+"""Elements to serialize at once, which takes a millisecond or two."""
 
 _ARRAY_PLACEHOLDER = token_hex(16).encode()
-"""Marks the place of an array that is written apart; no client and no model can write it."""
+"""Stands in for a separately serialized array. It is random, so neither clients nor models can forge it."""
 MIN_COMPRESS_BYTES = 1024
-"""Smaller bodies are not compressed: they fit into a packet."""
+"""Smaller bodies fit into one packet and are not compressed."""
 ZLIB_WBITS = {"gzip": 16 + zlib.MAX_WBITS, "deflate": zlib.MAX_WBITS}
 _REASON_PHRASES = {status.value: status.phrase for status in HTTPStatus}
 
 
 class ChunkedArrayWriter:
-    """Those of one answer."""
+    """Serializes the large JSON arrays of one response in chunks, which stay separate parts of its body."""
 
     def __init__(self) -> None:
         self._texts: list[list[memoryview]] = []
         self.has_null = False
-        """Whether a number may be missing in one."""
+        """Whether a chunked array may contain null."""
 
     def data(self, values: Array, to_json: Callable[[Array], Array | list[str]]) -> object:
-        """What stands for the values of a tensor in the document that `orjson` writes.
+        """Return the value that represents a tensor in the document passed to `orjson`.
 
         Args:
-            values: All of them, flat.
-            to_json: Makes of them what `orjson` can write.
+            values: The flattened tensor.
+            to_json: Converts values to a type that `orjson` can serialize.
         """
         if values.size <= CHUNK_ELEMENTS:
             return to_json(values)
@@ -54,7 +54,7 @@ class ChunkedArrayWriter:
         return orjson.Fragment(_ARRAY_PLACEHOLDER)
 
     def parts(self, document: bytes) -> Sequence[bytes | memoryview]:
-        """The document in parts, with the arrays in their places."""
+        """Split the serialized document at its placeholders and insert the arrays' chunks."""
         first, *others = document.split(_ARRAY_PLACEHOLDER)
         found: list[bytes | memoryview] = [first]
         for text, after in zip(self._texts, others, strict=True):
@@ -63,7 +63,7 @@ class ChunkedArrayWriter:
 
 
 def join_buffers(parts: Sequence[bytes | memoryview]) -> memoryview:
-    """All of them in a row. Other threads run meanwhile, which `bytes` does not let them."""
+    """Concatenate buffers. Unlike `bytes.join`, this releases the GIL."""
     whole, at = np.empty(sum(map(len, parts)), np.uint8), 0
     for part in parts:
         np.copyto(whole[at : at + len(part)], np.frombuffer(part, np.uint8))
@@ -72,15 +72,15 @@ def join_buffers(parts: Sequence[bytes | memoryview]) -> memoryview:
 
 
 class Response:
-    """A response to the client.
+    """A response to an inference request.
 
     Attributes:
         status: The HTTP status.
-        parts: JSON, or JSON and the binary tensors: joined only once they are sent, and long ones not even then.
-        json_bytes: How much of the body is JSON; None if all of it.
-        retry_after: For a Retry-After header, in seconds.
-        encoding: The content coding of the body; None: as it is.
-        cached_headers: The prepared head of the response on a kept-alive connection, without its first two lines.
+        parts: The JSON and any binary tensors. Small parts are joined when sent; large ones are memoryviews.
+        json_bytes: The size of the JSON header of a binary response, or None if the body is all JSON.
+        retry_after: The Retry-After value in seconds.
+        encoding: The Content-Encoding, or None.
+        cached_headers: Serialized headers for a keep-alive connection, without the status line and Date.
     """
 
     __slots__ = ("cached_headers", "encoding", "json_bytes", "parts", "retry_after", "status")
@@ -103,16 +103,16 @@ class Response:
 
     @property
     def body(self) -> bytes:
-        """All of it."""
+        """The joined body."""
         return b"".join(self.parts)
 
     @property
     def size(self) -> int:
-        """The body's bytes."""
+        """The size of the body in bytes."""
         return sum(map(len, self.parts))
 
     def headers(self) -> dict[str, str]:
-        """All headers but Content-Length and Connection."""
+        """Return all headers except Content-Length, Connection and Date."""
         headers = {"Content-Type": "application/json"}
         if self.json_bytes is not None:
             headers["Content-Type"] = "application/octet-stream"
@@ -126,31 +126,31 @@ class Response:
         return headers
 
     def should_compress(self, encoding: str | None) -> bool:
-        """Whether to send it in this coding. Errors stay as they are: clients read them without decoding."""
+        """Return whether to compress. Errors are never compressed, because clients read them without decoding."""
         return encoding is not None and self.status == 200 and self.size >= MIN_COMPRESS_BYTES
 
     def compress(self, encoding: str) -> Response:
-        """The same answer in gzip or deflate (in zlib's format, as RFC 9110 has it)."""
+        """Return a copy compressed with gzip or deflate (in zlib format, as RFC 9110 specifies)."""
         compressor = zlib.compressobj(1, wbits=ZLIB_WBITS[encoding])
         body = b"".join((*map(compressor.compress, self.parts), compressor.flush()))
         part = memoryview(body) if len(body) > LARGE_BODY_BYTES else body
         return Response(self.status, (part,), self.json_bytes, self.retry_after, encoding)
 
     def join(self) -> Response:
-        """The same with its body in one part; a thread does it for a long one."""
+        """Return a copy with the body in one part. Call this in a thread for a large body."""
         return Response(self.status, (join_buffers(self.parts),), self.json_bytes, self.retry_after, self.encoding)
 
     @property
     def is_large(self) -> bool:
-        """Whether to join its parts would hold up others."""
+        """Whether joining the parts would block the event loop."""
         return memoryview in map(type, self.parts)
 
     def serialize(self, keep_alive: bool) -> bytes:
-        """The bytes of the whole HTTP/1.1 response."""
+        """Return the complete HTTP/1.1 response as bytes."""
         return b"".join(self.to_buffers(keep_alive))
 
     def to_buffers(self, keep_alive: bool) -> Sequence[bytes | memoryview]:
-        """The same, as it is."""
+        """Return the complete HTTP/1.1 response as buffers, without copying the body."""
         if keep_alive and self.cached_headers is not None:
             return _CachedHeaders.ok, self.cached_headers, *self.parts
         status = f"HTTP/1.1 {self.status} {_REASON_PHRASES[self.status]}\r\n".encode("latin-1")
@@ -158,7 +158,7 @@ class Response:
 
 
 def serialize_headers(response: Response, content_length: int, keep_alive: bool) -> bytes:
-    """The bytes of a response from its third line up to its body, the empty line included."""
+    """Serialize the headers that follow the status line and Date, including the final empty line."""
     fields = response.headers() | {"Content-Length": str(content_length)}
     if not keep_alive:
         fields["Connection"] = "close"
@@ -166,14 +166,14 @@ def serialize_headers(response: Response, content_length: int, keep_alive: bool)
 
 
 class _CachedHeaders:
-    """How responses begin, with the `Date` header (RFC 9110, 6.6.1): written once a second, not once an answer."""
+    """The Date header (RFC 9110, 6.6.1), alone and after a 200 status line. It is formatted once a second."""
 
     date = b""
     ok = b""
 
 
 def refresh_date_header() -> None:
-    """Call once a second, and before the first answer."""
+    """Update the cached Date header. Call this once a second, and before the first response."""
     _CachedHeaders.date = f"Date: {formatdate(usegmt=True)}\r\n".encode()
     _CachedHeaders.ok = b"HTTP/1.1 200 OK\r\n" + _CachedHeaders.date
 
@@ -182,12 +182,12 @@ refresh_date_header()
 
 
 def error_response(error: RequestError) -> Response:
-    """The answer to a request that gets no prediction."""
+    """Convert an error to a JSON response."""
     return Response(error.status, (orjson.dumps({"error": error.message}),), retry_after=error.retry_after)
 
 
 def outcome_error(outcome: Outcome) -> RequestError:
-    """A request that the members could not answer: which of them, and why."""
+    """Return the error for a failed outcome, naming the missing members and their reasons."""
     if outcome.verdict is Verdict.INTERRUPTED:
         return unavailable("the combination process is being restarted; try again")
     members = "; ".join(f"{member}: {reason}" for member, reason in outcome.missing.items())

@@ -1,4 +1,7 @@
-"""The gateway on a listening socket: both lanes, their limits, and graceful shutdown."""
+"""A gateway process: one event loop that runs the batcher and the HTTP and gRPC servers.
+
+All gateways accept from the same HTTP socket, and the kernel decides which of them gets a connection.
+"""
 
 from __future__ import annotations
 
@@ -37,23 +40,23 @@ from ensemble_runtime.supervise.listeners import Listeners
 from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
 
 MAX_CONNECTIONS = 4096
-"""At most; fewer where the process may not open as many files."""
+"""The HTTP connection limit. A low RLIMIT_NOFILE reduces it."""
 _BACKLOG = 1024
 _SPARE_FILES = 64
 _AIOHTTP_SETTINGS: dict[str, Any] = {"access_log": None, "auto_decompress": False}
-"""Of aiohttp's connections; see `codings`."""
+"""`http.body` decompresses request bodies instead of aiohttp."""
 _SPAN_FLUSH_SECONDS = 1.0
 RELOAD_SECONDS = 5
-"""So often, keys and certificate are looked at."""
+"""The interval for checking the API key and certificate files."""
 
 StopServer = Callable[[float], Awaitable[object]]
-"""Ends a server beside this one, within so many seconds."""
+"""Stops a secondary server within a grace period in seconds."""
 
 _GIL_SWITCH_SECONDS = 1e-4
-"""After which the event loop asks a thread for the interpreter, at each step of a request.
+"""The GIL switch interval, which the event loop may wait at each step of a request.
 
-It has to ask within the half millisecond after which numpy releases the lock for a moment, in a thread that reads long
-JSON: that wakes the event loop, which comes too late each time, and begins to wait anew without ever having asked.
+In a thread that parses large JSON, numpy briefly releases the GIL every half millisecond. That wakes the event loop too
+late to acquire it and restarts its wait, so with a longer interval it would never force a switch.
 """
 
 logger = logging.getLogger(__name__)
@@ -68,17 +71,17 @@ async def serve(
     gateway: int = 0,
     on_loaded: Callable[[], None] | None = None,
 ) -> None:
-    """Serve until `stop` is set; then answer what is in flight, for `serving.drainMs` at the most, and close.
+    """Serve until `stop` is set, then drain the requests in flight for at most `serving.drainMs`.
 
     Args:
-        pipeline: Where requests go.
-        listeners: Perhaps shared with other gateways; closed at the end.
-        stop: Set it to end.
-        closing: Set it some time before: requests are answered as ever, and each answer closes its connection, so that
-            no client is just about to use one that is closed at the end.
-        tables: What this gateway knows together with others; None: there is but this one.
-        gateway: Which one it is.
-        on_loaded: Called when everything is there that will stay, before clients are let in.
+        pipeline: Receives the requests.
+        listeners: The sockets, possibly shared with other gateways. They are closed on exit.
+        stop: Starts the shutdown.
+        closing: Makes each response close its connection. Set it some time before `stop`, so that no client reuses a
+            connection just as it is closed.
+        tables: State shared between gateways. None creates private tables.
+        gateway: The index of this gateway.
+        on_loaded: Called after setup, before the main port accepts connections.
     """
     closing = closing or asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -124,7 +127,7 @@ async def serve(
         targets, service.max_body, service.authorization, service.clients, accept_origin=accept_origin
     )
     lane = FastLaneServer(service, header_parser, create_fallback, is_full, closing)
-    # First: whoever is told that the server is ready may ask in any way.
+    # Start these first, so that every port serves once readiness is reported.
     context = certificate.https if certificate is not None else None
     other_servers = [
         *await _start_grpc(service, listeners, certificate),
@@ -153,7 +156,7 @@ async def serve(
 
 
 def _create_tracer(config: RuntimeConfig) -> Tracer | None:
-    """What follows requests, where a collector or shards are to hear of it; what spans need is imported only then."""
+    """Return a tracer if traces are exported or propagated to shards. OpenTelemetry is imported on demand."""
     if config.serving.tracing is None:
         return Tracer(config, None) if config.remotes else None
     from ensemble_runtime.gateway.telemetry.otlp import OtlpExporter
@@ -164,7 +167,7 @@ def _create_tracer(config: RuntimeConfig) -> Tracer | None:
 async def _start_grpc(
     service: InferenceService, listeners: Listeners, certificate: ServerCertificate | None
 ) -> list[StopServer]:
-    """The server for gRPC, if there is to be one; what it needs is imported only then."""
+    """Start the gRPC server if it is configured. grpcio is imported on demand."""
     if not service.config.serving.grpc_port or service.config.shard is not None:
         return []
     from ensemble_runtime.gateway.grpc.server import start_grpc_server
@@ -175,7 +178,7 @@ async def _start_grpc(
 async def _start_extra_ports(
     service: InferenceService, listeners: Listeners, context: ssl.SSLContext | None
 ) -> list[StopServer]:
-    """The ports for metrics and for people, where they have their own."""
+    """Start the metrics and web UI servers if they have ports of their own."""
     config = service.config
     apps: list[tuple[socket.socket, web.Application, ssl.SSLContext | None]] = []
     if (port := config.serving.metrics_port) is not None and config.shard is None:
@@ -195,7 +198,7 @@ async def _start_site(app: web.Application, sock: socket.socket, context: ssl.SS
 async def _reload_credentials(
     service: InferenceService, certificate: ServerCertificate | None, header_parser: HeaderParser
 ) -> None:
-    """Take up renewed keys and certificates."""
+    """Periodically reload the API keys and the certificate."""
     while service.clients is not None or certificate is not None:
         await asyncio.sleep(RELOAD_SECONDS)
         try:
@@ -203,7 +206,7 @@ async def _reload_credentials(
                 certificate.refresh()
             if service.clients is not None and service.clients.refresh():
                 header_parser.clear_cache()
-        except OSError as error:  # replaced while they were read: the next look sees that
+        except OSError as error:  # replaced while being read; the next poll retries
             logger.warning("certificate or keys cannot be read now: %s", error)
 
 
@@ -223,7 +226,7 @@ async def _sweep_periodically(
 
 
 def sweep_connections(lane: FastLaneServer, manager: web.Server, max_connections: int) -> None:
-    """A second has passed, in both lanes, which have `max_connections` connections at the most."""
+    """Advance the timeouts of both HTTP lanes by one second."""
     refresh_date_header()
     is_busy = len(lane.connections) + len(manager.connections) > max_connections / 2
     lane.idle_seconds = BUSY_IDLE_SECONDS if is_busy else IDLE_SECONDS
@@ -234,11 +237,11 @@ def sweep_connections(lane: FastLaneServer, manager: web.Server, max_connections
 
 
 def validate_serving_files(serving: Serving) -> None:
-    """Find out now that certificate or keys cannot be read, and not in a process that is started again and again.
+    """Fail early on problems that would otherwise crash-loop the gateway.
 
     Raises:
-        ManifestError: They cannot.
-        ModuleNotFoundError: The packages for tracing are not installed.
+        ManifestError: The certificate or the API keys cannot be read.
+        ModuleNotFoundError: The tracing packages are not installed.
     """
     if serving.tls is not None:
         ServerCertificate(serving.tls)
@@ -249,13 +252,13 @@ def validate_serving_files(serving: Serving) -> None:
 
 
 def serve_until_stopped(arena: Arena, doorbells: Doorbells, listeners: Listeners, gateway: int) -> int:
-    """Serve until SIGTERM, then drain; returns 0. After SIGUSR1 each answer closes its connection.
+    """Serve until SIGTERM, drain, and return 0. After SIGUSR1, each HTTP response closes its connection.
 
     Args:
         arena: The ensemble's arena.
-        doorbells: One for each process that sleeps.
-        listeners: They outlive this process, so that a restart refuses no connection.
-        gateway: Which one of the runtime's gateways this is.
+        doorbells: The doorbells of all processes.
+        listeners: The supervisor's sockets. They outlive this process, so a restart refuses no HTTP connection.
+        gateway: The index of this gateway.
     """
 
     async def main() -> None:
@@ -266,7 +269,7 @@ def serve_until_stopped(arena: Arena, doorbells: Doorbells, listeners: Listeners
         pipeline: Pipeline[Any] = Batcher(arena, doorbells, loop, gateway)
         if arena.config.combination.cascade is not None:
             from ensemble_runtime.dispatch.cascade.pipeline import (
-                CascadePipeline,  # here: most ensembles ask all their members
+                CascadePipeline,  # imported on demand
             )
 
             pipeline = CascadePipeline(pipeline, loop, counts=SharedCounters(arena.gateway_tables.cascade, gateway))
@@ -278,6 +281,6 @@ def serve_until_stopped(arena: Arena, doorbells: Doorbells, listeners: Listeners
 
 
 def _freeze_gc() -> None:
-    """Leave what is there to stay out of garbage collection: to go through it keeps every request waiting for 50 ms."""
+    """Exclude long-lived objects from garbage collection. Scanning them would stall every request for 50 ms."""
     gc.collect()
     gc.freeze()

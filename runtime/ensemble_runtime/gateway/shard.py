@@ -1,4 +1,4 @@
-"""A shard's endpoint for its head: answers with members' own rows or their sums, and says which are missing."""
+"""A shard's service for its head: returns member outputs or their partial sums, and reports missing members."""
 
 from __future__ import annotations
 
@@ -28,34 +28,38 @@ from ensemble_runtime.shm.gateway_tables import GatewayTables
 from ensemble_runtime.workers.remote.wire import PARTIAL_SUM_FIELD, PartialSumSpec, read_authorization
 
 _MAX_JSON_BYTES = 65_536
-"""What the JSON of a question may take besides its tensors."""
+"""The allowance for a request's JSON header."""
 
 
 class ShardService(InferenceService):
-    """Requests of the head, which comes with the ensemble's token."""
+    """Serves the head's requests, which are authenticated by the ensemble's token."""
 
     def __init__(
         self, pipeline: Pipeline[Any], shard: Shard, tables: GatewayTables | None = None, gateway: int = 0
     ) -> None:
-        """Raises ManifestError where the token cannot be read."""
+        """Load the token.
+
+        Raises:
+            ManifestError: The token cannot be read.
+        """
         super().__init__(pipeline, tables, gateway)
         self.authorization = read_authorization(shard.token_file)
         self.encoder = ShardEncoder(self.config)
         self.parser = ShardParser(self.config, pipeline.max_rows)
-        # A head hands over batches, which no client's limit is meant for: what fits into the arena may come.
+        # The head sends whole batches, so the arena's capacity replaces the limit for clients.
         self.max_body = pipeline.max_rows * sum(map(row_stride, self.config.inputs)) + _MAX_JSON_BYTES
 
 
 @dataclass(frozen=True, slots=True)
 class ShardRequest(InferRequest):
-    """A head's request."""
+    """A request from the head."""
 
     partial: PartialSumSpec | None = None
-    """Members whose partial sum is asked for in place of combined outputs."""
+    """The members whose partial sum replaces the combined outputs."""
 
 
 class ShardParser(RequestParser):
-    """Requests for the outputs of some members, each of which may fail on its own; rows come as the arena has them."""
+    """Parses requests for a subset of members, each of which may fail separately. Tensors use the arena format."""
 
     encoded_types = frozenset()
 
@@ -78,21 +82,21 @@ class ShardParser(RequestParser):
         return ShardRequest(**fields | {"options": RequestOptions(min_members=1, only=requested), "partial": partial})
 
     def parse_raw(self, size: int) -> InferRequest:
-        """See `RequestParser.parse_raw`; refused, since a head always names the members."""
+        """Reject a raw request, because the head always names the members."""
         raise bad_request("Inference-Header-Content-Length: a shard needs the JSON that says which members are asked")
 
 
 class ShardEncoder(ResponseEncoder):
-    """Encodes the rows that there are, as the arena has them, and the reasons for missing ones."""
+    """Encodes the available outputs in the arena format, with the reasons for missing members."""
 
     encoded_types = frozenset()
 
     def template(self, request: InferRequest) -> ResponseTemplate | None:
-        """See `Encoder.template`: whose outputs there are is known at the end."""
+        """Return None, because the available members are only known on completion."""
         return None
 
     def encode(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
-        """See `Encoder.encode`; a request without any answer is encoded as well."""
+        """Encode a response, even if every member failed."""
         assert isinstance(request, ShardRequest)
         shares = request.partial.shares if request.partial else {}
         summed = [member for member in shares if member not in outcome.missing]
@@ -106,7 +110,7 @@ class ShardEncoder(ResponseEncoder):
 
 
 class _PartialSums:
-    """A lease whose combined outputs are the sums of some members."""
+    """A lease whose combined outputs are partial sums over a subset of members."""
 
     def __init__(self, lease: Lease, partial: PartialSumSpec, members: Sequence[str]) -> None:
         self.rows = lease.rows
@@ -118,7 +122,7 @@ class _PartialSums:
         self._accumulator = partial_accumulator(combination, [partial.shares[member] for member in members])
 
     def output(self, index: int) -> NDArray[np.generic]:
-        """The partial sum of the members' outputs."""
+        """Return the partial sum of the members' outputs."""
         values = [self.member_output(member, index) for member in self._members]
         total = np.empty_like(values[0])
         for place, each in enumerate(values):

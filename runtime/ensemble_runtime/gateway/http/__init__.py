@@ -1,1 +1,1 @@
-"""The Open Inference Protocol over HTTP/1.1: a fast lane, and aiohttp for all that is not plain."""
+"""The Open Inference Protocol over HTTP/1.1: a fast lane for simple inference requests, and aiohttp for the rest."""

@@ -1,4 +1,8 @@
-"""The aiohttp lane's connections: the fast lane's limits, and refusals of aiohttp's own in JSON."""
+"""aiohttp's connection handler, extended with the fast lane's timeouts and with JSON errors.
+
+It reads the private attributes `_waiter`, `_messages` and `_current_request`. aiohttp therefore has an upper version
+bound, and test_aiohttp_internals.py checks each of them.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +19,13 @@ from ensemble_runtime.gateway.http.headers import force_http_1_1, unsupported_ve
 from ensemble_runtime.gateway.response import Response, error_response
 
 _VERSION_ERRORS = ("Invalid HTTP version", "PRI/Upgrade")
-"""What aiohttp's parser says of HTTP/1.2, of HTTP/3.0, and of the first bytes of HTTP/2."""
+"""Messages of aiohttp's parser for HTTP/1.2, HTTP/3.0 and the HTTP/2 preface."""
 
 logger = logging.getLogger(__name__)
 
 
 class AiohttpConnection(web.RequestHandler):
-    """aiohttp's connection, with the fast lane's limits, and its own refusals (a malformed head, above all) in JSON."""
+    """A connection that the fast lane has passed to aiohttp."""
 
     __slots__ = ("_eof", "_in_headers", "_last_body", "_raw_transport", "_stalled", "_waited")
 
@@ -31,22 +35,22 @@ class AiohttpConnection(web.RequestHandler):
         """See `web.RequestHandler`."""
         super().__init__(manager, loop=loop, **settings)
         self._in_headers = True
-        """Whether the beginning of a head is there; it is what brings a connection into this lane."""
+        """Whether a header block is partly received. A connection arrives here with the start of one."""
         self._eof = False
-        """Whether the client sends no more."""
+        """Whether the client has half-closed the connection."""
         self._last_body: StreamReader | None = None
         self._stalled = False
         self._waited = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """A connection comes over from the fast lane."""
+        """Take over a connection from the fast lane."""
         self._raw_transport = cast(
             asyncio.Transport, transport
-        )  # aiohttp forgets it when it closes, not when it is closed
+        )  # aiohttp drops its reference before the close completes
         super().connection_made(transport)
 
     def data_received(self, data: bytes) -> None:
-        """Bytes of a head, or of a body."""
+        """Parse the data, and track whether headers or a body are incomplete."""
         if data and self._waiter is not None and not self._in_headers:
             self._in_headers, self._waited = True, 0
         super().data_received(data)
@@ -58,7 +62,7 @@ class AiohttpConnection(web.RequestHandler):
             tcp.send_quick_ack(self._raw_transport)
 
     def eof_received(self) -> bool:  # type: ignore[override]
-        """The client sends no more; whether it may wait for an answer. If not, the transport closes."""
+        """Return True to keep a half-closed connection open for a pending response."""
         idle = self._waiter is not None and not self._messages
         is_complete = self._last_body is not None and self._last_body.is_eof()
         if idle or not is_complete or not tcp.supports_half_close(self._raw_transport):
@@ -70,32 +74,32 @@ class AiohttpConnection(web.RequestHandler):
 
     def _close_after_last_request(self) -> None:
         if not self._messages:
-            self.close()  # once the request that was taken from them is answered
+            self.close()  # takes effect after the current request
 
     async def finish_response(
         self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
     ) -> tuple[web.StreamResponse, bool]:
-        """Send an answer."""
+        """Send a response, and close a half-closed connection after its last one."""
         if self._eof:
             self._close_after_last_request()
         return await super().finish_response(request, resp, start_time)
 
     def _is_http_1_1(self) -> bool | None:
-        """Whether the request that is being answered came by HTTP/1.1; None: of its answer something is written."""
+        """Return whether the current request uses HTTP/1.1, or None if its response has started."""
         return None if self._current_request is None else self._current_request.version >= HttpVersion11
 
     def pause_writing(self) -> None:
-        """The send buffer is full: the client does not read."""
+        """Start the write timeout, because the send buffer is full."""
         self._stalled, self._waited = True, 0
         super().pause_writing()
 
     def resume_writing(self) -> None:
-        """The send buffer has drained."""
+        """Stop the write timeout."""
         self._stalled, self._waited = False, 0
         super().resume_writing()
 
     def sweep(self, idle_seconds: float) -> None:
-        """Call once a second: ends what has taken too long, but for the body, whose reader looks at the clock."""
+        """Enforce the header, write and idle timeouts. Call once a second; `read_body` times the body."""
         self._waited += 1
         if self._stalled or self._raw_transport.is_closing():
             if self._waited > WRITE_TIMEOUT_SECONDS:
@@ -111,7 +115,7 @@ class AiohttpConnection(web.RequestHandler):
             self.force_close()
 
     def log_exception(self, *args: Any, **details: Any) -> None:
-        """What is wrong with a body is its client's to know: it has been told, and could fill the log."""
+        """Log an exception unless it is a malformed body, with which a client could flood the log."""
         if not isinstance(details.get("exc_info"), web.RequestPayloadError):
             super().log_exception(*args, **details)
 
@@ -122,11 +126,11 @@ class AiohttpConnection(web.RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        """Respond to a malformed head, or to an internal error, and close the connection."""
+        """Respond to malformed headers or an internal error, and close the connection."""
         if request.writer.output_size > 0:
             raise ConnectionError("the response has begun; it cannot be replaced by an error")
         force_http_1_1(request)
-        reason = " ".join((message or "bad request").split("\n\n")[0].split()).rstrip(":")  # what follows is the head
+        reason = " ".join((message or "bad request").split("\n\n")[0].split()).rstrip(":")  # omit the quoted headers
         if status >= 500:
             logger.error("a request failed", exc_info=exc)
             error = internal_error()
@@ -140,6 +144,6 @@ class AiohttpConnection(web.RequestHandler):
 
 
 def to_aiohttp_response(response: Response) -> web.Response:
-    """An answer as aiohttp sends it."""
+    """Convert a response to aiohttp's type."""
     body = response.parts[0] if len(response.parts) == 1 else response.body
     return web.Response(body=body, status=response.status, headers=response.headers())

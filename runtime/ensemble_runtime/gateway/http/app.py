@@ -1,4 +1,4 @@
-"""The aiohttp lane: every endpoint of the protocol, and infer for all that is not plain enough for the fast lane."""
+"""The aiohttp application: all endpoints, authentication, CORS, and inference that the fast lane does not serve."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ from ensemble_runtime.workers.remote.wire import SHARD_INFER_PATH
 Handler: TypeAlias = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 CLIENT = web.RequestKey("client", ApiClient)
-"""Of a request: whose key it has."""
+"""The request key under which the authenticated client is stored."""
 
 _PUBLIC_ROUTES = frozenset(
     (
@@ -56,20 +56,20 @@ _PUBLIC_ROUTES = frozenset(
         "/v2/models/{model}/versions/{version}/ready",
     )
 )
-"""Probes have no keys, and the page asks for one."""
+"""Routes that need no API key: probes have none, and the web UI prompts for one."""
 
 _REQUEST_HEADERS = "Authorization, Content-Type, Content-Encoding, Inference-Header-Content-Length"
 _RESPONSE_HEADERS = "Inference-Header-Content-Length, Retry-After"
 _PREFLIGHT_MAX_AGE_SECONDS = 600
 MAX_CONTROL_BODY_BYTES = 4096
-"""Largest body of a request that is no inference."""
+"""The body limit of all requests other than inference."""
 _REGIONS = "/v2/systemsharedmemory"
 
 logger = logging.getLogger(__name__)
 
 
 def api_key_middleware(clients: ApiKeyStore) -> Middleware:
-    """A middleware that refuses requests without a key."""
+    """Return a middleware that rejects requests without a valid API key."""
 
     @web.middleware
     async def check(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -83,7 +83,7 @@ def api_key_middleware(clients: ApiKeyStore) -> Middleware:
 
 
 def cors_middleware(origins: Collection[str]) -> Middleware:
-    """A middleware that lets browsers pass on answers to pages of these origins; `*`: of all."""
+    """Return a middleware that allows cross-origin requests from `origins`, where `*` allows all."""
 
     @web.middleware
     async def add_cors_headers(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -106,7 +106,7 @@ def cors_middleware(origins: Collection[str]) -> Middleware:
 
 
 def build_app(service: InferenceService, *, ui_port: bool = False) -> web.Application:
-    """The application over one ensemble; `ui_port`: that of `serving.pagePort`."""
+    """Build the application for the main port, or for `serving.pagePort` if `ui_port` is set."""
     serving = service.config.serving
     endpoints = Endpoints(service, page=serving.page and ui_port is (serving.page_port is not None))
     shard, origins = service.config.shard is not None, serving.allowed_origins
@@ -140,7 +140,7 @@ def build_app(service: InferenceService, *, ui_port: bool = False) -> web.Applic
 
 
 def build_metrics_app(service: InferenceService) -> web.Application:
-    """What `serving.metricsPort` serves: for Prometheus, probes and the operator."""
+    """Build the application for `serving.metricsPort`, which Prometheus, probes and the operator use."""
     endpoints = Endpoints(service, page=False)
     app = web.Application(middlewares=[json_error_middleware])
     _add_routes(
@@ -162,7 +162,7 @@ def _add_routes(app: web.Application, *routes: tuple[tuple[str, ...], str, Handl
 
 
 class Endpoints:
-    """The handlers of the endpoints."""
+    """The HTTP request handlers."""
 
     def __init__(self, service: InferenceService, page: bool) -> None:
         self._service = service
@@ -171,7 +171,7 @@ class Endpoints:
         self._config = service.config
 
     async def page(self, request: web.Request) -> web.Response:
-        """The page for people in a browser; programs get the server's metadata."""
+        """Return the web UI to browsers, and the server metadata to other clients."""
         if not self._page or "text/html" not in request.headers.get("Accept", ""):
             return await self.server(request)
         body, policy = load_page()
@@ -179,26 +179,26 @@ class Endpoints:
         return web.Response(body=body, content_type="text/html", charset="utf-8", headers=headers)
 
     async def status(self, request: web.Request) -> web.Response:
-        """What the page shows."""
+        """Return the data that the web UI displays."""
         if not self._page:
             port = self._config.serving.page_port if self._config.serving.page else None
             raise not_found(f"the page is {'switched off (serving.page)' if port is None else f'on port {port}'}")
         return _json_response(build_status(self._service, self._pipeline.health()))
 
     async def server(self, request: web.Request) -> web.Response:
-        """Server metadata."""
+        """Return the server metadata."""
         return _json_response(metadata.server_metadata(self._config))
 
     async def openapi(self, request: web.Request) -> web.Response:
-        """The endpoints for tools."""
+        """Return the OpenAPI document."""
         return _json_response(openapi_document(self._config))
 
     async def live(self, request: web.Request) -> web.Response:
-        """Liveness: whether the event loop runs."""
+        """Report liveness, which only requires a running event loop."""
         return _json_response({"live": True})
 
     async def ready(self, request: web.Request) -> web.Response:
-        """Whether every member has a worker; 503 with the reason if not."""
+        """Report readiness: 200 if every member has a worker, otherwise 503 with the reason."""
         health = self._pipeline.health()
         document: dict[str, Any] = {"live": True, "ready": health.ready}
         if health.ready:
@@ -206,16 +206,16 @@ class Endpoints:
         return _json_response(document | {"error": f"not ready: {health.reason}"}, 503)
 
     async def models(self, request: web.Request) -> web.Response:
-        """The one model's name."""
+        """List the single model."""
         return _json_response({"models": [self._config.name]})
 
     async def model_metadata(self, request: web.Request) -> web.Response:
-        """Inputs and outputs."""
+        """Return the model's inputs and outputs."""
         self._check_model(request)
         return _json_response(metadata.model_metadata(self._config))
 
     async def model_ready(self, request: web.Request) -> web.Response:
-        """Whether the ensemble serves."""
+        """Report the model's readiness."""
         self._check_model(request)
         health = self._pipeline.health()
         if not health.ready:
@@ -223,29 +223,29 @@ class Endpoints:
         return _json_response({"name": self._config.name, "ready": True})
 
     async def config(self, request: web.Request) -> web.Response:
-        """The configuration in Triton's words."""
+        """Return the model configuration in Triton's format."""
         self._check_model(request)
         return _json_response(metadata.model_config(self._config, self._pipeline.max_rows))
 
     async def statistics(self, request: web.Request) -> web.Response:
-        """What was served so far."""
+        """Return the inference statistics in Triton's format."""
         if "model" in request.match_info:
             self._check_model(request)
         return _json_response(metadata.model_statistics(self._config, self._service.counters, self._pipeline.health()))
 
     async def index(self, request: web.Request) -> web.Response:
-        """The model repository, which holds one model."""
+        """Return the model repository index."""
         only_ready = (await self._read_json(request)).get("ready", False)
         if not isinstance(only_ready, bool):
             raise bad_request("expected a JSON object with `ready`: true or false")
         return _json_response(metadata.repository_index(self._config, self._pipeline.health(), only_ready))
 
     async def regions(self, request: web.Request) -> web.Response:
-        """Regions of shared memory that clients have registered."""
+        """List the registered shared memory regions."""
         return _json_response(self._service.regions.status(request.match_info.get("region", "")))
 
     async def register(self, request: web.Request) -> web.Response:
-        """Take up a region of shared memory."""
+        """Register a shared memory region."""
         document = await self._read_json(request)
         key, offset, size = (document.get(name, 0) for name in ("key", "offset", "byte_size"))
         if not isinstance(key, str) or type(offset) is not int or type(size) is not int or offset < 0 or size < 1:
@@ -254,12 +254,12 @@ class Endpoints:
         return web.Response()
 
     async def unregister(self, request: web.Request) -> web.Response:
-        """Forget a region of shared memory, or all."""
+        """Unregister one shared memory region, or all of them."""
         self._service.regions.unregister(request.match_info.get("region", ""))
         return web.Response()
 
     async def _read_json(self, request: web.Request) -> dict[str, Any]:
-        """The small JSON object that a request has as its body, if it has one."""
+        """Read the body as a small JSON object. An empty body yields an empty object."""
         raw = bytearray()
 
         def consume(chunk: bytes) -> bool:
@@ -279,46 +279,46 @@ class Endpoints:
         return document
 
     async def load(self, request: web.Request) -> web.Response:
-        """The one model is loaded as long as this server runs."""
+        """Accept a load request as a no-op, since the model is always loaded."""
         self._check_model(request)
         if (await self._read_json(request)).get("parameters"):
             raise load_parameters_unsupported(self._config.name)
         return web.Response()
 
     async def unload(self, request: web.Request) -> web.Response:
-        """Refused: the model is loaded as long as the server runs."""
+        """Reject an unload request, since the model is always loaded."""
         self._check_model(request)
         raise unload_unsupported(self._config.name)
 
     async def devices(self, request: web.Request) -> web.Response:
-        """The real devices behind those of the configuration."""
+        """List the physical devices behind the configured ones."""
         return _json_response(metadata.device_list(self._config))
 
     async def metrics(self, request: web.Request) -> web.Response:
-        """Counters for Prometheus."""
+        """Return the Prometheus metrics."""
         clients = self._service.clients
         named = clients.by_name.values() if clients is not None else ()
         body = render_metrics(self._pipeline, self._service.counters, named)
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE})
 
     async def metrics_moved(self, request: web.Request) -> web.Response:
-        """Metrics where they have a port of their own: refused here."""
+        """Return 404 with the metrics port, when metrics have a port of their own."""
         raise not_found(f"metrics are on port {self._config.serving.metrics_port} (serving.metricsPort)")
 
     async def infer(self, request: web.Request) -> web.Response:
-        """Inference, with content codings both ways."""
+        """Run inference, with optional compression of the request and the response."""
         self._check_model(request)
         return await self._infer(request)
 
     async def infer_for_head(self, request: web.Request) -> web.Response:
-        """Inference in a shard, with the ensemble's token."""
+        """Run inference on a shard for its head, which authenticates with the ensemble's token."""
         header = request.headers.get("Authorization", "").encode("utf-8", "replace")
         if not compare_digest(header, self._service.authorization or b""):
             raise RequestError(403, "a shard answers only to its ensemble; the token is wrong", FailureReason.INVALID)
         return await self._infer(request)
 
     async def reject_on_shard(self, request: web.Request) -> web.Response:
-        """Inference in a shard without the token: refused."""
+        """Reject a client's inference request on a shard."""
         raise RequestError(403, f"this is a shard of '{self._config.name}'; ask its head", FailureReason.INVALID)
 
     async def _infer(self, request: web.Request) -> web.Response:
@@ -332,10 +332,10 @@ class Endpoints:
         try:
             result = await self._run(call, request)
         finally:
-            # When the client goes, aiohttp cancels this task: then the rows are given back here.
+            # aiohttp cancels this task when the client disconnects; free the rows in that case.
             call.cancel()
         response = to_aiohttp_response(await _encode_body(result, request))
-        if request.content.exception() is not None:  # where the next request begins is unknown
+        if request.content.exception() is not None:  # the start of the next request is unknown
             response.force_close()
         return response
 
@@ -357,13 +357,14 @@ class Endpoints:
 
 @web.middleware
 async def json_error_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Every failure becomes `{"error": ...}`."""
+    """Validate the headers, and convert every failure to `{"error": ...}`."""
     try:
         validate_headers(request)
         return await handler(request)
     except RequestError as error:
         response = to_aiohttp_response(error_response(error))
-        if expects_continue(request) and not request.content.is_eof():  # it may send its body now, or another request
+        # the next bytes could be the body or a new request
+        if expects_continue(request) and not request.content.is_eof():
             response.force_close()
         return response
     except web.HTTPException as error:

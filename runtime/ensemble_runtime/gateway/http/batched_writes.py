@@ -1,9 +1,8 @@
-"""The answers to many clients in one system call.
+"""Writes the responses of many connections with one `io_submit` system call.
 
-Members answer the requests of many connections at once. Written one by one, each answer would wake its client, and one
-on the same machine may take the core between any two of them.
-
-This is Linux's native asynchronous I/O, `io_submit`; on sockets that do not block it is done when the call returns.
+A batch completes the requests of many connections at once. Separate writes would each wake a client, and a client on
+the same machine could preempt the gateway between them. On non-blocking sockets, Linux AIO completes before the call
+returns.
 """
 
 from __future__ import annotations
@@ -13,11 +12,11 @@ import platform
 from asyncio import AbstractEventLoop, Transport
 
 _MAX_BATCH = 64
-"""Answers in one call."""
+"""Responses per system call."""
 _SLOT_BYTES = 2_048
-"""Bytes of an answer; longer ones are written by themselves."""
+"""Larger responses are written individually."""
 
-# Numbers of io_setup, io_submit and io_getevents: those of x86-64, and those that newer architectures share.
+# Syscall numbers of io_setup, io_submit and io_getevents, on x86-64 and in the generic table.
 _SETUP, _SUBMIT, _EVENTS = (206, 209, 208) if platform.machine() == "x86_64" else (0, 2, 4)
 _WRITE = 1
 
@@ -39,18 +38,18 @@ class _Iocb(ctypes.Structure):
 
 _IOCB_BYTES = ctypes.sizeof(_Iocb)
 _EVENT_WORDS = 4
-"""Words of the kernel's `struct io_event`: place, request, result and a second one."""
+"""64-bit words of the kernel's `struct io_event`: slot, request, result and secondary result."""
 
 
 class BatchedWriter:
-    """What is written in one turn of the event loop, each to a connection of its own, leaves at its end."""
+    """Collects at most one write per connection and submits them at the end of the event loop iteration."""
 
     def __init__(self, loop: AbstractEventLoop) -> None:
         self._loop = loop
         self._syscall = ctypes.PyDLL(None).syscall
         self._syscall.restype = ctypes.c_long
         self._context = ctypes.c_ulong(0)
-        # It may be forbidden, or other programs of this machine may have all that there is.
+        # io_setup fails if seccomp forbids it or the machine's AIO contexts are exhausted.
         self._is_available = self._syscall(_SETUP, _MAX_BATCH, ctypes.byref(self._context)) == 0
         buffer, requests, results = (
             bytearray(_MAX_BATCH * _SLOT_BYTES),
@@ -65,25 +64,25 @@ class BatchedWriter:
         )
         self._results_at = ctypes.c_void_p(_address(results))
         self._buffer, self._results = memoryview(buffer), memoryview(results).cast("q")
-        # A word at a time: a field of a structure costs several times as much.
+        # Strided views are several times faster than ctypes field access.
         self._fds = memoryview(requests).cast("I")[_Iocb.fd.offset // 4 :: _IOCB_BYTES // 4]
         self._lengths = memoryview(requests).cast("Q")[_Iocb.length.offset // 8 :: _IOCB_BYTES // 8]
         self._pending: dict[Transport, bytes] = {}
 
     def get_fd(self, transport: Transport) -> int | None:
-        """What `write` needs to know of a connection; None if all has to go through its transport."""
+        """Return the descriptor to pass to `write`, or None if writes must go through the transport."""
         if not self._is_available or transport.get_extra_info("sslcontext") is not None:
             return None
         connection = transport.get_extra_info("socket")
         return None if connection is None else int(connection.fileno())
 
     def write(self, transport: Transport, fd: int | None, data: bytes) -> None:
-        """Write to a connection: now, or before any connection is read from again.
+        """Write to a connection, at the latest before any connection is read again.
 
         Args:
-            transport: The connection's.
-            fd: What `fd` has said of it; None: write now.
-            data: An answer.
+            transport: The connection's transport.
+            fd: The result of `get_fd`. None writes immediately.
+            data: A complete response.
         """
         if transport in self._pending or len(self._pending) == _MAX_BATCH:
             self.flush()
@@ -100,17 +99,17 @@ class BatchedWriter:
         pending[transport] = data
 
     def flush(self) -> None:
-        """Write what waits. To be called before a connection is closed, or passed on."""
+        """Submit the pending writes. Call this before closing a connection or passing it to aiohttp."""
         pending, self._pending = self._pending, {}
-        # Behind what a transport holds back; and a closed connection's file may be another one by now.
+        # A write must not overtake buffered data, and a closed descriptor may have been reused.
         is_writable = [not (transport.is_closing() or transport.get_write_buffer_size()) for transport in pending]
         sent = self._submit(len(pending)) if all(is_writable) and len(pending) > 1 else {}
         for slot, (transport, data) in enumerate(pending.items()):
             if (count := sent.get(slot, 0)) < len(data) and not transport.is_closing():
-                transport.write(data[max(count, 0) :])  # it tells of errors, too
+                transport.write(data[max(count, 0) :])  # the transport also reports errors
 
     def _submit(self, count: int) -> dict[int, int]:
-        """Write the first so many; returns for each how many bytes were taken, or a negative error."""
+        """Submit the first `count` slots, and return the bytes written or a negative errno for each."""
         submitted = self._syscall(_SUBMIT, self._context, count, self._pointers)
         if submitted <= 0:
             return {}

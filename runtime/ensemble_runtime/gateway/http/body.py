@@ -1,7 +1,7 @@
-"""Bodies of requests that come compressed.
+"""Streaming and decompression of request bodies under aiohttp.
 
-They are unpacked piece by piece as they are wanted. aiohttp would go on with what is left of a refused one, and hold up
-all others: a few kilobytes may hold gigabytes.
+Bodies are decompressed here, chunk by chunk and on demand. aiohttp would keep decompressing the rest of a rejected
+body, so a decompression bomb could block the event loop.
 """
 
 from __future__ import annotations
@@ -20,28 +20,27 @@ from ensemble_runtime.gateway.response import ZLIB_WBITS
 
 _RAW_DEFLATE_WBITS = -zlib.MAX_WBITS
 _YIELD_BYTES = 2**18
-"""Of a body that are taken in one turn of the event loop."""
+"""Bytes to consume before yielding to the event loop."""
 
 
 class BodyDecompressor:
-    """Decompresses one body."""
+    """Decompresses one gzip or deflate body."""
 
     def __init__(self, encoding: str) -> None:
-        """For gzip or deflate."""
         self._encoding = encoding
         self._inflater: Any = None
 
     @staticmethod
     def for_request(request: web.BaseRequest) -> BodyDecompressor | None:
-        """What a request's body needs, if anything.
+        """Return a decompressor for the request's Content-Encoding, or None if it needs none.
 
         Raises:
-            RequestError: 415 for an unknown coding.
+            RequestError: 415 for an unknown encoding.
         """
         declared = request.headers.get("Content-Encoding", "identity").strip().lower()
         if declared in ("", "identity"):
             return None
-        encoding = declared.removeprefix("x-")  # once these were only tried out (RFC 9110, 8.4.1.3)
+        encoding = declared.removeprefix("x-")  # x-gzip is a legacy alias (RFC 9110, 8.4.1.3)
         if encoding not in ZLIB_WBITS:
             raise RequestError(
                 415, f"Content-Encoding: expected gzip or deflate, got '{declared[:80]}'", FailureReason.INVALID
@@ -49,10 +48,10 @@ class BodyDecompressor:
         return BodyDecompressor(encoding)
 
     def decompress_chunks(self, chunk: bytes) -> Iterator[bytes]:
-        """What a part of the body holds.
+        """Yield the decompressed contents of `chunk` in bounded pieces.
 
         Raises:
-            RequestError: 400 if it is no such thing.
+            RequestError: 400 if the data is corrupt.
         """
         while chunk:
             if self._inflater is None or self._inflater.eof:  # gzip may have several members (RFC 1952, 2.2)
@@ -66,16 +65,16 @@ class BodyDecompressor:
             chunk = self._inflater.unconsumed_tail or self._inflater.unused_data
 
     def end(self) -> None:
-        """The body is over.
+        """Check that the compressed stream is complete.
 
         Raises:
-            RequestError: 400 if something is missing.
+            RequestError: 400 if it is truncated.
         """
         if self._inflater is not None and not self._inflater.eof:
             raise bad_request(f"the body cannot be read: its {self._encoding} is cut short")
 
     def _format(self, chunk: bytes) -> int:
-        # Some clients leave out the header that RFC 9110, 8.4.1.2, has around deflate.
+        # Some clients omit the zlib header that RFC 9110, 8.4.1.2, requires for deflate.
         return _RAW_DEFLATE_WBITS if self._encoding == "deflate" and chunk[0] & 0xF != 8 else ZLIB_WBITS[self._encoding]
 
 
@@ -85,16 +84,16 @@ async def read_body(
     consume: Callable[[bytes], bool],
     wait: Callable[[], Awaitable[bool]] | None = None,
 ) -> None:
-    """Pass the body on in pieces, to its end or until `consume`, or `wait` before the next piece, stops.
+    """Pass the body to `consume` in chunks, until it ends or a callback returns False.
 
     Args:
-        request: Whose body it is.
-        seconds: In which it has to be there.
-        consume: Gets each piece; says whether it wants more.
-        wait: Returns when there is room for the next piece; says whether it is wanted still.
+        request: The request to read.
+        seconds: The timeout for the whole body.
+        consume: Receives each chunk, and returns whether to continue.
+        wait: Awaited after each chunk for backpressure, and returns whether to continue.
 
     Raises:
-        RefusedError: 408 if that takes too long, 400 or 415 if the body is not what its head says.
+        RequestError: 408 on timeout, and 400 or 415 if the body does not match its headers.
     """
     decompressor = BodyDecompressor.for_request(request)
     received = 0
@@ -108,11 +107,11 @@ async def read_body(
                     received += len(part)
                     if received > _YIELD_BYTES:
                         received = 0
-                        await asyncio.sleep(0)  # a few bytes may unpack to millions, and others wait
+                        await asyncio.sleep(0)  # a small chunk can decompress to megabytes
         if decompressor:
             decompressor.end()
     except TimeoutError:
         raise request_timeout(seconds) from None
     except (web.RequestPayloadError, ClientError, ValueError) as error:
-        detail = str(error).rpartition("\n")[2].strip()  # aiohttp has a line with the status before it
+        detail = str(error).rpartition("\n")[2].strip()  # drop aiohttp's status line
         raise bad_request(f"the body cannot be read: {detail}") from None

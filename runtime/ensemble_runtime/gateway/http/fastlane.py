@@ -1,8 +1,8 @@
-"""The fast lane: plain infer requests over HTTP/1.1, with as little Python as possible between socket and arena.
+"""The fast lane: a minimal HTTP/1.1 server that reads inference requests from the socket straight into the arena.
 
-Serves POST .../infer of the one ensemble with a Content-Length within the limit and neither transfer coding nor content
-coding nor expectation. A connection that sends anything else is passed to aiohttp for good, with the bytes read so far.
-One request at a time: what a client pipelines behind it waits, so that answers keep their order.
+It serves POST .../infer with a Content-Length within the limit and without Transfer-Encoding, Content-Encoding or
+Expect. On any other request, the connection and the bytes read so far move to aiohttp permanently. Each connection
+handles one request at a time, so responses to pipelined requests stay in order.
 """
 
 from __future__ import annotations
@@ -21,45 +21,45 @@ from ensemble_runtime.gateway.response import Response, error_response
 
 SCRATCH_BYTES = 262_144
 FIRST_READ_BYTES = 8_192
-"""Read at once where a request is to begin: a small one whole, of a large one little that has to be copied."""
+"""The size of a request's first read: a whole small request, but little to copy of a large one."""
 MAX_LINGERING = 32
-"""Connections beyond the limit that have time to read so, at any moment: each takes one of the files that are left."""
+"""Over-limit connections kept open so that they can read their 503. Each uses a spare file descriptor."""
 IDLE_SECONDS = 3600.0 + 30.0
-"""Load balancers keep connections for up to an hour; a request that they send while the server closes one is lost."""
+"""Longer than the hour for which load balancers keep connections, so that a close cannot race with a request."""
 BUSY_IDLE_SECONDS = 75.0
-"""The same where half of the connections that there may be are open."""
+"""The idle timeout while more than half of the allowed connections are open."""
 MAX_PIPELINED_BYTES = 65_536
-"""A connection's bytes that wait for an answer to go out first; beyond, it is not read from."""
+"""Reading pauses when this many bytes are buffered behind the current request."""
 LINGER_SECONDS = 2.0
-"""Seconds for which the body of a refused client is read and dropped, so that it sees the answer and no broken pipe."""
+"""The body of a rejected request is discarded for this long, so that its client gets the response, not EPIPE."""
 HEADER_TIMEOUT_SECONDS = 10.0
 WRITE_TIMEOUT_SECONDS = 60.0
-"""A client that does not read its answer for longer is cut off."""
+"""A client that does not read its response for this long is disconnected."""
 _YIELD_BYTES = 1 << 20
-"""Of a body outside the arena that are taken before others are heard."""
+"""Bytes of a buffered body to read from one connection before yielding to the event loop."""
 _HEADER_END = b"\r\n\r\n"
-# What a connection waits for: a head, the rest of a body, the pipeline's answer, the client to read that answer, or the
-# client to hear that it was refused.
+# Connection states: reading headers, reading the body, awaiting the pipeline, waiting for the client to read the
+# response, and lingering after an error.
 _HEADERS, _BODY, _INFERENCE, _WRITING, _LINGERING = range(5)
 
 
 class FastLaneServer:
-    """What the connections of one event loop share.
+    """State shared by the fast lane's connections.
 
     Attributes:
-        service: The handler.
-        header_parser: Parsed heads.
-        create_fallback: Makes an aiohttp protocol for a connection that is not plain.
-        is_full: Whether there are too many connections for another one.
-        connections: Those in the fast lane.
-        rejected: Connections beyond the limit, until they have had time to read so; the oldest first.
-        scratch: Read buffer of all connections: it is emptied before the next read.
-        writes: By which answers leave together.
-        tick: Seconds, counted by `sweep`.
-        idle_seconds: After which a connection without a request is closed.
-        closing: Whether connections close with their next answer.
-        draining: Whether connections close as soon as they may.
-        empty: Set when the last of them is gone.
+        service: State shared by all requests.
+        header_parser: Parses and caches header blocks.
+        create_fallback: Creates the aiohttp protocol for a connection that leaves the fast lane.
+        is_full: Returns whether the connection limit is reached.
+        connections: The open connections.
+        rejected: Lingering over-limit connections, oldest first.
+        scratch: The shared read buffer, which is consumed before the next read.
+        writes: Batches the responses of one event loop iteration.
+        tick: A clock in seconds, advanced by `sweep`.
+        idle_seconds: The current idle timeout.
+        closing: Once set, each response closes its connection.
+        draining: Whether connections close as soon as they are idle.
+        empty: Set when the last connection closes during a drain.
     """
 
     def __init__(
@@ -87,7 +87,7 @@ class FastLaneServer:
         self.empty = asyncio.Event()
 
     def add_rejected(self, connection: FastLaneConnection) -> None:
-        """There are too many connections for this one."""
+        """Track an over-limit connection, and close the oldest one if too many linger."""
         if len(self.rejected) >= MAX_LINGERING:
             oldest = next(iter(self.rejected))
             oldest.drain()
@@ -95,20 +95,20 @@ class FastLaneServer:
         self.rejected[connection] = None
 
     def remove(self, connection: FastLaneConnection) -> None:
-        """This connection is not in the fast lane any more."""
+        """Stop tracking a connection."""
         self.connections.discard(connection)
         self.rejected.pop(connection, None)
         if self.draining and not self.connections:
             self.empty.set()
 
     def sweep(self) -> None:
-        """Call once a second: closes connections that have timed out. One timer for all costs a request nothing."""
+        """Close timed-out connections. Call once a second; a shared timer avoids a timer per request."""
         self.tick += 1
         for connection in (*self.connections, *self.rejected):
             connection.sweep()
 
     async def drain(self, seconds: float) -> None:
-        """Close what is idle, let the others finish the request that they have begun, cut off what is left after."""
+        """Close idle connections, give the others `seconds` to finish their request, and abort the rest."""
         self.draining = True
         self.closing.set()
         self.writes.flush()
@@ -124,7 +124,7 @@ class FastLaneServer:
 
 
 class FastLaneConnection(asyncio.BufferedProtocol):
-    """One connection."""
+    """One HTTP/1.1 connection in the fast lane."""
 
     __slots__ = (
         "_bytes_since_yield",
@@ -161,10 +161,10 @@ class FastLaneConnection(asyncio.BufferedProtocol):
         self._eof = False
         self._since = lane.tick
 
-    # Callbacks of the event loop.
+    # Event loop callbacks.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """A client has connected."""
+        """Register the connection, or reject it if the server is full."""
         self._transport = cast(asyncio.Transport, transport)
         self._fd = self._lane.writes.get_fd(self._transport)
         if self._lane.is_full():
@@ -174,7 +174,7 @@ class FastLaneConnection(asyncio.BufferedProtocol):
             self._lane.connections.add(self)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """Where the next bytes go: into the arena, if they belong there, else into the scratch buffer."""
+        """Return the arena rows if tensor bytes are expected, and otherwise the scratch buffer."""
         self._direct = False
         if self._state == _BODY and (buffer := self._call.get_buffer()) is not None:
             self._direct = True
@@ -182,7 +182,7 @@ class FastLaneConnection(asyncio.BufferedProtocol):
         return self._lane.scratch_view if self._state == _BODY else self._lane.first_view
 
     def buffer_updated(self, count: int) -> None:
-        """So many bytes came."""
+        """Process `count` received bytes."""
         lane = self._lane
         if self._state == _LINGERING:
             return
@@ -203,7 +203,7 @@ class FastLaneConnection(asyncio.BufferedProtocol):
                 self._yield_to_loop()
 
     def eof_received(self) -> bool:
-        """The client sends no more; whether it may wait for an answer. If not, the transport closes."""
+        """Return True to keep a half-closed connection open for a pending response."""
         self._lane.writes.flush()
         if self._state not in (_INFERENCE, _WRITING) or not tcp.supports_half_close(self._transport):
             return False
@@ -212,27 +212,27 @@ class FastLaneConnection(asyncio.BufferedProtocol):
         return True
 
     def pause_writing(self) -> None:
-        """The send buffer is full: the client does not read."""
+        """Hold back the next request, because the send buffer is full."""
         self._stalled = True
 
     def resume_writing(self) -> None:
-        """The send buffer has drained."""
+        """Continue with the next request, because the send buffer has drained."""
         self._stalled = False
         if self._state == _WRITING and not self._transport.is_closing():
             self._start_next_request()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The client is gone: what it asked for is cancelled."""
+        """Cancel the request in flight."""
         self._lane.remove(self)
         if self._state in (_BODY, _INFERENCE):
             self._call.cancel()
         self._state = _WRITING
         self._pending.clear()
 
-    # Called by the listener.
+    # Called by FastLaneServer.
 
     def sweep(self) -> None:
-        """End what has taken too long."""
+        """Enforce the timeout of the current state."""
         waited = self._lane.tick - self._since
         if self._state == _BODY:
             limit = self._lane.service.receive_seconds
@@ -250,23 +250,23 @@ class FastLaneConnection(asyncio.BufferedProtocol):
             self._transport.close()
 
     def drain(self) -> None:
-        """Close now if idle."""
+        """Close the connection if it is idle."""
         if self._state == _LINGERING or (self._state == _HEADERS and not self._pending):
             self._transport.close()
 
     def abort(self) -> None:
-        """Close without waiting for anything."""
+        """Close the connection without flushing."""
         self._transport.abort()
 
-    # Reading and answering a request.
+    # Request handling.
 
     def _process(self, buffer: bytes | bytearray, view: memoryview) -> None:
-        """Process these bytes; `view` is the part of `buffer`, from its start, that holds them."""
+        """Process received bytes. `view` is the filled prefix of `buffer`."""
         self._processing = True
         at, end = 0, len(view)
         while at < end:
             if self._state == _BODY:
-                count = end - at if end - at < self._remaining else self._remaining  # `min` costs several times as much
+                count = end - at if end - at < self._remaining else self._remaining  # several times faster than `min`
                 self._call.feed(view[at : at + count])
                 at += count
                 self._remaining -= count
@@ -292,7 +292,7 @@ class FastLaneConnection(asyncio.BufferedProtocol):
             else:
                 break
         self._processing = False
-        if self._eof and self._state < _INFERENCE:  # whatever was whole is answered
+        if self._eof and self._state < _INFERENCE:  # every complete request has its response
             self._lane.writes.flush()
             self._transport.close()
             return
@@ -311,7 +311,7 @@ class FastLaneConnection(asyncio.BufferedProtocol):
         self._since = self._lane.tick
 
     def _yield_to_loop(self) -> None:
-        """The event loop reads a connection 32 times before it looks at the next one."""
+        """Pause for one iteration, because uvloop reads a connection up to 32 times before serving the next."""
         self._bytes_since_yield = 0
         if self._state == _BODY and not self._call.is_waiting and not self._transport.is_closing():
             self._transport.pause_reading()
@@ -322,25 +322,25 @@ class FastLaneConnection(asyncio.BufferedProtocol):
             self._transport.resume_reading()
 
     def _pause_until_admitted(self) -> None:
-        """Read no more until there is room for this request."""
+        """Stop reading while the request is queued."""
         if self._call.on_resume is None:
             self._call.on_resume = self._on_admitted
             self._transport.pause_reading()
 
     def _on_admitted(self) -> None:
-        self._call.on_resume = None  # it may wait once more
+        self._call.on_resume = None  # the request may be queued again
         if self._transport.is_closing():
             return
         self._transport.resume_reading()
-        if self._call.has_failed:  # the rest of its body is not needed
+        if self._call.has_failed:  # skip the rest of the body
             self._call.end_body(self._send_final)
 
     def _send_final(self, response: Response) -> None:
-        """Send the last answer while the client may still be sending; the connection closes soon after."""
+        """Send a last response while the client may still be sending, and linger before closing."""
         self._state = _LINGERING
         self._since = self._lane.tick
         self._lane.writes.write(self._transport, None, response.serialize(keep_alive=False))
-        if self._transport.can_write_eof():  # TLS has no such thing
+        if self._transport.can_write_eof():  # TLS has no half-close
             self._transport.write_eof()
 
     def _submit(self) -> None:
@@ -381,7 +381,7 @@ class FastLaneConnection(asyncio.BufferedProtocol):
             self._start_next_request()
 
     def _start_next_request(self) -> None:
-        """The answer is sent: read the next request."""
+        """Start reading the next request after a response is sent."""
         self._state = _HEADERS
         self._since = self._lane.tick
         if self._lane.draining:
@@ -394,7 +394,7 @@ class FastLaneConnection(asyncio.BufferedProtocol):
             self._process_pending()
 
     def _process_pending(self) -> None:
-        """Process the bytes that were held back."""
+        """Process the buffered bytes of pipelined requests."""
         if (self._pending or self._eof) and self._state < _INFERENCE:
             data = bytes(self._pending)
             self._pending.clear()
@@ -422,7 +422,7 @@ class FastLaneConnection(asyncio.BufferedProtocol):
             transport.close()
 
     def _fail(self, error: RequestError, *, sending: bool = True) -> None:
-        """Answer outside any request, and close; a client that may be sending gets a moment to read."""
+        """Send an error and close the connection, lingering if the client may still be `sending`."""
         self._send_final(error_response(error))
         if not sending:
             self._transport.close()

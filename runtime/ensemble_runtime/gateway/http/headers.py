@@ -1,4 +1,4 @@
-"""Request heads: which of them are plain enough for the fast lane, and what they say."""
+"""HTTP header handling: the fast lane's parser, and the RFC 9110 and RFC 9112 checks that aiohttp omits."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from ensemble_runtime.gateway.protocol.parser import ParseCache
 from ensemble_runtime.util.trace_context import TRACE_HEADERS
 
 _HOST_PATTERN = re.compile(r"[\w.~%!$&'()*+,;=:\[\]-]*", re.ASCII)
-"""What the header may say: a name or an address, and a port (RFC 9110, 7.2); it may be empty."""
+"""A Host value: a name or address with an optional port, or empty (RFC 9110, 7.2)."""
 
 _VERSIONS = (HttpVersion10, HttpVersion11)
 _CONTINUE = "100-continue"
 MAX_HEADER_BYTES = 16_384
-"""Longest head that the fast lane waits for; aiohttp refuses longer ones."""
+"""The largest header block that the fast lane buffers. aiohttp rejects larger ones."""
 _TRACE_LINE = re.compile(rb"\r\n(" + "|".join(TRACE_HEADERS).encode() + rb"):([ -~\t]*)(?=\r\n[^ \t])", re.IGNORECASE)
-"""One that goes on in the next line is left to the parser."""
+"""Matches a trace header. Folded headers do not match and are left to the parser."""
 _REQUEST_LINE_PREFIX = b"POST /v2/"
 _ENCODINGS = ("gzip", "deflate")
 _FALLBACK_HEADERS = frozenset((b"transfer-encoding", b"content-encoding", b"expect", b"upgrade", b"trailer", b"te"))
 
 
 def validate_headers(request: web.BaseRequest) -> None:
-    """Refuse a request whose head aiohttp understands otherwise than it is meant.
+    """Reject headers that aiohttp would misinterpret.
 
     Raises:
         RequestError: 505, 501, 417 or 400.
@@ -49,50 +49,53 @@ def validate_headers(request: web.BaseRequest) -> None:
 
 
 def unsupported_version() -> RequestError:
-    """The request is in another version of HTTP: 505."""
+    """Return the 505 error for an unsupported HTTP version."""
     return RequestError(505, "expected HTTP/1.1; HTTP/2 is spoken on the port for gRPC alone", FailureReason.INVALID)
 
 
 def force_http_1_1(request: web.BaseRequest) -> None:
-    """Where aiohttp would answer in the version that it has read, or in 1.0 if it could read none."""
+    """Respond in HTTP/1.1. aiohttp would echo the request's version, or use 1.0 if it could not parse one.
+
+    This writes to a private cache of aiohttp; see test_aiohttp_internals.py.
+    """
     request._cache["version"] = HttpVersion11
 
 
 async def defer_continue(_: web.Request) -> None:
-    """What aiohttp calls for an expectation, before it is known whether the request is refused; see `send_continue`."""
+    """Replace aiohttp's Expect handler, which would send 100 Continue before validation; see `send_continue`."""
 
 
 async def send_continue(request: web.BaseRequest) -> None:
-    """Tell a client that waits for it to send the body; one that is refused by its head alone is never told."""
+    """Send 100 Continue if the client expects it. Call this once the headers are accepted."""
     if expects_continue(request):
         await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         request.writer.output_size = 0
 
 
 def expects_continue(request: web.BaseRequest) -> bool:
-    """Whether the client may wait to be told to send the body; one of HTTP/1.0 does not (RFC 9110, 10.1.1)."""
+    """Return whether the client may wait for 100 Continue. HTTP/1.0 clients do not (RFC 9110, 10.1.1)."""
     return request.version >= HttpVersion11 and request.headers.get("Expect", "").lower() == _CONTINUE
 
 
 @dataclass(frozen=True, slots=True)
 class RequestHeaders:
-    """What the fast lane needs to know of a plain infer request."""
+    """The parsed headers of a fast-lane request."""
 
     length: int
     """Content-Length, at least 1."""
     json_bytes: int | None
-    """Inference-Header-Content-Length; None if absent, -1 if it is no number."""
+    """Inference-Header-Content-Length: None if absent, and -1 if malformed."""
     keep_alive: bool
     encoding: str | None
-    """The content coding that the client would like the answer in."""
+    """The negotiated response encoding."""
     client: ApiClient | None = None
-    """Who asks, where clients have keys."""
+    """The authenticated client, if API keys are configured."""
     trace: Mapping[str, str] | None = None
-    """Headers of W3C Trace Context."""
+    """The W3C Trace Context headers."""
 
 
 class HeaderParser:
-    """Parses heads strictly and caches them by their exact bytes."""
+    """Parses header blocks strictly, and caches the results by their exact bytes."""
 
     def __init__(
         self,
@@ -103,14 +106,14 @@ class HeaderParser:
         *,
         accept_origin: bool = True,
     ) -> None:
-        """Serve only these request targets, and bodies up to `max_body` bytes.
+        """Configure which requests the fast lane accepts.
 
         Args:
-            targets: Of inference.
-            max_body: Bytes.
-            authorization: The one header that requests must have; None: any or none.
-            clients: Whose keys requests must have; None: anybody may ask.
-            accept_origin: Whether requests that a page of another origin makes are answered like any other.
+            targets: The request targets for inference.
+            max_body: The largest Content-Length.
+            authorization: The required Authorization value on a shard, otherwise None.
+            clients: The accepted API keys, or None if authentication is off.
+            accept_origin: Whether to accept requests with an Origin header, which CORS would have to handle.
         """
         self._authorization = authorization
         self._clients = clients
@@ -121,10 +124,10 @@ class HeaderParser:
         self.get_cached = self._cache.get
 
     def parse(self, raw: bytes) -> RequestHeaders | None:
-        """Parse a head, up to and with its empty line; None if it is not plain and aiohttp must serve it."""
+        """Parse a header block including its empty line. Return None if aiohttp must serve the request."""
         if len(raw) > MAX_HEADER_BYTES:
             return None
-        # They differ from request to request: without them the rest may be a head that is known.
+        # Trace headers differ in every request, so the cache key excludes them.
         if traced := _TRACE_LINE.findall(raw):
             rest = _TRACE_LINE.sub(b"", raw)
             headers = self.get_cached(rest) or self._parse_uncached(rest)
@@ -148,9 +151,7 @@ class HeaderParser:
         if not fields.complete or fields.body or fields.url not in self._targets:
             return None
         hosts = fields.get_all(b"host")
-        if len(hosts) != 1 or not _HOST_PATTERN.fullmatch(
-            hosts[0].decode("latin-1")
-        ):  # refused there, by RFC 9112, 3.2
+        if len(hosts) != 1 or not _HOST_PATTERN.fullmatch(hosts[0].decode("latin-1")):  # see RFC 9112, 3.2
             return None
         if (
             parser.get_method() != b"POST"
@@ -180,17 +181,17 @@ class HeaderParser:
         return headers
 
     def clear_cache(self) -> None:
-        """Parse all heads anew: other keys are valid now."""
+        """Discard the cached results, because the API keys have changed."""
         self._cache.clear()
 
 
 def can_match_fast_lane(view: memoryview) -> bool:
-    """Whether the beginning of a head can become one that the fast lane serves; one with bare line feeds has ended."""
+    """Return whether a partial header block may still suit the fast lane. Bare line feeds rule it out."""
     return _REQUEST_LINE_PREFIX.startswith(bytes(view[: len(_REQUEST_LINE_PREFIX)])) and b"\n\n" not in bytes(view)
 
 
 class _HeaderCollector:
-    """Collects what httptools reports."""
+    """Collects the callbacks of httptools."""
 
     def __init__(self) -> None:
         self.url = b""
@@ -226,7 +227,7 @@ class _HeaderCollector:
 
 
 def extract_trace_headers(headers: CIMultiDictProxy[str]) -> Mapping[str, str] | None:
-    """The same of a request that aiohttp has parsed."""
+    """Return the trace headers of a request that aiohttp has parsed, or None."""
     found = [(name, value) for name in TRACE_HEADERS for value in headers.getall(name, ())]
     return (
         _merge_headers([(name.encode(), value.encode("utf-8", "replace")) for name, value in found]) if found else None
@@ -234,7 +235,7 @@ def extract_trace_headers(headers: CIMultiDictProxy[str]) -> Mapping[str, str] |
 
 
 def _merge_headers(found: Iterable[tuple[bytes, bytes]]) -> Mapping[str, str]:
-    """Values by name in lower case; repeated ones are one list."""
+    """Map lower-case names to values, joining repeated headers with commas."""
     values: dict[str, str] = {}
     for raw, value in found:
         name, text = raw.decode("ascii").lower(), value.decode("latin-1").strip()
@@ -243,12 +244,12 @@ def _merge_headers(found: Iterable[tuple[bytes, bytes]]) -> Mapping[str, str]:
 
 
 def parse_length(text: str) -> int:
-    """The value of Inference-Header-Content-Length; -1 if it is no such number."""
+    """Parse Inference-Header-Content-Length, and return -1 if it is malformed."""
     return int(text) if text.isascii() and text.isdigit() and len(text) <= 18 else -1
 
 
 def negotiate_encoding(accepted: str) -> str | None:
-    """Choose gzip or deflate by an Accept-Encoding header (RFC 9110, 12.5.3); None: no coding."""
+    """Choose gzip, deflate or None from an Accept-Encoding header (RFC 9110, 12.5.3)."""
     weights: dict[str, float] = {}
     for item in accepted.split(","):
         name, _, parameter = item.partition(";")

@@ -1,1 +1,1 @@
-"""The protocol package."""
+"""The Open Inference Protocol independent of transport: request parsing, response encoding and metadata."""

@@ -1,4 +1,4 @@
-"""From the arena's rows to answers, in JSON or binary, output by output."""
+"""Encodes output tensors from the arena as JSON or binary responses."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ from ensemble_runtime.gateway.response import (
 from ensemble_runtime.util.wire_elements import ENCODED_TYPES, encode_elements, encode_texts, to_json_elements
 
 _MAX_CLASSIFIED_VALUES, _MAX_CLASS_LABELS = 2**20, 2**16
-"""Of an answer: more would hold up other requests."""
+"""Per-response limits of the classification extension. More would delay other requests."""
 _FLOAT32 = np.dtype("<f4")
 
 
 def top_classes(values: NDArray[Any], top_k: int, names: Sequence[str] = ()) -> list[list[str]]:
-    """For each row up to `top_k` of its values as ``VALUE:PLACE``, with ``:NAME`` where classes have names.
+    """Return each row's `top_k` values as ``VALUE:INDEX[:NAME]``, as Triton's classification extension does.
 
     Raises:
-        RefusedError: They are so many that other requests would wait.
+        RequestError: The result would exceed the limits.
     """
     if values.size > _MAX_CLASSIFIED_VALUES or len(values) * min(top_k, values[0].size) > _MAX_CLASS_LABELS:
         raise bad_request("classification: too many classes for one answer; ask for fewer of them, or send fewer rows")
@@ -49,19 +49,19 @@ def top_classes(values: NDArray[Any], top_k: int, names: Sequence[str] = ()) -> 
 
 @dataclass(frozen=True, slots=True)
 class ResponseTemplate:
-    """The complete answer of a request but for its tensors, where these are all binary and of known size."""
+    """A precomputed response that lacks only its tensors, which are all binary and of known size."""
 
     cached_headers: bytes
     json: bytes
     sizes: tuple[tuple[int, int], ...]
-    """(output, bytes) in order."""
+    """The index and byte size of each output, in response order."""
     is_large: bool
-    """Whether a thread is to copy the tensors."""
+    """Whether the tensors should be copied in a thread."""
     by_outcome: dict[int, ResponseTemplate] = field(default_factory=dict)
-    """For answers that say more, by the id of their outcome; the outcomes of a cascade are few, and stay."""
+    """Variants for a cascade, keyed by the `id` of its outcomes, which are few and never freed."""
 
     def fill(self, lease: Lease) -> Response | None:
-        """The answer with the lease's outputs; None if these are not as expected."""
+        """Return the response with the lease's outputs, or None if their sizes differ from the template's."""
         parts: list[bytes | memoryview] = [self.json]
         for index, size in self.sizes:
             tensor = _copy_tensor(lease.output(index)) if self.is_large else lease.output(index).tobytes()
@@ -72,13 +72,13 @@ class ResponseTemplate:
 
 
 class ResponseEncoder:
-    """Turns outcomes into answers, for one ensemble."""
+    """Encodes the responses of one ensemble."""
 
     encoded_types = ENCODED_TYPES
-    """Types whose bytes in an answer are not as the arena has them."""
+    """Datatypes whose wire format differs from their arena format."""
 
     def __init__(self, config: RuntimeConfig, regions: SharedMemoryRegistry | None = None) -> None:
-        """`regions` is where outputs go that clients want in shared memory."""
+        """`regions` receives the outputs that clients request in shared memory."""
         self._regions = regions
         self._model = {"model_name": config.name, "model_version": config.version}
         self._specs = config.outputs
@@ -88,10 +88,10 @@ class ResponseEncoder:
         rule, plain = config.combination.rule, config.combination.predictions is Predictions.VALUES
         numbers = [(i, x.rule or rule) for i, x in enumerate(config.outputs) if plain and not x.text]
         self._geometric = {i for i, own in numbers if own is Rule.GEOMETRIC_MEAN}
-        """Outputs that negative numbers have no value for."""
+        """Indices of the outputs whose rule is undefined for negative values."""
 
     def template(self, request: InferRequest) -> ResponseTemplate | None:
-        """Prepare the complete answer, if all but the tensors follows from the request alone."""
+        """Return a template if the request determines the whole response except its tensors."""
         return self._build_template(request, COMPLETE)
 
     def _build_template(self, request: InferRequest, outcome: Outcome) -> ResponseTemplate | None:
@@ -122,26 +122,26 @@ class ResponseEncoder:
     def get_cascade_template(
         self, template: ResponseTemplate, request: InferRequest, outcome: Outcome
     ) -> ResponseTemplate:
-        """The template that also says who was asked."""
+        """Return the variant of `template` that lists the members that a cascade used."""
         cached = template.by_outcome.get(id(outcome))
         if cached is None:
             cached = self._build_template(request, outcome)
-            assert cached is not None  # as for the same request without an outcome
+            assert cached is not None  # the same request produced `template`
             template.by_outcome[id(outcome)] = cached
         return cached
 
     def encode(self, request: InferRequest, outcome: Outcome, lease: Lease) -> Response:
-        """The answer of a request; copies out of the arena.
+        """Encode a response, copying the outputs out of the arena.
 
         Raises:
-            RefusedError: the outcome holds no answer, or the rule has none.
+            RequestError: The request failed, or its result cannot be encoded.
         """
         if not outcome.answered:
             raise outcome_error(outcome)
         return self._encode_outputs(request, outcome, lease)
 
     def needs_thread(self, request: InferRequest, lease: Lease) -> bool:
-        """Whether the answer is so long, in text above all, that a thread had better write it, lest others wait."""
+        """Return whether encoding would block the event loop, which is mostly the case for large JSON."""
         outputs = [lease.output(index) for index in range(len(self._specs))]
         read = [choice for choice in request.outputs if choice.top_k or not choice.binary]
         numbers = sum(request.rows if choice.signal else outputs[choice.index].size for choice in read)
@@ -181,9 +181,9 @@ class ResponseEncoder:
         return Response(200, (*parts, *tensors), sum(map(len, parts)) if tensors else None)
 
     def _check_finite(self, choices: Iterable[RequestedOutput], lease: Lease) -> None:
-        """Refuse JSON with null in place of a number, which a model may answer to a row that lacks some."""
+        """Reject NaN and infinity in JSON outputs. A model may return NaN for a row with missing values."""
         for choice in choices:
-            if choice.binary or choice.top_k or choice.region_slice or choice.signal:  # there may be no such signal
+            if choice.binary or choice.top_k or choice.region_slice or choice.signal:  # a signal may be undefined
                 continue
             values = self._read_output(choice, lease)
             if values.dtype.kind == "f" and not (is_finite := np.isfinite(values)).all():
@@ -258,7 +258,7 @@ class ResponseEncoder:
 
 
 def _copy_tensor(array: NDArray[Any]) -> memoryview:
-    """The bytes of a tensor. Other threads run meanwhile, which `tobytes` does not let them."""
+    """Copy a tensor's bytes. Unlike `tobytes`, this releases the GIL."""
     copy = np.empty(array.shape, array.dtype)
     np.copyto(copy, array)
     return copy.data.cast("B")

@@ -1,8 +1,10 @@
-"""Long JSON requests, read in pieces: no parse holds the interpreter's lock for more than a millisecond or two.
+"""Strict conversion of JSON tensor data to typed arrays, incremental for large requests.
 
-The text of each `data` array is set aside, and the little that is left is parsed as usual. The numbers are converted
-piece by piece once it is known how many there must be, of which type: what has more, or something else, is refused at
-the first piece that shows it.
+In large JSON, the text of each `data` array is extracted and the small remainder is parsed normally. Once the element
+count and datatype are known, the arrays are converted in chunks. No step holds the GIL for more than a millisecond or
+two, and invalid data is rejected at the first chunk that reveals it.
+
+JSON has no NaN, so null stands for a missing value and becomes NaN in float tensors.
 """
 
 from __future__ import annotations
@@ -24,22 +26,22 @@ from ensemble_runtime.config.member import TEXT_BYTES
 from ensemble_runtime.util.wire_elements import encode_texts, round_to_bf16, validate_texts
 
 CHUNK_BYTES = 65_536
-"""JSON up to this size is parsed at once, numbers of longer JSON in pieces of about this size."""
+"""JSON up to this size is parsed at once. Larger arrays are parsed in chunks of about this size."""
 _MAX_ELEMENT_BYTES = 65_536
-"""No number has more, with the brackets beside it."""
+"""The longest number, including adjacent brackets."""
 _OVERLAP_BYTES = 256
-"""A key may lie across the border of two pieces, with white space before its colon."""
+"""Search windows overlap, because a key and the whitespace before its colon may span two chunks."""
 MAX_METADATA_BYTES = 1 << 20
-"""Of a request's JSON without the numbers of its inputs."""
+"""The limit on a request's JSON, excluding its numeric arrays."""
 MAX_ARRAYS = 1000
-"""More than models have inputs."""
+"""More than any model has inputs."""
 
 _DATA_KEY = re.compile(rb'"data"\s*:\s*(?=\[)')
-"""In valid JSON this is a key: within a string its quotes would be escaped."""
+"""In valid JSON this only matches a key, since quotes inside a string are escaped."""
 _NON_NUMERIC = re.compile(rb'["{}]')
-"""What no array of numbers has in it."""
+"""Characters that cannot occur in a numeric array."""
 _PLACEHOLDER = f"numbers {token_hex(16)} "
-"""Marks the place of an array that was set aside; no client can write it."""
+"""Stands in for an extracted array. It is random, so clients cannot forge it."""
 _TRAILING_BYTES = b" \t\r\n,"
 _BRACKETS_TO_SPACES = bytes.maketrans(b"[]", b"  ")
 _BRACKET_RUN = re.compile(rb"[\[\]]+")
@@ -47,27 +49,27 @@ _NOT_STRUCTURE = bytes(set(range(256)) - set(b"[],"))
 
 
 class DeferredArray:
-    """The text of an array of numbers, flat or nested."""
+    """The unparsed text of a flat or nested numeric array."""
 
     def __init__(self, text: memoryview) -> None:
-        """Its outer brackets included."""
+        """`text` includes the outer brackets."""
         self._text = text
 
     def convert(self, dtype: str, count: int, check: Callable[[list[Any]], NDArray[Any]]) -> NDArray[Any]:
-        """The numbers in one array.
+        """Parse the text into a flat array.
 
         Args:
-            dtype: What they become.
-            count: How many there must be.
-            check: Converts some of them, or says what is wrong with them.
+            dtype: The numpy dtype of the result.
+            count: The expected number of elements.
+            check: Validates and converts the values of one chunk.
 
         Raises:
-            ValueError: the message says what was expected.
+            ValueError: The data is invalid. The message states what was expected.
         """
         numbers, filled, nesting = np.empty(count, dtype), 0, _NestingValidator()
         for chunk in _split_at_commas(self._text):
             try:
-                # Python's own JSON has NaN; there are no strings here that could hold it.
+                # Python's `json` writes NaN. The chunk has no strings that the replacement could alter.
                 values = orjson.loads(b"[%b]" % chunk.translate(_BRACKETS_TO_SPACES).replace(b"NaN", b"null"))
             except orjson.JSONDecodeError:
                 raise ValueError("expected an array of elements, flat or nested") from None
@@ -84,18 +86,18 @@ class DeferredArray:
 
 
 class _NestingValidator:
-    """Checks that arrays of one depth all have the same length, given only brackets and commas."""
+    """Checks that a nested array is rectangular, using only its brackets and commas."""
 
     def __init__(self) -> None:
         self._index = 0
         self._closed = 0
         self._sizes: list[int] = []
-        """Elements of an inner array, by depth from the innermost."""
+        """The element count of an inner array at each depth, innermost first."""
         self._closings: list[int] = []
         self._depth = 0
 
     def feed(self, structure: bytes) -> None:
-        """The structure of the next elements, which are at least one; most have no brackets beside them."""
+        """Consume the brackets and commas of the next chunk, which has at least one element."""
         begin, brackets = self._index, 0
         for found in _BRACKET_RUN.finditer(structure):
             self._skip_to(begin + found.start() - brackets)
@@ -104,14 +106,14 @@ class _NestingValidator:
         self._skip_to(begin + structure.count(b",") + 1)
 
     def _skip_to(self, at: int) -> None:
-        """No brackets stand beside the elements before this one."""
+        """Advance to element `at` over elements without brackets."""
         if self._index < at:
             if self._closed:
                 raise ValueError("expected nested arrays of equal length")
             self._index = at
 
     def _feed_brackets(self, token: bytes) -> None:
-        """The brackets beside one element."""
+        """Consume the brackets around one element."""
         opened, closed = token.count(b"["), token.count(b"]")
         if token != b"[" * opened + b"]" * closed:
             raise ValueError("expected nested arrays of equal length")
@@ -124,7 +126,7 @@ class _NestingValidator:
         self._index, self._closed = self._index + 1, closed
 
     def _check_boundary(self, depth: int) -> None:
-        """So many arrays end before this element, and as many begin with it."""
+        """Check that `depth` arrays may end before the current element."""
         if depth >= self._depth:
             raise ValueError("expected one array of elements, flat or nested")
         for level in range(depth):
@@ -136,23 +138,23 @@ class _NestingValidator:
             self._closings[level] += 1
 
     def end(self, count: int) -> None:
-        """That was all."""
+        """Check that the array is complete after `count` elements."""
         whole = all(count == size * (times + 1) for size, times in zip(self._sizes, self._closings, strict=True))
         if not whole or self._closed != self._depth:
             raise ValueError("expected nested arrays of equal length")
 
 
 def count_commas(text: bytes | memoryview) -> int:
-    """How many there are, at a small part of what it takes to parse the numbers between them."""
+    """Count commas, which is a much cheaper estimate of the element count than parsing."""
     return int(np.count_nonzero(np.frombuffer(text, np.uint8) == ord(",")))
 
 
 def load_json(raw: bytes | bytearray | memoryview) -> Any:
-    """Parse JSON; in long JSON arrays under the key `data` become `DeferredArray`.
+    """Parse JSON. In large documents, numeric arrays under the key `data` become `DeferredArray` objects.
 
     Raises:
-        orjson.JSONDecodeError: it is not valid.
-        ValueError: too much of it is not numbers.
+        orjson.JSONDecodeError: The JSON is invalid.
+        ValueError: The JSON exceeds `MAX_METADATA_BYTES` or `MAX_ARRAYS`.
     """
     if len(raw) <= CHUNK_BYTES:
         return _loads(raw)
@@ -161,7 +163,7 @@ def load_json(raw: bytes | bytearray | memoryview) -> Any:
 
 
 def _loads(text: bytes | bytearray | memoryview) -> Any:
-    """Short JSON; NaN is a number in it, as Python's own and many clients' libraries write it."""
+    """Parse small JSON, accepting the NaN literal that Python's `json` and many clients write."""
     try:
         return orjson.loads(text)
     except orjson.JSONDecodeError:
@@ -172,7 +174,7 @@ def _loads(text: bytes | bytearray | memoryview) -> Any:
 
 
 def _extract_arrays(view: memoryview) -> tuple[list[bytes | memoryview], list[DeferredArray]]:
-    """The JSON in parts, with marks in the place of arrays of numbers, and these."""
+    """Return the parts of the JSON with placeholders for its numeric arrays, and those arrays."""
     parts: list[bytes | memoryview] = []
     arrays: list[DeferredArray] = []
     kept = at = metadata_bytes = 0
@@ -201,7 +203,7 @@ def _extract_arrays(view: memoryview) -> tuple[list[bytes | memoryview], list[De
 
 
 def _find_array_end(view: memoryview, begin: int) -> int:
-    """Where an array of numbers ends that begins here; `begin` if it is none."""
+    """Return the end of the numeric array that starts at `begin`, or `begin` if there is none."""
     at = begin
     while at < len(view) and (found := _NON_NUMERIC.search(view, at, at + CHUNK_BYTES)) is None:
         at += CHUNK_BYTES
@@ -214,7 +216,7 @@ def _find_array_end(view: memoryview, begin: int) -> int:
 
 
 def _restore_arrays(document: Any, arrays: list[DeferredArray]) -> Any:
-    """The document with the arrays in their places; one level after the other, as nested as JSON may be."""
+    """Replace the placeholders with their arrays. Iterative, because JSON may be deeply nested."""
     stack = [document]
     while stack:
         node = stack.pop()
@@ -227,7 +229,7 @@ def _restore_arrays(document: Any, arrays: list[DeferredArray]) -> Any:
 
 
 def _split_at_commas(text: memoryview) -> Iterator[bytes]:
-    """The text cut at commas into pieces of about `CHUNK_BYTES`."""
+    """Split the text at commas into chunks of about `CHUNK_BYTES`."""
     at = 0
     while at < len(text):
         end = at + CHUNK_BYTES
@@ -245,19 +247,19 @@ def _split_at_commas(text: memoryview) -> Iterator[bytes]:
 
 
 def decode_tensor(data: object, datatype: Datatype, count: int, max_bytes: int = TEXT_BYTES) -> NDArray[Any]:
-    """Convert the `data` of one tensor.
+    """Convert the `data` of one tensor, without numpy's implicit casts.
 
     Args:
-        data: What stood in the JSON.
-        datatype: The element type that it must have.
-        count: How many elements the tensor's shape holds.
-        max_bytes: Of a text.
+        data: The parsed JSON value.
+        datatype: The required element type.
+        count: The number of elements that the shape implies.
+        max_bytes: The length limit of a BYTES element.
 
     Returns:
-        A contiguous array of `count` elements, row-major; of text the bytes of a binary tensor.
+        A contiguous row-major array of `count` elements. For BYTES, the bytes of the binary tensor format.
 
     Raises:
-        ValueError: the message says what was expected.
+        ValueError: The data is invalid. The message states what was expected.
     """
     if isinstance(data, DeferredArray):
         return data.convert(datatype.numpy, count, lambda values: _convert_values(values, datatype, max_bytes))
@@ -281,7 +283,7 @@ def _convert_values(values: list[Any], datatype: Datatype, max_bytes: int) -> ND
 
 
 def _flatten(data: object) -> list[Any]:
-    if isinstance(data, dict):  # mostly of JavaScript, whose typed arrays become objects
+    if isinstance(data, dict):  # JavaScript serializes typed arrays as objects
         raise ValueError("expected an array of elements, got an object; Array.from makes one of a typed array")
     if not isinstance(data, list):
         raise ValueError("expected an array of elements, flat or nested")
@@ -312,7 +314,7 @@ def _check_types(values: list[Any], datatype: Datatype) -> None:
 def _convert_floats(values: list[Any], datatype: Datatype) -> NDArray[Any]:
     with np.errstate(over="raise"):
         try:
-            # An array of Python's numbers makes NaN of None, as clients write a number that is missing.
+            # numpy converts None, a missing value, to NaN.
             numbers = np.array(values, np.float64).astype(datatype.numpy)
             return numbers if datatype is not Datatype.BF16 else round_to_bf16(numbers)
         except (FloatingPointError, OverflowError):

@@ -1,4 +1,4 @@
-"""The JSON documents that describe the server, the ensemble and what it has done; pure."""
+"""Pure builders of the metadata, configuration, statistics and OpenAPI documents."""
 
 from __future__ import annotations
 
@@ -29,17 +29,17 @@ _GET_ENDPOINTS: dict[str, tuple[str, str]] = {
     "/v2/ensemble/devices": ("Ensemble", "the devices that members run on"),
 }
 _MAX_EXAMPLE_VALUES = 64
-"""Most of a request that is shown."""
+"""The OpenAPI example is omitted if an input has more elements per row."""
 
 
 def server_metadata(config: RuntimeConfig) -> dict[str, Any]:
-    """`GET /v2`."""
+    """Return the document for `GET /v2`."""
     extensions = (*EXTENSIONS, *(["system_shared_memory"] if config.serving.shared_memory else []))
     return {"name": "ensemble-runtime", "version": version("ensemblectl"), "extensions": extensions}
 
 
 def model_metadata(config: RuntimeConfig) -> dict[str, Any]:
-    """`GET /v2/models/{name}`; shapes have the batch first."""
+    """Return the document for `GET /v2/models/{name}`. Shapes include the batch dimension."""
     return {
         "name": config.name,
         "versions": [config.version],
@@ -50,7 +50,7 @@ def model_metadata(config: RuntimeConfig) -> dict[str, Any]:
 
 
 def device_list(config: RuntimeConfig) -> list[dict[str, Any]]:
-    """The devices that this runtime has, with what was found for slots; cores are empty where it shares them."""
+    """List the runtime's devices, with slots resolved to hardware. `cores` is empty if CPUs are shared."""
     return [
         {
             "name": device.name,
@@ -65,7 +65,7 @@ def device_list(config: RuntimeConfig) -> list[dict[str, Any]]:
 
 
 def model_config(config: RuntimeConfig, max_rows: int) -> dict[str, Any]:
-    """`GET /v2/models/{name}/config`, in the words of Triton's model configuration; dims are without the batch."""
+    """Return Triton's model configuration for `GET /v2/models/{name}/config`. `dims` excludes the batch."""
     kinds = {device.name: _INSTANCE_KINDS[device.kind] for device in config.devices}
     kinds |= {remote.name: "KIND_MODEL" for remote in config.remotes}
     cells = dict.fromkeys((cell.member, cell.device) for cell in config.cells)
@@ -79,7 +79,7 @@ def model_config(config: RuntimeConfig, max_rows: int) -> dict[str, Any]:
         f"examples.{spec.name}": orjson.dumps(spec.examples).decode() for spec in config.inputs if spec.examples
     }
     parameters |= {f"classes.{spec.name}": encode_class_names(spec) for spec in config.outputs if spec.classes}
-    if config.predicted_rows_per_second is not None:  # the plan's promise, for those who measure
+    if config.predicted_rows_per_second is not None:  # lets benchmarks compare against the plan
         parameters["predicted_rows_per_second"] = f"{config.predicted_rows_per_second:.9g}"
     if (cascade := config.combination.cascade) is not None and cascade.reached:
         parameters["predicted_members_per_row"] = f"{members_per_row(cascade, len(config.members)):.9g}"
@@ -97,7 +97,7 @@ def model_config(config: RuntimeConfig, max_rows: int) -> dict[str, Any]:
 
 
 def repository_index(config: RuntimeConfig, health: Health, only_ready: bool) -> list[dict[str, Any]]:
-    """`POST /v2/repository/index`."""
+    """Return the document for `POST /v2/repository/index`."""
     if only_ready and not health.ready:
         return []
     state = "READY" if health.ready else "UNAVAILABLE"
@@ -105,12 +105,12 @@ def repository_index(config: RuntimeConfig, health: Health, only_ready: bool) ->
 
 
 def model_statistics(config: RuntimeConfig, counters: RequestCounters, health: Health) -> dict[str, Any]:
-    """`GET /v2/models/stats`, in Triton's shape.
+    """Return Triton's statistics document for `GET /v2/models/stats`.
 
-    Of the ensemble, an execution is a request; `compute_input` is the body's way into the arena, `compute_infer` the
-    pipeline with its queues, `compute_output` the answer. Queues are measured per member alone (`/metrics`), so that
-    `queue` stays at 0. Of each cell, under `cells`, an execution is a batch. A cascade has `stages`, with the rows that
-    came to each.
+    For the ensemble, an execution is a request. `compute_input` is the time to receive the body, `compute_infer` the
+    time in the pipeline including its queues, and `compute_output` the time to encode the response. `queue` is always
+    0, because queues are only measured per member, in `/metrics`. For each entry of `cells`, an execution is a batch. A
+    cascade adds `stages`, with the rows that reached each stage.
     """
     count = counters.succeeded
     stats = {
@@ -158,7 +158,7 @@ def model_statistics(config: RuntimeConfig, counters: RequestCounters, health: H
 
 
 def encode_class_names(spec: TensorSpec) -> str:
-    """The classes of an output as JSON in a string: parameters of the protocol hold no lists."""
+    """Encode an output's class names as a JSON string, because protocol parameters cannot be lists."""
     return orjson.dumps(spec.classes).decode()
 
 
@@ -176,7 +176,7 @@ def _duration(count: int, nanoseconds: int) -> dict[str, int]:
 
 
 def openapi_document(config: RuntimeConfig) -> Document:
-    """The document, in OpenAPI 3.1, with this ensemble's tensors."""
+    """Return the OpenAPI 3.1 document with this ensemble's tensors."""
     paths: Document = {
         path.format(model=config.name): {"get": _operation(tag, f"Tells {summary}.")}
         for path, (tag, summary) in _GET_ENDPOINTS.items()
@@ -287,7 +287,7 @@ def _tensor_schema(spec: TensorSpec) -> Document:
 
 
 def _extra_output_schema() -> Document:
-    """Outputs that are asked for: of single members, signals of disagreement, classes."""
+    """Return the schema of optional outputs: member outputs, disagreement signals and classifications."""
     return _tensor_object({"type": "string"}, {"type": "string"}, {"type": "array"}, {"type": "array"})
 
 

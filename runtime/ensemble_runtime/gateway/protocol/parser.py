@@ -1,8 +1,8 @@
-"""The Open Inference Protocol's inference request: JSON and sizes in, a checked and frozen request out.
+"""Parses and validates the JSON of an inference request.
 
-Follows the Open Inference Protocol v2 (inference_rest) with Triton's binary tensor data extension and its parameters
-`priority` and `timeout` (microseconds). Ours besides: `min_members` and `deadline` (milliseconds), `return_members`,
-`disagreement`, `classes`, `cascade`; and the outputs `<output>@<member>` and `disagreement.<signal>`.
+Implements the Open Inference Protocol v2 with Triton's binary tensor data extension and its parameters `priority` and
+`timeout` (microseconds). This server adds the parameters `min_members`, `deadline` (milliseconds), `return_members`,
+`disagreement`, `classes` and `cascade`, and the outputs `<output>@<member>` and `disagreement.<signal>`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from ensemble_runtime.util.wire_elements import ENCODED_TYPES, encoded_size_boun
 
 V = TypeVar("V")
 _MAX_CHECKED_PARAMETERS = 16
-"""Parameters of a request that are looked at for misspelt names: it takes as long as the rest of a small request."""
+"""Unknown parameters to check for typos. Each check costs as much as a whole small request."""
 REQUEST_PARAMETERS = frozenset(
     {
         "binary_data_output",
@@ -39,27 +39,26 @@ REQUEST_PARAMETERS = frozenset(
         "return_members",
         "timeout",
     }
-    | {"sequence_end", "sequence_id", "sequence_start"}  # Triton's, which say nothing here
+    | {"sequence_end", "sequence_id", "sequence_start"}  # Triton's parameters, which are ignored
 )
 _OUTPUT_PARAMETERS = frozenset(
     {"binary_data", "classification", "shared_memory_byte_size", "shared_memory_offset", "shared_memory_region"}
 )
 SIGNALS = ("variance", "predictive_entropy", "mutual_information", "vote_margin")
-"""What `Lease.disagreement` tells per row."""
+"""The per-row signals of `Lease.disagreement`."""
 _HOUR_US = 3_600_000_000
 
 
 class ParseCache(Generic[V]):
-    """Values by the exact bytes they were made from; beyond its bounds it forgets the oldest.
+    """A bounded FIFO cache of parse results, keyed by the exact input bytes.
 
-    Clients on keep-alive connections repeat their heads, and often their JSON headers, to the byte: looking them up
-    replaces parsing them. What is used much and forgotten is simply parsed once more.
+    Clients on keep-alive connections repeat their HTTP headers, and often their JSON headers, byte for byte.
     """
 
     __slots__ = ("_entries", "_max_entries", "_max_key_bytes", "get")
 
     def __init__(self, max_entries: int, max_key_bytes: int) -> None:
-        """Hold at most `maximum` entries, and none made from more than `max_key_bytes` bytes."""
+        """Hold at most `max_entries` results, and none for inputs longer than `max_key_bytes`."""
         self._entries: dict[bytes, V] = {}
         self._max_entries = max_entries
         self._max_key_bytes = max_key_bytes
@@ -69,7 +68,7 @@ class ParseCache(Generic[V]):
         return len(self._entries)
 
     def clear(self) -> None:
-        """Forget everything."""
+        """Remove all entries."""
         self._entries.clear()
 
     def put(self, key: bytes, value: V) -> None:
@@ -82,11 +81,11 @@ class ParseCache(Generic[V]):
 
 
 def suggest_parameters(parameters: Mapping[str, Any], outputs: Iterable[Mapping[str, Any]]) -> str | None:
-    """A hint for the client, if there is something to say.
+    """Return a hint about unknown parameters that resemble known ones. The protocol ignores unknown parameters.
 
     Args:
-        parameters: Of the request.
-        outputs: That it asks for, with parameters of their own.
+        parameters: The request's parameters.
+        outputs: The requested outputs, which have parameters of their own.
     """
     requested = [(parameters, REQUEST_PARAMETERS)] if not parameters.keys() <= REQUEST_PARAMETERS else []
     for output in outputs:
@@ -105,49 +104,49 @@ def suggest_parameters(parameters: Mapping[str, Any], outputs: Iterable[Mapping[
 
 @dataclass(frozen=True, slots=True)
 class RequestedOutput:
-    """One tensor of the answer: a combined output, a member's own, or a signal of disagreement."""
+    """One tensor of the response: a combined output, a member's output, or a disagreement signal."""
 
     name: str
     binary: bool
     index: int = 0
-    """Which of the ensemble's outputs, if it is not a signal."""
+    """The index among the ensemble's outputs. Unused for signals."""
     member: str | None = None
     signal: str | None = None
     classes: bool = False
-    """Whether the names of its classes are told."""
+    """Whether to include the class names."""
     region_slice: RegionSlice | None = None
-    """Where in shared memory it goes, rather than into the answer."""
+    """The shared memory that receives the tensor instead of the response body."""
     top_k: int = 0
-    """So many of each row's values are told as classes, by Triton's extension; 0: all of them as numbers."""
+    """The class count of Triton's classification extension, or 0 to return the tensor itself."""
 
 
 @dataclass(frozen=True, slots=True)
 class InferRequest:
-    """One checked request; inputs are numbered as in the configuration."""
+    """A validated inference request. Input indices follow the order of the configuration."""
 
     id: str | None
     rows: int
     shapes: tuple[tuple[int, ...], ...]
-    """By input, without the batch axis."""
+    """The shape of each input, without the batch dimension."""
     arrays: tuple[tuple[int, NDArray[Any]], ...]
-    """Inputs that came as JSON."""
+    """The index and values of each input sent as JSON."""
     binary: tuple[int, ...]
-    """Inputs whose bytes follow the JSON, in that order."""
+    """The indices of the binary inputs, in the order in which they follow the JSON."""
     binary_bytes: int
-    """How many bytes follow the JSON."""
+    """The total size of the binary inputs."""
     options: RequestOptions
     outputs: tuple[RequestedOutput, ...]
     hint: str | None = None
-    """Hints for the client, e.g. about a misspelled parameter."""
+    """A hint for the client, for example about a misspelled parameter."""
     shared_inputs: tuple[tuple[int, RegionSlice], ...] = ()
-    """Inputs that are in shared memory."""
+    """The index and location of each input in shared memory."""
     encoded_sizes: tuple[tuple[int, int], ...] = ()
-    """Inputs whose bytes are not as the arena has them, and how many these are."""
+    """The index and wire size of each input whose wire format differs from its arena format."""
     is_raw_text: bool = False
-    """Whether the body is the one text that there is, without its length."""
+    """Whether the body is a single string without a length prefix."""
 
     def check_size(self, rest: int) -> None:
-        """Refuse a body with another number of bytes behind the JSON than its inputs take."""
+        """Reject the request unless `rest`, the number of bytes after the JSON, matches its binary inputs."""
         if rest != self.binary_bytes:
             raise bad_request(
                 f"the inputs' binary_data_size add up to {self.binary_bytes} bytes, but {rest} follow the JSON; "
@@ -156,10 +155,10 @@ class InferRequest:
 
 
 class RequestParser:
-    """Knows the ensemble's tensors, members and limits."""
+    """Validates requests against one ensemble's tensors, members and limits."""
 
     encoded_types = ENCODED_TYPES
-    """Types whose bytes are not as the arena has them."""
+    """Datatypes whose wire format differs from their arena format."""
 
     def __init__(self, config: RuntimeConfig, max_rows: int) -> None:
         self._inputs = {spec.name: i for i, spec in enumerate(config.inputs)}
@@ -176,7 +175,7 @@ class RequestParser:
         self._max_elements = max_rows * sum(spec.row_bytes // spec.itemsize for spec in config.inputs)
 
     def check_commas(self, found: int) -> None:
-        """Refuse long JSON that has more of them than any request, before all of it is there."""
+        """Reject a partly received JSON body that already has more commas than any valid request."""
         if found > self._max_elements + MAX_METADATA_BYTES:
             raise bad_request(
                 f"inputs: more than the {self._max_elements} numbers that {self._max_rows} rows have; a request may "
@@ -184,10 +183,10 @@ class RequestParser:
             )
 
     def parse(self, raw: bytes | bytearray | memoryview) -> InferRequest:
-        """Check the JSON of a request; `data` is converted, binary inputs are only measured.
+        """Parse a request's JSON. Inline `data` is converted, and binary inputs are only checked for size.
 
         Raises:
-            RefusedError: 400 with the field, what was expected and what to do.
+            RequestError: 400 with the field, the expected value and the remedy.
         """
         document = _require_object(read_json(raw), "the request")
         parameters = _get_parameters(document, "parameters")
@@ -205,10 +204,10 @@ class RequestParser:
         return replace(request, id=request_id, options=options, outputs=outputs, hint=hint)
 
     def parse_raw(self, size: int) -> InferRequest:
-        """A raw request: the body is the one input of one row, without JSON; all outputs are binary.
+        """Build the request for a raw body of `size` bytes: one row of the only input, with binary outputs.
 
         Raises:
-            RefusedError: 400 if the ensemble or the size does not allow it.
+            RequestError: 400 if the ensemble's inputs or the size do not allow a raw request.
         """
         if len(self._specs) != 1:
             raise bad_request(
@@ -294,7 +293,7 @@ class RequestParser:
     def _binary_size(
         self, size: object, spec: TensorSpec, shape: tuple[int, ...], tensor: dict[str, Any], path: str, name: str
     ) -> int:
-        """What a tensor in bytes takes, checked."""
+        """Validate and return the declared byte size of a binary tensor."""
         minimum, maximum = (
             encoded_size_bounds(spec, prod(shape))
             if spec.datatype in self.encoded_types
@@ -398,7 +397,7 @@ class RequestParser:
             raise bad_request(f"parameters: a quorum needs min_members and deadline; add {absent}")
         return RequestOptions(
             priority=_get_integer(parameters, "priority", 0, 2**31 - 1) or 0,
-            # A client may ask for less than the server's limit, not for more.
+            # A client may lower the server's timeout but not raise it.
             timeout=None if timeout is None else min(timeout / 1e6, self._timeout),
             min_members=members,
             deadline=None if deadline is None else deadline / 1e3,
@@ -408,20 +407,20 @@ class RequestParser:
 
 
 def is_gzip(raw: bytes | bytearray | memoryview) -> bool:
-    """Whether a body begins as gzip does."""
+    """Return whether a body starts with the gzip magic number."""
     return bytes(raw[:2]) == b"\x1f\x8b"
 
 
 def undeclared_gzip() -> RequestError:
-    """It is in gzip, and no header says so: 400."""
+    """Return the 400 error for a gzip body without a Content-Encoding header."""
     return bad_request("the request is in gzip; say so in the header `Content-Encoding: gzip`")
 
 
 def read_json(raw: bytes | bytearray | memoryview) -> object:
-    """The document.
+    """Parse a request body as JSON.
 
     Raises:
-        RequestError: It is none.
+        RequestError: 400 if it is invalid.
     """
     try:
         return load_json(raw)
@@ -443,7 +442,7 @@ def _parse_data(tensor: dict[str, Any], spec: TensorSpec, count: int, path: str)
 
 
 def _parse_region_slice(parameters: dict[str, Any], path: str) -> RegionSlice | None:
-    """Where in shared memory a tensor is, or goes."""
+    """Return the shared memory location in a tensor's parameters, or None."""
     if (region := parameters.get("shared_memory_region")) is None:
         return None
     if not isinstance(region, str):
@@ -506,6 +505,6 @@ def _describe_type(value: object) -> str:
 
 
 def _format_value(value: object) -> str:
-    """A value of the client's for a message, cut short."""
+    """Format a client's value for an error message, truncated to 80 characters."""
     text = "nothing" if value is None else repr(value)
     return text if len(text) <= 80 else f"{text[:77]}..."

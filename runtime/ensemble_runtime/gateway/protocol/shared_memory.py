@@ -1,6 +1,6 @@
-"""System shared memory of clients on the same machine, by Triton's extension: their tensors cross no socket.
+"""Triton's system shared memory extension, for clients on the same machine.
 
-Where there are several gateways, each knows what clients have registered with any of them, and opens it by itself.
+Registrations are shared between gateways, and each gateway opens a region on first use.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from ensemble_runtime.shm.gateway_tables import RegionRegistry
 _SHM_DIRECTORY = "/dev/shm"  # noqa: S108  # where shm_open(3) has its objects
 _KEY_PATTERN = re.compile(r"/?(?!\.{1,2}$)[^/\0]{1,255}")
 _MAX_REGIONS = 1024
-"""Regions at a time."""
+"""The limit on registered regions."""
 
 
 @dataclass(frozen=True, slots=True)
 class RegionSlice:
-    """Where a tensor is: some bytes of a region."""
+    """The location of a tensor within a shared memory region."""
 
     region: str
     offset: int
@@ -40,11 +40,11 @@ class _Region:
     offset: int
     byte_size: int
     inode: int
-    """Tells whether another object has come to have this key."""
+    """Detects that the key refers to a different object than at registration."""
 
 
 class _OpenFile:
-    """Closed once nobody uses it: a thread may still read from a region that is forgotten."""
+    """A descriptor that closes with its last reference, since a thread may still read an unregistered region."""
 
     def __init__(self, fd: int) -> None:
         self.fd = fd
@@ -54,25 +54,25 @@ class _OpenFile:
 
 
 class SharedMemoryRegistry:
-    """The regions that clients have registered.
+    """The shared memory regions that clients have registered.
 
-    They are read and written as files, not mapped: whoever cuts one short gets a refusal, and ends no process.
+    Regions are accessed with file I/O instead of mmap, so a truncated region causes a request error, not SIGBUS.
     """
 
     def __init__(self, enabled: bool, table: RegionRegistry | None = None) -> None:
-        """`table`: what all gateways know; None: there is but this one."""
+        """`table` shares the registrations between gateways. It is None if there is only one."""
         self._enabled = enabled
         self._table = table
         self._edition = 0
         self._regions: dict[str, _Region] = {}
         self._files: dict[str, _OpenFile] = {}
-        """Those of regions that have been used here."""
+        """The regions that this gateway has opened."""
 
     def register(self, name: str, key: str, offset: int, byte_size: int) -> None:
-        """Take up a shared memory object of the machine.
+        """Register a POSIX shared memory object as a region.
 
         Raises:
-            RefusedError: There is none, or it is smaller, or the name is taken.
+            RequestError: The object is missing or too small, or the name is in use.
         """
         if not self._enabled:
             raise bad_request("shared memory is switched off: serving.sharedMemory in the manifest")
@@ -94,17 +94,17 @@ class SharedMemoryRegistry:
         self._files[name] = file
 
     def unregister(self, name: str = "") -> None:
-        """Forget a region, or all; one that is not there is no fault."""
+        """Unregister a region, or all regions if `name` is empty. An unknown name is not an error."""
         with self._transaction():
             for region_name in [name] if name else list(self._regions):
                 self._regions.pop(region_name, None)
                 self._files.pop(region_name, None)
 
     def status(self, name: str = "") -> list[dict[str, Any]]:
-        """A region, or all.
+        """Describe a region, or all regions if `name` is empty.
 
         Raises:
-            RefusedError: There is none of this name.
+            RequestError: The name is not registered.
         """
         self._sync()
         found = [self._get_region(name)] if name else self._regions.values()
@@ -114,7 +114,7 @@ class SharedMemoryRegistry:
         """Copy a tensor out of its region.
 
         Raises:
-            RefusedError: It is not there.
+            RequestError: The region is unknown or too small.
         """
         file, at = self._locate(location)
         if os.preadv(file.fd, [into], at) != len(into):
@@ -124,14 +124,14 @@ class SharedMemoryRegistry:
         """Copy a tensor into its region.
 
         Raises:
-            RefusedError: There is no room for it.
+            RequestError: The region is unknown or too small.
         """
         file, at = self._locate(location)
         if len(data) > location.size:
             raise bad_request(
                 f"region '{location.region}': {location.size} bytes are too few for an output of {len(data)}"
             )
-        if os.fstat(file.fd).st_size < at + len(data):  # a write would enlarge it
+        if os.fstat(file.fd).st_size < at + len(data):  # a write would extend the file
             raise bad_request(f"region '{location.region}' has become smaller")
         os.pwrite(file.fd, data, at)
 
@@ -141,7 +141,7 @@ class SharedMemoryRegistry:
         return region
 
     def _locate(self, location: RegionSlice) -> tuple[_OpenFile, int]:
-        """The file of a tensor, and where it begins there."""
+        """Return the file and offset of a slice, after checking its bounds."""
         self._sync()
         region = self._get_region(location.region)
         if location.offset + location.size > region.byte_size:
@@ -160,11 +160,11 @@ class SharedMemoryRegistry:
             self._files[region.name] = file
         return file
 
-    # -- other gateways -----------------------------------------------------------------------------------------------
+    # Synchronization between gateways.
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
-        """All gateways hear of what changes meanwhile."""
+        """Hold the shared lock, and publish the changes made in the block to all gateways."""
         if self._table is None:
             yield
             return
@@ -184,7 +184,7 @@ class SharedMemoryRegistry:
             self._edition = self._table.version
 
     def _sync(self) -> None:
-        """Learn of what other gateways have heard."""
+        """Load the changes that other gateways have made."""
         if self._table is not None and self._table.version != self._edition:
             with self._table.lock:
                 self._reload(self._table)
@@ -198,7 +198,7 @@ class SharedMemoryRegistry:
         for name, region in known.items():
             if self._regions.get(name) != region:
                 self._files.pop(name, None)
-        self._edition = version  # at last: threads look for regions, too
+        self._edition = version  # set last, because other threads also look up regions
 
 
 def _open_object(key: str) -> _OpenFile:

@@ -1,6 +1,7 @@
-"""Inputs that cannot go into the arena as they arrive, and are put there once the request is whole.
+"""Inputs that cannot stream into the arena and are written once the body is complete.
 
-These are numbers from JSON, tensors in shared memory, and those whose bytes the arena has otherwise: text and BF16.
+These are JSON data, tensors in shared memory, and the datatypes that need decoding: BYTES and BF16. BOOL inputs are
+validated at the same point.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from ensemble_runtime.gateway.protocol.shared_memory import SharedMemoryRegistry
 from ensemble_runtime.util.wire_elements import decode_texts_into, from_bf16, validate_texts
 
 _INLINE_COPY_BYTES = 1 << 22
-"""Written in about a millisecond."""
+"""Copying this many bytes takes about a millisecond."""
 
 
 class StagedInputs:
-    """Those of one request, and the rows that they are for."""
+    """The staged inputs of one request, and the lease that receives them."""
 
     def __init__(
         self, specs: Sequence[TensorSpec], request: InferRequest, lease: Lease, regions: SharedMemoryRegistry
@@ -32,19 +33,19 @@ class StagedInputs:
 
     @property
     def is_large(self) -> bool:
-        """Whether `write` would hold up others for more than a millisecond or two."""
+        """Whether `write` would block the event loop for more than a millisecond or two."""
         encoded, rows = self._encoded.values(), map(self._lease.input, range(len(self._specs)))
         return sum(map(len, encoded)) > CHUNK_BYTES or sum(map(len, rows)) > _INLINE_COPY_BYTES
 
     def get_buffer(self, index: int) -> memoryview:
-        """Where the bytes of an input go; those of the others go into the arena."""
+        """Return the destination of an input's bytes: a staging buffer if it needs decoding, otherwise the arena."""
         return memoryview(self._encoded[index]) if index in self._encoded else self._lease.input(index)
 
     def write(self) -> None:
-        """Write them into the arena; changes nothing else, so that a thread may do it.
+        """Write the inputs into the arena. This has no other side effects, so it may run in a thread.
 
         Raises:
-            RefusedError: They are not what the inputs take.
+            RequestError: An input's values are invalid.
         """
         for index, array in self._request.arrays:
             self.get_buffer(index)[:] = array.data.cast("B")

@@ -1,1 +1,1 @@
-"""The telemetry package."""
+"""Gateway telemetry: request counters, Prometheus metrics, tracing and recent errors."""

@@ -1,4 +1,4 @@
-"""Turns traces into spans and sends them to an OpenTelemetry collector, in a thread of its own."""
+"""Converts request traces to spans and exports them over OTLP from a background thread."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from ensemble_runtime.gateway.telemetry.tracing import Attributes, MemberSpan, R
 from ensemble_runtime.util.trace_context import TraceContext, member_span_id, new_span_id
 
 MAX_QUEUED_TRACES = 2048
-"""Traces that wait for the collector; beyond, they are dropped."""
+"""Traces beyond this backlog are dropped."""
 _EXPORT_BATCH_SIZE = 256
 _EXPORT_INTERVAL_SECONDS = 1.0
 _EXPORT_TIMEOUT_SECONDS = 5.0
@@ -40,11 +40,11 @@ logger = logging.getLogger(__name__)
 
 
 class OtlpExporter:
-    """See `tracing.Collector`."""
+    """A `TraceExporter` for an OpenTelemetry collector."""
 
     def __init__(self, config: RuntimeConfig, tracing: Tracing) -> None:
-        """For the ensemble whose requests are traced."""
-        logging.getLogger("opentelemetry").setLevel(logging.CRITICAL)  # a line for each attempt; ours is below
+        """Start the export thread."""
+        logging.getLogger("opentelemetry").setLevel(logging.CRITICAL)  # it logs every retry; `_send` logs a summary
         self._spans = SpanBuilder(config)
         self._url = tracing.url
         self._exporter = OTLPSpanExporter(tracing.url, timeout=_EXPORT_TIMEOUT_SECONDS)
@@ -56,14 +56,14 @@ class OtlpExporter:
         self._thread.start()
 
     def put(self, trace: RequestTrace) -> None:
-        """See `tracing.Collector`."""
+        """Queue a completed trace, or drop it if the queue is full."""
         if len(self._queue) < MAX_QUEUED_TRACES:
             self._queue.append(trace)
         else:
             self._dropped += 1
 
     def stop(self, seconds: float) -> None:
-        """Send what there is, for so long at the most."""
+        """Flush the queued traces for at most `seconds`."""
         self._stopping.set()
         self._thread.join(seconds)
         self._exporter.shutdown()  # type: ignore[no-untyped-call]
@@ -90,12 +90,12 @@ class OtlpExporter:
 
 
 class SpanBuilder:
-    """Makes spans with OpenTelemetry's SDK; for one thread."""
+    """Builds spans with the OpenTelemetry SDK. Not thread-safe."""
 
     def __init__(self, config: RuntimeConfig) -> None:
         self._name = config.name
         self._is_shard = config.shard is not None
-        # What the environment says of the service counts more.
+        # OTEL_SERVICE_NAME takes precedence.
         named = {} if os.environ.get("OTEL_SERVICE_NAME") else {"service.name": config.name}
         resource = Resource.create({"service.instance.id": socket.gethostname(), **named})
         self._ids, self._buffer = _PresetIdGenerator(), _SpanBuffer()
@@ -104,7 +104,7 @@ class SpanBuilder:
         self._tracer = provider.get_tracer("ensembles")
 
     def build(self, traces: list[RequestTrace]) -> list[ReadableSpan]:
-        """The spans of these traces."""
+        """Return the spans of `traces`."""
         offset = time.time_ns() - time.monotonic_ns()
         for trace in traces:
             if self._is_shard:
@@ -114,12 +114,12 @@ class SpanBuilder:
         return self._buffer.drain()
 
     def _add(self, trace: RequestTrace, offset: int) -> None:
-        """A request's span, and one of each member."""
+        """Add a span for the request and a child span for each member."""
         own = trace.context
         attributes: Attributes = {"ensemble.rows": trace.rows, "ensemble.status": trace.status}
         if trace.missing:
             attributes = {**attributes, "ensemble.missing": sorted(trace.missing)}
-        error = trace.error if trace.status >= 500 else None  # what is wrong with a request is no fault of the server
+        error = trace.error if trace.status >= 500 else None  # client errors are not span errors
         kind, parent = SpanKind.SERVER, next(iter(trace.parents), None)
         self._span(f"infer {self._name}", own, parent, kind, (trace.began, trace.ended), attributes, error, offset)
         for times in build_member_spans(trace):
@@ -127,7 +127,7 @@ class SpanBuilder:
             self._add_member(times, member, own, offset)
 
     def _add_to_head(self, trace: RequestTrace, offset: int) -> None:
-        """Below the spans that the head makes of members: what became of them here."""
+        """Add this shard's member spans as children of the head's member spans."""
         for times in build_member_spans(trace):
             for request in trace.parents:
                 parent = TraceContext(request.trace_id, member_span_id(request.span_id, times.member), True)
@@ -163,7 +163,7 @@ def _to_span_context(parent: TraceContext) -> SpanContext:
 
 
 class _PresetIdGenerator(IdGenerator):
-    """Those that shards and clients were told before the span was made."""
+    """Returns the IDs that were propagated before the span was built."""
 
     next: TraceContext
 
@@ -175,7 +175,7 @@ class _PresetIdGenerator(IdGenerator):
 
 
 class _SpanBuffer(SpanProcessor):
-    """Keeps the spans that have ended, until they are taken."""
+    """Collects ended spans until they are drained."""
 
     def __init__(self) -> None:
         self._spans: list[ReadableSpan] = []

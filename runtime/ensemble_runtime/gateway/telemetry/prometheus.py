@@ -1,4 +1,4 @@
-"""`/metrics`: the counters in the words of Prometheus, made when it asks."""
+"""The Prometheus metrics of `/metrics`, built at each scrape."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class EnsembleCollector(Collector):
         self._model = {"model": pipeline.config.name, "version": pipeline.config.version}
 
     def collect(self) -> Iterator[Metric]:
-        """All metric families."""
+        """Yield all metric families."""
         health = self._pipeline.health()
         yield from self._requests(health)
         yield from self._members(health)
@@ -63,7 +63,7 @@ class EnsembleCollector(Collector):
             yield self._counter(f"{name}_duration_seconds", text, value / 1e9)
             yield self._counter(f"{name}_duration_us", f"{text} In microseconds, as Triton has it.", value / 1e3)
         yield self._latency()
-        for name in ("pending_requests", "pending_request_count"):  # the second is Triton's, whose gauges may be counts
+        for name in ("pending_requests", "pending_request_count"):  # the second name is Triton's
             pending = GaugeMetricFamily(
                 f"ensemble_inference_{name}", "Requests that hold rows.", labels=list(self._model)
             )
@@ -212,18 +212,18 @@ class EnsembleCollector(Collector):
 
 
 def render_metrics(pipeline: Pipeline[Any], counters: RequestCounters, clients: Collection[ApiClient] = ()) -> bytes:
-    """The page that Prometheus reads."""
+    """Render the metrics in the Prometheus text format."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(EnsembleCollector(pipeline, counters, clients))
     return generate_latest(registry)
 
 
 def read_process_usage(pid: int) -> tuple[int, float] | None:
-    """Resident bytes and CPU seconds of a process, from /proc (see proc(5)); None if it is gone."""
+    """Return a process's resident bytes and CPU seconds from /proc, or None if it has exited."""
     folder = Path("/proc") / str(pid)
     try:
         resident = int((folder / "statm").read_text().split()[1]) * _PAGE_BYTES
-        # The command, in parentheses, may hold anything; user and system time are the 12th and 13th fields after it.
+        # The parenthesized command may contain any character. utime and stime are fields 12 and 13 after it.
         fields = (folder / "stat").read_text().rpartition(")")[2].split()
     except (OSError, IndexError, ValueError):
         return None

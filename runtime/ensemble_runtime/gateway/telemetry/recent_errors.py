@@ -1,4 +1,4 @@
-"""Requests that failed lately through no fault of their clients, for the page."""
+"""The latest server-side request errors, for the web UI."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ensemble_runtime.shm.gateway_tables import MAX_RECENT_ERRORS, ErrorRecord
 
 @dataclass(frozen=True, slots=True)
 class RecentError:
-    """One of them."""
+    """One failed request."""
 
     at: int
     """Nanoseconds since the epoch."""
@@ -21,18 +21,18 @@ class RecentError:
 
 
 class RecentErrors:
-    """Those of all gateways, each of which notes its own."""
+    """A ring buffer of errors per gateway, in shared memory."""
 
     def __init__(self, slots: Sequence[Sequence[ErrorRecord]], gateway: int) -> None:
         self._slots = slots
         self._next = cycle(sorted(slots[gateway], key=lambda slot: slot.get()[0]))
-        """Those of this gateway, the oldest first: an earlier process may have written some."""
+        """This gateway's slots, oldest first, since a previous process may have filled some."""
 
     def record(self, status: int, message: str) -> None:
-        """One has failed now."""
+        """Record an error with the current time."""
         next(self._next).set(time_ns(), status, message)
 
     def latest(self) -> list[RecentError]:
-        """The latest, in the order in which they came."""
+        """Return the latest errors of all gateways, oldest first."""
         found = [RecentError(*slot.get()) for slot in chain(*self._slots)]
         return sorted((record for record in found if record.at), key=lambda record: record.at)[-MAX_RECENT_ERRORS:]

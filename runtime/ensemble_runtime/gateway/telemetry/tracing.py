@@ -1,4 +1,4 @@
-"""Requests that belong to a trace, from their head to their answer."""
+"""Request tracing: sampling, context propagation, and the timing of each member."""
 
 from __future__ import annotations
 
@@ -24,27 +24,27 @@ Attributes: TypeAlias = Mapping[str, str | int | float | Sequence[str]]
 
 
 class TraceExporter(Protocol):
-    """Where traces of finished requests go; never waits."""
+    """Receives the traces of finished requests."""
 
     def put(self, trace: RequestTrace) -> None:
-        """Take a trace to which nothing is added any more."""
+        """Accept a completed trace without blocking."""
 
     def stop(self, seconds: float) -> None:
-        """Send what there is, for so long at the most."""
+        """Flush the pending traces for at most `seconds`."""
 
 
 class Tracer:
-    """Finds the requests that belong to a trace, and begins one for some of the others."""
+    """Continues incoming traces, and samples new ones for requests without a parent."""
 
     def __init__(self, config: RuntimeConfig, exporter: TraceExporter | None) -> None:
-        """`exporter`: None where contexts only go through to shards."""
+        """`exporter` is None if contexts are only propagated to shards."""
         tracing = config.serving.tracing
         self._sample_ratio = tracing.share if tracing is not None else 0.0
         self._exporter = exporter
         self._is_shard = config.shard is not None
 
     def begin(self, headers: Mapping[str, str] | None) -> RequestTrace | None:
-        """The trace of a request with these headers, their names in lower case; None if it has none."""
+        """Start a request's trace from its lower-case headers, or return None if it is not traced."""
         if self._is_shard:
             parents = extract_batch_contexts(headers) if headers else ()
             return RequestTrace(parents[0], parents, self._exporter) if parents and self._exporter else None
@@ -59,25 +59,25 @@ class Tracer:
         return RequestTrace(own, (parent,), self._exporter)
 
     def stop(self, seconds: float) -> None:
-        """See `Collector.stop`."""
+        """Flush the exporter for at most `seconds`."""
         if self._exporter is not None:
             self._exporter.stop(seconds)
 
 
 class RequestTrace:
-    """One request's; see `port.Trace`. What it notes is turned into spans elsewhere, once it is complete.
+    """The recorded events of one request, from which spans are built later. Implements `port.Trace`.
 
     Attributes:
-        context: The request's own span, or that of its parent where none is made.
-        parents: The spans that it belongs to: of a client's request one at the most, of a head's batch several.
-        began: CLOCK_MONOTONIC nanoseconds, as all times here.
-        ended: When it was answered, or given up.
-        status: Of its answer, as HTTP has it; 499: the client had gone.
-        error: Why there is no prediction.
-        rows: How many; 0 where it was refused before that was known.
-        missing: Members that are not in the answer, and why.
-        dispatches: When it was sent, and to which members.
-        batches: In which members had rows of it.
+        context: The request's own span, or its parent's if no span is recorded.
+        parents: The parent spans: at most one for a client's request, and several for a head's batch.
+        began: The start time. All times are CLOCK_MONOTONIC nanoseconds.
+        ended: The time of the response or cancellation.
+        status: The HTTP status, or 499 if the client disconnected.
+        error: The error message of a failed request.
+        rows: The number of rows, or 0 if the request failed before it was parsed.
+        missing: The reason for each member that is missing from the response.
+        dispatches: The time and the members of each dispatch.
+        batches: The batches that contained rows of the request.
     """
 
     __slots__ = (
@@ -128,34 +128,34 @@ class RequestTrace:
         self._export_if_complete()
 
     def end(self, status: int, request: InferRequest | None, error: RequestError | None) -> None:
-        """The request has been answered, or given up; it may have been refused before it was understood."""
+        """Record the end of the request. `request` is None if it failed before it was parsed."""
         self.ended, self.status = monotonic_ns(), status
         self.rows = 0 if request is None else request.rows
         self.error = "" if error is None else error.message
         self._export_if_complete()
 
     def _export_if_complete(self) -> None:
-        """Members may have rows of a request for longer than it waits for them, or be done before it is answered."""
+        """Export once the request has ended and its members have finished, which can happen in either order."""
         if self._exporter is not None and self.ended and not self._in_pipeline:
             self._exporter.put(self)
 
 
 @dataclass(frozen=True, slots=True)
 class MemberSpan:
-    """A member's part of a request; times are CLOCK_MONOTONIC nanoseconds."""
+    """One member's part in a request. Times are CLOCK_MONOTONIC nanoseconds."""
 
     member: str
     began: int
-    """When the request was sent to it."""
+    """When the request was dispatched to the member."""
     ended: int
-    """When its last rows were there, or the request was over without them."""
+    """When the member finished its last rows, or when the request ended without them."""
     attributes: Attributes
     error: str | None
-    """Why it is missing from the answer."""
+    """The reason why the member is missing from the response."""
 
 
 def build_member_spans(trace: RequestTrace) -> list[MemberSpan]:
-    """Of each member that was asked, in the order in which they were done."""
+    """Return a span for each dispatched member, in order of completion."""
     by_member: dict[str, list[MemberBatch]] = {member: [] for member in trace.missing}
     for batch in trace.batches:
         by_member.setdefault(batch.member, []).append(batch)
@@ -170,9 +170,9 @@ def _build_member_span(trace: RequestTrace, member: str, batches: list[MemberBat
 
 
 def _batch_attributes(sent: int, batches: list[MemberBatch]) -> Attributes:
-    """Where the time went: in the queue, with the batch on its way to the device, and on the device.
+    """Split a member's time into queueing, batch assembly and device time.
 
-    Of a request that needs several batches the first one waits in the queue, and the others' times add up.
+    If a request spans several batches, the queue time is that of the first, and the other times are summed.
     """
     if not batches:
         return {}

@@ -1,4 +1,4 @@
-"""What the page shows, in as few bytes as it takes: it asks every two seconds."""
+"""The web UI: a static page, and the status document that it polls every two seconds."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ensemble_runtime.gateway.telemetry.counters import LATENCY_BOUNDS_SECONDS
 
 @cache
 def load_page() -> tuple[bytes, str]:
-    """The page, and the Content-Security-Policy that lets it run nothing but its own script."""
+    """Return the page and a Content-Security-Policy that allows only its own inline script and style."""
     text = files(__name__).joinpath("page.html").read_text(encoding="utf-8")
     sources = {
         kind: " ".join(f"'sha256-{_csp_hash(part)}'" for part in re.findall(rf"<{tag}>(.*?)</{tag}>", text, re.DOTALL))
@@ -32,7 +32,7 @@ def _csp_hash(text: str) -> str:
 
 
 def build_status(service: InferenceService, health: Health) -> dict[str, Any]:
-    """Counters since the start, the state of each cell, and what failed last."""
+    """Return a compact document with the counters, the state of each cell, and recent errors."""
     counters, config = service.counters, service.config
     bounds = [*LATENCY_BOUNDS_SECONDS, None]
     return {
