@@ -1,4 +1,4 @@
-"""What the gateway alone costs: both lanes with an instant pipeline behind, against a bare aiohttp app on uvloop."""
+"""Gateway overhead: both HTTP lanes in front of a no-op pipeline, against a bare aiohttp application on uvloop."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MANY_ROWS, FEW_CONNECTIONS = 1024, 4
 
 
 def gateway_floor(effort: Effort) -> Report:
-    """Compare at 64 connections by answers a second, at 1 by the median latency, and by the bytes of large bodies."""
+    """Compare throughput at 64 connections, median latency at 1, and the bandwidth for large bodies."""
     row = np.random.default_rng(0).random((1, COLUMNS), dtype=np.float32)
     port = free_port()
     arguments = [str(Path(__file__).parent / "instant_gateway.py"), str(port)]
@@ -29,7 +29,7 @@ def gateway_floor(effort: Effort) -> Report:
         targets = {
             bare: infer(stack.enter_context(bare_application()), "tiny", row),
             "fast lane": fast,
-            # What is not plain goes to aiohttp, and this header is enough.
+            # This header is enough to select the aiohttp lane.
             "aiohttp lane": replace(fast, headers=fast.headers | {"Content-Encoding": "identity"}),
         }
         for target in targets.values():

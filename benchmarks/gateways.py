@@ -1,4 +1,4 @@
-"""What a second gateway brings, or costs where there is no core for it: tiny members, one row a request."""
+"""Throughput and latency with several gateways, for tiny members and one row per request."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from serving import runtime
 MEMBERS = 4
 BATCHES = (1, 8, 64)
 CONNECTIONS = 64
-ASKED = {2: 1.8, 4: 3.2} if len(cores()) >= 8 else {2: 0.98}
-"""By the number of gateways, so many times the requests a second of one."""
-GATEWAYS = (1, *ASKED)
+TARGET_SPEEDUP = {2: 1.8, 4: 3.2} if len(cores()) >= 8 else {2: 0.98}
+"""The target throughput relative to one gateway, by number of gateways."""
+GATEWAYS = (1, *TARGET_SPEEDUP)
 THREADS = 2 if len(cores()) >= 8 else 1
-"""Of the client, which must not be what limits four gateways."""
+"""Load generator threads: enough to saturate four gateways."""
 
 
 def gateways(effort: Effort) -> Report:
-    """Compare at 64 connections by answers a second, and at 1 by the median latency."""
+    """Compare throughput at 64 connections and median latency at 1."""
     row = np.random.default_rng(0).random((1, PIXELS), dtype=np.float32)
     with fresh_profiles(), ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -60,7 +60,7 @@ def gateways(effort: Effort) -> Report:
 
 
 def _gain(count: int, times: float) -> str:
-    return f"{times:.2f}" + (f" ({verdict(times, ASKED[count])})" if count in ASKED else "")
+    return f"{times:.2f}" + (f" ({verdict(times, TARGET_SPEEDUP[count])})" if count in TARGET_SPEEDUP else "")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""gRPC beside Triton's: the same tiny members, one row a request, at 1 and at 64 connections."""
+"""gRPC performance against Triton, with the same tiny members and one row per request, at 1 and 64 connections."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ PEER = "Triton 2.51, Python backend"
 
 
 def beside_triton(effort: Effort) -> Report:
-    """Compare answers a second, the processor's time for each, and the median latency."""
+    """Compare throughput, CPU time per request and median latency."""
     row = np.random.default_rng(0).random((1, PIXELS), dtype=np.float32)
     with fresh_profiles(), ExitStack() as stack:
         paths = tiny_onnx(Path(stack.enter_context(tempfile.TemporaryDirectory())), MEMBERS)
@@ -39,7 +39,7 @@ def beside_triton(effort: Effort) -> Report:
             "ensemble, members on one core": on_one_core("tiny", paths, TINY_INPUT),
         }.items():
             port = free_port()
-            _, parent = stack.enter_context(runtime(_speaking(config, port)))
+            _, parent = stack.enter_context(runtime(_with_grpc_port(config, port)))
             targets[side] = infer(port, psutil.Process(parent.pid), "tiny", row)
         loads: dict[tuple[str, int], list[GrpcLoad]] = {}
 
@@ -63,7 +63,7 @@ def beside_triton(effort: Effort) -> Report:
     )  # fmt: skip
 
 
-def _speaking(config: RuntimeConfig, port: int) -> RuntimeConfig:
+def _with_grpc_port(config: RuntimeConfig, port: int) -> RuntimeConfig:
     return config.model_copy(update={"serving": config.serving.model_copy(update={"grpc_port": port})})
 
 

@@ -1,4 +1,4 @@
-"""Load on a gRPC server: one request again and again, sent by h2load, which knows HTTP/2 and nothing of gRPC."""
+"""gRPC load generation with h2load, which repeats one pre-framed request over HTTP/2."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from serving import processor_seconds
 from ensemble_runtime.gateway.grpc.messages import INFERENCE_SERVICE, message_class
 
 WARM = 1
-"""Seconds before those that count."""
+"""Warm-up seconds before the measurement."""
 
 
 @dataclass(frozen=True)
 class GrpcTarget:
-    """A server and the one request that it gets."""
+    """A server and the request to send to it."""
 
     port: int
     process: psutil.Process
@@ -32,16 +32,16 @@ class GrpcTarget:
 
 @dataclass(frozen=True)
 class GrpcLoad:
-    """What h2load saw, and what the server's processes took for it."""
+    """The results of one h2load run."""
 
     per_second: float
     p50_ms: float
     cpu_us: float
-    """Of all processes, a request."""
+    """CPU time per request, summed over the server's processes."""
 
 
 def infer(port: int, process: psutil.Process, model: str, rows: NDArray[np.float32]) -> GrpcTarget:
-    """A `ModelInfer` with one raw input `x`."""
+    """Build a `ModelInfer` request with one raw input `x`."""
     request = message_class("inference.ModelInferRequest")(model_name=model, raw_input_contents=[rows.tobytes()])
     request.inputs.add(name="x", datatype="FP32", shape=rows.shape)
     message = request.SerializeToString()
@@ -49,10 +49,10 @@ def infer(port: int, process: psutil.Process, model: str, rows: NDArray[np.float
 
 
 def h2load(target: GrpcTarget, connections: int, seconds: float) -> GrpcLoad:
-    """Load a server from one thread; each connection has one request on its way at any time.
+    """Load a server from one thread, with one request in flight per connection.
 
     Raises:
-        RuntimeError: an answer was missing, or there is no h2load.
+        RuntimeError: A request failed, or h2load is not installed.
     """
     if shutil.which("h2load") is None:
         raise RuntimeError("h2load is not installed; on Debian: apt-get install nghttp2-client")

@@ -1,4 +1,4 @@
-"""The gateway with nothing behind it: a pipeline that answers at once, so that what is measured is the gateway."""
+"""A gateway in front of a no-op pipeline, for measuring the gateway alone."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from ensemble_runtime.supervise.listeners import Listeners
 
 ROWS = 4096
 AREA_ROWS = 65_536
-"""More than the processor's cache holds, as in an arena with many requests."""
+"""Larger than the CPU cache, like an arena under load."""
 COLUMNS = 784
 CLASSES = 10
 
 
 class InstantLease:
-    """Rows of the one input; the outputs are zeros."""
+    """A lease of the single input, whose outputs are zeros."""
 
     __slots__ = ("_data", "rows")
 
@@ -35,24 +35,24 @@ class InstantLease:
         self.rows = rows
 
     def input(self, index: int) -> memoryview:
-        """All rows."""
+        """Return the input rows."""
         return self._data[: self.rows * COLUMNS * 4]
 
     def output(self, index: int) -> NDArray[Any]:
-        """The combined output."""
+        """Return the combined output."""
         return OUTPUTS[: self.rows]
 
     def member_output(self, member: str, index: int) -> NDArray[Any]:
-        """A member's output."""
+        """Return a member's output."""
         return OUTPUTS[: self.rows]
 
     def disagreement(self) -> dict[str, NDArray[np.float32]]:
-        """None is offered."""
+        """Return no signals."""
         return {}
 
 
 class InstantPipeline:
-    """Answers in the next turn of the event loop."""
+    """Completes each request in the next event loop iteration."""
 
     def __init__(self, config: RuntimeConfig) -> None:
         self.config = config
@@ -63,26 +63,26 @@ class InstantPipeline:
         self._next = 0
 
     def lease(self, rows: int, shapes: Sequence[tuple[int, ...]]) -> InstantLease:
-        """There is always room: requests get the rows one after the other, whoever has them."""
+        """Hand out consecutive rows, even if they are still in use."""
         self.in_flight += 1
         first = self._next if self._next + rows <= AREA_ROWS else 0
         self._next = first + rows
         return InstantLease(self._data[first * COLUMNS * 4 :], rows)
 
     def submit(self, lease: InstantLease, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
-        """The answer is there already."""
+        """Complete the request without computing anything."""
         self._loop.call_soon(done, COMPLETE)
 
     def cancel(self, lease: InstantLease) -> None:
-        """The client has gone."""
+        """End a canceled request."""
         self.in_flight -= 1
 
     def release(self, lease: InstantLease) -> None:
-        """The answer is out."""
+        """End a completed request."""
         self.in_flight -= 1
 
     def health(self) -> Health:
-        """Always ready."""
+        """Report readiness."""
         return Health(True, "", (), {"gateway": os.getpid()}, {})
 
 
@@ -90,7 +90,7 @@ OUTPUTS = np.zeros((ROWS, CLASSES), np.float32)
 
 
 def config() -> RuntimeConfig:
-    """One member, which no process runs."""
+    """Return a configuration with one member that never runs."""
     model = {"uri": "file://./none.onnx", "format": "ONNX"}
     return RuntimeConfig.model_validate(
         {

@@ -1,4 +1,4 @@
-"""How long small requests wait for somebody else's long ones, of each kind that there is."""
+"""Head-of-line blocking: the latency of small requests while another client sends large ones."""
 
 from __future__ import annotations
 
@@ -29,36 +29,36 @@ from ensemble_runtime.util.wire_elements import encode_texts
 
 MOST_ROWS = 4096
 TARGET = 50.0
-"""Milliseconds that nobody's request may keep others waiting."""
+"""The longest acceptable latency of a small request, in milliseconds."""
 WARM = 1.0
 TEXTS = 64
 
 
 @dataclass(frozen=True)
-class Long:
-    """Requests that are sent one after the other, and the status that they get; 0: over gRPC."""
+class LargeRequest:
+    """A large request to repeat, and its expected HTTP status, or 0 for gRPC."""
 
     target: Target
     status: int = 200
 
 
-Kinds: TypeAlias = tuple[Target, Mapping[str, Long | None]]
-"""A short request, and the long ones beside it."""
+Kinds: TypeAlias = tuple[Target, Mapping[str, LargeRequest | None]]
+"""A small request, and the large requests to run concurrently with it."""
 
 
 def waits(effort: Effort) -> Report:
-    """The longest time that a request of one row took beside each kind."""
+    """Measure the maximum latency of a one-row request during each kind of large request."""
     table = []
     for inputs, outputs, kinds in (
-        (_tensor("x", "FP32", [PIXELS]), _tensor("y", "FP32", [CLASSES]), _of_pixels),
-        (_tensor("x", "FP32", [1]), _tensor("y", "FP32", [PIXELS]), _of_answers),
-        (_tensor("x", "BYTES", [TEXTS]) | {"maxBytes": 64}, _tensor("y", "FP32", [CLASSES]), _of_texts),
+        (_tensor("x", "FP32", [PIXELS]), _tensor("y", "FP32", [CLASSES]), _large_inputs),
+        (_tensor("x", "FP32", [1]), _tensor("y", "FP32", [PIXELS]), _large_outputs),
+        (_tensor("x", "BYTES", [TEXTS]) | {"maxBytes": 64}, _tensor("y", "FP32", [CLASSES]), _large_texts),
     ):
         config = _config(free_port(), inputs, outputs)
         rows = min(MOST_ROWS, queue_rows(config))
         with runtime(config) as (base, _), ProcessPoolExecutor(2, get_context("spawn")) as pool:
             small, long = kinds(base, f"127.0.0.1:{config.serving.grpc_port}", rows)
-            table += [_beside(kind, one, small, pool, effort) for kind, one in long.items()]
+            table += [_measure(kind, one, small, pool, effort) for kind, one in long.items()]
     return Report(
         "A member that takes no time, so that only the way in counts. One client asks for one "
         f"row at a time for {effort.rounds * effort.seconds:g} s, while another sends long requests of {MOST_ROWS:,} "
@@ -68,11 +68,11 @@ def waits(effort: Effort) -> Report:
     )
 
 
-def _beside(kind: str, long: Long | None, small: Target, pool: Executor, effort: Effort) -> list[str]:
+def _measure(kind: str, long: LargeRequest | None, small: Target, pool: Executor, effort: Effort) -> list[str]:
     seconds = effort.rounds * effort.seconds
     sent = None if long is None else pool.submit(_send, long, seconds + 2 * WARM)
     time.sleep(WARM)
-    took = pool.submit(_ask, small, seconds).result()
+    took = pool.submit(_send_small, small, seconds).result()
     size = f"{len(long.target.body) / 2**20:.1f}" if long else ""
     count = f"{sent.result():,}" if sent else ""
     longest = f"{max(took):.0f} ({verdict(max(took), TARGET, at_most=True)})"
@@ -100,32 +100,32 @@ def _config(grpc_port: int, inputs: dict[str, Any], outputs: dict[str, Any]) -> 
     )
 
 
-def _of_pixels(base: str, grpc: str, rows: int) -> Kinds:
+def _large_inputs(base: str, grpc: str, rows: int) -> Kinds:
     pixels = np.random.default_rng(0).random((rows, PIXELS), dtype=np.float32)
     binary, text = infer(base, "tiny", pixels), _json(pixels.round(4))
     bomb = b'{"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 784], "data": [' + b"[]," * (20 << 20)
     coded = {"Content-Encoding": "gzip"}
     return infer(base, "tiny", pixels[:1]), {
         "nothing": None,
-        "binary": Long(binary),
-        "JSON": Long(Target(binary.url, {}, text)),
-        "JSON in gzip": Long(Target(binary.url, coded, gzip.compress(text, 1))),
-        "60 MiB of `[],` in gzip": Long(Target(binary.url, coded, gzip.compress(bomb, 9)), 400),
-        "gRPC": Long(Target(grpc, {}, pixels.tobytes()), 0),
+        "binary": LargeRequest(binary),
+        "JSON": LargeRequest(Target(binary.url, {}, text)),
+        "JSON in gzip": LargeRequest(Target(binary.url, coded, gzip.compress(text, 1))),
+        "60 MiB of `[],` in gzip": LargeRequest(Target(binary.url, coded, gzip.compress(bomb, 9)), 400),
+        "gRPC": LargeRequest(Target(grpc, {}, pixels.tobytes()), 0),
     }
 
 
-def _of_answers(base: str, grpc: str, rows: int) -> Kinds:
+def _large_outputs(base: str, grpc: str, rows: int) -> Kinds:
     numbers = np.random.default_rng(0).random((rows, 1), dtype=np.float32)
     small = infer(base, "tiny", numbers[:1])
     asked = Target(small.url, {}, _json(numbers))
     return small, {
-        f"answers of {PIXELS} numbers a row in JSON": Long(asked),
-        "the same in gzip": Long(Target(small.url, {"Accept-Encoding": "gzip"}, asked.body)),
+        f"answers of {PIXELS} numbers a row in JSON": LargeRequest(asked),
+        "the same in gzip": LargeRequest(Target(small.url, {"Accept-Encoding": "gzip"}, asked.body)),
     }
 
 
-def _of_texts(base: str, grpc: str, rows: int) -> Kinds:
+def _large_texts(base: str, grpc: str, rows: int) -> Kinds:
     url = infer(base, "tiny", np.zeros((1, 1), np.float32)).url
 
     def binary(count: int) -> Target:
@@ -134,15 +134,15 @@ def _of_texts(base: str, grpc: str, rows: int) -> Kinds:
         head = json.dumps({"inputs": [tensor]}).encode()
         return Target(url, {"Inference-Header-Content-Length": str(len(head))}, head + body)
 
-    return binary(1), {f"{TEXTS} texts a row": Long(binary(rows))}
+    return binary(1), {f"{TEXTS} texts a row": LargeRequest(binary(rows))}
 
 
 def _json(rows: NDArray[Any]) -> bytes:
     return json.dumps({"inputs": [_tensor("x", "FP32", [*rows.shape]) | {"data": rows.ravel().tolist()}]}).encode()
 
 
-def _send(long: Long, seconds: float) -> int:
-    """Send long requests for so many seconds; returns how many there were."""
+def _send(long: LargeRequest, seconds: float) -> int:
+    """Send large requests for `seconds`, and return their number."""
     if long.status:
         return len(_repeated(long.target, long.status, seconds))
     rows = np.frombuffer(long.target.body, np.float32).reshape(-1, PIXELS)
@@ -152,7 +152,7 @@ def _send(long: Long, seconds: float) -> int:
         return len(_timed(lambda: client.infer("tiny", [tensor]), seconds))
 
 
-def _ask(target: Target, seconds: float) -> list[float]:
+def _send_small(target: Target, seconds: float) -> list[float]:
     return _repeated(target, 200, seconds)
 
 
@@ -171,7 +171,7 @@ def _repeated(target: Target, status: int, seconds: float) -> list[float]:
 
 
 def _timed(call: Callable[[], object], seconds: float) -> list[float]:
-    """The milliseconds of each call within so many seconds."""
+    """Repeat `call` for `seconds`, and return each duration in milliseconds."""
     took, end = [], time.perf_counter() + seconds
     while (begin := time.perf_counter()) < end:
         call()

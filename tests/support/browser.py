@@ -1,4 +1,4 @@
-"""A headless Chromium, asked by the DevTools protocol."""
+"""A headless Chromium, driven through the DevTools protocol."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ QUIET = (
 
 
 class Browser:
-    """One page; a context manager."""
+    """A context manager for a browser with one tab."""
 
     def __init__(self, program: str, folder: Path) -> None:
-        root = ["--no-sandbox"] if os.geteuid() == 0 else []  # as root Chromium starts no other way
+        root = ["--no-sandbox"] if os.geteuid() == 0 else []  # required when running as root
         command = [program, *QUIET, *root, f"--user-data-dir={folder}", "about:blank"]
         self._process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         self._port = folder / "DevToolsActivePort"
@@ -51,7 +51,7 @@ class Browser:
         self._process.wait(PATIENCE)
 
     def open(self, url: str, width: int = 1000, *, dark: bool = False) -> None:
-        """Go to a page, in a window of this width."""
+        """Navigate to `url` in a window of the given width."""
         size = {"width": width, "height": 800, "deviceScaleFactor": 1, "mobile": False}
         scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
         self.ask("Emulation.setDeviceMetricsOverride", **size)
@@ -59,13 +59,13 @@ class Browser:
         self.ask("Page.navigate", url=url)
 
     def run(self, script: str) -> Any:
-        """The value of an expression."""
+        """Evaluate a JavaScript expression and return its value."""
         answer = self.ask("Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True)
         assert "exceptionDetails" not in answer, answer
         return answer["result"].get("value")
 
     def shows(self, *words: str, where: str = "body") -> str:
-        """Wait until some part of the page shows all of these; returns its text."""
+        """Wait until the element `where` contains all `words`, and return its text."""
         script = f"document.querySelector({json.dumps(where)})?.innerText ?? ''"
         self._wait(lambda: all(word in self.run(script) for word in words), f"{words} in {where}")
         return str(self.run(script))
@@ -77,18 +77,18 @@ class Browser:
         self.ask("DOM.setFileInputFiles", nodeId=node, files=[str(file)])
 
     def picture(self, file: Path) -> None:
-        """What is seen, as PNG."""
+        """Save a PNG screenshot."""
         file.write_bytes(b64decode(self.ask("Page.captureScreenshot", captureBeyondViewport=True)["data"]))
 
     def ask(self, method: str, **parameters: Any) -> Any:
-        """One command of the protocol, to the page."""
+        """Send one DevTools command to the tab."""
         return self._ask(method, self._session, **parameters)
 
     def _ask(self, method: str, session: dict[str, str] | None = None, **parameters: Any) -> Any:
         self._asked += 1
         self._socket.send(json.dumps({"id": self._asked, "method": method, "params": parameters, **(session or {})}))
         while (answer := json.loads(self._socket.recv())).get("id") != self._asked:
-            pass  # events
+            pass  # skip events
         assert "error" not in answer, answer
         return answer["result"]
 

@@ -1,4 +1,4 @@
-"""An OpenTelemetry collector on this machine: takes what comes over HTTP, and keeps the spans."""
+"""A local OpenTelemetry collector that stores the spans it receives over HTTP."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 
 @dataclass(frozen=True)
 class Span:
-    """One span as it came, ids in hexadecimal digits."""
+    """A received span, with hexadecimal IDs."""
 
     service: str
     name: str
@@ -30,7 +30,7 @@ class Span:
 
 
 class Collector:
-    """What has come so far."""
+    """Stores the received spans."""
 
     def __init__(self, url: str) -> None:
         self.url = url
@@ -43,7 +43,7 @@ class Collector:
             self._came.notify_all()
 
     def trace(self, trace_id: str, count: int, seconds: float = 60) -> dict[str, Span]:
-        """The spans of a trace, once there are so many, by the path of their names."""
+        """Wait for `count` spans of a trace, and return them keyed by the path of their names."""
 
         def found() -> list[Span]:
             return [span for span in self._spans if span.trace_id == trace_id]
@@ -92,7 +92,7 @@ def _plain(value: Any) -> Any:
 
 @contextmanager
 def collecting(address: str = "127.0.0.1") -> Iterator[Collector]:
-    """A collector that listens on a port of its own."""
+    """Run a collector on a free port."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:

@@ -1,4 +1,4 @@
-"""Trace contexts are read as W3C Trace Context has them; anything else counts as absent."""
+"""Parsing of W3C Trace Context headers. Malformed headers count as absent."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ids = st.tuples(st.integers(1, 2**128 - 1), st.integers(1, 2**64 - 1), st.boolea
 
 
 @given(ids, st.text("abc=,@1 ", max_size=MAX_TRACESTATE_BYTES))
-def test_what_is_written_is_read(found: tuple[int, int, bool], state: str) -> None:
+def test_context_round_trips(found: tuple[int, int, bool], state: str) -> None:
     context = TraceContext(f"{found[0]:032x}", f"{found[1]:016x}", found[2], state.strip())
     assert parse_trace_context(str(context), state) == context
 
@@ -43,33 +43,33 @@ def test_what_is_written_is_read(found: tuple[int, int, bool], state: str) -> No
         f"00-{TRACE}-{SPAN}-01\nx: 1",
     ],
 )
-def test_what_is_none_counts_as_absent(parent: str) -> None:
+def test_malformed_traceparent_counts_as_absent(parent: str) -> None:
     assert parse_trace_context(parent) is None
 
 
-def test_later_versions_may_say_more() -> None:
+def test_future_version_may_have_extra_fields() -> None:
     assert parse_trace_context(f"01-{TRACE}-{SPAN}-03-more") == TraceContext(TRACE, SPAN, sampled=True)
     assert parse_trace_context(f" 00-{TRACE}-{SPAN}-02 ") == TraceContext(TRACE, SPAN, sampled=False)
 
 
 @pytest.mark.parametrize("state", ["a" * (MAX_TRACESTATE_BYTES + 1), "a=1\r\nx: 1", "a=é"])
-def test_a_state_that_cannot_go_on_is_dropped(state: str) -> None:
+def test_invalid_tracestate_is_dropped(state: str) -> None:
     assert parse_trace_context(f"00-{TRACE}-{SPAN}-01", state) == TraceContext(TRACE, SPAN, sampled=True)
 
 
 @given(st.text(max_size=200))
-def test_any_text_is_a_context_or_none(text: str) -> None:
+def test_arbitrary_text_parses_or_returns_none(text: str) -> None:
     found = parse_trace_context(text, text)
     assert found is None or parse_trace_context(str(found)) is not None
 
 
-def test_of_a_batch_only_so_many_are_followed() -> None:
+def test_batch_contexts_are_limited() -> None:
     contexts = [TraceContext(new_trace_id(), new_span_id(), sampled=True) for _ in range(MAX_TRACES_PER_BATCH + 5)]
     text = ",".join(["nonsense", *map(str, contexts)])
     assert extract_batch_contexts({BATCH_TRACES_HEADER: text}) == tuple(contexts[: MAX_TRACES_PER_BATCH - 1])
     assert extract_batch_contexts({}) == ()
 
 
-def test_members_of_a_request_have_spans_of_their_own() -> None:
+def test_member_span_ids_are_distinct() -> None:
     spans = {member_span_id(request, member) for request in (SPAN, SPAN[::-1]) for member in ("a", "b", "ab")}
     assert len(spans) == 6 and all(parse_trace_context(f"00-{TRACE}-{span}-01") for span in spans)

@@ -1,4 +1,4 @@
-"""A real pipeline over numpy arrays in the test's own process, behind the real gateway on a real socket."""
+"""Fixtures that run the real gateway on a real socket, in front of a fake pipeline of numpy arrays."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ DIGEST = "0" * 64
 
 
 def make_config(**changes: Any) -> RuntimeConfig:
-    """Three members a, b, c over one FP32 input `x` of four columns; outputs mirror inputs."""
+    """Return a configuration with members a, b and c and one FP32 input `x` of width 4. Outputs mirror inputs."""
     tensors = changes.pop("tensors", [{"name": "x", "datatype": "FP32", "shape": [4]}])
     members = changes.pop("members", ["a", "b", "c"])
     model = {"uri": "file://./model.onnx", "format": "ONNX", "sha256": DIGEST}
@@ -58,7 +58,7 @@ def make_config(**changes: Any) -> RuntimeConfig:
 
 @dataclass(eq=False)
 class ArrayLease:
-    """Rows as plain arrays. Member k's outputs are the inputs, plus k where they are floats."""
+    """A lease backed by arrays. Member k returns its inputs, plus k for float tensors."""
 
     config: RuntimeConfig
     rows: int
@@ -90,7 +90,7 @@ class ArrayLease:
 
 
 class ArrayPipeline:
-    """The pipeline's port with members that can be slow, fail or hang, as a test says."""
+    """A fake pipeline whose members can be made slow or failing."""
 
     def __init__(self, config: RuntimeConfig) -> None:
         self.config = config
@@ -99,7 +99,7 @@ class ArrayPipeline:
         self.delays: dict[str, float] = {}
         self.failing: dict[str, str] = {}
         self.reason = ""
-        self.room = True
+        self.has_capacity = True
         self.seen: list[RequestOptions] = []
         self.health_calls = 0
         self.cascade: CascadeStatus | None = None
@@ -107,7 +107,7 @@ class ArrayPipeline:
     def lease(self, rows: int, shapes: Sequence[tuple[int, ...]]) -> ArrayLease:
         if rows > self.max_rows:
             raise RequestTooLargeError("too many rows")
-        if not self.room:
+        if not self.has_capacity:
             raise OverloadedError("the queue is full", 2.5)
         self.in_flight += 1
         return ArrayLease(self.config, rows, shapes)
@@ -169,7 +169,7 @@ class ArrayPipeline:
 
 @dataclass
 class Response:
-    """What came back over a socket."""
+    """A parsed HTTP response."""
 
     status: int
     headers: dict[str, str]
@@ -186,33 +186,33 @@ class Response:
 
 
 class Wire:
-    """A raw connection: says bytes as they are, hears one response at a time."""
+    """A raw connection that sends bytes verbatim and reads one response at a time."""
 
     def __init__(self, address: tuple[str, int]) -> None:
         self.socket = socket.create_connection(address, timeout=20)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._heard = self.socket.makefile("rb")
+        self._reader = self.socket.makefile("rb")
 
-    def say(self, data: bytes) -> None:
+    def send(self, data: bytes) -> None:
         self.socket.sendall(data)
 
-    def hear(self) -> Response | None:
-        """The next response; None if the server has closed the connection."""
-        line = self._heard.readline()
+    def receive(self) -> Response | None:
+        """Return the next response, or None if the server has closed the connection."""
+        line = self._reader.readline()
         if not line:
             return None
         assert line.startswith((b"HTTP/1.1 ", b"HTTP/1.0 ")), line
         status = int(line.split()[1])
         headers: dict[str, str] = {}
-        while (field_line := self._heard.readline()) not in (b"\r\n", b""):
+        while (field_line := self._reader.readline()) not in (b"\r\n", b""):
             name, _, value = field_line.decode().partition(":")
             headers[name.strip().lower()] = value.strip()
         if status == 100:
             return Response(status, headers, b"")
-        return Response(status, headers, self._heard.read(int(headers.get("content-length", "0"))))
+        return Response(status, headers, self._reader.read(int(headers.get("content-length", "0"))))
 
     def close(self) -> None:
-        self._heard.close()
+        self._reader.close()
         self.socket.close()
 
 
@@ -233,7 +233,7 @@ class Served:
             yield wire
 
     def head(self, body: bytes, lane: str = "fast", *, path: str | None = None, **headers: Any) -> bytes:
-        """The head of a POST; the aiohttp lane is chosen by a header that the fast lane does not serve."""
+        """Build the headers of a POST. The aiohttp lane is selected with a header that the fast lane rejects."""
         fields = {"Host": self.url, "Content-Length": len(body)}
         if lane == "aiohttp":
             fields["Content-Encoding"] = "identity"
@@ -242,7 +242,7 @@ class Served:
         return "\r\n".join((*lines, "", "")).encode()
 
     def post(self, body: bytes, lane: str = "fast", *, path: str | None = None, **headers: Any) -> Response:
-        """One POST on a connection of its own."""
+        """Send one POST on a new connection."""
         return self.exchange(self.head(body, lane, path=path, **headers) + body)
 
     def post_json(self, document: object, lane: str = "fast", **headers: Any) -> Response:
@@ -258,13 +258,13 @@ class Served:
 
     def exchange(self, data: bytes) -> Response:
         with self.wire() as wire:
-            wire.say(data)
-            response = wire.hear()
+            wire.send(data)
+            response = wire.receive()
             assert response is not None, "the server closed the connection without a word"
             return response
 
     def idle(self) -> bool:
-        """Wait, for some seconds at the most, until no request holds a lease."""
+        """Wait a few seconds at most until no request holds a lease."""
         waiter = threading.Event()
         for _ in range(500):
             if self.pipeline.in_flight == 0:
@@ -275,7 +275,7 @@ class Served:
 
 @contextmanager
 def running(config: RuntimeConfig) -> Iterator[Served]:
-    """A gateway in a thread with an event loop of its own."""
+    """Run a gateway on its own event loop in a thread."""
     sock = socket.create_server(("127.0.0.1", 0))
     address = sock.getsockname()
     pipeline = ArrayPipeline(config)
@@ -285,7 +285,7 @@ def running(config: RuntimeConfig) -> Iterator[Served]:
     stopping = asyncio.Event()
 
     def stop() -> None:
-        # Once it has ended, its loop is closed.
+        # The loop is closed if the gateway has already stopped.
         with suppress(RuntimeError):
             loop.call_soon_threadsafe(stopping.set)
 
@@ -311,20 +311,20 @@ Starter = Callable[..., Served]
 
 @pytest.fixture
 def start() -> Iterator[Starter]:
-    """Start a gateway whose configuration differs from the usual one as the arguments say."""
+    """Return a function that starts a gateway with overrides to the default configuration."""
     with ExitStack() as stack:
         yield lambda **changes: stack.enter_context(running(make_config(**changes)))
 
 
 @pytest.fixture
 def served(start: Starter) -> Served:
-    """A gateway over three members, one FP32 input `x` and one output `y` of four columns."""
+    """A gateway with the default configuration."""
     return start()
 
 
 @pytest.fixture(params=["fast", "aiohttp"])
 def lane(request: pytest.FixtureRequest) -> str:
-    """Which lane a request takes."""
+    """The HTTP lane under test."""
     return str(request.param)
 
 

@@ -1,6 +1,6 @@
-"""What KServe's client asks of a server; a process of its own, since it registers the same messages as Triton's.
+"""Exercises a server with KServe's client, in a separate process because its protobuf names clash with Triton's.
 
-`python kserve_client.py http URL` or `python kserve_client.py grpc ADDRESS`.
+Usage: `python kserve_client.py http URL` or `python kserve_client.py grpc ADDRESS`.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ VALUES = np.arange(8, dtype=np.float32).reshape(2, 4)
 
 
 async def over_http(url: str) -> None:
-    """Inference in JSON and binary both ways, health, and an error."""
+    """Check JSON and binary inference, health, and an error."""
     client = InferenceRESTClient(RESTConfig(protocol="v2", retries=0))
     for binary_in, binary_out in product((True, False), repeat=2):
         given = InferInput("x", [2, 4], "FP32")
         given.set_data_from_numpy(VALUES, binary_data=binary_in)
-        asked = [RequestedOutput("y", parameters={"binary_data": binary_out})]
-        request = InferRequest(model_name="digits", infer_inputs=[given], request_id="9", request_outputs=asked)
+        requested = [RequestedOutput("y", parameters={"binary_data": binary_out})]
+        request = InferRequest(model_name="digits", infer_inputs=[given], request_id="9", request_outputs=requested)
         response = await client.infer(url, request, model_name="digits")
         np.testing.assert_array_equal(response.outputs[0].as_numpy(), VALUES + 1)
         assert (response.id, response.model_name) == ("9", "digits")
@@ -46,7 +46,7 @@ async def over_http(url: str) -> None:
 
 
 async def over_grpc(address: str) -> None:
-    """Values one by one and raw, and readiness."""
+    """Check typed and raw contents, and readiness."""
     async with InferenceGRPCClient(address, timeout=20) as client:
         assert await client.is_server_ready()
         assert await client.is_model_ready("digits")

@@ -1,4 +1,4 @@
-"""Two gateways behind one port look like one, also while one of them dies."""
+"""Two gateways on one port behave as one server, even when one of them dies."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ CONNECTIONS = 4
 
 @pytest.fixture
 def server(serve: Callable[..., Any], quick_config: dict[str, Any]) -> Any:
-    """Its gateways share the port for gRPC as well."""
+    """A server with two gateways that also share the gRPC port."""
     (port,) = free_ports(1)
     serving = {"gateways": 2, "sharedMemory": True, "grpcPort": port}
     return serve({**quick_config, "serving": serving})
@@ -39,7 +39,7 @@ def server(serve: Callable[..., Any], quick_config: dict[str, Any]) -> Any:
 
 @pytest.fixture
 def connections(server: Any) -> Iterator[dict[str, list[http.client.HTTPConnection]]]:
-    """Open ones, by the role of the gateway that has them: the one that runs while the other is stopped."""
+    """Open connections by gateway role. Each set is opened while the other gateway is stopped."""
     host, port = server.address().split(":")
     with ExitStack() as stack:
         found = {}
@@ -48,7 +48,7 @@ def connections(server: Any) -> Iterator[dict[str, list[http.client.HTTPConnecti
             os.kill(server.pid(other), signal.SIGSTOP)
             try:
                 with ThreadPoolExecutor(CONNECTIONS) as pool:
-                    [*pool.map(ask, opened)]
+                    [*pool.map(infer, opened)]
             finally:
                 os.kill(server.pid(other), signal.SIGCONT)
             for one in opened:
@@ -57,8 +57,8 @@ def connections(server: Any) -> Iterator[dict[str, list[http.client.HTTPConnecti
         yield found
 
 
-def ask(connection: http.client.HTTPConnection, rows: int = 1) -> None:
-    """One request, whose answer must be right."""
+def infer(connection: http.client.HTTPConnection, rows: int = 1) -> None:
+    """Send one request and check its output."""
     values = np.random.default_rng().random((rows, 4), "f4")
     tensor = {"name": "x", "shape": [rows, 4], "datatype": "FP32", "data": values.tolist()}
     connection.request("POST", "/v2/models/ensemble/infer", json.dumps({"inputs": [tensor]}))
@@ -69,21 +69,21 @@ def ask(connection: http.client.HTTPConnection, rows: int = 1) -> None:
     np.testing.assert_allclose(np.reshape(body["outputs"][0]["data"], (rows, 3)), expected, rtol=1e-5)
 
 
-def test_one_dies_and_no_request_of_the_other_is_lost(server: Any, connections: dict[str, list[Any]]) -> None:
-    before = answered(server)
+def test_gateway_crash_loses_no_request_of_the_other(server: Any, connections: dict[str, list[Any]]) -> None:
+    before = count_successes(server)
     stop, counts = threading.Event(), dict.fromkeys(ROLES, 0)
 
-    def go_on(role: str, connection: http.client.HTTPConnection) -> None:
+    def send_until_stopped(role: str, connection: http.client.HTTPConnection) -> None:
         while not stop.is_set():
             try:
-                ask(connection, rows=1 + counts[role] % 9)
+                infer(connection, rows=1 + counts[role] % 9)
             except (ConnectionError, http.client.HTTPException):
                 assert role == ROLES[1], "this one's gateway lives"
                 return
             counts[role] += 1
 
     with ThreadPoolExecutor(8) as pool:
-        clients = [pool.submit(go_on, role, one) for role in ROLES for one in connections[role]]
+        clients = [pool.submit(send_until_stopped, role, one) for role in ROLES for one in connections[role]]
         try:
             server.until(lambda: min(counts.values()) > 20)
             pid = server.pid(ROLES[1])
@@ -95,20 +95,20 @@ def test_one_dies_and_no_request_of_the_other_is_lost(server: Any, connections: 
             stop.set()
         for client in clients:
             client.result(30)
-    # What the dead gateway had counted is not lost with it; it may have died before it sent its last answers.
-    assert 0 <= answered(server) - before - sum(counts.values()) <= 4
+    # The dead gateway's counts survive. It may have counted responses that it never sent.
+    assert 0 <= count_successes(server) - before - sum(counts.values()) <= 4
     server.until(lambda: [*server.metric("ensemble_inference_pending_request_count").values()] == [0])
 
 
-def answered(server: Any) -> float:
+def count_successes(server: Any) -> float:
     (count,) = server.metric("ensemble_inference_request_success_total").values()
     return float(count)
 
 
-def test_every_connection_tells_of_all_requests(server: Any, connections: dict[str, list[Any]]) -> None:
-    total = answered(server)
+def test_each_gateway_reports_total_counts(server: Any, connections: dict[str, list[Any]]) -> None:
+    total = count_successes(server)
     for role in ROLES:
-        ask(connections[role][0], rows=2)
+        infer(connections[role][0], rows=2)
     for role in ROLES:
         for path in ("/v2/models/ensemble/stats", "/v2/ensemble/status"):
             connections[role][0].request("GET", path)
@@ -119,7 +119,7 @@ def test_every_connection_tells_of_all_requests(server: Any, connections: dict[s
                 assert document["requests"] == total + 2
 
 
-def test_a_region_works_over_every_connection(server: Any, connections: dict[str, list[Any]]) -> None:
+def test_region_works_on_every_gateway(server: Any, connections: dict[str, list[Any]]) -> None:
     key = f"/ensembles-gateways-{os.getpid()}"
     made = shared.create_shared_memory_region("ours", key, 64)
     try:
@@ -142,18 +142,18 @@ def test_a_region_works_over_every_connection(server: Any, connections: dict[str
         shared.destroy_shared_memory_region(made)
 
 
-def test_each_serves_grpc_with_a_certificate(
+def test_each_gateway_serves_grpc_with_tls(
     serve: Callable[..., Any], quick_config: dict[str, Any], tmp_path: Path
 ) -> None:
     (port,), (made, key) = free_ports(1), certificate(tmp_path, "server", "IP:127.0.0.1")
     files = {"certificateFile": str(made), "keyFile": str(key)}
     server = serve({**quick_config, "serving": {"gateways": 2, "grpcPort": port, "tls": files}})
     host, own = server.address().split(":")
-    ssl.get_server_certificate((host, int(own)))  # it answers, and so does the port beside it
+    ssl.get_server_certificate((host, int(own)))  # gRPC starts before HTTPS
     tensor = tritonclient.grpc.InferInput("x", [1, 4], "FP32")
     tensor.set_data_from_numpy(np.ones((1, 4), "f4"))
-    said = [json.loads(line) for line in server.log.read_text().splitlines() if line.startswith("{")]
-    gateways = {entry["process"] for entry in said if entry["message"].startswith("gRPC of")}
+    entries = [json.loads(line) for line in server.log.read_text().splitlines() if line.startswith("{")]
+    gateways = {entry["process"] for entry in entries if entry["message"].startswith("gRPC of")}
     assert len(gateways) == len(ROLES)
     options = [("grpc.use_local_subchannel_pool", 1)]
 
@@ -177,9 +177,9 @@ def test_each_serves_grpc_with_a_certificate(
         np.testing.assert_allclose(output, [1 + np.arange(3) / 3], rtol=1e-6)
 
 
-def test_all_drain_on_sigterm(server: Any, connections: dict[str, list[Any]]) -> None:
+def test_all_gateways_drain_on_sigterm(server: Any, connections: dict[str, list[Any]]) -> None:
     for role in ROLES:
-        ask(connections[role][0])
+        infer(connections[role][0])
     with urllib.request.urlopen(f"http://{server.address()}/v2/health/ready", timeout=30) as answer:
         assert answer.status == 200
     server.process.send_signal(signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""Configurations of ensembles for the gateway's pure parts."""
+"""Configurations for the gateway's unit tests."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ensemble_runtime.config import RuntimeConfig
 
 @pytest.fixture
 def configure() -> Callable[..., RuntimeConfig]:
-    """Two members a and b and a shadow over the given tensors; outputs mirror inputs."""
+    """Return a builder of configurations with members a and b and a shadow. Outputs mirror inputs."""
 
     def build(inputs: list[dict[str, Any]] | None = None, **changes: Any) -> RuntimeConfig:
         inputs = inputs or [{"name": "x", "datatype": "FP32", "shape": [2]}]

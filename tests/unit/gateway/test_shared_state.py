@@ -1,4 +1,4 @@
-"""What clients see of one gateway holds for all of them."""
+"""Counters, client limits, regions and recent errors are shared between gateways."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def tables() -> Iterator[GatewayTables]:
 
 @pytest.fixture
 def regions(tables: GatewayTables) -> Iterator[list[SharedMemoryRegistry]]:
-    """Those of each gateway, and 8 bytes of shared memory."""
+    """One registry per gateway, and an 8-byte shared memory object."""
     file = Path("/dev/shm") / KEY
     file.write_bytes(b"12345678")
     found = [SharedMemoryRegistry(True, tables.regions) for _ in GATEWAYS]
@@ -40,7 +40,7 @@ def regions(tables: GatewayTables) -> Iterator[list[SharedMemoryRegistry]]:
     file.unlink()
 
 
-def test_counts_add_up(tables: GatewayTables) -> None:
+def test_counters_sum_over_gateways(tables: GatewayTables) -> None:
     counters = [RequestCounters("abc", SharedCounters(tables.requests, gateway)) for gateway in GATEWAYS]
     for rows, one in zip((2, 3), counters, strict=True):
         one.record_success(rows, 0, 0, 0)
@@ -52,7 +52,7 @@ def test_counts_add_up(tables: GatewayTables) -> None:
         assert one.last_inference_ms() == counters[0].last_inference_ms() > 0
 
 
-def test_a_clients_limit_is_one_over_all(tables: GatewayTables, tmp_path: Path) -> None:
+def test_client_limit_spans_gateways(tables: GatewayTables, tmp_path: Path) -> None:
     (tmp_path / "keys").write_text("ann=secret-of-ann\nbob=secret-of-bob\n")
     keys = ApiKeys(file=str(tmp_path / "keys"), max_requests=2)
     first, second = (ApiKeyStore(keys, tables.clients, gateway).by_name for gateway in GATEWAYS)
@@ -70,7 +70,7 @@ def test_a_clients_limit_is_one_over_all(tables: GatewayTables, tmp_path: Path) 
     assert (first["ann"].requests, first["ann"].in_flight) == (3, 0), "nobody waits at a gateway that has died"
 
 
-def test_a_region_is_known_to_all_whoever_hears_of_it(regions: list[SharedMemoryRegistry]) -> None:
+def test_region_is_visible_to_all_gateways(regions: list[SharedMemoryRegistry]) -> None:
     first, second = regions
     first.register("ours", KEY, 2, 6)
     read = bytearray(3)
@@ -86,7 +86,7 @@ def test_a_region_is_known_to_all_whoever_hears_of_it(regions: list[SharedMemory
         first.read(RegionSlice("ours", 0, 3), memoryview(read))
 
 
-def test_another_object_of_the_same_name_is_not_taken_for_the_region(regions: list[SharedMemoryRegistry]) -> None:
+def test_replaced_object_is_not_used_as_region(regions: list[SharedMemoryRegistry]) -> None:
     first, second = regions
     first.register("ours", KEY, 0, 8)
     file = Path("/dev/shm") / KEY
@@ -97,7 +97,7 @@ def test_another_object_of_the_same_name_is_not_taken_for_the_region(regions: li
         second.read(RegionSlice("ours", 0, 1), memoryview(bytearray(1)))
 
 
-def test_what_has_no_room_changes_nothing(regions: list[SharedMemoryRegistry]) -> None:
+def test_oversized_registration_changes_nothing(regions: list[SharedMemoryRegistry]) -> None:
     first, second = regions
     first.register("ours", KEY, 0, 8)
     with pytest.raises(RequestError, match="too long together"):
@@ -105,7 +105,7 @@ def test_what_has_no_room_changes_nothing(regions: list[SharedMemoryRegistry]) -
     assert [one["name"] for one in (*first.status(), *second.status())] == ["ours", "ours"]
 
 
-def test_the_latest_troubles_are_told_in_their_order_also_by_a_successor(tables: GatewayTables) -> None:
+def test_recent_errors_stay_ordered_across_restart(tables: GatewayTables) -> None:
     first, second = (RecentErrors(tables.troubles, gateway) for gateway in GATEWAYS)
     for number in range(14):
         (first if number % 3 else second).record(500, str(number))

@@ -1,4 +1,4 @@
-"""What is counted adds up, and reads as Prometheus and Triton's clients expect."""
+"""Request counters, and their Prometheus and Triton representations."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ HEALTH = Health(True, "", (CELL,), {"gateway": os.getpid()}, {"a": 3})
 
 
 @given(st.lists(st.tuples(st.integers(1, 100), st.lists(st.integers(0, 10**10), min_size=2, max_size=2)), max_size=20))
-def test_times_add_up_and_every_request_is_in_one_bucket(requests: list[tuple[int, list[int]]]) -> None:
+def test_durations_and_buckets_add_up(requests: list[tuple[int, list[int]]]) -> None:
     counters = RequestCounters(["a"])
     for rows, times in requests:
         submitted, finished = sorted(times)
@@ -33,7 +33,7 @@ def test_times_add_up_and_every_request_is_in_one_bucket(requests: list[tuple[in
     assert len(counters.buckets) == len(LATENCY_BOUNDS_SECONDS) + 1
 
 
-def test_failures_are_told_apart() -> None:
+def test_failures_are_counted_by_reason() -> None:
     counters = RequestCounters(["a", "b"])
     assert counters.last_inference_ms() == 0
     counters.record_failure(FailureReason.REJECTED, 0)
@@ -43,7 +43,7 @@ def test_failures_are_told_apart() -> None:
     assert counters.failed_ns > 0 and counters.last_inference_ms() > 0
 
 
-def test_shadows_are_told_by_what_they_can_be_told_by(configure: Callable[..., RuntimeConfig]) -> None:
+def test_shadow_metrics_include_only_available_measures(configure: Callable[..., RuntimeConfig]) -> None:
     shadows = (Agreement("new", 40, 38.5, None), Agreement("newer", 7, None, 0.25))
 
     class Pipeline:
@@ -54,8 +54,8 @@ def test_shadows_are_told_by_what_they_can_be_told_by(configure: Callable[..., R
             return replace(HEALTH, shadows=shadows)
 
     lines = render_metrics(Pipeline(), RequestCounters(["a"])).decode().splitlines()
-    told = [line.replace(',model="digits",version="3"', "") for line in lines if line.startswith("ensemble_shadow")]
-    assert told == [
+    reported = [line.replace(',model="digits",version="3"', "") for line in lines if line.startswith("ensemble_shadow")]
+    assert reported == [
         'ensemble_shadow_rows_total{member="new"} 40.0',
         'ensemble_shadow_rows_total{member="newer"} 7.0',
         'ensemble_shadow_agreeing_rows_total{member="new"} 38.5',
@@ -63,7 +63,7 @@ def test_shadows_are_told_by_what_they_can_be_told_by(configure: Callable[..., R
     ]
 
 
-def test_the_documents_describe_the_ensemble(configure: Callable[..., RuntimeConfig]) -> None:
+def test_metadata_describes_the_ensemble(configure: Callable[..., RuntimeConfig]) -> None:
     config = configure([{"name": "x", "datatype": "INT8", "shape": [-1, 2]}])
     metadata = documents.model_metadata(config)
     assert metadata["inputs"] == [{"name": "x", "datatype": "INT8", "shape": [-1, -1, 2]}]
@@ -74,21 +74,21 @@ def test_the_documents_describe_the_ensemble(configure: Callable[..., RuntimeCon
     assert words["instance_group"][0] == {"name": "a@gpu-0", "kind": "KIND_GPU", "count": 1}
 
 
-def test_the_index_leaves_out_what_is_not_ready_on_request(configure: Callable[..., RuntimeConfig]) -> None:
+def test_repository_index_filters_unready_model(configure: Callable[..., RuntimeConfig]) -> None:
     broken = Health(False, "no worker for a", (), {}, {})
     assert documents.repository_index(configure(), broken, only_ready=True) == []
     (entry,) = documents.repository_index(configure(), broken, only_ready=False)
     assert (entry["state"], entry["reason"]) == ("UNAVAILABLE", "no worker for a")
 
 
-def test_statistics_hold_the_cells_counters(configure: Callable[..., RuntimeConfig]) -> None:
+def test_statistics_include_cell_counters(configure: Callable[..., RuntimeConfig]) -> None:
     (stats,) = documents.model_statistics(configure(), RequestCounters(["a"]), HEALTH)["model_stats"]
     (cell,) = stats["cells"]
     assert (cell["name"], cell["execution_count"], cell["inference_count"]) == ("a@gpu-0", 10, 30)
     assert cell["compute_infer"] == {"count": 10, "ns": 500_000_000}
 
 
-def test_the_usage_of_a_process_is_its_own_and_none_when_it_is_gone() -> None:
+def test_process_usage_is_read_or_none_after_exit() -> None:
     usage = read_process_usage(os.getpid())
     assert usage is not None
     resident, seconds = usage

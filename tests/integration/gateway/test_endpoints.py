@@ -1,4 +1,4 @@
-"""Everything that is not inference: what is served, how it is, and what it has done."""
+"""The metadata, health, repository, statistics and metrics endpoints."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ INFER = {"inputs": [{"name": "x", "shape": [2, 4], "datatype": "FP32", "data": [
 
 
 @pytest.mark.parametrize("path", ["/v2", "/v2/"])
-def test_the_server_describes_itself(served: Any, path: str) -> None:
+def test_server_metadata(served: Any, path: str) -> None:
     document = served.get(path).json
     assert set(document) == {"name", "version", "extensions"}
     assert "binary_tensor_data" in document["extensions"]
 
 
 @pytest.mark.parametrize("version", ["", "/versions/3"])
-def test_the_model_describes_itself(served: Any, version: str) -> None:
+def test_model_metadata(served: Any, version: str) -> None:
     assert served.get(f"/v2/models/digits{version}").json == {
         "name": "digits",
         "versions": ["3"],
@@ -36,7 +36,7 @@ def test_the_model_describes_itself(served: Any, version: str) -> None:
     assert served.get("/v2/models").json == {"models": ["digits"]}
 
 
-def test_the_configuration_tells_how_long_variable_inputs_may_be(start: Any) -> None:
+def test_model_config_reports_max_length(start: Any) -> None:
     served = start(
         tensors=[
             {"name": "x0", "datatype": "FP32", "shape": [4]},
@@ -49,7 +49,7 @@ def test_the_configuration_tells_how_long_variable_inputs_may_be(start: Any) -> 
     assert result.requests
 
 
-def test_health_is_told_in_words_and_status(served: Any) -> None:
+def test_health_endpoints_report_status_and_reason(served: Any) -> None:
     assert served.get("/v2/health/live").json == {"live": True}
     response = served.get("/v2/health/ready")
     assert (response.status, response.json) == (200, {"live": True, "ready": True})
@@ -64,34 +64,34 @@ def test_health_is_told_in_words_and_status(served: Any) -> None:
 
 @pytest.mark.parametrize("suffix", ["", "/ready", "/config", "/stats"])
 @pytest.mark.parametrize("model", ["other", "digits/versions/4", "%2e%2e", "digits%00"])
-def test_unknown_models_and_versions_are_404(served: Any, model: str, suffix: str) -> None:
+def test_unknown_model_or_version_returns_404(served: Any, model: str, suffix: str) -> None:
     response = served.get(f"/v2/models/{model}{suffix}")
     assert response.status == 404
     assert response.json["error"]
 
 
 @pytest.mark.parametrize("path", ["/v2/models/other/infer", "/v2/models/digits/versions/4/infer"])
-def test_inference_of_unknown_models_is_404(served: Any, path: str) -> None:
+def test_inference_on_unknown_model_returns_404(served: Any, path: str) -> None:
     response = served.post(json.dumps(INFER).encode(), path=path)
     assert response.status == 404 and "unknown" in response.json["error"]
 
 
 @pytest.mark.parametrize("path", ["/v1/models/digits", "/v2/model", "/v2/models/digits/infer/more", "/favicon.ico"])
-def test_unknown_paths_are_404(served: Any, path: str) -> None:
+def test_unknown_path_returns_404(served: Any, path: str) -> None:
     assert (served.get(path).status, served.get(path).json) == (404, {"error": "Not Found"})
 
 
 @pytest.mark.parametrize(
     ("method", "path"), [("GET", "/v2/models/digits/infer"), ("DELETE", "/v2"), ("POST", "/metrics")]
 )
-def test_wrong_methods_are_405(served: Any, method: str, path: str) -> None:
+def test_wrong_method_returns_405(served: Any, method: str, path: str) -> None:
     response = served.get(path, method)
     assert (response.status, response.json) == (405, {"error": "Method Not Allowed"})
     assert response.headers["allow"]
 
 
 @pytest.mark.parametrize("length", [None, 0])
-def test_inference_without_a_body_is_400(served: Any, length: int | None) -> None:
+def test_inference_without_body_returns_400(served: Any, length: int | None) -> None:
     response = served.post(b"", Content_Length=length)
     assert response.status == 400 and "not valid JSON" in response.json["error"]
 
@@ -111,14 +111,14 @@ def test_inference_without_a_body_is_400(served: Any, length: int | None) -> Non
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03\r\n\r\n",
     ],
 )
-def test_malformed_http_is_400_in_json(served: Any, raw: bytes) -> None:
+def test_malformed_http_returns_json_400(served: Any, raw: bytes) -> None:
     response = served.exchange(raw)
     assert response.status == 400
     assert response.json["error"].startswith("malformed HTTP: ")
     assert "Traceback" not in response.body.decode()
 
 
-def test_the_repository_holds_one_model(served: Any) -> None:
+def test_repository_index_lists_one_model(served: Any) -> None:
     index = [{"name": "digits", "version": "3", "state": "READY", "reason": ""}]
     for body in (b"", b"{}", b'{"ready": true}'):
         assert served.post(body, path="/v2/repository/index").json == index
@@ -130,47 +130,47 @@ def test_the_repository_holds_one_model(served: Any) -> None:
 
 
 @pytest.mark.parametrize("coding", [{}, {"Content_Length": None, "Transfer_Encoding": "chunked"}])
-def test_a_repository_index_may_come_in_pieces(served: Any, coding: dict[str, str | None]) -> None:
+def test_repository_index_accepts_fragmented_body(served: Any, coding: dict[str, str | None]) -> None:
     body = b'{"ready": true}'
     if coding:
         body = b"2\r\n" + body[:2] + b"\r\nd\r\n" + body[2:] + b"\r\n0\r\n\r\n"
     head = served.head(body, path="/v2/repository/index", **coding)
     with served.wire() as wire:
-        wire.say(head)
+        wire.send(head)
         for i in range(len(body)):
-            wire.say(body[i : i + 1])
-        response = wire.hear()
+            wire.send(body[i : i + 1])
+        response = wire.receive()
     assert response is not None and response.status == 200
     assert [model["name"] for model in response.json] == ["digits"]
 
 
-def test_a_repository_index_is_bounded_in_bytes_and_time(start: Any) -> None:
+def test_repository_index_limits_body_size_and_time(start: Any) -> None:
     served = start(serving={"timeoutMs": 300})
     path = "/v2/repository/index"
-    with served.wire() as wire:  # a limit that only the body's end tells of
-        wire.say(served.head(b"", path=path, Content_Length=None, Transfer_Encoding="chunked"))
+    with served.wire() as wire:  # a chunked body has no declared length
+        wire.send(served.head(b"", path=path, Content_Length=None, Transfer_Encoding="chunked"))
         for _ in range(5):
-            wire.say(b"400\r\n" + b" " * 1024 + b"\r\n")
-        response = wire.hear()
+            wire.send(b"400\r\n" + b" " * 1024 + b"\r\n")
+        response = wire.receive()
         assert response is not None and response.status == 413
     with served.wire() as wire:
-        wire.say(served.head(b" " * 5000, path=path))
-        response = wire.hear()
+        wire.send(served.head(b" " * 5000, path=path))
+        response = wire.receive()
         assert response is not None and response.status == 413
     with served.wire() as wire:
-        wire.say(served.head(b"{}", path=path) + b"{")
-        response = wire.hear()
+        wire.send(served.head(b"{}", path=path) + b"{")
+        response = wire.receive()
         assert response is not None and response.status == 408
         assert response.json == {"error": "the request took longer than 0.3 s to arrive"}
 
 
-def test_the_devices_are_told(served: Any) -> None:
+def test_devices_endpoint_lists_devices(served: Any) -> None:
     assert served.get("/v2/ensemble/devices").json == [
         {"name": "cpu-0", "kind": "CPU", "type": "cpu-1", "uuid": None, "pciBusId": None, "cores": [0]}
     ]
 
 
-def test_both_lanes_count_into_the_same_statistics(served: Any) -> None:
+def test_statistics_count_both_lanes(served: Any) -> None:
     for lane in ("fast", "aiohttp"):
         served.post_json(INFER, lane)
         served.post_json({}, lane)
@@ -191,7 +191,7 @@ def test_both_lanes_count_into_the_same_statistics(served: Any) -> None:
     assert served.get("/v2/models/stats").json["model_stats"][0]["name"] == "digits"
 
 
-def test_metrics_are_prometheus_and_true(served: Any) -> None:
+def test_prometheus_metrics_match_requests(served: Any) -> None:
     served.post_json(INFER)
     served.post_json(INFER, "aiohttp")
     served.post_json({})
@@ -220,7 +220,7 @@ def test_metrics_are_prometheus_and_true(served: Any) -> None:
     assert len(memory) == 1 and memory[0] > 1 << 20
 
 
-def test_openapi_has_this_ensembles_requests_and_answers(served: Any) -> None:
+def test_openapi_describes_the_ensemble(served: Any) -> None:
     document = served.get("/openapi.json").json
     described = OpenAPI.model_validate(document)
     assert described.info.title == "digits" and described.paths is not None

@@ -1,4 +1,4 @@
-"""Only plain heads are for the fast lane, and they are read as aiohttp would read them."""
+"""The fast lane accepts only simple header blocks, and parses them as aiohttp would."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def head(*fields: str, line: str = f"POST {TARGETS[0]} HTTP/1.1", length: str | 
     return "\r\n".join([*lines, "", ""]).encode()
 
 
-def test_a_plain_head_is_read(parser: HeaderParser) -> None:
+def test_simple_headers_are_parsed(parser: HeaderParser) -> None:
     assert parser.parse(head()) == RequestHeaders(10, None, True, None)
     full = head(
         "INFERENCE-header-Content-LENGTH: 7", "connection: close", "Accept-Encoding: br, gzip",
@@ -41,7 +41,7 @@ def test_a_plain_head_is_read(parser: HeaderParser) -> None:
     assert parser.parse(full) == RequestHeaders(10, 7, False, "gzip")
 
 
-def test_a_head_is_remembered_by_its_bytes(parser: HeaderParser) -> None:
+def test_headers_are_cached_by_exact_bytes(parser: HeaderParser) -> None:
     raw = head()
     assert parser.get_cached(raw) is None
     first = parser.parse(raw)
@@ -52,7 +52,7 @@ def test_a_head_is_remembered_by_its_bytes(parser: HeaderParser) -> None:
 TRACE = {"traceparent": "00-" + "1" * 32 + "-" + "2" * 16 + "-01", "tracestate": "a=1"}
 
 
-def test_a_head_is_remembered_without_its_trace(parser: HeaderParser) -> None:
+def test_cache_key_excludes_trace_headers(parser: HeaderParser) -> None:
     plain = parser.parse(head("X: 1"))
     assert plain is not None and plain.trace is None
     for number in range(3):
@@ -64,7 +64,7 @@ def test_a_head_is_remembered_without_its_trace(parser: HeaderParser) -> None:
     assert len(parser._cache) == 1
 
 
-def test_repeated_lines_of_a_trace_are_one_list(parser: HeaderParser) -> None:
+def test_repeated_trace_headers_are_joined(parser: HeaderParser) -> None:
     found = parser.parse(head("tracestate: a=1", "tracestate: b=2"))
     assert found is not None and found.trace == {"tracestate": "a=1,b=2"}
 
@@ -72,7 +72,7 @@ def test_repeated_lines_of_a_trace_are_one_list(parser: HeaderParser) -> None:
 @given(
     st.lists(st.sampled_from([*(f"{k}: {v}" for k, v in TRACE.items()), "X: 1", " folded", "\t", "X\x00", "a\nb: 1"]))
 )
-def test_a_trace_makes_no_head_plain_that_is_none_without_it(fields: list[str]) -> None:
+def test_trace_headers_never_make_invalid_headers_valid(fields: list[str]) -> None:
     parser = HeaderParser(TARGETS, 1000)
     traced = parser.parse(head("Y: 1", *fields))
     others = [field for field in fields if not field.startswith("trace")]
@@ -115,20 +115,20 @@ def test_a_trace_makes_no_head_plain_that_is_none_without_it(fields: list[str]) 
         b"\x00" * 40 + b"\r\n\r\n",
     ],
 )
-def test_anything_else_is_left_to_aiohttp(parser: HeaderParser, raw: bytes) -> None:
+def test_other_requests_fall_back_to_aiohttp(parser: HeaderParser, raw: bytes) -> None:
     assert parser.parse(raw) is None
     assert parser.get_cached(raw) is None
 
 
 @given(st.binary(max_size=200))
-def test_random_heads_are_left_to_aiohttp(noise: bytes) -> None:
+def test_random_bytes_fall_back_to_aiohttp(noise: bytes) -> None:
     assert HeaderParser(TARGETS, 1000).parse(noise + b"\r\n\r\n") is None
 
 
 @pytest.mark.parametrize(
     ("text", "value"), [("0", 0), ("12", 12), ("-1", -1), ("", -1), ("1.5", -1), ("٣", -1), ("9" * 30, -1)]
 )
-def test_a_length_is_a_number_or_minus_one(text: str, value: int) -> None:
+def test_malformed_length_parses_to_minus_one(text: str, value: int) -> None:
     assert parse_length(text) == value
 
 
@@ -147,12 +147,12 @@ def test_a_length_is_a_number_or_minus_one(text: str, value: int) -> None:
         ("gzip;q=a lot", None),
     ],
 )
-def test_the_preferred_coding_is_the_clients(accepted: str, coding: str | None) -> None:
+def test_encoding_follows_client_preference(accepted: str, coding: str | None) -> None:
     assert negotiate_encoding(accepted) == coding
 
 
 @given(st.lists(st.binary(max_size=12), max_size=60))
-def test_a_memo_is_bounded_and_never_wrong(keys: list[bytes]) -> None:
+def test_parse_cache_is_bounded_and_consistent(keys: list[bytes]) -> None:
     cache = ParseCache[bytes](max_entries=5, max_key_bytes=8)
     for key in keys:
         cache.put(key, key)

@@ -1,4 +1,4 @@
-"""Behind nginx as it is, with the settings that people have, and clients as they are."""
+"""The gateway behind nginx, with common proxy settings and unmodified clients."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ import tritonclient.http
 
 from support.testbed.processes import Program, free_ports
 
-PATIENCE = 20.0
+pytestmark = pytest.mark.proxy
+
+TIMEOUT = 20.0
 SETTINGS = """
 daemon off;
 master_process off;
@@ -50,7 +52,7 @@ http {{
 
 
 class Proxied:
-    """A gateway and the nginx before it."""
+    """A gateway and the addresses of its nginx proxy."""
 
     def __init__(self, served: Any, port: int, http2: int) -> None:
         self.served = served
@@ -77,59 +79,61 @@ def proxied(start: Callable[..., Any], tmp_path: Path) -> Iterator[Proxied]:
         nginx.kill()
 
 
-WAYS = pytest.mark.parametrize("way", ["", "/kept", "/unbuffered"], ids=["as installed", "kept alive", "unbuffered"])
+PROXY_MODES = pytest.mark.parametrize(
+    "way", ["", "/kept", "/unbuffered"], ids=["as installed", "kept alive", "unbuffered"]
+)
 
 
 def document(rows: int) -> dict[str, Any]:
     return {"inputs": [{"name": "x", "shape": [rows, 4], "datatype": "FP32", "data": [0.123456789] * 4 * rows}]}
 
 
-@WAYS
-def test_clients_that_keep_connections_are_answered(proxied: Proxied, way: str) -> None:
-    """Sessions of `requests` and httpx, with bodies in memory, in a file of nginx's, and in chunks."""
+@PROXY_MODES
+def test_keep_alive_clients_work_through_nginx(proxied: Proxied, way: str) -> None:
+    """Uses `requests` and httpx, with bodies that nginx buffers in memory or on disk, and chunked bodies."""
     url = f"http://{proxied.url}{way}{proxied.served.path}"
-    with requests.Session() as session, httpx.Client(timeout=PATIENCE) as client:
+    with requests.Session() as session, httpx.Client(timeout=TIMEOUT) as client:
         for rows in (1, 64, 1, 64):
             whole = json.dumps(document(rows) | {"pad": " " * 20_000 * (rows > 1)}).encode()
             pieces = [whole[at : at + 5000] for at in range(0, len(whole), 5000)]
-            for answer in (
-                session.post(url, data=whole, timeout=PATIENCE),
-                session.post(url, data=iter(pieces), timeout=PATIENCE),
+            for response in (
+                session.post(url, data=whole, timeout=TIMEOUT),
+                session.post(url, data=iter(pieces), timeout=TIMEOUT),
                 client.post(url, content=whole),
                 client.post(url, content=iter(pieces)),
             ):
-                assert answer.status_code == 200, answer.text
-                assert answer.json()["outputs"][0]["shape"] == [rows, 4]
+                assert response.status_code == 200, response.text
+                assert response.json()["outputs"][0]["shape"] == [rows, 4]
 
 
-@WAYS
-def test_tritons_client_is_answered_and_told_what_is_wrong(proxied: Proxied, way: str) -> None:
+@PROXY_MODES
+def test_tritonclient_works_through_nginx(proxied: Proxied, way: str) -> None:
     rows = np.arange(16, dtype=np.float32).reshape(4, 4)
     given = tritonclient.http.InferInput("x", [4, 4], "FP32")
     given.set_data_from_numpy(rows)
     with tritonclient.http.InferenceServerClient(f"{proxied.url}{way}") as client:
         assert client.is_server_ready()
         for coding in (None, "gzip"):
-            answer = client.infer("digits", [given], request_compression_algorithm=coding)
-            np.testing.assert_array_equal(answer.as_numpy("y"), rows + 1)
+            response = client.infer("digits", [given], request_compression_algorithm=coding)
+            np.testing.assert_array_equal(response.as_numpy("y"), rows + 1)
         with pytest.raises(tritonclient.utils.InferenceServerException, match="unknown model 'other'"):
             client.infer("other", [given])
 
 
-def test_grpc_goes_through(proxied: Proxied) -> None:
+def test_grpc_works_through_nginx(proxied: Proxied) -> None:
     rows = np.arange(16, dtype=np.float32).reshape(4, 4)
     given = tritonclient.grpc.InferInput("x", [4, 4], "FP32")
     given.set_data_from_numpy(rows)
     with tritonclient.grpc.InferenceServerClient(proxied.grpc) as client:
         for _ in range(5):
-            answer = client.infer("digits", [given], client_timeout=PATIENCE)
-            np.testing.assert_array_equal(answer.as_numpy("y"), rows + 1)
+            response = client.infer("digits", [given], client_timeout=TIMEOUT)
+            np.testing.assert_array_equal(response.as_numpy("y"), rows + 1)
         with pytest.raises(tritonclient.utils.InferenceServerException, match="unknown model 'other'"):
-            client.infer("other", [given], client_timeout=PATIENCE)
+            client.infer("other", [given], client_timeout=TIMEOUT)
 
 
-@WAYS
-def test_a_client_that_leaves_gives_its_rows_back(proxied: Proxied, way: str) -> None:
+@PROXY_MODES
+def test_disconnect_through_nginx_frees_rows(proxied: Proxied, way: str) -> None:
     served = proxied.served
     served.pipeline.delays["a"] = 60
     with pytest.raises(requests.ReadTimeout):

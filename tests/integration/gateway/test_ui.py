@@ -1,4 +1,4 @@
-"""The page at the server's address, in a real browser."""
+"""The web UI, tested in a real browser."""
 
 from __future__ import annotations
 
@@ -24,23 +24,25 @@ def url(served: Any) -> str:
     return f"http://{host}:{port}/"
 
 
-def test_it_shows_who_runs_where_and_answers_a_row_with_every_members_answer(browser: Browser, served: Any) -> None:
+@pytest.mark.browser
+def test_ui_shows_placement_and_member_outputs(browser: Browser, served: Any) -> None:
     browser.open(url(served))
     shown = browser.shows("✓ ready", "batches of 8", "FP32, 4")
     assert all(word in shown for word in ("digits", "cpu-0", "a\t", "rows waiting"))
     browser.run("document.getElementById('input0').value = '1.5, 2, 3, 4e0'")
     browser.run("document.querySelector('button.main').click()")
-    answer = browser.shows("ensemble", "answered in", "disagreement", where="#answer")
-    lines = {line.split()[0]: line.split()[1:] for line in answer.splitlines() if line}
+    response = browser.shows("ensemble", "answered in", "disagreement", where="#answer")
+    lines = {line.split()[0]: line.split()[1:] for line in response.splitlines() if line}
     assert lines["a"] == ["1.5", "2", "3", "4"] and lines["ensemble"] == ["2.5", "3", "4", "5"]
     browser.shows("1 so far")
 
 
-def test_scores_of_members_are_shown_as_the_ensemble_has_them(browser: Browser, start: Start) -> None:
+@pytest.mark.browser
+def test_ui_shows_member_logits_as_probabilities(browser: Browser, start: Start) -> None:
     tensor = {"name": "x", "datatype": "FP32", "shape": [2]}
     browser.open(url(start(tensors=[tensor], combination={"predictions": "Logits"})))
     browser.shows("✓ ready")
-    browser.run("document.getElementById('input0').value = '-0.9, -0.1'")  # the members put out this plus 0, 1 and 2
+    browser.run("document.getElementById('input0').value = '-0.9, -0.1'")  # the members add 0, 1 and 2
     browser.run("document.querySelector('button.main').click()")
     lines = browser.shows("answered in", where="#answer").split()
     assert [lines[lines.index(name) + 1 :][:2] for name in ("ensemble", "a", "c")] == [
@@ -50,7 +52,8 @@ def test_scores_of_members_are_shown_as_the_ensemble_has_them(browser: Browser, 
     ]
 
 
-def test_it_shows_how_many_members_a_cascade_asks(browser: Browser, start: Start) -> None:
+@pytest.mark.browser
+def test_ui_shows_cascade_members_per_row(browser: Browser, start: Start) -> None:
     cascade = {"sameAnswer": "Always", "stages": [["a", "b"], ["c"]], "reached": [1, 0.5]}
     served = start(combination={"rule": "SoftVote", "cascade": cascade})
     served.pipeline.cascade = CascadeStatus((("a", "b"), ("c",)), (100, 30), None, 0, 0, 0.0, 0)
@@ -58,7 +61,8 @@ def test_it_shows_how_many_members_a_cascade_asks(browser: Browser, start: Start
     browser.shows("members asked for a row", "2.3", "of 3, planned 2.5")
 
 
-def test_a_server_that_is_not_ready_says_why_and_one_that_is_gone_is_missed(browser: Browser, served: Any) -> None:
+@pytest.mark.browser
+def test_ui_shows_unready_and_unreachable_server(browser: Browser, served: Any) -> None:
     served.pipeline.reason = "member b has no worker"
     browser.open(url(served))
     browser.shows("✗ not ready: member b has no worker")
@@ -68,7 +72,8 @@ def test_a_server_that_is_not_ready_says_why_and_one_that_is_gone_is_missed(brow
     browser.shows("✗ no answer")
 
 
-def test_what_failed_is_told_but_nothing_that_another_client_sent(browser: Browser, served: Any) -> None:
+@pytest.mark.browser
+def test_ui_shows_server_errors_but_not_client_input(browser: Browser, served: Any) -> None:
     row = {"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 4], "data": [1, 2, 3, 4]}]}
     served.pipeline.failing = {"b": "<b>broken</b>"}
     assert served.post_json(row).status == 500
@@ -78,7 +83,8 @@ def test_what_failed_is_told_but_nothing_that_another_client_sent(browser: Brows
     assert "secret" not in shown
 
 
-def test_names_of_classes_stay_text(browser: Browser, start: Start) -> None:
+@pytest.mark.browser
+def test_ui_escapes_class_names(browser: Browser, start: Start) -> None:
     tensor = {"datatype": "FP32", "shape": [2]}
     outputs = [{"name": "y", **tensor, "classes": ["<img src=x onerror=alert(1)>", "dog"]}]
     browser.open(url(start(tensors=[{"name": "x", **tensor}], outputs=outputs)))
@@ -88,7 +94,8 @@ def test_names_of_classes_stay_text(browser: Browser, start: Start) -> None:
     assert browser.run("document.querySelectorAll('img').length") == 0
 
 
-def test_text_is_typed_and_read_as_it_is(browser: Browser, start: Start, tmp_path: Path) -> None:
+@pytest.mark.browser
+def test_ui_accepts_and_escapes_text(browser: Browser, start: Start, tmp_path: Path) -> None:
     browser.open(url(start(tensors=[{"name": "x", "datatype": "BYTES", "shape": [1]}], members=["a"])))
     browser.shows("✓ ready", "x: BYTES, 1")
     browser.run("document.getElementById('input0').value = '3 <b>cats</b>, \\n1 dog'")
@@ -102,7 +109,8 @@ def test_text_is_typed_and_read_as_it_is(browser: Browser, start: Start, tmp_pat
 
 
 @pytest.mark.parametrize("layout", [(3, 4, 6), (4, 6, 3)])
-def test_an_image_becomes_a_row(browser: Browser, start: Start, tmp_path: Path, layout: tuple[int, ...]) -> None:
+@pytest.mark.browser
+def test_ui_converts_image_to_row(browser: Browser, start: Start, tmp_path: Path, layout: tuple[int, ...]) -> None:
     colours = np.zeros((4, 6, 3), np.uint8) + np.array([255, 0, 51], np.uint8)
     Image.fromarray(colours).save(tmp_path / "red.png")
     browser.open(url(start(tensors=[{"name": "x", "datatype": "FP32", "shape": list(layout)}])))
@@ -115,9 +123,8 @@ def test_an_image_becomes_a_row(browser: Browser, start: Start, tmp_path: Path, 
     np.testing.assert_allclose(row, expected, atol=1e-4)
 
 
-def test_an_image_keeps_its_size_where_any_will_do_up_to_the_longest(
-    browser: Browser, start: Start, tmp_path: Path
-) -> None:
+@pytest.mark.browser
+def test_ui_scales_image_to_max_length(browser: Browser, start: Start, tmp_path: Path) -> None:
     Image.new("RGB", (60, 20), (255, 0, 51)).save(tmp_path / "red.png")
     tensor = {"name": "x", "datatype": "UINT8", "shape": [-1, -1, 3], "maxLength": 30}
     browser.open(url(start(tensors=[tensor], combination={"predictions": "Values"})))
@@ -130,7 +137,8 @@ def test_an_image_keeps_its_size_where_any_will_do_up_to_the_longest(
     browser.shows("answered in", where="#answer")
 
 
-def test_a_line_of_a_table_becomes_a_row(browser: Browser, served: Any, tmp_path: Path) -> None:
+@pytest.mark.browser
+def test_ui_converts_csv_line_to_row(browser: Browser, served: Any, tmp_path: Path) -> None:
     (tmp_path / "rows.csv").write_text("x_0,x_1,x_2,x_3\r\n1,2,3,4.5\r\n5,6,7,8\r\n")
     browser.open(url(served))
     browser.shows("✓ ready")
@@ -140,15 +148,15 @@ def test_a_line_of_a_table_becomes_a_row(browser: Browser, served: Any, tmp_path
 
 
 @pytest.mark.parametrize("width", [360, 1600])
-def test_it_fits_the_window(browser: Browser, served: Any, width: int) -> None:
+@pytest.mark.browser
+def test_ui_fits_the_window(browser: Browser, served: Any, width: int) -> None:
     browser.open(url(served), width)
     browser.shows("✓ ready", "batches of 8")
     assert browser.run("document.documentElement.scrollWidth") <= width
 
 
-def test_twelve_members_fit_a_wide_window_and_a_narrow_one_keeps_the_devices_in_sight(
-    browser: Browser, start: Start
-) -> None:
+@pytest.mark.browser
+def test_ui_fits_twelve_members_and_pins_device_column(browser: Browser, start: Start) -> None:
     served = start(members=[f"resnet-{size}" for size in range(12)])
     browser.open(url(served), 1600)
     browser.shows("✓ ready", "resnet-11")
@@ -161,19 +169,19 @@ def test_twelve_members_fit_a_wide_window_and_a_narrow_one_keeps_the_devices_in_
     assert browser.run(device) == browser.run(f"{region}.getBoundingClientRect().left")
 
 
-def test_programs_get_the_protocols_answer(served: Any) -> None:
+def test_root_returns_server_metadata_to_non_browsers(served: Any) -> None:
     assert served.get("/").json == served.get("/v2").json
 
 
-def test_it_can_be_switched_off(start: Start) -> None:
+def test_ui_can_be_disabled(start: Start) -> None:
     served = start(serving={"page": False})
     head = f"GET / HTTP/1.1\r\nHost: h\r\nAccept: {HTML['Accept']}\r\n\r\n"
     assert served.exchange(head.encode()).json == served.get("/v2").json
     assert served.get("/v2/ensemble/status").status == 404
 
 
-def test_it_is_small_and_legible() -> None:
-    """Contrast as WCAG 2.1 has it, of all that is text."""
+def test_ui_is_small_and_has_enough_contrast() -> None:
+    """All text colours meet the WCAG 2.1 contrast ratio."""
     body, _ = load_page()
     assert len(body) < 100_000
 

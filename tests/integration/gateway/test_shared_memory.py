@@ -1,4 +1,4 @@
-"""Tensors in shared memory, as Triton's client hands them over."""
+"""The system shared memory extension, tested with tritonclient."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ KEY = f"/ensembles-test-{os.getpid()}"
 
 @pytest.fixture
 def region() -> Iterator[Any]:
-    """128 bytes: rows at 0, room for an answer at 64."""
+    """A 128-byte region with the input at offset 0 and space for the output at offset 64."""
     made = shared.create_shared_memory_region("ours", KEY, 128)
     shared.set_shared_memory_region(made, [ROWS])
     yield made
@@ -34,8 +34,8 @@ def region() -> Iterator[Any]:
 
 
 @pytest.fixture(params=[tritonclient.http, tritonclient.grpc], ids=["http", "grpc"])
-def spoken(request: pytest.FixtureRequest, start: Start) -> Iterator[tuple[ModuleType, Any]]:
-    """Triton's client over either protocol."""
+def triton_client(request: pytest.FixtureRequest, start: Start) -> Iterator[tuple[ModuleType, Any]]:
+    """A tritonclient module and client, for HTTP or gRPC."""
     (port,) = free_ports(1)
     served = start(serving={"sharedMemory": True, "grpcPort": port})
     assert served.get("/v2/health/ready").status == 200
@@ -44,16 +44,16 @@ def spoken(request: pytest.FixtureRequest, start: Start) -> Iterator[tuple[Modul
         yield request.param, client
 
 
-def test_rows_and_answers_cross_no_socket(spoken: tuple[ModuleType, Any], region: Any) -> None:
-    triton, client = spoken
+def test_inputs_and_outputs_use_shared_memory(triton_client: tuple[ModuleType, Any], region: Any) -> None:
+    triton, client = triton_client
     client.register_system_shared_memory("ours", KEY, 128)
     x, y = triton.InferInput("x", [2, 4], "FP32"), triton.InferRequestedOutput("y")
     x.set_shared_memory("ours", 32)
     y.set_shared_memory("ours", 32, offset=64)
     for _ in range(2):
-        answer = client.infer("digits", [x], outputs=[y])
+        response = client.infer("digits", [x], outputs=[y])
         np.testing.assert_array_equal(shared.get_contents_as_numpy(region, np.float32, [2, 4], 64), ROWS + 1)
-    output = answer.get_output("y")
+    output = response.get_output("y")
     assert "shared_memory_region" in (output["parameters"] if isinstance(output, dict) else output.parameters)
     plain = client.infer("digits", [x]).as_numpy("y")
     np.testing.assert_array_equal(plain, ROWS + 1)
@@ -66,8 +66,8 @@ def test_rows_and_answers_cross_no_socket(spoken: tuple[ModuleType, Any], region
         client.infer("digits", [x])
 
 
-def test_an_answer_that_does_not_fit_is_refused(spoken: tuple[ModuleType, Any], region: Any) -> None:
-    triton, client = spoken
+def test_output_larger_than_its_slice_is_rejected(triton_client: tuple[ModuleType, Any], region: Any) -> None:
+    triton, client = triton_client
     client.register_system_shared_memory("ours", KEY, 64, offset=64)
     x, y = triton.InferInput("x", [2, 4], "FP32"), triton.InferRequestedOutput("y")
     x.set_data_from_numpy(ROWS)
@@ -76,15 +76,15 @@ def test_an_answer_that_does_not_fit_is_refused(spoken: tuple[ModuleType, Any], 
         client.infer("digits", [x], outputs=[y])
 
 
-def test_it_is_off_unless_the_manifest_says_so(start: Start, region: Any) -> None:
+def test_shared_memory_is_disabled_by_default(start: Start, region: Any) -> None:
     with tritonclient.http.InferenceServerClient(start().url) as client:
-        client.unregister_system_shared_memory()  # as Triton's examples begin
+        client.unregister_system_shared_memory()  # Triton's examples start with this
         assert client.get_system_shared_memory_status() == []
         with pytest.raises(InferenceServerException, match=r"serving\.sharedMemory"):
             client.register_system_shared_memory("ours", KEY, 128)
 
 
-def test_a_region_that_is_cut_short_ends_no_process(region: Any) -> None:
+def test_truncated_region_raises_request_error(region: Any) -> None:
     regions = SharedMemoryRegistry(enabled=True)
     regions.register("ours", KEY, 0, 128)
     os.truncate(f"/dev/shm{KEY}", 16)
@@ -96,12 +96,12 @@ def test_a_region_that_is_cut_short_ends_no_process(region: Any) -> None:
 
 
 @pytest.mark.parametrize("key", ["", "/", ".", "..", "/..", "../shm/x", "/a/b", "a\0b", "x" * 300])
-def test_only_shared_memory_objects_can_be_registered(key: str) -> None:
+def test_invalid_key_is_rejected(key: str) -> None:
     with pytest.raises(RequestError, match="expected the name of a shared memory object"):
         SharedMemoryRegistry(enabled=True).register("r", key, 0, 1)
 
 
-def test_neither_links_nor_folders_are_followed(tmp_path: Path) -> None:
+def test_symlinks_and_directories_are_rejected(tmp_path: Path) -> None:
     link, folder = Path(f"/dev/shm{KEY}-link"), Path(f"/dev/shm{KEY}-folder")
     (tmp_path / "secret").write_text("secret")
     link.symlink_to(tmp_path / "secret")

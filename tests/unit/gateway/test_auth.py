@@ -1,4 +1,4 @@
-"""Files and folders with the keys of clients, as people and Kubernetes write them."""
+"""API key files and mounted Secrets."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ clients = st.dictionaries(names, secrets, min_size=1, max_size=8).filter(lambda 
     st.sampled_from(["{}={}", "{} = {}", " {}={} ", '{}="{}"', "{}='{}'"]),
     st.sampled_from(["\n", "\r\n", "\n\n# x\n"]),
 )
-def test_a_file_is_read_as_it_was_meant(tmp_path_factory, found, line, end):
+def test_key_file_is_parsed(tmp_path_factory, found, line, end):
     file = tmp_path_factory.mktemp("keys") / "keys"
     for encoding in ("utf-8", "utf-8-sig"):
         file.write_bytes((end.join(line.format(*pair) for pair in found.items()) + end).encode(encoding))
@@ -30,7 +30,7 @@ def test_a_file_is_read_as_it_was_meant(tmp_path_factory, found, line, end):
 
 
 @given(clients)
-def test_a_mounted_secret_is_read_as_it_was_meant(tmp_path_factory, found):
+def test_mounted_secret_is_parsed(tmp_path_factory, found):
     folder = tmp_path_factory.mktemp("secret")
     data = folder / "..2026_01_01"
     data.mkdir()
@@ -42,7 +42,7 @@ def test_a_mounted_secret_is_read_as_it_was_meant(tmp_path_factory, found):
 
 
 @given(st.binary(max_size=200))
-def test_whatever_a_file_holds_it_is_read_or_refused_in_one_line_without_a_key(tmp_path_factory, raw):
+def test_arbitrary_file_is_parsed_or_gives_one_line_error(tmp_path_factory, raw):
     file = tmp_path_factory.mktemp("keys") / "keys"
     file.write_bytes(b"alice=" + raw)
     try:
@@ -52,7 +52,7 @@ def test_whatever_a_file_holds_it_is_read_or_refused_in_one_line_without_a_key(t
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected_text"),
     [
         ("", "no key"),
         ("alice", "line 1: expected a key"),
@@ -64,17 +64,17 @@ def test_whatever_a_file_holds_it_is_read_or_refused_in_one_line_without_a_key(t
         ("a=verysecret\na=othersecret", "line 2: this name or key is there twice"),
     ],
 )
-def test_a_fault_is_told_with_its_line_and_without_the_key(tmp_path: Path, text, told):
+def test_error_names_the_line_but_not_the_key(tmp_path: Path, text, expected_text):
     (tmp_path / "keys").write_text(text)
-    if told is None:
+    if expected_text is None:
         assert read_keys(tmp_path / "keys")
         return
-    with pytest.raises(ManifestError, match=told) as refused:
+    with pytest.raises(ManifestError, match=expected_text) as refused:
         read_keys(tmp_path / "keys")
     assert "secret" not in str(refused.value).replace(str(tmp_path), "")
 
 
-def test_only_whole_keys_open(tmp_path: Path) -> None:
+def test_only_exact_bearer_key_matches(tmp_path: Path) -> None:
     (tmp_path / "keys").write_text("alice=abcdefgh")
     known = ApiKeyStore(ApiKeys(file=str(tmp_path / "keys")))
     assert known.find(b"Bearer abcdefgh") is known.by_name["alice"]

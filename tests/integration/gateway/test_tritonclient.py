@@ -1,4 +1,4 @@
-"""tritonclient as it is."""
+"""The HTTP API, tested with the unmodified tritonclient."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_health_and_metadata(client: Any) -> None:
     assert client.get_model_repository_index()[0]["name"] == "digits"
 
 
-def test_readiness_is_told(served: Any, client: Any) -> None:
+def test_unready_server_returns_503(served: Any, client: Any) -> None:
     served.pipeline.reason = "loading"
     assert client.is_server_live() and not client.is_server_ready() and not client.is_model_ready("digits")
     with pytest.raises(InferenceServerException, match="not ready: loading") as caught:
@@ -76,7 +76,7 @@ def test_statistics(client: Any) -> None:
         assert model["inference_stats"]["success"]["count"] == 1
 
 
-def test_parameters_and_our_outputs(served: Any, client: Any) -> None:
+def test_parameters_and_extra_outputs(served: Any, client: Any) -> None:
     result = client.infer(
         "digits",
         [tensor(VALUES, True)],
@@ -94,51 +94,51 @@ def test_parameters_and_our_outputs(served: Any, client: Any) -> None:
     ("model", "name", "version", "status"),
     [("other", "x", "", "404"), ("digits", "x", "4", "404"), ("digits", "z", "", "400")],
 )
-def test_errors_are_understood(client: Any, model: str, name: str, version: str, status: str) -> None:
+def test_errors_reach_the_client(client: Any, model: str, name: str, version: str, status: str) -> None:
     with pytest.raises(InferenceServerException) as caught:
         client.infer(model, [tensor(VALUES, True, name)], model_version=version)
     assert caught.value.status() == status
     assert "while decoding" not in caught.value.message()
 
 
-def test_many_at_once(served: Any) -> None:
+def test_concurrent_requests(served: Any) -> None:
     with triton.InferenceServerClient(served.url, concurrency=8) as client:
         pending = [client.async_infer("digits", [tensor(VALUES + i, True)]) for i in range(40)]
         for i, request in enumerate(pending):
             np.testing.assert_allclose(request.get_result().as_numpy("y"), VALUES + i + 1, rtol=1e-6)
 
 
-def test_many_at_once_from_an_event_loop(served: Any) -> None:
+def test_concurrent_asyncio_requests(served: Any) -> None:
     async def ask() -> None:
         async with tritonclient.http.aio.InferenceServerClient(served.url) as client:
-            answers = await asyncio.gather(*(client.infer("digits", [tensor(VALUES + i, True)]) for i in range(40)))
-            for i, answer in enumerate(answers):
-                np.testing.assert_allclose(answer.as_numpy("y"), VALUES + i + 1, rtol=1e-6)
+            responses = await asyncio.gather(*(client.infer("digits", [tensor(VALUES + i, True)]) for i in range(40)))
+            for i, response in enumerate(responses):
+                np.testing.assert_allclose(response.as_numpy("y"), VALUES + i + 1, rtol=1e-6)
 
     asyncio.run(ask())
 
 
 @pytest.mark.parametrize("binary", [True, False])
-def test_classes_are_told_with_their_values_and_names(start: Any, binary: bool) -> None:
+def test_classification_returns_values_and_names(start: Any, binary: bool) -> None:
     x = {"name": "x", "datatype": "FP32", "shape": [4]}
     served = start(tensors=[x], outputs=[x | {"name": "y", "classes": ["cat", "dog", "hen", "ox"]}], members=["a"])
     rows = np.array([[0.5, 0.25, 3, -1], [1, 1, 0, 2]], np.float32)
-    asked = [triton.InferRequestedOutput(name, binary, class_count=2) for name in ("y", "y@a")]
+    requested = [triton.InferRequestedOutput(name, binary, class_count=2) for name in ("y", "y@a")]
     with triton.InferenceServerClient(served.url) as client:
-        answer = client.infer("digits", [tensor(rows, True)], outputs=asked)
+        response = client.infer("digits", [tensor(rows, True)], outputs=requested)
     expected = [["3.000000:2:hen", "0.500000:0:cat"], ["2.000000:3:ox", "1.000000:0:cat"]]
     for name in ("y", "y@a"):
-        told = answer.as_numpy(name).tolist()
-        assert [[one.decode() if binary else one for one in row] for row in told] == expected
+        reported = response.as_numpy(name).tolist()
+        assert [[one.decode() if binary else one for one in row] for row in reported] == expected
 
 
-def test_an_answer_of_too_many_classes_is_refused(start: Any) -> None:
-    """Writing them would hold up everybody else."""
+def test_too_many_classes_are_rejected(start: Any) -> None:
+    """Encoding them would delay other requests."""
     served = start(tensors=[{"name": "x", "datatype": "FP32", "shape": [2000]}])
     rows = np.zeros((64, 2000), np.float32)
     with triton.InferenceServerClient(served.url) as client:
-        asked = [triton.InferRequestedOutput("y", class_count=5)]
-        assert client.infer("digits", [tensor(rows, True)], outputs=asked).as_numpy("y").shape == (64, 5)
-        asked = [triton.InferRequestedOutput("y", class_count=2000)]
+        requested = [triton.InferRequestedOutput("y", class_count=5)]
+        assert client.infer("digits", [tensor(rows, True)], outputs=requested).as_numpy("y").shape == (64, 5)
+        requested = [triton.InferRequestedOutput("y", class_count=2000)]
         with pytest.raises(InferenceServerException, match="ask for fewer of them, or send fewer rows"):
-            client.infer("digits", [tensor(rows, True)], outputs=asked)
+            client.infer("digits", [tensor(rows, True)], outputs=requested)

@@ -1,4 +1,4 @@
-"""A document that is written in parts is the same as one that is written at once."""
+"""Chunked JSON serialization matches serialization in one step."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from ensemble_runtime.gateway.response import ChunkedArrayWriter, join_buffers
 
 
 @pytest.fixture(autouse=True, scope="module")
-def short_pieces() -> Any:
-    """So that a few numbers take several."""
+def small_chunks() -> Any:
+    """Shrink the chunk size, so that small arrays span several chunks."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(response, "CHUNK_ELEMENTS", 3)
         yield
 
 
 @given(st.lists(st.lists(st.integers(-9, 9) | st.just(np.nan), max_size=12), max_size=4))
-def test_any_arrays_stand_in_their_places(arrays: list[list[float]]) -> None:
+def test_chunked_arrays_match_plain_json(arrays: list[list[float]]) -> None:
     long = ChunkedArrayWriter()
     document = [{"name": f"y{i}", "data": long.data(np.array(a, "<f4"), np.array)} for i, a in enumerate(arrays)]
     parts = long.parts(orjson.dumps(document, option=orjson.OPT_SERIALIZE_NUMPY))

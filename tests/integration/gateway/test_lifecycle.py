@@ -1,4 +1,4 @@
-"""The gateway ends in order, holds to its limits, and nothing that is sent brings it down."""
+"""Graceful shutdown, connection limits, and robustness against arbitrary input."""
 
 from __future__ import annotations
 
@@ -32,34 +32,34 @@ def in_flight(served: Any, count: int) -> bool:
     return False
 
 
-def test_stopping_answers_what_is_in_flight_and_closes_the_rest(served: Any, lane: str) -> None:
+def test_shutdown_drains_requests_and_closes_idle_connections(served: Any, lane: str) -> None:
     served.pipeline.delays["a"] = 0.5
     with served.wire() as idle, served.wire() as busy:
-        busy.say(served.head(body(), lane) + body())
+        busy.send(served.head(body(), lane) + body())
         assert in_flight(served, 1)
         served.stop()
-        assert idle.hear() is None
-        response = busy.hear()
+        assert idle.receive() is None
+        response = busy.receive()
         assert response is not None and response.status == 200
-        assert busy.hear() is None
+        assert busy.receive() is None
     with pytest.raises(ConnectionRefusedError):
         served.get("/v2/health/live")
 
 
-def test_stopping_does_not_wait_longer_than_it_may(start: Any, lane: str) -> None:
+def test_shutdown_respects_drain_timeout(start: Any, lane: str) -> None:
     served = start(serving={"drainMs": 200})
     served.pipeline.delays["a"] = 60
     with served.wire() as wire:
-        wire.say(served.head(body(), lane) + body())
+        wire.send(served.head(body(), lane) + body())
         assert in_flight(served, 1)
         served.stop()
         with suppress(ConnectionResetError):
-            assert wire.hear() is None
+            assert wire.receive() is None
     assert served.idle()
 
 
-def test_however_many_are_too_many_each_is_told_so(start: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Those that stay although they were refused take up files, of which there may be few more."""
+def test_many_excess_connections_all_get_503(start: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lingering connections use file descriptors, so their number is bounded."""
     monkeypatch.setattr(server, "MAX_CONNECTIONS", 1)
     served = start()
 
@@ -68,36 +68,36 @@ def test_however_many_are_too_many_each_is_told_so(start: Any, monkeypatch: pyte
 
     with ExitStack() as stack:
         first = stack.enter_context(served.wire())
-        first.say(served.head(body()) + body())
-        assert first.hear() is not None
+        first.send(served.head(body()) + body())
+        assert first.receive() is not None
         for _ in range(3 * MAX_LINGERING):
             refused = stack.enter_context(served.wire())
-            refused.say(served.head(body()) + body())
-            response = refused.hear()
+            refused.send(served.head(body()) + body())
+            response = refused.receive()
             assert response is not None and response.status == 503
         assert taken() <= 1 + MAX_LINGERING
 
 
-def test_a_connection_too_many_is_told_so(start: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_excess_connection_gets_503_until_one_closes(start: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "MAX_CONNECTIONS", 3)
     served = start()
     with served.wire() as fast, served.wire() as other, served.wire() as third:
-        fast.say(served.head(body()) + body())
-        other.say(served.head(body(), "aiohttp") + body())
-        third.say(served.head(body()) + body())
+        fast.send(served.head(body()) + body())
+        other.send(served.head(body(), "aiohttp") + body())
+        third.send(served.head(body()) + body())
         for wire in (fast, other, third):
-            response = wire.hear()
+            response = wire.receive()
             assert response is not None and response.status == 200
         with served.wire() as fourth:
-            response = fourth.hear()
+            response = fourth.receive()
             assert response is not None and response.status == 503
             assert response.json == {"error": "too many connections"}
-            assert fourth.hear() is None
+            assert fourth.receive() is None
     waiter = threading.Event()
     for _ in range(500):
         with served.wire() as again:
-            again.say(served.head(body()) + body())
-            response = again.hear()
+            again.send(served.head(body()) + body())
+            response = again.receive()
             if response is not None and response.status == 200:
                 return
         waiter.wait(0.01)
@@ -129,25 +129,25 @@ pieces = st.one_of(
 
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(parts=st.lists(pieces, min_size=1, max_size=10))
-def test_no_bytes_bring_it_down_or_draw_a_traceback(served: Any, parts: list[bytes]) -> None:
+def test_arbitrary_bytes_cause_no_crash_or_traceback(served: Any, parts: list[bytes]) -> None:
     with served.wire() as wire:
         try:
             for part in parts:
-                wire.say(part)
+                wire.send(part)
             wire.socket.shutdown(1)
-            heard = b""
+            received = b""
             while data := wire.socket.recv(65536):
-                heard += data
+                received += data
         except (ConnectionError, TimeoutError, OSError):
-            heard = b""
-        assert b"Traceback" not in heard
-        assert not heard or heard.startswith(b"HTTP/1.")
+            received = b""
+        assert b"Traceback" not in received
+        assert not received or received.startswith(b"HTTP/1.")
     assert served.post(body()).status == 200
 
 
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(noise=st.binary(max_size=200), header=st.none() | st.integers(-3, 210), data=st.data())
-def test_no_body_brings_it_down(served: Any, noise: bytes, header: int | None, data: st.DataObject) -> None:
+def test_arbitrary_body_causes_no_crash(served: Any, noise: bytes, header: int | None, data: st.DataObject) -> None:
     lane = data.draw(st.sampled_from(["fast", "aiohttp"]))
     extra = {} if header is None else {"Inference_Header_Content_Length": header}
     response = served.post(noise, lane, **extra)
@@ -157,7 +157,7 @@ def test_no_body_brings_it_down(served: Any, noise: bytes, header: int | None, d
     assert served.pipeline.in_flight == 0
 
 
-def test_a_fault_of_ours_is_a_500_without_details(served: Any, lane: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_internal_error_returns_500_without_details(served: Any, lane: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*_: object) -> None:
         raise ZeroDivisionError("secret")
 

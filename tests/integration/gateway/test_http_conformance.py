@@ -1,4 +1,4 @@
-"""What RFC 9110, RFC 9112 and Triton's extensions ask of a server, the same on both lanes."""
+"""Conformance of both lanes to RFC 9110, RFC 9112 and Triton's extensions."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ def document(rows: int = 1, **parameters: Any) -> dict[str, Any]:
     return {"inputs": [tensor], "parameters": parameters}
 
 
-def test_answers_say_when(served: Any, lane: str) -> None:
+def test_responses_have_date_header(served: Any, lane: str) -> None:
     for response in (served.post_json(document(), lane), served.post_json({}, lane), served.get("/v2")):
         assert abs(parsedate_to_datetime(response.headers["date"]).timestamp() - time.time()) < 60
 
 
-def test_head_is_get_without_a_body(served: Any) -> None:
+def test_head_returns_no_body(served: Any) -> None:
     with served.wire() as wire:
-        wire.say(f"HEAD /v2/health/ready HTTP/1.1\r\nHost: {served.url}\r\nConnection: close\r\n\r\n".encode())
-        heard = wire._heard.read()
-    assert heard.startswith(b"HTTP/1.1 200") and heard.endswith(b"\r\n\r\n")
+        wire.send(f"HEAD /v2/health/ready HTTP/1.1\r\nHost: {served.url}\r\nConnection: close\r\n\r\n".encode())
+        received = wire._reader.read()
+    assert received.startswith(b"HTTP/1.1 200") and received.endswith(b"\r\n\r\n")
 
 
 @pytest.mark.parametrize("version", ["HTTP/2.0", "HTTP/0.9", "HTTP/1.2", "HTTP/3.0"])
-def test_other_versions_of_http_are_refused_in_1_1(served: Any, lane: str, version: str) -> None:
-    """Also by a client that has not asked for HTTP/2 over TLS, but speaks it."""
+def test_other_http_versions_return_505(served: Any, lane: str, version: str) -> None:
+    """Includes HTTP/2 with prior knowledge."""
     body = json.dumps(document()).encode()
     for request in (
         served.head(body, lane).replace(b"HTTP/1.1", version.encode(), 1) + body,
@@ -43,26 +43,26 @@ def test_other_versions_of_http_are_refused_in_1_1(served: Any, lane: str, versi
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
     ):
         with served.wire() as wire:
-            wire.say(request)
-            heard = wire._heard.read()
-        assert heard.startswith(b"HTTP/1.1 505 ") and b"\r\nConnection: close\r\n" in heard
+            wire.send(request)
+            received = wire._reader.read()
+        assert received.startswith(b"HTTP/1.1 505 ") and b"\r\nConnection: close\r\n" in received
 
 
-def test_what_is_malformed_is_told_in_1_1_with_the_reason(served: Any) -> None:
+def test_malformed_request_gets_http_1_1_error_with_reason(served: Any) -> None:
     with served.wire() as wire:
-        wire.say(b"GET /v2 HTTP/1.1\r\nHost: a\r\nContent-Length: x\r\n\r\n")
-        heard = wire._heard.read()
-    assert heard.startswith(b"HTTP/1.1 400 ") and b"malformed HTTP: Invalid character in Content-Length" in heard
+        wire.send(b"GET /v2 HTTP/1.1\r\nHost: a\r\nContent-Length: x\r\n\r\n")
+        received = wire._reader.read()
+    assert received.startswith(b"HTTP/1.1 400 ") and b"malformed HTTP: Invalid character in Content-Length" in received
 
 
-def test_unknown_transfer_codings_are_501(served: Any) -> None:
+def test_unknown_transfer_encoding_returns_501(served: Any) -> None:
     head = served.head(b"", Content_Length=None, Transfer_Encoding="gzip, chunked")
     response = served.exchange(head + b"3\r\nabc\r\n0\r\n\r\n")
     assert response.status == 501 and "expected chunked" in response.json["error"]
 
 
 @pytest.mark.parametrize("hosts", ["", "Host: a\r\nHost: b\r\n", "Host: a/b c\r\n"], ids=["none", "two", "no name"])
-def test_a_request_names_one_host(served: Any, lane: str, hosts: str) -> None:
+def test_request_needs_one_valid_host(served: Any, lane: str, hosts: str) -> None:
     body = json.dumps(document()).encode()
     lines = served.head(body, lane).decode().split("\r\n")
     head = "\r\n".join(line for line in lines if not line.startswith("Host:"))
@@ -70,14 +70,14 @@ def test_a_request_names_one_host(served: Any, lane: str, hosts: str) -> None:
     assert response.status == 400
 
 
-def test_a_head_of_bare_line_feeds_is_refused_at_once(served: Any, lane: str) -> None:
-    """And not when its time is over."""
+def test_bare_line_feeds_are_rejected_immediately(served: Any, lane: str) -> None:
+    """The rejection does not wait for the header timeout."""
     body = json.dumps(document()).encode()
     response = served.exchange(served.head(body, lane).replace(b"\r\n", b"\n") + body)
     assert response.status == 400 and "malformed HTTP" in response.json["error"]
 
 
-def test_the_length_of_the_json_is_told_once(served: Any, lane: str) -> None:
+def test_repeated_json_length_header_returns_400(served: Any, lane: str) -> None:
     body = json.dumps(document()).encode()
     line = f"Inference-Header-Content-Length: {len(body)}\r\n".encode()
     for times, status in ((1, 200), (2, 400)):
@@ -102,15 +102,13 @@ def test_the_length_of_the_json_is_told_once(served: Any, lane: str) -> None:
         ("br", None),
     ],
 )
-def test_answers_come_in_the_coding_that_is_preferred(
-    served: Any, lane: str, accepted: str, coding: str | None
-) -> None:
+def test_response_uses_preferred_encoding(served: Any, lane: str, accepted: str, coding: str | None) -> None:
     response = served.post_json(document(60), lane, Accept_Encoding=accepted)
     assert response.status == 200 and response.headers.get("content-encoding") == coding
 
 
 def test_errors_are_never_compressed(served: Any, lane: str) -> None:
-    """Triton's client reads them as they come."""
+    """tritonclient does not decompress error responses."""
     wrong = document() | {"outputs": [{"name": "z" * 3000}]}
     served.pipeline.failing = {"a": "x" * 3000}
     for request in (wrong, document()):
@@ -123,7 +121,7 @@ def test_errors_are_never_compressed(served: Any, lane: str) -> None:
     ("coding", "code"),
     [("gzip", gzip.compress), ("x-gzip", gzip.compress), ("X-GZIP", gzip.compress), ("deflate", zlib.compress)],
 )
-def test_bodies_come_in_the_codings_that_there_are(served: Any, coding: str, code: Any) -> None:
+def test_supported_content_encodings_are_accepted(served: Any, coding: str, code: Any) -> None:
     body = code(json.dumps(document(50)).encode())
     response = served.post(body, Content_Encoding=coding)
     assert response.status == 200, response.json
@@ -134,7 +132,7 @@ def cut_short(body: bytes) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("coding", "code", "status", "told"),
+    ("coding", "code", "status", "expected_text"),
     [
         ("br", bytes, 415, "expected gzip or deflate, got 'br'"),
         ("zstd", bytes, 415, "expected gzip or deflate, got 'zstd'"),
@@ -144,44 +142,44 @@ def cut_short(body: bytes) -> bytes:
         ("gzip", cut_short, 400, "its gzip is cut short"),
     ],
 )
-def test_a_body_that_cannot_be_decoded_costs_no_other_request(
-    served: Any, coding: str, code: Any, status: int, told: str, caplog: pytest.LogCaptureFixture
+def test_undecodable_body_keeps_connection_usable(
+    served: Any, coding: str, code: Any, status: int, expected_text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It is the client's fault, and no news for the log."""
+    """The error belongs to the client and is not logged."""
     body = code(json.dumps(document(50)).encode())
     with served.wire() as wire:
-        wire.say(served.head(body, Content_Encoding=coding) + body)
-        response = wire.hear()
-        assert response is not None and response.status == status and told in response.json["error"]
-        wire.say(served.head(b"{}") + b"{}")
-        following = wire.hear()
+        wire.send(served.head(body, Content_Encoding=coding) + body)
+        response = wire.receive()
+        assert response is not None and response.status == status and expected_text in response.json["error"]
+        wire.send(served.head(b"{}") + b"{}")
+        following = wire.receive()
         assert following is not None and "inputs" in following.json["error"]
     assert not caplog.records
 
 
 @pytest.mark.parametrize("coding", ["gzip", "deflate"])
-def test_what_is_left_of_a_body_that_is_too_large_is_not_unpacked(start: Any, coding: str) -> None:
-    """Others would wait for it."""
+def test_rest_of_oversized_body_is_not_decompressed(start: Any, coding: str) -> None:
+    """Decompressing it would delay other requests."""
     served = start(serving={"maxBodyMib": 1})
     large = bytes(8 << 20)
     body = (gzip.compress(large) if coding == "gzip" else zlib.compress(large)) + b"what is in no coding" * 50_000
     with served.wire() as wire:
-        wire.say(served.head(body, Content_Encoding=coding) + body)
-        response = wire.hear()
+        wire.send(served.head(body, Content_Encoding=coding) + body)
+        response = wire.receive()
         assert response is not None and response.status == 413
-        wire.say(served.head(b"{}") + b"{}")
-        following = wire.hear()
+        wire.send(served.head(b"{}") + b"{}")
+        following = wire.receive()
         assert following is not None and following.status == 400
 
 
-def test_gzip_without_its_header_is_told_so(served: Any, lane: str) -> None:
+def test_undeclared_gzip_gets_a_hint(served: Any, lane: str) -> None:
     response = served.post(gzip.compress(json.dumps(document()).encode()), lane)
     assert response.status == 400 and "Content-Encoding: gzip" in response.json["error"]
     response = served.post(gzip.compress(bytes(16)), lane, Inference_Header_Content_Length=0)
     assert response.status == 400 and "Content-Encoding: gzip" in response.json["error"]
 
 
-def test_gzip_may_have_several_members(served: Any) -> None:
+def test_multi_member_gzip_is_accepted(served: Any) -> None:
     body = json.dumps(document(50)).encode()
     parts = b"".join(gzip.compress(part) for part in (body[:100], body[100:]))
     for coding in ("gzip", "x-gzip"):
@@ -196,26 +194,26 @@ def test_gzip_may_have_several_members(served: Any) -> None:
         ({"Content_Encoding": "br"}, 415),
     ],
 )
-def test_who_waits_to_send_a_body_in_vain_hears_so_at_once(served: Any, changes: Any, status: int) -> None:
-    """And may send it or not: what comes next on the connection could be either."""
+def test_expect_continue_is_rejected_before_the_body(served: Any, changes: Any, status: int) -> None:
+    """The connection closes, because the next bytes could be the body or a new request."""
     with served.wire() as wire:
-        wire.say(served.head(b"x" * 9, Expect="100-continue", **changes))
-        response = wire.hear()
+        wire.send(served.head(b"x" * 9, Expect="100-continue", **changes))
+        response = wire.receive()
         assert response is not None and response.status == status and response.headers["connection"] == "close"
 
 
-def test_a_client_of_http_1_0_hears_no_continue(served: Any) -> None:
+def test_http_1_0_client_gets_no_100_continue(served: Any) -> None:
     body = json.dumps(document()).encode()
     head = served.head(body, Expect="100-continue").replace(b"HTTP/1.1\r\n", b"HTTP/1.0\r\n")
     assert served.exchange(head + body).status == 200
 
 
-def test_a_timeout_of_zero_is_none(served: Any, lane: str) -> None:
+def test_zero_timeout_means_default(served: Any, lane: str) -> None:
     assert served.post_json(document(timeout=0), lane).status == 200
     assert served.pipeline.seen[-1].timeout is None
 
 
-def test_a_misspelt_parameter_is_told_with_the_answer_and_once_in_the_log(
+def test_misspelled_parameter_gets_hint_and_one_log_line(
     served: Any, lane: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING):
@@ -227,13 +225,13 @@ def test_a_misspelt_parameter_is_told_with_the_answer_and_once_in_the_log(
     assert "parameters" not in served.post_json(document(color="red"), lane).json
 
 
-def test_a_misspelt_parameter_of_an_output_is_told_as_well(served: Any, lane: str) -> None:
+def test_misspelled_output_parameter_gets_hint(served: Any, lane: str) -> None:
     output = {"name": "y", "parameters": {"clasification": 2, "color": "red"}}
     response = served.post_json(document() | {"outputs": [output]}, lane)
     assert response.json["parameters"]["hint"] == "parameter 'clasification' is unknown: 'classification'?"
 
 
-def test_the_repository_has_one_model_that_stays(served: Any) -> None:
+def test_model_cannot_be_unloaded_or_reconfigured(served: Any) -> None:
     assert served.post(b"{}", path="/v2/repository/models/digits/load").status == 200
     otherwise = served.post(b'{"parameters": {"config": "{}"}}', path="/v2/repository/models/digits/load")
     assert otherwise.status == 400 and "as it was started" in otherwise.json["error"]
@@ -242,25 +240,27 @@ def test_the_repository_has_one_model_that_stays(served: Any) -> None:
     assert served.post(b"{}", path="/v2/repository/models/other/load").status == 404
 
 
-def test_whoever_is_one_too_many_hears_so_also_while_sending(start: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A server that closes while a client sends resets the connection, and the client never reads why."""
+def test_excess_connection_gets_503_during_upload(start: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Closing at once would reset the connection before the client reads the response."""
     monkeypatch.setattr("ensemble_runtime.gateway.server.MAX_CONNECTIONS", 1)
     served = start()
     with served.wire() as one:
-        one.say(served.head(b"x" * 9))
+        one.send(served.head(b"x" * 9))
         body = b" " * 3_000_000
         with served.wire() as other:
-            other.say(served.head(body) + body)
-            response = other.hear()
+            other.send(served.head(body) + body)
+            response = other.receive()
             assert response is not None and response.status == 503
 
 
 @pytest.mark.parametrize(
-    ("filling", "told", "least"),
+    ("filling", "expected_text", "least"),
     [(b"[],", "numbers that 64 rows have", 0), (b"   ", "expected an array of elements", 3)],
 )
-def test_a_bomb_does_not_affect_other_clients(served: Any, filling: bytes, told: str, least: int) -> None:
-    """61 KB of gzip that hold 60 MiB; others are answered meanwhile, unless it is refused at once."""
+def test_decompression_bomb_does_not_block_other_clients(
+    served: Any, filling: bytes, expected_text: str, least: int
+) -> None:
+    """61 KB of gzip expand to 60 MiB. Other requests are served meanwhile, unless it is rejected at once."""
     tensor = b'{"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 4], "data": ['
     bomb = gzip.compress(tensor + filling * (20 << 20) + b"[]]}]}")
     answers: list[Any] = []
@@ -270,5 +270,5 @@ def test_a_bomb_does_not_affect_other_clients(served: Any, filling: bytes, told:
     while bomber.is_alive():
         assert served.get("/v2/health/live").status == 200
         answered += 1
-    assert answers[0].status == 400 and told in answers[0].json["error"]
+    assert answers[0].status == 400 and expected_text in answers[0].json["error"]
     assert answered >= least

@@ -1,4 +1,4 @@
-"""What a server has where more than friends can reach it: certificates, keys, origins, and ports of their own."""
+"""TLS, API keys, CORS and the separate metrics and web UI ports."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def keys(tmp_path: Path) -> Path:
 
 
 def tls(folder: Path, name: str = "server") -> dict[str, str]:
-    """`serving.tls` with a new certificate, in the same files each time."""
+    """Write a new certificate to fixed paths and return the `serving.tls` value."""
     made, key = certificate(folder, name, "IP:127.0.0.1")
     return {"certificateFile": str(made), "keyFile": str(key)}
 
@@ -54,7 +54,7 @@ def bearer(key: str) -> dict[str, str]:
     return {"Authorization": f"Bearer {key}"}
 
 
-def test_only_clients_with_a_key_are_answered(start: Start, keys: Path, lane: str) -> None:
+def test_inference_requires_api_key(start: Start, keys: Path, lane: str) -> None:
     served = start(serving={"apiKeys": {"file": str(keys)}})
     for refused in (served.post_json(ROW, lane), served.post_json(ROW, lane, **bearer("guess"))):
         assert refused.status == 401 and refused.headers["www-authenticate"] == "Bearer"
@@ -63,7 +63,7 @@ def test_only_clients_with_a_key_are_answered(start: Start, keys: Path, lane: st
     assert served.post_json(ROW, lane, Authorization=f"bearer  {OTHER}").status == 200
 
 
-def test_what_tells_of_the_ensemble_needs_a_key_and_probes_need_none(start: Start, keys: Path) -> None:
+def test_only_probes_work_without_api_key(start: Start, keys: Path) -> None:
     served = start(serving={"apiKeys": {"file": str(keys)}})
     closed = ("/v2", "/v2/models/digits", "/v2/models/digits/stats", "/v2/ensemble/status", "/metrics", "/nowhere")
     assert {served.get(path).status for path in closed} == {401}
@@ -72,26 +72,24 @@ def test_what_tells_of_the_ensemble_needs_a_key_and_probes_need_none(start: Star
     }
 
 
-def test_metrics_count_the_requests_of_each_client(start: Start, keys: Path, lane: str) -> None:
+def test_metrics_count_requests_per_client(start: Start, keys: Path, lane: str) -> None:
     served = start(serving={"apiKeys": {"file": str(keys)}})
     for _ in range(3):
         served.post_json(ROW, lane, **bearer(KEY))
-    told = served.exchange(
+    reported = served.exchange(
         f"GET /metrics HTTP/1.1\r\nHost: h\r\nAuthorization: Bearer {OTHER}\r\n\r\n".encode()
     ).body.decode()
-    assert 'ensemble_client_requests_total{client="alice"} 3.0' in told
-    assert 'ensemble_client_pending_requests{client="alice"} 0.0' in told
-    assert KEY not in told
+    assert 'ensemble_client_requests_total{client="alice"} 3.0' in reported
+    assert 'ensemble_client_pending_requests{client="alice"} 0.0' in reported
+    assert KEY not in reported
 
 
-def test_a_client_has_so_many_requests_in_flight_and_others_are_not_held_up(
-    start: Start, keys: Path, lane: str
-) -> None:
+def test_concurrency_limit_applies_per_client(start: Start, keys: Path, lane: str) -> None:
     served = start(serving={"apiKeys": {"file": str(keys), "maxRequests": 2}})
     served.pipeline.delays = {"a": 0.5}
-    answers: list[int] = []
+    responses: list[int] = []
     asking = [
-        threading.Thread(target=lambda: answers.append(served.post_json(ROW, lane, **bearer(KEY)).status))
+        threading.Thread(target=lambda: responses.append(served.post_json(ROW, lane, **bearer(KEY)).status))
         for _ in range(2)
     ]
     for thread in asking:
@@ -103,11 +101,11 @@ def test_a_client_has_so_many_requests_in_flight_and_others_are_not_held_up(
     assert served.post_json(ROW, lane, **bearer(OTHER)).status == 200
     for thread in asking:
         thread.join()
-    assert answers == [200, 200]
+    assert responses == [200, 200]
     assert served.post_json(ROW, lane, **bearer(KEY)).status == 200
 
 
-def test_keys_are_read_again_and_faulty_ones_change_nothing(start: Start, keys: Path, lane: str) -> None:
+def test_api_keys_reload_and_invalid_file_is_ignored(start: Start, keys: Path, lane: str) -> None:
     served = start(serving={"apiKeys": {"file": str(keys)}})
     assert served.post_json(ROW, lane, **bearer(KEY)).status == 200
     keys.write_text("alice=\n")
@@ -118,7 +116,7 @@ def test_keys_are_read_again_and_faulty_ones_change_nothing(start: Start, keys: 
     assert served.post_json(ROW, lane, **bearer(KEY)).status == 401
 
 
-def test_https_on_one_connection_and_with_a_renewed_certificate(start: Start, tmp_path: Path) -> None:
+def test_https_reuses_connection_and_renews_certificate(start: Start, tmp_path: Path) -> None:
     served = start(serving={"tls": tls(tmp_path / "tls", "first")})
 
     def curl(*options: str) -> str:
@@ -147,7 +145,7 @@ def test_https_on_one_connection_and_with_a_renewed_certificate(start: Start, tm
     assert curl("-d", row).count("200") == 2
 
 
-def test_large_bodies_come_and_go_over_https(start: Start, tmp_path: Path) -> None:
+def test_https_carries_large_bodies(start: Start, tmp_path: Path) -> None:
     served = start(
         serving={"tls": tls(tmp_path / "tls", "x")},
         tensors=[{"name": "x", "datatype": "FP32", "shape": [65536]}],
@@ -162,10 +160,10 @@ def test_large_bodies_come_and_go_over_https(start: Start, tmp_path: Path) -> No
         np.testing.assert_allclose(triton_http.infer("digits", [tensor]).as_numpy("y"), rows + 1, rtol=1e-6)
 
 
-def test_grpc_has_the_same_certificate_and_keys(start: Start, keys: Path, tmp_path: Path) -> None:
+def test_grpc_uses_same_certificate_and_api_keys(start: Start, keys: Path, tmp_path: Path) -> None:
     (port,), files = free_ports(1), tls(tmp_path / "tls", "x")
     served = start(serving={"grpcPort": port, "tls": files, "apiKeys": {"file": str(keys)}})
-    ssl.get_server_certificate(served.address)  # it answers, and so does the port beside it
+    ssl.get_server_certificate(served.address)  # gRPC starts before HTTPS
     tensor = triton.InferInput("x", [1, 4], "FP32")
     tensor.set_data_from_numpy(np.ones((1, 4), np.float32))
     with triton.InferenceServerClient(
@@ -193,21 +191,22 @@ def test_grpc_has_the_same_certificate_and_keys(start: Start, keys: Path, tmp_pa
     until(renewed)
 
 
-def test_metrics_and_people_have_ports_of_their_own(start: Start, keys: Path) -> None:
+def test_metrics_and_ui_use_separate_ports(start: Start, keys: Path) -> None:
     metrics, people = free_ports(2)
     served = start(serving={"metricsPort": metrics, "pagePort": people, "apiKeys": {"file": str(keys)}})
-    assert served.get("/v2/health/ready").status == 200  # and so are the ports beside it
-    with urlopen(f"http://127.0.0.1:{metrics}/metrics", timeout=20) as answer:
-        assert b"ensemble_ready" in answer.read()
-    with urlopen(f"http://127.0.0.1:{metrics}/v2/health/ready", timeout=20) as answer:
-        assert answer.status == 200
-    asked = f"GET %s HTTP/1.1\r\nHost: h\r\nAccept: text/html\r\nAuthorization: Bearer {KEY}\r\n\r\n"
-    assert f"port {metrics}" in served.exchange((asked % "/metrics").encode()).json["error"]
-    assert f"port {people}" in served.exchange((asked % "/v2/ensemble/status").encode()).json["error"]
-    assert "application/json" in served.exchange((asked % "/").encode()).headers["content-type"]
+    assert served.get("/v2/health/ready").status == 200  # the extra ports start before the main one
+    with urlopen(f"http://127.0.0.1:{metrics}/metrics", timeout=20) as response:
+        assert b"ensemble_ready" in response.read()
+    with urlopen(f"http://127.0.0.1:{metrics}/v2/health/ready", timeout=20) as response:
+        assert response.status == 200
+    requested = f"GET %s HTTP/1.1\r\nHost: h\r\nAccept: text/html\r\nAuthorization: Bearer {KEY}\r\n\r\n"
+    assert f"port {metrics}" in served.exchange((requested % "/metrics").encode()).json["error"]
+    assert f"port {people}" in served.exchange((requested % "/v2/ensemble/status").encode()).json["error"]
+    assert "application/json" in served.exchange((requested % "/").encode()).headers["content-type"]
 
 
-def test_the_page_shows_nothing_until_it_has_a_key(browser: Browser, start: Start, keys: Path) -> None:
+@pytest.mark.browser
+def test_ui_prompts_for_api_key(browser: Browser, start: Start, keys: Path) -> None:
     (people,) = free_ports(1)
     start(serving={"pagePort": people, "apiKeys": {"file": str(keys)}})
     browser.open(f"http://127.0.0.1:{people}/")
@@ -221,7 +220,8 @@ def test_the_page_shows_nothing_until_it_has_a_key(browser: Browser, start: Star
     browser.shows("answered in", where="#answer")
 
 
-def test_pages_of_stated_origins_may_ask_and_no_others(browser: Browser, start: Start, keys: Path) -> None:
+@pytest.mark.browser
+def test_cors_allows_only_configured_origins(browser: Browser, start: Start, keys: Path) -> None:
     friend, stranger = start(), start()
     served = start(serving={"allowedOrigins": [f"http://{friend.url}"], "apiKeys": {"file": str(keys)}})
     ask = (

@@ -1,4 +1,4 @@
-"""Text and BF16 on every way in: Triton's clients as they are, JSON, bodies without any, and shared memory."""
+"""BYTES and BF16 tensors over tritonclient, JSON, raw bodies and shared memory."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ KEY = f"/ensembles-text-{os.getpid()}"
 
 
 @pytest.fixture(params=[tritonclient.http, tritonclient.grpc], ids=["http", "grpc"])
-def spoken(request: pytest.FixtureRequest, start: Start) -> Iterator[tuple[ModuleType, Any]]:
-    """Triton's client over either protocol, and a gateway whose one member answers what it is given."""
+def triton_client(request: pytest.FixtureRequest, start: Start) -> Iterator[tuple[ModuleType, Any]]:
+    """A tritonclient module and client, for HTTP or gRPC, connected to an identity ensemble."""
     (port,) = free_ports(1)
     serving = {"sharedMemory": True, "grpcPort": port}
     served = start(tensors=TENSORS, members=["a"], combination={"predictions": "Values"}, serving=serving)
@@ -42,7 +42,7 @@ def spoken(request: pytest.FixtureRequest, start: Start) -> Iterator[tuple[Modul
         yield request.param, client
 
 
-def given(triton: ModuleType) -> list[Any]:
+def make_inputs(triton: ModuleType) -> list[Any]:
     tensors = []
     for name, values, datatype in (("x", TEXTS, "BYTES"), ("xn", NUMBERS, "BF16")):
         tensors.append(triton.InferInput(name, list(values.shape), datatype))
@@ -50,22 +50,22 @@ def given(triton: ModuleType) -> list[Any]:
     return tensors
 
 
-def test_tritons_client_sends_and_gets_arrays(spoken: tuple[ModuleType, Any]) -> None:
-    triton, client = spoken
-    answer = client.infer("digits", given(triton))
-    assert [[one.decode() for one in row] for row in answer.as_numpy("y")] == TEXTS.tolist()
-    np.testing.assert_array_equal(answer.as_numpy("yn"), NUMBERS)
+def test_bytes_and_bf16_round_trip_with_tritonclient(triton_client: tuple[ModuleType, Any]) -> None:
+    triton, client = triton_client
+    response = client.infer("digits", make_inputs(triton))
+    assert [[one.decode() for one in row] for row in response.as_numpy("y")] == TEXTS.tolist()
+    np.testing.assert_array_equal(response.as_numpy("yn"), NUMBERS)
 
 
-def test_text_crosses_in_shared_memory(spoken: tuple[ModuleType, Any]) -> None:
-    triton, client = spoken
+def test_text_round_trips_through_shared_memory(triton_client: tuple[ModuleType, Any]) -> None:
+    triton, client = triton_client
     raw = serialize_byte_tensor(TEXTS)
     size = len(raw.item())
     region = shared.create_shared_memory_region("ours", KEY, 256)
     try:
         shared.set_shared_memory_region(region, [raw])
         client.register_system_shared_memory("ours", KEY, 256)
-        x, n = given(triton)
+        x, n = make_inputs(triton)
         x.set_shared_memory("ours", size)
         y = triton.InferRequestedOutput("y")
         y.set_shared_memory("ours", 100, offset=128)
@@ -79,7 +79,7 @@ def test_text_crosses_in_shared_memory(spoken: tuple[ModuleType, Any]) -> None:
         shared.destroy_shared_memory_region(region)
 
 
-def test_typed_contents_are_text(start: Start) -> None:
+def test_grpc_typed_contents_carry_text(start: Start) -> None:
     (port,) = free_ports(1)
     start(tensors=TENSORS[:1], members=["a"], combination={"predictions": "Values"}, serving={"grpcPort": port})
     request = service_pb2.ModelInferRequest(model_name="digits")
@@ -87,11 +87,11 @@ def test_typed_contents_are_text(start: Start) -> None:
     tensor.contents.bytes_contents.extend(text.encode() for text in TEXTS.ravel())
     with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
         grpc.channel_ready_future(channel).result(20)
-        answer = service_pb2_grpc.GRPCInferenceServiceStub(channel).ModelInfer(request)
-    assert answer.raw_output_contents == [serialize_byte_tensor(TEXTS).item()]
+        response = service_pb2_grpc.GRPCInferenceServiceStub(channel).ModelInfer(request)
+    assert response.raw_output_contents == [serialize_byte_tensor(TEXTS).item()]
 
 
-def test_json_has_strings_and_numbers(start: Start, lane: str) -> None:
+def test_json_carries_text_and_bf16(start: Start, lane: str) -> None:
     served = start(tensors=TENSORS, members=["a"], combination={"predictions": "Values"})
     data = {"x": TEXTS.tolist(), "xn": [0.1, 2.5, -3]}
     shapes = {"x": [3, 2], "xn": [3, 1]}
@@ -99,20 +99,20 @@ def test_json_has_strings_and_numbers(start: Start, lane: str) -> None:
         {"name": t["name"], "datatype": t["datatype"], "shape": shapes[t["name"]], "data": data[t["name"]]}
         for t in TENSORS
     ]
-    answer = served.post_json({"inputs": inputs}, lane)
-    assert answer.status == 200, answer.json
-    texts, numbers = answer.json["outputs"]
+    response = served.post_json({"inputs": inputs}, lane)
+    assert response.status == 200, response.json
+    texts, numbers = response.json["outputs"]
     assert (texts["datatype"], texts["data"]) == ("BYTES", TEXTS.ravel().tolist())
     assert (numbers["datatype"], numbers["data"]) == ("BF16", [0.100097656, 2.5, -3.0])
 
 
-def test_a_body_can_be_the_text_itself(start: Start, lane: str) -> None:
+def test_raw_body_is_one_string(start: Start, lane: str) -> None:
     served = start(tensors=[{"name": "x", "datatype": "BYTES", "shape": [1]}], members=["a"])
-    answer = served.post("größe".encode(), lane, Inference_Header_Content_Length=0)
-    assert answer.tensors == struct.pack("<I", 7) + "größe".encode()
+    response = served.post("größe".encode(), lane, Inference_Header_Content_Length=0)
+    assert response.tensors == struct.pack("<I", 7) + "größe".encode()
 
 
-def test_long_texts_are_read_beside_the_event_loop(start: Start, lane: str) -> None:
+def test_large_text_is_decoded_and_validated(start: Start, lane: str) -> None:
     served = start(tensors=[{"name": "x", "datatype": "BYTES", "shape": [1], "maxBytes": 5000}], members=["a"])
     texts = np.array([["ä" * 2000 + str(i)] for i in range(64)], object)
     raw = serialize_byte_tensor(texts).item()
@@ -125,7 +125,7 @@ def test_long_texts_are_read_beside_the_event_loop(start: Start, lane: str) -> N
 
 
 @pytest.mark.parametrize(
-    ("raw", "told"),
+    ("raw", "expected_text"),
     [
         (b"\x09\0\0\0short", "expected 1 elements in 9 bytes, by their lengths they have 13"),
         (b"\x01\0\0\0abc", "expected 1 elements in 7 bytes, by their lengths they have 5"),
@@ -134,15 +134,15 @@ def test_long_texts_are_read_beside_the_event_loop(start: Start, lane: str) -> N
         (struct.pack("<I", 17) + b"a" * 17, "got 21; `maxBytes` in the manifest is 16"),
     ],
 )
-def test_what_is_no_text_is_refused_in_words(start: Start, raw: bytes, told: str) -> None:
+def test_invalid_text_returns_400(start: Start, raw: bytes, expected_text: str) -> None:
     served = start(tensors=[{"name": "x", "datatype": "BYTES", "shape": [1], "maxBytes": 16}], members=["a"])
     tensor = {"name": "x", "datatype": "BYTES", "shape": [1, 1], "parameters": {"binary_data_size": len(raw)}}
-    answer = served.post_binary({"inputs": [tensor]}, raw)
-    assert answer.status == 400 and told in answer.json["error"]
+    response = served.post_binary({"inputs": [tensor]}, raw)
+    assert response.status == 400 and expected_text in response.json["error"]
 
 
-def test_classes_of_text_are_asked_for_in_vain(start: Start) -> None:
+def test_classification_of_text_output_returns_400(start: Start) -> None:
     served = start(tensors=[{"name": "x", "datatype": "BYTES", "shape": [1]}], members=["a"])
     tensor = {"name": "x", "datatype": "BYTES", "shape": [1, 1], "data": ["a"]}
-    answer = served.post_json({"inputs": [tensor], "outputs": [{"name": "y", "parameters": {"classification": 2}}]})
-    assert answer.status == 400 and "'y' is text already" in answer.json["error"]
+    response = served.post_json({"inputs": [tensor], "outputs": [{"name": "y", "parameters": {"classification": 2}}]})
+    assert response.status == 400 and "'y' is text already" in response.json["error"]

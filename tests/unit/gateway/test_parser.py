@@ -1,4 +1,4 @@
-"""Requests are checked field by field, and what is right is read as it was meant."""
+"""Parsing and validation of inference requests."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ def parse(parser: RequestParser, document: object) -> Any:
     return parser.parse(json.dumps(document).encode())
 
 
-def refusal(parser: RequestParser, document: object) -> str:
+def parse_error(parser: RequestParser, document: object) -> str:
     with pytest.raises(RequestError) as caught:
         parse(parser, document)
     assert caught.value.status == 400
     return caught.value.message
 
 
-def test_a_plain_request_asks_for_every_output(parser: RequestParser) -> None:
+def test_default_request_selects_all_outputs(parser: RequestParser) -> None:
     request = parse(parser, {"inputs": [X], "id": "7"})
     assert (request.id, request.rows, request.shapes, request.binary_bytes) == ("7", 1, ((2,),), 0)
     assert [(c.name, c.binary) for c in request.outputs] == [("y0", False)]
@@ -70,8 +70,8 @@ def test_a_plain_request_asks_for_every_output(parser: RequestParser) -> None:
         ({"parameters": []}, "inputs[0].parameters: expected a JSON object, got an array"),
     ],
 )
-def test_a_wrong_input_is_named(parser: RequestParser, change: dict[str, Any], message: str) -> None:
-    assert message in refusal(parser, {"inputs": [X | change]})
+def test_invalid_input_error_names_the_field(parser: RequestParser, change: dict[str, Any], message: str) -> None:
+    assert message in parse_error(parser, {"inputs": [X | change]})
 
 
 @pytest.mark.parametrize(
@@ -112,48 +112,48 @@ def test_a_wrong_input_is_named(parser: RequestParser, change: dict[str, Any], m
         ({"inputs": [X], "parameters": {"return_members": "yes"}}, "parameters.return_members: expected true or false"),
     ],
 )
-def test_a_wrong_request_is_named(parser: RequestParser, document: object, message: str) -> None:
-    assert message in refusal(parser, document)
+def test_invalid_request_error_names_the_field(parser: RequestParser, document: object, message: str) -> None:
+    assert message in parse_error(parser, document)
 
 
-def test_json_that_is_none_is_refused(parser: RequestParser) -> None:
+def test_invalid_json_is_rejected(parser: RequestParser) -> None:
     for raw in (b"", b"{", b"\xff", b"[" * 5000, b"NaN" + b"[" * 5000):
         with pytest.raises(RequestError, match="not valid JSON"):
             parser.parse(raw)
 
 
-def test_a_long_value_is_cut_short_in_the_message(parser: RequestParser) -> None:
-    assert len(refusal(parser, {"inputs": [X | {"datatype": "F" * 10_000}]})) < 300
+def test_long_value_is_truncated_in_error(parser: RequestParser) -> None:
+    assert len(parse_error(parser, {"inputs": [X | {"datatype": "F" * 10_000}]})) < 300
 
 
-def test_options_are_read_in_their_units(parser: RequestParser) -> None:
+def test_options_are_converted_to_seconds(parser: RequestParser) -> None:
     parameters = {"priority": 2, "timeout": 250_000, "min_members": 1, "deadline": 20, "unknown": "passes"}
     options = parse(parser, {"inputs": [X], "parameters": parameters}).options
     assert (options.priority, options.timeout, options.min_members, options.deadline) == (2, 0.25, 1, 0.02)
 
 
-def test_a_timeout_beyond_the_servers_limit_is_the_servers_limit(parser: RequestParser) -> None:
+def test_timeout_is_capped_at_server_limit(parser: RequestParser) -> None:
     assert parse(parser, {"inputs": [X], "parameters": {"timeout": 3_000_000_000}}).options.timeout == 30
 
 
 @pytest.mark.parametrize(
     "parameters", [{"min_members": 1, "deadline": 5}, {"min_members": 2}, {"deadline": 5}], ids=str
 )
-def test_a_stacking_model_cannot_do_with_a_quorum(configure: Configure, parameters: dict[str, int]) -> None:
+def test_stacking_rejects_quorum_parameters(configure: Configure, parameters: dict[str, int]) -> None:
     combination = {"rule": "Stacking", "model": {"uri": "file:///top.onnx", "format": "ONNX"}}
     parser = RequestParser(configure(combination=combination), max_rows=8)
-    assert "rule Stacking needs every member" in refusal(parser, {"inputs": [X], "parameters": parameters})
+    assert "rule Stacking needs every member" in parse_error(parser, {"inputs": [X], "parameters": parameters})
     assert parse(parser, {"inputs": [X], "parameters": {"timeout": 5000}}).options.timeout == 0.005
 
 
-def test_half_a_quorum_completes_the_configured_one(configure: Configure) -> None:
+def test_partial_quorum_overrides_configured_quorum(configure: Configure) -> None:
     serving = {"quorum": {"minMembers": 1, "deadlineMs": 50}}
     parser = RequestParser(configure(serving=serving), max_rows=8)
     assert parse(parser, {"inputs": [X], "parameters": {"min_members": 2}}).options.min_members == 2
     assert parse(parser, {"inputs": [X], "parameters": {"deadline": 10}}).options.deadline == 0.01
 
 
-def test_outputs_are_chosen_and_their_encoding_with_them(parser: RequestParser) -> None:
+def test_outputs_and_encodings_are_selected(parser: RequestParser) -> None:
     outputs = [
         {"name": "disagreement.variance"},
         {"name": "y0@b", "parameters": {"binary_data": False}},
@@ -168,7 +168,7 @@ def test_outputs_are_chosen_and_their_encoding_with_them(parser: RequestParser) 
     assert request.options.disagreement
 
 
-def test_members_and_disagreement_come_besides_on_request(parser: RequestParser) -> None:
+def test_member_and_disagreement_outputs_are_appended(parser: RequestParser) -> None:
     parameters = {"return_members": True, "disagreement": True}
     request = parse(parser, {"inputs": [X], "parameters": parameters})
     names = [choice.name for choice in request.outputs]
@@ -178,7 +178,7 @@ def test_members_and_disagreement_come_besides_on_request(parser: RequestParser)
     ]
 
 
-def test_inputs_in_any_order_keep_their_place(configure: Configure) -> None:
+def test_inputs_may_come_in_any_order(configure: Configure) -> None:
     inputs = [
         {"name": "image", "datatype": "UINT8", "shape": [-1, 2], "maxLength": 5},
         {"name": "mask", "datatype": "BOOL", "shape": [3]},
@@ -188,16 +188,16 @@ def test_inputs_in_any_order_keep_their_place(configure: Configure) -> None:
     image = {"name": "image", "shape": [2, 5, 2], "datatype": "UINT8", "parameters": {"binary_data_size": 20}}
     request = parse(parser, {"inputs": [mask, image]})
     assert (request.shapes, request.binary, request.binary_bytes) == (((5, 2), (3,)), (1, 0), 26)
-    assert "inputs: missing mask" in refusal(parser, {"inputs": [image]})
-    assert "expected 2 rows as in the inputs before, got 1" in refusal(
+    assert "inputs: missing mask" in parse_error(parser, {"inputs": [image]})
+    assert "expected 2 rows as in the inputs before, got 1" in parse_error(
         parser, {"inputs": [mask, image | {"shape": [1, 5, 2]}]}
     )
-    assert "for input 'image', got [2, 6, 2]; `maxLength` in the manifest is the upper bound" in refusal(
+    assert "for input 'image', got [2, 6, 2]; `maxLength` in the manifest is the upper bound" in parse_error(
         parser, {"inputs": [mask, image | {"shape": [2, 6, 2]}]}
     )
 
 
-def test_a_raw_request_is_one_row_with_at_most_one_variable_dimension(configure: Configure) -> None:
+def test_raw_request_is_one_row_with_one_variable_dimension(configure: Configure) -> None:
     fixed = RequestParser(configure(), max_rows=8)
     assert fixed.parse_raw(8).shapes == ((2,),)
     variable = RequestParser(
@@ -219,7 +219,7 @@ json_values = st.recursive(
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
-def test_nothing_but_a_refusal_comes_of_a_mangled_request(parser: RequestParser, data: st.DataObject) -> None:
+def test_mangled_request_raises_only_request_error(parser: RequestParser, data: st.DataObject) -> None:
     tensor = dict(X)
     document: dict[str, Any] = {"inputs": [tensor], "outputs": [{"name": "y0"}], "parameters": {"priority": 1}}
     for _ in range(data.draw(st.integers(1, 3))):
@@ -244,23 +244,23 @@ def test_nothing_but_a_refusal_comes_of_a_mangled_request(parser: RequestParser,
         assert 1 <= request.rows <= 8
 
 
-def test_more_outputs_than_there_are_cannot_be_asked_for(parser: RequestParser) -> None:
-    asked = [{"name": f"y0@{name}"} for name in "ab"]
+def test_too_many_outputs_are_rejected(parser: RequestParser) -> None:
+    requested = [{"name": f"y0@{name}"} for name in "ab"]
     signals = [{"name": f"disagreement.{name}"} for name in SIGNALS]
-    everything = [{"name": "y0"}, *asked, *signals]
+    everything = [{"name": "y0"}, *requested, *signals]
     assert len(parse(parser, {"inputs": [X], "outputs": everything}).outputs) == len(everything)
-    said = refusal(parser, {"inputs": [X], "outputs": [*everything, {"name": "y0"}]})
+    said = parse_error(parser, {"inputs": [X], "outputs": [*everything, {"name": "y0"}]})
     assert said.startswith(f"outputs: there are {len(everything)} at most")
 
 
-def test_of_many_unknown_parameters_some_are_looked_at(parser: RequestParser) -> None:
-    """Each takes as long as a small request, and all would hold up others."""
+def test_typo_check_is_bounded(parser: RequestParser) -> None:
+    """Checking all of them would delay other requests."""
     near = {f"timeout{i}": 0 for i in range(5000)}
     hint = parse(parser, {"inputs": [X], "parameters": near}).hint
     assert hint.startswith("parameter 'timeout0' is unknown: 'timeout'?") and len(hint) < 1000
 
 
-def test_nan_as_pythons_json_writes_it_is_taken(parser: RequestParser) -> None:
+def test_nan_literal_is_accepted(parser: RequestParser) -> None:
     request = parser.parse(json.dumps({"inputs": [X | {"data": [1.5, math.nan]}]}).encode())
     ((_, values),) = request.arrays
     assert values[0] == 1.5 and math.isnan(values[1])
@@ -268,7 +268,7 @@ def test_nan_as_pythons_json_writes_it_is_taken(parser: RequestParser) -> None:
         parser.parse(b'{"inputs": [NaN}')
 
 
-def test_numbers_may_also_be_missing_in_long_requests(configure: Configure) -> None:
+def test_large_request_accepts_missing_values(configure: Configure) -> None:
     parser = RequestParser(configure(), max_rows=50_000)
     data = [1.5, math.nan, None, 2.0] * 10_000
     request = parser.parse(json.dumps({"inputs": [X | {"shape": [20_000, 2], "data": data}]}).encode())

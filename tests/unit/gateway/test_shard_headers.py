@@ -1,4 +1,4 @@
-"""Which heads a shard's fast lane serves: those of its own path that carry the ensemble's token."""
+"""A shard's fast lane accepts only requests to the shard path with the ensemble's token."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def head(*authorizations: str, target: str = SHARD_INFER_PATH) -> bytes:
     return "\r\n".join(lines).encode()
 
 
-def test_who_knows_the_token_is_served() -> None:
+def test_request_with_token_is_accepted() -> None:
     found = PARSER.parse(head("Bearer word"))
     assert found is not None and found.length == 10
 
@@ -27,6 +27,6 @@ def test_who_knows_the_token_is_served() -> None:
      head("Bearer word", "Bearer word"),
      head("Bearer word", target="/v2/models/ensemble/infer")],
 )  # fmt: skip
-def test_anybody_else_is_left_to_the_lane_that_explains(raw: bytes) -> None:
+def test_request_without_exact_token_falls_back_to_aiohttp(raw: bytes) -> None:
     assert PARSER.parse(raw) is None
     assert PARSER.get_cached(raw) is None

@@ -1,4 +1,4 @@
-"""What a member's span says, from the notes of its cells."""
+"""Member spans built from batch records."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ def batch(member: str, taken: int, began: int, ended: int, device: str = "gpu-0"
 
 
 def trace(*batches: MemberBatch, **missing: str) -> RequestTrace:
-    """A request that all members got after a millisecond, and that was answered after 100."""
+    """Return a trace dispatched to all members at 1 ms and ended at 100 ms."""
     found = RequestTrace(TraceContext("1" * 32, "2" * 16, sampled=True), (), None)
     found.dispatches, found.batches, found.missing, found.ended = [(MS, None)], batches, missing, 100 * MS
     return found
 
 
-def test_where_the_time_went() -> None:
+def test_span_splits_queue_batch_and_device_time() -> None:
     (found,) = build_member_spans(trace(batch("a", 4, 6, 11)))
     assert (found.member, found.began, found.ended, found.error) == ("a", MS, 11 * MS, None)
     parts = [found.attributes[f"ensemble.{part}_ms"] for part in ("queue", "batch", "device")]
@@ -42,21 +42,21 @@ def test_several_batches_add_up() -> None:
     }
 
 
-def test_a_member_that_is_late_ends_when_it_was_done() -> None:
+def test_late_member_span_ends_on_completion() -> None:
     late, absent = build_member_spans(
         trace(batch("b", 2, 2, 250), a="did not answer in time", b="did not answer in time")
     )[::-1]
     assert (late.member, late.ended, late.error) == ("b", 250 * MS, "did not answer in time")
-    assert (absent.member, absent.ended, absent.attributes) == ("a", 100 * MS, {})  # no cell has taken it
+    assert (absent.member, absent.ended, absent.attributes) == ("a", 100 * MS, {})  # never batched
 
 
-def test_members_of_later_stages_begin_when_they_are_asked() -> None:
+def test_later_stage_span_begins_at_its_dispatch() -> None:
     found = trace(batch("a", 2, 2, 3), batch("b", 6, 6, 7))
     found.dispatches = [(MS, ("a",)), (5 * MS, ("b",))]
     assert [(times.member, times.began) for times in build_member_spans(found)] == [("a", MS), ("b", 5 * MS)]
 
 
-def test_a_request_that_no_member_was_asked_has_none() -> None:
+def test_undispatched_request_has_no_member_spans() -> None:
     found = trace()
     found.dispatches = []
     assert build_member_spans(found) == []

@@ -1,4 +1,4 @@
-"""Who gets room first."""
+"""The order of admission."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def run_on_loop(scenario: Callable[[], None]) -> None:
     asyncio.run(main())
 
 
-def test_the_urgent_come_first_and_the_default_last() -> None:
+def test_priority_order_puts_default_last() -> None:
     admitted: list[str] = []
 
     def scenario() -> None:
@@ -56,8 +56,8 @@ def test_the_urgent_come_first_and_the_default_last() -> None:
 
 
 @given(st.lists(st.integers(1, 8), min_size=1, max_size=60), st.integers(0, 2**32))
-def test_a_large_one_is_served_though_small_ones_never_end(sizes: list[int], seed: int) -> None:
-    """Rows are given back one request at a time, and as soon as that is so a small one comes."""
+def test_small_requests_do_not_starve_a_large_one(sizes: list[int], seed: int) -> None:
+    """Rows are freed one request at a time, and a small request arrives each time."""
     admitted: list[str] = []
 
     def scenario() -> None:

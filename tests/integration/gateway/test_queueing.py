@@ -1,4 +1,4 @@
-"""More work than fits waits its turn, with its body unread."""
+"""Requests that do not fit into the arena are queued with their bodies unread."""
 
 from __future__ import annotations
 
@@ -25,63 +25,63 @@ def request(served: Any, kind: str, lane: str, **parameters: Any) -> bytes:
 
 @pytest.mark.parametrize("kind", ["json", "binary"])
 @pytest.mark.parametrize("cut", [-1, -200], ids=["nearly whole", "in the middle"])
-def test_a_request_waits_for_room_and_is_answered(served: Any, lane: str, kind: str, cut: int) -> None:
-    served.pipeline.room = False
+def test_queued_request_is_served_when_capacity_frees(served: Any, lane: str, kind: str, cut: int) -> None:
+    served.pipeline.has_capacity = False
     data = request(served, kind, lane)
     with served.wire() as wire, served.wire() as other:
-        wire.say(data[:cut])
-        other.say(request(served, kind, lane))
+        wire.send(data[:cut])
+        other.send(request(served, kind, lane))
         assert served.get("/v2/health/live").status == 200
-        wire.say(data[cut:])
-        served.pipeline.room = True
+        wire.send(data[cut:])
+        served.pipeline.has_capacity = True
         for client in (wire, other):
-            response = client.hear()
+            response = client.receive()
             assert response is not None and response.status == 200
             (output,) = response.json["outputs"]
             np.testing.assert_array_equal(np.array(output["data"]), VALUES + 1)
 
 
-def test_a_client_that_leaves_while_it_waits_takes_no_room(served: Any, lane: str) -> None:
-    served.pipeline.room = False
+def test_disconnect_while_queued_takes_no_rows(served: Any, lane: str) -> None:
+    served.pipeline.has_capacity = False
     with served.wire() as wire:
-        wire.say(request(served, "binary", lane))
+        wire.send(request(served, "binary", lane))
         assert served.get("/v2/health/live").status == 200
-    served.pipeline.room = True
+    served.pipeline.has_capacity = True
     assert served.exchange(request(served, "binary", lane)).status == 200
     assert served.idle()
 
 
-def test_who_was_not_served_in_time_hears_so_while_still_sending(start: Any, lane: str) -> None:
+def test_queue_timeout_returns_503_during_upload(start: Any, lane: str) -> None:
     served = start(serving={"timeoutMs": 300})
-    served.pipeline.room = False
+    served.pipeline.has_capacity = False
     with served.wire() as wire:
-        wire.say(request(served, "binary", lane)[:-9])
-        response = wire.hear()
+        wire.send(request(served, "binary", lane)[:-9])
+        response = wire.receive()
         assert response is not None and response.status == 503 and "retry-after" in response.headers
-    served.pipeline.room = True
+    served.pipeline.has_capacity = True
     assert served.exchange(request(served, "binary", lane)).status == 200
 
 
-def test_many_clients_share_little_room_without_an_error(served: Any, lane: str) -> None:
-    """Sixteen clients, each with nearly all the rows that there are."""
+def test_many_clients_share_small_arena_without_errors(served: Any, lane: str) -> None:
+    """Sixteen clients each need nearly the whole arena."""
     whole = served.pipeline.lease
     taken: list[Any] = []
 
     def lease(rows: int, shapes: Any) -> Any:
         if served.pipeline.in_flight:
-            served.pipeline.room = False
+            served.pipeline.has_capacity = False
         try:
             return whole(rows, shapes)
         finally:
-            served.pipeline.room = True
+            served.pipeline.has_capacity = True
 
     served.pipeline.lease = lease
 
     def client() -> None:
         with served.wire() as wire:
             for _ in range(10):
-                wire.say(request(served, "binary", lane))
-                response = wire.hear()
+                wire.send(request(served, "binary", lane))
+                response = wire.receive()
                 taken.append(response and response.status)
 
     threads = [threading.Thread(target=client) for _ in range(16)]
@@ -92,27 +92,27 @@ def test_many_clients_share_little_room_without_an_error(served: Any, lane: str)
     assert taken == [200] * 160
 
 
-def test_a_request_that_overtakes_others_is_sent_once(served: Any, lane: str) -> None:
-    """While one waits that needs more room than there is."""
+def test_overtaking_request_is_submitted_once(served: Any, lane: str) -> None:
+    """The overtaken request needs more rows than are free."""
     whole, sent, entered = served.pipeline.lease, served.pipeline.seen, threading.Event()
 
     def lease(rows: int, shapes: Any) -> Any:
         if rows == ROWS:
             entered.set()
-            served.pipeline.room = False
+            served.pipeline.has_capacity = False
         try:
             return whole(rows, shapes)
         finally:
-            served.pipeline.room = True
+            served.pipeline.has_capacity = True
 
     served.pipeline.lease = lease
     with served.wire() as large:
-        large.say(request(served, "json", lane))
+        large.send(request(served, "json", lane))
         assert entered.wait(20)
         for rows in range(1, 4):
             small = TENSOR | {"shape": [rows, 4], "data": VALUES[: 4 * rows].tolist()}
             assert served.post_json({"inputs": [small]}, lane).status == 200
             assert len(sent) == rows
         served.pipeline.lease = whole
-        response = large.hear()
+        response = large.receive()
         assert response is not None and response.status == 200

@@ -1,4 +1,4 @@
-"""JSON tensor data becomes exactly what was said, or one clear refusal."""
+"""JSON tensor data is converted exactly, or rejected with a clear error."""
 
 from __future__ import annotations
 
@@ -32,21 +32,21 @@ def arrays(datatype: Datatype) -> st.SearchStrategy[np.ndarray[Any, Any]]:
 
 
 @given(data=st.data(), datatype=st.sampled_from(list(Datatype)), flat=st.booleans())
-def test_every_value_of_every_type_survives_json(data: st.DataObject, datatype: Datatype, flat: bool) -> None:
+def test_all_datatypes_round_trip_through_json(data: st.DataObject, datatype: Datatype, flat: bool) -> None:
     array = data.draw(arrays(datatype))
-    said = array.ravel() if flat else array
+    sent = array.ravel() if flat else array
     if datatype is Datatype.BYTES:
-        heard = orjson.loads(orjson.dumps(np.char.decode(said, "utf-8").tolist()))
-        assert decode_tensor(heard, datatype, array.size, 64).tobytes() == encode_elements(array)
+        received = orjson.loads(orjson.dumps(np.char.decode(sent, "utf-8").tolist()))
+        assert decode_tensor(received, datatype, array.size, 64).tobytes() == encode_elements(array)
         return
-    heard = orjson.loads(orjson.dumps(said.tolist()))
-    result = decode_tensor(heard, datatype, array.size)
+    received = orjson.loads(orjson.dumps(sent.tolist()))
+    result = decode_tensor(received, datatype, array.size)
     assert result.dtype == array.dtype
     np.testing.assert_array_equal(result, array.ravel())
 
 
 @pytest.mark.parametrize("datatype", [d for d in Datatype if d.value.startswith(("INT", "UINT"))])
-def test_integers_beyond_their_type_are_refused_and_its_bounds_are_not(datatype: Datatype) -> None:
+def test_integers_are_range_checked(datatype: Datatype) -> None:
     bounds = np.iinfo(datatype.numpy)
     assert decode_tensor([int(bounds.min), int(bounds.max)], datatype, 2).tolist() == [bounds.min, bounds.max]
     for wrong in (int(bounds.min) - 1, int(bounds.max) + 1):
@@ -79,12 +79,12 @@ def test_integers_beyond_their_type_are_refused_and_its_bounds_are_not(datatype:
         ([], "FP32", "expected 1 elements, as the shape says, got 0"),
     ],
 )
-def test_what_numpy_would_guess_is_refused(values: object, datatype: str, expected: str) -> None:
+def test_implicit_casts_are_rejected(values: object, datatype: str, expected: str) -> None:
     count = len(values) if isinstance(values, list) and values != [1, 2] and values else 1
     with pytest.raises(ValueError, match=expected.replace("+", r"\+")):
         decode_tensor(values, Datatype(datatype), count)
 
 
-def test_a_missing_number_is_nan() -> None:
+def test_null_becomes_nan() -> None:
     found = decode_tensor([[1, None], [None, 2.5]], Datatype.FP32, 4)
     assert np.array_equal(found, np.array([1, np.nan, np.nan, 2.5], np.float32), equal_nan=True)

@@ -1,4 +1,4 @@
-"""Clients that disconnect, are slow or do not read free their slots, and do not affect others."""
+"""Disconnecting, slow and non-reading clients release their resources and do not affect other clients."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def request(served: Any, lane: str = "fast") -> bytes:
 
 
 def wait_for_leases(served: Any, count: int) -> bool:
-    """Wait until so many requests hold a lease."""
+    """Wait until `count` requests hold a lease."""
     waiter = threading.Event()
     for _ in range(500):
         if served.pipeline.in_flight == count:
@@ -60,132 +60,132 @@ def canceled(served: Any) -> int:
     return int(float(line.split()[-1]))
 
 
-def test_a_client_that_leaves_within_its_body_gives_its_rows_back(served: Any, lane: str) -> None:
+def test_disconnect_during_body_frees_rows(served: Any, lane: str) -> None:
     data = request(served, lane)
     with served.wire() as wire:
-        wire.say(data[:-1])
+        wire.send(data[:-1])
         assert wait_for_leases(served, 1)
     assert served.idle()
     assert canceled(served) == 1
 
 
-def test_a_client_that_leaves_while_it_waits_gives_its_rows_back(served: Any, lane: str) -> None:
+def test_disconnect_during_inference_frees_rows(served: Any, lane: str) -> None:
     served.pipeline.delays["a"] = 60
     with served.wire() as wire:
-        wire.say(request(served, lane))
+        wire.send(request(served, lane))
         assert wait_for_leases(served, 1)
     assert served.idle()
     assert canceled(served) == 1
 
 
-def test_a_client_of_http_1_0_that_leaves_gives_its_rows_back(served: Any) -> None:
-    """As nginx does for a client of its own, unless it is told to use HTTP/1.1."""
+def test_http_1_0_disconnect_frees_rows(served: Any) -> None:
+    """nginx uses HTTP/1.0 upstream by default."""
     served.pipeline.delays["a"] = 60
     with served.wire() as wire:
-        wire.say(request(served).replace(b"HTTP/1.1", b"HTTP/1.0", 1))
+        wire.send(request(served).replace(b"HTTP/1.1", b"HTTP/1.0", 1))
         assert wait_for_leases(served, 1)
     assert served.idle()
 
 
-def test_a_client_that_resets_its_connection_gives_its_rows_back(served: Any, lane: str) -> None:
+def test_connection_reset_frees_rows(served: Any, lane: str) -> None:
     served.pipeline.delays["a"] = 60
     with served.wire() as wire:
-        wire.say(request(served, lane))
+        wire.send(request(served, lane))
         assert wait_for_leases(served, 1)
         wire.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
     assert served.idle()
 
 
 @pytest.mark.parametrize("seconds", [0, 0.2], ids=["soon", "late"])
-def test_a_client_that_has_said_all_is_answered(served: Any, lane: str, seconds: float) -> None:
-    """As `nc -N` does it. Late answers come after an interim response, as any client has to expect it."""
+def test_half_closed_client_gets_responses(served: Any, lane: str, seconds: float) -> None:
+    """`nc -N` behaves like this. A slow response is preceded by an interim response."""
     served.pipeline.delays["a"] = seconds
     with served.wire() as wire:
-        wire.say(request(served, lane) * 3)
+        wire.send(request(served, lane) * 3)
         wire.socket.shutdown(socket.SHUT_WR)
         answered = []
-        while (response := wire.hear()) is not None:
+        while (response := wire.receive()) is not None:
             answered.append(response.status)
     assert [status for status in answered if status != 100] == [200] * 3
     assert (100 in answered) == bool(seconds)
 
 
-def test_a_client_of_http_1_0_that_has_said_all_is_answered(served: Any, lane: str) -> None:
-    """It knows no interim response."""
+def test_half_closed_http_1_0_client_gets_response(served: Any, lane: str) -> None:
+    """HTTP/1.0 has no interim responses."""
     served.pipeline.delays["a"] = 0.2
     with served.wire() as wire:
-        wire.say(request(served, lane).replace(b"HTTP/1.1", b"HTTP/1.0", 1))
+        wire.send(request(served, lane).replace(b"HTTP/1.1", b"HTTP/1.0", 1))
         wire.socket.shutdown(socket.SHUT_WR)
-        response = wire.hear()
+        response = wire.receive()
         assert response is not None and response.status == 200
-        assert wire.hear() is None
+        assert wire.receive() is None
 
 
 @pytest.mark.parametrize("missing", [1, 60, 200], ids=["body", "JSON", "head"])
-def test_a_client_that_ends_within_a_request_has_left(served: Any, lane: str, missing: int) -> None:
+def test_half_close_within_request_cancels_it(served: Any, lane: str, missing: int) -> None:
     data = request(served, lane)
     with served.wire() as wire:
-        wire.say(data[:-missing])
+        wire.send(data[:-missing])
         wire.socket.shutdown(socket.SHUT_WR)
-        assert wire.hear() is None
+        assert wire.receive() is None
     assert served.idle() and not served.pipeline.seen
 
 
 @pytest.mark.parametrize("said", [b"GET /v2 HT", b"GET /v2 HTTP/1.1\r\nHost: here\r\n"])
-def test_half_a_head_is_no_request(served: Any, said: bytes) -> None:
+def test_incomplete_headers_get_no_response(served: Any, said: bytes) -> None:
     with served.wire() as wire:
-        wire.say(said)
+        wire.send(said)
         wire.socket.shutdown(socket.SHUT_WR)
-        assert wire.hear() is None
+        assert wire.receive() is None
 
 
-def test_a_client_may_close_half_once_it_is_answered(served: Any, lane: str) -> None:
+def test_half_close_after_response_closes_connection(served: Any, lane: str) -> None:
     with served.wire() as wire:
-        wire.say(request(served, lane))
-        response = wire.hear()
+        wire.send(request(served, lane))
+        response = wire.receive()
         assert response is not None and response.status == 200
         wire.socket.shutdown(socket.SHUT_WR)
-        assert wire.hear() is None
+        assert wire.receive() is None
 
 
-def test_leaving_during_the_decoding_of_large_json_leaks_nothing(start: Any, lane: str) -> None:
+def test_disconnect_during_json_decoding_leaks_nothing(start: Any, lane: str) -> None:
     served = start(tensors=[{"name": "x", "datatype": "FP32", "shape": [65536]}])
     body = json.dumps(
         {"inputs": [{"name": "x", "shape": [1, 65536], "datatype": "FP32", "data": [0.5] * 65536}]}
     ).encode()
     for _ in range(5):
         with served.wire() as wire:
-            wire.say(served.head(body, lane) + body)
+            wire.send(served.head(body, lane) + body)
     assert served.idle()
     assert served.post(body, lane).status == 200
 
 
-def test_a_body_that_takes_too_long_is_408(start: Any, lane: str) -> None:
+def test_slow_body_returns_408(start: Any, lane: str) -> None:
     served = start(serving={"timeoutMs": 300})
     with served.wire() as wire:
-        wire.say(request(served, lane)[:-1])
+        wire.send(request(served, lane)[:-1])
         assert wait_for_leases(served, 1)
-        response = wire.hear()
+        response = wire.receive()
         assert response is not None and response.status == 408
         assert response.json == {"error": "the request took longer than 0.3 s to arrive"}
     assert served.idle()
 
 
-def test_what_a_body_takes_is_part_of_the_requests_time(served: Any, lane: str) -> None:
+def test_receive_time_counts_toward_timeout(served: Any, lane: str) -> None:
     served.pipeline.delays["a"] = 60
     header = json.dumps({"inputs": [TENSOR | {"data": [0] * 4}], "parameters": {"timeout": 200_000}}).encode()
     with served.wire() as wire:
-        wire.say(served.head(header, lane) + header[:-1])
+        wire.send(served.head(header, lane) + header[:-1])
         time.sleep(0.2)
-        wire.say(header[-1:])
-        response = wire.hear()
+        wire.send(header[-1:])
+        response = wire.receive()
         assert response is not None and response.status == 504
     (seen,) = served.pipeline.seen
     assert seen.age > 0.1
 
 
-def test_bodies_that_are_gathered_are_bounded_together(start: Any) -> None:
-    """Four are as large as all may be; the fifth waits, and small ones do not."""
+def test_buffered_bodies_share_a_memory_budget(start: Any) -> None:
+    """Four bodies fill the budget, one more is exempt, the next waits, and small ones pass."""
     served = start(serving={"maxBodyMib": 1})
     service = InferenceService(served.pipeline)
     limit = memoryview(bytes((1 << 20) - 1))
@@ -194,7 +194,7 @@ def test_bodies_that_are_gathered_are_bounded_together(start: Any) -> None:
         bodies = [InferenceCall(service, 1 << 20, None) for _ in range(6)]
         for call in bodies:
             call.feed(limit)
-        assert [call.is_waiting for call in bodies] == [False] * 5 + [True]  # one goes on all the same
+        assert [call.is_waiting for call in bodies] == [False] * 5 + [True]  # the fifth is exempt
         small = InferenceCall(service, None, None)
         small.feed(json.dumps({"inputs": [TENSOR | {"data": [0] * 4}]}).encode())
         assert not small.is_waiting and (await get_response(small)).status == 200
@@ -210,7 +210,7 @@ def test_bodies_that_are_gathered_are_bounded_together(start: Any) -> None:
 
 
 @pytest.mark.parametrize("item", [b"1,", b"[],"])
-def test_more_numbers_than_rows_have_are_refused_before_all_is_there(served: Any, item: bytes) -> None:
+def test_too_many_json_elements_are_rejected_early(served: Any, item: bytes) -> None:
     service = InferenceService(served.pipeline)
 
     async def scenario() -> Response:
@@ -228,8 +228,8 @@ def test_more_numbers_than_rows_have_are_refused_before_all_is_there(served: Any
     assert served.pipeline.in_flight == 0
 
 
-def test_what_is_wrong_with_a_long_body_does_not_keep_it(served: Any) -> None:
-    """An error knows the frames that it has passed, and they know the body: it would stay until the collector comes."""
+def test_rejected_large_body_is_freed_without_gc(served: Any) -> None:
+    """The error's traceback would keep the body alive until the next garbage collection."""
     service = InferenceService(served.pipeline)
 
     async def scenario() -> None:
@@ -241,7 +241,7 @@ def test_what_is_wrong_with_a_long_body_does_not_keep_it(served: Any) -> None:
     def kept() -> int:
         return sum(isinstance(one, mmap) for one in gc.get_objects())
 
-    assert served.get("/v2").status == 200  # its gateway has what it needs
+    assert served.get("/v2").status == 200  # wait for startup allocations
     before = kept()
     gc.disable()
     try:
@@ -251,8 +251,8 @@ def test_what_is_wrong_with_a_long_body_does_not_keep_it(served: Any) -> None:
         gc.enable()
 
 
-def test_large_json_of_many_clients_is_answered_one_after_the_other(start: Any, lane: str) -> None:
-    """All are under way at once, and none would end if each kept what it has and waited for more."""
+def test_concurrent_large_json_bodies_do_not_deadlock(start: Any, lane: str) -> None:
+    """All bodies arrive at once, and would deadlock if each waited for more memory."""
     served = start(serving={"maxBodyMib": 1}, tensors=[{"name": "x", "datatype": "FP32", "shape": [65536]}])
     tensor = {"name": "x", "shape": [1, 65536], "datatype": "FP32", "data": [0.1234567] * 65536}
     body = json.dumps({"inputs": [tensor]}).encode()
@@ -260,11 +260,11 @@ def test_large_json_of_many_clients_is_answered_one_after_the_other(start: Any, 
 
     def ask(_: int) -> int:
         with served.wire() as wire:
-            wire.say(served.head(body, lane))
+            wire.send(served.head(body, lane))
             begun.wait(20)
-            wire.say(body[:-9])
-            wire.say(body[-9:])
-            response = wire.hear()
+            wire.send(body[:-9])
+            wire.send(body[-9:])
+            response = wire.receive()
             assert response is not None
             return int(response.status)
 
@@ -273,28 +273,28 @@ def test_large_json_of_many_clients_is_answered_one_after_the_other(start: Any, 
 
 
 async def get_response(call: InferenceCall) -> Response:
-    """What a request whose body is complete is answered."""
+    """End the body and return the response."""
     answered = asyncio.get_running_loop().create_future()
     call.end_body(answered.set_result)
     return await asyncio.wait_for(answered, 10)
 
 
-def test_one_slow_client_does_not_hold_up_another(served: Any, lane: str) -> None:
+def test_slow_client_does_not_block_others(served: Any, lane: str) -> None:
     data = request(served, lane)
     with served.wire() as slow:
-        slow.say(data[: len(data) // 2])
+        slow.send(data[: len(data) // 2])
         with served.wire() as quick:
             for _ in range(3):
-                quick.say(data)
-                response = quick.hear()
+                quick.send(data)
+                response = quick.receive()
                 assert response is not None and response.status == 200
-        slow.say(data[len(data) // 2 :])
-        response = slow.hear()
+        slow.send(data[len(data) // 2 :])
+        response = slow.receive()
         assert response is not None and response.status == 200
 
 
-def test_a_client_that_does_not_read_is_not_written_to_without_end(start: Any) -> None:
-    """Answers of 2 MiB each to a client that reads none: their number stays bounded while it sends on."""
+def test_non_reading_client_gets_backpressure(start: Any) -> None:
+    """A client keeps sending but reads none of its 2 MiB responses."""
     served = start(tensors=[{"name": "x", "datatype": "FP32", "shape": [8192]}])
     header = json.dumps(
         {
@@ -310,16 +310,16 @@ def test_a_client_that_does_not_read_is_not_written_to_without_end(start: Any) -
         wire.socket.settimeout(1)
         with pytest.raises(TimeoutError):
             for _ in range(50):
-                wire.say(data)
-        # Receive and send buffers of both kernels take some; the gateway itself takes one request at a time.
+                wire.send(data)
+        # The socket buffers hold some requests; the gateway itself handles one at a time.
         assert len(served.pipeline.seen) < 25
         assert served.get("/v2/health/live").status == 200
 
 
-# One timer checks all connections, once a second; here the test moves its clock.
+# One timer sweeps all connections once a second. These tests advance it manually.
 
 Pass = Callable[[int], Awaitable[None]]
-"""Lets so many seconds pass."""
+"""Advances the clock by a number of seconds."""
 
 
 def run_with_clock(
@@ -327,7 +327,7 @@ def run_with_clock(
     scenario: Callable[[Pass, Callable[[], int], asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]],
     limit: int = MAX_CONNECTIONS,
 ) -> None:
-    """Run a scenario with a clock, a count of the open connections, and one of them; both lanes are there."""
+    """Run a scenario against both lanes, with a manual clock, a connection count and one connection."""
 
     async def main() -> None:
         loop = asyncio.get_running_loop()
@@ -365,7 +365,7 @@ def run_with_clock(
 
 
 @pytest.mark.parametrize(("limit", "timeout"), [(MAX_CONNECTIONS, IDLE_SECONDS), (1, BUSY_IDLE_SECONDS)])
-def test_an_idle_connection_is_closed_in_time(served: Any, lane: str, limit: int, timeout: float) -> None:
+def test_idle_connection_times_out(served: Any, lane: str, limit: int, timeout: float) -> None:
     async def scenario(
         pass_seconds: Pass, connections: Callable[[], int], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
@@ -384,7 +384,7 @@ def test_an_idle_connection_is_closed_in_time(served: Any, lane: str, limit: int
 
 @pytest.mark.parametrize("line", ["POST /v2/models/digits/infer HTTP/1.1", "GET /v2 HTTP/1.1"])
 @pytest.mark.parametrize("again", [False, True], ids=["first", "second"])
-def test_an_unfinished_head_is_408_in_time(served: Any, line: str, again: bool) -> None:
+def test_incomplete_headers_time_out_with_408(served: Any, line: str, again: bool) -> None:
     head = f"{line}\r\nHost: here\r\nX-Client: slow".encode()
 
     async def scenario(
@@ -408,7 +408,7 @@ def test_an_unfinished_head_is_408_in_time(served: Any, line: str, again: bool) 
     run_with_clock(served, scenario)
 
 
-def test_a_request_in_the_pipeline_is_the_pipelines_to_time(served: Any, lane: str) -> None:
+def test_idle_timeout_does_not_apply_during_inference(served: Any, lane: str) -> None:
     served.pipeline.delays["a"] = 0.3
 
     async def scenario(
@@ -422,7 +422,7 @@ def test_a_request_in_the_pipeline_is_the_pipelines_to_time(served: Any, lane: s
 
 
 @pytest.mark.parametrize("stays", [True, False], ids=["stays", "closes"])
-def test_a_client_that_never_reads_is_cut_off(start: Any, lane: str, stays: bool) -> None:
+def test_non_reading_client_is_disconnected(start: Any, lane: str, stays: bool) -> None:
     served = start(tensors=[{"name": "x", "datatype": "FP32", "shape": [65536]}])
     served.pipeline.delays["a"] = 0.2
     header = json.dumps(

@@ -1,4 +1,4 @@
-"""Long JSON means what short JSON means, and what is no request is refused before it costs anything."""
+"""Incremental JSON parsing matches normal parsing, and rejects invalid input early."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from ensemble_runtime.gateway.protocol.parser import read_json
 
 
 @pytest.fixture(autouse=True, scope="module")
-def short_pieces() -> Any:
-    """So that short documents have many pieces, and borders are everywhere."""
+def small_chunks() -> Any:
+    """Shrink the chunk size, so that chunk boundaries fall everywhere."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(json_tensors, "CHUNK_BYTES", 7)
         yield
@@ -37,19 +37,19 @@ DOCUMENTS = st.recursive(
 )
 
 
-def plain(node: Any) -> Any:
-    """A document with the text of its arrays of numbers parsed after all."""
+def resolve(node: Any) -> Any:
+    """Return the document with its deferred arrays parsed."""
     if isinstance(node, json_tensors.DeferredArray):
         return orjson.loads(bytes(node._text))
     if isinstance(node, dict):
-        return {key: plain(value) for key, value in node.items()}
-    return [plain(value) for value in node] if isinstance(node, list) else node
+        return {key: resolve(value) for key, value in node.items()}
+    return [resolve(value) for value in node] if isinstance(node, list) else node
 
 
 @given(DOCUMENTS, st.sampled_from([None, 1]))
-def test_any_document_is_read_as_it_is(document: Any, indent: int | None) -> None:
+def test_any_document_matches_normal_parsing(document: Any, indent: int | None) -> None:
     text = json.dumps(document, indent=indent).encode()
-    assert plain(json_tensors.load_json(text)) == orjson.loads(text)
+    assert resolve(json_tensors.load_json(text)) == orjson.loads(text)
 
 
 ARRAYS = st.recursive(
@@ -60,7 +60,7 @@ ARRAYS = st.recursive(
 
 
 @given(ARRAYS, st.sampled_from([Datatype.FP32, Datatype.UINT8]), st.integers(-1, 1))
-def test_arrays_are_taken_and_refused_as_short_ones_are(data: Any, datatype: Datatype, off: int) -> None:
+def test_arrays_are_validated_like_small_ones(data: Any, datatype: Datatype, off: int) -> None:
     flat = np.ravel(np.array(data, object)).tolist() if data else []
     count = max(1, len(flat) + off)
     text = json.dumps({"data": data, "more": " " * 9}).encode()
@@ -75,7 +75,7 @@ def test_arrays_are_taken_and_refused_as_short_ones_are(data: Any, datatype: Dat
         np.testing.assert_array_equal(decode_tensor(document["data"], datatype, count), expected, strict=True)
 
 
-def test_regular_arrays_of_any_depth() -> None:
+def test_rectangular_arrays_of_any_depth_are_accepted() -> None:
     for shape in [(30,), (6, 5), (2, 3, 5), (2, 1, 3, 5), (30, 1), (1, 30)]:
         values = np.arange(30).reshape(shape)
         document = json_tensors.load_json(json.dumps({"data": values.tolist()}).encode())
@@ -105,8 +105,8 @@ def test_regular_arrays_of_any_depth() -> None:
         "nested tensors",
     ],
 )
-def test_what_is_no_request_is_refused_at_the_first_piece(text: bytes, said: str, monkeypatch: Any) -> None:
-    """Counted in processor time, of which a whole parse would take seconds."""
+def test_invalid_input_is_rejected_early(text: bytes, said: str, monkeypatch: Any) -> None:
+    """Measures CPU time; a full parse would take seconds."""
     monkeypatch.setattr(json_tensors, "CHUNK_BYTES", 65_536)
     begun = time.thread_time()
     with pytest.raises(ValueError, match=said):
@@ -114,8 +114,8 @@ def test_what_is_no_request_is_refused_at_the_first_piece(text: bytes, said: str
     assert time.thread_time() - begun < 1
 
 
-def test_what_is_no_json_behind_many_numbers_is_not_read_a_second_time(monkeypatch: Any) -> None:
-    """Python's own parser would hold up everybody for seconds."""
+def test_invalid_large_json_is_not_parsed_twice(monkeypatch: Any) -> None:
+    """A retry with Python's `json` would hold the GIL for seconds."""
     monkeypatch.setattr(json_tensors, "CHUNK_BYTES", 65_536)
     text = b'{"data":[' + b"NaN," * (1 << 24) + b'0]"x"}'
     begun = time.thread_time()

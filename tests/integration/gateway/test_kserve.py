@@ -1,4 +1,4 @@
-"""The kserve client as it is: a second, independent reading of the protocol."""
+"""The unmodified KServe client, as a second independent implementation of the protocol."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from typing import Any
 PROGRAM = Path(__file__).parent / "kserve_client.py"
 
 
-def ask(*arguments: str) -> None:
+def run_client(*arguments: str) -> None:
     done = subprocess.run([sys.executable, PROGRAM, *arguments], capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stderr
 
 
-def test_it_is_answered_over_http(served: Any) -> None:
-    ask("http", f"http://{served.url}")
+def test_kserve_client_over_http(served: Any) -> None:
+    run_client("http", f"http://{served.url}")
 
 
-def test_it_is_answered_over_grpc(start: Callable[..., Any]) -> None:
+def test_kserve_client_over_grpc(start: Callable[..., Any]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     start(serving={"grpcPort": port})
-    ask("grpc", f"127.0.0.1:{port}")
+    run_client("grpc", f"127.0.0.1:{port}")

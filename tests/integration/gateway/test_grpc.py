@@ -1,4 +1,4 @@
-"""gRPC as clients of Triton speak it, with their client as it is; KServe's is asked in `test_gateway_kserve.py`."""
+"""The gRPC API, tested with the unmodified tritonclient. See `test_kserve.py` for KServe's client."""
 
 from __future__ import annotations
 
@@ -23,29 +23,30 @@ from tritonclient.utils import InferenceServerException
 from support.testbed.processes import free_ports
 
 Start = Callable[..., Any]
-PATIENCE = 20.0
+TIMEOUT = 20.0
 ROWS = np.arange(8, dtype=np.float32).reshape(2, 4)
 
 
-def speaking(start: Start, **changes: Any) -> tuple[Any, str]:
-    """A gateway, and where it speaks gRPC."""
+def start_grpc(start: Start, **changes: Any) -> tuple[Any, str]:
+    """Start a gateway and return it with its gRPC address."""
     (port,) = free_ports(1)
     served, address = start(serving={"grpcPort": port}, **changes), f"127.0.0.1:{port}"
-    for _ in range(3):  # of hundreds of first connections to grpcio's server one was never answered
+    assert served.get("/v2/health/live").status == 200  # connecting earlier would cost a second of backoff
+    for _ in range(3):  # about one in hundreds of first connections to grpcio hangs
         with suppress(grpc.FutureTimeoutError), grpc.insecure_channel(address) as channel:
-            grpc.channel_ready_future(channel).result(PATIENCE / 2)
+            grpc.channel_ready_future(channel).result(TIMEOUT / 2)
             return served, address
     pytest.fail("nobody speaks gRPC there")
 
 
 @pytest.fixture
-def spoken(start: Start) -> tuple[Any, str]:
-    return speaking(start)
+def grpc_gateway(start: Start) -> tuple[Any, str]:
+    return start_grpc(start)
 
 
 @pytest.fixture
-def client(spoken: tuple[Any, str]) -> Iterator[tritonclient.grpc.InferenceServerClient]:
-    with tritonclient.grpc.InferenceServerClient(spoken[1]) as opened:
+def client(grpc_gateway: tuple[Any, str]) -> Iterator[tritonclient.grpc.InferenceServerClient]:
+    with tritonclient.grpc.InferenceServerClient(grpc_gateway[1]) as opened:
         yield opened
 
 
@@ -55,33 +56,33 @@ def tensor(rows: np.ndarray, name: str = "x", datatype: str = "FP32") -> tritonc
     return made
 
 
-def test_tritons_client_gets_what_http_gives(client: tritonclient.grpc.InferenceServerClient) -> None:
-    answer = client.infer("digits", [tensor(ROWS)], request_id="7", parameters={"return_members": True})
-    np.testing.assert_array_equal(answer.as_numpy("y"), ROWS + 1)
-    np.testing.assert_array_equal(answer.as_numpy("y@c"), ROWS + 2)
-    assert answer.get_response().id == "7" and answer.get_response().model_version == "3"
+def test_infer_returns_requested_outputs(client: tritonclient.grpc.InferenceServerClient) -> None:
+    response = client.infer("digits", [tensor(ROWS)], request_id="7", parameters={"return_members": True})
+    np.testing.assert_array_equal(response.as_numpy("y"), ROWS + 1)
+    np.testing.assert_array_equal(response.as_numpy("y@c"), ROWS + 2)
+    assert response.get_response().id == "7" and response.get_response().model_version == "3"
     chosen = client.infer("digits", [tensor(ROWS)], outputs=[tritonclient.grpc.InferRequestedOutput("y@a")])
     assert [output.name for output in chosen.get_response().outputs] == ["y@a"]
 
 
-def test_its_asyncio_client_too(spoken: tuple[Any, str]) -> None:
+def test_asyncio_client_infers_concurrently(grpc_gateway: tuple[Any, str]) -> None:
     async def ask() -> None:
-        async with tritonclient.grpc.aio.InferenceServerClient(spoken[1]) as client:
-            answers = await asyncio.gather(*(client.infer("digits", [tensor(ROWS + i)]) for i in range(40)))
-            for i, answer in enumerate(answers):
-                np.testing.assert_array_equal(answer.as_numpy("y"), ROWS + i + 1)
+        async with tritonclient.grpc.aio.InferenceServerClient(grpc_gateway[1]) as client:
+            responses = await asyncio.gather(*(client.infer("digits", [tensor(ROWS + i)]) for i in range(40)))
+            for i, response in enumerate(responses):
+                np.testing.assert_array_equal(response.as_numpy("y"), ROWS + i + 1)
 
     asyncio.run(ask())
 
 
-def test_classes_come_as_text(client: tritonclient.grpc.InferenceServerClient) -> None:
-    asked = [tritonclient.grpc.InferRequestedOutput("y", class_count=1)]
-    answer = client.infer("digits", [tensor(ROWS)], outputs=asked).as_numpy("y")
-    assert answer.tolist() == [[b"4.000000:3"], [b"8.000000:3"]]
+def test_classification_returns_strings(client: tritonclient.grpc.InferenceServerClient) -> None:
+    requested = [tritonclient.grpc.InferRequestedOutput("y", class_count=1)]
+    response = client.infer("digits", [tensor(ROWS)], outputs=requested).as_numpy("y")
+    assert response.tolist() == [[b"4.000000:3"], [b"8.000000:3"]]
 
 
-def test_metadata_and_readiness(spoken: tuple[Any, str], client: tritonclient.grpc.InferenceServerClient) -> None:
-    served, _ = spoken
+def test_metadata_and_readiness(grpc_gateway: tuple[Any, str], client: tritonclient.grpc.InferenceServerClient) -> None:
+    served, _ = grpc_gateway
     assert client.is_server_live() and client.is_server_ready() and client.is_model_ready("digits")
     assert client.get_server_metadata().name == "ensemble-runtime"
     metadata = client.get_model_metadata("digits")
@@ -91,7 +92,7 @@ def test_metadata_and_readiness(spoken: tuple[Any, str], client: tritonclient.gr
     assert not client.is_server_ready() and not client.is_model_ready("digits")
 
 
-def test_every_extension_that_is_claimed_is_there(client: tritonclient.grpc.InferenceServerClient) -> None:
+def test_advertised_extensions_work(client: tritonclient.grpc.InferenceServerClient) -> None:
     claimed = set(client.get_server_metadata().extensions)
     assert claimed >= {"model_configuration", "statistics", "model_repository"}
     config = client.get_model_config("digits").config
@@ -102,10 +103,14 @@ def test_every_extension_that_is_claimed_is_there(client: tritonclient.grpc.Infe
         (f"{name}@cpu-0", ModelInstanceGroup.KIND_CPU) for name in "abc"
     }
     client.infer("digits", [tensor(ROWS)])
-    for asked in ("digits", ""):
-        (told,) = client.get_inference_statistics(asked).model_stats
-        assert (told.inference_count, told.execution_count, told.inference_stats.success.count) == (2, 1, 1)
-        assert told.last_inference > 0 and told.inference_stats.compute_infer.ns > 0
+    for requested in ("digits", ""):
+        (expected_text,) = client.get_inference_statistics(requested).model_stats
+        assert (
+            expected_text.inference_count,
+            expected_text.execution_count,
+            expected_text.inference_stats.success.count,
+        ) == (2, 1, 1)
+        assert expected_text.last_inference > 0 and expected_text.inference_stats.compute_infer.ns > 0
     client.load_model("digits")
     with pytest.raises(InferenceServerException, match="as it was started"):
         client.load_model("digits", config="{}")
@@ -114,39 +119,39 @@ def test_every_extension_that_is_claimed_is_there(client: tritonclient.grpc.Infe
 
 
 @pytest.mark.parametrize(
-    ("model", "given", "code", "told"),
+    ("model", "given", "code", "expected_text"),
     [
         ("other", tensor(ROWS), "NOT_FOUND", "unknown model 'other'"),
         ("digits", tensor(ROWS, "z"), "INVALID_ARGUMENT", "z"),
         ("digits", tensor(ROWS[:, :3].copy()), "INVALID_ARGUMENT", "expected [batch, 4]"),
     ],
 )
-def test_what_is_wrong_has_the_code_and_the_words_of_http(
-    client: tritonclient.grpc.InferenceServerClient, model: str, given: Any, code: str, told: str
+def test_errors_map_to_grpc_status_codes(
+    client: tritonclient.grpc.InferenceServerClient, model: str, given: Any, code: str, expected_text: str
 ) -> None:
-    with pytest.raises(InferenceServerException, match=told.replace("[", r"\[")) as failure:
+    with pytest.raises(InferenceServerException, match=expected_text.replace("[", r"\[")) as failure:
         client.infer(model, [given])
     assert failure.value.status() == f"StatusCode.{code}"
 
 
-def test_a_client_that_has_waited_enough_holds_no_rows(
-    spoken: tuple[Any, str], client: tritonclient.grpc.InferenceServerClient
+def test_client_deadline_frees_rows(
+    grpc_gateway: tuple[Any, str], client: tritonclient.grpc.InferenceServerClient
 ) -> None:
-    served, _ = spoken
-    served.pipeline.delays = {"a": PATIENCE}
+    served, _ = grpc_gateway
+    served.pipeline.delays = {"a": TIMEOUT}
     with pytest.raises(InferenceServerException, match="Deadline") as failure:
         client.infer("digits", [tensor(ROWS)], client_timeout=0.2)
     assert failure.value.status() == "StatusCode.DEADLINE_EXCEEDED"
     assert served.idle()
 
 
-def test_a_stream_answers_in_order_and_goes_on_after_an_error(client: tritonclient.grpc.InferenceServerClient) -> None:
-    answers: queue.Queue[tuple[Any, Any]] = queue.Queue()
-    client.start_stream(lambda result, error: answers.put((result, error)))
+def test_stream_keeps_order_and_continues_after_error(client: tritonclient.grpc.InferenceServerClient) -> None:
+    responses: queue.Queue[tuple[Any, Any]] = queue.Queue()
+    client.start_stream(lambda result, error: responses.put((result, error)))
     for i in range(20):
         client.async_stream_infer("digits" if i != 5 else "other", [tensor(ROWS + i)], request_id=str(i))
     for i in range(20):
-        result, error = answers.get(timeout=PATIENCE)
+        result, error = responses.get(timeout=TIMEOUT)
         if i == 5:
             assert "unknown model 'other'" in str(error)
         else:
@@ -155,22 +160,22 @@ def test_a_stream_answers_in_order_and_goes_on_after_an_error(client: tritonclie
     client.stop_stream()
 
 
-def test_health_checks_of_kubernetes_are_answered(spoken: tuple[Any, str]) -> None:
-    served, address = spoken
+def test_health_check_reports_serving_status(grpc_gateway: tuple[Any, str]) -> None:
+    served, address = grpc_gateway
     with grpc.insecure_channel(address) as channel:
         check = channel.unary_unary("/grpc.health.v1.Health/Check")
-        assert check(b"", timeout=PATIENCE) == b"\x08\x01"
+        assert check(b"", timeout=TIMEOUT) == b"\x08\x01"
         served.pipeline.reason = "starting"
-        assert check(b"", timeout=PATIENCE) == b"\x08\x02"
+        assert check(b"", timeout=TIMEOUT) == b"\x08\x02"
         with pytest.raises(grpc.RpcError) as failure:
-            check(b"\x0a\x01q", timeout=PATIENCE)
+            check(b"\x0a\x01q", timeout=TIMEOUT)
         assert failure.value.code() is grpc.StatusCode.NOT_FOUND
 
 
-def test_services_can_be_found_out(spoken: tuple[Any, str]) -> None:
+def test_reflection_lists_services(grpc_gateway: tuple[Any, str]) -> None:
     from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
-    with grpc.insecure_channel(spoken[1]) as channel:
+    with grpc.insecure_channel(grpc_gateway[1]) as channel:
         database = ProtoReflectionDescriptorDatabase(channel)
         assert {"inference.GRPCInferenceService", "grpc.health.v1.Health"} <= set(database.get_services())
         file = database.FindFileContainingSymbol("inference.GRPCInferenceService")
@@ -187,9 +192,9 @@ TYPES = {
 
 
 @pytest.mark.parametrize("datatype", TYPES)
-def test_values_one_by_one_are_the_same_as_raw_ones(start: Start, datatype: str) -> None:
+def test_typed_contents_match_raw_contents(start: Start, datatype: str) -> None:
     place, values = TYPES[datatype]
-    _, address = speaking(start, tensors=[{"name": "x", "datatype": datatype, "shape": [3]}], members=["a"])
+    _, address = start_grpc(start, tensors=[{"name": "x", "datatype": datatype, "shape": [3]}], members=["a"])
     with grpc.insecure_channel(address) as channel:
         stub = service_pb2_grpc.GRPCInferenceServiceStub(channel)
 
@@ -199,7 +204,7 @@ def test_values_one_by_one_are_the_same_as_raw_ones(start: Start, datatype: str)
             request = service_pb2.ModelInferRequest(model_name="digits")
             given = request.inputs.add(name="x", datatype=datatype, shape=[1, 3])
             getattr(given.contents, place).extend(row)
-            (raw,) = stub.ModelInfer(request, timeout=PATIENCE).raw_output_contents
+            (raw,) = stub.ModelInfer(request, timeout=TIMEOUT).raw_output_contents
             dtype = {"BOOL": "?", "INT8": "i1", "INT64": "<i8", "UINT16": "<u2", "FP64": "<f8"}[datatype]
             assert np.frombuffer(raw, dtype).tolist() == row
 
@@ -208,98 +213,97 @@ def test_values_one_by_one_are_the_same_as_raw_ones(start: Start, datatype: str)
 
 @given(data=st.binary(max_size=200))
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
-def test_any_bytes_are_answered_or_refused(channel: grpc.Channel, data: bytes) -> None:
-    """What is no message at all ends in INTERNAL, as gRPC has it; the server goes on."""
+def test_arbitrary_bytes_return_an_error_status(channel: grpc.Channel, data: bytes) -> None:
     infer = channel.unary_unary("/inference.GRPCInferenceService/ModelInfer")
     with pytest.raises(grpc.RpcError) as failure:
-        infer(data, timeout=PATIENCE)
+        infer(data, timeout=TIMEOUT)
     wrong = (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.INTERNAL)
     assert failure.value.code() in wrong
 
 
 @pytest.fixture
-def channel(spoken: tuple[Any, str]) -> Iterator[grpc.Channel]:
-    with grpc.insecure_channel(spoken[1]) as opened:
+def channel(grpc_gateway: tuple[Any, str]) -> Iterator[grpc.Channel]:
+    with grpc.insecure_channel(grpc_gateway[1]) as opened:
         yield opened
 
 
-def test_large_tensors_go_both_ways(start: Start) -> None:
-    _, address = speaking(start, tensors=[{"name": "x", "datatype": "FP32", "shape": [300_000]}], members=["a"])
+def test_large_tensors_round_trip(start: Start) -> None:
+    _, address = start_grpc(start, tensors=[{"name": "x", "datatype": "FP32", "shape": [300_000]}], members=["a"])
     rows = np.random.default_rng(0).random((8, 300_000), dtype=np.float32)
     with tritonclient.grpc.InferenceServerClient(address) as client:
         for coding in (None, "gzip", "deflate"):
-            answer = client.infer("digits", [tensor(rows)], compression_algorithm=coding)
-            np.testing.assert_array_equal(answer.as_numpy("y"), rows)
+            response = client.infer("digits", [tensor(rows)], compression_algorithm=coding)
+            np.testing.assert_array_equal(response.as_numpy("y"), rows)
     with grpc.insecure_channel(address, [("grpc.max_receive_message_length", -1)]) as channel:
         request = service_pb2.ModelInferRequest(model_name="digits")
         given = request.inputs.add(name="x", datatype="FP32", shape=rows.shape)
         given.contents.fp32_contents.extend(rows.ravel().tolist())
         stub = service_pb2_grpc.GRPCInferenceServiceStub(channel)
-        (raw,) = stub.ModelInfer(request, timeout=PATIENCE).raw_output_contents
+        (raw,) = stub.ModelInfer(request, timeout=TIMEOUT).raw_output_contents
         assert raw == rows.tobytes()
 
 
-def test_a_long_request_waits_for_room(start: Start) -> None:
-    served, address = speaking(start, tensors=[{"name": "x", "datatype": "FP32", "shape": [300_000]}], members=["a"])
+def test_large_request_waits_for_capacity(start: Start) -> None:
+    served, address = start_grpc(start, tensors=[{"name": "x", "datatype": "FP32", "shape": [300_000]}], members=["a"])
     rows = np.random.default_rng(0).random((8, 300_000), dtype=np.float32)
-    served.pipeline.room = False
+    served.pipeline.has_capacity = False
     with tritonclient.grpc.InferenceServerClient(address) as client:
         with pytest.raises(InferenceServerException, match="Deadline"):
             client.infer("digits", [tensor(rows)], client_timeout=0.5)
-        answers: queue.Queue[Any] = queue.Queue()
-        client.async_infer("digits", [tensor(rows)], lambda result, error: answers.put((result, error)))
+        responses: queue.Queue[Any] = queue.Queue()
+        client.async_infer("digits", [tensor(rows)], lambda result, error: responses.put((result, error)))
         assert client.is_server_live()
-        served.pipeline.room = True
-        answer, error = answers.get(timeout=PATIENCE)
+        served.pipeline.has_capacity = True
+        response, error = responses.get(timeout=TIMEOUT)
         assert error is None
-        np.testing.assert_array_equal(answer.as_numpy("y"), rows)
+        np.testing.assert_array_equal(response.as_numpy("y"), rows)
 
 
 @pytest.mark.parametrize("coding", [grpc.Compression.NoCompression, grpc.Compression.Gzip])
-def test_a_stream_ends_with_a_message_that_is_none(channel: grpc.Channel, coding: grpc.Compression) -> None:
-    """Also with one that unpacks to millions of bytes, which a thread does."""
+def test_malformed_message_ends_stream(channel: grpc.Channel, coding: grpc.Compression) -> None:
+    """The message is large enough to be decoded in a thread."""
     stream = channel.stream_stream("/inference.GRPCInferenceService/ModelStreamInfer")
     with pytest.raises(grpc.RpcError) as failure:
-        list(stream(iter([b"\xff" * (3 << 20)]), timeout=PATIENCE, compression=coding))
+        list(stream(iter([b"\xff" * (3 << 20)]), timeout=TIMEOUT, compression=coding))
     assert failure.value.code() is grpc.StatusCode.INVALID_ARGUMENT
 
 
-def test_a_message_beyond_the_limit_is_refused(start: Start) -> None:
+def test_oversized_message_is_rejected(start: Start) -> None:
     (port,) = free_ports(1)
     start(serving={"grpcPort": port, "maxBodyMib": 1})
     with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
         infer = channel.unary_unary("/inference.GRPCInferenceService/ModelInfer")
         for compression in (grpc.Compression.NoCompression, grpc.Compression.Gzip):
             with pytest.raises(grpc.RpcError) as failure:
-                infer(bytes(3 << 20), timeout=PATIENCE, wait_for_ready=True, compression=compression)
+                infer(bytes(3 << 20), timeout=TIMEOUT, wait_for_ready=True, compression=compression)
             assert failure.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
-def test_many_calls_share_a_connection(channel: grpc.Channel) -> None:
+def test_concurrent_calls_share_a_connection(channel: grpc.Channel) -> None:
     stub = service_pb2_grpc.GRPCInferenceServiceStub(channel)
 
     def ask(number: int) -> Any:
         request = service_pb2.ModelInferRequest(model_name="digits", id=str(number) if number % 3 else "")
         request.inputs.add(name="x", datatype="FP32", shape=[1, 4])
         request.raw_input_contents.append(np.full((1, 4), number, "<f4").tobytes())
-        return stub.ModelInfer.future(request, timeout=PATIENCE)
+        return stub.ModelInfer.future(request, timeout=TIMEOUT)
 
-    for number, answer in enumerate([ask(number) for number in range(400)]):
-        found = answer.result()
+    for number, response in enumerate([ask(number) for number in range(400)]):
+        found = response.result()
         assert found.id == (str(number) if number % 3 else "")
         assert np.frombuffer(found.raw_output_contents[0], "<f4").tolist() == [number + 1.0] * 4
 
 
-def test_unknown_methods_and_other_protocols_are_refused(spoken: tuple[Any, str], channel: grpc.Channel) -> None:
+def test_unknown_method_and_http_1_are_rejected(grpc_gateway: tuple[Any, str], channel: grpc.Channel) -> None:
     with pytest.raises(grpc.RpcError) as failure:
-        channel.unary_unary("/inference.GRPCInferenceService/ModelTrain")(b"", timeout=PATIENCE)
+        channel.unary_unary("/inference.GRPCInferenceService/ModelTrain")(b"", timeout=TIMEOUT)
     assert failure.value.code() is grpc.StatusCode.UNIMPLEMENTED
-    host, _, port = spoken[1].partition(":")
-    with socket.create_connection((host, int(port)), PATIENCE) as plain:
+    host, _, port = grpc_gateway[1].partition(":")
+    with socket.create_connection((host, int(port)), TIMEOUT) as plain:
         plain.sendall(b"GET / HTTP/1.1\r\nHost: here\r\n\r\n")
-        while plain.recv(4096):  # it ends, whatever it says
+        while plain.recv(4096):  # read until the server closes
             pass
-    assert channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=PATIENCE) == b"\x08\x01"
+    assert channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=TIMEOUT) == b"\x08\x01"
 
 
 def framed(message: bytes) -> bytes:
@@ -308,12 +312,12 @@ def framed(message: bytes) -> bytes:
 
 
 def http2(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
-    """A frame."""
+    """Build an HTTP/2 frame."""
     return len(payload).to_bytes(3, "big") + bytes((kind, flags)) + stream.to_bytes(4, "big") + payload
 
 
-def answered(wire: Any, stream: int) -> bytes:
-    """What comes on a stream until it ends."""
+def read_stream(wire: Any, stream: int) -> bytes:
+    """Read a stream's DATA frames until it ends."""
     found = b""
     while True:
         head = wire.read(9)
@@ -324,8 +328,8 @@ def answered(wire: Any, stream: int) -> bytes:
                 return found
 
 
-def test_a_request_may_be_split_at_every_byte(spoken: tuple[Any, str]) -> None:
-    """Also where what is left looks like a message of its own."""
+def test_request_may_be_split_at_any_byte(grpc_gateway: tuple[Any, str]) -> None:
+    """Includes a split after which the remainder looks like a complete message."""
     data, headers, settings = 0, 1, 4
     tensor = b"1234" + framed(b"abcdefg")
     made = service_pb2.ModelInferRequest(model_name="digits", raw_input_contents=[tensor])
@@ -334,43 +338,45 @@ def test_a_request_may_be_split_at_every_byte(spoken: tuple[Any, str]) -> None:
     fields = {":method": "POST", ":scheme": "http", ":path": "/inference.GRPCInferenceService/ModelInfer"}
     fields |= {":authority": "here", "te": "trailers", "content-type": "application/grpc"}
     head = b"".join(b"\0" + b"".join(bytes((len(text),)) + text.encode() for text in field) for field in fields.items())
-    host, _, port = spoken[1].partition(":")
-    with socket.create_connection((host, int(port)), PATIENCE) as client, client.makefile("rb") as wire:
+    host, _, port = grpc_gateway[1].partition(":")
+    with socket.create_connection((host, int(port)), TIMEOUT) as client, client.makefile("rb") as wire:
         client.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + http2(settings, 0, 0, b""))
         for cut in range(len(request)):
             stream = 2 * cut + 1
             client.sendall(http2(headers, 4, stream, head) + http2(data, 0, stream, request[:cut]))
             client.sendall(http2(data, 1, stream, request[cut:]))
-            (tensor_back,) = service_pb2.ModelInferResponse.FromString(answered(wire, stream)[5:]).raw_output_contents
+            (tensor_back,) = service_pb2.ModelInferResponse.FromString(
+                read_stream(wire, stream)[5:]
+            ).raw_output_contents
             assert np.frombuffer(tensor_back, "<f4").tolist() == (np.frombuffer(tensor, "<f4") + 1).tolist(), cut
 
 
-def test_a_stream_waits_for_a_client_that_does_not_read(start: Start) -> None:
-    _, address = speaking(start, tensors=[{"name": "x", "datatype": "FP32", "shape": [100_000]}], members=["a"])
+def test_stream_delivers_many_large_responses(start: Start) -> None:
+    _, address = start_grpc(start, tensors=[{"name": "x", "datatype": "FP32", "shape": [100_000]}], members=["a"])
     rows = np.ones((1, 100_000), "<f4")
     with grpc.insecure_channel(address) as channel:
         stub = service_pb2_grpc.GRPCInferenceServiceStub(channel)
         request = service_pb2.ModelInferRequest(model_name="digits", raw_input_contents=[rows.tobytes()])
         request.inputs.add(name="x", datatype="FP32", shape=rows.shape)
-        answers = stub.ModelStreamInfer(iter([request] * 100), timeout=PATIENCE)
-        assert sum(len(each.infer_response.raw_output_contents[0]) for each in answers) == 100 * rows.nbytes
+        responses = stub.ModelStreamInfer(iter([request] * 100), timeout=TIMEOUT)
+        assert sum(len(each.infer_response.raw_output_contents[0]) for each in responses) == 100 * rows.nbytes
 
 
-def test_calls_in_flight_are_answered_before_the_end(spoken: tuple[Any, str], channel: grpc.Channel) -> None:
-    served, _ = spoken
+def test_shutdown_completes_calls_in_flight(grpc_gateway: tuple[Any, str], channel: grpc.Channel) -> None:
+    served, _ = grpc_gateway
     served.pipeline.delays = {"a": 1.0}
     stub = service_pb2_grpc.GRPCInferenceServiceStub(channel)
     request = service_pb2.ModelInferRequest(model_name="digits", raw_input_contents=[ROWS.tobytes()])
     request.inputs.add(name="x", datatype="FP32", shape=ROWS.shape)
-    answer = stub.ModelInfer.future(request, timeout=PATIENCE)
+    response = stub.ModelInfer.future(request, timeout=TIMEOUT)
     while not served.pipeline.in_flight:
-        assert not answer.done()
+        assert not response.done()
     served.stop()
-    assert np.frombuffer(answer.result().raw_output_contents[0], "<f4").tolist() == (ROWS + 1).ravel().tolist()
+    assert np.frombuffer(response.result().raw_output_contents[0], "<f4").tolist() == (ROWS + 1).ravel().tolist()
 
 
-def test_long_texts_are_answered_or_refused_and_leave_nothing_behind(start: Start) -> None:
-    served, address = speaking(
+def test_large_text_requests_leak_no_rows(start: Start) -> None:
+    served, address = start_grpc(
         start, tensors=[{"name": "x", "datatype": "BYTES", "shape": [1], "maxBytes": 5000}], members=["a"]
     )
     texts = np.array([["ä" * 2000 + str(i)] for i in range(64)], object)
@@ -378,8 +384,8 @@ def test_long_texts_are_answered_or_refused_and_leave_nothing_behind(start: Star
         sent = tensor(texts, datatype="BYTES")
         given_up = client.async_infer("digits", [sent], callback=lambda result, error: None)
         given_up.cancel()
-        answer = client.infer("digits", [sent])
-        assert [text.decode() for text in answer.as_numpy("y").ravel()] == texts.ravel().tolist()
+        response = client.infer("digits", [sent])
+        assert [text.decode() for text in response.as_numpy("y").ravel()] == texts.ravel().tolist()
         sent._raw_content = sent._raw_content[:-2] + b"\xff\xff"
         with pytest.raises(InferenceServerException, match="'x': expected text in UTF-8"):
             client.infer("digits", [sent])

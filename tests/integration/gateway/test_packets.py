@@ -1,4 +1,4 @@
-"""However the bytes are cut into packets, the answers are the same and in order."""
+"""Responses are correct and ordered regardless of how requests are split into packets."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TENSOR = {"name": "x", "shape": [1, 4], "datatype": "FP32"}
 
 
 def binary(served: Any, number: int, lane: str = "fast") -> tuple[bytes, bytes]:
-    """A request whose every value is `number`, and the tensor that answers it."""
+    """Return a binary request filled with `number`, and its expected output."""
     document = {
         "inputs": [TENSOR | {"parameters": {"binary_data_size": 16}}],
         "parameters": {"binary_data_output": True},
@@ -32,7 +32,7 @@ def binary(served: Any, number: int, lane: str = "fast") -> tuple[bytes, bytes]:
 
 
 def textual(served: Any, number: int, lane: str = "fast") -> tuple[bytes, bytes]:
-    """The same in JSON."""
+    """Return a JSON request filled with `number`, and its expected output."""
     body = json.dumps(
         {
             "inputs": [TENSOR | {"data": [number] * 4}],
@@ -43,22 +43,20 @@ def textual(served: Any, number: int, lane: str = "fast") -> tuple[bytes, bytes]
 
 
 @pytest.mark.parametrize("make", [binary, textual])
-def test_a_request_may_be_split_at_every_byte(served: Any, lane: str, make: Any) -> None:
+def test_request_may_be_split_at_any_byte(served: Any, lane: str, make: Any) -> None:
     request, expected = make(served, 7, lane)
     with served.wire() as wire:
         for cut in range(1, len(request)):
-            wire.say(request[:cut])
-            wire.say(request[cut:])
-            response = wire.hear()
+            wire.send(request[:cut])
+            wire.send(request[cut:])
+            response = wire.receive()
             assert response is not None and response.status == 200, cut
             assert response.tensors == expected
 
 
 @pytest.mark.parametrize("cuts", [(20, 60), (-50, -40), (-16, -1)], ids=["head", "JSON", "tensor"])
-def test_a_client_that_writes_in_parts_does_not_wait_for_its_own_machine(
-    served: Any, lane: str, cuts: tuple[int, int]
-) -> None:
-    """Without `TCP_NODELAY` that holds back each part until the one before is acknowledged, which may take 40 ms."""
+def test_partial_writes_avoid_delayed_ack(served: Any, lane: str, cuts: tuple[int, int]) -> None:
+    """Without TCP_NODELAY, each part waits for the previous ACK, which may be delayed by 40 ms."""
     request, _ = binary(served, 1, lane)
     parts = [request[begin:end] for begin, end in pairwise((0, *cuts, None))]
     took = []
@@ -67,26 +65,26 @@ def test_a_client_that_writes_in_parts_does_not_wait_for_its_own_machine(
         for _ in range(30):
             begun = time.perf_counter()
             for part in parts:
-                wire.say(part)
-            response = wire.hear()
+                wire.send(part)
+            response = wire.receive()
             assert response is not None and response.status == 200
             took.append(time.perf_counter() - begun)
-    assert min(took[20:]) < 0.02  # on a new connection all is acknowledged at once
+    assert min(took[20:]) < 0.02  # a new connection starts in quick-ACK mode
 
 
-def test_a_request_may_come_byte_by_byte(served: Any, lane: str) -> None:
+def test_request_may_arrive_byte_by_byte(served: Any, lane: str) -> None:
     request, expected = binary(served, 3, lane)
     with served.wire() as wire:
         for i in range(len(request)):
-            wire.say(request[i : i + 1])
-        response = wire.hear()
+            wire.send(request[i : i + 1])
+        response = wire.receive()
     assert response is not None and response.tensors == expected
 
 
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
-def test_pipelined_requests_are_answered_in_order(served: Any, data: st.DataObject) -> None:
-    """Requests of all kinds, wrong ones and such for the other lane among them, cut anywhere."""
+def test_pipelined_responses_keep_order(served: Any, data: st.DataObject) -> None:
+    """Mixes valid, invalid and aiohttp-lane requests, split at arbitrary points."""
     kinds = data.draw(st.lists(st.sampled_from(["binary", "textual", "wrong", "other", "get"]), min_size=1, max_size=8))
     stream, expected = b"", []
     for number, kind in enumerate(kinds):
@@ -104,38 +102,38 @@ def test_pipelined_requests_are_answered_in_order(served: Any, data: st.DataObje
     cuts = sorted(data.draw(st.sets(st.integers(0, len(stream)), max_size=12)) | {0, len(stream)})
     with served.wire() as wire:
         for begin, end in pairwise(cuts):
-            wire.say(stream[begin:end])
+            wire.send(stream[begin:end])
         for status, tensor in expected:
-            response = wire.hear()
+            response = wire.receive()
             assert response is not None and response.status == status
             if tensor:
                 assert response.tensors == tensor
 
 
-def test_many_pipelined_requests_are_held_back_not_lost(served: Any) -> None:
-    """Far more than the gateway holds of one connection, behind a request that takes its time."""
+def test_deep_pipeline_loses_no_request(served: Any) -> None:
+    """Sends far more than the per-connection buffer holds, behind a slow request."""
     served.pipeline.delays["a"] = 0.05
     count = 3000
     requests = [binary(served, number % 50) for number in range(count)]
     with served.wire() as wire:
-        wire.say(requests[0][0])
+        wire.send(requests[0][0])
         served.pipeline.delays.clear()
         wire.socket.settimeout(60)
-        sender = _send_beside(wire.socket, b"".join(request for request, _ in requests[1:]))
+        sender = _send_in_thread(wire.socket, b"".join(request for request, _ in requests[1:]))
         for _, tensor in requests:
-            response = wire.hear()
+            response = wire.receive()
             assert response is not None and response.tensors == tensor
         sender.join(10)
 
 
-def _send_beside(sock: socket.socket, data: bytes) -> threading.Thread:
+def _send_in_thread(sock: socket.socket, data: bytes) -> threading.Thread:
     thread = threading.Thread(target=sock.sendall, args=(data,))
     thread.start()
     return thread
 
 
-def test_a_large_tensor_comes_in_many_reads(start: Any, lane: str) -> None:
-    """Straight into the rows, past every buffer's size, with the next request right behind it."""
+def test_large_tensor_spans_many_reads(start: Any, lane: str) -> None:
+    """The tensor exceeds every buffer, and the next request follows immediately."""
     served = start(
         tensors=[
             {"name": "x0", "datatype": "UINT8", "shape": [1 << 20]},
@@ -156,36 +154,36 @@ def test_a_large_tensor_comes_in_many_reads(start: Any, lane: str) -> None:
     body = header + image + vector
     request = served.head(body, lane, Inference_Header_Content_Length=len(header)) + body
     with served.wire() as wire:
-        sender = _send_beside(wire.socket, request * 3)
+        sender = _send_in_thread(wire.socket, request * 3)
         for _ in range(3):
-            response = wire.hear()
+            response = wire.receive()
             assert response is not None and response.status == 200
             assert response.tensors == image + vector
         sender.join(10)
 
 
-def test_after_connection_close_nothing_more_is_served(served: Any, lane: str) -> None:
+def test_connection_close_is_honoured(served: Any, lane: str) -> None:
     request, tensor = binary(served, 1, lane)
     with served.wire() as wire:
-        wire.say(request.replace(b"\r\nHost:", b"\r\nConnection: close\r\nHost:", 1))
-        response = wire.hear()
+        wire.send(request.replace(b"\r\nHost:", b"\r\nConnection: close\r\nHost:", 1))
+        response = wire.receive()
         assert response is not None and response.tensors == tensor
         assert response.headers["connection"] == "close"
-        assert wire.hear() is None
+        assert wire.receive() is None
     assert len(served.pipeline.seen) == 1
 
 
-def test_expect_100_continue_gets_its_100(served: Any) -> None:
+def test_expect_continue_gets_100(served: Any) -> None:
     body = json.dumps({"inputs": [TENSOR | {"data": [0] * 4}]}).encode()
     with served.wire() as wire:
-        wire.say(served.head(body, Expect="100-continue"))
-        interim = wire.hear()
+        wire.send(served.head(body, Expect="100-continue"))
+        interim = wire.receive()
         assert interim is not None and interim.status == 100
-        wire.say(body)
-        response = wire.hear()
+        wire.send(body)
+        response = wire.receive()
         assert response is not None and response.status == 200
 
 
-def test_any_other_expectation_is_417(served: Any) -> None:
+def test_unknown_expectation_returns_417(served: Any) -> None:
     response = served.post(b"body", Expect="a-miracle")
     assert response.status == 417 and "100-continue" in response.json["error"]
