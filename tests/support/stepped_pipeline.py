@@ -1,4 +1,4 @@
-"""The pipeline's parts in one thread: a loop with a clock of its own, cells that can die between any two writes."""
+"""The pipeline's parts in one thread, with a manual clock and cells that can die between any two writes."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def make_config(**changes: Any) -> RuntimeConfig:
 
 
 class SteppedLoop:
-    """What the batcher needs of an event loop, moved by hand."""
+    """The event loop methods that the batcher needs, stepped manually."""
 
     def __init__(self) -> None:
         self.now = 100.0
@@ -68,21 +68,21 @@ class SteppedLoop:
         self._readers.clear()
 
     def run_soon(self) -> bool:
-        """What was left for the next turn of the loop."""
+        """Run the callbacks scheduled with `call_soon`."""
         soon, self._soon = self._soon, []
         for callback in soon:
             callback()
         return bool(soon)
 
     def read(self) -> bool:
-        """Readers whose descriptors have something."""
+        """Run the readers whose descriptors are readable."""
         ready = [reader for fd, reader in self._readers.items() if rung(fd)]
         for reader in ready:
             reader()
         return bool(ready)
 
     def advance(self, seconds: float) -> None:
-        """Let time pass, and the timers that are due with it, behind what was left for the loop's next turn."""
+        """Run the pending callbacks, then advance the clock and run the timers that fall due."""
         until = self.now + seconds
         self.run_soon()
         while due := [timer for timer in self._timers if not timer.cancelled and timer.at <= until]:
@@ -106,7 +106,7 @@ class _Timer:
 def rung(doorbell: Doorbell) -> bool:
     """Whether a process that sleeps on this doorbell would wake."""
     if isinstance(doorbell, Semaphore):
-        if was_rung := doorbell.sleep_or(0):
+        if was_rung := doorbell.wait_timeout(0):
             doorbell.ring()
         return was_rung
     poll = select.poll()
@@ -115,12 +115,12 @@ def rung(doorbell: Doorbell) -> bool:
 
 
 class DiedError(Exception):
-    """Stands for the end of a process between two of its instructions."""
+    """Simulates the death of a process between two instructions."""
 
 
 @dataclass
 class Fuse:
-    """Counts a process's writes to shared memory and ends it before the one that is wanted."""
+    """Counts a process's writes to shared memory, and raises DiedError before a chosen one."""
 
     writes_left: int | None = None
 
@@ -133,7 +133,7 @@ class Fuse:
 
 @dataclass
 class MortalWords:
-    """Words of the arena behind a fuse."""
+    """Arena words whose writes go through a fuse."""
 
     words: memoryview
     fuse: Fuse
@@ -165,7 +165,7 @@ class MortalCell:
     consumer: QueueConsumer = field(init=False)
     fuse: Fuse = field(default_factory=Fuse)
     batch: int = 0
-    """Which of those that it may have in flight."""
+    """Index of the journal that it uses."""
 
     def __post_init__(self) -> None:
         self.consumer = consumer = QueueConsumer(self.arena, self.cell, self.batch)
@@ -199,19 +199,19 @@ class MortalCell:
 
 @contextmanager
 def mortal(batcher: Batcher, die_before_write: int) -> Iterator[None]:
-    """A gateway that dies before one of the writes by which it sends requests to the members."""
+    """Make a gateway die before one of the writes with which it sends requests."""
     fuse, arena, sender = Fuse(die_before_write), batcher._arena, batcher._sender
     requests, sending, queues = batcher._requests, arena.sending, arena.queues
     columns = "generation", "base", "row_count", "flags", "min_members", "phase"
     behind_fuse = {name: MortalWords(getattr(requests, name), fuse) for name in columns}
     batcher._requests = sender._requests = replace(requests, **behind_fuse)
-    arena.sending = sender._note = MortalWords(sending, fuse)
+    arena.sending = sender._intent = MortalWords(sending, fuse)
     arena.queues = [[MortalRing.around(ring, fuse) for ring in rings] for rings in queues]
     try:
         yield
     finally:
         batcher._requests = sender._requests = requests
-        arena.sending = sender._note = sending
+        arena.sending = sender._intent = sending
         arena.queues = queues
 
 
@@ -223,7 +223,7 @@ def arena_of(config: RuntimeConfig) -> Iterator[tuple[Arena, Doorbells]]:
     try:
         yield arena, doorbells
     finally:
-        for fd in (arena.fd, doorbells.combiner, *doorbells.gateways, doorbells.sequence):
+        for fd in (arena.fd, doorbells.combiner, *doorbells.gateways):
             os.close(fd)
 
 

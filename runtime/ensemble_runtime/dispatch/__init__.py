@@ -1,1 +1,1 @@
-"""Dispatch, inside the gateway's process: leases rows, forms requests, knows outcomes and health."""
+"""Request dispatch inside a gateway process: row leases, batching, outcomes and health."""

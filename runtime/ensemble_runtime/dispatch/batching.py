@@ -1,6 +1,6 @@
-"""Batching in a gateway's process: leases rows, sends requests to the members' queues, and reads completions.
+"""Dynamic batching in a gateway process: leases rows, queues requests for the members, and reads completions.
 
-Requests that arrive in one turn of the event loop are pushed together, with one doorbell a process.
+Requests that arrive in one iteration of the event loop are queued together, with one wake-up per process.
 """
 
 from __future__ import annotations
@@ -56,25 +56,25 @@ from ensemble_runtime.shm.codes import (
 from ensemble_runtime.shm.doorbells import Doorbells, ring
 from ensemble_runtime.shm.rings import ENTRY, pack_entries
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 _RETRY_AFTER = 1.0
 _SWEEPS_PER_DEADLINE = 50
 _SAMPLE_SECONDS = 0.25
-"""One request in this time is looked at for how far each member agrees with the answer."""
+"""Interval at which a request is sampled to measure each member's agreement with the ensemble."""
 _SHADOW_SHARE = 4
 """A shadow member whose queue holds a quarter of the pipeline is skipped by new requests."""
 _DEAD_COMBINER_GRACE = 1.0
-"""Seconds after which an expired deadline is sent again: the combiner may have died before it read it."""
+"""Seconds after which an expired deadline is sent again, in case the combiner died before reading it."""
 _QUORUM_GRACE = 0.05
-"""Seconds in which the combiner may still answer for a quorum, where a request's time is over with its deadline."""
+"""Seconds that the combiner gets to produce a quorum response when the timeout and the deadline coincide."""
 
 
 class Batcher:
-    """The pipeline as the gateway sees it; see `port.Pipeline`."""
+    """The `port.Pipeline` implementation over the shared-memory arena."""
 
     def __init__(self, arena: Arena, doorbells: Doorbells, loop: asyncio.AbstractEventLoop, gateway: int = 0) -> None:
-        """For one of the gateways, which hands out rows and slots of its own."""
+        """Attach to the arena as gateway number `gateway`, which owns a range of rows and slots."""
         self.config: RuntimeConfig = arena.config
         own_rows, own_slots = arena.geometry.own_rows(gateway), arena.geometry.own_slots(gateway)
         self.max_rows = len(own_rows)
@@ -86,14 +86,14 @@ class Batcher:
         self._tensors = TensorViews(arena)
         self._outcomes = OutcomeReader(arena)
         self._traced = RequestTracer(arena)
-        self._of_shadows = AgreementTracker(arena, self._tensors, gateway, of_shadows=True)
-        self._of_members = AgreementTracker(arena, self._tensors, gateway, of_shadows=False)
-        self._compares = len(self._of_shadows) > 0
-        """Whether each answer is compared with those of shadow members."""
-        self._next_sample = 0.0 if len(self._of_members) > 1 else math.inf
-        self._members_here = not config.remotes  # of those on other nodes only a sum is, by default
+        self._shadow_agreement = AgreementTracker(arena, self._tensors, gateway, shadows=True)
+        self._member_agreement = AgreementTracker(arena, self._tensors, gateway, shadows=False)
+        self._has_shadows = len(self._shadow_agreement) > 0
+        """Whether every response is compared with the shadow members' outputs."""
+        self._next_sample = 0.0 if len(self._member_agreement) > 1 else math.inf
+        self._all_local = not config.remotes  # remote members return only their sum by default
         self._leases: list[RowLease | None] = [None] * geometry.slots
-        orphans = self._adopt(gateway)
+        orphans = self._adopt_orphans(gateway)
         others = [(0, own_rows.start), (own_rows.stop, geometry.rows - own_rows.stop)]
         self._rows = RowAllocator(geometry.rows, [*others, *((lease.base, lease.rows) for lease in orphans)])
         self._slots = [slot for slot in own_slots if self._leases[slot] is None]
@@ -102,32 +102,32 @@ class Batcher:
         self._sender = QueueSender.of(arena, gateway)
         self._names = [member.name for member in config.members]
         self._combined = [i for i, member in enumerate(config.members) if not member.shadow]
-        self._led = [member for member, leader in enumerate(geometry.leaders) if leader != member]
-        """Members whose work another one's cells do, from its queue."""
+        self._followers = [member for member, leader in enumerate(geometry.leaders) if leader != member]
+        """Members of a fused group that are served from the queue of the group's leader."""
         self._shadows = frozenset(range(len(self._names))).difference(self._combined)
         self._fixed_inputs = all(spec.fixed for spec in config.inputs)
         self._all_outputs_fixed = all(spec.fixed for spec in config.outputs)
         self._requests = arena.requests.words()
         self._sums = bool(summed_groups(config) or shard_summed_members(config))
-        """Whether folds or shards add up members, whose own outputs are then there only where they are wanted."""
+        """Whether fused groups or shards sum their members, so that per-member outputs exist only on request."""
         self._segment = min(geometry.segments)
         self._wake = WorkerNotifier(arena, doorbells).ring
         self._pending: list[RowLease] = []
-        self._urgent: list[RowLease] = []
-        self._partial = SubsetRequests(arena)
+        self._priority: list[RowLease] = []
+        self._subsets = SubsetRequests(arena)
         self._timeout = config.serving.timeout_ms / 1000
         quorum = config.serving.quorum
         self._needed = required_members(config)
         self._health = HealthReader(arena, self._needed)
-        self._patience = quorum.deadline_ms / 1000 if quorum else math.inf
-        # Not numpy's: they are written a word at a time; see `Arena`.
+        self._quorum_deadline = quorum.deadline_ms / 1000 if quorum else math.inf
+        # Not numpy arrays, because they are written one word at a time; see `Arena`.
         self._timeouts, self._deadlines = (array("d", [math.inf] * geometry.slots) for _ in range(2))
         self._sweep: asyncio.TimerHandle | None = None
-        self._shortest = min(self._timeout, self._patience)
+        self._shortest = min(self._timeout, self._quorum_deadline)
         loop.add_reader(self._doorbell, self._read_completions)
 
-    def _adopt(self, gateway: int) -> list[RowLease]:
-        """Leases for the requests of a gateway that died: cells may still write their rows."""
+    def _adopt_orphans(self, gateway: int) -> list[RowLease]:
+        """Create leases for the requests of a gateway that died, because cells may still write their rows."""
         arena = self._arena
         orphans = []
         for slot in arena.active_slots(gateway).tolist():
@@ -143,7 +143,7 @@ class Batcher:
         """See `port.Pipeline.in_flight`."""
         return self._held[0]
 
-    # -- a request's life ---------------------------------------------------------------------------------------------
+    # -- request lifecycle ---------------------------------------------------------------------------------------------
 
     def lease(self, rows: int, shapes: Sequence[tuple[int, ...]]) -> RowLease:
         """See `port.Pipeline.lease`."""
@@ -167,23 +167,23 @@ class Batcher:
         lease.done = done
         requests = self._requests
         if lease.generation != UNSENT:
-            # A cascade's next stage. That the last one has settled may still be unread, and is not true of this one;
-            # nor must a new combiner resume it while its columns change.
+            # This is the next stage of a cascade. An unread completion of the previous stage must not match it, and a
+            # restarted combiner must not resume the request while its columns change.
             lease.generation, requests.flags[slot] = UNSENT, 0
-        # Before the others: a control about the slot's last request may be on its way, and must not meet this one.
+        # Reset first: a control message for the slot's previous request may be in transit.
         requests.generation[slot] = 0
         requests.base[slot] = lease.base
         requests.row_count[slot] = rows
-        hurried = options.deadline or self._patience < math.inf
+        has_deadline = options.deadline or self._quorum_deadline < math.inf
         now = self._loop.time()
-        if now >= self._next_sample and options.only is None and (self._members_here or options.individually):
+        if now >= self._next_sample and options.only is None and (self._all_local or options.individually):
             lease.sampled, self._next_sample = True, now + _SAMPLE_SECONDS
         combined = len(self._combined)
         needed = self._needed if options.min_members is None else min(options.min_members, combined)
         requests.flags[slot] = (
             (DISAGREE if options.disagreement else 0)
-            | (INDIVIDUAL if options.individually or (self._sums and self._comes_apart(lease, needed)) else 0)
-            | (HAS_DEADLINE if hurried else 0)
+            | (INDIVIDUAL if options.individually or (self._sums and self._needs_member_outputs(lease, needed)) else 0)
+            | (HAS_DEADLINE if has_deadline else 0)
             | (self._traced.begin(lease, options) if options.trace is not None else 0)
         )
         requests.min_members[slot] = needed
@@ -197,34 +197,34 @@ class Batcher:
             self._arena.requests.output_shapes[slot] = 0
         if options.priority:
             requests.priority[slot] = options.priority
-        self._watch(slot, options, now)
-        if not self._pending and not self._urgent and not self._partial.waiting:
+        self._set_deadlines(slot, options, now)
+        if not self._pending and not self._priority and not self._subsets.waiting:
             self._loop.call_soon(self._flush)
         if options.only is not None:
-            self._partial.add(lease, options)
+            self._subsets.add(lease, options)
         else:
-            (self._urgent if options.priority > 0 else self._pending).append(lease)
+            (self._priority if options.priority > 0 else self._pending).append(lease)
 
-    def _comes_apart(self, lease: RowLease, needed: int) -> bool:
-        """Whether sums of members are not enough: they are compared, or some may answer without another.
+    def _needs_member_outputs(self, lease: RowLease, needed: int) -> bool:
+        """Return whether per-member outputs are needed: the request is sampled, or a quorum may exclude a member.
 
-        Of one batch their own answers are there if one of them fails. Of several batches some would only have sums.
+        A batch writes per-member outputs when a member fails, but a request's other batches would hold only sums.
         """
         return lease.sampled or (needed < len(self._combined) and lease.rows > self._segment)
 
     def cancel(self, lease: RowLease) -> None:
         """See `port.Pipeline.cancel`."""
         if lease.state == WAITING:
-            for queue in (self._pending, self._urgent):
+            for queue in (self._pending, self._priority):
                 if lease in queue:
                     queue.remove(lease)
                     lease.settled = True
-            if self._partial.waiting and self._partial.remove(lease):
+            if self._subsets.waiting and self._subsets.remove(lease):
                 lease.settled = True
             self._end(lease)
             if not lease.settled:
                 self._requests.flags[lease.slot] |= CANCELLED
-                self._control(lease, CANCEL)
+                self._send_control(lease, CANCEL)
         self.release(lease)
 
     def release(self, lease: RowLease) -> None:
@@ -237,14 +237,16 @@ class Batcher:
 
     def health(self) -> Health:
         """See `port.Pipeline.health`."""
-        return replace(self._health.read(), shadows=self._of_shadows.read(), members=self._of_members.read())
+        return replace(
+            self._health.read(), shadows=self._shadow_agreement.read(), members=self._member_agreement.read()
+        )
 
     def _free(self, lease: RowLease) -> None:
         slot = lease.slot
         if lease.answered:
-            self._of_shadows.compare(lease)
+            self._shadow_agreement.compare(lease)
             if lease.sampled:
-                self._of_members.compare(lease)
+                self._member_agreement.compare(lease)
         if lease.trace is not None:
             self._traced.end(lease)
         self._requests.flags[slot] = 0
@@ -259,20 +261,20 @@ class Batcher:
         self._requests.phase[lease.slot] = RESPONDED
         self._timeouts[lease.slot] = self._deadlines[lease.slot] = math.inf
 
-    # -- out to the members -------------------------------------------------------------------------------------------
+    # -- sending to the members ----------------------------------------------------------------------------------------
 
     def _flush(self) -> None:
-        if self._partial.waiting:
-            for queue, asked, leases, blobs in self._partial.take():
+        if self._subsets.waiting:
+            for queue, members, leases, blobs in self._subsets.take():
                 self._sender.send(queue, leases, blobs)
-                self._wake(len(leases), asked)
-        if not self._pending and not self._urgent:
+                self._wake(len(leases), members)
+        if not self._pending and not self._priority:
             return
-        for queue, leases in ((NORMAL, self._pending), (HIGH, self._urgent)):
+        for queue, leases in ((NORMAL, self._pending), (HIGH, self._priority)):
             if leases:
                 self._push(queue, leases)
-        self._wake(len(self._pending) + len(self._urgent))
-        self._pending, self._urgent = [], []
+        self._wake(len(self._pending) + len(self._priority))
+        self._pending, self._priority = [], []
 
     def _push(self, queue: int, leases: list[RowLease]) -> None:
         arena = self._arena
@@ -283,18 +285,18 @@ class Batcher:
             requests = [(lease.slot, lease.base, lease.rows) for lease in leases]
             by_size = {size: pack_entries(requests, size) for size in set(arena.geometry.segments)}
             blobs = [by_size[size] for size in arena.geometry.segments]
-        for member in self._led:
+        for member in self._followers:
             blobs[member] = b""
         for first, end in _contiguous_runs(leases):
             arena.status[:, first:end] = 0
         for member in self._shadows:
-            if self._overloaded(member):
+            if self._is_overloaded(member):
                 self._skip_shadow(member, leases)
                 blobs[member] = b""
         self._sender.send(queue, leases, blobs)
 
-    def _overloaded(self, member: int) -> bool:
-        """Whether the queue of a shadow member takes too much of the pipeline."""
+    def _is_overloaded(self, member: int) -> bool:
+        """Return whether a shadow member's queue holds too much of the pipeline's capacity."""
         entries, rows = sum(map(len, self._arena.queues[member])), queued_rows(self._arena, member)
         return entries * _SHADOW_SHARE > len(self._leases) or rows * _SHADOW_SHARE > self._arena.geometry.rows
 
@@ -304,7 +306,7 @@ class Batcher:
             self._arena.status[member, lease.base : lease.base + lease.rows] = SKIPPED
             self._requests.shadow_remaining[lease.slot] -= lease.rows
 
-    # -- back from the combiner ---------------------------------------------------------------------------------------
+    # -- completions from the combiner ---------------------------------------------------------------------------------
 
     def _read_completions(self) -> None:
         try:
@@ -320,37 +322,37 @@ class Batcher:
             if settled:
                 lease.settled = True
             if verdict != NO_VERDICT and lease.state == WAITING:
-                self._answer(lease, verdict)
+                self._complete(lease, verdict)
             elif settled and lease.released:
                 self._free(lease)
-        # Last: an empty ring tells a new combiner that the request table reflects every completion.
+        # Last: an empty ring shows a new combiner that the request table reflects every completion.
         completions.head += waiting
 
-    def _answer(self, lease: RowLease, verdict: int) -> None:
+    def _complete(self, lease: RowLease, verdict: int) -> None:
         done = lease.done
         outcome = COMPLETE if verdict == DONE else self._outcomes.of(lease, verdict)
         self._end(lease)
-        lease.answered = (lease.sampled or self._compares) and verdict in (DONE, DONE_PARTIAL)
+        lease.answered = (lease.sampled or self._has_shadows) and verdict in (DONE, DONE_PARTIAL)
         if verdict != DONE and not lease.settled:
-            # Members that have not begun on it can skip it: the answer does not wait for them.
+            # Members that have not started the request can skip it: the response does not wait for them.
             self._requests.flags[lease.slot] |= CANCELLED
         try:
             if done is not None:
                 done(outcome)
         except Exception:
-            log.exception("an answer could not be delivered")
+            logger.exception("an answer could not be delivered")
             self.release(lease)
 
-    # -- time ---------------------------------------------------------------------------------------------------------
+    # -- deadlines -----------------------------------------------------------------------------------------------------
 
-    def _watch(self, slot: int, options: RequestOptions, now: float) -> None:
+    def _set_deadlines(self, slot: int, options: RequestOptions, now: float) -> None:
         """Set a request's deadlines; one timer checks all of them."""
         arrival = now - options.age
         shortest = timeout = options.timeout or self._timeout
         self._timeouts[slot] = arrival + timeout
-        patience = options.deadline or self._patience
-        if patience < math.inf:
-            shortest = min(patience, timeout)  # at its timeout a quorum still makes an answer
+        deadline = options.deadline or self._quorum_deadline
+        if deadline < math.inf:
+            shortest = min(deadline, timeout)  # a quorum can still respond at the timeout
             self._deadlines[slot] = arrival + shortest
         if shortest < self._shortest:
             self._shortest = shortest
@@ -358,39 +360,39 @@ class Batcher:
                 self._sweep.cancel()
                 self._sweep = None
         if self._sweep is None:
-            self._sweep = self._loop.call_later(self._period(), self._check_deadlines)
+            self._sweep = self._loop.call_later(self._sweep_period(), self._check_deadlines)
 
-    def _period(self) -> float:
+    def _sweep_period(self) -> float:
         return min(0.05, max(0.001, self._shortest / _SWEEPS_PER_DEADLINE))
 
     def _check_deadlines(self) -> None:
         self._sweep = None
-        self._flush()  # a request must be sent before a control about it
+        self._flush()  # a request must be queued before any control message about it
         now = self._loop.time()
         for slot in np.flatnonzero(np.less_equal(self._deadlines, now)).tolist():
             self._deadlines[slot] = now + _DEAD_COMBINER_GRACE
-            self._control(self._leases[slot], EXPIRE)
+            self._send_control(self._leases[slot], EXPIRE)
             self._timeouts[slot] = max(self._timeouts[slot], now + _QUORUM_GRACE)
         for slot in np.flatnonzero(np.less_equal(self._timeouts, now)).tolist():
             if (lease := self._leases[slot]) is not None:
-                # The gateway decides this itself: the combiner may be dead or busy.
-                self._control(lease, CANCEL)
-                self._answer(lease, TIMED_OUT)
+                # The gateway enforces the timeout itself, because the combiner may be dead or busy.
+                self._send_control(lease, CANCEL)
+                self._complete(lease, TIMED_OUT)
         if not np.isfinite(self._timeouts).any():
-            self._shortest = min(self._timeout, self._patience)
+            self._shortest = min(self._timeout, self._quorum_deadline)
         elif self._sweep is None:
-            self._sweep = self._loop.call_later(self._period(), self._check_deadlines)
+            self._sweep = self._loop.call_later(self._sweep_period(), self._check_deadlines)
 
-    def _control(self, lease: RowLease | None, operation: int) -> None:
+    def _send_control(self, lease: RowLease | None, operation: int) -> None:
         controls = self._controls
-        # Full only while no combiner runs; deadlines are sent again.
+        # The ring fills only while no combiner runs; expired deadlines are sent again.
         if lease is not None and len(controls) < len(controls.table):
             controls.push(ENTRY.pack(lease.slot, lease.generation, operation, 0))
             ring(self._combiners_doorbell)
 
 
 def _contiguous_runs(leases: Sequence[RowLease]) -> Iterator[tuple[int, int]]:
-    """The rows of leases, in as few runs (first, end) as follow each other: those that come together mostly do."""
+    """Yield the rows of the leases as contiguous (first, end) ranges."""
     first = end = leases[0].base
     for lease in leases:
         if lease.base != end:

@@ -1,4 +1,4 @@
-"""The rows of one request, and the views of its tensors in the arena."""
+"""Row leases: allocating a request's rows, viewing its tensors, and reading its outcome from the arena."""
 
 from __future__ import annotations
 
@@ -31,6 +31,15 @@ from ensemble_runtime.shm.rings import view_packed_rows
 
 _STRIP_ROWS = 16
 
+Array = NDArray[np.generic]
+FILLING, WAITING, ENDED = range(3)
+"""States of a lease."""
+UNSENT = -1
+"""The generation of a lease that has not been sent; no completion matches it."""
+_COMBINER = SERVICES.index("combiner")
+_CODES_WITH_MESSAGE = (RAISED, BAD_SHAPE, DIED, UNREACHABLE)
+"""Codes for which the cell has an error message."""
+
 
 class RowAllocator:
     """Allocates contiguous runs of rows, first fit, and merges freed ones with their neighbours.
@@ -41,12 +50,12 @@ class RowAllocator:
     """
 
     def __init__(self, rows: int, taken: Iterable[tuple[int, int]] = ()) -> None:
-        """Of `rows` rows all are free but those of the runs (start, count) that are taken."""
+        """Manage `rows` rows, all free except the (start, count) runs in `taken`."""
         self.free = 0
         self._starts: list[int] = []
         self._lengths: list[int] = []
         self._strip: list[int] = []
-        """Rows that are allocated next, from the end."""
+        """Single rows to allocate next, in reverse order."""
         self._singles: list[int] = []
         begin = 0
         for start, count in (*sorted(taken), (rows, 0)):
@@ -55,7 +64,7 @@ class RowAllocator:
             begin = start + count
 
     def take(self, count: int) -> int | None:
-        """First row of a run of `count` rows, or None if there is no such run."""
+        """Allocate `count` contiguous rows and return the first; None if there is no such run."""
         if count == 1:
             if not self._strip:
                 self._new_strip()
@@ -122,24 +131,16 @@ class RowAllocator:
             lengths.insert(i, count)
 
 
-Array = NDArray[np.generic]
-
-FILLING, WAITING, ENDED = range(3)
-"""States of a lease."""
-UNSENT = -1
-"""The generation of a lease that no completion is about."""
-
-
 class RowLease:
     """The rows of one request; see `port.Lease`."""
 
     __slots__ = (
         "_tensors",
         "answered",
-        "asked",
         "base",
         "done",
         "generation",
+        "members",
         "released",
         "rows",
         "sampled",
@@ -159,14 +160,14 @@ class RowLease:
         self.rows = rows
         self.shapes = shapes
         self.generation = UNSENT
-        """Its number among the requests that were sent; a new one each time that it is."""
+        """Sequence number, assigned each time the request is sent to the members."""
         self.state = FILLING
         self.answered = False
-        """Whether it has an answer to compare members with."""
+        """Whether there is a combined output to compare the members with."""
         self.sampled = False
-        """Whether it is one by which members that are no shadows are compared."""
-        self.asked: Sequence[int] | None = None
-        """The members that it goes to; None: all."""
+        """Whether the request was sampled to measure the agreement of non-shadow members."""
+        self.members: Sequence[int] | None = None
+        """The members that the request is sent to; None: all."""
         self.done: Callable[[Outcome], None] | None = None
         self.trace: Trace | None = None
         self.released = False
@@ -191,7 +192,7 @@ class RowLease:
 
 
 class TensorViews:
-    """Finds the tensors of leases in the arena."""
+    """Creates views of a lease's tensors in the arena."""
 
     def __init__(self, arena: Arena) -> None:
         self._arena = arena
@@ -204,7 +205,7 @@ class TensorViews:
         self._members_fixed = {(name, o): arena.member_rows(m, o) for m, name in enumerate(self._names) for o in fixed}
 
     def input(self, lease: RowLease, index: int) -> memoryview:
-        """Writable bytes of a leased input."""
+        """Return the writable bytes of an input."""
         area, stride, row_bytes = self._inputs[index]
         if not row_bytes:
             row_bytes = math.prod(lease.shapes[index]) * self._config.inputs[index].itemsize
@@ -212,7 +213,7 @@ class TensorViews:
         return area[begin : begin + lease.rows * row_bytes]
 
     def output(self, lease: RowLease, index: int) -> NDArray[np.generic]:
-        """The combined output of a lease."""
+        """Return a combined output."""
         table = self._fixed_outputs[index]
         if table is not None:
             return table[lease.base : lease.base + lease.rows]
@@ -220,7 +221,7 @@ class TensorViews:
         return self._variable(self._arena.outputs[index], lease, member, index)
 
     def member_output(self, lease: RowLease, member: str, index: int) -> NDArray[np.generic]:
-        """A member's own output of a lease."""
+        """Return one member's output."""
         table = self._members_fixed.get((member, index))
         if table is not None:
             return table[lease.base : lease.base + lease.rows]
@@ -228,7 +229,7 @@ class TensorViews:
         return self._variable(self._arena.member_outputs[m][index], lease, m, index)
 
     def disagreement(self, lease: RowLease) -> dict[str, NDArray[np.float32]]:
-        """The disagreement of a lease's rows."""
+        """Return the disagreement signals of each row."""
         rows = self._arena.disagreement[lease.base : lease.base + lease.rows]
         return {name: rows[:, i] for i, name in enumerate(SIGNALS)}
 
@@ -244,13 +245,8 @@ class TensorViews:
 # Explains incomplete answers and failed requests: which members are missing, and why.
 
 
-_COMBINER = SERVICES.index("combiner")
-_CODES_WITH_MESSAGE = (RAISED, BAD_SHAPE, DIED, UNREACHABLE)
-"""Codes for which the cell has an error message."""
-
-
 class OutcomeReader:
-    """Reads outcomes from the arena."""
+    """Explains partial responses and failed requests: which members are missing, and why."""
 
     def __init__(self, arena: Arena) -> None:
         self._arena = arena
@@ -259,28 +255,28 @@ class OutcomeReader:
         self._combined = [i for i, member in enumerate(config.members) if not member.shadow]
 
     def of(self, lease: RowLease, verdict: int) -> Outcome:
-        """The outcome of a request with the verdict of the combiner, or of the gateway's timeout."""
+        """Return a request's outcome, given the combiner's verdict or the gateway's timeout."""
         status = self._arena.status[:, lease.base : lease.base + lease.rows]
-        combined = self._combined if lease.asked is None else lease.asked
+        combined = self._combined if lease.members is None else lease.members
         if verdict == DONE_PARTIAL:
             used = self._arena.requests.used[lease.slot]
             missing = [m for m in combined if not used[m]]
             return Outcome(Verdict.PARTIAL, {self._names[m]: self._reason(m, status[m]) for m in missing})
-        late = verdict == TIMED_OUT
-        if late and not self._arena.service_pids[_COMBINER]:
+        timed_out = verdict == TIMED_OUT
+        if timed_out and not self._arena.service_pids[_COMBINER]:
             return Outcome(Verdict.INTERRUPTED, {})
-        missing = [m for m in combined if ((status[m] != ARRIVED) if late else (status[m] > ARRIVED)).any()]
+        missing = [m for m in combined if ((status[m] != ARRIVED) if timed_out else (status[m] > ARRIVED)).any()]
         reasons = {self._names[m]: self._reason(m, status[m]) for m in missing}
-        if not reasons:  # every member has answered, and their combination failed
+        if not reasons:  # all members succeeded, but the combination failed
             reason = f"{REASONS[RAISED]} ({self._arena.combiner_error.get()})"
-            reasons = {"combination": REASONS[0] if late else reason}
-        return Outcome(Verdict.TIMED_OUT if late else Verdict.MEMBER_FAILED, reasons)
+            reasons = {"combination": REASONS[0] if timed_out else reason}
+        return Outcome(Verdict.TIMED_OUT if timed_out else Verdict.MEMBER_FAILED, reasons)
 
     def _reason(self, member: int, status: NDArray[np.uint8]) -> str:
         code = int(status.max()) if (status > ARRIVED).any() else 0
         reason = REASONS[code]
         cells = self._arena.geometry.cells_of[member]
-        if code == DIED:  # only a cell that has ended by itself has a message
+        if code == DIED:  # only a cell that exited by itself leaves a message
             cells = tuple(cell for cell in cells if self._arena.state[cell] == FAILED)
         texts = [self._arena.errors[cell].get() for cell in cells]
         detail = next((text for text in texts if text), "") if code in _CODES_WITH_MESSAGE else ""

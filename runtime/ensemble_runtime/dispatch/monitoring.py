@@ -1,4 +1,4 @@
-"""The state of the pipeline, read from the arena."""
+"""Reads health, member agreement and batch timings from the arena."""
 
 from __future__ import annotations
 
@@ -13,51 +13,63 @@ from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED, FAILED, PROPAGATES_TRACE, READY, ROW_COUNT, STATE_NAMES, TIMED
 from ensemble_runtime.shm.request_table import CELL_SHIFT, ROWS_MASK, TAKEN
 
+_MAX_SAMPLED_ROWS = 64
+"""Maximum rows compared per sampled request; more would delay other requests."""
+
 
 class HealthReader:
     """Reads the state of every cell and process."""
 
     def __init__(self, arena: Arena, needed: int) -> None:
-        """Read an arena; `needed` is the fewest members of an answer."""
+        """`needed` is the minimum number of members in a response."""
         self._arena = arena
         self._config = config = arena.config
         self._needed = needed
         self._names = [member.name for member in config.members]
         self._combined = [i for i, member in enumerate(config.members) if not member.shadow]
         self._columns: dict[tuple[str, str], list[int]] = {}
-        """The cells of each device and member: one, but of a remote one for each connection."""
+        """Cell indices by (device, member): one cell, or one per connection for a remote."""
         for c, cell in enumerate(config.cells):
             self._columns.setdefault((cell.device, cell.member), []).append(c)
 
     def read(self) -> Health:
         """See `port.Pipeline.health`."""
         arena = self._arena
-        cells = tuple(self._cell(lanes) for lanes in self._columns.values())
+        cells = tuple(self._cell(indices) for indices in self._columns.values())
         served = {cell.member for cell in cells if cell.state == STATE_NAMES[READY]}
         unserved = [self._names[m] for m in self._combined if self._names[m] not in served]
         processes = {name: arena.service_pids[i] for i, name in enumerate(arena.services) if arena.service_pids[i]}
         reasons = []
         if len(self._combined) - len(unserved) < self._needed:
-            reasons.append(f"no worker is ready for {', '.join(unserved)}{self._errors_of(unserved)}")
+            reasons.append(f"no worker is ready for {', '.join(unserved)}{self._format_errors(unserved)}")
         elif arena.starting[0]:
             late = [*dict.fromkeys(cell.member for cell in cells if cell.state != STATE_NAMES[READY])]
-            reasons.append(f"still starting {', '.join(late)}{self._errors_of(late)}".rstrip())
+            reasons.append(f"still starting {', '.join(late)}{self._format_errors(late)}".rstrip())
         if "combiner" not in processes:
-            trouble = f"; its last error: {text}" if (text := arena.combiner_error.get()) else ""
-            reasons.append(f"the combination process is being restarted{trouble}")
+            detail = f"; its last error: {text}" if (text := arena.combiner_error.get()) else ""
+            reasons.append(f"the combination process is being restarted{detail}")
         queued = {name: queued_rows(arena, m) for name, m in zip(self._names, arena.geometry.leaders, strict=True)}
         remotes = tuple(self._remote(i) for i in range(len(self._config.remotes)))
         held = sum(held[0] for held in arena.gateway_tables.held)
-        return Health(not reasons, "; ".join(reasons), cells, processes, queued, remotes, in_flight=held)
+        return Health(
+            not reasons,
+            "; ".join(reasons),
+            cells,
+            processes,
+            queued,
+            remotes,
+            in_flight=held,
+            lost_wakeups=sum(arena.lost_wakeups),
+        )
 
     def _remote(self, index: int) -> RemoteStatus:
         remote = self._config.remotes[index]
-        lanes = next((lanes for (device, _), lanes in self._columns.items() if device == remote.name), [])
-        up = sum(self._arena.state[cell] == READY for cell in lanes)
+        indices = next((indices for (device, _), indices in self._columns.items() if device == remote.name), [])
+        up = sum(self._arena.state[cell] == READY for cell in indices)
         return RemoteStatus(remote.name, remote.url, up, *self._arena.remotes[index])
 
-    def _errors_of(self, members: Sequence[str]) -> str:
-        """Errors of these members' cells that cannot start, and of shards that do not serve them."""
+    def _format_errors(self, members: Sequence[str]) -> str:
+        """Format the errors of these members' failed cells and unreachable shards."""
         remotes = {remote.name for remote in self._config.remotes}
         cells = [
             c
@@ -68,7 +80,7 @@ class HealthReader:
         return f" ({'; '.join(found)})" if found else ""
 
     def _cell(self, cells: list[int]) -> CellStatus:
-        """A cell; one of a remote has a part for each connection, and serves if one of them does."""
+        """Return a cell's status. A remote has one cell per connection, and is ready if any of them is."""
         arena = self._arena
         index = next((c for c in cells if arena.state[c] == READY), cells[0])
         cell, process = self._config.cells[index], arena.geometry.hosts[index]
@@ -89,13 +101,13 @@ class HealthReader:
 
 
 def required_members(config: RuntimeConfig) -> int:
-    """The fewest members of an answer."""
+    """Return the minimum number of members in a response."""
     combined, quorum = sum(not member.shadow for member in config.members), config.serving.quorum
     return min(quorum.min_members, combined) if quorum else combined
 
 
 def queued_rows(arena: Arena, member: int) -> int:
-    """Rows that wait for a member."""
+    """Return the number of rows in a member's queues."""
     return sum(int(queue.peek(max(0, len(queue)))[:, ROW_COUNT].sum()) for queue in arena.queues[member])
 
 
@@ -104,23 +116,22 @@ def queued_rows(arena: Arena, member: int) -> int:
 # Both are in the arena until the request's rows are freed.
 
 
-_MAX_SAMPLED_ROWS = 64
-"""Of a request, where members are compared that are no shadows; more would hold up others."""
-
-
 class AgreementTracker:
-    """Counts of each member that is a shadow, or of each that is none; the first output is what is compared."""
+    """Compares the first output of members with the ensemble's output before a request's rows are freed.
 
-    def __init__(self, arena: Arena, tensors: TensorViews, gateway: int = 0, *, of_shadows: bool) -> None:
+    One tracker covers the shadow members, for every request. Another covers the other members, for sampled requests.
+    """
+
+    def __init__(self, arena: Arena, tensors: TensorViews, gateway: int = 0, *, shadows: bool) -> None:
         self._status = arena.status
-        self._most = None if of_shadows else _MAX_SAMPLED_ROWS
+        self._max_rows = None if shadows else _MAX_SAMPLED_ROWS
         self._tensors = tensors
         config = arena.config
         self._classes = _has_classes(config) or config.outputs[0].text
         self._same = _count_same_text if config.outputs[0].text else _count_same_class
-        # A shard combines nothing; its head compares.
+        # A shard combines nothing; the head pod does the comparison.
         members = [] if config.shard else enumerate(config.members)
-        self._members = {m: member.name for m, member in members if member.shadow is of_shadows}
+        self._members = {m: member.name for m, member in members if member.shadow is shadows}
         self._counts = arena.gateway_tables.agreements
         self._own_counts = self._counts[gateway]
 
@@ -128,20 +139,23 @@ class AgreementTracker:
         return len(self._members)
 
     def compare(self, lease: RowLease) -> None:
-        """Count an answered request before its rows are freed."""
+        """Update the counts for a completed request. Call this before its rows are freed."""
         for member, name in self._members.items():
             if not (self._status[member, lease.base : lease.base + lease.rows] == ARRIVED).all():
                 continue
-            answer, own = lease.output(0)[: self._most], self._tensors.member_output(lease, name, 0)[: self._most]
-            if answer.shape != own.shape:
+            combined, own = (
+                lease.output(0)[: self._max_rows],
+                self._tensors.member_output(lease, name, 0)[: self._max_rows],
+            )
+            if combined.shape != own.shape:
                 continue
             self._own_counts[member] += (
-                len(answer),
-                self._same(answer, own) if self._classes else _sum_distances(answer, own),
+                len(combined),
+                self._same(combined, own) if self._classes else _sum_distances(combined, own),
             )
 
     def read(self) -> tuple[Agreement, ...]:
-        """The counts so far."""
+        """Return the counts of all gateways."""
         found = []
         for member, name in self._members.items():
             rows, total = self._counts[:, member].sum(axis=0).tolist()
@@ -155,52 +169,52 @@ def _has_classes(config: RuntimeConfig) -> bool:
     return config.combination.predictions is not Predictions.VALUES and last not in ((), (1,))
 
 
-def _count_same_class(answer: Array, own: Array) -> float:
-    """Rows whose likeliest class is the same, or the share of those of a row that has several."""
-    same = answer.argmax(axis=-1) == own.argmax(axis=-1)
-    return float(same.reshape(len(answer), -1).mean(axis=1).sum())
+def _count_same_class(combined: Array, own: Array) -> float:
+    """Count the rows with the same argmax class; a row with several positions counts fractionally."""
+    same = combined.argmax(axis=-1) == own.argmax(axis=-1)
+    return float(same.reshape(len(combined), -1).mean(axis=1).sum())
 
 
-def _count_same_text(answer: Array, own: Array) -> float:
-    """Rows whose text is the same, or the share of those of a row that has several."""
-    return float((answer == own).reshape(len(answer), -1).mean(axis=1).sum())
+def _count_same_text(combined: Array, own: Array) -> float:
+    """Count the rows with the same text; a row with several strings counts fractionally."""
+    return float((combined == own).reshape(len(combined), -1).mean(axis=1).sum())
 
 
-def _sum_distances(answer: Array, own: Array) -> float:
-    """The mean distance of each row's numbers, added up over the rows."""
-    distance = np.abs(answer.astype(np.float64) - own.astype(np.float64))
-    return float(distance.reshape(len(answer), -1).mean(axis=1).sum())
+def _sum_distances(combined: Array, own: Array) -> float:
+    """Return the sum over rows of the mean absolute difference."""
+    distance = np.abs(combined.astype(np.float64) - own.astype(np.float64))
+    return float(distance.reshape(len(combined), -1).mean(axis=1).sum())
 
 
 # Requests that belong to a trace: what cells and shards have to know of them, and what cells have noted.
 
 
 class RequestTracer:
-    """Those of a pipeline."""
+    """Passes trace contexts to cells and shards, and collects the batch timings of traced requests."""
 
     def __init__(self, arena: Arena) -> None:
         self._arena = arena
         self._names = [member.name for member in arena.config.members]
 
     def begin(self, lease: RowLease, options: RequestOptions) -> int:
-        """A request is about to be sent to members; returns the bits that its flags need."""
+        """Start tracing a request that is about to be sent; return the bits to set in its flags."""
         trace, traces = options.trace, self._arena.traces
         assert trace is not None
         lease.trace = trace
-        if traces.carries:
+        if traces.propagates:
             traces.put_context(lease.slot, str(trace.context), trace.context.state)
         records_batches = TIMED if trace.records_batches and len(traces.times) else 0
         trace.sent(options.only)
-        return records_batches | (PROPAGATES_TRACE if traces.carries else 0)
+        return records_batches | (PROPAGATES_TRACE if traces.propagates else 0)
 
     def end(self, lease: RowLease) -> None:
-        """No cell has rows of a request any more: tell when they had."""
+        """Pass the batch timings to the request's trace. Call this when no cell holds its rows any more."""
         trace = lease.trace
         if trace is None or not trace.records_batches:
             return
         times = self._arena.traces.times[:, lease.base : lease.base + lease.rows]
-        noted = np.argwhere(times[:, :, TAKEN] >= trace.since).tolist()
-        trace.settled([self._batch(member, *times[member, row].tolist()) for member, row in noted])
+        recorded = np.argwhere(times[:, :, TAKEN] >= trace.since).tolist()
+        trace.settled([self._batch(member, *times[member, row].tolist()) for member, row in recorded])
 
     def _batch(self, member: int, taken: int, began: int, ended: int, cell_and_rows: int) -> MemberBatch:
         cell = self._arena.config.cells[cell_and_rows >> CELL_SHIFT]

@@ -1,7 +1,7 @@
-"""The interface between gateway and pipeline: leases of rows, outcomes, health and counters.
+"""The interface between the gateway and the pipeline: row leases, outcomes, health and counters.
 
-A request's life: `lease` rows -> fill its inputs -> `submit` -> one outcome -> read its outputs -> `release`.
-All calls are made from one thread, the gateway's event loop, and none of them blocks.
+A request's lifecycle: `lease` rows -> fill the inputs -> `submit` -> one outcome -> read the outputs -> `release`.
+All calls are made from the gateway's event loop, and none of them blocks.
 """
 
 from __future__ import annotations
@@ -19,30 +19,30 @@ from ensemble_runtime.util.trace_context import TraceContext
 
 
 class Verdict(Enum):
-    """How a request ended."""
+    """The kind of a request's outcome."""
 
     COMPLETE = "complete"
     PARTIAL = "partial"
     MEMBER_FAILED = "member failed"
     TIMED_OUT = "timed out"
     INTERRUPTED = "interrupted"
-    """The time was over while no combiner ran: no member is to blame."""
+    """The request timed out while no combiner was running, so no member is at fault."""
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """How a request ended. `missing` maps each member that is not in the answer to the reason."""
+    """The result of a request. `missing` maps each member that is not in the response to the reason."""
 
     verdict: Verdict
     missing: dict[str, str]
     used: tuple[str, ...] | None = None
-    """Of a cascade: the members that were asked for one of the rows at least."""
+    """For a cascade: the members that processed at least one row."""
     agreement: float | None = None
-    """Of a cascade under load: the share of such answers that have the whole ensemble's class."""
+    """For a cascade under load: the expected fraction of such responses that have the full ensemble's class."""
 
     @property
     def answered(self) -> bool:
-        """Whether the outputs hold an answer."""
+        """Whether the outputs hold a prediction."""
         return self.verdict in (Verdict.COMPLETE, Verdict.PARTIAL)
 
 
@@ -51,68 +51,68 @@ COMPLETE = Outcome(Verdict.COMPLETE, {})
 
 @dataclass(frozen=True, slots=True)
 class MemberBatch:
-    """A batch in which a member had rows of a request; times are CLOCK_MONOTONIC nanoseconds."""
+    """One batch in which a member processed rows of a request; times are CLOCK_MONOTONIC nanoseconds."""
 
     member: str
     device: str
-    """Or the remote."""
+    """Name of the device or remote."""
     batch_size: int
-    """The most rows that its cell takes."""
+    """The cell's maximum batch size."""
     rows: int
-    """Of the batch, those of other requests included."""
+    """Rows in the batch, including those of other requests."""
     taken: int
-    """When the cell took it out of the queue."""
+    """Time at which the cell dequeued the batch."""
     began: int
-    """When the device was free for it; 0: it has not come back."""
+    """Time at which the device started the batch; 0 if it has not finished."""
     ended: int
-    """When its rows were there, or had failed; 0 as well."""
+    """Time at which the batch finished or failed; 0 if it has not."""
 
 
 class Trace(Protocol):
-    """A request that belongs to a trace."""
+    """The tracing hooks of one request."""
 
     context: TraceContext
-    """What shards are told."""
+    """The trace context that is propagated to shards."""
     records_batches: bool
-    """Whether it is to be known when members had its rows."""
+    """Whether cells record the timing of this request's batches."""
 
     @property
     def since(self) -> int:
-        """When it was sent to members first, in CLOCK_MONOTONIC nanoseconds."""
+        """Time of the first submission to the members, in CLOCK_MONOTONIC nanoseconds."""
 
     def sent(self, members: Sequence[str] | None) -> None:
-        """It goes to these members now; None: to all."""
+        """Record that the request is being sent to these members; None: all."""
 
     def settled(self, batches: Sequence[MemberBatch]) -> None:
-        """No member has rows of it any more; called once, where it is followed and was sent."""
+        """Receive the batch timings. Called once, when no member holds rows, if `records_batches` is set."""
 
 
 @dataclass(frozen=True, slots=True)
 class RequestOptions:
-    """What a request asks for. Times are in seconds from its arrival, its head's; None: as the configuration says."""
+    """Per-request options. Times are seconds from the arrival of the headers; None selects the configured value."""
 
     priority: int = 0
     """1 goes before 2, and 0, the default, last."""
     timeout: float | None = None
     min_members: int | None = None
-    """Quorum: fewest members of a partial answer; needs a deadline. 0: whoever is there then, and be it nobody."""
+    """Quorum: minimum members in a partial response; requires a deadline. 0 accepts any number, even none."""
     deadline: float | None = None
     disagreement: bool = False
     individually: bool = False
-    """Whether members' own outputs will be read."""
+    """Whether per-member outputs will be read."""
     age: float = 0.0
-    """Seconds from the request's arrival to `submit`: what its body took, where that counts."""
+    """Seconds between the request's arrival and `submit`, such as the time to receive the body."""
     only: tuple[str, ...] | None = None
-    """The members that are asked; the combined output then means nothing."""
+    """Send the request to these members only; the combined output is then undefined."""
     row_ranges: tuple[tuple[int, int], ...] | None = None
-    """With `only`: first and number of the rows that are asked for; None: all."""
+    """With `only`: the (first, count) ranges of rows to process; None: all."""
     cascade: bool = True
-    """Whether members need not be asked that cannot change the answer, where the ensemble is a cascade."""
+    """Whether early exit is allowed, if the ensemble is a cascade."""
     trace: Trace | None = None
 
 
 class OverloadedError(Exception):
-    """The bounded queue has no room; `retry_after` is in seconds."""
+    """The bounded queue is full; `retry_after` is in seconds."""
 
     def __init__(self, message: str, retry_after: float) -> None:
         super().__init__(message)
@@ -129,27 +129,27 @@ class Lease(Protocol):
     rows: int
 
     def input(self, index: int) -> memoryview:
-        """Writable bytes of an input: all rows, row-major, tightly packed, of the shape that was leased."""
+        """Return the writable bytes of an input: all rows, row-major, tightly packed, in the leased shape."""
 
     def output(self, index: int) -> NDArray[np.generic]:
-        """Combined output, shape (rows, *shape); a view that holds until `release`."""
+        """Return a combined output of shape (rows, *shape). The view is valid until `release`."""
 
     def member_output(self, member: str, index: int) -> NDArray[np.generic]:
-        """One member's own output, the same shape; only members that are not in `Outcome.missing`."""
+        """Return one member's output, in the same shape. The member must not be in `Outcome.missing`."""
 
     def disagreement(self) -> dict[str, NDArray[np.float32]]:
-        """Per row: variance, predictive_entropy, mutual_information, vote_margin; if the options asked for it."""
+        """Return variance, predictive_entropy, mutual_information and vote_margin per row, if they were requested."""
 
 
 @dataclass(frozen=True, slots=True)
 class CellStatus:
-    """One worker as the supervisor sees it, with counters since the pipeline started."""
+    """The state of one cell, with counters since the pipeline started."""
 
     device: str
     member: str
     batch_size: int
     state: str
-    """Starting, Loading, Warming, Ready, Failed (given up until its back-off ends)."""
+    """Starting, Loading, Warming, Ready, or Failed (until the restart backoff ends)."""
     pid: int
     restarts: int
     batches: int
@@ -162,50 +162,49 @@ class CellStatus:
 
 @dataclass(frozen=True, slots=True)
 class RemoteStatus:
-    """One shard on another node as its head sees it, with counters since the pipeline started."""
+    """The head pod's view of one shard on another node, with counters since the pipeline started."""
 
     name: str
     url: str
     connections: int
-    """Open ones."""
+    """Number of open connections."""
     requests: int
     sent_bytes: int
     received_bytes: int
     lost: int
-    """Lost connections."""
+    """Number of lost connections."""
 
 
 @dataclass(frozen=True, slots=True)
 class Agreement:
-    """How one member's predictions compare with the answers, since the runtime started."""
+    """Agreement between one member's predictions and the ensemble's, since the runtime started."""
 
     name: str
     rows: int
-    """Answered rows that were compared."""
+    """Number of rows compared."""
     agreeing: float | None
-    """Rows with the same likeliest class as the answer, or the same text, if the first output holds such; for rows of
-    several, a share."""
+    """For class or text outputs: rows with the same argmax or text. Rows with several positions count fractionally."""
     distance_sum: float | None
-    """If it holds plain numbers: each row's mean distance from the answer, added up."""
+    """For numeric outputs: the sum over rows of the mean absolute difference."""
 
 
 @dataclass(frozen=True, slots=True)
 class CascadeStatus:
-    """How far rows go in a cascade, and whether its answers are the whole ensemble's, since the runtime started."""
+    """Stage and audit counters of a cascade, since the runtime started."""
 
     stages: tuple[tuple[str, ...], ...]
     reached: tuple[int, ...]
-    """Rows that came to each stage."""
+    """Rows that reached each stage."""
     target_agreement: float | None
-    """The share of answers that are to have the whole ensemble's class; None: all of them."""
+    """Target fraction of responses with the full ensemble's class; None: all of them."""
     audited: int
-    """Rows that all members have seen after the answer."""
+    """Rows that were run through all members after the response."""
     agreeing: int
-    """Those whose answer had the class that all of them give."""
+    """Audited rows whose response had the full ensemble's class."""
     widened: float
-    """How far the thresholds have moved to where every class is certain, from 0 to 1."""
+    """Widening of the thresholds, from 0 (as configured) to 1 (only certain rows exit early)."""
     relaxed: int
-    """Requests with rows that stopped early because others waited for room."""
+    """Requests with rows that exited early because of load."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,20 +213,22 @@ class Health:
 
     ready: bool
     reason: str
-    """Empty when ready; else which members have no worker."""
+    """Empty when ready; otherwise names the members without a worker."""
     cells: tuple[CellStatus, ...]
     processes: dict[str, int]
     """Role -> pid of the pipeline's processes: supervisor, gateway, combiner, fork server."""
     queue_rows: dict[str, int]
-    """Rows that wait for each member."""
+    """Queued rows of each member."""
     remotes: tuple[RemoteStatus, ...] = ()
     shadows: tuple[Agreement, ...] = ()
-    """Of the shadows, by every request."""
+    """Agreement of the shadow members, over all requests."""
     members: tuple[Agreement, ...] = ()
-    """Of the others, by a few requests."""
+    """Agreement of the other members, over sampled requests."""
     cascade: CascadeStatus | None = None
     in_flight: int = 0
-    """Requests that hold a lease, of all gateways."""
+    """Requests that hold a lease, in all gateways."""
+    lost_wakeups: int = 0
+    """Timed waits that expired with work waiting and no wake-up sent; expected to stay 0."""
 
 
 L = TypeVar("L", bound=Lease)
@@ -238,28 +239,28 @@ class Pipeline(Protocol[L]):
 
     config: RuntimeConfig
     max_rows: int
-    """Most rows of one request."""
+    """Maximum rows in one request."""
 
     @property
     def in_flight(self) -> int:
         """Requests that hold a lease."""
 
     def lease(self, rows: int, shapes: Sequence[tuple[int, ...]]) -> L:
-        """Take rows for a request whose inputs have these shapes (without the batch axis).
+        """Allocate rows for a request whose inputs have these shapes (without the batch axis).
 
         Raises:
-            OverloadedError: no room now.
-            RequestTooLargeError: no room ever.
+            OverloadedError: There is no capacity now.
+            RequestTooLargeError: The request can never fit.
         """
 
     def submit(self, lease: L, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
         """Send a filled lease to the members; the event loop calls `done` once, unless the lease is cancelled first."""
 
     def cancel(self, lease: L) -> None:
-        """Give a lease back at any time before its outcome; `done` will not be called."""
+        """Release a lease at any time before its outcome; `done` will not be called."""
 
     def release(self, lease: L) -> None:
-        """Give a lease back after its outcome; its outputs must not be read any more."""
+        """Release a lease after its outcome; its outputs must not be read any more."""
 
     def health(self) -> Health:
-        """The state of every process."""
+        """Return the state of every process."""

@@ -1,12 +1,13 @@
-"""The shared-memory arena: where every tensor and every queue of an ensemble lives.
+"""The shared-memory arena, which holds every tensor and queue of an ensemble.
 
-One anonymous file in /dev/shm (it has no name, so nothing can be left behind), mapped by every process. The layout is
-a pure function of the RuntimeConfig: processes agree on it without talking. One writer for each array, named below.
+It is one anonymous file in /dev/shm, so nothing can be left behind, and every process maps it. The layout is a pure
+function of the RuntimeConfig, so processes agree on it without communicating. Comments name each array's writer.
 """
 
 from __future__ import annotations
 
 import errno
+import logging
 import mmap
 import os
 from collections import Counter
@@ -48,18 +49,22 @@ from ensemble_runtime.shm.rings import (
     view_packed_rows,
 )
 
+logger = logging.getLogger(__name__)
+
 SHM = Path("/dev/shm")  # noqa: S108  # no temporary file: the memory file system itself
 TEXT_BYTES = 512
 _PREPARED_LOCKS = 2**20
-"""Where the locks of prepared rows begin: behind those of members and devices."""
+"""Offset of the locks for preprocessed rows, after those of members and devices."""
+
+SERVICES = ("supervisor", "gateway", "combiner", "forge")
 
 
 @dataclass(frozen=True, slots=True)
 class Geometry:
-    """Sizes that everything else follows from."""
+    """Sizes and index tables that determine the arena's layout."""
 
     rows: int
-    """Of all gateways; so are the slots."""
+    """Total over all gateways, as is `slots`."""
     slots: int
     gateways: int
     members: int
@@ -75,46 +80,45 @@ class Geometry:
     processes_of: tuple[tuple[int, ...], ...]
     """For each member the prediction processes that host these."""
     reporters: tuple[int, ...]
-    """For each cell the one whose ring has its reports; itself, but in folds and for those of one connection to a
-    remote."""
+    """For each cell the cell that owns its report ring: itself, except in fused groups and remote connections."""
     in_flight: tuple[int, ...]
-    """For each cell the most batches that it has in flight at once."""
+    """For each cell the maximum number of batches in flight."""
     segments: tuple[int, ...]
-    """For each member the most rows of one queue entry: the smallest batch size among its cells."""
+    """For each member the maximum rows in a queue entry: the smallest batch size among its cells."""
     leaders: tuple[int, ...]
-    """For each member the one whose queue its requests go to; see `folds`."""
+    """For each member the member whose queue receives its requests: itself, or the leader of its fused group."""
     computed: tuple[tuple[int, ...], ...]
-    """For each cell the cells whose members it computes; none where another does its work."""
+    """For each cell the cells whose members it computes; empty if the leader of its fused group computes it."""
     input_strides: tuple[int, ...]
     output_strides: tuple[int, ...]
 
     def own_rows(self, gateway: int) -> range:
-        """The rows that a gateway hands out."""
+        """Return the rows that a gateway allocates from."""
         return _gateway_range(self.rows, self.gateways, gateway)
 
     def own_slots(self, gateway: int) -> range:
-        """The same of the requests' slots."""
+        """Return the request slots that a gateway allocates from."""
         return _gateway_range(self.slots, self.gateways, gateway)
 
     def polling(self, config: RuntimeConfig) -> frozenset[int]:
-        """The prediction processes that await more than their doorbells: connections, or several batches in flight."""
+        """Return the processes that need a pollable doorbell: remotes, and those with overlapping batches."""
         remotes = {remote.name for remote in config.remotes}
         busy = {i for i, cell in enumerate(config.cells) if self.in_flight[i] > 1 or cell.device in remotes}
         return frozenset(p for p, hosted in enumerate(self.processes) if not busy.isdisjoint(hosted))
 
     def siblings(self, process: int) -> frozenset[int]:
-        """A prediction process, and those with which it shares a member."""
+        """Return a prediction process and all processes that share a member with it."""
         return frozenset(p for cell in self.processes[process] for p in self.processes_of[self.member_of[cell]])
 
     @staticmethod
     def of(config: RuntimeConfig) -> Geometry:
         """Derive the geometry from the configuration."""
         rows, gateways = queue_rows(config), config.serving.gateway_count
-        # A remote has one process for all its connections: members that go there together are taken together.
+        # A remote has one process for all its connections, so that its members can be batched together.
         together = {remote.name for remote in config.remotes}
         together |= {device.name for device in config.devices if is_single_process(config, device)}
-        worked = computed_cells(config)
-        workers = {cell: place for place, cells in enumerate(worked) for cell in cells}
+        cell_groups = computed_cells(config)
+        workers = {cell: place for place, cells in enumerate(cell_groups) for cell in cells}
         hosts = [cell.device if cell.device in together else workers[i] for i, cell in enumerate(config.cells)]
         numbers = {host: process for process, host in enumerate(dict.fromkeys(hosts))}
         processes = _group_indices([numbers[host] for host in hosts], len(numbers))
@@ -131,12 +135,12 @@ class Geometry:
             hosts=tuple(numbers[host] for host in hosts),
             member_of=tuple(members),
             cells_of=cells_of,
-            processes_of=tuple(tuple(sorted({numbers[hosts[c]] for c in found})) for found in cells_of),
+            processes_of=tuple(tuple(sorted({numbers[hosts[c]] for c in group})) for group in cells_of),
             reporters=_assign_reporters(config, workers),
             in_flight=tuple(batches_in_flight(config, cell) for cell in config.cells),
-            segments=tuple(min(config.cells[c].batch_size for c in found) for found in cells_of),
+            segments=tuple(min(config.cells[c].batch_size for c in group) for group in cells_of),
             leaders=group_leaders(config),
-            computed=worked,
+            computed=cell_groups,
             input_strides=tuple(map(row_stride, config.inputs)),
             output_strides=tuple(map(row_stride, config.outputs)),
         )
@@ -153,91 +157,109 @@ class Arena:
         self.config = config
         self.geometry = geo = Geometry.of(config)
         self.fd = fd
-        self._cut = BumpAllocator(_map_file(fd))
+        self._allocator = BumpAllocator(_map_file(fd))
         rows, slots, members, cells = geo.rows, geo.slots, geo.members, geo.cells
         self.ring_capacity = capacity = _next_power_of_two(rows)
 
-        # Tensors. Inputs: the rows' gateway. Members' outputs: their cells. Combined outputs: who holds `combine.lock`,
-        # or the cells of a fold whose sum is the answer.
-        self.inputs = [self._cut.bytes(rows * stride) for stride in geo.input_strides]
-        self.outputs = [self._cut.bytes(rows * stride) for stride in geo.output_strides]
+        # Tensors. The owning gateway writes inputs, and cells write member outputs. Combined outputs are written by the
+        # holder of the combiner's lock, or by the cells of a fused group that contains all members.
+        self.inputs = [self._allocator.bytes(rows * stride) for stride in geo.input_strides]
+        self.outputs = [self._allocator.bytes(rows * stride) for stride in geo.output_strides]
         self.member_outputs = [
-            [self._cut.bytes(rows * stride) for stride in geo.output_strides] for _ in range(members)
+            [self._allocator.bytes(rows * stride) for stride in geo.output_strides] for _ in range(members)
         ]
         self.partials = {
-            member: [self._cut.bytes(rows * stride) for stride in geo.output_strides]
+            member: [self._allocator.bytes(rows * stride) for stride in geo.output_strides]
             for member in sorted((*shard_summed_members(config), *partial_sum_leaders(config)))
         }
-        """Partial sums, for members that shards sum and for the first of a fold: read in place of their outputs."""
-        self.disagreement: NDArray[np.float32] = self._cut.array((rows, 4), "f4")
+        """Partial sums of shards and fused groups, by member; the combiner reads them instead of the outputs."""
+        self.disagreement: NDArray[np.float32] = self._allocator.array((rows, 4), "f4")
 
-        self.requests = RequestTable(self._cut, slots, members, len(config.inputs), len(config.outputs))
-        self.status = self._cut.array((members, rows), "u1")
-        """What became of each row at each member; zeroed by the gateway, written by the combiner."""
+        self.requests = RequestTable(self._allocator, slots, members, len(config.inputs), len(config.outputs))
+        self.status = self._allocator.array((members, rows), "u1")
+        """Report code of each row for each member; zeroed by the gateway, written by the combiner."""
 
-        # Queues: AGAIN, HIGH and NORMAL for each member, reports for each cell and one for the supervisor,
-        # controls from each gateway to the combiner, completions back.
+        # Queues: RETRY, HIGH and NORMAL for each member, reports for each cell and for the supervisor, control messages
+        # from each gateway to the combiner, and completions back.
         sizes = {RETRY: capacity, HIGH: PRIORITY_RING_FACTOR * capacity, NORMAL: capacity}
-        self.queues = [[Ring.cut(self._cut, sizes[queue]) for queue in sorted(sizes)] for _ in range(members)]
-        self.sending = self._cut.words(TAILS + members)
-        """What a gateway sends to the queues, so that another process can finish it; see `codes`."""
-        self.lock_owner = self._cut.words(members)
-        # Cells of one connection to a remote share a ring: what they report together is seen together.
+        self.queues = [
+            [Ring.allocator(self._allocator, sizes[queue]) for queue in sorted(sizes)] for _ in range(members)
+        ]
+        self.sending = self._allocator.words(TAILS + members)
+        """Intent record of a gateway's current send, from which another process can finish it; see `codes`."""
+        self.lock_owner = self._allocator.words(members)
+        # Cells of one remote connection share a ring, so that their joint reports become visible atomically.
         sharing = Counter((*geo.reporters, cells))
         sharing[cells] = max(map(len, geo.computed))
         rings = {
-            reporter: Ring.cut(self._cut, _next_power_of_two(rows * shared)) for reporter, shared in sharing.items()
+            reporter: Ring.allocator(self._allocator, _next_power_of_two(rows * shared))
+            for reporter, shared in sharing.items()
         }
         self.reports = [rings[reporter] for reporter in (*geo.reporters, cells)]
         own_slots = slots // geo.gateways
-        self.controls = [Ring.cut(self._cut, _next_power_of_two(4 * own_slots)) for _ in range(geo.gateways)]
-        self.completions = [Ring.cut(self._cut, _next_power_of_two(4 * own_slots)) for _ in range(geo.gateways)]
+        self.controls = [
+            Ring.allocator(self._allocator, _next_power_of_two(4 * own_slots)) for _ in range(geo.gateways)
+        ]
+        self.completions = [
+            Ring.allocator(self._allocator, _next_power_of_two(4 * own_slots)) for _ in range(geo.gateways)
+        ]
 
-        # Cells: the in-flight log, an entry here for each batch that a cell may have taken and not reported yet.
-        # Written by its process.
+        # Cells. The in-flight log has a journal for each batch that a cell may have taken but not reported. The cell's
+        # process writes it.
         self.journals = [
-            [Journal(self._cut.words(4), self._cut.bytes(cell.batch_size * ENTRY_BYTES)) for _ in range(batches)]
+            [
+                Journal(self._allocator.words(4), self._allocator.bytes(cell.batch_size * ENTRY_BYTES))
+                for _ in range(batches)
+            ]
             for cell, batches in zip(config.cells, geo.in_flight, strict=True)
         ]
-        self.state = self._cut.words(cells)
-        self.batch_started = self._cut.words(cells)
-        """CLOCK_MONOTONIC nanoseconds since which a cell waits for its device to finish a batch; 0: it has none."""
-        self.combining = self._cut.words(3)
-        """Who takes in reports, whether cells may, and whether some were left for later; see `combine.lock`."""
-        self.combiner_busy_since = self._cut.words(1)
-        """The same of the combiner's turn: a stacking model may hang as well."""
-        self.counters: NDArray[np.uint64] = self._cut.array((cells, 4), "u8")
+        self.state = self._allocator.words(cells)
+        self.batch_started = self._allocator.words(cells)
+        """Start of the cell's current batch in CLOCK_MONOTONIC nanoseconds; 0 if there is none."""
+        self.combining = self._allocator.words(3)
+        """State of the combiner's lock."""
+        self.combiner_busy_since = self._allocator.words(1)
+        """Start of the combiner's current iteration, like `batch_started`: a stacking model can hang too."""
+        self.counters: NDArray[np.uint64] = self._allocator.array((cells, 4), "u8")
         """BATCHES, ROWS, BUSY_NANOSECONDS and ERRORS."""
-        self.served = self._cut.words(cells)
-        """Whether a cell of a device here has ever been ready."""
-        self.starting = self._cut.words(1)
-        """Whether a cell that fails would still end the runtime: it is not ready. Written by the supervisor."""
-        self.failed_batches = self._cut.words(cells)
-        """Those since a cell has last answered a request."""
-        self.resting = self._cut.words(cells)
-        """Whether a cell takes nothing now, since it has only failed of late while others do better."""
-        self.restarts = self._cut.words(cells)
-        self.remotes = [self._cut.words(4) for _ in config.remotes]
+        self.was_ready = self._allocator.words(cells)
+        """Whether a local cell has ever been ready."""
+        self.starting = self._allocator.words(1)
+        """Whether the runtime is still starting, so that a failing cell ends it. Written by the supervisor."""
+        self.failed_batches = self._allocator.words(cells)
+        """Consecutive failed batches of each cell."""
+        self.backing_off = self._allocator.words(cells)
+        """Whether a cell is backing off because it keeps failing while other cells of its member do better."""
+        self.restarts = self._allocator.words(cells)
+        self.remotes = [self._allocator.words(4) for _ in config.remotes]
         """REQUESTS, SENT_BYTES, RECEIVED_BYTES and LOST_CONNECTIONS; written by the remote's process."""
-        self.idle = self._cut.words(len(geo.processes))
+        self.idle = self._allocator.words(len(geo.processes))
         """Whether a process could take work at once: it has nothing in flight."""
-        self.awaits_turn = self._cut.words(len(geo.processes))
-        """Whether a process waits for its device, and not for work."""
-        self.pids = self._cut.words(len(geo.processes))
+        self.waits_for_device = self._allocator.words(len(geo.processes))
+        """Whether a process is waiting for a shared device rather than for work."""
+        self.asleep_since = self._allocator.words(len(geo.processes))
+        """CLOCK_MONOTONIC nanoseconds since which a process on a shared device has slept; 0 while it is awake."""
+        self.notified = self._allocator.words(len(geo.processes))
+        """Whether a shared device was handed to a process that has not acted on it yet."""
+        self.announced = self._allocator.words(cells)
+        """For each cell, the tail of its report ring when it last woke the combiner or found that unnecessary."""
+        self.lost_wakeups = self._allocator.words(len(geo.processes) + 1)
+        """Timeouts that found work but no wake-up, for each prediction process and, last, for the combiner."""
+        self.pids = self._allocator.words(len(geo.processes))
         self.services = (*SERVICES, *gateway_roles(geo.gateways)[1:])
-        self.service_pids = self._cut.words(len(self.services))
-        self.errors = [SharedText(self._cut.bytes(TEXT_BYTES)) for _ in range(cells)]
-        self.findings = [SharedText(self._cut.bytes(TEXT_BYTES)) for _ in range(cells)]
-        """What loading a cell's model has shown, for the process that replaces its own."""
-        self.combiner_error = SharedText(self._cut.bytes(TEXT_BYTES))
-        self.observed = [SharedText(self._cut.bytes(TEXT_BYTES)) for _ in range(len(geo.processes))]
+        self.service_pids = self._allocator.words(len(self.services))
+        self.errors = [SharedText(self._allocator.bytes(TEXT_BYTES)) for _ in range(cells)]
+        self.tuning_caches = [SharedText(self._allocator.bytes(TEXT_BYTES)) for _ in range(cells)]
+        """Each cell's autotuning results, kept for the process that replaces it after a crash."""
+        self.combiner_error = SharedText(self._allocator.bytes(TEXT_BYTES))
+        self.observed = [SharedText(self._allocator.bytes(TEXT_BYTES)) for _ in range(len(geo.processes))]
 
-        # What graphs have made of the inputs, for several members. A row is written under its lock.
+        # Preprocessed inputs that several members share. A row is written under its lock.
         together = shared_preprocess_groups(config)
-        self.sent = self._cut.array((rows if together else 0,), "u4")
+        self.sent = self._allocator.array((rows if together else 0,), "u4")
         """The generation of each row's request; written by the gateway."""
         areas = [
-            CacheRegion(self._cut.bytes(PREPROCESS_CACHE_BYTES), fd, _PREPARED_LOCKS + i * CACHE_LOCKS)
+            CacheRegion(self._allocator.bytes(PREPROCESS_CACHE_BYTES), fd, _PREPARED_LOCKS + i * CACHE_LOCKS)
             for i in range(len(together))
         ]
         self.prepared = {
@@ -245,19 +267,19 @@ class Arena:
             for cells, area in zip(together, areas, strict=True)
             for cell in cells
         }
-        """By cell, where there is any."""
-        # Behind the locks of queues, devices, the combiner, and gateways that send.
+        """The shared preprocessed rows of each cell that has any."""
+        # After the locks of the queues, the devices, the combiner and the senders.
         lock = RecordLock(fd, members + len(config.devices) + 2)
-        self.gateway_tables = GatewayTables(self._cut, config, lock)
-        self.traces = TraceTable(self._cut, config, slots, rows)
-        self.size = self._cut.offset
+        self.gateway_tables = GatewayTables(self._allocator, config, lock)
+        self.traces = TraceTable(self._allocator, config, slots, rows)
+        self.size = self._allocator.offset
 
     @staticmethod
     def create(config: RuntimeConfig) -> Arena:
-        """Make the arena, with every page reserved, so that no write can fail later.
+        """Create the arena and reserve every page, so that no write can fail later.
 
         Raises:
-            SharedMemoryError: /dev/shm or the memory has less room than the arena needs; the message names both.
+            SharedMemoryError: /dev/shm or the available memory is too small; the message gives both sizes.
         """
         fd = None
         try:
@@ -274,34 +296,36 @@ class Arena:
                 raise
             raise SharedMemoryError(f"cannot reserve shared memory in {SHM}: {error.strerror}") from error
 
+    def record_lost_wakeup(self, process: int, waiting_for: str) -> None:
+        """Count and log a lost wake-up of a prediction process, or of the combiner if `process` is -1."""
+        self.lost_wakeups[process] += 1
+        logger.warning("lost wake-up", extra={"waiting_for": waiting_for})
+
     def active_slots(self, gateway: int) -> NDArray[np.intp]:
-        """Slots of the requests that a gateway has sent, and whose rows it has not taken back."""
+        """Return the slots of the requests that a gateway has sent and not yet freed."""
         own = self.geometry.own_slots(gateway)
         slots: NDArray[np.intp] = own.start + np.flatnonzero(self.requests.flags[own.start : own.stop] & ACTIVE)
         return slots
 
     def partial_rows(self, member: int, output: int) -> NDArray[np.generic]:
-        """Partial sums of an output in a member's area, (rows, *shape)."""
+        """Return a member's partial sums of an output, shape (rows, *shape)."""
         return _as_rows(self.partials[member][output], self.config.outputs[output], self.geometry.rows)
 
     def member_rows(self, member: int, output: int) -> NDArray[np.generic]:
-        """A member's area of a fixed-shape output, (rows, *shape)."""
+        """Return a member's fixed-shape output, shape (rows, *shape)."""
         return _as_rows(self.member_outputs[member][output], self.config.outputs[output], self.geometry.rows)
 
     def input_rows(self, index: int) -> NDArray[np.generic]:
-        """A fixed-shape input, (rows, *shape)."""
+        """Return a fixed-shape input, shape (rows, *shape)."""
         return _as_rows(self.inputs[index], self.config.inputs[index], self.geometry.rows)
 
     def output_rows(self, index: int) -> NDArray[np.generic]:
-        """A fixed-shape combined output, (rows, *shape)."""
+        """Return a fixed-shape combined output, shape (rows, *shape)."""
         return _as_rows(self.outputs[index], self.config.outputs[index], self.geometry.rows)
 
 
-SERVICES = ("supervisor", "gateway", "combiner", "forge")
-
-
 def gateway_roles(gateways: int) -> tuple[str, ...]:
-    """What the gateways are called, in their order."""
+    """Return the role names of the gateways, in order."""
     return ("gateway", *(f"gateway-{number}" for number in range(2, gateways + 1)))
 
 
@@ -316,7 +340,7 @@ def _as_rows(area: memoryview, spec: TensorSpec, rows: int) -> NDArray[np.generi
 
 
 def _group_indices(groups: Sequence[int], count: int) -> tuple[tuple[int, ...], ...]:
-    """The places of each of so many groups, from the group of each place."""
+    """Return the indices in each of `count` groups, given the group of each index."""
     places: list[list[int]] = [[] for _ in range(count)]
     for place, group in enumerate(groups):
         places[group].append(place)
@@ -351,13 +375,13 @@ def _map_file(fd: int) -> mmap.mmap:
 
 
 def _measure_size(config: RuntimeConfig, fd: int) -> int:
-    """Bytes of the arena.
+    """Return the size of the arena in bytes.
 
     Raises:
-        SharedMemoryError: there is no room for its tensors alone.
+        SharedMemoryError: The tensors alone do not fit.
     """
     _check_capacity(config.serving.gateway_count * queue_rows(config) * tensor_bytes(config), fd)
-    # Laid out once over a sparse file: what it came to is the size, so no second list of sizes is kept.
+    # Lay the arena out over a sparse file to measure it, so that no second list of sizes is needed.
     os.ftruncate(fd, shared_memory_bound(config))
     size = Arena(config, fd).size
     os.ftruncate(fd, 0)
@@ -365,13 +389,13 @@ def _measure_size(config: RuntimeConfig, fd: int) -> int:
 
 
 def _check_capacity(size: int, fd: int) -> None:
-    found = os.fstatvfs(fd)
-    free, memory = found.f_bavail * found.f_frsize, available_memory()
+    group = os.fstatvfs(fd)
+    free, memory = group.f_bavail * group.f_frsize, available_memory()
     needed = f"the arena needs {size / 2**20:.0f} MiB of shared memory"
-    if size > free and found.f_blocks:  # of a file system without a limit none are told
+    if size > free and group.f_blocks:  # an unlimited file system reports no blocks
         remedy = "make it larger, or lower serving.queueRows"
         raise SharedMemoryError(f"{needed}, {SHM} has {free / 2**20:.0f} MiB free; {remedy}")
-    if size > memory:  # to reserve it would end with the kernel's OOM killer
+    if size > memory:  # reserving it would trigger the OOM killer
         raise SharedMemoryError(f"{needed}, {memory / 2**20:.0f} MiB of memory are available; lower serving.queueRows")
 
 
@@ -379,13 +403,13 @@ def _check_capacity(size: int, fd: int) -> None:
 
 
 def batch_input_shapes(arena: Arena, batch: Entries) -> list[tuple[int, ...]]:
-    """The shape of each input, without the batch axis, of entries that have the same ones."""
-    found = arena.requests.input_shapes[batch[0, SLOT]]
-    return [tuple(found[i, : len(spec.shape)].tolist()) for i, spec in enumerate(arena.config.inputs)]
+    """Return each input's shape, without the batch axis, for entries that share their shapes."""
+    group = arena.requests.input_shapes[batch[0, SLOT]]
+    return [tuple(group[i, : len(spec.shape)].tolist()) for i, spec in enumerate(arena.config.inputs)]
 
 
 def read_variable_rows(arena: Arena, index: int, shape: tuple[int, ...], batch: Entries) -> Iterator[Array]:
-    """The rows of an input, a view of the arena for each entry."""
+    """Yield a view of a variable-shape input for each entry. A request's rows are packed from its first row."""
     area, stride = arena.inputs[index], arena.geometry.input_strides[index]
     datatype = arena.config.inputs[index].numpy
     for base, first, count in arena.requests.spans(batch):
@@ -393,10 +417,10 @@ def read_variable_rows(arena: Arena, index: int, shape: tuple[int, ...], batch: 
 
 
 def write_variable_rows(arena: Arena, member: int, batch: Entries, outputs: Sequence[Array]) -> NDArray[np.bool_]:
-    """Write a member's rows, and their shape, which the combiner compares between members.
+    """Write a member's variable-shape outputs and their shapes, which the combiner compares between members.
 
     Returns:
-        Which entries have another shape than the rest of their request; these are not written.
+        A mask of the entries whose shape differs from the rest of their request; these are not written.
     """
     misfits = np.zeros(len(batch), np.bool_)
     for o, (spec, values) in enumerate(zip(arena.config.outputs, outputs, strict=True)):

@@ -1,4 +1,4 @@
-"""Doorbells, by which processes wake each other: semaphores, or eventfds for those that await other things as well."""
+"""Doorbells with which processes wake each other: semaphores, or eventfds for processes that also poll other things."""
 
 from __future__ import annotations
 
@@ -16,20 +16,23 @@ from dataclasses import dataclass, replace
 
 
 _SEMAPHORE_BYTES = 64
-"""Bytes for each: a cache line."""
+"""One cache line per semaphore."""
 
 _MAX_WAIT_SECONDS = 1e6
-"""Seconds of a sleep."""
+"""Upper limit of a timed wait."""
 
 _LIBC = ctypes.CDLL(None)
 _LIBC_WITH_GIL = ctypes.PyDLL(None)
-"""The same library, for calls that never block: threads that wait for Python are not let in before them."""
+"""libc without releasing the GIL, for calls that never block: other threads cannot delay them."""
 for _call in (_LIBC.sem_init, _LIBC.sem_wait, _LIBC.sem_timedwait, _LIBC_WITH_GIL.sem_trywait, _LIBC_WITH_GIL.sem_post):
     _call.argtypes = [ctypes.c_void_p]
 _HAS_CLOCKWAIT = hasattr(_LIBC, "sem_clockwait")
-"""Whether a sleep ends in time though somebody sets the clock: from glibc 2.30 on."""
+"""Whether timed waits can use the monotonic clock (glibc 2.30 and later)."""
 if _HAS_CLOCKWAIT:
     _LIBC.sem_clockwait.argtypes = [ctypes.c_void_p, ctypes.c_int, ctypes.c_void_p]
+
+_ONE = (1).to_bytes(8, sys.byteorder)
+_SPIN_SECONDS = 0.0004
 
 
 class _Timespec(ctypes.Structure):
@@ -37,46 +40,45 @@ class _Timespec(ctypes.Structure):
 
 
 class Semaphore:
-    """Wakes one process, as an eventfd does; processes that are forked later share it."""
+    """A POSIX semaphore in memory shared with forked processes. It works like an eventfd but needs no descriptor."""
 
-    __slots__ = ("_memory", "_place")
+    __slots__ = ("_address", "_memory")
 
     def __init__(self, memory: mmap.mmap, place: int) -> None:
-        self._memory = memory  # it is there for as long as this is
-        self._place = ctypes.addressof(ctypes.c_char.from_buffer(memory, place))
-        _LIBC.sem_init(self._place, 1, 0)
+        self._memory = memory  # keeps the mapping alive
+        self._address = ctypes.addressof(ctypes.c_char.from_buffer(memory, place))
+        _LIBC.sem_init(self._address, 1, 0)
 
     @staticmethod
-    def some(count: int) -> tuple[Semaphore, ...]:
-        """So many, in one piece of memory."""
+    def create_many(count: int) -> tuple[Semaphore, ...]:
+        """Create `count` semaphores in one mapping."""
         memory = mmap.mmap(-1, max(1, count) * _SEMAPHORE_BYTES)
         return tuple(Semaphore(memory, i * _SEMAPHORE_BYTES) for i in range(count))
 
     def ring(self) -> None:
-        """Wake the process that sleeps here, or else keep it from sleeping the next time."""
-        _LIBC_WITH_GIL.sem_trywait(
-            self._place
-        )  # one that is busy for long is rung often, and would wake as often for nothing
-        _LIBC_WITH_GIL.sem_post(self._place)
+        """Wake the process that sleeps here, or make its next wait return at once."""
+        _LIBC_WITH_GIL.sem_trywait(self._address)  # coalesce rings, or a busy process would wake once for each
+        _LIBC_WITH_GIL.sem_post(self._address)
 
-    def sleep(self) -> None:
-        """Sleep until it was rung; a signal may end it early."""
-        _LIBC.sem_wait(self._place)
+    def clear(self) -> None:
+        """Discard a pending ring."""
+        _LIBC_WITH_GIL.sem_trywait(self._address)
 
-    def sleep_or(self, seconds: float) -> bool:
-        """The same, but no longer than so many seconds; returns whether it was rung."""
+    def wait(self) -> None:
+        """Sleep until rung; a signal may end the wait early."""
+        _LIBC.sem_wait(self._address)
+
+    def wait_timeout(self, seconds: float) -> bool:
+        """Like `wait`, with a timeout; return whether the semaphore was rung."""
         until = (time.monotonic_ns() if _HAS_CLOCKWAIT else time.time_ns()) + int(min(seconds, _MAX_WAIT_SECONDS) * 1e9)
         end = ctypes.byref(_Timespec(until // 10**9, until % 10**9))
         if _HAS_CLOCKWAIT:
-            return bool(_LIBC.sem_clockwait(self._place, time.CLOCK_MONOTONIC, end) == 0)
-        return bool(_LIBC.sem_timedwait(self._place, end) == 0)
+            return bool(_LIBC.sem_clockwait(self._address, time.CLOCK_MONOTONIC, end) == 0)
+        return bool(_LIBC.sem_timedwait(self._address, end) == 0)
 
 
 Doorbell = int | Semaphore
-"""An eventfd's descriptor, or a semaphore. Each descriptor would have to be open in every process that rings it."""
-
-_ONE = (1).to_bytes(8, sys.byteorder)
-_SPIN_SECONDS = 0.0004
+"""An eventfd or a semaphore. An eventfd must be open in every process that rings it, so semaphores are the default."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,30 +87,26 @@ class Doorbells:
 
     workers: tuple[Doorbell, ...]
     turns: tuple[Semaphore, ...]
-    """Further ones on which prediction processes wait for their device, so that new requests do not wake them."""
+    """A second doorbell per prediction process, used to wait for a shared device; new requests do not ring it."""
     combiner: int
     gateways: tuple[int, ...]
-    sequence: int
-    """A memory barrier, on which no process sleeps: cells write to it between their report and their next read."""
-
     spins: bool
-    """Whether processes look for work a little longer before they sleep (see `spin_wait`): where each may have a core."""
+    """Whether processes spin briefly before they sleep (see `spin_wait`); true if each can have its own core."""
 
     @staticmethod
     def create(workers: int, gateways: int = 1, polling: Collection[int] = ()) -> Doorbells:
-        """Make the doorbells; `polling`: the prediction processes that need a descriptor."""
-        semaphores = Semaphore.some(2 * workers)
+        """Create the doorbells; the prediction processes in `polling` get an eventfd."""
+        semaphores = Semaphore.create_many(2 * workers)
         return Doorbells(
             spins=len(os.sched_getaffinity(0)) >= workers + gateways + 1,  # and the combiner
             workers=tuple(os.eventfd(0, os.EFD_CLOEXEC) if p in polling else semaphores[p] for p in range(workers)),
             turns=semaphores[workers:],
             combiner=os.eventfd(0, os.EFD_CLOEXEC),
             gateways=tuple(os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK) for _ in range(gateways)),
-            sequence=os.eventfd(0, os.EFD_CLOEXEC),
         )
 
     def only(self, processes: Collection[int]) -> Doorbells:
-        """Close the descriptors of all other prediction processes, which this process never rings."""
+        """Close the eventfds of all prediction processes except these, and return the remaining doorbells."""
         workers = list(self.workers)
         for process, doorbell in enumerate(workers):
             if isinstance(doorbell, int) and process not in processes:
@@ -117,14 +115,14 @@ class Doorbells:
         return replace(self, workers=tuple(workers))
 
     def descriptor(self, process: int) -> int:
-        """The doorbell of a prediction process that polls."""
+        """Return the eventfd of a prediction process that polls."""
         doorbell = self.workers[process]
         assert isinstance(doorbell, int), f"process {process} polls nothing"
         return doorbell
 
 
 def ring(doorbell: Doorbell) -> None:
-    """Wake the process that sleeps on a doorbell; that is also a barrier, so earlier writes are seen."""
+    """Wake the process that sleeps on a doorbell. This is also a memory barrier for earlier writes."""
     if isinstance(doorbell, int):
         os.write(doorbell, _ONE)
     else:
@@ -132,18 +130,18 @@ def ring(doorbell: Doorbell) -> None:
 
 
 def wait_for_ring(doorbell: Doorbell) -> None:
-    """Sleep until the doorbell has been rung since the last call; it may end early."""
+    """Sleep until the doorbell has been rung since the last call; spurious wake-ups are possible."""
     if isinstance(doorbell, int):
         os.read(doorbell, 8)
     else:
-        doorbell.sleep()
+        doorbell.wait()
 
 
 def wait_for_ring_timeout(seconds: float, doorbell: Doorbell) -> bool:
-    """The same, but no longer than so many seconds, which may be infinite; returns whether it was rung."""
+    """Like `wait_for_ring`, with a timeout that may be infinite; return whether the doorbell was rung."""
     if not isinstance(doorbell, int):
-        return doorbell.sleep_or(seconds)
-    waiting = select.poll()  # `select` knows only the first 1,024 descriptors
+        return doorbell.wait_timeout(seconds)
+    waiting = select.poll()  # `select` supports only the first 1,024 descriptors
     waiting.register(doorbell, select.POLLIN)
     rung = bool(waiting.poll(None if seconds == math.inf else seconds * 1e3))
     if rung:
@@ -152,13 +150,13 @@ def wait_for_ring_timeout(seconds: float, doorbell: Doorbell) -> bool:
 
 
 def spin_wait(waiting: Callable[[], bool]) -> bool:
-    """Poll for work a little longer before sleeping, and yield meanwhile; returns whether there is some.
+    """Poll briefly for work, yielding the CPU in between; return whether there is work.
 
-    A core that falls asleep wakes up cold: the next small batch then takes twice as long. So a process whose work is
-    short polls after it; one whose batches take milliseconds gains nothing, and an idle one sleeps. Processes that
-    share cores are slowed down by it: the scheduler may run the polling one until its next tick.
+    A core that has slept has cold caches, which doubles the time of the next small batch. So a process spins after
+    short batches only. Spinning slows down processes that share the core, because the scheduler may run the spinning
+    one until its next tick.
     """
     until = time.perf_counter() + _SPIN_SECONDS
-    while not (came := waiting()) and time.perf_counter() < until:
+    while not (has_work := waiting()) and time.perf_counter() < until:
         os.sched_yield()
-    return came
+    return has_work

@@ -17,8 +17,12 @@ import numpy as np
 from ensemble_runtime.shm import rings
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import ARRIVED, CODE, COUNT, FIRST_SENT, HIGH, QUEUE, REPORTED, RETRY, ROW_COUNT, START
+from ensemble_runtime.shm.doorbells import Doorbell, wait_for_ring_timeout
 from ensemble_runtime.shm.request_table import GENERATION_HALF_RANGE, generation_delta
 from ensemble_runtime.shm.rings import ENTRY_BYTES, WORDS, Entries, Journal, Ring
+
+_COMBINER_TIMEOUT = 0.25
+"""Seconds after which the combiner checks for reports without a wake-up."""
 
 
 class QueueConsumer:
@@ -31,7 +35,7 @@ class QueueConsumer:
         self._cell = cell
         self._rings = arena.queues[self.member]
         self._limit = config.cells[cell].batch_size
-        self._alone = len(geometry.cells_of[self.member]) == 1
+        self._only_consumer = len(geometry.cells_of[self.member]) == 1
         self._process = geometry.hosts[cell]
         self._siblings = [p for p in geometry.processes_of[self.member] if p != self._process]
         self._journal = arena.journals[cell][batch]
@@ -39,42 +43,42 @@ class QueueConsumer:
         self._reports = arena.reports[cell]
         self._arrived = memoryview(array("I", [ARRIVED] * self._limit))
         self._lock = MemberLock(arena, self.member, cell)
-        self._staged = config.combination.cascade is not None
+        self._is_cascade = config.combination.cascade is not None
         self._generation, self._sending = arena.requests.generation.data, arena.sending
 
     def waiting(self) -> int:
-        """Entries that no cell has taken yet."""
+        """Return the number of queued entries."""
         again, high, normal = self._rings
         return len(again) + len(high) + len(normal)
 
-    def suspect(self) -> bool:
-        """Whether an entry that was in flight when a process died is queued again, or in flight now."""
+    def has_retry(self) -> bool:
+        """Return whether an entry that was in flight during a crash is queued for a retry or in flight again."""
         words = self._journal.words
         return len(self._rings[RETRY]) > 0 or (words[COUNT] > 0 and words[QUEUE] == RETRY)
 
     def waiting_rows(self) -> int:
-        """Rows of the entries that no cell has taken yet."""
+        """Return the number of queued rows."""
         rows = 0
         for ring in self._rings:
             if waiting := len(ring):
                 rows += sum(ring.rows(waiting))
         return rows
 
-    def behind(self) -> int:
-        """How far the cell is behind others of its device; 0 if nothing waits.
+    def backlog(self) -> int:
+        """Return the cell's scheduling priority on its device; 0 if nothing is queued.
 
-        An answer needs all members, so it is their rows that count. In a cascade few come to the later stages, but each
-        holds up a request: there it is how long the first has waited, in requests sent since. Those with a priority
-        wait for no others.
+        A response needs all members, so this is normally the number of queued rows. In a cascade few rows reach the
+        later stages, but each delays a request, so it is the age of the oldest entry, measured in requests sent since.
+        Requests with a priority come before all others there.
         """
-        if not self._staged:
+        if not self._is_cascade:
             return self.waiting_rows()
         if len(self._rings[HIGH]):
             return 2 * GENERATION_HALF_RANGE
         longest = 0
         for ring in self._rings:
             if len(ring):
-                # Of another gateway's requests the first may be the later one.
+                # With several gateways the difference can be negative.
                 longest = max(
                     longest,
                     GENERATION_HALF_RANGE
@@ -83,64 +87,64 @@ class QueueConsumer:
         return longest
 
     def take(self) -> int:
-        """Take a fair share of the queue, up to the batch size in rows; returns how many entries are in flight now."""
+        """Take a fair share of the queue, up to the batch size in rows; return the number of entries taken."""
         if not self.waiting():
             return 0
-        if self._alone:
+        if self._only_consumer:
             return self._take()
         with self._lock:
             return self._take()
 
     def words(self, count: int) -> list[int]:
-        """The words of so many entries in flight, `WORDS` each; a list is cheaper here than a numpy array."""
+        """Return `count` in-flight entries as a flat list of words, which is cheaper here than a numpy array."""
         return self._in_flight[: WORDS * count].tolist()
 
     def entries(self, count: int) -> Entries:
-        """A copy of so many entries in flight."""
+        """Return a copy of `count` in-flight entries."""
         return np.array(self._in_flight[: WORDS * count], np.uint32).reshape(-1, WORDS)
 
     def _take(self) -> int:
         for index, ring in enumerate(self._rings):
             if waiting := len(ring):
                 if index == HIGH and waiting > 1:
-                    return self._take_urgent(ring)
-                count = self._share(index, ring, waiting)
+                    return self._take_priority(ring)
+                count = self._batch_entries(index, ring, waiting)
                 self._claim(index, ring, count)
                 return count
         return 0
 
-    def _share(self, index: int, ring: Ring, waiting: int) -> int:
-        # What was in flight when a process died runs alone, so that it cannot crash others' requests.
+    def _batch_entries(self, index: int, ring: Ring, waiting: int) -> int:
+        # An entry that was in flight during a crash runs alone, so that it cannot crash other requests.
         if index == RETRY or waiting == 1:
             return 1
-        return _count_fitting(ring.rows(self._most(waiting)), self._limit)
+        return _count_fitting(ring.rows(self._fair_share(waiting)), self._limit)
 
-    def _most(self, waiting: int) -> int:
-        """Entries of a fair share: those of the member's cells that are idle get theirs."""
+    def _fair_share(self, waiting: int) -> int:
+        """Return this cell's fair share of the entries, leaving some for the member's idle cells."""
         idle = self._arena.idle
         workers = 1 + sum([idle[process] for process in self._siblings])
         return min(-(-waiting // workers), self._limit)
 
-    def _take_urgent(self, ring: Ring) -> int:
+    def _take_priority(self, ring: Ring) -> int:
         entries = rings.peek_by_priority(ring, self._arena.requests.priority, self._limit)
-        entries = entries[: self._most(len(entries))]
+        entries = entries[: self._fair_share(len(entries))]
         count = _count_fitting(entries[:, ROW_COUNT].tolist(), self._limit)
-        self._claim_urgent(ring, entries[:count])
+        self._claim_priority(ring, entries[:count])
         return count
 
-    def _claim_urgent(self, ring: Ring, entries: Entries) -> None:
+    def _claim_priority(self, ring: Ring, entries: Entries) -> None:
         self._journal.entries[: len(entries) * ENTRY_BYTES] = entries.tobytes()
-        self._note(HIGH, ring.head, len(entries))
+        self._write_journal(HIGH, ring.head, len(entries))
         rings.remove_priority_entries(ring, entries)
 
     def _claim(self, index: int, ring: Ring, count: int) -> None:
         start = ring.head
         ring.copy(count, self._journal.entries)
-        self._note(index, start, count)
+        self._write_journal(index, start, count)
         ring.head = start + count
 
-    def _note(self, index: int, start: int, count: int) -> None:
-        """Say in the in-flight log what the entries are that were copied there."""
+    def _write_journal(self, index: int, start: int, count: int) -> None:
+        """Record the origin and number of the entries that were copied into the journal."""
         words = self._journal.words
         words[QUEUE] = index
         words[START] = start
@@ -163,9 +167,26 @@ class QueueConsumer:
         self._reports.push(report)
         self._journal.words[COUNT] = 0
 
+    def mark_announced(self) -> None:
+        """Record that the combiner has been woken for all reports so far, or does not need to be."""
+        self._arena.announced[self._cell] = self._reports.tail
+
+
+def wait_for_reports(arena: Arena, doorbell: Doorbell, timeout: float = _COMBINER_TIMEOUT) -> None:
+    """Sleep on the combiner's doorbell, and count a lost wake-up if the timeout finds reports that had none.
+
+    A cell marks its reports as announced only after ringing, and the doorbell is checked again after the marks are
+    read. So a ring that races the timeout is never counted, however long the cell is delayed.
+    """
+    if wait_for_ring_timeout(timeout, doorbell):
+        return
+    unread = any(announced > arena.reports[cell].head for cell, announced in enumerate(arena.announced))
+    if unread and not wait_for_ring_timeout(0, doorbell):
+        arena.record_lost_wakeup(-1, "reports")
+
 
 def _count_fitting(rows: list[int], limit: int) -> int:
-    """How many of these entries have at most `limit` rows together; at least one."""
+    """Return how many leading entries fit into `limit` rows; at least one."""
     if sum(rows) <= limit:
         return len(rows)
     return max(1, bisect_right(list(accumulate(rows)), limit))
@@ -192,7 +213,7 @@ class MemberLock:
 
 
 def recover_in_flight(arena: Arena, cell: int) -> Entries:
-    """The entries that a dead cell had in flight; its log is cleared. The caller holds the member's lock."""
+    """Clear a dead cell's in-flight log and return its entries. The caller holds the member's lock."""
     return np.concatenate([_drain_journal(arena, cell, journal) for journal in arena.journals[cell]])
 
 
@@ -207,12 +228,12 @@ def _drain_journal(arena: Arena, cell: int, journal: Journal) -> Entries:
 
 
 def _journal_entries(journal: Journal) -> Entries:
-    """The entries in flight, and what is left of earlier ones."""
+    """Return the journal's whole buffer: the entries in flight, followed by stale ones."""
     return np.frombuffer(journal.entries, "u4").reshape(-1, WORDS)
 
 
 def _finish_claim(arena: Arena, member: int, journal: Journal) -> bool:
-    """Whether the entries of an unreported batch have left the queue. Those with a priority leave it now."""
+    """Return whether an unreported batch has left the queue. A priority batch is removed from it now."""
     words = journal.words
     queue = arena.queues[member][words[QUEUE]]
     if words[QUEUE] == HIGH:
@@ -222,7 +243,7 @@ def _finish_claim(arena: Arena, member: int, journal: Journal) -> bool:
 
 
 def clear_journal(journal: Journal) -> None:
-    """Empty a batch of the in-flight log."""
+    """Mark a journal as empty."""
     journal.words[COUNT] = 0
 
 

@@ -1,4 +1,4 @@
-"""The request table: what the gateway, the combiner and the cells know of each request, a line a slot."""
+"""Per-request state that the gateway, the cells and the combiner share, including trace contexts and batch timings."""
 
 from __future__ import annotations
 
@@ -20,17 +20,22 @@ from ensemble_runtime.util.trace_context import (
 )
 
 GENERATION_HALF_RANGE = 2**31
-"""Generations go around: of two that are less than this apart, it is clear which is the later one."""
+"""Generations wrap around at 2**32; two that are less than this apart can be ordered."""
+
+# Words of a timing record, stored at the entry's first row: the times at which the batch was dequeued, started and
+# finished (CLOCK_MONOTONIC nanoseconds, 0: not yet), and the cell's index with the batch's rows in the lower half.
+TAKEN, BEGAN, ENDED, CELL = range(TIMED_WORDS)
+CELL_SHIFT, ROWS_MASK = 32, 0xFFFFFFFF
 
 
 def generation_delta(first: int, generation: int) -> int:
-    """How much later than the first a generation is."""
+    """Return the signed distance from generation `first` to `generation`."""
     return (generation - first + GENERATION_HALF_RANGE) % (2 * GENERATION_HALF_RANGE) - GENERATION_HALF_RANGE
 
 
 @dataclass(slots=True)
 class RequestWords:
-    """The columns that are written for every request: word by word a memoryview is twice as fast as a numpy array."""
+    """The columns written for every request, as memoryviews: single words are twice as fast as with numpy."""
 
     generation: memoryview
     base: memoryview
@@ -44,55 +49,55 @@ class RequestWords:
 
 
 class RequestTable:
-    """The columns, each with a value for every slot.
+    """Per-request state, stored as columns with one value per slot.
 
-    The gateway writes all of it (the supervisor, once that has died) but `used`, the two counters, which the combiner
-    counts down, and `output_shapes`, which it clears and cells write.
+    The gateway writes it, or the supervisor after the gateway's death. The exceptions are `used` and the two counters,
+    which the combiner updates, and `output_shapes`, which cells write.
     """
 
-    def __init__(self, cut: BumpAllocator, slots: int, members: int, inputs: int, outputs: int) -> None:
-        self.generation = cut.array((slots,), "u4")
-        """Counts the requests that were sent to the members."""
-        self.base = cut.array((slots,), "u4")
+    def __init__(self, allocator: BumpAllocator, slots: int, members: int, inputs: int, outputs: int) -> None:
+        self.generation = allocator.array((slots,), "u4")
+        """Sequence number of the request among all that were sent to the members."""
+        self.base = allocator.array((slots,), "u4")
         """The request's first row in the arena."""
-        self.row_count = cut.array((slots,), "u4")
-        self.flags = cut.array((slots,), "u4")
-        self.min_members = cut.array((slots,), "u4")
-        self.phase = cut.array((slots,), "u4")
-        self.remaining = cut.array((slots,), "i4")
+        self.row_count = allocator.array((slots,), "u4")
+        self.flags = allocator.array((slots,), "u4")
+        self.min_members = allocator.array((slots,), "u4")
+        self.phase = allocator.array((slots,), "u4")
+        self.remaining = allocator.array((slots,), "i4")
         """Rows times combined members that are not accounted for yet."""
-        self.shadow_remaining = cut.array((slots,), "i4")
-        """The same of the shadow members."""
-        self.priority = cut.array((slots,), "u4")
-        """Of requests that have one: 1 goes before 2."""
-        self.used = cut.array((slots, members), "u1")
-        """Whether a member is part of the answer."""
-        self.input_shapes = cut.array((slots, inputs, MAX_DIMENSIONS), "i4")
-        self.output_shapes = cut.array((slots, members, outputs, MAX_DIMENSIONS), "i4")
+        self.shadow_remaining = allocator.array((slots,), "i4")
+        """Like `remaining`, for the shadow members."""
+        self.priority = allocator.array((slots,), "u4")
+        """Set only for requests with a priority: 1 goes before 2."""
+        self.used = allocator.array((slots, members), "u1")
+        """Whether a member is part of the response."""
+        self.input_shapes = allocator.array((slots, inputs, MAX_DIMENSIONS), "i4")
+        self.output_shapes = allocator.array((slots, members, outputs, MAX_DIMENSIONS), "i4")
 
     def words(self) -> RequestWords:
-        """The columns that are written for every request."""
+        """Return the columns that are written for every request."""
         columns = self.generation, self.base, self.row_count, self.flags, self.min_members, self.phase
         return RequestWords(
             *(column.data for column in (*columns, self.remaining, self.shadow_remaining, self.priority))
         )
 
     def extent(self, slot: int) -> tuple[int, int]:
-        """First and number of a request's rows in the arena."""
+        """Return the first row and the row count of a request."""
         return int(self.base[slot]), int(self.row_count[slot])
 
     def rows(self, slot: int) -> slice:
-        """A request's rows in the arena."""
+        """Return a request's rows in the arena."""
         base, count = self.extent(slot)
         return slice(base, base + count)
 
-    def numbers(self, words: list[int]) -> NDArray[np.uint32]:
-        """For each row of `entries.rows_of_words` the number of its request, which no other request has meanwhile."""
+    def row_generations(self, words: list[int]) -> NDArray[np.uint32]:
+        """Return the generation of the request of each row in `entry_rows_from_words(words)`."""
         entries = sorted(zip(words[FIRST_ROW::WORDS], words[ROW_COUNT::WORDS], words[SLOT::WORDS], strict=True))
         return self.generation[[slot for *_, slot in entries]].repeat([count for _, count, _ in entries])
 
     def spans(self, batch: Entries) -> list[tuple[int, int, int]]:
-        """(first row of the request, first row of the entry, rows) of each entry."""
+        """Return (first row of the request, first row of the entry, rows) for each entry."""
         bases: NDArray[np.uint32] = self.base[batch[:, SLOT]]
         return list(zip(bases.tolist(), batch[:, FIRST_ROW].tolist(), batch[:, ROW_COUNT].tolist(), strict=True))
 
@@ -100,45 +105,40 @@ class RequestTable:
 # What the arena holds of requests that belong to a trace: their context for shards, and when cells had their rows.
 
 
-# Words of a member's entry, at its first row: when its cell took it, when the device began the batch and had it done
-# (CLOCK_MONOTONIC nanoseconds, 0: not yet), and the cell's index, with the batch's rows in the lower half.
-TAKEN, BEGAN, ENDED, CELL = range(TIMED_WORDS)
-CELL_SHIFT, ROWS_MASK = 32, 0xFFFFFFFF
-
-
 class TraceTable:
-    """Nothing, unless the manifest wants spans or the ensemble spans nodes."""
+    """Trace contexts and batch timings. Empty unless tracing is enabled or the ensemble has shards."""
 
-    def __init__(self, cut: BumpAllocator, config: RuntimeConfig, slots: int, rows: int) -> None:
-        self._contexts = cut.bytes(CONTEXT_BYTES * slots if config.remotes else 0)
-        """Of each request, for shards; written by the gateway."""
+    def __init__(self, allocator: BumpAllocator, config: RuntimeConfig, slots: int, rows: int) -> None:
+        self._contexts = allocator.bytes(CONTEXT_BYTES * slots if config.remotes else 0)
+        """Each request's trace context, for shards; written by the gateway."""
         members = len(config.members) if config.serving.tracing else 0
-        self.times: NDArray[np.uint64] = cut.array((members, rows, TIMED_WORDS), "u8")
-        """Written by cells, for entries of requests that are followed alone; what is older than a request is none."""
-        self._tells = config.serving.tracing is not None
+        self.times: NDArray[np.uint64] = allocator.array((members, rows, TIMED_WORDS), "u8")
+        """Written by cells for TIMED requests only. Records older than a request are stale."""
+        self._tracing = config.serving.tracing is not None
 
     @property
-    def carries(self) -> bool:
-        """Whether contexts go on to shards."""
+    def propagates(self) -> bool:
+        """Whether trace contexts are propagated to shards."""
         return len(self._contexts) > 0
 
     def put_context(self, slot: int, parent: str, state: str) -> None:
-        """Leave a request's context to whoever asks shards."""
+        """Store a request's trace context for the processes that call shards."""
         self._context(slot).set(f"{parent}\n{state}")
 
     def headers(self, requests: RequestTable, slots: Iterable[int]) -> bytes:
-        """Headers for a batch of these requests, each with a line break before it.
+        """Return the trace headers for a batch of these requests, each preceded by CRLF.
 
-        One speaks for all to whatever is in between: a sampled one, if there is any. A shard hears of each.
+        The standard headers carry one request's context, a sampled one if possible. The batch header lists the sampled
+        contexts for the shard.
         """
         flags = requests.flags
-        found = [self._context(slot).get().partition("\n")[::2] for slot in slots if flags[slot] & PROPAGATES_TRACE]
-        if not found:
+        contexts = [self._context(slot).get().partition("\n")[::2] for slot in slots if flags[slot] & PROPAGATES_TRACE]
+        if not contexts:
             return b""
-        parent, state = max(found, key=lambda context: context[0].endswith("1"))
+        parent, state = max(contexts, key=lambda context: context[0].endswith("1"))
         lines = [f"{TRACEPARENT_HEADER}: {parent}", f"{TRACESTATE_HEADER}: {state}" if state else ""]
-        if self._tells:
-            sampled = [parent for parent, _ in found if parent.endswith("1")]
+        if self._tracing:
+            sampled = [parent for parent, _ in contexts if parent.endswith("1")]
             lines.append(f"{BATCH_TRACES_HEADER}: {','.join(sampled[:MAX_TRACES_PER_BATCH])}" if sampled else "")
         return "".join(f"\r\n{line}" for line in lines if line).encode("ascii")
 

@@ -1,4 +1,4 @@
-"""What the arena is cut into beside arrays: rings of entries, batches in flight, short texts."""
+"""Building blocks of the arena: queue entries, ring buffers, priority rings, journals and short strings."""
 
 from __future__ import annotations
 
@@ -22,14 +22,25 @@ from ensemble_runtime.shm.codes import FIRST_ROW, ROW_COUNT, SLOT
 
 
 Entries = NDArray[np.uint32]
-"""(k, 4)."""
+"""Queue entries or reports, shape (k, 4); `codes` names the columns."""
 ENTRY = Struct("<IIII")
 ENTRY_BYTES = ENTRY.size
 WORDS = 4
 
+_STRONGLY_ORDERED = frozenset({"x86_64", "AMD64", "i686"})
+"""Architectures on which other cores observe stores in program order."""
+CACHE_LINE = 64
+"""Arrays are aligned to cache lines to avoid false sharing."""
+PRIORITY_RING_FACTOR = 2
+"""Capacity of a priority ring relative to the entries that can be queued.
+
+Entries leave a priority ring out of order. A removed entry has a row count of 0 until the head passes it. Before
+removed entries fill the spare capacity, the ring falls back to FIFO order, so it never overflows.
+"""
+
 
 def pack_entries(requests: Iterable[tuple[int, int, int]], size: int) -> bytes:
-    """Entries of at most `size` rows each for requests, given as (slot, first row, rows)."""
+    """Split requests, given as (slot, first row, rows), into packed entries of at most `size` rows."""
     return b"".join(
         ENTRY.pack(slot, first, min(size, base + rows - first), 0)
         for slot, base, rows in requests
@@ -38,12 +49,12 @@ def pack_entries(requests: Iterable[tuple[int, int, int]], size: int) -> bytes:
 
 
 def group_by_input_shape(input_shapes: NDArray[np.int32], entries: Entries, *, fixed: bool) -> Iterator[Entries]:
-    """Entries grouped by the shapes of their inputs, since only equal shapes fit into one batch.
+    """Group entries by their input shapes, because only equal shapes can be batched.
 
     Args:
-        input_shapes: As in the request table.
-        entries: Of any requests.
-        fixed: Whether no shape is variable.
+        input_shapes: The request table's column of that name.
+        entries: Entries of any requests.
+        fixed: Whether all shapes are fixed.
     """
     if fixed:
         if len(entries):
@@ -57,7 +68,7 @@ def group_by_input_shape(input_shapes: NDArray[np.int32], entries: Entries, *, f
 
 
 def entry_rows(batch: Entries) -> slice | NDArray[np.integer[Any]]:
-    """The arena's rows that entries stand for, in their order: a slice where they are consecutive."""
+    """Return the arena rows of the entries, in entry order; a slice if they are contiguous."""
     first, counts = batch[:, FIRST_ROW], batch[:, ROW_COUNT]
     if len(batch) == 1:
         begin = int(first[0])
@@ -73,7 +84,7 @@ def entry_rows(batch: Entries) -> slice | NDArray[np.integer[Any]]:
 
 
 def entry_rows_from_words(words: list[int]) -> Rows:
-    """The same for the words of entries, in ascending order; numpy is used only where long entries are scattered."""
+    """Like `entry_rows` for a flat list of words, in ascending order. Only scattered multi-row entries need numpy."""
     spans = sorted(zip(words[FIRST_ROW::WORDS], words[ROW_COUNT::WORDS], strict=True))
     begin = end = spans[0][0]
     for first, count in spans:
@@ -90,7 +101,7 @@ def entry_rows_from_words(words: list[int]) -> Rows:
 def view_packed_rows(
     area: memoryview, stride: int, dtype: str, shape: tuple[int, ...], base: int, first: int, count: int
 ) -> Array:
-    """Rows `first` to `first + count` of a request at row `base` whose rows of this shape are packed, as a view."""
+    """Return a view of rows `first` to `first + count` of a request whose rows are packed from row `base`."""
     elements = int(np.prod(shape))
     size = elements * np.dtype(dtype).itemsize
     offset = base * stride + (first - base) * size
@@ -98,32 +109,25 @@ def view_packed_rows(
     return rows
 
 
-_STRONGLY_ORDERED = frozenset({"x86_64", "AMD64", "i686"})
-"""Processors on which all others see one's writes in their order."""
-
-CACHE_LINE = 64
-"""Arrays start on cache lines of their own, so that writers do not disturb each other."""
-
-
 class BumpAllocator:
-    """Hands out consecutive, aligned pieces of a mapping."""
+    """Allocates consecutive, aligned pieces of a mapping."""
 
     def __init__(self, mapping: mmap.mmap) -> None:
         self._view = memoryview(mapping)
         self.offset = 0
 
     def bytes(self, size: int) -> memoryview:
-        """So many bytes."""
+        """Allocate `size` bytes."""
         begin = self.offset
         self.offset = begin + (size + CACHE_LINE - 1) // CACHE_LINE * CACHE_LINE
         return self._view[begin : begin + size]
 
     def words(self, count: int) -> memoryview:
-        """So many 64-bit words."""
+        """Allocate `count` 64-bit words."""
         return self.bytes(8 * count).cast("Q")
 
     def array(self, shape: tuple[int, ...], dtype: str) -> NDArray[Any]:
-        """An array."""
+        """Allocate a numpy array."""
         return np.frombuffer(self.bytes(prod(shape) * np.dtype(dtype).itemsize), dtype).reshape(shape)
 
 
@@ -134,7 +138,7 @@ class SharedText:
         self._area = area
 
     def set(self, message: str) -> None:
-        """Write the message, cut to what fits."""
+        """Write the message, truncated to fit."""
         data = message.encode("utf-8", "replace")[: len(self._area) - 2]
         self._area[2 : 2 + len(data)] = data
         self._area[:2] = len(data).to_bytes(2, "little")
@@ -147,7 +151,7 @@ class SharedText:
 
 @dataclass(frozen=True, slots=True)
 class Journal:
-    """One batch of a cell's in-flight log: what the cell has taken and not reported yet."""
+    """One batch of a cell's in-flight log: entries that the cell has taken but not yet reported."""
 
     words: memoryview
     """COUNT, REPORTED, QUEUE and START; see `codes`."""
@@ -155,9 +159,9 @@ class Journal:
 
 
 class Ring:
-    """A ring of entries with free-running 64-bit head and tail; the capacity is a power of two that cannot overflow.
+    """A ring buffer of entries with free-running 64-bit head and tail, and a power-of-two capacity.
 
-    It cannot: entries in flight are never more than rows in flight, each entry having a row of its own.
+    It cannot overflow: each entry has at least one row of its own, and the capacity covers all rows.
     """
 
     __slots__ = ("_ends", "_entries", "_mask", "_rows", "_slots", "table")
@@ -171,11 +175,11 @@ class Ring:
         self._mask = capacity - 1
 
     @staticmethod
-    def cut(cut: BumpAllocator, capacity: int) -> Ring:
-        """Cut a ring of `capacity` entries."""
-        # Head and tail on lines of their own: their writers are different processes.
+    def allocator(allocator: BumpAllocator, capacity: int) -> Ring:
+        """Allocate a ring of `capacity` entries."""
+        # Head and tail get separate cache lines, because different processes write them.
         kind = Ring if platform.machine() in _STRONGLY_ORDERED else FencedRing
-        return kind(cut.words(2 * CACHE_LINE // 8), cut.bytes(capacity * ENTRY_BYTES), capacity)
+        return kind(allocator.words(2 * CACHE_LINE // 8), allocator.bytes(capacity * ENTRY_BYTES), capacity)
 
     @property
     def head(self) -> int:
@@ -188,7 +192,7 @@ class Ring:
 
     @property
     def tail(self) -> int:
-        """Index behind the last entry; its producer writes it."""
+        """Index after the last entry; its producer writes it."""
         return self._ends[8]
 
     def __len__(self) -> int:
@@ -201,7 +205,7 @@ class Ring:
         self._ends[8] = self._write(blob)
 
     def _write(self, blob: bytes | bytearray | memoryview) -> int:
-        """Write entries behind the last one; returns the tail with them."""
+        """Write entries after the last one; return the new tail."""
         tail = self._ends[8]
         begin = (tail & self._mask) * ENTRY_BYTES
         end = begin + len(blob)
@@ -214,11 +218,11 @@ class Ring:
         return int(tail + len(blob) // ENTRY_BYTES)
 
     def first_slot(self) -> int:
-        """The request slot of the first entry."""
+        """Return the request slot of the first entry."""
         return self._slots[self._ends[0] & self._mask]
 
     def rows(self, count: int) -> list[int]:
-        """The rows of each of the first `count` entries."""
+        """Return the row count of each of the first `count` entries."""
         begin = self._ends[0] & self._mask
         end = begin + count
         if end <= self._mask + 1:
@@ -237,7 +241,7 @@ class Ring:
             area[whole - begin : end - begin] = self._entries[: end - whole]
 
     def peek(self, count: int) -> NDArray[np.uint32]:
-        """The first `count` entries, (count, 4), copied where they wrap around."""
+        """Return the first `count` entries, shape (count, 4): a view, or a copy if they wrap around."""
         begin = self._ends[0] & self._mask
         end = begin + count
         if end <= self._mask + 1:
@@ -246,9 +250,9 @@ class Ring:
 
 
 class FencedRing(Ring):
-    """The same for processors such as ARM's, which may show a new head or tail before what was written earlier.
+    """A ring with memory barriers, for weakly ordered architectures such as ARM.
 
-    What is written before `push`, rows included, is there for who has seen the entries.
+    Everything written before `push`, including rows, is visible to a process that has seen the entries.
     """
 
     __slots__ = ()
@@ -280,9 +284,9 @@ _lock.acquire()
 
 
 def _fence() -> None:
-    """A memory barrier: nothing moves from before a release to behind the acquisition that follows it.
+    """Act as a memory barrier: no access is reordered across a release followed by an acquire.
 
-    Rings are used by one thread of a process, and so is the lock.
+    Only one thread per process uses rings, and therefore this lock.
     """
     _lock.release()
     _lock.acquire()
@@ -295,33 +299,31 @@ def _fence() -> None:
 # `remove_priority_entries` finishes what it had begun.
 
 
-PRIORITY_RING_FACTOR = 2
-"""The ring has so many times the entries that can wait. Before those that have left fill more than the rest of it, the
-oldest go first, so that it never overflows."""
-
-
-def peek_by_priority(ring: Ring, priorities: NDArray[np.uint32], most: int) -> Entries:
-    """The entries that wait, those first that are to be taken first.
+def peek_by_priority(ring: Ring, priorities: NDArray[np.uint32], limit: int) -> Entries:
+    """Return the queued entries in the order in which they should be taken.
 
     Args:
-        ring: The queue.
-        priorities: Of each slot's request; 1 goes before 2.
-        most: How many may be taken now.
+        ring: A priority ring.
+        priorities: Priority of each slot's request; 1 goes before 2.
+        limit: Maximum number of entries that will be taken now.
     """
     waiting = len(ring)
     entries = ring.peek(waiting)
     entries = entries[entries[:, ROW_COUNT] > 0]
-    if (waiting - len(entries) + min(most, len(entries))) * PRIORITY_RING_FACTOR > len(ring.table):
+    if (waiting - len(entries) + min(limit, len(entries))) * PRIORITY_RING_FACTOR > len(ring.table):
         return entries
     ordered: Entries = entries[priorities[entries[:, SLOT]].argsort(kind="stable")]
     return ordered
 
 
 def remove_priority_entries(ring: Ring, entries: Entries) -> None:
-    """Take these entries out, as far as they are still there."""
+    """Remove these entries from a priority ring, if they are still in it.
+
+    A cell copies entries to its in-flight log first. If it dies before removing them, recovery calls this again.
+    """
     head, waiting = ring.head, ring.peek(len(ring))
-    # The rows of what waits or is in flight are nobody else's.
-    there = (waiting[:, ROW_COUNT] > 0) & np.isin(waiting[:, FIRST_ROW], entries[:, FIRST_ROW])
-    ring.table[(head + np.flatnonzero(there)) % len(ring.table), ROW_COUNT] = 0
-    left = np.flatnonzero((waiting[:, ROW_COUNT] > 0) & ~there)
-    ring.head = head + (int(left[0]) if len(left) else len(waiting))
+    # First rows are unique among queued and in-flight entries.
+    present = (waiting[:, ROW_COUNT] > 0) & np.isin(waiting[:, FIRST_ROW], entries[:, FIRST_ROW])
+    ring.table[(head + np.flatnonzero(present)) % len(ring.table), ROW_COUNT] = 0
+    remaining = np.flatnonzero((waiting[:, ROW_COUNT] > 0) & ~present)
+    ring.head = head + (int(remaining[0]) if len(remaining) else len(waiting))

@@ -1,10 +1,10 @@
-"""The fork server: a process that has imported the model libraries once and forks prediction processes from itself.
+"""The fork server: a process that imports the model libraries once and forks prediction processes from itself.
 
-They share its interpreter and libraries page by page, and start in milliseconds. Only for devices without CUDA, which
-does not survive a fork; the fork server itself never runs a model.
+The children share its pages and start in milliseconds. It serves only devices without CUDA, which does not survive a
+fork, and never runs a model itself.
 
-One of its processes is a spare fork server, which takes its place when it dies: another one that imports the libraries
-anew would share no page with the prediction processes that are there.
+One child is a spare fork server that takes over if this one dies: a new one would import the libraries again and share
+no pages with the running prediction processes.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from ensemble_runtime.members.loader import preload_modules
 from ensemble_runtime.supervise.processes import run_child
 
 READY = b"ready"
-"""What the fork server sends once it can fork."""
+"""The message that the fork server sends once it can fork."""
 SPARE = "spare"
 """Role of the process that waits to become the fork server."""
 
 
 def list_preload_modules(config: RuntimeConfig, members: Iterable[str]) -> tuple[str, ...]:
-    """The modules that these members' models need."""
+    """Return the modules that these members' models need."""
     named = set(members)
     return preload_modules(member for member in config.members if member.name in named)
 
@@ -36,13 +36,13 @@ def list_preload_modules(config: RuntimeConfig, members: Iterable[str]) -> tuple
 def run_fork_server(
     channel: socket.socket, modules: tuple[str, ...], parent: int, become: Callable[[int], None]
 ) -> int:
-    """Import, then fork a prediction process for each number that comes down the channel.
+    """Import the modules, then fork a prediction process for each number received on the channel.
 
     Args:
-        channel: A connected SOCK_SEQPACKET socket. Process numbers come in as decimal text; "number pid" goes back.
-        modules: What to import beforehand. What cannot be imported is left to the member that needs it, to report.
+        channel: A connected SOCK_SEQPACKET socket. Requests are decimal process numbers; replies are "number pid".
+        modules: Modules to preload. Import errors are left for the member that needs the module to report.
         parent: The supervisor's pid.
-        become: Runs the prediction process of a number in the forked process; does not return.
+        become: Runs the given prediction process in the forked child; does not return.
     """
     for module in modules:
         with contextlib.suppress(ImportError):
@@ -54,7 +54,7 @@ def run_fork_server(
 
 
 def _serve(channel: socket.socket, parent: int, become: Callable[[int], None]) -> int:
-    """Fork what is asked for, until nobody can ask any more."""
+    """Handle fork requests until the channel closes."""
     while True:
         message, descriptors, *_ = socket.recv_fds(channel, 64, 1)
         if descriptors:
@@ -68,7 +68,7 @@ def _serve(channel: socket.socket, parent: int, become: Callable[[int], None]) -
 
 
 def request_spare(channel: socket.socket) -> socket.socket:
-    """Have a fork server make its successor; returns the channel to that one.
+    """Make a fork server fork its spare; return the channel to the spare.
 
     Raises:
         OSError: the fork server has died.

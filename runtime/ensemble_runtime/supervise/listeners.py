@@ -1,6 +1,6 @@
-"""The sockets at which clients reach a runtime.
+"""The listening sockets of a runtime.
 
-Its supervisor holds them, and its gateways share them: no connection is refused while one of these starts anew.
+The supervisor owns them and the gateways inherit them, so no connection is refused while a gateway restarts.
 """
 
 from __future__ import annotations
@@ -14,41 +14,41 @@ from ensemble_runtime.errors import PortTakenError
 
 _BACKLOG = 1024
 _KEEPALIVE_OPTIONS = ((socket.TCP_KEEPIDLE, 60), (socket.TCP_KEEPINTVL, 15), (socket.TCP_KEEPCNT, 4))
-"""Idle connections are asked for a sign of life: who is gone is noticed, and what lies between does not forget them."""
+"""TCP keepalive detects vanished clients and keeps idle connections open in NATs and load balancers."""
 
 
 @dataclass(frozen=True, slots=True)
 class Listeners:
-    """Those of one runtime."""
+    """The sockets of one runtime."""
 
     main: socket.socket
-    """Listens already."""
+    """The HTTP socket, which is already listening."""
     extra: Mapping[str, socket.socket] = field(default_factory=dict)
-    """By the field of `serving` that names their port; they listen once a gateway does."""
+    """Further sockets, by the `serving` field that sets their port. They are bound, and a gateway starts listening."""
 
     @staticmethod
     def of(config: RuntimeConfig) -> Listeners:
-        """Sockets where the configuration says.
+        """Bind the configured ports.
 
         Raises:
-            PortTakenError: another process listens there, or on one of the ports beside it.
+            PortTakenError: Another process listens on one of them.
         """
         host = config.listen.host
         main, extra = bind_socket(host, config.listen.port, listening=True), {}
         if config.shard is None:
             for name, port in config.serving.ports.items():
                 where = f" (serving.{name})"
-                # First: `shared` ones may stand beside those of another runtime.
+                # Bind exclusively first: a `shared` socket could coexist with another runtime's.
                 bind_socket(host, port, where).close()
                 extra[name] = bind_socket(host, port, where, shared=True)
         return Listeners(main, extra)
 
     def at(self, name: str, listen: Listen, port: int) -> socket.socket:
-        """The socket for a port beside the main one."""
+        """Return the socket for an extra port, binding it if necessary."""
         return self.extra.get(name) or bind_socket(listen.host, port)
 
     def close(self) -> None:
-        """Close them in this process."""
+        """Close all sockets in this process."""
         for listener in (self.main, *self.extra.values()):
             listener.close()
 
@@ -56,12 +56,12 @@ class Listeners:
 def bind_socket(
     host: str, port: int, where: str = "", *, listening: bool = False, shared: bool = False
 ) -> socket.socket:
-    """A socket that is bound to an address; on `::` to every one, of whichever family.
+    """Return a socket bound to an address; `::` covers both IPv4 and IPv6.
 
-    `shared`: a library that opens sockets of its own may do so at the same address.
+    With `shared`, a library that opens its own sockets can bind the same address.
 
     Raises:
-        PortTakenError: another process listens there.
+        PortTakenError: Another process listens there.
     """
     everywhere = host == "::"
     if everywhere and not socket.has_dualstack_ipv6():  # a kernel without IPv6
@@ -74,7 +74,7 @@ def bind_socket(
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         if everywhere and family == socket.AF_INET6:
             listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # its connections have it from it
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # accepted connections inherit it
         for option, value in _KEEPALIVE_OPTIONS:
             listener.setsockopt(socket.IPPROTO_TCP, option, value)
         listener.bind((host, port))

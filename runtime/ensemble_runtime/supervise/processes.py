@@ -1,4 +1,4 @@
-"""What the supervisor knows of its processes: whether all have started, and which of them hang."""
+"""The supervisor's child processes: setup, exit statuses, restart backoff, and detection of readiness and hangs."""
 
 from __future__ import annotations
 
@@ -18,11 +18,19 @@ from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_pa
 # The supervisor's child processes: their first steps, how they are killed, and what their exit codes mean.
 
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
+
+COMBINER, FORK_SERVER = "combiner", "forge"  # released as metric labels
+"""Roles other than the gateways'. A prediction process's role is its number."""
+_STABLE_SECONDS = 10.0
+"""A process that ran for this long is restarted at once; others with exponential backoff."""
+_MAX_BACKOFF = 30.0
+_MAX_CRITICAL_BACKOFF = 1.0
+"""Maximum backoff for a process without which no request can be served."""
 
 
 def run_child(parent: int, main: Callable[[], int], *, is_gateway: bool = False) -> None:
-    """Run a process's main function in it; never returns."""
+    """Run `main` in a forked child and exit with its code; never returns."""
     code = 1
     try:
         signal.set_wakeup_fd(-1)
@@ -33,16 +41,16 @@ def run_child(parent: int, main: Callable[[], int], *, is_gateway: bool = False)
         die_with_parent(parent)
         code = main()
     except EnsembleError as error:
-        log.error("process failed", extra={"error": str(error)})
+        logger.error("process failed", extra={"error": str(error)})
         code = error.exit_code
     except BaseException:
-        log.exception("process failed")
+        logger.exception("process failed")
     finally:
         os._exit(code)
 
 
 def startup_error(arena: Arena, cells: tuple[int, ...], status: int) -> EnsembleError:
-    """Why a prediction process ended before it was ready, with its own message if it left one."""
+    """Return the error for a prediction process that exited before it was ready, using its own message if any."""
     message = next((text for cell in cells if (text := arena.errors[cell].get())), "")
     code = os.waitstatus_to_exitcode(status)
     if message and code > 0:
@@ -52,7 +60,7 @@ def startup_error(arena: Arena, cells: tuple[int, ...], status: int) -> Ensemble
 
 
 def record_load_crash(arena: Arena, cells: tuple[int, ...], status: int) -> None:
-    """Let health say which member it is whose loading ended a process: the others of that may well start."""
+    """Mark the cell whose loading crashed a process as failed, so that the health report names the right member."""
     cell = _last_loading_cell(arena, cells)
     if os.WIFSIGNALED(status) and arena.state[cell] in (LOADING, WARMING):
         arena.errors[cell].set(str(startup_error(arena, cells, status)))
@@ -60,69 +68,65 @@ def record_load_crash(arena: Arena, cells: tuple[int, ...], status: int) -> None
 
 
 def failure_log_fields(arena: Arena, cells: tuple[int, ...]) -> dict[str, str]:
-    """For the log: what the cells of a process that gave up say of it."""
+    """Return log fields with the error messages of a process's failed cells."""
     failed = [cell for cell in cells if arena.state[cell] == FAILED]
     found = dict.fromkeys(text for cell in failed if (text := arena.errors[cell].get()))
     return {"error": "; ".join(found)} if found else {}
 
 
 def _last_loading_cell(arena: Arena, cells: tuple[int, ...]) -> int:
-    """The cell that a process loaded last; they are loaded one after the other."""
+    """Return the cell that a process loaded last; cells are loaded sequentially."""
     begun = [cell for cell in cells if arena.state[cell] in (LOADING, WARMING)]
     return begun[-1] if begun else cells[0]
 
 
 def error_from_exit_code(code: int, message: str) -> EnsembleError:
-    """The error that another process ended with."""
+    """Reconstruct the error with which another process exited."""
     return next((k for k in EnsembleError.__subclasses__() if k.exit_code == code), StartupError)(message)
 
 
 def describe_status(status: int) -> str:
-    """A wait status in words."""
+    """Describe a wait status."""
     return describe_exit(os.waitstatus_to_exitcode(status))
 
 
 def kill(pid: int) -> None:
-    """End a process, if it is still there."""
+    """Send SIGKILL to a process, if it still exists."""
     try:
         os.kill(pid, signal.SIGKILL)
     except ProcessLookupError:
         return
 
 
-COMBINER, FORK_SERVER = "combiner", "forge"  # as the metrics of the first release call them
-"""Roles beside those of the gateways; that of a prediction process is its number."""
-
-_STABLE_SECONDS = 10.0
-"""A process that ran for so many seconds is restarted at once, others after a growing pause."""
-_MAX_BACKOFF = 30.0
-_MAX_CRITICAL_BACKOFF = 1.0
-"""The same where nobody answers meanwhile."""
-
-
 @dataclass(slots=True)
 class ProcessRecord:
-    """One role's process: its pid (0: none), its start, and how often in a row it ended soon after that."""
+    """The process of one role: its pid (0: none), start time, and number of consecutive early exits."""
 
     pid: int = 0
     started_at: float = 0.0
     early_exits: int = 0
     due: float | None = 0.0
-    """When to start it; None: it runs, or must not."""
-    asked: bool = False
-    """Whether the fork server was asked to fork it."""
+    """Time at which to start it; None if it is running or must not start."""
+    fork_requested: bool = False
+    """Whether a fork request is pending at the fork server."""
     stopped: float | None = None
-    """When a signal stopped it; None: it may run."""
+    """Time at which a signal stopped it; None if it is not stopped."""
 
     def begin(self, pid: int) -> None:
-        """A process was started."""
-        self.pid, self.started_at, self.due, self.asked, self.stopped = pid, time.monotonic(), None, False, None
+        """Record that the process has started."""
+        self.pid, self.started_at, self.due, self.fork_requested, self.stopped = (
+            pid,
+            time.monotonic(),
+            None,
+            False,
+            None,
+        )
 
     def end(self, *, irreplaceable: bool = False) -> float:
-        """It has ended, and is due again after a pause; returns the pause in seconds.
+        """Record an exit and schedule the restart; return the backoff in seconds.
 
         Args:
-            irreplaceable: Whether nobody answers clients until it is there again.
+            irreplaceable: Whether no request can be served until the process is back.
         """
         now = time.monotonic()
         self.early_exits = 0 if now - self.started_at > _STABLE_SECONDS else self.early_exits + 1
@@ -133,48 +137,48 @@ class ProcessRecord:
 
 
 class UnannouncedExits:
-    """Exits of children that were reaped before the fork server announced their pid.
+    """Exit statuses of children that were reaped before the fork server announced their pid.
 
-    They are kept only while the fork server is asked for a process. Others are orphans that the supervisor has adopted,
-    such as the process of a partition's second device: a later process could get the same pid.
+    They are kept only while a fork request is pending. Other unknown children are adopted orphans, such as the second
+    process of a partition, and a later process could reuse their pid.
     """
 
     def __init__(self) -> None:
-        """Keep none yet."""
+        """Start empty."""
         self._statuses: dict[int, int] = {}
 
-    def note(self, pid: int, status: int, records: Mapping[str, ProcessRecord]) -> None:
-        """A process without a role has ended."""
+    def record(self, pid: int, status: int, records: Mapping[str, ProcessRecord]) -> None:
+        """Record the exit of a process that has no role."""
         if _has_pending_fork(records):
             self._statuses[pid] = status
 
     def of(self, pid: int, records: Mapping[str, ProcessRecord]) -> int | None:
-        """The exit status of a process that was announced now; None: it runs."""
+        """Return the exit status of a newly announced process; None if it is running."""
         status = self._statuses.pop(pid, None)
         if not _has_pending_fork(records):
-            self.forget()
+            self.clear()
         return status
 
-    def forget(self) -> None:
-        """The fork server is gone, and will announce nothing."""
+    def clear(self) -> None:
+        """Drop all statuses, because no announcement is pending."""
         self._statuses.clear()
 
 
 def _has_pending_fork(records: Mapping[str, ProcessRecord]) -> bool:
-    return any(record.asked for record in records.values())
+    return any(record.fork_requested for record in records.values())
 
 
 def has_started(arena: Arena) -> bool:
-    """Whether all processes have been ready, but for the cells of absent shards that no answer needs."""
+    """Return whether every process has been ready, except cells of absent shards that the quorum does not need."""
     config, heartbeats = arena.config, arena.gateway_tables.heartbeats
     if len(heartbeats) > 1 and not all(
-        beat[0] for beat in heartbeats
-    ):  # the first clients would all stay with the quickest
+        heartbeat[0] for heartbeat in heartbeats
+    ):  # else the first clients would all connect to one
         return False
     remotes = {remote.name for remote in config.remotes}
     served = set()
     for index, cell in enumerate(config.cells):
-        if arena.state[index] == READY or arena.served[index]:  # it may have lost its GPU since
+        if arena.state[index] == READY or arena.was_ready[index]:  # it may have lost its GPU since
             served.add(cell.member)
         elif cell.device not in remotes or arena.state[index] != FAILED:
             return False
@@ -183,31 +187,31 @@ def has_started(arena: Arena) -> bool:
 
 
 def find_hung_processes(arena: Arena, records: Mapping[str, ProcessRecord], *, started: bool) -> Iterator[int]:
-    """Pids of processes that hang: stopped, deaf, computing, combining or starting for longer than is allowed.
+    """Yield the pids of processes that have been stopped, unresponsive, busy or starting for too long.
 
     Args:
         arena: The ensemble's arena.
-        records: By role.
-        started: Whether everything has been ready once.
+        records: The processes by role.
+        started: Whether the runtime has been ready once.
 
     Raises:
-        StartupError: a member takes too long before anything was ready; it says which, and why if that is known.
+        StartupError: A member exceeded the startup timeout during the first start.
     """
     serving, now = arena.config.serving, time.monotonic()
     patience = serving.patience
     for role, record in records.items():
         if record.pid and record.stopped and now - record.stopped > patience:
-            log.error("process stays stopped", extra={"role": role, "pid": record.pid})
+            logger.error("process stays stopped", extra={"role": role, "pid": record.pid})
             yield record.pid
     roles = gateway_roles(arena.geometry.gateways)
-    for role, beat in zip(roles, arena.gateway_tables.heartbeats, strict=True):
-        # A lone one is told by whoever asks whether the server lives; of several, others would answer.
-        if len(roles) > 1 and records[role].pid and _has_exceeded(beat[0], patience):
-            log.error("gateway hangs", extra={"role": role, "pid": records[role].pid})
+    for role, heartbeat in zip(roles, arena.gateway_tables.heartbeats, strict=True):
+        # The liveness probe detects a single hung gateway; with several, another one would respond to it.
+        if len(roles) > 1 and records[role].pid and _has_exceeded(heartbeat[0], patience):
+            logger.error("gateway hangs", extra={"role": role, "pid": records[role].pid})
             yield records[role].pid
     combiner = records[COMBINER].pid
     if combiner and _has_exceeded(arena.combiner_busy_since[0], patience):
-        log.error("combination hangs", extra={"pid": combiner})
+        logger.error("combination hangs", extra={"pid": combiner})
         yield combiner
     for process, cells in enumerate(arena.geometry.processes):
         record = records[str(process)]
@@ -216,14 +220,14 @@ def find_hung_processes(arena: Arena, records: Mapping[str, ProcessRecord], *, s
             name = arena.config.cells[cell].member
             if late and not started and arena.state[cell] != READY:
                 limit = f"{serving.startup_timeout_ms / 1000:g} s (serving.startupTimeoutMs)"
-                trouble = f": {text}" if (text := arena.errors[cell].get()) else ""
-                raise StartupError(f"member '{name}' was not ready within {limit}{trouble}")
+                detail = f": {text}" if (text := arena.errors[cell].get()) else ""
+                raise StartupError(f"member '{name}' was not ready within {limit}{detail}")
             if (late and arena.state[cell] < READY) or _has_exceeded(arena.batch_started[cell], patience):
-                log.error("cell hangs", extra={"member": name, "pid": record.pid})
+                logger.error("cell hangs", extra={"member": name, "pid": record.pid})
                 yield record.pid
                 break
 
 
 def _has_exceeded(since: int, seconds: float) -> bool:
-    """Whether something that began at `since` (CLOCK_MONOTONIC nanoseconds; 0: nothing) has lasted for longer."""
+    """Return whether more than `seconds` have passed since `since` (CLOCK_MONOTONIC nanoseconds; 0: never)."""
     return bool(since) and time.monotonic_ns() - since > seconds * 1e9

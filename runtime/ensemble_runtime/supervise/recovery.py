@@ -1,4 +1,4 @@
-"""Repairs the arena after a process has died."""
+"""Repairs the arena after a prediction process or a gateway has died."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ from ensemble_runtime.shm.member_queue import MemberLock, recover_in_flight
 from ensemble_runtime.shm.rings import Entries, Ring
 from ensemble_runtime.supervise.processes import ProcessRecord
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 _MAX_ATTEMPTS = 2
 
 
 def requeue_in_flight(arena: Arena, doorbells: Doorbells, cell: int) -> None:
-    """Queue a dead cell's entries in flight again; those that were in flight in two crashes have failed."""
+    """Requeue a dead cell's in-flight entries, and fail those that were in flight during two crashes."""
     config = arena.config
     name = config.cells[cell].member
     member = arena.geometry.member_of[cell]
@@ -47,15 +47,15 @@ def requeue_in_flight(arena: Arena, doorbells: Doorbells, cell: int) -> None:
         arena.queues[member][RETRY].push(again.tobytes())
     lost = entries[entries[:, ATTEMPTS] >= _MAX_ATTEMPTS]
     _report(arena, member, lost, DIED)
-    # In any case: the cell may have died between its last report and the doorbell, or while it rang another process.
-    for doorbell in (doorbells.combiner, *doorbells.gateways, *doorbells.workers):
+    # Always ring: the cell may have died between a report and its doorbell, or while waking another process.
+    for doorbell in (doorbells.combiner, *doorbells.gateways, *doorbells.workers, *doorbells.turns):
         ring(doorbell)
     if len(entries):
-        log.warning("work queued again", extra={"member": name, "again": len(again), "failed": len(lost)})
+        logger.warning("work queued again", extra={"member": name, "again": len(again), "failed": len(lost)})
 
 
 def skip_abandoned(arena: Arena, doorbells: Doorbells, member: int) -> bool:
-    """Report entries of ended requests as skipped where the member has no worker, so that their rows are freed.
+    """If a member has no worker, report the entries of finished requests as skipped, so that their rows are freed.
 
     Returns:
         Whether the member has no worker.
@@ -66,7 +66,7 @@ def skip_abandoned(arena: Arena, doorbells: Doorbells, member: int) -> bool:
         return False
     if not any(len(queue) for queue in arena.queues[member]):
         return True
-    with MemberLock(arena, member, supervisor):  # in which a cell becomes ready, too
+    with MemberLock(arena, member, supervisor):  # cells become ready under this lock
         if any(arena.state[cell] == READY for cell in cells):
             return False
         abandoned = [_remove_abandoned(arena, queue) for queue in arena.queues[member]]
@@ -78,7 +78,7 @@ def skip_abandoned(arena: Arena, doorbells: Doorbells, member: int) -> bool:
 
 
 def _report(arena: Arena, member: int, entries: Entries, code: int) -> None:
-    """Report what became of entries of a member's queue: for all members whose requests go there."""
+    """Report entries of a member's queue with a code, for every member that is served from that queue."""
     for led, leader in enumerate(arena.geometry.leaders):
         if leader == member and len(entries):
             entries[:, CODE] = code | led << MEMBER_SHIFT
@@ -86,15 +86,15 @@ def _report(arena: Arena, member: int, entries: Entries, code: int) -> None:
 
 
 def _remove_abandoned(arena: Arena, queue: Ring) -> Entries:
-    """Remove the entries of requests that are answered or cancelled from a queue that no cell takes from."""
+    """Remove and return the entries of finished or cancelled requests from a queue that has no consumer."""
     tail = queue.tail
     entries = queue.peek(tail - queue.head).copy()
-    entries = entries[entries[:, ROW_COUNT] > 0]  # others have left; see `urgent_ring`
+    entries = entries[entries[:, ROW_COUNT] > 0]  # a priority ring keeps removed entries with 0 rows
     slots = entries[:, SLOT]
     over = (arena.requests.phase[slots] == RESPONDED) | ((arena.requests.flags[slots] & CANCELLED) != 0)
     kept = entries[~over]
     abandoned: Entries = entries[over]
-    # The gateway appends behind the tail meanwhile, so what is kept moves towards it.
+    # The gateway may append concurrently, so the kept entries move towards the tail.
     places = np.arange(tail - len(kept), tail) % len(queue.table)
     queue.table[places] = kept
     queue.head = tail - len(kept)
@@ -102,11 +102,10 @@ def _remove_abandoned(arena: Arena, queue: Ring) -> Entries:
 
 
 def cancel_orphaned_requests(arena: Arena, doorbells: Doorbells, gateway: int = 0) -> None:
-    """Cancel the requests of a gateway that has died: cells skip what they have not begun.
+    """Cancel the requests of a dead gateway, so that cells skip those that they have not started.
 
-    Their rows stay allocated until every cell has reported; the next gateway frees them then, as it does for a client
-    that has disconnected. Call it while neither this gateway nor the combiner runs: a new combiner finds out what is
-    missing. Other gateways go on.
+    The rows stay allocated until every cell has reported; the next gateway then frees them, as for a disconnected
+    client. Neither this gateway nor the combiner may be running. Other gateways are not affected.
     """
     arena.combining[OPEN] = 0
     active = arena.active_slots(gateway)
@@ -115,7 +114,7 @@ def cancel_orphaned_requests(arena: Arena, doorbells: Doorbells, gateway: int = 
     if arena.geometry.gateways == 1:
         finish_sending(arena, gateway)
     else:
-        with SendLock(arena):  # whoever has it now has finished that
+        with SendLock(arena):  # acquiring the lock finishes the dead gateway's send
             pass
     arena.gateway_tables.forget(gateway)
     for ring_ in (arena.controls[gateway], arena.completions[gateway]):
@@ -128,31 +127,31 @@ def cancel_orphaned_requests(arena: Arena, doorbells: Doorbells, gateway: int = 
 
 
 class GatewayGroup:
-    """Those of one runtime."""
+    """The gateway processes of a runtime. They are signalled together, but can die individually."""
 
     def __init__(self, arena: Arena) -> None:
         self._arena = arena
         self.roles = gateway_roles(arena.geometry.gateways)
         self.died: set[str] = set()
-        """Their part of the request table must not be used until the combiner has ended as well."""
+        """Dead gateways. Their part of the request table must not be used until the combiner has exited too."""
 
     def pids(self, records: Mapping[str, ProcessRecord]) -> list[int]:
-        """Of those that run."""
+        """Return the pids of the running gateways."""
         return [pid for role in self.roles if (pid := records[role].pid)]
 
-    def tell(self, records: Mapping[str, ProcessRecord], number: int) -> None:
-        """Send a signal to all of them."""
+    def send_signal(self, records: Mapping[str, ProcessRecord], number: int) -> None:
+        """Send a signal to all running gateways."""
         for pid in self.pids(records):
             os.kill(pid, number)
 
     def orphan_requests(self, doorbells: Doorbells) -> None:
-        """Give up the requests of the dead. Call it while no combiner runs."""
+        """Cancel the requests of the dead gateways. No combiner may be running."""
         for role in self.died:
             cancel_orphaned_requests(self._arena, doorbells, self.roles.index(role))
         self.died.clear()
 
-    def forget_unread(self, records: Mapping[str, ProcessRecord]) -> None:
-        """Empty the rings of gateways that do not run, before a new combiner tells them everything again."""
+    def discard_completions(self, records: Mapping[str, ProcessRecord]) -> None:
+        """Empty the completion rings of gateways that are not running; a new combiner publishes everything again."""
         for role, completions in zip(self.roles, self._arena.completions, strict=True):
             if not records[role].pid:
                 completions.head = completions.tail

@@ -1,7 +1,7 @@
-"""The supervisor: starts the processes of an ensemble, watches them, restarts them, and cleans up after them.
+"""The supervisor: starts, monitors and restarts the processes of an ensemble, and cleans up after them.
 
-It is the parent of them all, and they end when it does, however it ends. It imports no model library, so that a GPU's
-process can be forked from it before torch has seen a device.
+It is the parent of all of them, and they exit when it does. It imports no model library, so that a GPU process can be
+forked from it before torch has initialised a device.
 """
 
 from __future__ import annotations
@@ -54,9 +54,20 @@ from ensemble_runtime.workers.remote.wire import read_authorization
 
 # What is made sure of before any process is started: the tokens, the model files.
 
+logger = logging.getLogger(__name__)
+GatewayMain = Callable[[Arena, Doorbells, Listeners, int], int]
+"""Entry point of a gateway: serves on the sockets until SIGTERM, given its number, and returns an exit code."""
+_TICK = 0.2
+_SHORT_TICK = 0.005
+_MAX_EARLY_EXITS = 5
+"""Early exits of a service after which the first start fails."""
+_REGISTRATION_SECONDS = 5.0
+"""Seconds that a prediction process waits until the supervisor has registered its pid."""
+_REGISTRATION_POLL_SECONDS = 0.001
+
 
 def check_tokens(config: RuntimeConfig) -> None:
-    """Find out now that the shards' token cannot be read, and not when it is needed."""
+    """Fail at startup, rather than on first use, if a shard token cannot be read."""
     for file in [remote.token_file for remote in config.remotes] + ([config.shard.token_file] if config.shard else []):
         read_authorization(file)
 
@@ -71,38 +82,24 @@ def fetch_models(config: RuntimeConfig, cache: Path) -> dict[str, FetchedModel]:
     return models
 
 
-log = logging.getLogger(__name__)
-
-GatewayMain = Callable[[Arena, Doorbells, Listeners, int], int]
-"""Serves on these sockets until SIGTERM, as the gateway of this number; returns an exit code."""
-
-_TICK = 0.2
-_SHORT_TICK = 0.005
-_MAX_EARLY_EXITS = 5
-"""After so many early exits of a service before the first readiness the runtime gives up."""
-_REGISTRATION_SECONDS = 5.0
-"""Seconds that a prediction process waits until the supervisor has registered its pid."""
-_REGISTRATION_POLL_SECONDS = 0.001
-
-
 def run(config: RuntimeConfig, cache: Path, gateway: GatewayMain) -> int:
     """Serve an ensemble until SIGTERM or SIGINT.
 
     Args:
         config: The ensemble.
         cache: Folder for fetched models.
-        gateway: What the gateway's process runs.
+        gateway: Entry point of the gateway processes.
 
     Returns:
-        0 after an orderly stop.
+        0 after a graceful shutdown.
 
     Raises:
-        EnsembleError: it could not start; nothing is left behind.
+        EnsembleError: The runtime could not start; no process is left behind.
     """
     config = expand_config(config)
     check_tokens(config)
     listeners = Listeners.of(config)
-    models = fetch_models(config, cache)  # held until the end: a process that is replaced loads its model again
+    models = fetch_models(config, cache)  # kept until the end: a restarted process loads its model again
     arena = Arena.create(config)
     retain_freed_memory()
     supervisor = Supervisor(arena, models, listeners, gateway)
@@ -114,7 +111,7 @@ def run(config: RuntimeConfig, cache: Path, gateway: GatewayMain) -> int:
 
 @dataclass(slots=True)
 class Supervisor:
-    """All processes of one ensemble."""
+    """Starts, monitors and restarts all processes of one ensemble."""
 
     arena: Arena
     models: Mapping[str, FetchedModel]
@@ -128,7 +125,7 @@ class Supervisor:
     _unannounced: UnannouncedExits = field(default_factory=UnannouncedExits)
     _port: int = field(init=False)
     _kinds: tuple[DeviceKind | None, ...] = field(init=False)
-    """Of each prediction process's device; None: a remote."""
+    """Device kind of each prediction process; None for a remote."""
     _gateways: GatewayGroup = field(init=False)
     _unserved: bool = False
     """Whether some member has no worker now."""
@@ -167,7 +164,7 @@ class Supervisor:
             signal.signal(number, lambda *_: None)
         self.arena.service_pids[SERVICES.index("supervisor")] = os.getpid()
         while True:
-            self._start_what_is_due()
+            self._start_due_processes()
             self._wait(wakeup)
             # Before exits are handled: a process that was ready once is started again.
             self._watch()
@@ -179,7 +176,7 @@ class Supervisor:
                 return 0
 
     def _wait(self, wakeup: socket.socket) -> None:
-        sources = select.poll()  # `select` knows only the first 1,024 descriptors
+        sources = select.poll()  # `select` supports only the first 1,024 descriptors
         for source in filter(None, (wakeup, self._channel)):
             sources.register(source, select.POLLIN)
         tick = _SHORT_TICK if self._unserved or not self._started else _TICK
@@ -189,7 +186,7 @@ class Supervisor:
             if signal.SIGTERM in numbers or signal.SIGINT in numbers:
                 self._stop()
             elif signal.SIGUSR1 in numbers:
-                self._gateways.tell(self._records, signal.SIGUSR1)  # they ask their clients to reconnect elsewhere
+                self._gateways.send_signal(self._records, signal.SIGUSR1)  # they make their clients reconnect elsewhere
         if self._channel and self._channel.fileno() in readable:
             self._read_fork_server()
 
@@ -197,14 +194,14 @@ class Supervisor:
         if self._stopping:
             self._kill_at = 0.0
             return
-        log.info("stopping")
+        logger.info("stopping")
         self._stopping = True
         self._kill_at = time.monotonic() + self.arena.config.serving.drain_ms / 1000 + 2
         self.listeners.close()
-        self._gateways.tell(self._records, signal.SIGTERM)
+        self._gateways.send_signal(self._records, signal.SIGTERM)
 
     def kill_all(self) -> None:
-        """End every process and wait until it is gone."""
+        """Kill every process and wait until it has exited."""
         signal.set_wakeup_fd(-1)
         for record in self._records.values():
             if record.pid:
@@ -221,10 +218,10 @@ class Supervisor:
     # -- starting -----------------------------------------------------------------------------------------------------
 
     def _from_fork_server(self, process: int) -> bool:
-        """Whether the fork server forks a process: only on cores, as CUDA does not survive a fork."""
+        """Return whether the fork server forks this process: only for CPU devices, as CUDA does not survive a fork."""
         return self._kinds[process] is DeviceKind.CPU
 
-    def _start_what_is_due(self) -> None:
+    def _start_due_processes(self) -> None:
         if self._stopping:
             return
         now = time.monotonic()
@@ -234,20 +231,20 @@ class Supervisor:
             if self._gateways.died and (role == COMBINER or role in self._gateways.died):
                 continue
             if role == COMBINER:
-                self._gateways.forget_unread(self._records)
+                self._gateways.discard_completions(self._records)
             if role.isdigit() and self._from_fork_server(int(role)):
-                if self._fork_server_ready and self._channel and not record.asked:
-                    # It has died, and the next one is asked; or so many wait already that it is asked later.
+                if self._fork_server_ready and self._channel and not record.fork_requested:
+                    # If the fork server is dead or its channel is full, the request is repeated later.
                     with contextlib.suppress(OSError):
                         self._channel.send(role.encode(), socket.MSG_DONTWAIT)
-                        record.asked = True
+                        record.fork_requested = True
                 continue
             if role == SPARE:
-                # Not before: it would only delay the start.
-                if self._started and self._fork_server_ready and self._channel and not record.asked:
+                # Only after startup, which it would delay.
+                if self._started and self._fork_server_ready and self._channel and not record.fork_requested:
                     with contextlib.suppress(OSError):
                         self._spare_channel = fork_server.request_spare(self._channel)
-                        record.asked = True
+                        record.fork_requested = True
                 continue
             self._register(role, self._fork(role))
 
@@ -285,12 +282,12 @@ class Supervisor:
 
     def _become_worker(self, parent: int) -> Callable[[int], None]:
         def become(process: int) -> None:
-            run_child(parent, lambda: self._predict(process))
+            run_child(parent, lambda: self._run_worker(process))
 
         return become
 
-    def _predict(self, process: int) -> int:
-        # A process that a dying fork server left behind is never registered: another is started in its place.
+    def _run_worker(self, process: int) -> int:
+        # A process forked by a dying fork server is never registered; another one replaces it.
         deadline = time.monotonic() + _REGISTRATION_SECONDS
         while self.arena.pids[process] != os.getpid():
             if time.monotonic() > deadline:
@@ -305,19 +302,19 @@ class Supervisor:
 
     def _modules(self) -> tuple[str, ...]:
         config = self.arena.config
-        on_cores = {device.name for device in config.devices if device.kind is DeviceKind.CPU}
+        cpu_devices = {device.name for device in config.devices if device.kind is DeviceKind.CPU}
         return fork_server.list_preload_modules(
-            config, [cell.member for cell in config.cells if cell.device in on_cores]
+            config, [cell.member for cell in config.cells if cell.device in cpu_devices]
         )
 
     def _read_fork_server(self) -> None:
-        """All that it has to say: of hundreds of processes each waits to be registered."""
+        """Read all pending messages: hundreds of processes may be waiting to be registered."""
         while self._channel is not None:
             try:
                 message = self._channel.recv(64, socket.MSG_DONTWAIT)
             except BlockingIOError:
                 return
-            except OSError:  # it died with a number unread
+            except OSError:  # it died with a request unread
                 message = b""
             if message == fork_server.READY:
                 self._fork_server_ready = True
@@ -345,7 +342,7 @@ class Supervisor:
                 if role is not None:
                     self._records[role].stopped = time.monotonic() if os.WIFSTOPPED(status) else None
             elif role is None:
-                self._unannounced.note(pid, status, self._records)
+                self._unannounced.record(pid, status, self._records)
             else:
                 self._handle_exit(role, status)
 
@@ -361,9 +358,9 @@ class Supervisor:
         if self._stopping:
             return
         pause = record.end(irreplaceable=role == COMBINER or self._gateways.roles == (role,))
-        why = failure_log_fields(self.arena, self.arena.geometry.processes[int(role)]) if role.isdigit() else {}
-        log.warning(
-            "process ended", extra={"role": role, "status": describe_status(status), "restart_in": pause, **why}
+        fields = failure_log_fields(self.arena, self.arena.geometry.processes[int(role)]) if role.isdigit() else {}
+        logger.warning(
+            "process ended", extra={"role": role, "status": describe_status(status), "restart_in": pause, **fields}
         )
         if role == FORK_SERVER:
             self._handle_fork_server_exit()
@@ -375,9 +372,9 @@ class Supervisor:
             raise StartupError(f"the {role} process {describe_status(status)} {record.early_exits} times in a row")
 
     def _handle_worker_exit(self, process: int, status: int) -> None:
-        """Queue again what the process had in flight; before the first readiness an exit ends the runtime."""
+        """Requeue the process's in-flight work. An exit during the first start ends the runtime."""
         self.arena.pids[process] = 0
-        self.arena.idle[process] = 0
+        self.arena.idle[process] = self.arena.waits_for_device[process] = self.arena.asleep_since[process] = 0
         cells = self.arena.geometry.processes[process]
         if not self._started:
             raise startup_error(self.arena, cells, status)
@@ -394,20 +391,20 @@ class Supervisor:
         if self._channel:
             self._channel.close()
             self._channel = None
-        self._unannounced.forget()
+        self._unannounced.clear()
         for record in self._records.values():
-            record.asked = False
+            record.fork_requested = False
         spare = self._records[SPARE]
         if spare.pid:
             self._channel, self._fork_server_ready = self._spare_channel, True
             self._register(FORK_SERVER, spare.pid)
             spare.pid, spare.due = 0, 0.0
-        elif self._spare_channel:  # its process, if there is one, is nobody's and ends
+        elif self._spare_channel:  # an unregistered spare exits when its channel closes
             self._spare_channel.close()
         self._spare_channel = None
 
     def _handle_gateway_exit(self, role: str) -> None:
-        """End the combiner as well: a new one finds in the arena which rows are still in flight."""
+        """Kill the combiner too: its replacement rebuilds the in-flight state from the arena."""
         self._gateways.died.add(role)
         combiner = self._records[COMBINER]
         if combiner.pid:
@@ -416,11 +413,11 @@ class Supervisor:
     # -- supervision --------------------------------------------------------------------------------------------------
 
     def _watch(self) -> None:
-        """Kill what hangs; skip abandoned entries of members without a worker; notice the first readiness."""
+        """Kill hung processes, skip abandoned entries of members without a worker, and detect the first readiness."""
         for pid in find_hung_processes(self.arena, self._records, started=self._started):
             kill(pid)
         members = range(self.arena.geometry.members)
         self._unserved = sum(recovery.skip_abandoned(self.arena, self.doorbells, member) for member in members) > 0
         if not self._started and has_started(self.arena):
             self.arena.starting[0] = 0
-            log.info("ready", extra={"port": self._port})
+            logger.info("ready", extra={"port": self._port})

@@ -1,1 +1,1 @@
-"""Prediction processes: they take what waits for their members, and run the models."""
+"""Prediction processes, which take batches from the members' queues and run the models."""

@@ -1,33 +1,41 @@
-"""Scheduling of a device that runs one batch at a time.
+"""Scheduling of a device that several processes share and that runs one batch at a time.
 
-An answer needs every member, so a device serves the member that is furthest behind: round robin would spend the same
-time on each member of a device, whatever the plan wants, and fill up with the small batches of those that keep up.
+A response needs every member, so the device serves the member with the largest backlog. Round robin would give each
+member the same time, whatever the plan says, and fill the device with the small batches of members that keep up.
 
-The device is a robust lock, a record lock on the arena's file. A process that releases it wakes the one process that
-is furthest behind, and no other: on cores that others compute on, each needless wake-up costs them their caches.
+The device is guarded by a record lock on the arena's file, which the kernel releases when its holder dies. A process
+that releases the lock wakes only the process with the largest backlog: needless wake-ups evict the running batch's
+CPU caches.
+
+No wake-up is lost because some process is always responsible for the waiters:
+
+- A process sleeps on the device only if another one holds the lock, or if it has just woken another one.
+- A process that releases the lock wakes another one, unless it has the largest backlog itself.
+- A process that runs out of work wakes the one with the largest backlog, or all waiters if there is no backlog.
 """
 
 from __future__ import annotations
 
 import fcntl
+import time
 
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import READY
 from ensemble_runtime.shm.doorbells import Doorbells, ring, wait_for_ring_timeout
 from ensemble_runtime.shm.member_queue import QueueConsumer
 
-_PATIENCE = 0.1
-"""Seconds after which a waiting process tries the lock by itself: the one that was to wake it may be dead."""
+_TIMEOUT = 0.1
+"""Seconds after which a waiter retries the lock by itself: the process that should wake it may be dead or stopped."""
 
 
 def is_device_shared(arena: Arena, cell: int) -> bool:
-    """Whether other processes have cells on this cell's device."""
+    """Return whether other processes have cells on this cell's device."""
     cells, own = arena.config.cells, arena.geometry.processes[arena.geometry.hosts[cell]]
     return any(other.device == cells[cell].device for i, other in enumerate(cells) if i not in own)
 
 
 class DeviceLock:
-    """A cell's turns on its device."""
+    """One cell's handle on a shared device; a context manager that is held for one batch."""
 
     def __init__(self, arena: Arena, doorbells: Doorbells, device: int, cell: int) -> None:
         config = arena.config
@@ -43,65 +51,103 @@ class DeviceLock:
             and other not in arena.geometry.processes[self._process]
             and arena.geometry.computed[other]
         ]
-        self._position = len(config.members) + device  # the locks of the members' queues come first
-        self._yielded = False
+        self._peers = sorted({process for _, process, _ in self._others})
+        self._offset = len(config.members) + device  # the locks of the members' queues come first
 
     def __enter__(self) -> None:
-        idle, process = self._arena.idle, self._process
-        self._arena.awaits_turn[process] = 1  # before the lock is tried: who holds it looks after letting it go
-        waiting, yields = self._yielded, True
-        while waiting or not self._take(yields):
-            idle[process] = 0  # its device is in use: other cells of the member can take its share
-            wait_for_ring_timeout(_PATIENCE, self._doorbells.turns[process])
-            waiting = yields = False  # the process that rang has compared the queues
-        self._arena.awaits_turn[process] = 0
-        idle[process] = 1
+        arena, process = self._arena, self._process
+        doorbell = self._doorbells.turns[process]
+        arena.waits_for_device[process] = 1  # before the lock is tried: its holder reads this after releasing it
+        arena.notified[process] = 0
+        doorbell.clear()  # a stale ring would let this process skip the comparison of backlogs
+        may_yield = True
+        while not self._try_acquire(may_yield=may_yield):
+            arena.idle[process] = 0  # the device is busy, so the member's other cells can take this one's share
+            arena.asleep_since[process] = time.monotonic_ns()
+            woken = wait_for_ring_timeout(_TIMEOUT, doorbell)
+            arena.asleep_since[process] = 0
+            if not woken and self._is_wakeup_lost():
+                arena.record_lost_wakeup(process, "device")
+            arena.notified[process] = 0
+            may_yield = False  # the process that rang has compared the backlogs
+        arena.waits_for_device[process] = 0
+        arena.idle[process] = 1
 
     def __exit__(self, *_: object) -> None:
         self._unlock()
-        self._yielded = self.wake_next()
+        self.wake_next()
+
+    def has_waiters(self) -> bool:
+        """Return whether another process is waiting for the device."""
+        waits = self._arena.waits_for_device
+        return any(waits[process] for process in self._peers)
 
     def wake_next(self) -> bool:
-        """Wake the process that is furthest behind on the device, if it is further behind than this one.
+        """Wake the process with the largest backlog if that exceeds this cell's; return whether there is one."""
+        return self._hand_over(self._own.backlog())
 
-        Call it also before this process sleeps for lack of work: others may have yielded to it.
+    def park(self) -> None:
+        """Hand the device over before this process sleeps for lack of work; call `unpark` when it wakes.
+
+        Its own backlog does not count: rows that have just arrived may have woken another cell of the member instead.
         """
-        other = self._longest_queue()
-        if other is not None:
-            self._wake(other)
-        elif not self._own.waiting():
-            self._dismiss()
-        return other is not None
+        self._arena.notified[self._process] = 0
+        self._hand_over(0)
+        self._arena.asleep_since[self._process] = time.monotonic_ns()
 
-    def _dismiss(self) -> None:
-        """Nobody has work here: wake those whose rows other cells took, so that they can be woken for new ones."""
-        awaits = self._arena.awaits_turn
-        for process in {process for _, process, _ in self._others if awaits[process]}:
-            ring(self._doorbells.turns[process])
+    def unpark(self) -> None:
+        """Record that this process is awake again."""
+        self._arena.asleep_since[self._process] = 0
 
-    def _take(self, yields: bool) -> bool:
+    def _hand_over(self, own_backlog: int) -> bool:
+        successor = self._find_successor(own_backlog)
+        if successor is not None:
+            self._wake(successor)
+        elif not own_backlog:
+            # Other cells have taken the waiters' rows. New requests ring their other doorbell, so send them back to it.
+            for process in self._peers:
+                if self._arena.waits_for_device[process]:
+                    self._wake(process)
+        return successor is not None
+
+    def _try_acquire(self, *, may_yield: bool) -> bool:
         try:
-            fcntl.lockf(self._arena.fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, self._position)
-        except OSError:  # another process computes on it
+            fcntl.lockf(self._arena.fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, self._offset)
+        except OSError:  # another process holds it
             return False
-        if yields and (other := self._longest_queue()) is not None:
+        if may_yield and (successor := self._find_successor(self._own.backlog())) is not None:
             self._unlock()  # first: a process that is woken while the device is locked sleeps again
-            self._wake(other)
+            self._wake(successor)
             return False
         return True
 
     def _unlock(self) -> None:
-        fcntl.lockf(self._arena.fd, fcntl.LOCK_UN, 1, self._position)
+        fcntl.lockf(self._arena.fd, fcntl.LOCK_UN, 1, self._offset)
 
-    def _longest_queue(self) -> int | None:
-        most, furthest = self._own.behind(), None
-        for other, process, consumer in self._others:
-            behind = consumer.behind()
-            if behind > most and self._arena.state[other] == READY and not self._arena.resting[other]:
-                most, furthest = behind, process
-        return furthest
+    def _find_successor(self, own_backlog: int) -> int | None:
+        """Return the process with the largest backlog above `own_backlog`, if there is one."""
+        largest, successor = own_backlog, None
+        for cell, process, consumer in self._others:
+            backlog = consumer.backlog()
+            if backlog > largest and self._arena.state[cell] == READY and not self._arena.backing_off[cell]:
+                largest, successor = backlog, process
+        return successor
 
     def _wake(self, process: int) -> None:
+        self._arena.notified[process] = 1
         ring(self._doorbells.turns[process])
-        if self._arena.idle[process]:  # it sleeps for lack of work: other cells of its member were woken for this
+        if not self._arena.waits_for_device[process]:  # it may be asleep for lack of work
             ring(self._doorbells.workers[process])
+
+    def _is_wakeup_lost(self) -> bool:
+        """Return whether, after a timeout, no process is going to wake this one.
+
+        That is so if all other processes of the device are asleep and no wake-up is in transit. A process that is
+        merely slow is awake or notified, however long the scheduler delays it. Reading the timestamps twice proves that
+        none woke up while the flags were read.
+        """
+        asleep_since, notified = self._arena.asleep_since, self._arena.notified
+        before = [asleep_since[process] for process in self._peers]
+        if not all(before) or any(notified[process] for process in (*self._peers, self._process)):
+            return False
+        return before == [asleep_since[process] for process in self._peers]

@@ -1,7 +1,4 @@
-"""Back-off of a failing cell: it leaves the work to the member's other cells.
-
-Errors are fast: a cell that fails on everything would always be the first to be idle, and take the whole queue.
-"""
+"""Failure handling in a cell: backoff after repeated errors, and per-member errors in a fused group."""
 
 from __future__ import annotations
 
@@ -33,14 +30,15 @@ from ensemble_runtime.shm.doorbells import Doorbells, ring
 from ensemble_runtime.shm.rings import Entries, view_packed_rows
 
 _MIN_BACKOFF, _MAX_BACKOFF = 0.001, 1.0
-"""Seconds of a pause."""
+"""Bounds of the backoff, in seconds."""
 
 
 class FailureBackoff:
-    """The pauses of one cell: from the second failed batch in a row on, each is twice as long as the last.
+    """Exponential backoff of a failing cell, which leaves the work to the member's other cells.
 
-    The first is as long as the other cells take for a batch. Where none of them does better, there are no pauses: then
-    it is the requests that are bad, or no other cell is left to serve them.
+    Errors are fast, so a cell that always fails would be idle first and take the whole queue. The backoff starts with
+    the second consecutive failure, at the other cells' batch time. There is none unless another cell does better:
+    otherwise the requests are at fault, or no other cell could serve them.
     """
 
     def __init__(self, arena: Arena, doorbells: Doorbells, cell: int) -> None:
@@ -50,50 +48,50 @@ class FailureBackoff:
         self._others = [other for other in geometry.cells_of[geometry.member_of[cell]] if other != cell]
         self._doorbells = {other: doorbells.workers[geometry.hosts[other]] for other in self._others}
         self._until = 0.0
-        self.resting = False
-        """Whether a pause has begun whose end was not noticed yet."""
-        arena.failed_batches[cell] = arena.resting[cell] = 0
+        self.backing_off = False
+        """Whether a backoff has started and has not been seen to end."""
+        arena.failed_batches[cell] = arena.backing_off[cell] = 0
 
-    def forget(self) -> None:
-        """A request was answered."""
+    def reset(self) -> None:
+        """Reset the failure count after a successful request."""
         if self._arena.failed_batches[self._cell]:
             self._arena.failed_batches[self._cell] = 0
 
-    def note(self, codes: NDArray[np.uint32]) -> None:
-        """A batch is done in which something went wrong; `codes`: what became of each of its entries."""
+    def record(self, codes: NDArray[np.uint32]) -> None:
+        """Update the failure count after a batch with errors; `codes` has the report code of each entry."""
         if (codes == ARRIVED).any():
-            self.forget()
+            self.reset()
         elif (codes != SKIPPED).any():
-            self._failed()
+            self._record_failure()
 
-    def _failed(self) -> None:
+    def _record_failure(self) -> None:
         self._arena.failed_batches[self._cell] = failures = self._arena.failed_batches[self._cell] + 1
-        if failures > 1 and self._better():
+        if failures > 1 and self._healthier_cells():
             pause = self._batch_seconds() * 2 ** min(failures - 2, 10)
             self._until = time.monotonic() + min(_MAX_BACKOFF, pause)
-            self.resting = True
-            self._arena.resting[self._cell] = 1
+            self.backing_off = True
+            self._arena.backing_off[self._cell] = 1
 
-    def rest(self) -> float:
-        """Seconds for which this cell still takes nothing."""
-        rest = self._until - time.monotonic() if self.resting else 0.0
-        if rest > 0 and self._better():
+    def backoff_remaining(self) -> float:
+        """Return the remaining backoff in seconds."""
+        rest = self._until - time.monotonic() if self.backing_off else 0.0
+        if rest > 0 and self._healthier_cells():
             return rest
-        self.resting = False
-        self._arena.resting[self._cell] = 0
+        self.backing_off = False
+        self._arena.backing_off[self._cell] = 0
         return 0.0
 
     def wake_others(self) -> None:
-        """Wake the member's other cells: this one may be the only one that was woken for the queue."""
-        for other in self._better():
+        """Wake the member's other cells, because the gateway may have woken only this one."""
+        for other in self._healthier_cells():
             ring(self._doorbells[other])
 
-    def _better(self) -> list[int]:
+    def _healthier_cells(self) -> list[int]:
         failed, state = self._arena.failed_batches, self._arena.state
         return [other for other in self._others if state[other] == READY and failed[other] < failed[self._cell]]
 
     def _batch_seconds(self) -> float:
-        """What a batch takes the other cells."""
+        """Return the mean batch time of the member's other cells."""
         counters = self._arena.counters[self._others].sum(axis=0)
         return max(_MIN_BACKOFF, float(counters[BUSY_NANOSECONDS]) / 1e9 / max(1, int(counters[BATCHES])))
 
@@ -102,30 +100,30 @@ class FailureBackoff:
 
 
 def split_reports_by_member(arena: Arena, members: list[int], entries: Entries) -> tuple[Entries, dict[int, int]]:
-    """Entries that name their member where not all members fared alike.
+    """Split a fused group's NOT_FINITE reports by member, so that one member's NaN does not fail the others.
 
     Args:
-        arena: Where their rows are.
-        members: Those of the fold.
-        entries: With a code each; NOT_FINITE says that a member at least put out a NaN or an infinity.
+        arena: The ensemble's arena.
+        members: The members of the fused group.
+        entries: Entries with a code each; NOT_FINITE means that at least one member returned NaN or infinity.
 
     Returns:
-        The entries to report, and how many of them each member has spoilt.
+        The entries to report, and the number of failed entries for each member.
     """
-    unsound = entries[:, CODE] == NOT_FINITE
-    reports, spoilt = [entries[~unsound]], dict.fromkeys(members, 0)
-    for entry in entries[unsound]:
+    non_finite = entries[:, CODE] == NOT_FINITE
+    reports, failures = [entries[~non_finite]], dict.fromkeys(members, 0)
+    for entry in entries[non_finite]:
         for member in members:
             bad = _has_non_finite_output(arena, member, entry)
-            spoilt[member] += bad
+            failures[member] += bad
             named = entry.copy()
             named[CODE] = (NOT_FINITE if bad else ARRIVED) | (member + 1) << MEMBER_SHIFT
             reports.append(named[None])
-    return np.concatenate(reports), spoilt
+    return np.concatenate(reports), failures
 
 
 def _has_non_finite_output(arena: Arena, member: int, entry: Entries) -> bool:
-    """Whether a member's answer holds a NaN or an infinity though none came in with the rows."""
+    """Return whether a member's output has NaN or infinity although the inputs have none."""
     requests, geometry = arena.requests, arena.geometry
     slot = entry[SLOT]
     outputs = _row_readers(
@@ -145,7 +143,7 @@ def _has_non_finite_output(arena: Arena, member: int, entry: Entries) -> bool:
 def _row_readers(
     areas: Sequence[memoryview], strides: Sequence[int], specs: Sequence[TensorSpec], shapes: Array
 ) -> list[Callable[[int, int, int], Array]]:
-    """What finds the rows of each tensor; `shapes`: of the request, where they vary."""
+    """Return a row accessor for each tensor; `shapes` holds the request's variable shapes."""
     return [
         partial(view_packed_rows, area, stride, spec.numpy, spec.shape if spec.fixed else tuple(shape.tolist()))
         for area, stride, spec, shape in zip(

@@ -1,4 +1,4 @@
-"""Instances execute batches on a device, some of them asynchronously."""
+"""Model instances execute the batches of a process's cells: synchronously on a CPU, or overlapped on a GPU."""
 
 from __future__ import annotations
 
@@ -25,11 +25,15 @@ from ensemble_runtime.shm.doorbells import ring, wait_for_ring_timeout
 from ensemble_runtime.shm.rings import Entries, entry_rows
 
 NonFiniteRows = NDArray[np.bool_] | None
-"""Which rows of a batch hold a NaN or an infinity; None if none does."""
+"""Mask of the rows in a batch that hold NaN or infinity; None if there are none."""
+
+_WAKE_LATENCY = 0.001
+"""Seconds by which a timed wait on a doorbell may overshoot."""
+_COMPUTE_STAGE = STAGES.index("seconds")
 
 
 class ComputeFunction(Protocol):
-    """Computes a batch while its caller waits."""
+    """Computes a batch synchronously."""
 
     def __call__(self, rows: Rows, *, individually: bool = True) -> NonFiniteRows:
         """See `TableAdapter.compute`."""
@@ -38,71 +42,71 @@ class ComputeFunction(Protocol):
 class ModelInstance(Protocol):
     """Executes the batches of some cells of one device."""
 
-    def computing(self, cell: int) -> ComputeFunction:
-        """What computes a cell's batches.
+    def compute_function(self, cell: int) -> ComputeFunction:
+        """Return the function that computes a cell's batches.
 
-        Rows are read, and answers written, where they are in the arena. Their shapes have to be fixed.
+        It reads inputs and writes outputs in place in the arena, and requires fixed shapes.
         """
 
     def model(self, cell: int) -> Model:
-        """A cell's model: for rows whose shapes vary."""
+        """Return a cell's model, for use with variable shapes."""
 
 
 class BatchFuture(Protocol):
-    """A batch that an instance has begun."""
+    """A batch that an instance has started."""
 
     def done(self) -> bool:
-        """Whether `result` has nothing to wait for."""
+        """Return whether `result` would return at once."""
 
     def result(self) -> NonFiniteRows:
-        """Wait until the answers are written; returns and raises what `TableAdapter.compute` does."""
+        """Wait until the outputs are written; returns and raises like `TableAdapter.compute`."""
 
 
 class AsyncInstance(ModelInstance, Protocol):
     """An instance that has several batches in flight: its device copies some while it computes others."""
 
     batches: int
-    """How many it may have at once, of all its cells together."""
+    """Maximum number of batches in flight, over all cells."""
     in_order: bool
-    """Whether batches of all cells end in the order in which they were begun, and not only those of each."""
+    """Whether batches finish in start order across all cells, not only within each cell."""
 
     def begin(self, cell: int, rows: Rows, requests: RequestIds, *, individually: bool = True) -> BatchFuture:
-        """Begin a batch.
+        """Start a batch.
 
         Args:
-            cell: Whose it is.
-            rows: Of the arena.
-            requests: For each row the number of its request: what another cell has copied need not be copied again.
+            cell: The cell that it belongs to.
+            rows: Its rows in the arena.
+            requests: The generation of each row's request, so that rows uploaded for another cell are reused.
             individually: See `TableAdapter.compute`.
 
         Raises:
-            Exception: whatever the model raises at once.
+            Exception: Anything the model raises synchronously.
         """
 
     def idle(self, cell: int) -> bool:
-        """Whether the device could compute a batch of the cell at once. Until then one that may still grow can wait."""
+        """Return whether the device could start a batch of this cell now. Until then a partial batch keeps growing."""
 
     def sleep(self, doorbell: int, seconds: float) -> None:
-        """Sleep until the doorbell is rung, a batch is done, or the device is idle, but no longer than so.
+        """Sleep until the doorbell rings, a batch finishes, the device becomes idle or the timeout expires.
 
-        It may end early. The seconds may be infinite.
+        Spurious wake-ups are possible. The timeout may be infinite.
         """
 
 
 class SyncInstance:
-    """Models on cores, which two batches at once would only have to share."""
+    """Executes one batch at a time, as on a CPU, where concurrent batches would only compete for the cores."""
 
     def __init__(self, models: Mapping[int, Model], adapters: Mapping[int, BatchAdapter]) -> None:
-        """By cell: the models, and their ways through the arena where all shapes are fixed."""
+        """Both mappings are by cell; `adapters` is empty unless all shapes are fixed."""
         self._models = models
         self._adapters = adapters
 
-    def computing(self, cell: int) -> ComputeFunction:
-        """See `Instance.computing`."""
+    def compute_function(self, cell: int) -> ComputeFunction:
+        """See `ModelInstance.compute_function`."""
         return self._adapters[cell].compute if self._adapters else _reject_variable_shapes
 
     def model(self, cell: int) -> Model:
-        """See `Instance.model`."""
+        """See `ModelInstance.model`."""
         return self._models[cell]
 
 
@@ -114,10 +118,10 @@ def _reject_variable_shapes(rows: Rows, *, individually: bool = True) -> NonFini
 
 
 class VariableShapeAdapter:
-    """An adapter for rows of variable shape."""
+    """Moves batches between the arena and a model when shapes vary between requests."""
 
     def __init__(self, arena: Arena, members: Sequence[int], model: Model, shared: PreprocessCache | None) -> None:
-        """For a member, given by its index, or for all of a fold; others may have prepared its rows."""
+        """`members` is one member or a fused group; `shared` holds rows that other cells may have preprocessed."""
         self._arena = arena
         self._shared = shared
         self._members = members
@@ -125,14 +129,14 @@ class VariableShapeAdapter:
         self._model = model
 
     def compute(self, batch: Entries) -> tuple[NDArray[np.bool_] | None, NDArray[np.bool_]]:
-        """Gather rows of one shape, compute and check them, and write the answers.
+        """Gather rows of one shape, run the model, and check and write the outputs.
 
         Returns:
-            Which rows hold a NaN or an infinity, None if none does; and which entries came out in another shape than
-            the rest of their request: together they are no tensor.
+            A mask of the rows with NaN or infinity (None if there are none), and a mask of the entries whose output
+            shape differs from the rest of their request.
 
         Raises:
-            Exception: whatever the model raises; ModelInvalidError where its answers do not fit the manifest.
+            Exception: Anything the model raises; ModelInvalidError if its outputs do not match the manifest.
         """
         config = self._arena.config
         parts = [
@@ -158,69 +162,71 @@ class VariableShapeAdapter:
 
 
 class GpuInstance:
-    """All cells of a process that has a GPU."""
+    """Runs all cells of a GPU in one process, each with one thread that launches batches and one that awaits them.
+
+    While one member waits for a transfer or for the GIL, the others compute.
+    """
 
     in_order = False
 
     def __init__(
-        self, adapters: Mapping[int, BatchAdapter], way: Callable[[int], BatchExecutor], doorbell: int
+        self, adapters: Mapping[int, BatchAdapter], create_executor: Callable[[int], BatchExecutor], doorbell: int
     ) -> None:
-        """Find each member's way, in its own thread and one after the other.
+        """Create each cell's executor in the cell's own thread, one after the other.
 
         Args:
-            adapters: By cell.
-            way: Of a cell.
-            doorbell: Rung whenever a batch is done.
+            adapters: The adapter of each cell.
+            create_executor: Creates the executor of a cell.
+            doorbell: Rung whenever a batch finishes.
         """
         self.batches = len(adapters) + IN_FLIGHT - 1
         self._adapters = adapters
         self._doorbell = doorbell
-        self._computing = {cell: create_compute_thread(f"cell-{cell}") for cell in adapters}
-        self._finishing = {cell: ThreadPoolExecutor(1, f"cell-{cell}-answers") for cell in adapters}
-        self._ways = {cell: thread.submit(way, cell).result() for cell, thread in self._computing.items()}
+        self._launch_threads = {cell: create_compute_thread(f"cell-{cell}") for cell in adapters}
+        self._result_threads = {cell: ThreadPoolExecutor(1, f"cell-{cell}-answers") for cell in adapters}
+        self._executors = {
+            cell: thread.submit(create_executor, cell).result() for cell, thread in self._launch_threads.items()
+        }
         self._last: dict[int, Future[NonFiniteRows]] = {}
 
     def begin(self, cell: int, rows: Rows, requests: RequestIds, *, individually: bool = True) -> BatchFuture:
-        """See `Overlapping.begin`."""
-        queued = self._computing[cell].submit(self._ways[cell].begin(rows, requests, individually=individually))
-        found = self._finishing[cell].submit(lambda: queued.result()())
-        found.add_done_callback(self._tell)
+        """See `AsyncInstance.begin`."""
+        queued = self._launch_threads[cell].submit(
+            self._executors[cell].begin(rows, requests, individually=individually)
+        )
+        found = self._result_threads[cell].submit(lambda: queued.result()())
+        found.add_done_callback(self._notify)
         self._last[cell] = found
         return found
 
-    def computing(self, cell: int) -> ComputeFunction:
-        """See `Instance.computing`. By the model itself: what is asked so has often failed the other way."""
-        thread, adapter = self._computing[cell], self._adapters[cell]
+    def compute_function(self, cell: int) -> ComputeFunction:
+        """See `ModelInstance.compute_function`. It bypasses the executor, on which the batch has often just failed."""
+        thread, adapter = self._launch_threads[cell], self._adapters[cell]
         return lambda rows, *, individually=True: thread.submit(
             adapter.compute, rows, individually=individually
         ).result()
 
     def model(self, cell: int) -> Model:
-        """See `Instance.model`."""
-        return ThreadBoundModel(self._adapters[cell].model, self._computing[cell])
+        """See `ModelInstance.model`."""
+        return ThreadBoundModel(self._adapters[cell].model, self._launch_threads[cell])
 
     def idle(self, cell: int) -> bool:
-        """See `Overlapping.idle`. Members compute side by side: none waits for another to be done."""
+        """See `AsyncInstance.idle`. Members run concurrently, so only the cell's own batches count."""
         return cell not in self._last or self._last[cell].done()
 
     def sleep(self, doorbell: int, seconds: float) -> None:
-        """See `Overlapping.sleep`."""
+        """See `AsyncInstance.sleep`."""
         wait_for_ring_timeout(seconds, doorbell)
 
-    def _tell(self, _: object) -> None:
+    def _notify(self, _: object) -> None:
         ring(self._doorbell)
 
 
 # A simulated device that copies some batches while it computes others.
 
 
-_WAKE_LATENCY = 0.001
-"""Seconds by which a process that waits for a doorbell may wake late."""
-_COMPUTE_STAGE = STAGES.index("seconds")
-
-
 class _PendingBatch(NamedTuple):
-    """A batch whose answers are known, and written when its time is over."""
+    """A simulated batch whose outputs are already known, and are written when its time has elapsed."""
 
     end: float
     adapter: BatchAdapter
@@ -228,31 +234,31 @@ class _PendingBatch(NamedTuple):
     answers: list[Array]
 
     def done(self) -> bool:
-        """See `Running.done`."""
+        """See `BatchFuture.done`."""
         return time.monotonic() >= self.end
 
     def result(self) -> NonFiniteRows:
-        """See `Running.result`."""
+        """See `BatchFuture.result`."""
         if (rest := self.end - time.monotonic()) > 0:
             time.sleep(rest)
         return self.adapter.put(self.rows, self.answers, len(self.answers[0]))
 
 
 class SimulatedInstance:
-    """Batches go up, compute and come down; each of the three takes one batch at a time, in their order."""
+    """A simulated device that pipelines upload, compute and download; each stage handles one batch at a time."""
 
     batches = IN_FLIGHT
     in_order = True
 
     def __init__(self, adapters: Mapping[int, BatchAdapter]) -> None:
-        """`adapters`: of simulated models, by cell."""
+        """`adapters` holds the adapter of each cell's simulated model."""
         self._adapters = adapters
         self._free = [0.0] * len(STAGES)
-        """When each stage is done with all that it was given."""
+        """Time at which each stage becomes free."""
         self._ends: deque[float] = deque()
 
     def begin(self, cell: int, rows: Rows, _: RequestIds | None = None, *, individually: bool = True) -> BatchFuture:
-        """See `Overlapping.begin`."""
+        """See `AsyncInstance.begin`."""
         adapter = self._adapters[cell]
         model = adapter.model
         assert isinstance(model, SimulatedModel), "nothing else is simulated"
@@ -263,20 +269,20 @@ class SimulatedInstance:
         self._ends.append(end)
         return _PendingBatch(end, adapter, rows, model.answers(inputs))
 
-    def computing(self, cell: int) -> ComputeFunction:
-        """See `Instance.computing`."""
+    def compute_function(self, cell: int) -> ComputeFunction:
+        """See `ModelInstance.compute_function`."""
         return lambda rows, *, individually=True: self.begin(cell, rows, individually=individually).result()
 
     def model(self, cell: int) -> Model:
-        """See `Instance.model`."""
+        """See `ModelInstance.model`."""
         return self._adapters[cell].model
 
     def idle(self, _: int) -> bool:
-        """See `Overlapping.idle`."""
+        """See `AsyncInstance.idle`."""
         return time.monotonic() >= self._free[_COMPUTE_STAGE]
 
     def sleep(self, doorbell: int, seconds: float) -> None:
-        """See `Overlapping.sleep`."""
+        """See `AsyncInstance.sleep`."""
         now = time.monotonic()
         if self._ends and self._ends[0] <= now:
             self._ends.popleft()

@@ -1,7 +1,7 @@
-"""Cells at work on a device that copies some batches while it computes others: they have several in flight.
+"""Workers with several batches in flight, for devices that overlap transfers and computation.
 
-A full batch is begun while the device is busy, so that it need not wait for it. One that may still grow stays in the
-queue until the device has nothing to do: small batches would cost it as much as full ones.
+A full batch starts while the device is still busy, so that the device never waits. A partial batch stays queued until
+the device is idle, because it would cost as much as a full one.
 """
 
 from __future__ import annotations
@@ -18,57 +18,56 @@ from ensemble_runtime.shm.doorbells import Doorbells, wait_for_ring_timeout
 from ensemble_runtime.shm.member_queue import QueueConsumer
 from ensemble_runtime.shm.rings import WORDS, Entries, entry_rows_from_words
 from ensemble_runtime.workers.instances import AsyncInstance, BatchFuture
-from ensemble_runtime.workers.wakeups import CombinerWakeups
-from ensemble_runtime.workers.worker import BatchLog, Worker
+from ensemble_runtime.workers.worker import Worker
 
 
 class _InFlightBatch(NamedTuple):
     """A batch in flight."""
 
-    log: BatchLog
+    consumer: QueueConsumer
     size: int
-    """Entries."""
+    """Number of entries."""
     words: list[int]
-    """`WORDS` of each entry."""
+    """The entries as a flat list of words."""
     began: int
-    """CLOCK_MONOTONIC nanoseconds."""
+    """Start time in CLOCK_MONOTONIC nanoseconds."""
     running: BatchFuture | Exception | None
-    """What became of it at once, if it is no running batch; None: it has to be computed in parts."""
+    """The batch's future, or the error raised when starting it; None if it must be computed in parts."""
 
     def done(self) -> bool:
-        """Whether it can be reported without waiting for the device."""
+        """Return whether the batch can be reported without waiting for the device."""
         return self.running is None or isinstance(self.running, Exception) or self.running.done()
 
 
 class OverlappingWorker(Worker):
-    """One cell at work, with a journal for each batch that it may have in flight."""
+    """A worker with a journal for each batch that it may have in flight."""
 
     def __init__(self, arena: Arena, cell: int, doorbells: Doorbells, instance: AsyncInstance) -> None:
-        """For a cell that the instance serves."""
+        """Create the worker for one cell of the instance."""
         super().__init__(arena, cell, doorbells, instance)
         self._instance = instance
         more = range(1, arena.geometry.in_flight[cell])
-        self._free = [
-            self._first_log,
-            *(BatchLog(QueueConsumer(arena, cell, i), CombinerWakeups(arena, doorbells, cell, i)) for i in more),
-        ]
-        self._begun: deque[_InFlightBatch] = deque()
+        self._free = [self._consumer, *(QueueConsumer(arena, cell, i) for i in more)]
+        self._in_flight: deque[_InFlightBatch] = deque()
         self._last_report = 0
         self._begin_at = math.inf
-        """When a batch that may still grow has had the time that the manifest grants it."""
+        """Time at which the batch delay of a partial batch expires."""
 
     def in_flight(self) -> int:
-        """Batches that were begun and not reported."""
-        return len(self._begun)
+        """Return the number of batches that were started but not reported."""
+        return len(self._in_flight)
 
-    def suspect(self) -> bool:
-        """Whether there is a request that may have killed a process, in the queue or in flight."""
-        waits = bool(self.waiting()) and self._consumer.suspect()
-        return waits or any(batch.log.consumer.suspect() for batch in self._begun)
+    def has_retry(self) -> bool:
+        """Return whether a request that may have crashed a process is queued or in flight."""
+        waits = bool(self.waiting()) and self._consumer.has_retry()
+        return waits or any(batch.consumer.has_retry() for batch in self._in_flight)
 
-    def could_begin(self) -> bool:
-        """Whether there is a batch for the device now: a full one, or any if the device has nothing to do."""
-        if not self._free or not self.waiting():
+    def can_begin(self) -> bool:
+        """Return whether a batch should start now: a full one, or a partial one if the device is idle."""
+        if not self.waiting():
+            self._begin_at = math.inf  # other cells may have taken the delayed rows
+            return False
+        if not self._free:
             return False
         if self.waiting_rows() >= self._batch_size:
             return True
@@ -81,61 +80,63 @@ class OverlappingWorker(Worker):
         self._begin_at = min(self._begin_at, now + self._delay)
         return now >= self._begin_at
 
-    def grows_for(self) -> float:
-        """Seconds until a batch is to be begun that has been given time to grow; infinite if there is none."""
+    def seconds_until_due(self) -> float:
+        """Return the seconds until the batch delay expires; infinite if no batch is delayed."""
         return max(0.0, self._begin_at - time.monotonic())
 
     def begin(self) -> None:
-        """Take a batch, unless the member's other cells were faster, and leave it to the instance."""
+        """Take a batch and start it, unless the member's other cells have emptied the queue."""
         self._begin_at = math.inf
-        batch_log = self._free[-1]
-        if not (count := batch_log.consumer.take()):
+        consumer = self._free[-1]
+        if not (count := consumer.take()):
             return
         self._free.pop()
-        words, now = batch_log.consumer.words(count), time.monotonic_ns()
+        words, now = consumer.words(count), time.monotonic_ns()
         for times in self._times:
             times.taken(words)
-        if not self._begun:
+        if not self._in_flight:
             self._arena.batch_started[self._cell] = now
         running: BatchFuture | Exception | None = None
-        if self._any_shape is None and not self._any_cancelled(words[SLOT::WORDS]):
+        if self._variable_shapes is None and not self._has_cancelled(words[SLOT::WORDS]):
             try:
-                numbers = self._arena.requests.numbers(words)
-                wanted = self._individually(words[SLOT::WORDS])
-                running = self._instance.begin(self._cell, entry_rows_from_words(words), numbers, individually=wanted)
+                row_generations = self._arena.requests.row_generations(words)
+                wanted = self._needs_member_outputs(words[SLOT::WORDS])
+                running = self._instance.begin(
+                    self._cell, entry_rows_from_words(words), row_generations, individually=wanted
+                )
             except Exception as error:  # a model may raise anything; the process has to go on
                 running = error
-        self._begun.append(_InFlightBatch(batch_log, count, words, now, running))
+        self._in_flight.append(_InFlightBatch(consumer, count, words, now, running))
 
     def report_done(self) -> bool:
-        """Report the batches that are done; returns whether there were any."""
-        before = len(self._begun)
-        while self._begun and self._begun[0].done():
-            batch = self._begun[0]
+        """Report the finished batches; return whether there were any."""
+        before = len(self._in_flight)
+        while self._in_flight and self._in_flight[0].done():
+            batch = self._in_flight[0]
             entries = self._outcome(batch)
             now = time.monotonic_ns()
-            self._report(batch.log, batch.size, batch.words, entries, now - max(batch.began, self._last_report))
+            self._report(batch.consumer, batch.size, batch.words, entries, now - max(batch.began, self._last_report))
             self._last_report = now
-            self._begun.popleft()
-            self._free.append(batch.log)
-        return len(self._begun) < before
+            self._in_flight.popleft()
+            self._free.append(batch.consumer)
+        return len(self._in_flight) < before
 
-    def goes_on(self) -> None:
-        """What this cell has in flight has not hung so far: what was before it has ended."""
-        self._arena.batch_started[self._cell] = time.monotonic_ns() if self._begun else 0
+    def reset_hang_timer(self) -> None:
+        """Restart the hang timer of this cell's batches, because an earlier batch has finished."""
+        self._arena.batch_started[self._cell] = time.monotonic_ns() if self._in_flight else 0
 
     def _outcome(self, batch: _InFlightBatch) -> Entries | None:
-        """The entries of a batch with a code each, or None if all their rows are there."""
-        consumer, running = batch.log.consumer, batch.running
+        """Return a batch's entries with a code each, or None if all rows succeeded."""
+        consumer, running = batch.consumer, batch.running
         if running is None:
-            return self._compute_apart(consumer, batch.size)
+            return self._compute_in_parts(consumer, batch.size)
         if isinstance(running, Exception):
-            return self._failed(consumer, batch.size, running)
+            return self._failed_entries(consumer, batch.size, running)
         try:
-            bad = running.result()
+            non_finite = running.result()
         except Exception as error:  # a model may raise anything; the process has to go on
-            return self._failed(consumer, batch.size, error)
-        return None if bad is None else self._unsound(consumer, batch.size, bad)
+            return self._failed_entries(consumer, batch.size, error)
+        return None if non_finite is None else self._non_finite_entries(consumer, batch.size, non_finite)
 
 
 def serve_overlapping(
@@ -145,36 +146,38 @@ def serve_overlapping(
     while True:
         report_finished(workers, in_order=instance.in_order)
         in_flight = sum([worker.in_flight() for worker in workers])
+        # Read before the queues: a backoff that expires in between would hide its queue and set no timeout either.
+        backoff = min([worker.backoff_remaining() or math.inf for worker in workers])
         if not in_flight:
-            arena.idle[process] = int(not any(worker.rest() for worker in workers))
+            arena.idle[process] = int(backoff == math.inf)
         if worker := select_next_worker(workers, in_flight, instance.batches):
             worker.begin()
         elif in_flight:
-            instance.sleep(doorbell, _seconds_until_due(workers))
+            instance.sleep(doorbell, _seconds_until_due(workers, backoff))
         else:
             for worker in workers:
-                worker.wake_next()
-            wait_for_ring_timeout(_seconds_until_due(workers), doorbell)
+                worker.park()  # never on a shared device, so there is no need to unpark
+            wait_for_ring_timeout(_seconds_until_due(workers, backoff), doorbell)
 
 
-def _seconds_until_due(workers: Sequence[OverlappingWorker]) -> float:
-    """Seconds until one of them may begin a batch without being woken; infinite if there is none."""
-    return min(worker.rest() or worker.grows_for() for worker in workers)
+def _seconds_until_due(workers: Sequence[OverlappingWorker], backoff: float) -> float:
+    """Return the seconds until a worker may start a batch without being woken; infinite if none will."""
+    return min(backoff, *(worker.seconds_until_due() for worker in workers))
 
 
-def select_next_worker(workers: Sequence[OverlappingWorker], in_flight: int, most: int) -> OverlappingWorker | None:
-    """The worker that begins the next batch: of those that can, the one with the longest queue.
+def select_next_worker(workers: Sequence[OverlappingWorker], in_flight: int, limit: int) -> OverlappingWorker | None:
+    """Return the worker with the longest queue among those that can start a batch.
 
     A request that may have crashed a process runs alone, so that it cannot fail others.
     """
-    if suspects := [worker for worker in workers if worker.suspect()]:
+    if suspects := [worker for worker in workers if worker.has_retry()]:
         return suspects[0] if in_flight == 0 else None
-    able = [worker for worker in workers if worker.could_begin()] if in_flight < most else []
-    return max(able, key=Worker.waiting_rows, default=None)
+    ready = [worker for worker in workers if worker.can_begin()] if in_flight < limit else []
+    return max(ready, key=Worker.waiting_rows, default=None)
 
 
 def report_finished(workers: Sequence[OverlappingWorker], *, in_order: bool) -> None:
-    """Report all batches that are done; `in_order`: batches of all cells end in the order of their beginning."""
+    """Report all finished batches; for `in_order` see `AsyncInstance`."""
     done = [worker for worker in workers if worker.report_done()]
     for worker in workers if done and in_order else done:
-        worker.goes_on()
+        worker.reset_hang_timer()

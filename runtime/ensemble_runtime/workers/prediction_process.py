@@ -1,6 +1,6 @@
-"""A prediction process: takes what waits for its cells, runs the models, writes the rows, reports.
+"""A prediction process: loads its cells' models, then executes batches until it is killed.
 
-It sleeps only when nothing waits for any of its cells, so batches form by themselves while it is busy.
+It sleeps only when all its queues are empty, so requests are batched dynamically while it is busy.
 """
 
 from __future__ import annotations
@@ -32,23 +32,23 @@ from ensemble_runtime.workers.worker import Worker, wait_for_work
 # Makes the instance of a prediction process: loads the models of its cells and warms them up.
 
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 
 def create_instance(
     arena: Arena, cells: Sequence[int], device: Device, models: Mapping[str, FetchedModel], doorbells: Doorbells
 ) -> SyncInstance | AsyncInstance:
-    """What executes these cells, on the device that this process is bound to.
+    """Load and warm up the cells' models, and return the instance that executes them.
 
     Args:
         arena: The ensemble's arena.
-        cells: Those of the process.
-        device: Theirs.
+        cells: The cells of this process.
+        device: The device that this process is bound to.
         models: Model file of each member; simulated devices need none.
-        doorbells: One for each process that sleeps.
+        doorbells: The doorbells of all processes.
 
     Raises:
-        EnsembleError: a model cannot be loaded, or does not do what the manifest says.
+        EnsembleError: A model cannot be loaded, or does not match the manifest.
     """
     working = [cell for cell in cells if arena.geometry.computed[cell]]
     loaded = {cell: _load_cell(arena, cell, device, models) for cell in working}
@@ -66,8 +66,8 @@ def create_instance(
 
 
 def _executor_factory(arena: Arena, adapters: Mapping[int, BatchAdapter]) -> Callable[[int], BatchExecutor]:
-    """What finds the way of each cell's batches over the GPU."""
-    from ensemble_runtime.devices.cuda import CudaContext  # here: only a GPU needs its driver
+    """Return a function that creates the GPU batch executor of a cell."""
+    from ensemble_runtime.devices.cuda import CudaContext  # deferred: only a GPU needs the driver
     from ensemble_runtime.engines.cuda.fused import GpuFusedModel
     from ensemble_runtime.engines.cuda.memory import DeviceInputs
     from ensemble_runtime.engines.cuda.selection import select_executor
@@ -76,28 +76,28 @@ def _executor_factory(arena: Arena, adapters: Mapping[int, BatchAdapter]) -> Cal
     try:
         uploads = DeviceInputs(CudaContext(), next(iter(adapters.values())).inputs)
     except EnsembleError as error:
-        log.warning("members copy their rows to the GPU themselves: %s", error)
+        logger.warning("members copy their rows to the GPU themselves: %s", error)
         return lambda cell: SyncExecutor(adapters[cell])
 
-    def way(cell: int) -> BatchExecutor:
+    def create_executor(cell: int) -> BatchExecutor:
         model = adapters[cell].model
         if isinstance(model, GpuFusedModel):
             return model.way(config.inputs, adapters[cell], config.cells[cell].batch_size, uploads)
         member = config.members[arena.geometry.member_of[cell]]
         return select_executor(member, config.inputs, adapters[cell], config.cells[cell].batch_size, uploads)
 
-    return way
+    return create_executor
 
 
 def _load_cell(arena: Arena, cell: int, device: Device, models: Mapping[str, FetchedModel]) -> Model:
-    """The model of a cell; of a fold one whose outputs are those of all members."""
+    """Load a cell's model; for a fused group, one model that returns the outputs of all members."""
     config, cells = arena.config, arena.geometry.computed[cell]
     loaded = [_load_member(arena, each, device, models) for each in cells]
     if len(cells) == 1:
         return loaded[0]
     if device.kind is DeviceKind.SIMULATED:
         return SimulatedFusedModel([model for model in loaded if isinstance(model, SimulatedModel)])
-    from ensemble_runtime.engines.fusion.group import FusionGroup  # here: most ensembles have none
+    from ensemble_runtime.engines.fusion.group import FusionGroup  # deferred: most ensembles fuse nothing
     from ensemble_runtime.members.fusion import fuse_members, in_one_call
 
     members = [config.members[arena.geometry.member_of[each]] for each in cells]
@@ -107,7 +107,7 @@ def _load_cell(arena: Arena, cell: int, device: Device, models: Mapping[str, Fet
         from ensemble_runtime.engines.cuda.fused import GpuFusedModel
 
         return GpuFusedModel(members, loaded, in_one_call(fold))
-    return fuse_members(fold, config.cells[cell].batch_size, TuningCache(arena.findings[cell]))
+    return fuse_members(fold, config.cells[cell].batch_size, TuningCache(arena.tuning_caches[cell]))
 
 
 def _load_member(arena: Arena, cell: int, device: Device, models: Mapping[str, FetchedModel]) -> Model:
@@ -126,7 +126,7 @@ def _load_member(arena: Arena, cell: int, device: Device, models: Mapping[str, F
     if second is None:
         prepare = verified_prepare_path(models[member.name])
         shared = arena.prepared.get(cell)
-        findings = TuningCache(arena.findings[cell])
+        findings = TuningCache(arena.tuning_caches[cell])
         model = load_member(member, path, config.inputs, config.outputs, device, combined, prepare, shared, findings)
     else:
         from ensemble_runtime.members.validation import ensure_row_independence
@@ -135,7 +135,7 @@ def _load_member(arena: Arena, cell: int, device: Device, models: Mapping[str, F
         left = release_cores(device, second)
         booked = config.cells[cell].scarce_bytes
         model = load_partitioned(member, path, config.inputs, config.outputs, (device, second), batch_size, booked)
-        if not isinstance(model, PartitionedModel):  # the whole one may serve on those cores
+        if not isinstance(model, PartitionedModel):  # the unpartitioned model can use those cores
             reclaim_cores(left)
         model = ensure_row_independence(member, model, config.inputs, device)
         model = add_postprocessing(combined, member, model, config.inputs, config.outputs)
@@ -155,7 +155,7 @@ def _create_adapter(arena: Arena, cell: int, model: Model) -> BatchAdapter:
 
 
 def _create_sums(arena: Arena, fold: Sequence[int]) -> FusedSums:
-    """Of a fold that is the whole answer the sum goes where that leaves from."""
+    """Create a fused group's summation. A group of all members writes directly to the combined output."""
     config, first = arena.config, fold[0]
     outputs = range(len(config.outputs))
     tables = [arena.partial_rows(first, o) if first in arena.partials else arena.output_rows(o) for o in outputs]
@@ -177,7 +177,7 @@ def run_prediction(arena: Arena, doorbells: Doorbells, process: int, models: Map
     try:
         arena.observed[process].set(bind(device))
         _run_workers(arena, doorbells, process, create_instance(arena, cells, device, models, doorbells))
-    except EnsembleError as error:  # the supervisor queues again what is in flight
+    except EnsembleError as error:  # the supervisor requeues the in-flight work
         for cell in cells:
             arena.errors[cell].set(str(error))
             arena.state[cell] = FAILED
@@ -204,30 +204,28 @@ def _run_workers(arena: Arena, doorbells: Doorbells, process: int, instance: Syn
 
 def _mark_ready(workers: Iterable[Worker]) -> None:
     for worker in workers:
-        worker.announce()
+        worker.mark_ready()
 
 
 def _serve_sequentially(arena: Arena, process: int, doorbell: Doorbell, workers: list[Worker], *, spins: bool) -> None:
-    """Execute one batch after the other; does not return."""
+    """Execute one batch at a time; does not return."""
 
     def waiting() -> bool:
         return any(worker.waiting() for worker in workers)
 
-    courtesy, lingering = SchedBatchPolicy(), False
+    sched_policy, should_spin = SchedBatchPolicy(), False
     while True:
-        # The member that is furthest behind goes first; see `device_turns`.
-        worker = workers[0] if len(workers) == 1 else max(workers, key=Worker.behind)
-        if worker.stands_by():
-            continue
+        # The member with the largest backlog goes first; see `device_turns`.
+        worker = workers[0] if len(workers) == 1 else max(workers, key=Worker.backlog)
         if worker.waiting():
-            worker.work()
-            lingering = spins and worker.brief
+            worker.process_batch()
+            should_spin = spins and worker.last_batch_short
             continue
-        arena.idle[process] = int(not any(worker.rest() for worker in workers))
-        if lingering:
+        arena.idle[process] = int(not any(worker.backoff_remaining() for worker in workers))
+        if should_spin:
             spin_wait(waiting)
-            lingering = False
-        # Entries pushed before the flag was seen: the gateway rings a process in any case, so nothing can be missed.
+            should_spin = False
+        # The gateway always rings at least one process per member, so entries queued from here on are not missed.
         if not waiting():
-            courtesy.set_enabled(worker.crowded)
+            sched_policy.set_enabled(worker.last_batch_large)
             wait_for_work(doorbell, workers)

@@ -1,4 +1,4 @@
-"""Ensembles of real processes for the tests, each with a script of the test in its gateway."""
+"""Fixtures that run an ensemble in real processes, with a test's script in place of the gateway."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ def simulated(
     copies: float = 0.0,
     **changes: Any,
 ) -> RuntimeConfig:
-    """An ensemble on simulated devices.
+    """Return the configuration of an ensemble on simulated devices.
 
     Args:
-        members: Names, or fields of members.
-        cells: (device, member, batch size); default: a device and a batch size of 8 for each member.
-        seconds: Of one batch, by member or for all.
-        copies: Seconds of each batch's way to its device, and of the way back.
+        members: Member names, or dicts of member fields.
+        cells: (device, member, batch size); by default one device and batch size 8 per member.
+        seconds: Batch time, per member or for all.
+        copies: Upload time and download time of a batch.
         changes: Other fields of the configuration.
     """
     members = [{"name": m} if isinstance(m, str) else m for m in members]
@@ -76,7 +76,7 @@ class Ensemble:
     folder: Path
 
     def hear(self, seconds: float = PATIENCE) -> Any:
-        """What the script tells next, or its result; fails with its traceback and the log if it ended otherwise."""
+        """Return the script's next message or its result; fail with the traceback and the log on any other outcome."""
         try:
             if self.inbox.poll(seconds):
                 kind, value = self.inbox.recv()
@@ -88,7 +88,7 @@ class Ensemble:
         pytest.fail(f"nothing heard for {seconds} s\n{self.log()}")
 
     def refusal(self) -> tuple[str, int, str]:
-        """Class, exit code and message of the error with which the start ended; nothing may be left."""
+        """Return the class, exit code and message of a startup error, and check that no process is left."""
         assert self.inbox.poll(PATIENCE), self.log()
         kind, (name, code, message) = self.inbox.recv()
         assert kind == "refused"
@@ -111,11 +111,19 @@ class Ensemble:
         return [p for p in psutil.process_iter() if _session(p.pid) == self.process.pid and _living(p)]
 
     def assert_gone(self, seconds: float = 2.0) -> None:
-        """No process is left that could hold the anonymous shared memory."""
+        """Assert that no process is left that could hold the shared memory."""
         limit = time.monotonic() + seconds
         while left := self.processes():
             assert time.monotonic() < limit, f"left behind: {left}\n{self.log()}"
             time.sleep(0.01)
+
+    def assert_no_lost_wakeups(self) -> None:
+        """Assert that the arena counted no lost wake-up, unless a process died.
+
+        Each one is logged as it is counted, and the log can still be read after the runtime has exited.
+        """
+        log = file.read_text() if (file := self.folder / "log.txt").exists() else ""
+        assert "process ended" in log or "lost wake-up" not in log, log[-6000:]
 
     def log(self) -> str:
         file = self.folder / "log.txt"
@@ -138,7 +146,7 @@ def _living(process: psutil.Process) -> bool:
 
 @pytest.fixture(scope="session")
 def fork_server() -> Any:
-    """Forks from an interpreter with the pipeline imported, and nothing of the tests, torch above all."""
+    """Return a fork server that has imported the pipeline but not the tests or torch."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["uvloop", "pytest", "ensemble_runtime.supervise.supervisor"])
     return context
@@ -149,7 +157,7 @@ Start = Callable[..., Ensemble]
 
 @pytest.fixture
 def start(fork_server: Any, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Start]:
-    """start(config, "script", *arguments): an ensemble with a top-level coroutine of the test's file in its gateway."""
+    """start(config, "script", *arguments) starts an ensemble whose gateway runs a coroutine of the test's file."""
     started: list[Ensemble] = []
 
     def start_one(config: RuntimeConfig, script: str = "nothing", *arguments: Any) -> Ensemble:
@@ -168,11 +176,13 @@ def start(fork_server: Any, tmp_path: Path, request: pytest.FixtureRequest) -> I
         ensemble.process.kill()
         ensemble.process.join()
         ensemble.assert_gone()
+    for ensemble in started:
+        ensemble.assert_no_lost_wakeups()
 
 
 @pytest.fixture
 def run(start: Start) -> Callable[..., Any]:
-    """run(config, "script", *arguments): the script's result, after an orderly stop that leaves nothing behind."""
+    """run(config, "script", *arguments) returns the script's result and checks for a clean shutdown."""
 
     def run_to_the_end(config: RuntimeConfig, script: str, *arguments: Any) -> Any:
         ensemble = start(config, script, *arguments)
@@ -200,7 +210,7 @@ def model_files(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 def on_cores(model_files: Path) -> Callable[..., RuntimeConfig]:
-    """on_cores({"a": {"file": "moody", ...}, ...}, **changes): TorchScript members, a core for each while there are."""
+    """on_cores({"a": {"file": "moody", ...}, ...}, **changes) spreads TorchScript members over the cores."""
 
     def configure(members: dict[str, dict[str, Any]], stacking: str | None = None, **changes: Any) -> RuntimeConfig:
         def source(name: str) -> dict[str, Any]:

@@ -1,7 +1,7 @@
-"""One ensemble of real processes with a test's script in its gateway; run through a fork server, see conftest.py.
+"""Runs one ensemble with a test's script in its gateway; started through a fork server, see conftest.py.
 
-What it sends to the test are pairs: ("refused", (class, exit code, message)) if the ensemble could not start,
-("told", value) as often as the script likes, and at its end ("result", value) or ("raised", traceback).
+It sends pairs to the test: ("refused", (class, exit code, message)) on a startup error, ("told", value) for each
+message of the script, and finally ("result", value) or ("raised", traceback).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ PATIENCE = 30.0
 
 @dataclass(frozen=True)
 class Answer:
-    """What came back for a request."""
+    """The result of one request."""
 
     outcome: Outcome
     output: np.ndarray | None
@@ -47,12 +47,12 @@ class Answer:
 
 @dataclass
 class Client:
-    """What a script works with."""
+    """A script's interface to the pipeline."""
 
     batcher: Batcher
     outbox: Connection
     life: int
-    """The how manyth gateway of this ensemble this is, from 1."""
+    """Number of gateway starts so far, including this one."""
     files: Path
     sent: int = field(default=0)
 
@@ -72,7 +72,7 @@ class Client:
         return lease, future
 
     async def ask(self, values: np.ndarray, *, individually: bool = True, **options: Any) -> Answer:
-        """One request from its lease to its release."""
+        """Run one request from lease to release."""
         lease, future = self.submit(values, individually=individually, **options)
         try:
             outcome = await asyncio.wait_for(future, PATIENCE)
@@ -89,17 +89,17 @@ class Client:
             self.batcher.release(lease)
 
     def rows(self, count: int) -> np.ndarray:
-        """Rows that no other request has had."""
+        """Return rows that differ from those of all other requests."""
         self.sent += 1
         return (1000.0 * (self.sent % 5000) + np.arange(count)[:, None] + np.zeros(4)).astype("f4")
 
     def expected(self, values: np.ndarray, without: tuple[str, ...] = ()) -> np.ndarray:
-        """The mean of the simulated members' answers."""
+        """Return the mean of the simulated members' outputs."""
         columns = [i for i, m in enumerate(self.config.members) if not m.shadow and m.name not in without]
         return np.mean([simulated_outputs([values], self.config.outputs, c)[0] for c in columns], axis=0)
 
     async def ask_and_check(self, rows: int, **options: Any) -> Answer:
-        """A request that must be answered by all members, and rightly."""
+        """Send a request and assert that its outputs are correct."""
         values = self.rows(rows)
         answer = await self.ask(values, **options)
         assert answer.outcome.answered, answer.outcome
@@ -139,13 +139,13 @@ class Client:
         return pid
 
     async def back(self, role: str, pid: int) -> None:
-        """Wait until a role has another process than this, and everything is ready."""
+        """Wait until a role's process has been replaced and the ensemble is ready."""
         await self.until(lambda: self.pid(role) not in (0, pid) and self.batcher.health().ready)
 
 
 def main(config: str, files: str, script_file: str, script: str, arguments: tuple[Any, ...], outbox: Connection) -> int:
     """Run the ensemble; returns its exit code."""
-    os.setsid()  # whatever has this session is a process of this ensemble
+    os.setsid()  # the session identifies this ensemble's processes
     folder = Path(files)
     os.dup2(os.open(folder / "log.txt", os.O_WRONLY | os.O_CREAT | os.O_APPEND), 2)
     logging.basicConfig(level=logging.INFO, stream=sys.stderr, force=True)
@@ -162,7 +162,7 @@ def main(config: str, files: str, script_file: str, script: str, arguments: tupl
         loop.add_signal_handler(signal.SIGTERM, stop.set)
         client = Client(Batcher(arena, doorbells, loop), outbox, len((folder / "lives").read_text()), folder)
         try:
-            # A gateway that is replaced may find cells that are, too.
+            # A restarted gateway may find cells that are restarting too.
             await client.until(lambda: all(cell.state == "Ready" for cell in client.batcher.health().cells))
             await client.until(lambda: client.batcher.health().ready)
             function = runpy.run_path(script_file)[script]

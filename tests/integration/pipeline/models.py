@@ -1,6 +1,6 @@
-"""Writes the TorchScript files of these tests into a folder; run as a script, for torch is to stay out of the tests.
+"""Writes the TorchScript models of these tests to a folder; run as a script to keep torch out of the test process.
 
-A first column below zero is a mood: the models do on such rows what no model should.
+A negative value in the first column injects a fault.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ RAISES, NAN, MISSHAPEN, HANGS = -1.0, -2.0, -3.0, -4.0
 
 
 class Moody(nn.Module):
-    """The first three columns, and its moods."""
+    """Returns the first three columns, or injects the fault selected by the first column."""
 
     def forward(self, x: Tensor) -> Tensor:
         mood = x[:, 0]
@@ -30,9 +30,9 @@ class Moody(nn.Module):
 
 
 class Fragile(nn.Module):
-    """The first three columns, until a first column of -8: from then on it fails as a dead context of CUDA does.
+    """Returns the first three columns. After an input of -8 it always fails like a lost CUDA context.
 
-    One of -10 asks for more memory than there is.
+    An input of -10 raises an out-of-memory error.
     """
 
     def __init__(self) -> None:
@@ -51,7 +51,7 @@ class Fragile(nn.Module):
 
 
 class Failing(nn.Module):
-    """The first three columns, after some work, until a first column of -9: from then on it only fails, at once."""
+    """Returns the first three columns after some work. After an input of -9 it always fails at once."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -76,7 +76,7 @@ class Steady(nn.Module):
 
 
 class Spoiler(nn.Module):
-    """The same plus three, and overwrites its input."""
+    """Returns the first three columns plus three, and overwrites its input."""
 
     def forward(self, x: Tensor) -> Tensor:
         x.mul_(2.0)
@@ -84,7 +84,7 @@ class Spoiler(nn.Module):
 
 
 class Stacked(nn.Module):
-    """Twice the first member less the second; raises, or gives NaN, where the first member's first column is -5, -6."""
+    """Returns twice the first member minus the second; raises for an input of -5, and returns NaN for -6."""
 
     def forward(self, members: Tensor) -> Tensor:
         y = 2.0 * members[:, :3] - members[:, 3:6]

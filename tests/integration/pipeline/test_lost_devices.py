@@ -1,4 +1,4 @@
-"""Members that fail as those on a GPU do whose context is lost: a process that computes nothing more is replaced."""
+"""A process whose member has lost its GPU context is replaced."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def check(client: Any, values: np.ndarray) -> None:
 
 
 async def lose_the_context(client: Any) -> list[str]:
-    """One request ends the context while others wait; returns what it is refused with, and what health says then."""
+    """Destroy the context with one request while others wait; return its error and the health afterwards."""
     moods = (None, ENDS_CONTEXT, None, None)
     first, poor, *others = (asyncio.create_task(client.ask(rows(client, mood))) for mood in moods)
     outcome = (await poor).outcome
@@ -42,7 +42,7 @@ async def lose_the_context(client: Any) -> list[str]:
     return [outcome.missing["fragile"], reason]
 
 
-def test_a_lost_context_ends_the_process_and_fails_one_request(
+def test_lost_context_restarts_process_and_fails_one_request(
     run: Callable[..., Any], on_cores: Callable[..., Any]
 ) -> None:
     answer, health = run(on_cores({"fragile": {"file": "fragile"}}), "lose_the_context")
@@ -59,12 +59,12 @@ async def lack_memory(client: Any) -> str:
     return answer.outcome.missing["fragile"]
 
 
-def test_lack_of_memory_ends_no_process(run: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
+def test_out_of_memory_error_does_not_restart_process(run: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
     assert run(on_cores({"fragile": {"file": "fragile"}}), "lack_memory").startswith("raised an error (")
 
 
 async def one_of_two_is_broken(client: Any) -> tuple[int, int]:
-    """Batches of the sound cell and of the broken one, with several clients."""
+    """Return the batch counts of the healthy and the broken cell under several clients."""
     failed = await client.ask(rows(client, BREAKS))
     assert failed.outcome.verdict is Verdict.MEMBER_FAILED
 
@@ -79,9 +79,7 @@ async def one_of_two_is_broken(client: Any) -> tuple[int, int]:
     return sound.batches - before[sound.device], broken.batches - before[broken.device]
 
 
-def test_a_cell_that_answers_only_errors_leaves_the_work_to_others(
-    run: Callable[..., Any], on_cores: Callable[..., Any]
-) -> None:
+def test_failing_cell_leaves_work_to_other_cells(run: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
     usable = os.sched_getaffinity(0)
     devices = [
         {"name": name, "kind": "CPU", "type": "cpu-1", "memoryBytes": 1 << 30, "cores": [core]}

@@ -1,4 +1,4 @@
-"""Processes of the pipeline killed and stopped under load: right answers, no hang, nothing left behind."""
+"""Killing and stopping processes under load causes no wrong output, no hang and no leaked process."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ DIED = "died or hung on this request"
 
 
 class Load:
-    """Clients that ask without a pause and check every answer, while the script does harm."""
+    """Clients that send requests continuously and check every response while the script injects faults."""
 
     def __init__(self, client: Any, clients: int = 8) -> None:
         self.client = client
@@ -34,7 +34,7 @@ class Load:
             if answer.outcome.answered:
                 np.testing.assert_allclose(answer.output, self.client.expected(values), rtol=1e-6)
             else:
-                # Only what was in the hands of two processes that were killed may fail, and it says so.
+                # Only a request that was in flight during two crashes may fail, and the error says so.
                 assert answer.outcome.verdict is Verdict.MEMBER_FAILED
                 self.failures.append(answer.outcome.missing)
             self.answers += 1
@@ -71,10 +71,10 @@ async def kill_one_by_one(client: Any) -> list[dict[str, str]]:
 
 
 @pytest.mark.parametrize(("hosting", "copies"), [("PerCell", 0.0), ("PerDevice", 0.0), ("PerDevice", 0.0005)])
-def test_requests_survive_the_death_of_a_process(
+def test_requests_survive_process_death(
     run: Callable[..., Any], simulated: Callable[..., Any], hosting: str, copies: float
 ) -> None:
-    """Devices that copy some batches while they compute others have several of them in flight."""
+    """Devices that overlap transfers have several batches in flight."""
     assert run(ensemble(simulated, copies=copies, hosting=hosting), "kill_one_by_one") == []
 
 
@@ -93,13 +93,13 @@ async def kill_at_random(client: Any) -> list[dict[str, str]]:
     return load.failures
 
 
-def test_whoever_is_killed_answers_stay_right(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
+def test_outputs_stay_correct_under_random_kills(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
     failures = run(ensemble(simulated), "kill_at_random")
     assert all(reason.startswith(DIED) for failure in failures for reason in failure.values()), failures
 
 
 async def keep_down(client: Any, role: str) -> None:
-    """Kill a process as often as it takes for its next restart to wait for most of a second."""
+    """Kill a process repeatedly until its restart backoff is almost a second."""
     for _ in range(3):
         await client.until(lambda: client.pid(role))
         pid = client.kill(role)
@@ -123,7 +123,7 @@ async def health_of_the_dying(client: Any) -> None:
     await client.back("combiner", pid)
 
 
-def test_health_tells_the_truth(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
+def test_health_reports_missing_workers(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
     run(ensemble(simulated), "health_of_the_dying")
 
 
@@ -138,7 +138,7 @@ async def without_a_member(client: Any) -> int:
     return partial
 
 
-def test_answers_of_a_quorum_do_not_pile_up_behind_a_dead_member(
+def test_quorum_requests_do_not_accumulate_behind_dead_member(
     run: Callable[..., Any], simulated: Callable[..., Any]
 ) -> None:
     config = simulated(["gone", "there"], serving={"queueRequests": 8, "queueRows": 64})
@@ -153,14 +153,14 @@ async def kill_own_gateway(client: Any) -> str:
             client.kill("parallel")
             client.kill("alone")
         os.kill(os.getpid(), signal.SIGKILL)
-    await client.settled()  # what the cells were computing for the dead is given back
+    await client.settled()  # the rows of the dead gateway's requests are freed
     load = Load(client)
     await load.some_more()
     await load.end()
     return "alive"
 
 
-def test_a_new_gateway_starts_clean(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
+def test_restarted_gateway_starts_clean(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
     assert run(ensemble(simulated, seconds=0.02), "kill_own_gateway") == "alive"
 
 
@@ -173,13 +173,15 @@ async def killed_behind_a_slow_batch(client: Any) -> tuple[bool, int, int]:
         os.kill(os.getpid(), signal.SIGKILL)
     same_batch, held = bool(started[0]), client.batcher.in_flight
     rest = client.batcher.max_rows - 6
-    await client.ask_and_check(rest)  # all that is free, while the slow cell still writes into rows of the dead
+    await client.ask_and_check(rest)  # all free rows, while the slow cell still writes those of the dead gateway
     await client.settled()
     await client.ask_and_check(client.batcher.max_rows)
     return same_batch, held, client.cells("slow")[0].restarts
 
 
-def test_a_new_gateway_waits_for_no_batch(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
+def test_restarted_gateway_does_not_wait_for_running_batch(
+    run: Callable[..., Any], simulated: Callable[..., Any]
+) -> None:
     config = simulated(["slow", "quick"], seconds={"slow": 3.0}, serving={"queueRows": 16})
     assert run(config, "killed_behind_a_slow_batch") == (True, 2, 0)
 
@@ -191,7 +193,7 @@ async def ask_for_ever(client: Any) -> None:
     await asyncio.gather(*load.tasks)
 
 
-def test_nothing_outlives_a_killed_supervisor(start: Callable[..., Any], simulated: Callable[..., Any]) -> None:
+def test_no_process_outlives_killed_supervisor(start: Callable[..., Any], simulated: Callable[..., Any]) -> None:
     running = start(ensemble(simulated), "ask_for_ever")
     assert running.hear() == "under load"
     assert len(running.processes()) == 6  # supervisor, gateway, combiner, three cells
@@ -209,7 +211,7 @@ async def one_slow_request(client: Any) -> str:
 
 
 @pytest.mark.parametrize("everybody", [False, True], ids=["supervisor", "whole group"])
-def test_sigterm_answers_what_is_in_flight(
+def test_sigterm_drains_in_flight_requests(
     start: Callable[..., Any], simulated: Callable[..., Any], everybody: bool
 ) -> None:
     running = start(simulated(["a"], seconds=0.5), "one_slow_request")
@@ -228,7 +230,7 @@ async def never_done(client: Any) -> None:
     await asyncio.Event().wait()
 
 
-def test_a_drain_has_its_limit(start: Callable[..., Any], simulated: Callable[..., Any]) -> None:
+def test_drain_ends_at_its_timeout(start: Callable[..., Any], simulated: Callable[..., Any]) -> None:
     running = start(simulated(["a"], serving={"drainMs": 100}), "never_done")
     assert running.hear() == "ready"
     running.kill(signal.SIGTERM)
@@ -243,7 +245,7 @@ async def stopped_in_a_batch(client: Any) -> dict[str, str]:
     later = asyncio.create_task(client.ask_and_check(2))
     first = client.kill("a", signal.SIGSTOP)
     await client.until(lambda: client.pid("a") not in (0, first) and started[0])
-    client.kill("a", signal.SIGSTOP)  # its second life
+    client.kill("a", signal.SIGSTOP)  # its replacement
     answer = await poor
     assert answer.outcome.verdict is Verdict.MEMBER_FAILED
     await later
@@ -251,7 +253,7 @@ async def stopped_in_a_batch(client: Any) -> dict[str, str]:
     return answer.outcome.missing
 
 
-def test_a_process_that_hangs_is_replaced(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
+def test_hung_process_is_replaced(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
     config = simulated(["a", "b"], seconds={"a": 0.2}, serving={"memberTimeoutMs": 1000})
     assert run(config, "stopped_in_a_batch") == {"a": DIED}
 
@@ -263,14 +265,12 @@ async def stopped_while_idle(client: Any, role: str) -> None:
 
 
 @pytest.mark.parametrize("role", ["a", "combiner"])
-def test_a_process_that_is_stopped_while_idle_is_replaced(
-    run: Callable[..., Any], simulated: Callable[..., Any], role: str
-) -> None:
+def test_stopped_idle_process_is_replaced(run: Callable[..., Any], simulated: Callable[..., Any], role: str) -> None:
     run(simulated(serving={"memberTimeoutMs": 300}), "stopped_while_idle", role)
 
 
 async def dead_combiner(client: Any) -> None:
-    """Times out although the combiner is stopped; goes on when it is killed."""
+    """A request times out while the combiner is stopped; serving resumes when it is killed."""
     stopped = client.kill("combiner", signal.SIGSTOP)
     answer = await client.ask(client.rows(2), timeout=0.3)
     assert answer.outcome.verdict is Verdict.TIMED_OUT
@@ -283,7 +283,5 @@ async def dead_combiner(client: Any) -> None:
     await client.settled()
 
 
-def test_a_request_ends_in_time_whatever_the_combiner_does(
-    run: Callable[..., Any], simulated: Callable[..., Any]
-) -> None:
+def test_request_times_out_while_combiner_is_stopped(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
     run(simulated(), "dead_combiner")

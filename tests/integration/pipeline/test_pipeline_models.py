@@ -1,4 +1,4 @@
-"""Real models in real processes that do what no model should, for the requests that ask for it and no others."""
+"""Faults injected into real models fail only the requests that trigger them."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def rows_in_mood(client: Any, mood: float | None, rows: int = 2) -> np.ndarray:
 
 
 async def ask_in_moods(client: Any, moods: list[float | None], expected: Callable[..., np.ndarray]) -> list[Any]:
-    """Requests in all of these moods at once, so that they share batches; those without a mood must be right."""
+    """Send requests with all these faults at once, so that they share batches; the normal ones must be correct."""
     requests = [rows_in_mood(client, mood, rows=1 + i % 3) for i, mood in enumerate(moods)]
     answers = await asyncio.gather(*(client.ask(values) for values in requests))
     for mood, values, answer in zip(moods, requests, answers, strict=True):
@@ -58,12 +58,12 @@ async def moody_members(client: Any) -> None:
     assert set(partial.members) == {"spoiler", "steady"}
     np.testing.assert_allclose(partial.output, np.mean(list(partial.members.values()), axis=0), rtol=1e-6)
 
-    # A member that does not return is killed, and what was in the same batch runs again without it.
+    # A hung member is killed, and the rest of its batch is retried.
     (hung,) = await ask_in_moods(client, [none, none, HANGS, none, none], plain_mean)
     assert hung.missing == {"moody": DIED}
     assert client.cells("moody")[0].restarts == 2
 
-    # Killed while it computes, together with the forge that is to make the next one.
+    # Killed during a batch, together with the fork server that would replace it.
     poor = asyncio.create_task(client.ask(rows_in_mood(client, HANGS)))
     await client.until(lambda: started[0])
     pid, forge = client.kill("moody"), client.kill("forge")
@@ -75,7 +75,7 @@ async def moody_members(client: Any) -> None:
     await client.settled()
 
 
-def test_a_moody_member_fails_only_the_requests_it_must(run: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
+def test_faulty_member_fails_only_triggering_requests(run: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
     members = {"moody": {"file": "moody"}, "spoiler": {"file": "spoiler"}, "steady": {"file": "steady"}}
     run(on_cores(members, serving={"memberTimeoutMs": 1500}), "moody_members")
 
@@ -89,7 +89,7 @@ async def moody_stack(client: Any) -> None:
     assert all(outcome.missing["combination"].startswith("raised an error (") for outcome in outcomes)
     assert [outcome.verdict for outcome in outcomes] == [Verdict.MEMBER_FAILED] * 2
 
-    # The stack needs all members: without one there is no answer, quorum or not.
+    # Stacking needs all members, even with a quorum.
     failed = await client.ask(rows_in_mood(client, RAISES), min_members=1)
     assert failed.outcome.verdict is Verdict.MEMBER_FAILED
 
@@ -100,7 +100,7 @@ async def moody_stack(client: Any) -> None:
     assert not await ask_in_moods(client, [none] * 6, stacked)
 
 
-def test_a_moody_stacking_model_fails_only_the_requests_it_must(
+def test_faulty_stacking_model_fails_only_triggering_requests(
     run: Callable[..., Any], on_cores: Callable[..., Any]
 ) -> None:
     members = {"moody": {"file": "moody"}, "spoiler": {"file": "spoiler"}}
@@ -131,7 +131,7 @@ async def overwritten(client: Any, role: str, file: Path, right: bytes, other: b
 @pytest.mark.parametrize(
     ("role", "name", "other"), [("steady", "steady", "spoiler"), ("combiner", "stacked", "steady")], ids=str
 )
-def test_a_model_that_is_overwritten_while_it_serves_is_not_loaded(
+def test_model_overwritten_while_serving_is_not_loaded(
     run: Callable[..., Any],
     on_cores: Callable[..., Any],
     model_files: Path,
@@ -159,9 +159,7 @@ async def scheduling(client: Any) -> None:
         await client.ask(row)
 
 
-def test_members_leave_their_cores_to_others_while_many_requests_come(
-    run: Callable[..., Any], on_cores: Callable[..., Any]
-) -> None:
+def test_workers_use_sched_batch_under_load(run: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
     run(on_cores({"moody": {"file": "moody"}}), "scheduling")
 
 
@@ -200,7 +198,7 @@ async def beside_a_shadow(client: Any) -> None:
     assert shadow.distance_sum == pytest.approx(12 * 3.0, rel=1e-5)
 
 
-def test_a_shadow_is_compared_with_what_was_answered(run: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
+def test_shadow_is_compared_with_ensemble_output(run: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
     members = {"moody": {"file": "moody"}, "shadow": {"file": "spoiler", "shadow": True}}
     run(on_cores(members), "beside_a_shadow")
 
@@ -213,9 +211,7 @@ async def now_and_then(client: Any) -> None:
     assert found == {name: (3, pytest.approx(3 * 1.5, rel=1e-5)) for name in ("moody", "spoiler")}
 
 
-def test_members_are_compared_with_the_answer_now_and_then(
-    run: Callable[..., Any], on_cores: Callable[..., Any]
-) -> None:
+def test_members_are_compared_on_sampled_requests(run: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
     run(on_cores({name: {"file": name} for name in ("moody", "spoiler")}), "now_and_then")
 
 
@@ -258,7 +254,7 @@ async def logits_and_disagreement(client: Any) -> None:
     exponentials = np.exp(logits)
     probabilities = exponentials / exponentials.sum(axis=-1, keepdims=True)
     np.testing.assert_allclose(answer.output, probabilities.mean(axis=0), rtol=1e-5)
-    np.testing.assert_allclose(answer.members["triple"], logits[1], rtol=1e-6)  # as the member gave it
+    np.testing.assert_allclose(answer.members["triple"], logits[1], rtol=1e-6)  # the member's own output
     signals = np.stack(list(answer.disagreement.values()), axis=1)
     expected = disagreement(logits, [1.0, 1.0], client.config.combination.predictions)
     np.testing.assert_allclose(signals, expected, rtol=1e-4)

@@ -1,4 +1,4 @@
-"""The pipeline in real processes on simulated devices, when nothing goes wrong."""
+"""The pipeline in real processes on simulated devices, without faults."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_every_row_returns_to_its_own_request(
     cells = [("s0", "a", 3), ("s1", "a", 16), ("s1", "b", 64), ("s0", "c", 5), ("s2", "a", 7)]
     config = simulated(["a", "b", "c"], cells, 0.0005, serving={"hosting": hosting, "queueRows": 2048})
     batches = run(config, "mixed_requests")
-    # A cell gives way to a member of its device that is further behind, for ever if need be.
+    # A cell always yields to a member with a larger backlog on its device.
     idle = [cell for cell, count in batches.items() if not count]
     assert not idle or idle == ["s0/a"], f"a cell stood idle: {batches}"
 
@@ -63,13 +63,13 @@ async def whole_requests(client: Any) -> dict[str, int]:
 
 
 @pytest.mark.parametrize("hosting", ["PerCell", "PerDevice"])
-def test_a_busy_device_leaves_a_member_to_the_device_that_has_time(
+def test_member_runs_on_the_less_busy_device(
     run: Callable[..., Any], simulated: Callable[..., Any], hosting: str
 ) -> None:
     cells = [("busy", "a", 8), ("busy", "b", 8), ("busy", "c", 8), ("free", "c", 8)]
     seconds = {"a": 0.004, "b": 0.004, "c": 0.007}
     batches = run(simulated(["a", "b", "c"], cells, seconds, serving={"hosting": hosting}), "whole_requests")
-    # Giving way so and so often only, it would take one of nine.
+    # If it yielded only a limited number of times, it would take one batch in nine.
     assert batches["busy/c"] < batches["free/c"] / 12, batches
 
 
@@ -82,7 +82,7 @@ def descriptors(pid: int) -> int:
     return len(list(Path(f"/proc/{pid}/fd").iterdir()))
 
 
-def test_a_process_needs_no_descriptor_for_each_that_shares_its_device(
+def test_sharing_a_device_needs_no_descriptor_per_process(
     run: Callable[..., Any], simulated: Callable[..., Any]
 ) -> None:
     few, many = (
@@ -98,7 +98,7 @@ async def full_pipeline(client: Any) -> None:
     with pytest.raises(OverloadedError) as refused:
         batcher.lease(1, shape)
     assert refused.value.retry_after > 0
-    with pytest.raises(RequestTooLargeError):  # never, rather than not now
+    with pytest.raises(RequestTooLargeError):  # a permanent error, not overload
         batcher.lease(17, shape)
     for lease in leases:
         batcher.release(lease)
@@ -110,7 +110,7 @@ async def full_pipeline(client: Any) -> None:
     await asyncio.gather(*(client.ask_and_check(4) for _ in range(4)))
 
 
-def test_a_full_pipeline_refuses_and_recovers(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
+def test_full_pipeline_rejects_requests_and_recovers(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
     run(simulated(serving={"queueRequests": 4, "queueRows": 16}), "full_pipeline")
 
 
@@ -125,16 +125,16 @@ async def late_members(client: Any) -> None:
     assert partial.outcome.missing == {"slow": "did not answer in time"}
     assert set(partial.members) == {"fast"}
 
-    # A deadline that comes after the request's time counts when that is over.
+    # A deadline later than the timeout takes effect at the timeout.
     partial = await client.ask_and_check(3, min_members=1, deadline=60, timeout=1)
     assert partial.outcome.missing == {"slow": "did not answer in time"}
     answer = await client.ask(client.rows(3), min_members=2, deadline=60, timeout=0.1)
     assert answer.outcome.verdict is Verdict.TIMED_OUT
 
-    # Two of two members by a deadline that only one meets: the deadline alone is no answer.
+    # A quorum of two is not met if only one member meets the deadline.
     complete = await client.ask_and_check(3, min_members=2, deadline=0.1, timeout=20)
     assert complete.outcome.verdict is Verdict.COMPLETE
-    # What the body took on its way is part of both times: here there is nothing left of them.
+    # The time to receive the body counts towards both limits, and here uses them up.
     answer = await client.ask(client.rows(3), timeout=3600, age=3600.0)
     assert answer.outcome.verdict is Verdict.TIMED_OUT
     partial = await client.ask_and_check(3, min_members=1, deadline=600, age=600.0, timeout=3600)
@@ -171,7 +171,7 @@ async def cancel_now_and_then(client: Any) -> int:
     return cancelled
 
 
-def test_cancelled_requests_give_everything_back(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
+def test_cancelled_requests_free_their_rows(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
     cells = [("s0", "a", 3), ("s1", "a", 8), ("s1", "b", 64)]
     config = simulated(["a", "b"], cells, 0.0005, serving={"queueRows": 256})
     assert run(config, "cancel_now_and_then") > 20
@@ -194,21 +194,21 @@ async def delayed_batches(client: Any) -> None:
         assert batches() == 3
 
 
-def test_a_batch_delay_ends_when_the_batch_is_full(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
+def test_batch_delay_ends_when_the_batch_is_full(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
     run(simulated(["a"], serving={"batchDelayMs": 10_000}), "delayed_batches")
 
 
 async def two_at_once(client: Any) -> None:
     for turn in range(1, 4):
         both = [asyncio.create_task(client.ask_and_check(2)) for _ in range(2)]
-        if turn == 2:  # not in one turn of the loop
+        if turn == 2:  # in different iterations of the event loop
             await asyncio.sleep(0.05)
         await asyncio.gather(*both)
         assert [cell.batches for cell in client.cells("a")] == [turn, turn], "one cell ran both, the other stood idle"
         await client.until(lambda: all(client.batcher._arena.idle))
 
 
-def test_no_lock_step(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
+def test_members_do_not_run_in_lockstep(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
     run(simulated(["a"], [("s0", "a", 64), ("s1", "a", 64)], 0.2), "two_at_once")
 
 
@@ -225,7 +225,7 @@ async def one_in_a_hurry(client: Any) -> list[str]:
     return order
 
 
-def test_urgent_requests_overtake(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
+def test_priority_requests_overtake_others(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
     order = run(simulated(["a"], [("s0", "a", 1)], 0.03), "one_in_a_hurry")
     assert order.index("urgent") <= 2
 
@@ -237,7 +237,7 @@ async def shared_device(client: Any) -> float:
 
 
 @pytest.mark.parametrize("hosting", ["PerCell", "PerDevice"])
-def test_a_simulated_device_runs_one_batch_at_a_time(
+def test_simulated_device_runs_one_batch_at_a_time(
     run: Callable[..., Any], simulated: Callable[..., Any], hosting: str
 ) -> None:
     config = simulated(["a", "b"], [("s0", "a", 8), ("s0", "b", 8)], 0.1, serving={"hosting": hosting})
@@ -256,7 +256,7 @@ async def shadowed(client: Any) -> None:
     await client.ask_and_check(client.batcher.max_rows)
 
 
-def test_a_shadow_does_not_delay_requests(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
+def test_shadow_does_not_delay_requests(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
     members = ["a", {"name": "shadow", "shadow": True}]
     serving = {"queueRequests": 8, "queueRows": 64}
     run(simulated(members, [("s0", "a", 64), ("s1", "shadow", 4)], {"shadow": 0.3}, serving=serving), "shadowed")

@@ -1,4 +1,4 @@
-"""Starts that fail: one clear line, its own exit code, nothing left behind."""
+"""A failed start gives a one-line error and a specific exit code, and leaves no process behind."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from ensemble_runtime.config import RuntimeConfig
 
 
 async def nothing(client: Any) -> None:
-    """Never comes to run."""
+    """A script that is never reached."""
 
 
 def changed(config: RuntimeConfig, **changes: Any) -> RuntimeConfig:
@@ -25,7 +25,7 @@ def changed(config: RuntimeConfig, **changes: Any) -> RuntimeConfig:
 
 
 def with_member(config: RuntimeConfig, **model: Any) -> RuntimeConfig:
-    """The same with another source of its last member's model."""
+    """Return the configuration with a different model source for its last member."""
     members = config.model_dump(by_alias=True)["members"]
     members[-1]["model"].update(model)
     return changed(config, members=members)
@@ -33,7 +33,7 @@ def with_member(config: RuntimeConfig, **model: Any) -> RuntimeConfig:
 
 @pytest.fixture
 def refused(start: Callable[..., Any]) -> Callable[[RuntimeConfig], tuple[int, str]]:
-    """The exit code and the line with which a start ends."""
+    """Return the exit code and the message of a failed start."""
 
     def run(config: RuntimeConfig) -> tuple[int, str]:
         _, code, message = start(config).refusal()
@@ -90,13 +90,13 @@ def test_unavailable_core(refused: Callable[..., Any], on_cores: Callable[..., A
     assert str(absent) in message
 
 
-def test_a_member_that_is_never_ready(refused: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
+def test_member_that_is_never_ready(refused: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
     config = on_cores({"a": {"file": "steady"}}, serving={"startupTimeoutMs": 1})
     code, message = refused(config)
     assert (code, message) == (73, "member 'a' was not ready within 0.001 s (serving.startupTimeoutMs)")
 
 
-def test_a_simulated_member_without_stated_seconds(refused: Callable[..., Any], simulated: Callable[..., Any]) -> None:
+def test_simulated_member_without_stated_seconds(refused: Callable[..., Any], simulated: Callable[..., Any]) -> None:
     config = simulated(["a"])
     (device,) = config.model_dump(by_alias=True)["devices"]
     code, message = refused(changed(config, devices=[{**device, "seconds": {}}]))
@@ -107,7 +107,7 @@ def test_a_simulated_member_without_stated_seconds(refused: Callable[..., Any], 
 @pytest.mark.parametrize(
     ("row", "rows"), [([1 << 20], 1 << 17), ([1 << 30, 1 << 30], 1 << 20)], ids=["half a tebibyte", "2**80 bytes"]
 )
-def test_an_arena_larger_than_any_memory(
+def test_arena_larger_than_any_memory(
     refused: Callable[..., Any], simulated: Callable[..., Any], row: list[int], rows: int
 ) -> None:
     tensor = {"name": "x", "datatype": "FP32", "shape": row}
@@ -118,12 +118,12 @@ def test_an_arena_larger_than_any_memory(
 
 
 def in_namespace(folder: Path, config: RuntimeConfig, size: str) -> tuple[int, str]:
-    """Serve from the command line where /dev/shm is a file system of its own; its exit code and standard error."""
+    """Serve with a private /dev/shm; return the exit code and standard error."""
     file = folder / "config.json"
     file.write_text(config.model_dump_json(by_alias=True))
     serve = (
         f"mount -t tmpfs -o size={size} none /dev/shm"
-        " && echo 1000 > /proc/self/oom_score_adj"  # should it take the memory after all, it is to be the victim
+        " && echo 1000 > /proc/self/oom_score_adj"  # if it does allocate the memory, the OOM killer should pick it
         f" && exec {sys.executable} -m ensemble_runtime serve {file}"
     )
     rights = [] if os.geteuid() == 0 else ["--map-root-user"]
@@ -137,7 +137,7 @@ def in_namespace(folder: Path, config: RuntimeConfig, size: str) -> tuple[int, s
     [("1m", 8192, "/dev/shm has 1 MiB free"), ("64t", 1 << 20, "MiB of memory are available")],
     ids=["/dev/shm too small", "/dev/shm larger than memory"],
 )
-def test_shared_memory_that_does_not_suffice(
+def test_insufficient_shared_memory(
     tmp_path: Path, simulated: Callable[..., Any], size: str, rows: int, complaint: str
 ) -> None:
     tensor = {"name": "x", "datatype": "FP32", "shape": [1 << 18]}  # 1 MiB a row

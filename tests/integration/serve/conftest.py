@@ -1,4 +1,4 @@
-"""`python -m ensemble_runtime serve` as its users run it."""
+"""Fixtures that run `python -m ensemble_runtime serve` as users do."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ COLUMNS = 4
 
 @dataclass
 class Server:
-    """A runtime of the command line; its process is the supervisor."""
+    """A runtime started from the command line; its process is the supervisor."""
 
     process: subprocess.Popen[bytes]
     log: Path
 
     def address(self) -> str:
-        """Where it serves, as soon as it is ready."""
+        """Wait until the server is ready, and return its address."""
         limit = time.monotonic() + PATIENCE
         while time.monotonic() < limit:
             for line in self.log.read_text().splitlines():
@@ -47,11 +47,11 @@ class Server:
         pytest.fail(f"not ready in time\n{self.log.read_text()}")
 
     def client(self) -> tritonclient.http.InferenceServerClient:
-        """The official client."""
+        """Return a Triton HTTP client."""
         return tritonclient.http.InferenceServerClient(self.address(), network_timeout=PATIENCE)
 
     def infer(self, rows: NDArray[np.float32]) -> NDArray[np.float32]:
-        """One request through a connection of its own."""
+        """Send one request on a new connection."""
         tensor = tritonclient.http.InferInput("x", list(rows.shape), "FP32")
         tensor.set_data_from_numpy(rows)
         client = self.client()
@@ -62,7 +62,7 @@ class Server:
             client.close()
 
     def ready(self) -> tuple[bool, str]:
-        """What the readiness probe says."""
+        """Return the result and the body of the readiness probe."""
         try:
             with urllib.request.urlopen(f"http://{self.address()}/v2/health/ready", timeout=PATIENCE) as answer:
                 return True, answer.read().decode()
@@ -95,7 +95,7 @@ class Server:
         return [p for p in psutil.process_iter(["status"]) if p.info["status"] != "zombie" and self._owns(p.pid)]
 
     def children(self) -> set[int]:
-        """The processes that it has or has adopted, without those that only fork one of them."""
+        """Return the pids of its direct and adopted children, without the intermediate processes of double forks."""
         found = psutil.process_iter(["status", "ppid"])
         return {p.pid for p in found if p.info["ppid"] == self.process.pid and p.info["status"] != "zombie"}
 
@@ -105,14 +105,22 @@ class Server:
         except OSError:
             return False
 
+    def assert_no_lost_wakeups(self) -> None:
+        """Assert that the arena counted no lost wake-up, unless a process died.
+
+        Each one is logged as it is counted, and the log can still be read after the runtime has exited.
+        """
+        log = self.log.read_text()
+        assert "process ended" in log or "lost wake-up" not in log, log[-6000:]
+
     def assert_gone(self, seconds: float = 2.0) -> None:
-        """No process is left."""
+        """Assert that no process is left."""
         self.until(lambda: not self.processes(), seconds)
 
 
 @pytest.fixture
 def serve(tmp_path: Path) -> Iterator[Callable[..., Server]]:
-    """serve(config, *options): a server that may not be ready yet; killed at the end, should it still run."""
+    """serve(config, *options) starts a server without waiting for it, and kills it after the test."""
     started: list[Server] = []
 
     def start(config: dict[str, Any], *options: str) -> Server:
@@ -131,6 +139,8 @@ def serve(tmp_path: Path) -> Iterator[Callable[..., Server]]:
         server.process.send_signal(signal.SIGKILL)
         server.process.wait()
         server.assert_gone()
+    for server in started:
+        server.assert_no_lost_wakeups()
 
 
 @pytest.fixture(scope="session")

@@ -1,4 +1,4 @@
-"""The configuration that docs/runtime.md shows serves, and every Python program of the docs is answered."""
+"""The configuration in docs/runtime.md serves, and the Python clients in the docs work against it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from support.doc_examples import blocks
 
 
-def test_the_configuration_serves_and_the_clients_are_answered(
+def test_documented_configuration_serves_documented_clients(
     serve: Callable[..., Any], weights: dict[Path, NDArray[np.float32]], config: dict[str, Any], tmp_path: Path
 ) -> None:
     (shown,) = blocks("json")

@@ -1,4 +1,4 @@
-"""The runtime's command from its start to its end, through the official client."""
+"""The `serve` command from start to shutdown, tested with the Triton client."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from support.testbed.processes import free_ports
 Serve = Callable[..., Any]
 
 
-def test_it_opens_as_many_files_as_it_may(serve: Serve, quick_config: dict[str, Any]) -> None:
-    """Containers start with a limit of 1,024, which clients and members are soon beyond."""
+def test_open_file_limit_is_raised(serve: Serve, quick_config: dict[str, Any]) -> None:
+    """Containers start with a limit of 1,024, which clients and members quickly exceed."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard // 2, hard))
     try:
@@ -37,7 +37,7 @@ def test_it_opens_as_many_files_as_it_may(serve: Serve, quick_config: dict[str, 
     assert resource.prlimit(server.pid("gateway"), resource.RLIMIT_NOFILE) == (hard, hard)
 
 
-def test_answers_are_those_of_the_models_also_while_processes_die(
+def test_outputs_match_models_while_processes_die(
     serve: Serve, config: dict[str, Any], weights: dict[Path, NDArray[np.float32]]
 ) -> None:
     server = serve(config)
@@ -51,7 +51,7 @@ def test_answers_are_those_of_the_models_also_while_processes_die(
             try:
                 found = server.infer(rows)
             except InferenceServerException as error:
-                # What was in flight is answered; what comes while a member has no worker is sent away.
+                # In-flight requests succeed; new ones are rejected while a member has no worker.
                 assert error.status() == "503", error
                 assert "is not ready" in error.message()
                 continue
@@ -77,10 +77,10 @@ def test_answers_are_those_of_the_models_also_while_processes_die(
     server.assert_gone()
 
 
-def test_readiness_tells_the_truth_while_a_member_is_away(serve: Serve, config: dict[str, Any]) -> None:
+def test_not_ready_while_member_has_no_worker(serve: Serve, config: dict[str, Any]) -> None:
     server = serve(config)
     assert server.ready()[0]
-    for _ in range(3):  # each time the pause before the restart grows
+    for _ in range(3):  # the restart backoff grows each time
         server.until(lambda: server.pid("m0@cpu"))
         pid = server.pid("m0@cpu")
         _kill(pid)
@@ -92,13 +92,13 @@ def test_readiness_tells_the_truth_while_a_member_is_away(serve: Serve, config: 
     assert server.infer(np.ones((1, 4), "f4")).shape == (1, 3)
 
 
-def test_a_killed_gateway_comes_back_on_the_same_ports(serve: Serve, config: dict[str, Any]) -> None:
+def test_killed_gateway_restarts_on_same_ports(serve: Serve, config: dict[str, Any]) -> None:
     ports = dict(zip(("grpcPort", "pagePort"), free_ports(2), strict=True))
     server = serve({**config, "serving": {**config.get("serving", {}), **ports}})
     host, port = server.address().split(":")
     for _ in range(2):
         pid = server.pid("gateway")
-        server.process.send_signal(signal.SIGSTOP)  # so that nobody starts another one meanwhile
+        server.process.send_signal(signal.SIGSTOP)  # so that the supervisor does not restart it yet
         try:
             _kill(pid)
             server.until(lambda pid=pid: psutil.Process(pid).status() == psutil.STATUS_ZOMBIE)
@@ -111,8 +111,8 @@ def test_a_killed_gateway_comes_back_on_the_same_ports(serve: Serve, config: dic
         assert server.infer(np.ones((9, 4), "f4")).shape == (9, 3)
 
 
-def test_a_killed_fork_server_has_a_successor_that_shares_its_memory(serve: Serve, config: dict[str, Any]) -> None:
-    """It was forked while the first one lived, and so are its own children: none imports the libraries again."""
+def test_spare_fork_server_takes_over_and_shares_memory(serve: Serve, config: dict[str, Any]) -> None:
+    """The spare was forked from the first fork server, so neither it nor its children import the libraries again."""
     server = serve(config)
     for _ in range(2):
         server.until(lambda: len(server.children()) == 6)
@@ -126,7 +126,7 @@ def test_a_killed_fork_server_has_a_successor_that_shares_its_memory(serve: Serv
     assert server.infer(np.ones((1, 4), "f4")).shape == (1, 3)
 
 
-def test_kill_9_of_the_parent_leaves_nothing(serve: Serve, config: dict[str, Any]) -> None:
+def test_sigkill_of_supervisor_leaves_no_process(serve: Serve, config: dict[str, Any]) -> None:
     server = serve(config)
     host, port = server.address().split(":")
     server.until(lambda: len(server.processes()) == 7)  # supervisor, gateway, combiner, forge and its spare, two cells
@@ -136,7 +136,7 @@ def test_kill_9_of_the_parent_leaves_nothing(serve: Serve, config: dict[str, Any
     server.until(lambda: _refused(host, int(port)), 2.0)
 
 
-def test_sigterm_answers_the_request_in_flight(serve: Serve, slow_config: dict[str, Any]) -> None:
+def test_sigterm_drains_in_flight_request(serve: Serve, slow_config: dict[str, Any]) -> None:
     server = serve(slow_config)
     rows = np.arange(8, dtype="f4").reshape(2, 4)
     with ThreadPoolExecutor(1) as pool:
@@ -149,24 +149,24 @@ def test_sigterm_answers_the_request_in_flight(serve: Serve, slow_config: dict[s
     server.assert_gone()
 
 
-def test_slots_become_cores_when_it_starts(serve: Serve, config: dict[str, Any]) -> None:
+def test_slots_are_resolved_to_cores_at_startup(serve: Serve, config: dict[str, Any]) -> None:
     slots = [{**device, "cores": [], "type": "cpu-1"} for device in config["devices"]]
     address = serve({**config, "devices": slots}).address()
     with urllib.request.urlopen(f"http://{address}/v2/ensemble/devices", timeout=60) as answer:
         found = json.load(answer)
     assert [device["name"] for device in found] == [device["name"] for device in slots]
-    for device in found:  # where others may run on the same cores, it pins to none
+    for device in found:  # no pinning where the cores may be shared
         assert len(device["cores"]) in (0, 1)
 
 
-def test_more_cores_than_there_are_is_told_in_one_line(serve: Serve, config: dict[str, Any]) -> None:
+def test_too_many_cores_gives_one_line_error(serve: Serve, config: dict[str, Any]) -> None:
     slots = [{**device, "cores": [], "type": "cpu-4096"} for device in config["devices"]]
     server = serve({**config, "devices": slots})
     assert server.process.wait(30) == 69
     assert "planned" in server.log.read_text().splitlines()[-1]
 
 
-def test_a_taken_port_and_a_missing_model_have_their_codes(serve: Serve, config: dict[str, Any]) -> None:
+def test_taken_port_and_missing_model_have_distinct_exit_codes(serve: Serve, config: dict[str, Any]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         taken = serve({**config, "listen": {"port": port}})
@@ -184,9 +184,7 @@ def test_a_taken_port_and_a_missing_model_have_their_codes(serve: Serve, config:
         server.assert_gone()
 
 
-def test_a_model_that_was_evicted_after_it_was_fetched_has_a_code_of_its_own(
-    serve: Serve, config: dict[str, Any]
-) -> None:
+def test_model_evicted_after_fetch_has_own_exit_code(serve: Serve, config: dict[str, Any]) -> None:
     remote = {"uri": "http://127.0.0.1:9/gone.onnx", "format": "ONNX", "sha256": "0" * 64}
     gone = {**config, "members": [config["members"][0], config["members"][1] | {"model": remote}]}
     servers = [serve(gone), serve(gone, "--fetched")]
@@ -196,9 +194,7 @@ def test_a_model_that_was_evicted_after_it_was_fetched_has_a_code_of_its_own(
     assert local.process.wait(30) == 66, "a model on a volume is not fetched"
 
 
-def test_a_new_process_computes_a_model_as_the_one_before_without_trying_again(
-    serve: Serve, config: dict[str, Any], tmp_path: Path
-) -> None:
+def test_restarted_worker_reuses_autotuning_result(serve: Serve, config: dict[str, Any], tmp_path: Path) -> None:
     net = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Linear(8, 3)).eval()
     torch.jit.trace(net, torch.rand(2, 4)).save(str(tmp_path / "net.pt"))
     member = {"name": "net", "model": {"uri": (tmp_path / "net.pt").as_uri(), "format": "TorchScript"}}
@@ -239,7 +235,7 @@ def _elsewhere(member: dict[str, Any]) -> dict[str, Any]:
     return {**member, "model": {"uri": "file:///nowhere.onnx", "format": "ONNX"}}
 
 
-def test_on_its_way_out_it_answers_and_closes_each_connection(serve: Serve, config: dict[str, Any]) -> None:
+def test_draining_server_responds_and_closes_connections(serve: Serve, config: dict[str, Any]) -> None:
     server = serve(config)
     connection = http.client.HTTPConnection(server.address(), timeout=30)
     tensor = {"name": "x", "datatype": "FP32", "shape": [1, 4], "data": [1.0, 1.0, 1.0, 1.0]}

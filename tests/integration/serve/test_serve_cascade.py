@@ -1,4 +1,4 @@
-"""A cascade through the whole runtime: the same classes for less work, whoever dies meanwhile."""
+"""A cascade in the full runtime gives the same classes with less work, even when processes die."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from ensemble_operator.cli.client.server import cascade_counts, discover_model
 
 MEMBERS, COLUMNS, CLASSES = 5, 6, 4
 FOLDS = [["m0", "m1", "m4"]]
-"""The members of the first stage, computed as one."""
+"""The first stage's members as a fused group."""
 ROWS = np.random.default_rng(3).normal(size=(64, COLUMNS)).astype(np.float32)
 
 
@@ -75,7 +75,7 @@ def computed(server: Any) -> float:
 
 
 @pytest.mark.parametrize("folds", [[], FOLDS], ids=["apart", "as-one"])
-def test_rows_get_the_class_of_the_whole_ensemble_for_less_work(
+def test_cascade_gives_full_ensemble_class_with_less_work(
     serve: Callable[..., Any], cascade: dict[str, Any], folds: list[list[str]]
 ) -> None:
     server = serve(cascade | {"folds": folds})
@@ -114,10 +114,10 @@ def test_rows_get_the_class_of_the_whole_ensemble_for_less_work(
         ("PerCell", "combiner", FOLDS),
     ],
 )
-def test_a_process_that_dies_changes_no_answer(
+def test_process_death_changes_no_output(
     serve: Callable[..., Any], cascade: dict[str, Any], hosting: str, role: str, folds: list[list[str]]
 ) -> None:
-    """Nor does one that dies during an audit."""
+    """This includes a death during an audit."""
     cascade["folds"] = folds
     cascade["combination"]["cascade"]["audit"] = 0.5
     cascade["serving"] = {"hosting": hosting}
@@ -142,7 +142,7 @@ def test_a_process_that_dies_changes_no_answer(
     client.close()
 
 
-def test_what_came_to_each_stage_is_told(serve: Callable[..., Any], cascade: dict[str, Any]) -> None:
+def test_stage_row_counts_are_reported(serve: Callable[..., Any], cascade: dict[str, Any]) -> None:
     cascade["combination"]["cascade"]["reached"] = [1, 0.5, 0.25]
     server = serve(cascade)
     client = server.client()
@@ -168,7 +168,7 @@ def test_what_came_to_each_stage_is_told(serve: Callable[..., Any], cascade: dic
     ("certainty", "thresholds", "folds"),
     [("Margin", [0.5, 0.4], []), ("Entropy", [0.5, 0.6], [["m2", "m4"]]), ("Votes", [0.9, 0.6], [["m2", "m4"]])],
 )
-def test_rows_stop_by_thresholds_and_audits_tell_how_many_answers_agree(
+def test_thresholds_exit_rows_and_audits_report_agreement(
     serve: Callable[..., Any],
     cascade: dict[str, Any],
     certainty: str,
@@ -190,7 +190,7 @@ def test_rows_stop_by_thresholds_and_audits_tell_how_many_answers_agree(
 
     server.until(lambda: counted("audited_rows_total") == len(ROWS))
     assert counted("agreeing_rows_total") == (answers == expected).sum()
-    assert computed(server) - begun == MEMBERS * len(ROWS)  # nobody saw a row twice
+    assert computed(server) - begun == MEMBERS * len(ROWS)  # no member processed a row twice
     first, second, third = (rows - len(ROWS) for rows in server.metric("ensemble_cascade_stage_rows_total").values())
     assert len(ROWS) == first > second > third
     for row, right in zip(ROWS[:8], answers[:8], strict=True):
@@ -199,10 +199,8 @@ def test_rows_stop_by_thresholds_and_audits_tell_how_many_answers_agree(
     client.close()
 
 
-def test_under_load_less_is_enough_before_anybody_is_refused(
-    serve: Callable[..., Any], cascade: dict[str, Any]
-) -> None:
-    """There is room for two requests of eight."""
+def test_thresholds_relax_under_load_before_rejecting(serve: Callable[..., Any], cascade: dict[str, Any]) -> None:
+    """The capacity is two requests of eight rows."""
     stages, eased = [["m4"], ["m1"]], {"agreement": 0.6, "thresholds": [0, 0]}
     cascade["combination"]["cascade"] = {"sameAnswer": "Always", "stages": stages, "underLoad": eased}
     cascade["serving"] = {"queueRequests": 2}
@@ -221,8 +219,8 @@ def test_under_load_less_is_enough_before_anybody_is_refused(
     assert told(0) == {None}
 
 
-def test_a_quorum_answers_while_a_member_hangs(serve: Callable[..., Any], cascade: dict[str, Any]) -> None:
-    """With the class of all others; once it is back, rows are decided by the first stage again."""
+def test_quorum_responds_while_member_hangs(serve: Callable[..., Any], cascade: dict[str, Any]) -> None:
+    """The class comes from the other members; once the member is back, the first stage decides rows again."""
     cascade["serving"] = {"hosting": "Isolated", "quorum": {"minMembers": 4, "deadlineMs": 200}}
     server = serve(cascade)
     client = server.client()

@@ -1,4 +1,4 @@
-"""The configurations that pods are given, served by real processes: slots, models in place, shards and their token."""
+"""Real processes serve the configurations that the operator generates for pods, including shards and their token."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NAMES = ("one", "two", "three")
 
 
 def pod_configs(weights: Weights, nodes: tuple[str, str, str]) -> list[dict[str, Any]]:
-    """What the pods of a copy are given, the head's first; each member is on its node."""
+    """Return the configurations of a replica's pods, head first; each member is on its own node."""
     paths = [*weights, next(iter(weights))]
     digests = {name: hashlib.sha256(path.read_bytes()).hexdigest() for name, path in zip(NAMES, paths, strict=True)}
     ensemble = make_ensemble(
@@ -38,7 +38,7 @@ def pod_configs(weights: Weights, nodes: tuple[str, str, str]) -> list[dict[str,
 
 
 def on_this_machine(configs: list[dict[str, Any]], token: Path) -> list[dict[str, Any]]:
-    """The same with ports and a token file of this machine in place of the cluster's."""
+    """Replace the cluster's ports and token file with local ones."""
     ports = [_free_port() for _ in configs]
     urls = [remote["url"] for remote in configs[0].get("remotes", ())]
     found = []
@@ -61,13 +61,13 @@ def expected(weights: Weights, rows: NDArray[np.float32]) -> NDArray[np.float32]
     return mean
 
 
-def test_a_pod_serves_its_plan(serve: Serve, weights: Weights, tmp_path: Path) -> None:
+def test_pod_serves_its_plan(serve: Serve, weights: Weights, tmp_path: Path) -> None:
     (config,) = on_this_machine(pod_configs(weights, ("a", "a", "a")), tmp_path / "token")
     rows = np.random.default_rng(1).random((5, 4), "f4")
     np.testing.assert_allclose(serve(config).infer(rows), expected(weights, rows), rtol=1e-5)
 
 
-def test_a_copy_on_two_nodes_answers_as_one(serve: Serve, weights: Weights, tmp_path: Path) -> None:
+def test_replica_on_two_nodes_serves_as_one(serve: Serve, weights: Weights, tmp_path: Path) -> None:
     (tmp_path / "token").write_text("a-token-that-the-shards-share")
     head, shard = on_this_machine(pod_configs(weights, ("a", "b", "b")), tmp_path / "token")
     assert [member["name"] for member in shard["members"]] == ["one"]

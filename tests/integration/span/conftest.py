@@ -1,4 +1,4 @@
-"""Ensembles that span two runtimes on this machine: a head and a shard, each started as a cluster starts it."""
+"""Fixtures for ensembles that span two local runtimes, a head and a shard, each started as in a cluster."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def free_port() -> int:
 
 @dataclass
 class Runtime:
-    """A runtime of the command line; its process is the supervisor."""
+    """A runtime started from the command line; its process is the supervisor."""
 
     config: dict[str, Any]
     file: Path
@@ -58,7 +58,7 @@ class Runtime:
         return self.file.with_suffix(".log").read_text()
 
     def start(self) -> None:
-        """Start it, perhaps again, on the same port."""
+        """Start or restart the runtime on its port."""
         self.file.write_text(json.dumps(self.config))
         cache = self.file.parent / "cache"
         command = [sys.executable, "-m", "ensemble_runtime", "serve", str(self.file), "--cache", str(cache)]
@@ -66,7 +66,7 @@ class Runtime:
             self.process = subprocess.Popen(command, stderr=log, start_new_session=True)
 
     def get(self, path: str) -> tuple[int, str]:
-        """Status and body; 0 without an answer."""
+        """Return the status and body; status 0 if there is no response."""
         try:
             with urllib.request.urlopen(f"http://127.0.0.1:{self.port}{path}", timeout=PATIENCE) as answer:
                 return answer.status, answer.read().decode()
@@ -83,7 +83,7 @@ class Runtime:
             time.sleep(0.02)
 
     def ready(self) -> Runtime:
-        """Itself, as soon as it is ready."""
+        """Wait until the runtime is ready, and return it."""
         self.until(lambda: self.get("/v2/health/ready")[0] == 200 or self._dead())
         return self
 
@@ -94,7 +94,7 @@ class Runtime:
     def post(
         self, path: str, rows: NDArray[np.float32], headers: dict[str, str], **fields: Any
     ) -> tuple[int, bytes, int]:
-        """A binary request of input x: status, body, and how much of it is JSON."""
+        """Send input x in binary; return the status, the body and the length of its JSON part."""
         head = json.dumps(
             {
                 "inputs": [
@@ -122,7 +122,7 @@ class Runtime:
             return error.code, body, len(body)
 
     def infer(self, rows: NDArray[np.float32], **fields: Any) -> tuple[int, dict[str, Any], dict[str, NDArray[Any]]]:
-        """A request to the ensemble: status, JSON, and the tensors of the answer by name."""
+        """Send a request to the ensemble; return the status, the JSON and the output tensors by name."""
         fields.setdefault("parameters", {}).setdefault("binary_data_output", True)
         status, body, size = self.post("/v2/models/ensemble/infer", rows, {}, **fields)
         document, offset, tensors = json.loads(body[:size]), size, {}
@@ -133,7 +133,7 @@ class Runtime:
         return status, document, tensors
 
     def infer_json(self, rows: NDArray[np.float32]) -> NDArray[np.float32]:
-        """The same in JSON both ways."""
+        """Like the binary request, with JSON in both directions."""
         tensor = {"name": "x", "shape": list(rows.shape), "datatype": "FP32", "data": rows.ravel().tolist()}
         request = urllib.request.Request(
             f"http://127.0.0.1:{self.port}/v2/models/ensemble/infer", json.dumps({"inputs": [tensor]}).encode()
@@ -155,9 +155,9 @@ class Runtime:
         raise AssertionError(f"no process is {role}")
 
     def kill(self) -> None:
-        """kill -9 of all its processes at once, as when a pod or a node is lost."""
+        """Kill all its processes at once, as when a pod or node is lost."""
         for process in self.processes():
-            with contextlib.suppress(psutil.NoSuchProcess):  # when one is lost, others end by themselves
+            with contextlib.suppress(psutil.NoSuchProcess):  # others exit by themselves when one is killed
                 process.send_signal(signal.SIGKILL)
         self.process.wait()
         self.until(lambda: not self.processes())
@@ -186,17 +186,19 @@ def _starter(folder: Path) -> Iterator[Start]:
     yield start
     for runtime in started:
         runtime.kill()
+    for runtime in started:  # each lost wake-up is logged as it is counted
+        assert "process ended" in runtime.log or "lost wake-up" not in runtime.log, runtime.log[-6000:]
 
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
-    """start(config): a runtime that may not be ready yet; killed at the end."""
+    """start(config) starts a runtime without waiting for it, and kills it after the test."""
     yield from _starter(tmp_path)
 
 
 @pytest.fixture(scope="session")
 def start_once(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Start]:
-    """The same, killed after all tests."""
+    """Like `start`, for runtimes that are shared between tests."""
     yield from _starter(tmp_path_factory.mktemp("shared"))
 
 
@@ -213,7 +215,7 @@ class Models:
         return (self.folder / f"{name}.onnx").as_uri()
 
     def outputs(self, name: str, rows: NDArray[np.float32]) -> NDArray[np.float64]:
-        """Class probabilities, worked out here."""
+        """Return the reference class probabilities."""
         logits = rows.astype("f8") @ self.matrices[name].astype("f8")
         powers = np.exp(logits - logits.max(axis=1, keepdims=True))
         return powers / powers.sum(axis=1, keepdims=True)
@@ -221,7 +223,7 @@ class Models:
 
 @pytest.fixture(scope="session")
 def models(tmp_path_factory: pytest.TempPathFactory) -> Models:
-    """m0 to m3; `rooted` is m3, but NaN where the first column is negative; `endless` never answers."""
+    """Write m0 to m3, `rooted` (m3, but NaN if the first column is negative) and `endless` (never returns)."""
     folder, random = tmp_path_factory.mktemp("onnx"), np.random.default_rng(0)
     names = (*HEAD_MEMBERS, *SHARD_MEMBERS)
     matrices = {name: random.normal(size=(COLUMNS, CLASSES)).astype("f4") for name in names}
@@ -281,14 +283,14 @@ class Configs:
     token_file: Path
 
     def shard(self, files: dict[str, str] | None = None, **changes: Any) -> dict[str, Any]:
-        """Has m2 and m3."""
+        """Return the shard's configuration, with m2 and m3."""
         return self._runtime(SHARD_MEMBERS, SHARD_MEMBERS, files or {}) | {
             "shard": {"tokenFile": str(self.token_file)},
             **changes,
         }
 
     def head(self, shard_port: int, **changes: Any) -> dict[str, Any]:
-        """Has m0 and m1, and reaches the others at a port of this machine."""
+        """Return the head's configuration, with m0, m1 and a shard on a local port."""
         config = self._runtime((*HEAD_MEMBERS, *SHARD_MEMBERS), HEAD_MEMBERS, {})
         remote = {"name": "far", "url": f"http://127.0.0.1:{shard_port}", "tokenFile": str(self.token_file)}
         cells = [{"device": "far", "member": name, "batchSize": 8} for name in SHARD_MEMBERS]
@@ -324,5 +326,5 @@ def configs(models: Models, token_file: Path) -> Configs:
 
 @pytest.fixture(scope="session")
 def shard(start_once: Start, configs: Configs) -> Runtime:
-    """A shard for those that do it no harm."""
+    """A shared shard for tests that inject no faults into it."""
     return start_once(configs.shard()).ready()

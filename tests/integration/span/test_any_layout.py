@@ -1,8 +1,8 @@
-"""However an ensemble is laid out, its answer is its rule over the members that answered.
+"""In any layout, an ensemble's output is its rule applied to the members that succeeded.
 
-Ensembles are drawn by a seed: rule, folds, shards, quorum, shadow, cascade, gateways and shapes in any combination.
-Each member puts out NaN for a row whose number in its own column is negative, so a request says who fails on it. The
-combiner and a cell are killed on the way.
+A seed selects the rule, fused groups, shards, quorum, shadow, cascade, gateways and shapes. Each member returns NaN for
+a row that is negative in the member's own column, so a request selects the members that fail. The combiner and a cell
+are killed during the test.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ Document = dict[str, Any]
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_the_answer_is_the_rule_over_those_that_answered(seed: int, start: Any, configs: Any, tmp_path: Path) -> None:
+def test_output_is_rule_over_successful_members(seed: int, start: Any, configs: Any, tmp_path: Path) -> None:
     draw = random.Random(seed)
     ensemble = drawn(draw, tmp_path)
     runtimes = [runtime.ready() for runtime in [start(config) for config in laid_out(draw, ensemble, configs)]]
@@ -43,7 +43,7 @@ def test_the_answer_is_the_rule_over_those_that_answered(seed: int, start: Any, 
 
 
 def drawn(draw: random.Random, folder: Path) -> Document:
-    """An ensemble without cells; its `folds` are all groups of members, also those of one."""
+    """Return an ensemble without cells; its `folds` list all groups, including those with one member."""
     names, rule = list(MATRICES)[: draw.randint(2, MOST)], draw.choice(RULES)
     staged = rule in STAGED and draw.random() < 0.5
     variable, shadow = (not staged and draw.random() < 0.25 for _ in range(2))
@@ -110,7 +110,7 @@ def model(folder: Path, name: str, *, variable: bool, logits: bool) -> Document:
 
 
 def laid_out(draw: random.Random, ensemble: Document, configs: Any) -> list[Document]:
-    """The configurations of up to two shards, and of their head: each group is at one place or at two."""
+    """Return the configurations of up to two shards and their head; each group runs in one or two of them."""
     far = ["far", "further"][: draw.randint(0, 2)]
     cells = [
         {"device": place, "member": name, "batchSize": size}
@@ -137,11 +137,11 @@ def laid_out(draw: random.Random, ensemble: Document, configs: Any) -> list[Docu
 
 
 def ask(head: Any, ensemble: Document, seed: int) -> None:
-    """Draw a request, and check its answer."""
+    """Send a random request and check the response."""
     draw, combination = random.Random(seed), ensemble["combination"]
     shape = [draw.randint(1, 3) if size == -1 else size for size in ensemble["inputs"][0]["shape"]]
     rows = np.random.default_rng(seed).uniform(0.1, 2, (draw.choice([1, 1, 2, 7, 40]), *shape)).astype("f4")
-    # Not at first: for a while after a failure a cascade asks all members at once.
+    # Not at first, because a cascade bypasses its stages for a while after a failure.
     failures = draw.choice([0, 0, 1, 1, 2]) if seed % 1000 > 30 + 30 * ("cascade" in combination) else 0
     failing = draw.sample([member["name"] for member in ensemble["members"]], failures)
     for name in failing:
@@ -161,7 +161,7 @@ def ask(head: Any, ensemble: Document, seed: int) -> None:
         assert any(name in document["error"] for name in failing), document
         assert not any(name in document["error"] for name in sound), document
         return
-    if in_stages:  # a row may have left before a member failed, or without meeting it
+    if in_stages:  # a row may exit before it reaches the failing member
         possible = [
             by_rule(combination["rule"], some, rows)
             for names in accumulate(combination["cascade"]["stages"])

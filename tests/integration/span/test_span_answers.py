@@ -1,4 +1,4 @@
-"""What an ensemble over two runtimes answers: what it would answer in one."""
+"""An ensemble that spans two runtimes gives the same outputs as in one."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def combined(rule: str, models: Any, values: NDArray[np.float32]) -> NDArray[np.
 
 
 @pytest.mark.parametrize("rule", [rule.value for rule in Rule if rule is not Rule.STACKING])
-def test_every_rule_gives_what_one_runtime_gives(rule: str, start: Any, configs: Any, models: Any, shard: Any) -> None:
+def test_every_rule_matches_single_runtime(rule: str, start: Any, configs: Any, models: Any, shard: Any) -> None:
     head = start(configs.head(shard.port, combination={"rule": rule})).ready()
     for count in (1, 5, 30):  # one row, a batch, more than the cells' batch sizes
         values = rows(count)
@@ -43,7 +43,7 @@ def test_every_rule_gives_what_one_runtime_gives(rule: str, start: Any, configs:
         np.testing.assert_allclose(head.infer_json(values), tensors["y"], rtol=1e-6)
 
 
-def test_a_cascade_goes_on_in_the_other_runtime(start: Any, configs: Any, models: Any, shard: Any) -> None:
+def test_cascade_continues_in_shard(start: Any, configs: Any, models: Any, shard: Any) -> None:
     """Its first stage spans both."""
     cascade = {"sameAnswer": "Always", "stages": [["m0", "m2"], ["m1"], ["m3"]]}
     combination = {"rule": "HardVote", "cascade": cascade}
@@ -56,7 +56,7 @@ def test_a_cascade_goes_on_in_the_other_runtime(start: Any, configs: Any, models
         assert (tensors["y"].argmax(axis=-1) == whole[:count].argmax(axis=-1)).all()
 
 
-def test_a_stacking_model_reads_members_of_both_runtimes(start: Any, configs: Any, models: Any, shard: Any) -> None:
+def test_stacking_model_reads_members_of_both_runtimes(start: Any, configs: Any, models: Any, shard: Any) -> None:
     stacking = {"rule": "Stacking", "model": {"uri": models.uri("stacked"), "format": "ONNX"}}
     head = start(configs.head(shard.port, combination=stacking)).ready()
     values = rows(5)
@@ -66,7 +66,7 @@ def test_a_stacking_model_reads_members_of_both_runtimes(start: Any, configs: An
     np.testing.assert_allclose(tensors["y"], features @ models.stacking, rtol=1e-5, atol=1e-6)
 
 
-def test_members_and_disagreement_can_be_asked_for(start: Any, configs: Any, models: Any, shard: Any) -> None:
+def test_member_outputs_and_disagreement_can_be_requested(start: Any, configs: Any, models: Any, shard: Any) -> None:
     head = start(configs.head(shard.port)).ready()
     values = rows(3)
     _, _, tensors = head.infer(values, parameters={"return_members": True, "disagreement": True})
@@ -77,7 +77,7 @@ def test_members_and_disagreement_can_be_asked_for(start: Any, configs: Any, mod
     assert (tensors["disagreement.variance"] > 0).all()
 
 
-def test_a_sum_travels_back_unless_members_are_asked_for(start: Any, configs: Any, shard: Any) -> None:
+def test_shard_returns_sum_unless_member_outputs_are_requested(start: Any, configs: Any, shard: Any) -> None:
     head = start(configs.head(shard.port)).ready()
 
     def received(**fields: Any) -> float:
@@ -106,11 +106,11 @@ def test_requests_in_parallel_are_not_mixed_up(start: Any, configs: Any, models:
     (requests,) = head.metric("ensemble_remote_requests_total").values()
     rows_computed = head.metric("ensemble_cell_rows_total")
     assert requests > 0
-    assert len(rows_computed) == 4  # one a member and device, however many connections there are
+    assert len(rows_computed) == 4  # one per member and device, whatever the number of connections
     assert len(set(rows_computed.values())) == 1
 
 
-def test_a_member_on_both_runtimes_shares_its_work(start: Any, configs: Any, models: Any, shard: Any) -> None:
+def test_member_on_both_runtimes_shares_its_work(start: Any, configs: Any, models: Any, shard: Any) -> None:
     config = configs.head(shard.port)
     config["cells"].append({"device": "cpu", "member": "m2", "batchSize": 4})
     head = start(config).ready()
@@ -121,7 +121,7 @@ def test_a_member_on_both_runtimes_shares_its_work(start: Any, configs: Any, mod
         np.testing.assert_allclose(tensors["y"], combined("Mean", models, values), rtol=1e-5, atol=1e-6)
 
 
-def test_a_bad_row_fails_its_own_request_only(start: Any, configs: Any, models: Any) -> None:
+def test_bad_row_fails_its_own_request_only(start: Any, configs: Any, models: Any) -> None:
     shard = start(configs.shard(files={"m3": "rooted"})).ready()
     head = start(configs.head(shard.port)).ready()
 
@@ -144,10 +144,10 @@ def test_a_bad_row_fails_its_own_request_only(start: Any, configs: Any, models: 
 
 
 @pytest.mark.parametrize(("rule", "rooted"), [("Mean", "m3"), ("Maximum", "m2")])
-def test_a_member_that_fails_on_one_batch_of_a_request_is_left_out_of_all(
+def test_member_failing_on_one_batch_is_excluded_from_whole_request(
     rule: str, rooted: str, start: Any, configs: Any, models: Any
 ) -> None:
-    """What its shard has added up for the other batches has it in it."""
+    """The shard's partial sums of the other batches include that member."""
     shard = start(configs.shard(files={rooted: "rooted"})).ready()
     serving = {"quorum": {"minMembers": 3, "deadlineMs": 60_000}, "timeoutMs": 90_000}
     head = start(configs.head(shard.port, combination={"rule": rule, "predictions": "Values"}, serving=serving)).ready()
@@ -160,7 +160,7 @@ def test_a_member_that_fails_on_one_batch_of_a_request_is_left_out_of_all(
     np.testing.assert_allclose(tensors["y"], expected, rtol=1e-5, atol=1e-6)
 
 
-def test_a_shadow_far_away_is_scored_and_not_combined(start: Any, configs: Any, models: Any, shard: Any) -> None:
+def test_remote_shadow_is_scored_but_not_combined(start: Any, configs: Any, models: Any, shard: Any) -> None:
     config = configs.head(shard.port)
     config["members"][3]["shadow"] = True
     head = start(config).ready()

@@ -1,4 +1,4 @@
-"""What becomes of requests when the other runtime is lost, slow to come, or a stranger asks."""
+"""Requests when a shard is lost or starts late, and when a caller is not authenticated."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ROWS = np.random.default_rng(3).normal(size=(2, 4)).astype("f4")
 
 @contextmanager
 def load(head: Any, connections: int = 4) -> Iterator[list[tuple[float, int, dict[str, Any]]]]:
-    """Ask all the time; yields the answers so far: when, status, document."""
+    """Send requests continuously; yield a growing list of (time, status, document)."""
     answers: list[tuple[float, int, dict[str, Any]]] = []
     stop = threading.Event()
 
@@ -41,12 +41,12 @@ def load(head: Any, connections: int = 4) -> Iterator[list[tuple[float, int, dic
 
 
 def wait_for_more(head: Any, answers: list[Any], wanted: int = 20, status: int = 200) -> None:
-    """Until so many more answers with a status have come."""
+    """Wait for a number of further responses with a status."""
     begin = len(answers)
     head.until(lambda: sum(code == status for _, code, _ in answers[begin:]) >= wanted)
 
 
-def test_a_lost_shard_is_named_and_comes_back_by_itself(start: Any, configs: Any) -> None:
+def test_lost_shard_is_named_and_reconnected(start: Any, configs: Any) -> None:
     shard = start(configs.shard()).ready()
     head = start(configs.head(shard.port)).ready()
     with load(head) as answers:
@@ -70,7 +70,7 @@ def test_a_lost_shard_is_named_and_comes_back_by_itself(start: Any, configs: Any
     assert set(codes[:first]) == {200} and set(codes[last + 1 :]) == {200}
 
 
-def test_a_quorum_answers_without_a_lost_shard(start: Any, configs: Any, models: Any) -> None:
+def test_quorum_responds_without_lost_shard(start: Any, configs: Any, models: Any) -> None:
     shard = start(configs.shard()).ready()
     quorum = {"minMembers": 2, "deadlineMs": 60_000}
     serving = {"quorum": quorum, "timeoutMs": 90_000, "hosting": "PerDevice"}
@@ -89,8 +89,8 @@ def test_a_quorum_answers_without_a_lost_shard(start: Any, configs: Any, models:
     assert head.get("/v2/health/ready")[0] == 200  # two members are enough
 
 
-def test_so_does_that_of_a_cascade(start: Any, configs: Any, models: Any) -> None:
-    """Of which each stage has members in the lost shard."""
+def test_cascade_quorum_responds_without_lost_shard(start: Any, configs: Any, models: Any) -> None:
+    """Each stage has members in the lost shard."""
     shard = start(configs.shard()).ready()
     cascade = {"sameAnswer": "Always", "stages": [["m0", "m2"], ["m1"], ["m3"]]}
     serving = {"quorum": {"minMembers": 2, "deadlineMs": 60_000}, "timeoutMs": 90_000}
@@ -110,7 +110,7 @@ def test_so_does_that_of_a_cascade(start: Any, configs: Any, models: Any) -> Non
 
 
 @pytest.mark.parametrize("role", ["gateway", "m2@cpu", "combiner"])
-def test_a_process_of_the_shard_that_dies_fails_nothing(role: str, start: Any, configs: Any) -> None:
+def test_shard_process_death_fails_no_request(role: str, start: Any, configs: Any) -> None:
     shard = start(configs.shard()).ready()
     head = start(configs.head(shard.port)).ready()
     with load(head) as answers:
@@ -120,7 +120,7 @@ def test_a_process_of_the_shard_that_dies_fails_nothing(role: str, start: Any, c
     assert {status for _, status, _ in answers} == {200}
 
 
-def test_the_remote_process_of_the_head_can_die(start: Any, configs: Any) -> None:
+def test_head_survives_death_of_remote_process(start: Any, configs: Any) -> None:
     shard = start(configs.shard()).ready()
     head = start(configs.head(shard.port)).ready()
     with load(head) as answers:
@@ -131,7 +131,7 @@ def test_the_remote_process_of_the_head_can_die(start: Any, configs: Any) -> Non
     assert max(head.metric("ensemble_cell_restarts_total").values()) == 1
 
 
-def test_a_head_waits_for_its_shard_and_says_so(start: Any, configs: Any) -> None:
+def test_head_reports_waiting_for_shard(start: Any, configs: Any) -> None:
     config = configs.shard()
     head = start(configs.head(config["listen"]["port"]))
     head.until(lambda: "shard 'far'" in head.get("/v2/health/ready")[1])
@@ -144,7 +144,7 @@ def test_a_head_waits_for_its_shard_and_says_so(start: Any, configs: Any) -> Non
     assert head.infer(ROWS)[0] == 200
 
 
-def test_a_head_whose_shard_never_comes_ends_with_its_name(start: Any, configs: Any) -> None:
+def test_head_exits_naming_shard_that_never_starts(start: Any, configs: Any) -> None:
     head = start(configs.head(1, serving={"startupTimeoutMs": 3000}))
     assert head.process.wait(60) == 73
     assert "shard 'far' at http://127.0.0.1:1: Connection refused" in head.log
@@ -157,8 +157,8 @@ def still_loading(start: Any, config: dict[str, Any]) -> Any:
     return runtime
 
 
-def test_a_quorum_is_not_ready_while_a_member_may_still_end_the_start(start: Any, configs: Any) -> None:
-    """Or the pods that served before would be gone by then."""
+def test_quorum_is_not_ready_while_member_can_still_fail_startup(start: Any, configs: Any) -> None:
+    """Otherwise the previous pods would be gone when the start fails."""
     serving = {"hosting": "PerCell", "quorum": {"minMembers": 1, "deadlineMs": 100}}
     runtime = still_loading(start, configs.shard({"m3": "endless"}, shard=None, serving=serving))
     status, body = runtime.get("/v2/health/ready")
@@ -168,26 +168,24 @@ def test_a_quorum_is_not_ready_while_a_member_may_still_end_the_start(start: Any
     assert runtime.process.wait(60) == 73
 
 
-def test_a_head_with_a_quorum_waits_for_a_shard_that_starts_but_not_for_one_that_is_away(
-    start: Any, configs: Any
-) -> None:
+def test_quorum_head_waits_for_starting_shard_but_not_absent_one(start: Any, configs: Any) -> None:
     shard = still_loading(start, configs.shard({"m3": "endless"}, serving={"hosting": "PerCell"}))
     os.kill(shard.pid("m3@cpu"), signal.SIGSTOP)  # spares a core
     serving = {"quorum": {"minMembers": 2, "deadlineMs": 60_000}, "timeoutMs": 90_000}
     head = start(configs.head(shard.port, serving=serving))
     head.until(lambda: "still starting m2, m3 (shard 'far'" in head.get("/v2/health/ready")[1])
-    time.sleep(11)  # longer than an absent one is waited for
+    time.sleep(11)  # longer than the grace period for an absent shard
     assert head.get("/v2/health/ready")[0] == 503
 
     shard.kill()
     assert head.ready().infer(ROWS)[1]["parameters"]["members_used"] == "m0,m1"
-    os.kill(head.pid("m0@cpu"), signal.SIGKILL)  # its start is over: what dies is replaced
+    os.kill(head.pid("m0@cpu"), signal.SIGKILL)  # startup is over, so dead processes are restarted
     assert head.infer(ROWS)[0] == 200
     start(configs.shard(listen={"port": shard.port}))
     head.until(lambda: "parameters" not in head.infer(ROWS)[1])
 
 
-def test_strangers_are_refused(shard: Any) -> None:
+def test_shard_rejects_unauthenticated_requests(shard: Any) -> None:
     target, outputs = "/v2/ensemble/shard/infer", [{"name": "y@m2", "parameters": {"binary_data": True}}]
     for headers in ({}, {"Authorization": "Bearer wrong"}, {"Authorization": "correct-horse"}):
         status, body, _ = shard.post(target, ROWS, headers, outputs=outputs)
@@ -195,18 +193,16 @@ def test_strangers_are_refused(shard: Any) -> None:
         assert b"correct-horse" not in body
     known = {"Authorization": "Bearer correct-horse"}
     assert shard.post(target, ROWS, known, outputs=outputs)[0] == 200
-    # Over the slow lane as well, which an expectation leads to.
+    # Also through aiohttp, which handles requests with an Expect header.
     assert shard.post(target, ROWS, known | {"Accept-Encoding": "gzip"}, outputs=outputs)[0] == 200
-    # The public way is closed, with the token or without.
+    # The public endpoint is closed, with or without the token.
     for headers in ({}, known):
         status, body, _ = shard.post("/v2/models/ensemble/infer", ROWS, headers)
         assert status == 403 and b"ask its head" in body
     assert "correct-horse" not in shard.log
 
 
-def test_a_head_with_another_token_is_refused_and_never_says_the_token(
-    start: Any, configs: Any, shard: Any, tmp_path: Any
-) -> None:
+def test_wrong_token_is_rejected_and_never_logged(start: Any, configs: Any, shard: Any, tmp_path: Any) -> None:
     other = tmp_path / "other"
     other.write_text("battery-staple")
     config = configs.head(shard.port)
@@ -218,7 +214,7 @@ def test_a_head_with_another_token_is_refused_and_never_says_the_token(
 
 
 @pytest.mark.parametrize(("content", "complaint"), [(None, "cannot read"), ("", "no token"), ("two words", "no token")])
-def test_without_a_token_nothing_starts(
+def test_startup_fails_without_token(
     content: str | None, complaint: str, start: Any, configs: Any, tmp_path: Any
 ) -> None:
     file = tmp_path / "token"
@@ -229,7 +225,7 @@ def test_without_a_token_nothing_starts(
     assert complaint in shard.log
 
 
-def test_a_shard_that_hangs_is_given_up_after_the_timeout(start: Any, configs: Any) -> None:
+def test_hung_shard_fails_after_timeout(start: Any, configs: Any) -> None:
     shard = start(configs.shard()).ready()
     head = start(configs.head(shard.port, serving={"timeoutMs": 1500})).ready()
     assert head.infer(ROWS)[0] == 200
@@ -241,8 +237,8 @@ def test_a_shard_that_hangs_is_given_up_after_the_timeout(start: Any, configs: A
     head.until(lambda: head.infer(ROWS)[0] == 200)
 
 
-def test_what_a_full_shard_has_no_room_for_waits_there(start: Any, configs: Any) -> None:
-    """More connections than it has room for requests."""
+def test_requests_beyond_shard_capacity_wait(start: Any, configs: Any) -> None:
+    """The head has more connections than the shard has request slots."""
     shard = start(configs.shard(serving={"queueRequests": 1, "hosting": "PerDevice"})).ready()
     config = configs.head(shard.port)
     config["remotes"][0]["connections"] = 4
@@ -255,10 +251,12 @@ def test_what_a_full_shard_has_no_room_for_waits_there(start: Any, configs: Any)
     assert not any(refused.values())
 
 
-def test_a_head_whose_gateway_dies_serves_again(start: Any, configs: Any) -> None:
+def test_head_recovers_from_gateway_death(start: Any, configs: Any) -> None:
     shard = start(configs.shard()).ready()
     head = start(configs.head(shard.port)).ready()
     assert head.infer(ROWS)[0] == 200
     os.kill(head.pid("gateway"), signal.SIGKILL)
     head.until(lambda: head.get("/v2/health/ready")[0] == 200 and head.infer(ROWS)[0] == 200)
-    head.until(lambda: len(head.processes()) == 7)  # supervisor, gateway, combiner, forge and its spare, cells, shard's
+    head.until(
+        lambda: len(head.processes()) == 7
+    )  # supervisor, gateway, combiner, fork server and spare, cells, remote

@@ -1,4 +1,4 @@
-"""Folds of an ensemble that spans two runtimes: each computes its own as one, and clients see members as ever."""
+"""Each of two runtimes fuses its own members, and clients still see individual members."""
 
 from __future__ import annotations
 
@@ -36,9 +36,7 @@ def laid_out(configs: Any, layout: str) -> tuple[dict[str, Any], dict[str, Any]]
 @pytest.mark.parametrize(
     "layout", ["one on each", "one of them on both", "all as one on both", "a head that knows of none"]
 )
-def test_they_answer_as_their_members_do_while_processes_die(
-    layout: str, start: Any, configs: Any, models: Any
-) -> None:
+def test_fused_outputs_match_members_while_processes_die(layout: str, start: Any, configs: Any, models: Any) -> None:
     shard, head = (start(config).ready() for config in laid_out(configs, layout))
 
     def ask(seed: int) -> None:
@@ -60,7 +58,7 @@ def test_they_answer_as_their_members_do_while_processes_die(
     assert min(shard.metric("ensemble_cell_rows_total").values()) > 10
 
 
-def test_each_has_its_own_errors_and_its_place_in_the_quorum(start: Any, configs: Any, models: Any) -> None:
+def test_fused_members_fail_and_count_for_quorum_individually(start: Any, configs: Any, models: Any) -> None:
     shard = start(configs.shard(files={"m3": "rooted"}, folds=[FAR])).ready()
     serving = {"quorum": {"minMembers": 2, "deadlineMs": 60_000}, "timeoutMs": 90_000}
     head = start(configs.head(shard.port, folds=[NEAR, FAR], serving=serving)).ready()

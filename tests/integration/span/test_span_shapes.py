@@ -1,4 +1,4 @@
-"""Members far away whose rows have no fixed shape, and questions that no head would ask."""
+"""Remote members with variable shapes, and invalid requests to a shard."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_rows_of_any_length_come_back_in_their_shape(start: Any, configs: Any, t
         list(pool.map(ask, range(60)))
 
 
-def test_a_class_that_logits_far_away_lack_has_no_probability(start: Any, configs: Any, tmp_path: Path) -> None:
+def test_class_masked_in_remote_logits_has_zero_probability(start: Any, configs: Any, tmp_path: Path) -> None:
     changes = {
         "inputs": [{"name": "x", "datatype": "FP32", "shape": [2]}],
         "outputs": [{"name": "y", "datatype": "FP32", "shape": [3], "classes": ["cat", "dog", "owl"]}],
@@ -87,7 +87,7 @@ def test_a_class_that_logits_far_away_lack_has_no_probability(start: Any, config
         ({"partial": 3}, "partial: "),
     ],
 )
-def test_a_shard_refuses_what_it_cannot_answer(fields: dict[str, Any], complaint: str, shard: Any) -> None:
+def test_shard_rejects_invalid_requests(fields: dict[str, Any], complaint: str, shard: Any) -> None:
     known = {"Authorization": "Bearer correct-horse"}
     status, body, _ = shard.post("/v2/ensemble/shard/infer", ROWS, known, **fields)
     assert status == 400

@@ -14,11 +14,11 @@ from onnx import TensorProto, helper
 
 WORDS = ("cat", "größe", "漢字", "dog")
 SAID = {"m0": "a b b a", "m1": "a b c b", "m2": "b c c b", "m3": "b c a a"}
-"""What each member answers to each word; m1 has twice the weight, m2 half, m3 none."""
+"""Each member's label for each word; m1 has twice the weight, m2 half, m3 none."""
 
 
 def labeller(path: Path, labels: list[str]) -> str:
-    """Puts out a label for each word, and how far a number of BF16 is from 1."""
+    """Outputs a label for each word, and the distance of a BF16 number from 1."""
     encoder = helper.make_node(
         "LabelEncoder", ["x"], ["label"], domain="ai.onnx.ml", keys_strings=WORDS, values_strings=labels,
         default_string="unknown",
@@ -46,7 +46,7 @@ def labeller(path: Path, labels: list[str]) -> str:
 
 
 @pytest.mark.parametrize("length", [1, -1])
-def test_members_far_away_vote_on_text(start: Any, configs: Any, tmp_path: Path, length: int) -> None:
+def test_remote_members_vote_on_text(start: Any, configs: Any, tmp_path: Path, length: int) -> None:
     changes = {
         "inputs": [
             {"name": "x", "datatype": "BYTES", "shape": [length], "maxLength": 8, "maxBytes": 32},

@@ -1,4 +1,4 @@
-"""Requests that belong to a trace: their spans, from the head and from shards."""
+"""Spans of traced requests, from the head and from shards."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PATH = "/v2/models/ensemble/infer"
 PARENT = "2" * 16
 ROOT = "infer ensemble"
 TREE = {ROOT, *(f"{ROOT}/{m}" for m in ("m0", "m1", "m2", "m3")), f"{ROOT}/m2/m2", f"{ROOT}/m3/m3"}
-"""A span of each member in the head, and below those of the shard's members what became of them there."""
+"""Check that the head has a span for each member, with the shard's spans below those of remote members."""
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +32,7 @@ def collector() -> Iterator[Collector]:
 
 @pytest.fixture(scope="module")
 def head(start_once: Any, configs: Any, collector: Collector) -> Any:
-    """A head that begins no trace by itself."""
+    """A head that starts no traces itself."""
     tracing = {"tracing": {"endpoint": collector.url, "share": 0}}
     shard = start_once(configs.shard(serving=tracing)).ready()
     serving = {"hosting": "PerDevice", "grpcPort": free_ports(1)[0], **tracing}
@@ -65,7 +65,7 @@ def check(spans: dict[str, Span]) -> None:
 
 
 @pytest.mark.parametrize("lane", ["fast", "aiohttp", "grpc"])
-def test_each_member_has_a_span_wherever_it_is(lane: str, head: Any, collector: Collector) -> None:
+def test_local_and_remote_members_have_spans(lane: str, head: Any, collector: Collector) -> None:
     trace = {"fast": "1", "aiohttp": "2", "grpc": "3"}[lane] * 32
     if lane == "grpc":
         ask_by_grpc(head, parent(trace))
@@ -86,16 +86,16 @@ def test_requests_of_one_batch_keep_their_traces(head: Any, collector: Collector
         assert set(collector.trace(trace, len(TREE))) == TREE
 
 
-def test_what_is_not_sampled_sends_nothing(head: Any, collector: Collector) -> None:
+def test_unsampled_request_exports_no_spans(head: Any, collector: Collector) -> None:
     before = {span.trace_id for span in collector.all()}
     head.post(PATH, ROWS, parent("4" * 32, sampled=False))
     head.post(PATH, ROWS, {})
     head.post(PATH, ROWS, parent("5" * 32))
-    collector.trace("5" * 32, len(TREE))  # what came before it would be here by now
+    collector.trace("5" * 32, len(TREE))  # earlier spans would have arrived by now
     assert {span.trace_id for span in collector.all()} - before == {"5" * 32}
 
 
-def test_a_member_that_fails_says_why(start: Any, configs: Any, collector: Collector) -> None:
+def test_failed_member_span_has_reason(start: Any, configs: Any, collector: Collector) -> None:
     tracing = {"tracing": {"endpoint": collector.url}, "quorum": {"minMembers": 1, "deadlineMs": 20_000}}
     config = configs.shard({"m3": "rooted"})
     del config["shard"]
@@ -106,7 +106,7 @@ def test_a_member_that_fails_says_why(start: Any, configs: Any, collector: Colle
     assert "NaN" in str(spans[f"{ROOT}/m3"].error) and spans[f"{ROOT}/m2"].error is None
 
 
-def test_context_goes_through_without_a_collector(start: Any, configs: Any, shard: Any) -> None:
+def test_context_is_propagated_without_collector(start: Any, configs: Any, shard: Any) -> None:
     with relayed(shard.port) as (port, heard):
         head = start(configs.head(port)).ready()
         assert head.post(PATH, ROWS, {})[0] == 200
@@ -117,7 +117,7 @@ def test_context_goes_through_without_a_collector(start: Any, configs: Any, shar
 
 @contextmanager
 def relayed(port: int) -> Iterator[tuple[int, bytearray]]:
-    """Another port for a server of this machine, and all that its clients say there."""
+    """A local TCP proxy that records everything its clients send."""
     heard, ports = bytearray(), queue.SimpleQueue[int]()
     loop, stop = asyncio.new_event_loop(), asyncio.Event()
 

@@ -1,4 +1,4 @@
-"""What a shadow predicts is compared with the answers that went out, and counted."""
+"""Agreement counters between members' predictions and the ensemble's output."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ MEMBERS = ["a", {"name": "shade", "shadow": True}]
 
 
 class Scene:
-    """One combined member and one shadow; requests stand in the arena as they do when they are answered."""
+    """One combined member and one shadow, with requests written to the arena as if they had completed."""
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
         self._tensors = TensorViews(arena)
-        self.shadows = AgreementTracker(arena, self._tensors, of_shadows=True)
+        self.shadows = AgreementTracker(arena, self._tensors, shadows=True)
 
     def answer(self, answer: list[Any], shade: list[Any], status: int = ARRIVED) -> None:
         rows = slice(3, 3 + len(answer))
@@ -61,20 +61,20 @@ def test_rows_of_the_same_class_agree(play: Callable[..., Scene]) -> None:
     assert scene.shadows.read() == (Agreement("shade", 3, agreeing=2.0, distance_sum=None),)
 
 
-def test_of_a_row_of_several_classes_their_share_agrees(play: Callable[..., Scene]) -> None:
+def test_row_with_several_positions_agrees_fractionally(play: Callable[..., Scene]) -> None:
     scene = play("Logits", [2, 2])
     scene.answer([[[0.1, 0.9], [0.8, 0.2]]], [[[-3.0, 2.0], [-1.0, 4.0]]])
     assert scene.shadows.read() == (Agreement("shade", 1, agreeing=0.5, distance_sum=None),)
 
 
 @pytest.mark.parametrize(("predictions", "shape"), [("Values", [2]), ("Probabilities", [1])])
-def test_numbers_are_so_far_apart(play: Callable[..., Scene], predictions: str, shape: list[int]) -> None:
+def test_numeric_outputs_sum_their_distance(play: Callable[..., Scene], predictions: str, shape: list[int]) -> None:
     scene = play(predictions, shape)
     scene.answer([[1.0] * shape[0], [5.0] * shape[0]], [[3.0] * shape[0], [4.5] * shape[0]])
     assert scene.shadows.read() == (Agreement("shade", 2, agreeing=None, distance_sum=2.5),)
 
 
-def test_a_request_that_the_shadow_did_not_see_whole_is_not_counted(play: Callable[..., Scene]) -> None:
+def test_request_partly_skipped_by_shadow_is_not_counted(play: Callable[..., Scene]) -> None:
     scene = play("Values", [2])
     scene.answer([[1.0, 1.0]], [[9.0, 9.0]], status=SKIPPED)
     assert scene.shadows.read() == (Agreement("shade", 0, agreeing=None, distance_sum=0.0),)
@@ -86,9 +86,9 @@ def test_without_shadows_nothing_is_counted(play: Callable[..., Scene]) -> None:
     assert scene.shadows.read() == ()
 
 
-def test_members_that_are_no_shadows_are_compared_by_some_rows_of_a_request(play: Callable[..., Scene]) -> None:
+def test_combined_members_are_compared_on_limited_rows(play: Callable[..., Scene]) -> None:
     scene = play("Probabilities", [2])
-    members = AgreementTracker(scene.arena, TensorViews(scene.arena), of_shadows=False)
+    members = AgreementTracker(scene.arena, TensorViews(scene.arena), shadows=False)
     rows = slice(0, 100)
     scene.arena.output_rows(0)[rows] = [0.4, 0.6]
     scene.arena.member_rows(A, 0)[rows] = [0.1, 0.9]

@@ -1,4 +1,4 @@
-"""A cascade over members that answer at once: who is asked for which rows, and what the answers are."""
+"""A cascade over a synchronous fake pipeline: which members get which rows, and the outputs."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ NAMES = ("a", "b", "c", "d", "e")
 
 
 class Rows:
-    """The rows of a request, and what each member says of them."""
+    """A fake lease with each member's outputs for its rows."""
 
     def __init__(self, values: NDArray[np.float32]) -> None:
         self.values = values
         self.rows = values.shape[1]
         self.inputs = np.column_stack((np.arange(self.rows), values[0, :, 0])).astype(np.float32)  # a number, and noise
         self.own = np.full_like(values, 7)
-        self.whole = np.full(values.shape[1:], 7, np.float32)  # whatever another request left there
+        self.whole = np.full(values.shape[1:], 7, np.float32)  # stale data from another request
         self.asked = np.zeros(values.shape[:2], int)
         self.released = 0
 
@@ -90,7 +90,7 @@ class Members:
             return
         for first, count in options.row_ranges or ((0, lease.rows),):
             rows = slice(first, first + count)
-            seen = lease.inputs[rows, 0].astype(int)  # members know a row by its input
+            seen = lease.inputs[rows, 0].astype(int)  # members identify a row by its input
             if options.row_ranges != ((0, 1),) and (lease.rows > 1 or options.only is None):
                 lease.whole[rows] = 0
             for member in map(NAMES.index, asked):
@@ -126,7 +126,7 @@ def said(random: np.random.Generator, rows: int, sharpness: float = 3.0) -> NDAr
 def ask(
     cascade: CascadePipeline, rows: Rows, options: RequestOptions | None = None
 ) -> tuple[Outcome, NDArray[np.float32]]:
-    """The outcome and the answer, as they leave; then the rows are given back."""
+    """Run a request and release it; return the outcome and a copy of the output."""
     found: list[tuple[Outcome, NDArray[np.float32]]] = []
     cascade.submit(rows, options or RequestOptions(), lambda outcome: found.append((outcome, rows.whole.copy())))
     cascade.release(rows)
@@ -153,7 +153,7 @@ ENDS = [(Certainty.MARGIN, 1.0, 0.0), (Certainty.ENTROPY, 0.0, 9.0), (Certainty.
 
 
 def how_sure(certainty: Certainty, said: NDArray[np.float32], weights: NDArray[np.float64]) -> NDArray[np.float64]:
-    """The mean of these members, by what thresholds are of."""
+    """Return the mean of these members, in the quantity that the thresholds apply to."""
     mean = np.average(said, axis=0, weights=weights)
     if certainty is Certainty.ENTROPY:
         return -entropy(mean, axis=-1)
@@ -171,7 +171,7 @@ def how_sure(certainty: Certainty, said: NDArray[np.float32], weights: NDArray[n
     st.sampled_from([0.0, 1.0]),
     WEIGHTS,
 )
-def test_rows_stop_where_their_answer_is_sure_enough(
+def test_rows_exit_when_confidence_exceeds_threshold(
     loop: asyncio.AbstractEventLoop,
     certainty: Certainty,
     seed: int,
@@ -189,25 +189,23 @@ def test_rows_stop_where_their_answer_is_sure_enough(
     means = [np.average(values[members], axis=0, weights=shares[members]) for members in asked]
     sure = np.array([how_sure(certainty, values[members], shares[members]) for members in asked[:2]])
     bars = np.array(thresholds)[:, None] * (-1 if certainty is Certainty.ENTROPY else 1)
-    known = (abs(sure - bars) > 1e-4).all(axis=0)  # rounding decides on the others
+    known = (abs(sure - bars) > 1e-4).all(axis=0)  # the others depend on rounding
     last = np.where(sure[0] > bars[0], 0, np.where(sure[1] > bars[1], 1, 2))
     for row in np.flatnonzero(known).tolist():
-        # What is certain stops as well, and gives the whole ensemble's class.
+        # Certain rows exit too, with the full ensemble's class.
         stopped = np.allclose(answers[row], means[last[row]][row], atol=1e-5)
         assert stopped or answers[row].argmax() == means[2][row].argmax()
     if audit:
-        assert (request.asked == 1).all()  # nobody twice
+        assert (request.asked == 1).all()  # no member twice
         found = status(cascade)
         assert found.audited == rows
         best = np.sort(means[2], axis=-1)
-        level = int((best[:, -1] - best[:, -2] < 1e-5).sum())  # rounding decides on those
+        level = int((best[:, -1] - best[:, -2] < 1e-5).sum())  # those depend on rounding
         assert found.agreeing == pytest.approx((answers.argmax(axis=-1) == means[2].argmax(axis=-1)).sum(), abs=level)
 
 
 @pytest.mark.parametrize("certainty", Certainty)
-def test_each_row_asks_the_members_that_evaluation_foresees(
-    loop: asyncio.AbstractEventLoop, certainty: Certainty
-) -> None:
+def test_rows_reach_the_members_that_evaluation_predicts(loop: asyncio.AbstractEventLoop, certainty: Certainty) -> None:
     values = said(np.random.default_rng(8), 60, 1.0)
     known = EvaluatedMembers(values, (1.0,) * len(NAMES), Combination(rule=Rule.SOFT_VOTE))
     plans = [p for p in make_candidates(known, [MemberCost(1.0)] * len(NAMES), None) if p.certainty is certainty]
@@ -232,10 +230,8 @@ def test_each_row_asks_the_members_that_evaluation_foresees(
 
 @pytest.mark.parametrize("rows", [1, 5])
 @pytest.mark.parametrize("failing", NAMES)
-def test_a_member_that_fails_fails_the_requests_that_ask_it(
-    loop: asyncio.AbstractEventLoop, rows: int, failing: str
-) -> None:
-    """And an audit that it fails counts for nothing."""
+def test_failing_member_fails_requests_that_reach_it(loop: asyncio.AbstractEventLoop, rows: int, failing: str) -> None:
+    """An audit in which it fails is not counted."""
     pipeline = Members(staged(0.0, 0.0, audit=1.0), fails=failing)
     cascade = CascadePipeline(pipeline, loop)
     outcome, _ = ask(cascade, Rows(said(np.random.default_rng(0), rows)))
@@ -243,7 +239,7 @@ def test_a_member_that_fails_fails_the_requests_that_ask_it(
     assert status(cascade).audited == 0
 
 
-def test_who_was_asked_is_told(loop: asyncio.AbstractEventLoop) -> None:
+def test_outcome_lists_used_members(loop: asyncio.AbstractEventLoop) -> None:
     values = said(np.random.default_rng(1), 1)
     used = [
         ask(CascadePipeline(Members(staged(*t, audit=0.0)), loop), Rows(values))[0].used
@@ -252,7 +248,7 @@ def test_who_was_asked_is_told(loop: asyncio.AbstractEventLoop) -> None:
     assert used == [("c",), ("a", "c", "d"), None]
 
 
-def test_all_are_asked_where_a_request_says_so(loop: asyncio.AbstractEventLoop) -> None:
+def test_request_options_can_bypass_stages(loop: asyncio.AbstractEventLoop) -> None:
     cascade = CascadePipeline(Members(staged(0.0, 0.0)), loop)
     for options in (
         RequestOptions(cascade=False),
@@ -264,7 +260,7 @@ def test_all_are_asked_where_a_request_says_so(loop: asyncio.AbstractEventLoop) 
         assert ask(cascade, rows, options)[0] is COMPLETE and (rows.asked == 1).all()
 
 
-def test_each_stage_has_the_priority_of_the_request_and_what_is_left_of_its_time(
+def test_stages_inherit_priority_and_remaining_time(
     loop: asyncio.AbstractEventLoop,
 ) -> None:
     pipeline = Members(staged(1.0, 1.0, audit=0.0))
@@ -280,7 +276,7 @@ def test_each_stage_has_the_priority_of_the_request_and_what_is_left_of_its_time
 
 
 @pytest.mark.parametrize(("certainty", "surest", "least_sure"), ENDS)
-def test_less_is_enough_only_while_requests_wait_for_room(
+def test_thresholds_relax_only_under_backpressure(
     loop: asyncio.AbstractEventLoop, certainty: Certainty, surest: float, least_sure: float
 ) -> None:
     eased = {"agreement": 0.8, "thresholds": (least_sure, least_sure)}
@@ -299,7 +295,7 @@ def test_less_is_enough_only_while_requests_wait_for_room(
 
 
 @pytest.mark.parametrize(("certainty", "least_sure"), [(certainty, least) for certainty, _, least in ENDS])
-def test_a_broken_promise_moves_the_thresholds_until_it_holds(
+def test_drift_widens_thresholds_until_target_is_met(
     loop: asyncio.AbstractEventLoop, caplog: pytest.LogCaptureFixture, certainty: Certainty, least_sure: float
 ) -> None:
     document = staged(least_sure, least_sure, thresholds_of=certainty, audit=1.0)
@@ -320,7 +316,7 @@ def test_a_broken_promise_moves_the_thresholds_until_it_holds(
 
 
 @given(st.lists(st.booleans(), min_size=1, max_size=40).filter(any))
-def test_ranges_hold_the_rows_and_no_others(chosen: list[bool]) -> None:
+def test_ranges_cover_exactly_the_rows(chosen: list[bool]) -> None:
     found = to_ranges(np.flatnonzero(chosen))
     rows = [row for first, count in found for row in range(first, first + count)]
     assert rows == np.flatnonzero(chosen).tolist()

@@ -1,7 +1,7 @@
-"""A cascade sends one lease again and again: what is said of one stage is never taken for the next.
+"""A cascade submits one lease repeatedly, and a completion of one stage is never taken for the next.
 
-Gateway, cells, connections to a shard and combiner take their steps in an order that a seed draws. Members fail,
-clients leave, deadlines pass and the combiner dies on the way.
+The gateway, cells, shard connections and combiner step in a seeded random order. Members fail, clients disconnect,
+deadlines pass and the combiner dies along the way.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def drawn(draw: Random) -> RuntimeConfig:
 class Request:
     lease: Any
     said: Any
-    """What each member is to answer, (rows, members, classes); one fails on a row with a negative number."""
+    """Each member's outputs, (rows, members, classes); a member fails on a row with a negative number."""
     began: float
     outcomes: list[Outcome] = field(default_factory=list)
 
@@ -119,7 +119,7 @@ class Scene:
         self.combine()
 
     def finish(self) -> None:
-        """A client reads its answer, or leaves without one."""
+        """Let a client read its response, or disconnect without one."""
         if not self.requests:
             return
         request = self.draw.choice(self.requests)
@@ -156,7 +156,7 @@ class Scene:
 
 
 @pytest.mark.parametrize("seed", range(settings().max_examples // 4))
-def test_every_request_ends_and_its_rows_are_its_own_until_then(seed: int) -> None:
+def test_every_request_completes_and_owns_its_rows_until_then(seed: int) -> None:
     draw = Random(seed)
     with arena_of(drawn(draw)) as (arena, doorbells):
         scene = Scene(arena, doorbells, draw)
@@ -172,7 +172,7 @@ def test_every_request_ends_and_its_rows_are_its_own_until_then(seed: int) -> No
         }
         for step in draw.choices([*steps], [*steps.values()], k=STEPS):
             step()
-            scene.cascade.absence._until = 0.0  # or all that follow a failure would skip the stages
+            scene.cascade.bypass._until = 0.0  # otherwise all requests after a failure would bypass the stages
         scene.settle()
         for request in scene.requests:
             assert request.outcomes, "all are idle, and a request has no answer"
@@ -183,8 +183,8 @@ def test_every_request_ends_and_its_rows_are_its_own_until_then(seed: int) -> No
         scene.loop.close()
 
 
-def test_rows_of_a_stage_that_fails_stay_taken_although_the_stage_before_settled_late() -> None:
-    """A shard reports two segments at once to a new combiner, which answers after the first and settles after both."""
+def test_late_settlement_of_previous_stage_does_not_free_rows() -> None:
+    """A shard reports two segments at once to a new combiner, which responds after the first and settles after both."""
     config = make_config(
         inputs=[{"name": "x", "datatype": "FP32", "shape": [len(MEMBERS), 3]}],
         cells=[("s0", "a", 1), ("s1", "b", 1), ("s2", "c", 1), ("far", "a", 8)],

@@ -1,4 +1,4 @@
-"""A cascade with a quorum: who is missing is made up for, as far as the others can."""
+"""In a cascade with a quorum, the remaining members replace missing ones where they can."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ FAILED, LATE = "raised an error", "did not answer in time"
 
 
 class Rows:
-    """A lease; the members read its inputs, and nobody writes to it any more once it is given back."""
+    """A fake lease; members read its inputs, and nothing writes to it after its release."""
 
     def __init__(self, rows: int, shapes: Sequence[tuple[int, ...]]) -> None:
         self.rows, self.shapes = rows, shapes
@@ -33,7 +33,7 @@ class Rows:
         self.whole = np.full((rows, CLASSES), 7, np.float32)
         self.said = np.full((len(NAMES), rows, CLASSES), np.nan, np.float32)
         self.busy = False
-        """Whether somebody who is late may still report on it."""
+        """Whether a late member may still report on it."""
         self.released = 0
 
     def input(self, _: int) -> memoryview:
@@ -47,7 +47,7 @@ class Rows:
 
 
 class Members:
-    """A pipeline with members that fail, or are late, as the combiner tells of them."""
+    """A fake pipeline with failing or late members, reported as the combiner would."""
 
     def __init__(self, quorum: int, stages: Sequence[Sequence[str]], away: dict[str, str]) -> None:
         self.config: Any = SimpleNamespace(
@@ -131,10 +131,10 @@ STAGES = st.permutations(NAMES).flatmap(
     STAGES,
     st.dictionaries(st.sampled_from(NAMES), st.sampled_from([FAILED, LATE]), max_size=4),
 )
-def test_an_answer_comes_wherever_enough_members_are_there(
+def test_request_succeeds_whenever_quorum_is_available(
     seed: int, rows: int, quorum: int, stages: list[Any], away: dict[str, str]
 ) -> None:
-    """And has the class of those that answered; nobody is waited for twice."""
+    """The class comes from the members that responded, and no member is waited for twice."""
     pipeline = Members(quorum, stages, away)
     cascade = CascadePipeline(pipeline, pipeline)
     x = np.random.default_rng(seed).normal(size=(rows, COLUMNS)).astype(np.float32) * 3
@@ -153,12 +153,12 @@ def test_an_answer_comes_wherever_enough_members_are_there(
         present = used
     means = np.mean([pipeline.say(NAMES.index(name), x) for name in present], axis=0)
     best = np.sort(means, axis=-1)
-    clear = best[:, -1] - best[:, -2] > 1e-4  # rounding decides on the others
+    clear = best[:, -1] - best[:, -2] > 1e-4  # the others depend on rounding
     assert (answers.argmax(axis=-1) == means.argmax(axis=-1))[clear].all()
 
 
-def test_while_a_member_is_missing_all_are_asked_at_once() -> None:
-    """Nobody waits for it, and then for others; a second after it is back rows come to the first stage again."""
+def test_stages_are_bypassed_while_member_is_missing() -> None:
+    """This avoids waiting for it before the others; the stages resume one second after it is back."""
     pipeline = Members(3, [["a", "b"], ["c"]], {"b": LATE})
     cascade = CascadePipeline(pipeline, pipeline)
     x = np.zeros((1, COLUMNS), np.float32)
@@ -174,7 +174,7 @@ def test_while_a_member_is_missing_all_are_asked_at_once() -> None:
     assert pipeline.asked[7:][0] == NAMES and pipeline.asked[8] == ("a", "b")
 
 
-def test_where_there_is_no_room_for_the_others_the_request_is_told_so() -> None:
+def test_fallback_without_capacity_reports_reason() -> None:
     pipeline = Members(3, [["a", "b"], ["c"]], {"b": FAILED})
     pipeline.full = True
     outcome, _ = ask(CascadePipeline(pipeline, pipeline), np.zeros((2, COLUMNS), np.float32))
@@ -183,7 +183,7 @@ def test_where_there_is_no_room_for_the_others_the_request_is_told_so() -> None:
 
 
 @pytest.mark.parametrize("away", [FAILED, LATE])
-def test_a_client_that_leaves_takes_the_others_work_along(away: str) -> None:
+def test_cancellation_also_cancels_fallback(away: str) -> None:
     pipeline = Members(4, [["a", "b"], ["c"]], {"b": away})
     cascade = CascadePipeline(pipeline, pipeline)
     lease, answer = Rows(1, [(COLUMNS,)]), pipeline.submit

@@ -1,4 +1,4 @@
-"""Why a request has no answer, as the gateway finds it in the arena."""
+"""The gateway derives the reason for a failed request from the arena."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the control plane asks for is what the arena takes."""
+"""The control plane's estimate of shared memory bounds the arena's real size."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def configs(draw: st.DrawFn) -> RuntimeConfig:
 
 @settings(deadline=None)
 @given(configs())
-def test_the_bound_holds_and_is_near(config: RuntimeConfig) -> None:
+def test_size_bound_holds_and_is_tight(config: RuntimeConfig) -> None:
     fd = os.memfd_create("arena")
     try:
         os.ftruncate(fd, SPARSE)
@@ -79,7 +79,7 @@ def test_the_bound_holds_and_is_near(config: RuntimeConfig) -> None:
         os.close(fd)
     bound = shared_memory_bound(config)
     assert size <= bound
-    # What each member and cell is granted for words and rounding outweighs the tensors of a very small arena.
+    # In a very small arena, the allowance per member and cell outweighs the tensors.
     assert bound <= 2 * size + 4096 * (len(config.members) + len(expand_config(config).cells) + 4)
 
 
@@ -132,15 +132,15 @@ except SharedMemoryError as error:
 
 
 @pytest.mark.parametrize(("mib", "said"), [(200, "12 MiB"), (8, "MiB of address space, more than this process may")])
-def test_the_arena_takes_little_more_address_space_than_memory(mib: int, said: str) -> None:
+def test_arena_takes_little_more_address_space_than_memory(mib: int, said: str) -> None:
     """Some kernels give a process 512 GiB, some shells much less."""
     config = tiny(queueRows=1024).model_dump_json(by_alias=True)
     run = [sys.executable, "-c", ONLY_SO_MUCH, str(mib << 20), config]
     assert said in subprocess.run(run, capture_output=True, text=True, check=True).stdout
 
 
-def test_a_memory_file_system_without_a_limit_has_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The kernel tells neither its size nor what is free."""
+def test_unlimited_tmpfs_passes_capacity_check(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The kernel reports neither its size nor its free space."""
     unlimited = os.statvfs_result((4096, 4096, 0, 0, 0, 0, 0, 0, 4096, 255))
     monkeypatch.setattr(os, "fstatvfs", lambda _: unlimited)
     arena = Arena.create(tiny(queueRows=16))

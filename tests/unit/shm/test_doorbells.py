@@ -1,4 +1,4 @@
-"""Which doorbells a process keeps, and how it is woken by them."""
+"""The doorbells that a process keeps, and how they wake it."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ def doorbell(request: pytest.FixtureRequest) -> Doorbell:
     return Doorbells.create(1, polling={0} if request.param == "descriptor" else ()).workers[0]
 
 
-def test_a_process_keeps_the_descriptors_that_it_rings_or_sleeps_on() -> None:
+def test_process_keeps_only_descriptors_it_uses() -> None:
     doorbells = Doorbells.create(3, polling={0, 1})
     kept = doorbells.only({1, 2})
     with pytest.raises(OSError, match="Bad file descriptor"):
         os.fstat(doorbells.descriptor(0))
     assert kept.workers == (-1, *doorbells.workers[1:])
-    for doorbell in (*kept.workers[1:], *kept.turns, kept.combiner, *kept.gateways, kept.sequence):
+    for doorbell in (*kept.workers[1:], *kept.turns, kept.combiner, *kept.gateways):
         ring(doorbell)
         wait_for_ring(doorbell)
 
 
-def test_prediction_processes_that_compute_one_batch_at_a_time_need_no_descriptor() -> None:
+def test_synchronous_workers_need_no_descriptor() -> None:
     before = _descriptors()
     few = Doorbells.create(1)
     opened = _descriptors() - before
@@ -47,13 +47,13 @@ def test_siblings_share_a_member() -> None:
     assert [sorted(geometry.siblings(process)) for process in range(4)] == [[0, 1], [0, 1], [2], [3]]
 
 
-def test_who_was_rung_while_awake_does_not_sleep(doorbell: Doorbell) -> None:
+def test_ring_before_wait_is_not_lost(doorbell: Doorbell) -> None:
     ring(doorbell)
     wait_for_ring(doorbell)
     assert not wait_for_ring_timeout(0.001, doorbell)
 
 
-def test_one_that_was_rung_often_wakes_once(doorbell: Doorbell) -> None:
+def test_repeated_rings_wake_once(doorbell: Doorbell) -> None:
     for _ in range(1000):
         ring(doorbell)
     assert wait_for_ring_timeout(10, doorbell)

@@ -1,4 +1,4 @@
-"""The queue between the gateway and the cells of a member: an entry is never lost and never done twice."""
+"""A member's queue never loses an entry and never delivers one twice."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def placed() -> Iterator[tuple[Arena, Doorbells]]:
 
 
 def drain(arena: Arena, cells: list[Any]) -> list[int]:
-    """First rows of all that the cells still find, in their order."""
+    """Drain the queue; return the first row of each entry, in order."""
     found: list[int] = []
     progress = True
     while progress:
@@ -52,11 +52,11 @@ def drain(arena: Arena, cells: list[Any]) -> list[int]:
 @pytest.mark.parametrize(
     ("died_before", "heir"), list(product([None, *range(WRITES_OF_A_TAKE)], ["sibling", "supervisor"]))
 )
-def test_a_cell_may_die_anywhere_in_a_take(placed: tuple[Arena, Doorbells], died_before: int | None, heir: str) -> None:
+def test_cell_may_die_anywhere_in_a_take(placed: tuple[Arena, Doorbells], died_before: int | None, heir: str) -> None:
     arena, doorbells = placed
     push(arena.queues[0][NORMAL], [(0, row, 1, 0) for row in range(5)])
     poor, sibling = MortalCell(arena, 0), MortalCell(arena, 1)
-    taken_before = sibling.take()  # its journal has known better days
+    taken_before = sibling.take()  # leave stale data in its journal
     sibling.report(taken_before)
     if died_before is None:
         poor.take()
@@ -72,7 +72,7 @@ def test_a_cell_may_die_anywhere_in_a_take(placed: tuple[Arena, Doorbells], died
 
 
 @pytest.mark.parametrize("died_before", [None, *range(WRITES_OF_A_TAKE)])
-def test_a_cell_without_siblings_may_die_anywhere_in_a_take(
+def test_cell_without_siblings_may_die_anywhere_in_a_take(
     placed: tuple[Arena, Doorbells], died_before: int | None
 ) -> None:
     arena, doorbells = placed
@@ -87,7 +87,7 @@ def test_a_cell_without_siblings_may_die_anywhere_in_a_take(
 
 
 @pytest.mark.parametrize(("died_before", "done_by_the_dead"), [(0, False), (1, False), (2, True)])
-def test_a_cell_may_die_anywhere_in_a_report(
+def test_cell_may_die_anywhere_in_a_report(
     placed: tuple[Arena, Doorbells], died_before: int, done_by_the_dead: bool
 ) -> None:
     arena, doorbells = placed
@@ -104,7 +104,7 @@ def test_a_cell_may_die_anywhere_in_a_report(
 
 @settings(deadline=None)
 @given(st.lists(st.tuples(st.integers(0, IN_FLIGHT - 1), st.integers(0, 40)), max_size=20))
-def test_of_several_batches_in_hand_those_are_given_back_that_were_not_reported(steps: list[tuple[int, int]]) -> None:
+def test_only_unreported_batches_are_recovered(steps: list[tuple[int, int]]) -> None:
     """Each step takes a batch or reports it; a death before one of its writes ends them."""
     copies = {"kind": "Simulated", "type": "sim", "memoryBytes": 1, "uploadSeconds": {"a": {"1": 0.1}}}
     config = make_config(members=["a"], cells=[("s0", "a", 2)], devices=[{"name": "s0", **copies}])
@@ -128,7 +128,7 @@ def test_of_several_batches_in_hand_those_are_given_back_that_were_not_reported(
         assert sorted(reported + left) == list(range(40))
 
 
-def test_what_has_arrived_is_reported_as_it_was_taken(placed: tuple[Arena, Doorbells]) -> None:
+def test_arrived_entries_are_reported_unchanged(placed: tuple[Arena, Doorbells]) -> None:
     arena, _ = placed
     arena.queues[0][NORMAL].push(b"\0" * ENTRY_BYTES * 14)  # the next ones wrap around
     arena.queues[0][NORMAL].head += 14
@@ -142,16 +142,14 @@ def test_what_has_arrived_is_reported_as_it_was_taken(placed: tuple[Arena, Doorb
 
 
 @pytest.mark.parametrize(("rows", "taken"), [([1, 1, 1], 2), ([2, 1], 1), ([1, 2], 1), ([3, 1], 1)])
-def test_a_batch_has_no_more_rows_than_its_cell_may_take(
-    placed: tuple[Arena, Doorbells], rows: list[int], taken: int
-) -> None:
+def test_batch_respects_cell_batch_size(placed: tuple[Arena, Doorbells], rows: list[int], taken: int) -> None:
     arena, _ = placed
     push(arena.queues[0][NORMAL], [(i, 4 * i, count, 0) for i, count in enumerate(rows)])
     arena.idle[1] = 0  # the member's other cell, with which it would share
     assert QueueConsumer(arena, 0).take() == taken
 
 
-def test_what_comes_back_runs_alone_and_first_and_not_a_third_time(placed: tuple[Arena, Doorbells]) -> None:
+def test_retried_entries_run_first_alone_and_only_once(placed: tuple[Arena, Doorbells]) -> None:
     arena, doorbells = placed
     push(arena.queues[0][NORMAL], [(0, 0, 1, 0), (0, 1, 1, 0), (0, 2, 1, 0)])
     MortalCell(arena, 1).take()  # and dies with three entries in flight
@@ -176,8 +174,8 @@ def test_idle_siblings_get_their_share(placed: tuple[Arena, Doorbells]) -> None:
 
 
 @given(st.integers(0, 2**32 - 1), st.integers(0, 3), st.integers(1, 30))
-def test_in_a_cascade_who_waits_longest_is_furthest_behind(sent: int, late: int, rows: int) -> None:
-    """However few rows these are, and also where the requests' generations go around."""
+def test_cascade_backlog_is_age_of_oldest_entry(sent: int, late: int, rows: int) -> None:
+    """This holds for any number of rows, and when generations wrap around."""
     cascade = {"rule": "SoftVote", "cascade": {"sameAnswer": "Always", "stages": [["a"], ["b"]]}}
     cells = [("s0", "a", 4), ("s0", "b", 4), ("s0", "c", 4)]
     with arena_of(make_config(cells=cells, combination=cascade, serving={"queueRows": 64})) as (arena, _):
@@ -187,13 +185,13 @@ def test_in_a_cascade_who_waits_longest_is_furthest_behind(sent: int, late: int,
         a, b, c = (QueueConsumer(arena, cell) for cell in range(3))
         push(arena.queues[0][NORMAL], [(2, 0, rows, 0), (3, rows, 1, 0)])
         push(arena.queues[1][NORMAL], [(1, 40, 1, 0)])
-        assert b.behind() > a.behind() > c.behind() == 0
+        assert b.backlog() > a.backlog() > c.backlog() == 0
         push(arena.queues[2][HIGH], [(3, 50, 1, 0)])
-        assert c.behind() > b.behind(), "it has a priority"
-        assert b.take() == c.take() == 1 and b.behind() == c.behind() == 0
+        assert c.backlog() > b.backlog(), "it has a priority"
+        assert b.take() == c.take() == 1 and b.backlog() == c.backlog() == 0
 
 
-def test_a_busy_sibling_gets_nothing(placed: tuple[Arena, Doorbells]) -> None:
+def test_busy_sibling_gets_nothing(placed: tuple[Arena, Doorbells]) -> None:
     arena, _ = placed
     push(arena.queues[0][NORMAL], [(0, row, 1, 0) for row in range(4)])
     assert QueueConsumer(arena, 1).take() == 3, "a full batch"
@@ -231,7 +229,7 @@ def test_entries_are_taken_once_in_order_and_within_the_batch_size(
 
 
 @given(st.lists(st.one_of(st.integers(1, 8), st.integers(-8, -1)), max_size=60))
-def test_a_ring_gives_back_what_was_put_in_across_its_end(steps: list[int]) -> None:
+def test_ring_preserves_entries_across_wraparound(steps: list[int]) -> None:
     with arena_of(make_config(serving={"queueRows": 8})) as (arena, _):
         ring = arena.queues[0][NORMAL]
         assert len(ring.table) == 8

@@ -1,4 +1,4 @@
-"""Rows of the arena: who gets which, and which rows a batch stands for."""
+"""Row allocation, and the mapping from entries to arena rows."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ROWS = 24
 
 
 class Allocation(RuleBasedStateMachine):
-    """The allocator beside a plain table of who holds each row."""
+    """Checks the allocator against a plain table of row owners."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -69,14 +69,14 @@ def batches(draw: st.DrawFn) -> list[tuple[int, int]]:
 
 
 @given(batches())
-def test_rows_of_a_batch_are_its_entries_rows_in_their_order(runs: list[tuple[int, int]]) -> None:
+def test_batch_rows_follow_entry_order(runs: list[tuple[int, int]]) -> None:
     entries = np.array([(7, first, count, 0) for first, count in runs], dtype=np.uint32)
     expected = [row for first, count in runs for row in range(first, first + count)]
     assert np.arange(100)[entry_rows(entries)].tolist() == expected
     assert np.arange(100)[entry_rows_from_words(entries.reshape(-1).tolist())].tolist() == sorted(expected)
 
 
-def test_single_rows_that_are_taken_together_are_neighbours() -> None:
+def test_consecutive_single_rows_are_adjacent() -> None:
     rows = RowAllocator(ROWS)
     batches = [[rows.take(1) for _ in range(8)] for _ in range(2)]
     for _ in range(10):
@@ -86,18 +86,18 @@ def test_single_rows_that_are_taken_together_are_neighbours() -> None:
         assert batches[-1] == list(range(batches[-1][0], batches[-1][0] + 8))
 
 
-def test_a_batch_is_a_slice_whatever_the_order_of_its_rows() -> None:
+def test_batch_is_a_slice_whatever_the_order_of_its_rows() -> None:
     words = [word for first in (6, 4, 5) for word in (first, first, 1, 0)]
     assert entry_rows_from_words(words) == slice(4, 7)
 
 
-def test_rows_that_are_one_run_are_a_slice() -> None:
+def test_contiguous_rows_are_a_slice() -> None:
     entries = np.array([(0, 4, 2, 0), (3, 6, 1, 0), (1, 7, 5, 0)], dtype=np.uint32)
     assert entry_rows(entries) == entry_rows_from_words(entries.reshape(-1).tolist()) == slice(4, 12)
 
 
 @given(st.integers(1, 4), st.integers(1, 5), st.integers(0, 3), st.data())
-def test_packed_rows_lie_behind_one_another_and_within_their_request(
+def test_packed_rows_are_contiguous_and_within_their_request(
     rows: int, length: int, base: int, data: st.DataObject
 ) -> None:
     stride = 8 * 6  # up to six elements a row

@@ -1,4 +1,4 @@
-"""Requests with a priority: the most urgent leave a member's queue first, and none is lost or done twice."""
+"""Priority requests leave a member's queue in priority order, and none is lost or delivered twice."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def ask(arena: Arena, row: int, priority: int) -> None:
 
 
 def taken(cell: MortalCell | QueueConsumer) -> list[int]:
-    """The rows of the next batch, which is reported."""
+    """Take and report the next batch; return its rows."""
     consumer = cell.consumer if isinstance(cell, MortalCell) else cell
     entries = consumer.entries(consumer.take())
     consumer.report(entries)
@@ -33,7 +33,7 @@ def taken(cell: MortalCell | QueueConsumer) -> list[int]:
     return rows
 
 
-def test_1_goes_before_100_and_0_last() -> None:
+def test_priority_1_precedes_100_and_0_is_last() -> None:
     with arena_of(make_config(serving={"queueRows": ROWS})) as (arena, _):
         for row, priority in enumerate([0, 100, 1, 0, 7, 1]):
             ask(arena, row, priority)
@@ -42,7 +42,7 @@ def test_1_goes_before_100_and_0_last() -> None:
 
 
 @pytest.mark.parametrize(("died_before", "heir"), list(product(range(6), ["sibling", "supervisor"])))
-def test_a_cell_may_die_anywhere_while_it_takes(died_before: int, heir: str) -> None:
+def test_cell_may_die_anywhere_while_it_takes(died_before: int, heir: str) -> None:
     with arena_of(make_config(serving={"queueRows": ROWS})) as (arena, doorbells):
         for cell in range(4):
             arena.state[cell] = READY
@@ -63,7 +63,7 @@ def test_a_cell_may_die_anywhere_while_it_takes(died_before: int, heir: str) -> 
 @pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
 @settings(deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.lists(st.integers(0, 3), max_size=60))
-def test_the_most_urgent_come_first_whoever_takes(machine: str, steps: list[int]) -> None:
+def test_priority_order_holds_for_every_cell(machine: str, steps: list[int]) -> None:
     """A step is a request of that priority, or for 0 a batch of one of two cells."""
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr("platform.machine", lambda: machine)
@@ -87,8 +87,8 @@ def play(steps: list[int]) -> None:
                 assert cells[0].waiting_rows() == len(waiting)
 
 
-def test_who_is_always_overtaken_is_served_in_the_end() -> None:
-    """Two rows at a time, while more urgent ones never end: the ring would overflow."""
+def test_low_priority_request_is_eventually_served() -> None:
+    """Cells take two rows at a time while higher priorities keep arriving, which would overflow the ring."""
     with arena_of(make_config(serving={"queueRows": ROWS})) as (arena, _):
         ask(arena, 0, 100)
         ask(arena, 1, 1)

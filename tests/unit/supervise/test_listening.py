@@ -1,4 +1,4 @@
-"""Where a runtime listens: pods have addresses of one family or of both."""
+"""The addresses on which a runtime listens in single-stack and dual-stack pods."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def config(host: str) -> RuntimeConfig:
 
 
 def reached(host: str) -> set[str]:
-    """The loopback addresses at which a runtime answers that listens on `host`."""
+    """Return the loopback addresses that accept connections when listening on `host`."""
     found = set()
     with Listeners.of(config(host)).main as listener:
         port = listener.getsockname()[1]
@@ -40,21 +40,21 @@ def reached(host: str) -> set[str]:
 
 
 @needs_ipv6
-def test_a_pod_answers_at_all_its_addresses() -> None:
+def test_wildcard_listens_on_both_families() -> None:
     assert reached("::") == {"127.0.0.1", "::1"}
 
 
-def test_without_ipv6_it_answers_at_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wildcard_falls_back_to_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: False)
     assert reached("::") == {"127.0.0.1"}
 
 
-def test_one_address_is_one_address() -> None:
+def test_specific_address_listens_only_there() -> None:
     assert reached("127.0.0.1") == {"127.0.0.1"}
 
 
-def test_connections_are_asked_for_signs_of_life() -> None:
-    """A client that vanished without a word would else keep its place for an hour."""
+def test_connections_use_tcp_keepalive() -> None:
+    """Otherwise a vanished client would keep its connection for an hour."""
     with (
         Listeners.of(config("127.0.0.1")).main as listener,
         socket.create_connection(listener.getsockname(), timeout=5),

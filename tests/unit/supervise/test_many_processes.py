@@ -1,4 +1,4 @@
-"""Hundreds of prediction processes start as a few do."""
+"""Startup scales to hundreds of prediction processes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.supervise.listeners import Listeners
 from ensemble_runtime.supervise.supervisor import Supervisor
 from ensemble_runtime.workers.device_turns import DeviceLock
-from ensemble_runtime.workers.wakeups import CombinerWakeups
 from support.stepped_pipeline import arena_of, make_config
 
 
@@ -25,8 +24,8 @@ def on_cores(cells: int) -> RuntimeConfig:
 
 
 @pytest.mark.timeout(20)
-def test_a_fork_server_that_falls_behind_does_not_stop_the_supervisor() -> None:
-    """It reads the next number once it has forked; each process waits meanwhile until the supervisor knows of it."""
+def test_slow_fork_server_does_not_block_supervisor() -> None:
+    """It reads the next request only after forking, while each new process waits to be registered."""
     with arena_of(on_cores(600)) as (arena, _), socket.create_server(("127.0.0.1", 0)) as listener:
         supervisor = Supervisor(arena, {}, Listeners(listener), lambda *_: 0)
         records = {role: record for role, record in supervisor._records.items() if role.isdigit()}
@@ -35,7 +34,7 @@ def test_a_fork_server_that_falls_behind_does_not_stop_the_supervisor() -> None:
         supervisor._fork_server_ready = True
         with supervisor._channel, fork_server:
             for first in range(0, 600, 50):
-                supervisor._start_what_is_due()
+                supervisor._start_due_processes()
                 for process in range(first, first + 50):
                     assert fork_server.recv(64) == str(process).encode()
                     fork_server.send(f"{process} {1000 + process}".encode())
@@ -44,7 +43,7 @@ def test_a_fork_server_that_falls_behind_does_not_stop_the_supervisor() -> None:
 
 
 def steps(do: Callable[[], object]) -> int:
-    """How many functions that calls."""
+    """Return the number of function calls that it makes."""
     count = 0
 
     def note(frame: object, event: str, _: object) -> None:
@@ -64,11 +63,10 @@ def steps(do: Callable[[], object]) -> int:
     [
         WorkerNotifier,
         lambda arena, doorbells: DeviceLock(arena, doorbells, 0, 0),
-        lambda arena, doorbells: CombinerWakeups(arena, doorbells, 0),
     ],
-    ids=["gateway", "turns", "wakeups"],
+    ids=["gateway", "turns"],
 )
-def test_the_start_of_a_process_grows_with_the_members_and_not_their_square(
+def test_process_startup_cost_is_linear_in_members(
     part: Callable[[Arena, Doorbells], object],
 ) -> None:
     found = []

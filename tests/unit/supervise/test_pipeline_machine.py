@@ -1,4 +1,4 @@
-"""The whole pipeline in one thread, any of its processes dying between any two steps, against a plain account."""
+"""A state machine that runs the whole pipeline in one thread against a reference model, with deaths at any step."""
 
 from __future__ import annotations
 
@@ -27,7 +27,6 @@ from ensemble_runtime.shm.codes import ARRIVED, BAD_SHAPE, CANCELLED, NOT_FINITE
 from ensemble_runtime.shm.doorbells import ring, wait_for_ring
 from ensemble_runtime.shm.rings import view_packed_rows
 from ensemble_runtime.supervise import recovery
-from ensemble_runtime.workers.wakeups import CombinerWakeups
 from support.stepped_pipeline import DiedError, MortalCell, SteppedLoop, arena_of, make_config, mortal, rung
 
 ROWS, SLOTS, TIMEOUT = 12, 5, 8.0
@@ -36,12 +35,12 @@ CODES = [ARRIVED] * 6 + [RAISED, NOT_FINITE, BAD_SHAPE]
 B, C = 2, 3
 """The cells of the members that have only one."""
 NOBODY: Any = None
-"""In place of a gateway that has died."""
+"""Placeholder for a dead gateway."""
 
 
 @dataclass(eq=False)
 class Request:
-    """One request and what is known of it."""
+    """The reference model's record of one request."""
 
     gateway: int
     lease: RowLease
@@ -118,7 +117,7 @@ class Pipeline(RuleBasedStateMachine):
         arena.service_pids[arena.services.index(gateway_roles(len(self.batchers))[gateway])] = pid
 
     def start_combiner(self) -> None:
-        # A combiner that waits for a gateway that has died is ended by the supervisor with that one's requests.
+        # If the combiner waits for a dead gateway, the supervisor kills it and cancels that gateway's requests.
         for gateway, batcher in enumerate(self.batchers):
             if batcher is NOBODY and gateway in gateways_with_unread_completions(self.arena):
                 self.bury_gateway(gateway)
@@ -222,13 +221,13 @@ class Pipeline(RuleBasedStateMachine):
             self.finish(choose(ended))
 
     def finish(self, request: Request) -> None:
-        self.check_numbers(request)  # as long as the lease is held, the answer may not be overwritten
+        self.check_numbers(request)  # the output must not be overwritten while the lease is held
         self.batchers[request.gateway].release(request.lease)
         self.requests.remove(request)
 
     @rule(luck=st.integers(0, 5), die_before_write=st.none() | st.integers(0, 30), gateway=st.integers(0, 1))
     def gateway_dies(self, luck: int, die_before_write: int | None, gateway: int) -> None:
-        """Between two turns of its loop, or in the middle of sending what the clients have submitted."""
+        """Kill a gateway between two iterations of its loop, or in the middle of a send."""
         gateway %= len(self.batchers)
         batcher, loop = self.batchers[gateway], self.loops[gateway]
         if luck < 5 or batcher is NOBODY:
@@ -256,7 +255,7 @@ class Pipeline(RuleBasedStateMachine):
 
     @rule(cell=st.integers(0, 3), die_before_write=st.sampled_from([None] * 12 + [0, 1, 2, 3, 4, 5]))
     def take(self, cell: int, die_before_write: int | None) -> None:
-        """One turn of `_serve`."""
+        """Run one iteration of a prediction process's loop."""
         if not self.alive[cell] or self.in_flight[cell] is not None:
             return
         if not self.awake[cell]:
@@ -304,7 +303,7 @@ class Pipeline(RuleBasedStateMachine):
             self.arena.idle[cell] = 1
 
     def tell(self, cell: int, entries: np.ndarray, dies: str = "no") -> None:
-        """As a cell does that has reported; it may die while it holds the combiner's lock."""
+        """Combine in the cell after a report; the cell may die while it holds the combiner's lock."""
         arrived = (entries[:, 3] == ARRIVED).all()
         lone = self.lone_rows[cell] if arrived and len(entries) == 1 else None
         if lone is not None and dies != "no" and lone._lock.acquire_as_cell():
@@ -314,9 +313,7 @@ class Pipeline(RuleBasedStateMachine):
             self.alive[cell] = False
         elif lone is not None and lone.combine(1):
             return
-        elif not arrived or not CombinerWakeups(self.arena, self.doorbells, cell).can_skip(
-            entries.reshape(-1).tolist()
-        ):
+        else:
             ring(self.doorbells.combiner)
 
     def compute(self, cell: int, entries: np.ndarray, codes: list[int]) -> None:
@@ -354,13 +351,13 @@ class Pipeline(RuleBasedStateMachine):
 
     @rule(cell=st.integers(0, 3))
     def reap(self, cell: int) -> None:
-        """The supervisor finds a dead cell, gives back what it held, and starts it anew."""
+        """The supervisor finds a dead cell, requeues its entries and restarts it."""
         self.bury(cell)
         self.replace(cell)
 
     @rule(cell=st.integers(0, 3))
     def bury(self, cell: int) -> None:
-        """The first half of that; the new process takes its time."""
+        """Requeue a dead cell's entries without restarting it yet."""
         if self.alive[cell] or self.arena.state[cell] == STARTING:
             return
         self.arena.state[cell] = STARTING
@@ -369,14 +366,14 @@ class Pipeline(RuleBasedStateMachine):
 
     @rule()
     def look_after_queues(self) -> None:
-        """What the supervisor does again and again while a member has no worker."""
+        """Skip abandoned entries, as the supervisor does while a member has no worker."""
         for member in range(len(self.config.members)):
             with self.noting(member):
                 recovery.skip_abandoned(self.arena, self.doorbells, member)
 
     @contextmanager
     def noting(self, member: int) -> Iterator[None]:
-        """Keep account of what the supervisor reports."""
+        """Record the supervisor's reports in the reference model."""
         supervisor = self.arena.reports[-1]
         before = supervisor.tail
         yield
@@ -415,7 +412,7 @@ class Pipeline(RuleBasedStateMachine):
         self.start_combiner()
 
     def combine(self) -> None:
-        """A turn, and sleep."""
+        """Run one iteration of the combiner, then sleep."""
         for gateway in self.combiner.turn():
             ring(self.doorbells.gateways[gateway])
         self.lock.release(open_to_cells=self.combiner.regular)
@@ -424,7 +421,7 @@ class Pipeline(RuleBasedStateMachine):
     def combiner_dies(self) -> None:
         self.start_combiner()
 
-    # -- what must hold -----------------------------------------------------------------------------------------------
+    # -- invariants ----------------------------------------------------------------------------------------------------
 
     def check_the_answered(self) -> None:
         answered, self.answered = self.answered, []
@@ -476,10 +473,10 @@ class Pipeline(RuleBasedStateMachine):
             expected = disagreement(members, weights, Combination.model_validate({"predictions": "Values"}).predictions)
             np.testing.assert_allclose(signals, expected, rtol=1e-4)
 
-    # -- the end ------------------------------------------------------------------------------------------------------
+    # -- teardown ------------------------------------------------------------------------------------------------------
 
     def work_off(self, cell: int) -> bool:
-        """Whatever a sound cell would do now; whether it did anything."""
+        """Do a healthy cell's next step; return whether there was one."""
         entries = self.in_flight[cell]
         if entries is not None:
             self.compute(cell, entries, [ARRIVED] * len(entries))
@@ -499,7 +496,7 @@ class Pipeline(RuleBasedStateMachine):
             self.go_on()
 
     def go_on(self) -> bool:
-        """One round of all live processes at a standing clock; whether any of them did anything."""
+        """Step every live process once without advancing the clock; return whether any made progress."""
         progress = sum(loop.run_soon() for loop in self.loops) > 0
         progress |= sum(self.work_off(cell) for cell in range(len(self.cells)) if self.alive[cell]) > 0
         if rung(self.doorbells.combiner):
@@ -532,7 +529,7 @@ class Pipeline(RuleBasedStateMachine):
         self.stack.close()
 
 
-def test_every_request_ends_once_and_right_whoever_dies_when() -> None:
+def test_every_request_completes_once_and_correctly_despite_deaths() -> None:
     run_state_machine_as_test(
         Pipeline,
         settings=settings(
@@ -540,19 +537,18 @@ def test_every_request_ends_once_and_right_whoever_dies_when() -> None:
             stateful_step_count=50,
             deadline=None,
             suppress_health_check=list(HealthCheck),
-            phases=(Phase.generate, Phase.shrink),  # to explain a failure takes minutes
+            phases=(Phase.generate, Phase.shrink),  # explaining a failure takes minutes
             report_multiple_bugs=False,
         ),
     )
 
 
-# -- scenes that random steps reach too rarely
-# ------------------------------------------------------------------------------
+# -- scenarios that random steps reach too rarely ----------------------------------------------------------------------
 
 
 @pytest.fixture
 def play() -> Iterator[Callable[..., Pipeline]]:
-    """play(**start): the machine as its rules find it; whatever a scene leaves over is drained and checked."""
+    """play(**start) returns an initialised machine, which is drained and checked after the test."""
     machines: list[Pipeline] = []
 
     def start(**options: Any) -> Pipeline:
@@ -569,7 +565,7 @@ def play() -> Iterator[Callable[..., Pipeline]]:
 
 
 def steps_of(pipeline: Pipeline, draw: Random) -> dict[Callable[[], object], float]:
-    """The machine's rules with arguments by chance, and how often each is usually taken."""
+    """Return the machine's rules with random arguments, and their weights."""
 
     def rarely(*values: Any, mostly: Any = None) -> Any:
         return draw.choice(values) if draw.random() < 0.08 else mostly
@@ -614,8 +610,8 @@ def steps_of(pipeline: Pipeline, draw: Random) -> dict[Callable[[], object], flo
 
 
 @pytest.mark.parametrize("seed", range(EXAMPLES // 4))
-def test_so_it_does_in_long_runs(seed: int, play: Callable[..., Pipeline]) -> None:
-    """What a fault leaves behind shows only when its slot and rows are used again."""
+def test_invariants_hold_in_long_runs(seed: int, play: Callable[..., Pipeline]) -> None:
+    """The damage from a fault shows only when its slot and rows are reused."""
     draw = Random(seed)
     pipeline = play(
         variable=draw.random() < 0.3,
@@ -644,7 +640,7 @@ def ask(pipeline: Pipeline, rows: int = 2, gateway: int = 0) -> Request:
 
 
 def answer(pipeline: Pipeline, *members: str) -> None:
-    """These members' cells do all that waits for them, and the combiner and the gateway hear of it."""
+    """Let these members' cells process their queues, then run the combiner and the gateway."""
     for cell, found in enumerate(pipeline.config.cells):
         while found.member in members and pipeline.work_off(cell):
             pass
@@ -657,7 +653,7 @@ def listen(pipeline: Pipeline) -> None:
     pipeline.read_completions()
 
 
-def test_what_has_died_with_a_process_twice_has_failed(play: Callable[..., Pipeline]) -> None:
+def test_request_in_flight_during_two_crashes_fails(play: Callable[..., Pipeline]) -> None:
     pipeline = play()
     request = ask(pipeline)
     answer(pipeline, "a", "c")
@@ -670,7 +666,7 @@ def test_what_has_died_with_a_process_twice_has_failed(play: Callable[..., Pipel
     assert not pipeline.cells[B].consumer.waiting()
 
 
-def test_a_request_that_must_fail_does_so_at_once(play: Callable[..., Pipeline]) -> None:
+def test_request_without_possible_quorum_fails_at_once(play: Callable[..., Pipeline]) -> None:
     pipeline = play()
     request = ask(pipeline)
     pipeline.take(B, None)
@@ -685,7 +681,7 @@ def test_a_request_that_must_fail_does_so_at_once(play: Callable[..., Pipeline])
     assert request.outcomes == [Outcome(Verdict.MEMBER_FAILED, {"b": "returned NaN or infinity"})]
 
 
-def test_a_report_is_heard_although_its_cell_died_before_it_rang(play: Callable[..., Pipeline]) -> None:
+def test_report_is_processed_if_cell_dies_before_ringing(play: Callable[..., Pipeline]) -> None:
     pipeline = play()
     request = ask(pipeline)
     answer(pipeline, "a", "c")
@@ -701,7 +697,7 @@ def test_a_report_is_heard_although_its_cell_died_before_it_rang(play: Callable[
     assert [outcome.verdict for outcome in request.outcomes] == [Verdict.COMPLETE]
 
 
-def test_a_deadline_outlives_the_combiner_that_heard_of_it(play: Callable[..., Pipeline]) -> None:
+def test_deadline_survives_combiner_restart(play: Callable[..., Pipeline]) -> None:
     pipeline = play(quorum=True)  # two of three after two seconds
     request = ask(pipeline)
     answer(pipeline, "a")
@@ -715,18 +711,18 @@ def test_a_deadline_outlives_the_combiner_that_heard_of_it(play: Callable[..., P
     assert pipeline.arena.requests.flags[request.lease.slot] & CANCELLED, "it is not to be started any more"
 
 
-def test_a_deadline_that_is_over_on_arrival_counts_at_once(play: Callable[..., Pipeline]) -> None:
+def test_deadline_expired_on_arrival_applies_at_once(play: Callable[..., Pipeline]) -> None:
     pipeline = play(quorum=True)
     pipeline.submit(rows=2, length=3, priority=0, asks=False, times=(None, None), min_members=None, age=2.5)
     (request,) = pipeline.requests
-    pipeline.batcher._check_deadlines()  # uvloop's timers come before what was left for the next turn
+    pipeline.batcher._check_deadlines()  # uvloop runs timers before `call_soon` callbacks
     answer(pipeline, "a")
     assert not request.outcomes
     answer(pipeline, "b")
     assert request.outcomes == [Outcome(Verdict.PARTIAL, {"c": "did not answer in time"})]
 
 
-def test_an_answer_stays_as_it_left_although_the_combiner_died_and_the_rest_arrived(
+def test_partial_output_is_unchanged_by_combiner_restart_and_late_reports(
     play: Callable[..., Pipeline],
 ) -> None:
     pipeline = play(quorum=True)
@@ -739,13 +735,13 @@ def test_an_answer_stays_as_it_left_although_the_combiner_died_and_the_rest_arri
     assert request.outcomes[0].verdict is Verdict.PARTIAL
     entries = pipeline.in_flight[C]
     assert entries is not None
-    pipeline.arena.requests.flags[request.lease.slot] &= ~np.uint32(CANCELLED)  # it had begun before that was said
+    pipeline.arena.requests.flags[request.lease.slot] &= ~np.uint32(CANCELLED)  # it had started before the cancellation
     answer(pipeline, "c")
     pipeline.finish(request)
     assert pipeline.batcher.in_flight == 0
 
 
-def test_rows_come_back_although_the_combiner_died_before_it_said_so(play: Callable[..., Pipeline]) -> None:
+def test_rows_are_freed_if_combiner_dies_before_settling(play: Callable[..., Pipeline]) -> None:
     pipeline = play()
     request = ask(pipeline)
     answer(pipeline, "a", "b")
@@ -760,8 +756,8 @@ def test_rows_come_back_although_the_combiner_died_before_it_said_so(play: Calla
     assert pipeline.batcher.in_flight == 0
 
 
-def test_a_cancellation_that_a_new_combiner_hears_last_holds_up_no_later_request(play: Callable[..., Pipeline]) -> None:
-    """All reports came while there was no combiner, and none is left that would open the slot again."""
+def test_cancellation_read_last_by_new_combiner_blocks_no_later_request(play: Callable[..., Pipeline]) -> None:
+    """All reports arrived while there was no combiner, so none is left to reopen the slot."""
     pipeline = play()
     first = ask(pipeline)
     for cell in range(len(pipeline.cells)):
@@ -777,7 +773,7 @@ def test_a_cancellation_that_a_new_combiner_hears_last_holds_up_no_later_request
     assert second.outcomes == [COMPLETE]
 
 
-def test_what_was_folded_of_a_cancelled_request_is_forgotten(play: Callable[..., Pipeline]) -> None:
+def test_accumulated_rows_of_cancelled_request_are_discarded(play: Callable[..., Pipeline]) -> None:
     pipeline = play()
     request = ask(pipeline)
     answer(pipeline, "a", "b")
@@ -807,15 +803,15 @@ def test_members_whose_rows_have_another_shape_are_outvoted(play: Callable[..., 
     assert request.outcomes == [Outcome(Verdict.PARTIAL, {"a": "returned a wrong shape"})]
 
 
-def test_a_late_cancellation_does_not_end_the_next_request(play: Callable[..., Pipeline]) -> None:
-    """The combiner hears of it while the next request has the slot, and is not sent yet."""
+def test_late_cancellation_does_not_end_the_next_request(play: Callable[..., Pipeline]) -> None:
+    """The combiner reads it while the next request holds the slot but has not been sent."""
     pipeline = play()
     first = ask(pipeline)
     for cell in range(len(pipeline.cells)):
         while pipeline.work_off(cell):
             pass
     pipeline.wake_combiner("no")
-    pipeline.batcher.cancel(first.lease)  # answered, but the gateway has not read that
+    pipeline.batcher.cancel(first.lease)  # completed, but the gateway has not read the completion
     pipeline.requests.remove(first)
     pipeline.read_completions()
     pipeline.submit(rows=2, length=3, priority=0, asks=False, times=(None, None), min_members=None)
@@ -828,8 +824,8 @@ def test_a_late_cancellation_does_not_end_the_next_request(play: Callable[..., P
 
 
 @pytest.mark.parametrize("noticed_first", [False, True])
-def test_a_gateway_that_dies_while_it_sends_harms_no_other(play: Callable[..., Pipeline], noticed_first: bool) -> None:
-    """Before whichever write it dies: the next to send, or the supervisor, finishes what it has begun."""
+def test_gateway_dying_mid_send_harms_no_other_gateway(play: Callable[..., Pipeline], noticed_first: bool) -> None:
+    """Wherever it dies, the next sender or the supervisor finishes its send."""
     pipeline = play(gateways=2)
     for write in range(20):
         pipeline.submit(rows=5, length=3, priority=0, asks=False, times=(None, None), min_members=None, gateway=1)

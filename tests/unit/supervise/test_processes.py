@@ -1,4 +1,4 @@
-"""What the supervisor records of its child processes."""
+"""The supervisor's records of its child processes."""
 
 from __future__ import annotations
 
@@ -20,19 +20,22 @@ from ensemble_runtime.supervise.processes import (
 from support.stepped_pipeline import arena_of, make_config
 
 
-def test_a_process_that_dies_before_the_forge_has_told_of_it_is_dead() -> None:
-    records, deaths = {"0": ProcessRecord(asked=True), "1": ProcessRecord(asked=True)}, UnannouncedExits()
-    deaths.note(7, 9, records)
+def test_exit_before_fork_server_announcement_is_noticed() -> None:
+    records, deaths = (
+        {"0": ProcessRecord(fork_requested=True), "1": ProcessRecord(fork_requested=True)},
+        UnannouncedExits(),
+    )
+    deaths.record(7, 9, records)
     for role, pid, status in (("0", 8, None), ("1", 7, 9)):
         records[role].begin(pid)
         assert deaths.of(pid, records) == status
 
 
-def test_an_adopted_orphan_is_not_taken_for_a_later_process_of_its_pid() -> None:
-    records, deaths = {"0": ProcessRecord(asked=False)}, UnannouncedExits()
-    deaths.note(7, 9, records)
-    records["0"].asked = True
-    deaths.note(8, 9, records)  # not yet known to be an orphan
+def test_adopted_orphan_is_not_taken_for_a_later_process_of_its_pid() -> None:
+    records, deaths = {"0": ProcessRecord(fork_requested=False)}, UnannouncedExits()
+    deaths.record(7, 9, records)
+    records["0"].fork_requested = True
+    deaths.record(8, 9, records)  # not yet known to be an orphan
     records["0"].begin(7)
     assert deaths.of(7, records) is None
     records["0"].begin(8)
@@ -40,7 +43,7 @@ def test_an_adopted_orphan_is_not_taken_for_a_later_process_of_its_pid() -> None
 
 
 @pytest.mark.parametrize(("gateways", "found"), [(1, []), (2, [8])])
-def test_of_several_gateways_one_whose_loop_stands_still_hangs(gateways: int, found: list[int]) -> None:
+def test_gateway_with_stalled_loop_is_hung_if_there_are_several(gateways: int, found: list[int]) -> None:
     with arena_of(make_config(serving={"gateways": gateways, "memberTimeoutMs": 1000})) as (arena, _):
         records = {role: ProcessRecord() for role in ("combiner", "0", "1", "2", "3", *gateway_roles(gateways))}
         for pid, (role, beat) in enumerate(
@@ -54,8 +57,8 @@ def test_of_several_gateways_one_whose_loop_stands_still_hangs(gateways: int, fo
 CRASH = "the process of member 'b' was killed by signal 11 (Segmentation fault) while starting: a library crashed in"
 
 
-def test_the_member_whose_loading_crashes_is_named_and_not_those_beside_it() -> None:
-    """Of two members of one process the first is loaded, and the second is being so."""
+def test_load_crash_names_only_the_loading_member() -> None:
+    """The process has loaded its first member and is loading the second."""
     with arena_of(make_config()) as (arena, _):
         arena.state[1], arena.state[2] = WARMING, LOADING
         assert str(startup_error(arena, (1, 2), signal.SIGSEGV)).startswith(CRASH)
@@ -66,7 +69,7 @@ def test_the_member_whose_loading_crashes_is_named_and_not_those_beside_it() -> 
         assert CRASH in health.reason and "export the model anew" in health.reason
 
 
-def test_a_process_that_dies_at_work_has_nothing_wrong_with_its_model() -> None:
+def test_crash_while_serving_is_not_a_model_error() -> None:
     with arena_of(make_config()) as (arena, _):
         arena.state[1] = arena.state[2] = READY
         record_load_crash(arena, (1, 2), signal.SIGSEGV)
@@ -74,9 +77,7 @@ def test_a_process_that_dies_at_work_has_nothing_wrong_with_its_model() -> None:
 
 
 @pytest.mark.parametrize(("irreplaceable", "longest"), [(False, 30.0), (True, 1.0)])
-def test_a_process_that_keeps_dying_starts_ever_later_but_for_one_that_nobody_replaces(
-    irreplaceable: bool, longest: float
-) -> None:
+def test_restart_backoff_grows_but_is_capped_for_irreplaceable_process(irreplaceable: bool, longest: float) -> None:
     record, pauses = ProcessRecord(), []
     for _ in range(12):
         record.begin(7)

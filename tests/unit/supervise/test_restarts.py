@@ -1,4 +1,4 @@
-"""How soon the supervisor replaces a process that keeps dying."""
+"""The restart backoff of a process that keeps dying."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from support.stepped_pipeline import arena_of, make_config
 @pytest.mark.parametrize(
     ("role", "gateways", "longest"), [("combiner", 1, 1), ("gateway", 1, 1), ("gateway", 2, 30), ("0", 1, 30)]
 )
-def test_who_answers_every_request_is_never_away_for_long(role: str, gateways: int, longest: float) -> None:
+def test_irreplaceable_process_restarts_quickly(role: str, gateways: int, longest: float) -> None:
     with (
         arena_of(make_config(serving={"gateways": gateways})) as (arena, _),
         socket.create_server(("127.0.0.1", 0)) as listener,

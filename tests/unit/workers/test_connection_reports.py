@@ -1,4 +1,4 @@
-"""A connection reports all its members at once: however its process dies, all of them have reported or none."""
+"""A connection reports all its members atomically, wherever its process dies."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ WORK = [(0, 0, 1, 0), (1, 1, 2, 0)]
 
 
 def head() -> Any:
-    """a is here; b and c are far away, over two connections."""
+    """Member a is local; b and c are remote, over two connections."""
     remote = {"name": "far", "url": "http://far:8000", "tokenFile": "/token"}
     cells = [("s0", "a", 4), ("far", "b", 4), ("far", "c", 4)]
     return expand_config(make_config(remotes=[remote], cells=cells))
@@ -37,13 +37,13 @@ def lane_of(arena: Any, cells: tuple[int, ...]) -> tuple[list[ConnectionConsumer
 
 
 @pytest.mark.parametrize("writes", range(6))
-def test_a_process_that_dies_while_it_reports_has_reported_all_or_nothing(writes: int) -> None:
+def test_report_is_atomic_if_process_dies(writes: int) -> None:
     with arena_of(head()) as (arena, _):
         for member in (1, 2):
             push(arena.queues[member][NORMAL], WORK)
         (b, c), fuse = lane_of(arena, (1, 2))
         entries = b.entries(b.take())
-        assert c.take_these(entries)
+        assert c.take_exactly(entries)
         fuse.writes_left = writes
         with contextlib.suppress(DiedError):
             report_together({b: entries.copy(), c: entries.copy()})
@@ -54,19 +54,19 @@ def test_a_process_that_dies_while_it_reports_has_reported_all_or_nothing(writes
             assert part.tolist() == ([] if reported else [list(entry) for entry in WORK])
 
 
-def test_what_follows_is_taken_only_if_it_is_the_same() -> None:
+def test_follower_takes_only_identical_entries() -> None:
     with arena_of(head()) as (arena, _):
         push(arena.queues[1][NORMAL], WORK)
         push(arena.queues[2][NORMAL], WORK[1:])
         b, c = (ConnectionConsumer(arena, cell) for cell in (1, 2))
         entries = b.entries(b.take())
-        assert not c.take_these(entries)
+        assert not c.take_exactly(entries)
         assert c.waiting() == 1
-        assert c.take_these(np.array(WORK[1:], np.uint32))
+        assert c.take_exactly(np.array(WORK[1:], np.uint32))
         assert c.waiting() == 0
 
 
-def test_lanes_report_on_rings_of_their_own_and_their_members_share_one() -> None:
+def test_each_connection_has_one_report_ring_for_its_members() -> None:
     with arena_of(head()) as (arena, _):
         assert arena.geometry.processes == ((0,), (1, 2, 3, 4))
         assert arena.geometry.reporters == (0, 1, 1, 3, 3)

@@ -1,4 +1,4 @@
-"""Who is woken for a device that runs one batch at a time: the process that is furthest behind, and no other."""
+"""On a shared device, only the process with the largest backlog is woken."""
 
 from __future__ import annotations
 
@@ -11,9 +11,11 @@ from typing import Any
 
 import pytest
 
+from ensemble_runtime.dispatch.monitoring import HealthReader
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import LOADING, NORMAL, READY
 from ensemble_runtime.shm.doorbells import Doorbells, wait_for_ring
+from ensemble_runtime.workers import device_turns
 from ensemble_runtime.workers.device_turns import DeviceLock, is_device_shared
 from support.stepped_pipeline import arena_of, make_config, push, rung
 
@@ -32,7 +34,7 @@ def placed() -> Iterator[tuple[Arena, Doorbells]]:
 
 @pytest.fixture
 def wait(placed: tuple[Arena, Doorbells]) -> Any:
-    """Lets so many rows wait for a member."""
+    """Return a function that queues rows for a member."""
 
     def queue(member: int, rows: int) -> None:
         push(placed[0].queues[member][NORMAL], [(0, row, 1, 0) for row in range(rows)])
@@ -48,11 +50,11 @@ def turn(placed: tuple[Arena, Doorbells], cell: int) -> DeviceLock:
     return DeviceLock(*placed, 0, cell)
 
 
-def test_a_device_is_shared_only_by_cells_of_several_processes(placed: tuple[Arena, Doorbells]) -> None:
+def test_device_is_shared_only_by_cells_of_several_processes(placed: tuple[Arena, Doorbells]) -> None:
     assert [is_device_shared(placed[0], cell) for cell in range(4)] == [True, True, True, False]
 
 
-def test_who_lets_go_wakes_the_one_furthest_behind(placed: tuple[Arena, Doorbells], wait: Any) -> None:
+def test_release_wakes_process_with_largest_backlog(placed: tuple[Arena, Doorbells], wait: Any) -> None:
     with turn(placed, A):
         wait(B, 1)
         wait(C, 3)
@@ -60,26 +62,24 @@ def test_who_lets_go_wakes_the_one_furthest_behind(placed: tuple[Arena, Doorbell
     assert woken(placed[1]) == {C}
 
 
-def test_the_member_furthest_behind_wakes_no_other(placed: tuple[Arena, Doorbells], wait: Any) -> None:
+def test_holder_with_largest_backlog_wakes_no_other(placed: tuple[Arena, Doorbells], wait: Any) -> None:
     with turn(placed, A):
         wait(A, 2)
         wait(B, 2)
     assert woken(placed[1]) == set()
 
 
-def test_who_waits_for_a_device_while_others_took_its_rows_is_sent_back(
-    placed: tuple[Arena, Doorbells], wait: Any
-) -> None:
-    """Else it would sleep through the next request: nobody wakes it there for work."""
+def test_waiter_whose_rows_were_taken_is_woken(placed: tuple[Arena, Doorbells], wait: Any) -> None:
+    """Otherwise it would sleep through the next request, which rings its other doorbell."""
     arena, doorbells = placed
-    arena.awaits_turn[B] = 1
+    arena.waits_for_device[B] = 1
     wait(A, 1)
-    assert not turn(placed, A).wake_next() and woken(doorbells) == set()  # there is work, after which it is seen to
+    assert not turn(placed, A).wake_next() and woken(doorbells) == set()  # it is woken after this work
     arena.queues[A][NORMAL].head += 1
     assert not turn(placed, A).wake_next() and woken(doorbells) == {B}
 
 
-def test_a_cell_that_is_not_ready_is_not_waited_for(placed: tuple[Arena, Doorbells], wait: Any) -> None:
+def test_cell_that_is_not_ready_is_not_waited_for(placed: tuple[Arena, Doorbells], wait: Any) -> None:
     placed[0].state[B] = LOADING
     wait(B, 3)
     with turn(placed, A):
@@ -88,17 +88,17 @@ def test_a_cell_that_is_not_ready_is_not_waited_for(placed: tuple[Arena, Doorbel
 
 
 @pytest.mark.parametrize("asleep", [True, False])
-def test_one_that_sleeps_for_lack_of_work_is_woken_there(
+def test_process_asleep_without_work_is_woken_on_work_doorbell(
     placed: tuple[Arena, Doorbells], wait: Any, asleep: bool
 ) -> None:
     arena, doorbells = placed
-    arena.idle[B] = asleep
+    arena.waits_for_device[B] = not asleep
     wait(B, 1)
     assert turn(placed, A).wake_next()
     assert rung(doorbells.workers[B]) == asleep
 
 
-def test_who_is_less_behind_gives_way_and_is_woken_after(placed: tuple[Arena, Doorbells], wait: Any) -> None:
+def test_smaller_backlog_yields_and_is_woken_later(placed: tuple[Arena, Doorbells], wait: Any) -> None:
     wait(A, 1)
     wait(B, 2)
     took: list[str] = []
@@ -109,7 +109,7 @@ def test_who_is_less_behind_gives_way_and_is_woken_after(placed: tuple[Arena, Do
 
     thread = threading.Thread(target=less_behind)
     thread.start()
-    wait_for_ring(placed[1].turns[B])  # sleeps until a gives way
+    wait_for_ring(placed[1].turns[B])  # sleeps until a yields
     took.append("b")
     placed[0].queues[B][NORMAL].head += 2
     assert turn(placed, B).wake_next()
@@ -117,14 +117,14 @@ def test_who_is_less_behind_gives_way_and_is_woken_after(placed: tuple[Arena, Do
     assert took == ["b", "a"]
 
 
-def test_a_turn_that_is_not_taken_times_out(placed: tuple[Arena, Doorbells], wait: Any) -> None:
+def test_waiter_takes_device_after_timeout_if_successor_is_stopped(placed: tuple[Arena, Doorbells], wait: Any) -> None:
     wait(A, 1)
     wait(B, 2)  # and b's process is stopped
     with turn(placed, A):
         assert placed[0].idle[A] == 1
 
 
-def test_a_device_whose_holder_dies_is_free(placed: tuple[Arena, Doorbells], wait: Any) -> None:
+def test_device_whose_holder_dies_is_free(placed: tuple[Arena, Doorbells], wait: Any) -> None:
     arena, _ = placed
     told, tell = os.pipe()
 
@@ -142,3 +142,45 @@ def test_a_device_whose_holder_dies_is_free(placed: tuple[Arena, Doorbells], wai
     holder.join()
     for end in (told, tell):
         os.close(end)
+
+
+def test_earlier_handover_does_not_delay_next_batch(
+    placed: tuple[Arena, Doorbells], wait: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lock = turn(placed, A)
+    with lock:
+        wait(B, 1)
+    placed[0].queues[B][NORMAL].head += 1  # b runs its batch and goes to sleep
+    wait(A, 1)
+    monkeypatch.setattr(device_turns, "wait_for_ring_timeout", lambda *_: pytest.fail("waited for a free device"))
+    with lock:
+        pass
+
+
+def test_parking_process_wakes_waiter_despite_own_backlog(placed: tuple[Arena, Doorbells], wait: Any) -> None:
+    """Its new rows may have woken another cell of the member, so it may not run again soon."""
+    placed[0].waits_for_device[B] = 1
+    wait(A, 2)
+    wait(B, 1)
+    turn(placed, A).park()
+    assert woken(placed[1]) == {B}
+
+
+@pytest.mark.parametrize(("successor", "lost"), [("parks without handover", 1), ("is awake", 0), ("is notified", 0)])
+def test_timeout_counts_as_lost_wakeup_only_if_no_process_will_wake_waiter(
+    placed: tuple[Arena, Doorbells], wait: Any, monkeypatch: pytest.MonkeyPatch, successor: str, lost: int
+) -> None:
+    arena, _ = placed
+    turn(placed, C).park()
+    wait(A, 1)
+    wait(B, 2)
+
+    def time_out(*_: object) -> bool:
+        arena.asleep_since[B] = successor != "is awake"
+        arena.notified[B] = successor == "is notified"
+        return False
+
+    monkeypatch.setattr(device_turns, "wait_for_ring_timeout", time_out)
+    with turn(placed, A):
+        pass
+    assert HealthReader(arena, 3).read().lost_wakeups == lost

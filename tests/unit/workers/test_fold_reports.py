@@ -1,4 +1,4 @@
-"""Whose fault it is when an answer of a fold is not a number."""
+"""A NaN in a fused group's output is attributed to the member that produced it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ TEXTS = {
 }
 
 
-def test_of_members_that_read_text_only_the_one_at_fault_is_blamed() -> None:
+def test_only_faulty_member_fails_with_text_inputs() -> None:
     arena = Arena.create(RuntimeConfig.model_validate(TEXTS))
     arena.requests.row_count[0] = 1
     arena.input_rows(0)[0] = b"hello"

@@ -22,7 +22,7 @@ PATIENCE = 60
 
 
 class Scripted:
-    """Does what it is told before it answers the inputs."""
+    """A model that runs a callback and then returns its inputs."""
 
     def __init__(self, before: Callable[[Array], object]) -> None:
         self._before = before
@@ -40,7 +40,7 @@ def doorbell() -> Iterator[int]:
 
 
 def instance(doorbell: int, *before: Callable[[Array], object]) -> tuple[GpuInstance, list[Array]]:
-    """A cell for each model, and what they write."""
+    """Return a cell for each model, and their output tables."""
     rows = np.arange(8, dtype=np.float32)[:, None]
     answers = [np.zeros_like(rows) for _ in before]
     adapters = {
@@ -50,7 +50,7 @@ def instance(doorbell: int, *before: Callable[[Array], object]) -> tuple[GpuInst
     return GpuInstance(adapters, lambda cell: SyncExecutor(adapters[cell]), doorbell), answers
 
 
-def test_members_compute_side_by_side(doorbell: int) -> None:
+def test_members_compute_concurrently(doorbell: int) -> None:
     """Each waits for the other in the middle of its batch."""
     both = threading.Barrier(2, timeout=PATIENCE)
     found, answers = instance(doorbell, lambda _: both.wait(), lambda _: both.wait())
@@ -59,7 +59,7 @@ def test_members_compute_side_by_side(doorbell: int) -> None:
     assert [written[:, 0].tolist() for written in answers] == [[0, 0, 2, 3, 0, 0, 0, 0]] * 2
 
 
-def test_a_member_computes_its_batches_in_turn(doorbell: int) -> None:
+def test_member_computes_its_batches_in_order(doorbell: int) -> None:
     begun: list[float] = []
     free = threading.Event()
 
@@ -79,7 +79,7 @@ def test_a_member_computes_its_batches_in_turn(doorbell: int) -> None:
     assert found.idle(0)
 
 
-def test_what_a_model_raises_is_raised_by_its_batch_alone(doorbell: int) -> None:
+def test_model_error_fails_only_its_batch(doorbell: int) -> None:
     def refuse(x: Array) -> None:
         if x[0, 0] == 2:
             raise ValueError("a two")
@@ -90,15 +90,15 @@ def test_what_a_model_raises_is_raised_by_its_batch_alone(doorbell: int) -> None
     with pytest.raises(ValueError, match="a two"):
         batches[1].result()
     assert batches[2].result() is None
-    assert found.computing(0)(slice(4, 5)) is None
+    assert found.compute_function(0)(slice(4, 5)) is None
 
 
-def test_a_batch_is_computed_while_the_answers_of_the_one_before_are_awaited(doorbell: int) -> None:
-    """Though the first is only done when the second has been computed, they are reported in their order."""
+def test_next_batch_starts_while_previous_outputs_are_awaited(doorbell: int) -> None:
+    """The first batch finishes only after the second is computed, but they are reported in order."""
     second = threading.Event()
 
     class Slow:
-        """Has the device compute; the answers of its first batch are there when the second is computed."""
+        """An executor whose first batch finishes when the second has been computed."""
 
         def begin(self, rows: Rows, _: RequestIds, *, individually: bool = True) -> Callable[[], FinishBatch]:
             assert isinstance(rows, slice)
@@ -117,8 +117,8 @@ def test_a_batch_is_computed_while_the_answers_of_the_one_before_are_awaited(doo
     assert [batch.result() for batch in [found.begin(0, slice(i, i + 1), ONE) for i in (0, 1)]] == [None, None]
 
 
-def test_everything_of_a_member_happens_in_its_thread(doorbell: int) -> None:
-    """ONNX Runtime keeps CUDA graphs for the thread that captured them, and bears no other run beside them."""
+def test_member_runs_only_in_its_own_thread(doorbell: int) -> None:
+    """ONNX Runtime ties CUDA graphs to the capturing thread, and allows no concurrent run."""
     threads: list[str] = []
 
     def note(_: object) -> None:
@@ -132,7 +132,7 @@ def test_everything_of_a_member_happens_in_its_thread(doorbell: int) -> None:
 
     found = GpuInstance({0: adapter}, way, doorbell)
     found.begin(0, slice(0, 1), ONE).result()
-    found.computing(0)(slice(0, 1))
+    found.compute_function(0)(slice(0, 1))
     found.model(0).predict([np.zeros((1, 1), np.float32)])
     assert len(threads) == 4 and len(set(threads)) == 1
     assert threads[0] != threading.current_thread().name

@@ -13,14 +13,14 @@ SCRIPT, EXPORT, ONNX = "TorchScript", "TorchExport", "ONNX"
 
 
 def geometry(a: dict[str, Any], b: dict[str, Any], kind: str = "GPU", hosting: str = "PerCell", x: int = 4) -> Geometry:
-    """Of two members on one device."""
+    """Return the geometry of two members on one device."""
     return Geometry.of(geometry_config(a, b, kind, hosting, x))
 
 
 def geometry_config(
     a: dict[str, Any], b: dict[str, Any], kind: str = "GPU", hosting: str = "PerCell", x: int = 4
 ) -> RuntimeConfig:
-    """The same as a configuration."""
+    """Return the configuration of two members on one device."""
     members = {"a": {"format": SCRIPT, **a}, "b": {"format": SCRIPT, **b}}
     return RuntimeConfig.model_validate(
         {
@@ -63,14 +63,14 @@ def test_members_of_a_gpu_share_a_process(a: dict[str, Any], b: dict[str, Any]) 
     ],
     ids=str,
 )
-def test_others_have_one_each_and_a_batch_at_a_time(apart: dict[str, Any]) -> None:
+def test_other_cells_have_own_process_and_one_batch_in_flight(apart: dict[str, Any]) -> None:
     found = geometry(**{"a": {}, "b": {}, **apart})
     assert (found.processes, found.in_flight) == (((0,), (1,)), (1, 1))
 
 
 @pytest.mark.parametrize(("kind", "processes"), [("CPU", 1), ("GPU", 2)])
-def test_members_of_a_cascade_share_a_process_on_cores(kind: str, processes: int) -> None:
-    """On a GPU two that differ in precision cannot, whatever they are asked for."""
+def test_cascade_members_share_a_process_on_cpu(kind: str, processes: int) -> None:
+    """On a GPU, members with different precision cannot share a process."""
     config = geometry_config({}, {"precision": "FP32Strict"}, kind)
     staged = Combination(cascade=Cascade(same_answer=SameAnswer.ALWAYS))
     assert len(Geometry.of(config.model_copy(update={"combination": staged})).processes) == processes

@@ -1,4 +1,4 @@
-"""A cell with several batches in flight: which it begins, and since when it is held to hang."""
+"""A cell with several batches in flight: when it starts batches, and when it counts as hung."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ BATCH = 4
 
 @dataclass
 class Begun:
-    """A batch that is done when the test says so."""
+    """A batch that the test finishes explicitly."""
 
     rows: Rows
     requests: list[int]
@@ -37,12 +37,12 @@ class Begun:
 
 @dataclass
 class Device:
-    """An instance that begins whatever it is given."""
+    """An instance that starts every batch it is given."""
 
     free: bool = True
     begun: dict[int, list[Begun]] = field(default_factory=lambda: {0: [], 1: []})
 
-    def computing(self, cell: int) -> Callable[[Rows], None]:
+    def compute_function(self, cell: int) -> Callable[[Rows], None]:
         return lambda _: None
 
     def begin(self, cell: int, rows: Rows, requests: np.ndarray, *, individually: bool = True) -> Begun:
@@ -61,7 +61,7 @@ Scene = tuple[Arena, Doorbells, Device, list[OverlappingWorker]]
 
 @pytest.fixture
 def play() -> Iterator[Callable[..., Scene]]:
-    """play(**serving): two members on a device that copies some batches while it computes others."""
+    """play(**serving) returns two members on a device that overlaps transfers and computation."""
 
     def begin(**serving: Any) -> Scene:
         model = {"uri": "file:///none", "format": "ONNX"}
@@ -90,45 +90,45 @@ def push(arena: Arena, member: int, *rows: int, queue: int = NORMAL) -> None:
     arena.queues[member][queue].push(np.array([(0, row, 1, 0) for row in rows], np.uint32).tobytes())
 
 
-def test_a_batch_that_may_grow_waits_while_the_device_is_busy(play: Callable[..., Scene]) -> None:
+def test_partial_batch_waits_while_device_is_busy(play: Callable[..., Scene]) -> None:
     arena, _, device, (worker, _) = play()
     push(arena, 0, 0, 1)
     device.free = False
-    assert not worker.could_begin()
+    assert not worker.can_begin()
     push(arena, 0, 2, 3)
-    assert worker.could_begin(), "it is full"
+    assert worker.can_begin(), "it is full"
     worker.begin()
     push(arena, 0, 4)
-    assert not worker.could_begin()
+    assert not worker.can_begin()
     device.free = True
-    assert worker.could_begin()
+    assert worker.can_begin()
 
 
-def test_a_batch_is_given_the_time_to_grow_that_the_manifest_grants(play: Callable[..., Scene]) -> None:
+def test_partial_batch_waits_for_batch_delay(play: Callable[..., Scene]) -> None:
     arena, _, _, (worker, other) = play(batchDelayMs=10_000)
     push(arena, 0, 0)
-    assert not worker.could_begin()
-    assert 0 < worker.grows_for() <= 10
-    assert other.grows_for() == math.inf
+    assert not worker.can_begin()
+    assert 0 < worker.seconds_until_due() <= 10
+    assert other.seconds_until_due() == math.inf
     push(arena, 0, 1, 2, 3)
-    assert worker.could_begin()
+    assert worker.can_begin()
     worker.begin()
-    assert worker.grows_for() == math.inf
+    assert worker.seconds_until_due() == math.inf
 
 
 def test_as_many_batches_are_in_flight_as_there_are_journals(play: Callable[..., Scene]) -> None:
     arena, _, device, (worker, _) = play()
     push(arena, 0, *range(16))
-    while worker.could_begin():
+    while worker.can_begin():
         worker.begin()
     assert worker.in_flight() == arena.geometry.in_flight[0] == 3
     device.begun[0][0].over = True
-    assert worker.report_done() and worker.could_begin()
+    assert worker.report_done() and worker.can_begin()
     assert [entry[1] for entry in arena.reports[0].peek(4).tolist()] == [0, 1, 2, 3]
 
 
-def test_a_device_is_told_whose_each_row_is(play: Callable[..., Scene]) -> None:
-    """In the order of the rows, whichever came first."""
+def test_instance_receives_generation_of_each_row(play: Callable[..., Scene]) -> None:
+    """The generations are in row order, not arrival order."""
     arena, _, device, (worker, _) = play()
     arena.requests.generation[:3] = [70, 80, 90]
     arena.queues[0][NORMAL].push(np.array([(2, 9, 1, 0), (0, 4, 2, 0), (1, 7, 1, 0)], np.uint32).tobytes())
@@ -138,9 +138,7 @@ def test_a_device_is_told_whose_each_row_is(play: Callable[..., Scene]) -> None:
 
 
 @pytest.mark.parametrize("in_order", [True, False])
-def test_a_member_hangs_though_others_go_on_unless_it_waits_for_them(
-    play: Callable[..., Scene], in_order: bool
-) -> None:
+def test_other_members_progress_resets_hang_timer_only_if_in_order(play: Callable[..., Scene], in_order: bool) -> None:
     arena, _, device, workers = play()
     for member, worker in enumerate(workers):
         push(arena, member, 0)
@@ -152,7 +150,7 @@ def test_a_member_hangs_though_others_go_on_unless_it_waits_for_them(
     assert (arena.batch_started[0] == 1) != in_order
 
 
-def test_what_may_have_killed_a_process_runs_alone(play: Callable[..., Scene]) -> None:
+def test_crash_suspect_runs_alone(play: Callable[..., Scene]) -> None:
     arena, _, device, (a, b) = play()
     push(arena, 1, 0)
     b.begin()

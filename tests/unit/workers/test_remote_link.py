@@ -1,4 +1,4 @@
-"""One connection to a shard, against peers that answer in pieces, too early, or not in HTTP."""
+"""A connection to a shard whose responses are fragmented, truncated or not HTTP."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from ensemble_runtime.workers.remote.client import ConnectionLostError, ShardCon
 
 @contextlib.contextmanager
 def peer(*pieces: bytes, listens: bool = True) -> Iterator[tuple[ShardConnection, list[bytes]]]:
-    """A link to a server that reads a request of known length, sends these pieces, and closes."""
+    """Connect to a server that reads a request of known length, sends these pieces, and closes."""
     heard: list[bytes] = []
     with socket.create_server(("127.0.0.1", 0)) as server:
 
@@ -47,7 +47,7 @@ def response(json: bytes, tensors: bytes) -> bytes:
 
 @settings(deadline=None, max_examples=25)
 @given(st.binary(min_size=1, max_size=200), st.integers(0, 200_000), st.lists(st.integers(0, 250), max_size=4))
-def test_an_answer_comes_whole_however_it_is_cut(json: bytes, size: int, cuts: list[int]) -> None:
+def test_fragmented_response_is_reassembled(json: bytes, size: int, cuts: list[int]) -> None:
     tensors = bytes(i % 251 for i in range(size))
     answer = response(json, tensors)
     ends = [0, *sorted(cuts), len(answer)]
@@ -58,7 +58,7 @@ def test_an_answer_comes_whole_however_it_is_cut(json: bytes, size: int, cuts: l
         assert link.received == len(answer)
 
 
-def test_a_request_says_who_asks_and_how_long_it_is() -> None:
+def test_request_has_authorization_and_length_headers() -> None:
     with peer(response(b"{}", b"")) as (link, heard):
         sent = link.send(b'{"a":1}', [memoryview(b"abc"), memoryview(b"defg")])
         link.receive()
@@ -81,14 +81,14 @@ def test_a_request_says_who_asks_and_how_long_it_is() -> None:
         b"x" * 20_000,
     ],
 )
-def test_what_is_no_answer_is_a_lost_connection(said: bytes) -> None:
+def test_invalid_response_is_a_lost_connection(said: bytes) -> None:
     with peer(said) as (link, _):
         link.send(b"{}", [])
         with pytest.raises(ConnectionLostError):
             link.receive()
 
 
-def test_a_missing_server_is_reported() -> None:
+def test_missing_server_is_reported() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
     with pytest.raises(ConnectionLostError, match="refused"):

@@ -1,4 +1,4 @@
-"""A simulated device copies some batches while it computes others."""
+"""A simulated device overlaps transfers and computation."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ HOURS = 3600.0
 
 
 def instance(**stages: dict[str, dict[int, float]]) -> tuple[SimulatedInstance, np.ndarray]:
-    """Of the members that `seconds` names, with a cell each."""
+    """Return an instance with a cell for each member in `seconds`."""
     device = Device(name="s", kind=DeviceKind.SIMULATED, type="sim", memory_bytes=1, **stages)
     rows, answers = np.arange(16, dtype=np.float32).reshape(8, 2), np.zeros((8, 1), np.float32)
     adapters = {
@@ -31,7 +31,7 @@ def instance(**stages: dict[str, dict[int, float]]) -> tuple[SimulatedInstance, 
 
 
 def ends(found: SimulatedInstance, cells: list[int]) -> list[float]:
-    """When batches of one row end that are begun together, from the end of the first."""
+    """Start single-row batches together; return their end times relative to the first."""
     batches: list[Any] = [found.begin(cell, slice(0, 1)) for cell in cells]
     return [batch.end - batches[0].end for batch in batches]
 
@@ -39,7 +39,7 @@ def ends(found: SimulatedInstance, cells: list[int]) -> list[float]:
 @pytest.mark.parametrize(
     ("up", "compute", "down", "apart"), [(1, 2, 1, 2), (3, 2, 1, 3), (0, 2, 4, 4), (1, 1, 1, 1), (0, 2, 0, 2)]
 )
-def test_the_slowest_stage_sets_the_pace(up: float, compute: float, down: float, apart: float) -> None:
+def test_slowest_stage_sets_the_pace(up: float, compute: float, down: float, apart: float) -> None:
     stated = {"upload_seconds": up, "seconds": compute, "download_seconds": down}
     found, _ = instance(**{stage: {"m": {1: hours * HOURS}} for stage, hours in stated.items()})
     assert ends(found, [0, 0, 0]) == pytest.approx([0, apart * HOURS, 2 * apart * HOURS], abs=60)
@@ -50,8 +50,8 @@ def test_members_of_a_device_share_its_stages() -> None:
     assert ends(found, [0, 1, 0]) == pytest.approx([0, HOURS, 3 * HOURS], abs=60)
 
 
-def test_the_worker_wakes_by_the_end_of_a_batch() -> None:
-    """Before it is over, and after: no doorbell rings for it."""
+def test_worker_wakes_by_the_end_of_a_batch() -> None:
+    """No doorbell rings for it, whether the wait starts before or after the batch ends."""
     found, _ = instance(seconds={"m": {1: 0.01}})
     silent = os.eventfd(0)
     batch = found.begin(0, slice(0, 1))
@@ -62,7 +62,7 @@ def test_the_worker_wakes_by_the_end_of_a_batch() -> None:
     os.close(silent)
 
 
-def test_answers_are_written_when_their_time_is_over() -> None:
+def test_outputs_are_written_when_batch_time_elapses() -> None:
     found, answers = instance(seconds={"m": {1: 0.01}}, upload_seconds={"m": {1: 0.01}})
     batch = found.begin(0, [1, 3])
     assert not answers.any()
@@ -70,7 +70,7 @@ def test_answers_are_written_when_their_time_is_over() -> None:
     np.testing.assert_array_equal(answers[:, 0], [0, 2.5, 0, 6.5, 0, 0, 0, 0])
 
 
-def test_the_rows_of_a_fold_go_up_once() -> None:
+def test_fused_group_uploads_rows_once() -> None:
     stated = {"upload_seconds": 4 * HOURS, "seconds": HOURS, "download_seconds": HOURS}
     device = Device(
         name="s", kind=DeviceKind.SIMULATED, type="sim", memory_bytes=1,

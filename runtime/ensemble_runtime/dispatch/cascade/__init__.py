@@ -1,1 +1,1 @@
-"""The cascade package."""
+"""Early exit: members run in stages, and a row leaves as soon as its class is decided."""

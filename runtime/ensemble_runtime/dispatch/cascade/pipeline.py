@@ -1,6 +1,6 @@
-"""Asks members in stages: a row goes on only while those that are left could change its class.
+"""Runs members in stages; a row continues only while the remaining members could change its class.
 
-Where an agreement is asked for, a row stops as well when its answer is as sure as the stage's threshold says.
+With a target agreement, a row also exits when its confidence reaches the stage's threshold.
 """
 
 from __future__ import annotations
@@ -40,21 +40,21 @@ from ensemble_runtime.dispatch.port import (
 from ensemble_runtime.shm.codes import REASONS
 from ensemble_runtime.shm.gateway_tables import SharedCounters
 
-log = logging.getLogger(__name__)
+logger = logging.getLogger(__name__)
 
 _WIDENING_STEPS = 4
-"""In which thresholds move to where every class is certain."""
+"""Number of steps in which thresholds are widened until only certain rows exit early."""
 _AUDIT_LOAD_DIVISOR = 4
-"""None begins while the pipeline holds a fourth of the requests that it can."""
+"""No audit starts while the pipeline holds more than 1/4 of its maximum number of requests."""
 _NO_ROWS = np.arange(0)
 _MAX_COMPACTED_BYTES = 2**17
-"""Bytes of input that are moved at most, so that undecided rows lie together: more would hold up other requests."""
+"""Maximum input bytes that are moved to make undecided rows contiguous; more would delay other requests."""
 
 
 class CascadePipeline:
-    """A pipeline over another one; see `port.Pipeline`.
+    """A `port.Pipeline` that adds early exit to another one.
 
-    Requests that want to see all members, or set a quorum of their own, are asked of all.
+    Requests that need all members' outputs, or that set their own quorum, bypass the stages.
     """
 
     def __init__(
@@ -64,81 +64,83 @@ class CascadePipeline:
         random: Random | None = None,
         counts: SharedCounters | None = None,
     ) -> None:
-        """`random` chooses the requests that are audited; `counts` are those of all gateways."""
+        """`random` selects the requests to audit; `counts` is shared between the gateways."""
         self.config = pipeline.config
         self.max_rows = pipeline.max_rows
         self.pipeline = pipeline
         self.loop = loop
         target_agreement = self.config.combination.cascade
         assert target_agreement is not None
-        self._asked = target_agreement
+        self._spec = target_agreement
         self.stages = CascadeStages(self.config)
         self.inputs = range(len(self.config.inputs))
         self.outcomes = self.stages.outcomes()
         self.remaining = QuorumFallback(pipeline, self.stages)
-        self.absence = CascadeBypass()
+        self.bypass = CascadeBypass()
         self._counts = counts or SharedCounters.alone(len(self.stages) + 4)
         self.counts = self._counts.own
-        """First the rows that came to each stage; those of requests that ask for all members came to every one."""
+        """Starts with the rows that reached each stage; requests that bypass the cascade count for every stage."""
         self._audited, self._agreeing, self.relaxed, self._widened = range(len(self.stages), len(self.stages) + 4)
-        """Where the others stand: audited rows, those that agree, relaxed requests, steps of the thresholds."""
+        """Indices of the other counters: audited rows, agreeing rows, relaxed requests and widening steps."""
         self._random = random or Random()
-        self._crowd = self.config.serving.queue_requests // _AUDIT_LOAD_DIVISOR
-        self._ended: dict[int, ExitRecord] = {}
-        """Requests to be audited, by the id of their lease, until this is given back."""
+        self._max_audit_load = self.config.serving.queue_requests // _AUDIT_LOAD_DIVISOR
+        self._exits: dict[int, ExitRecord] = {}
+        """Requests to audit when their lease is released, by the lease's id."""
         self._drift = None if target_agreement.agreement is None else DriftDetector(target_agreement.agreement)
         self._steps = self._counts.most(self._widened)
-        self._waits = False
-        """Whether requests wait for room."""
+        self._overloaded = False
+        """Whether requests are waiting for capacity."""
         self.relaxed_outcomes = (
             self.stages.outcomes(target_agreement.under_load.agreement) if target_agreement.under_load else []
         )
-        self._set_bars()
+        self._update_thresholds()
 
-    def _set_bars(self) -> None:
+    def _update_thresholds(self) -> None:
         widened = self._steps / _WIDENING_STEPS
-        self.bars = self.stages.bars(self._asked.thresholds, widened=widened)
-        eased = self._asked.under_load
-        self._relaxed_bars = self.stages.bars(eased.thresholds, widened=widened) if eased else None
+        self.exit_thresholds = self.stages.exit_thresholds(self._spec.thresholds, widened=widened)
+        under_load = self._spec.under_load
+        self._relaxed_thresholds = (
+            self.stages.exit_thresholds(under_load.thresholds, widened=widened) if under_load else None
+        )
 
     @property
     def in_flight(self) -> int:
-        """Requests that hold a lease."""
+        """See `port.Pipeline.in_flight`."""
         return self.pipeline.in_flight
 
     @property
-    def relaxed_bars(self) -> Sequence[ExitThreshold] | None:
-        """Those that count while requests wait for room; None: the usual ones."""
-        return self._relaxed_bars if self._waits else None
+    def relaxed_thresholds(self) -> Sequence[ExitThreshold] | None:
+        """The exit thresholds that apply under load; None when the normal ones apply."""
+        return self._relaxed_thresholds if self._overloaded else None
 
     def lease(self, rows: int, shapes: Sequence[tuple[int, ...]]) -> Any:
         """See `port.Pipeline.lease`."""
         try:
             lease = self.pipeline.lease(rows, shapes)
         except OverloadedError:
-            self._waits = True
+            self._overloaded = True
             raise
-        self._waits = False
+        self._overloaded = False
         return lease
 
     def submit(self, lease: Any, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
         """See `port.Pipeline.submit`."""
-        whole = options.individually or options.disagreement or options.min_members or options.deadline
-        if whole or not options.cascade:
-            self._ask_all(lease, options, done)
-        elif self.absence.lasts(self.loop.time):
+        needs_all = options.individually or options.disagreement or options.min_members or options.deadline
+        if needs_all or not options.cascade:
+            self._submit_to_all(lease, options, done)
+        elif self.bypass.is_active(self.loop.time):
 
             def answered(outcome: Outcome) -> None:
                 if outcome.missing:
-                    self.absence.note(self.loop.time())
+                    self.bypass.record(self.loop.time())
                 done(outcome)
 
-            self._ask_all(lease, options, answered)
+            self._submit_to_all(lease, options, answered)
         else:
-            share = self._asked.audited
-            _CascadeRequest(self, lease, options, done, audited=share > 0 and self._random.random() < share).ask()
+            share = self._spec.audited
+            _CascadeRequest(self, lease, options, done, audited=share > 0 and self._random.random() < share).submit()
 
-    def _ask_all(self, lease: Any, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
+    def _submit_to_all(self, lease: Any, options: RequestOptions, done: Callable[[Outcome], None]) -> None:
         for stage in range(len(self.stages)):
             self.counts[stage] += lease.rows
         self.pipeline.submit(lease, options, done)
@@ -149,12 +151,12 @@ class CascadePipeline:
         self.pipeline.cancel(lease)
 
     def release(self, lease: Any) -> None:
-        """See `port.Pipeline.release`; a request that is audited keeps its rows until all members have seen them."""
-        ended = self._ended.pop(id(lease), None) if self._ended else None
-        if ended is None or self._waits or self.in_flight > self._crowd:
+        """See `port.Pipeline.release`. An audited request keeps its rows until all members have processed them."""
+        exits = self._exits.pop(id(lease), None) if self._exits else None
+        if exits is None or self._overloaded or self.in_flight > self._max_audit_load:
             self.pipeline.release(lease)
         else:
-            CascadeAudit(self.pipeline, self.stages, lease, ended, self._judge).ask()
+            CascadeAudit(self.pipeline, self.stages, lease, exits, self._on_audit).submit()
 
     def health(self) -> Health:
         """See `port.Pipeline.health`."""
@@ -162,7 +164,7 @@ class CascadePipeline:
         status = CascadeStatus(
             stages=self.stages.names,
             reached=tuple(map(total, range(len(self.stages)))),
-            target_agreement=self._asked.agreement,
+            target_agreement=self._spec.agreement,
             audited=total(self._audited),
             agreeing=total(self._agreeing),
             widened=self._counts.most(self._widened) / _WIDENING_STEPS,
@@ -170,32 +172,32 @@ class CascadePipeline:
         )
         return replace(self.pipeline.health(), cascade=status)
 
-    def keep(self, lease: Any, ended: ExitRecord) -> None:
-        """Have a request audited once its answer has left."""
-        self._ended[id(lease)] = ended
+    def schedule_audit(self, lease: Any, exits: ExitRecord) -> None:
+        """Schedule an audit for after the response has been sent."""
+        self._exits[id(lease)] = exits
 
-    def _judge(self, rows: int, agreeing: int, *, inputs: int, relaxed: bool) -> None:
-        """Count an audited request; thresholds that no longer keep the promise move towards certainty."""
+    def _on_audit(self, rows: int, agreeing: int, *, inputs: int, relaxed: bool) -> None:
+        """Count an audited request, and widen the thresholds if agreement has drifted below the target."""
         self.counts[self._audited] += rows
         self.counts[self._agreeing] += agreeing
-        if (steps := self._counts.most(self._widened)) > self._steps:  # another gateway has found a drift
+        if (steps := self._counts.most(self._widened)) > self._steps:  # another gateway has detected drift
             self._steps = steps
-            self._set_bars()
+            self._update_thresholds()
         if (
             self._drift is None
             or relaxed
-            or not self._drift.note(1 - agreeing / rows, inputs)
+            or not self._drift.record(1 - agreeing / rows, inputs)
             or self._steps == _WIDENING_STEPS
         ):
             return
         self._steps += 1
         self.counts[self._widened] = self._steps
-        self._set_bars()
-        log.warning(
+        self._update_thresholds()
+        logger.warning(
             "fewer answers than asked for have the whole ensemble's class; the thresholds are wider now. "
             "`ensemblectl evaluate --write` finds new ones from rows as they come today",
             extra={
-                "asked": self._asked.agreement,
+                "asked": self._spec.agreement,
                 "audited_rows": self._counts.total(self._audited),
                 "agreeing_rows": self._counts.total(self._agreeing),
                 "widened": self._steps / _WIDENING_STEPS,
@@ -204,23 +206,23 @@ class CascadePipeline:
 
 
 class _CascadeRequest:
-    """One request on its way through the stages.
+    """The progress of one request through the stages.
 
-    Rows that go on move together where they are small: then a stage takes them as one short request.
+    Small undecided rows are compacted, so that the next stage sees one short request.
     """
 
     __slots__ = (
-        "_answers",
-        "_began",
         "_cascade",
         "_done",
-        "_ended",
+        "_exits",
         "_lease",
         "_options",
-        "_places",
+        "_outputs",
+        "_positions",
         "_relaxed",
         "_rows",
         "_stage",
+        "_started",
         "_total",
     )
 
@@ -237,68 +239,70 @@ class _CascadeRequest:
         self._lease = lease
         self._options = options
         self._done = done
-        self._began = cascade.loop.time()
+        self._started = cascade.loop.time()
         self._stage = 0
         self._rows: NDArray[np.intp] | None = None
-        """Those that are undecided; None: all."""
-        self._places: Rows | None = None
-        """Where they lie by now; None: all where they were."""
+        """Indices of the undecided rows; None: all."""
+        self._positions: Rows | None = None
+        """Their positions after compaction; None: all rows, unmoved."""
         self._total: Array | None = None
-        """Their sums."""
-        self._answers: Array | None = None
+        """Their weighted sums so far."""
+        self._outputs: Array | None = None
         self._relaxed = False
-        self._ended = ExitRecord(cascade.stages.empty(lease)) if audited else None
+        self._exits = ExitRecord(cascade.stages.empty(lease)) if audited else None
 
-    def ask(self) -> None:
-        """Send the undecided rows to the members of the stage."""
+    def submit(self) -> None:
+        """Submit the undecided rows to the members of the current stage."""
         cascade, options, lease, stages = self._cascade, self._options, self._lease, self._cascade.stages
         rows = lease.rows if self._rows is None else len(self._rows)
         stages.prepare(lease, rows)
         cascade.counts[self._stage] += rows
         if self._stage == 0 and not (options.priority or options.timeout or options.age or options.trace):
-            cascade.pipeline.submit(lease, stages.first, self._answered)
+            cascade.pipeline.submit(lease, stages.first, self._on_stage_done)
             return
-        age = options.age + cascade.loop.time() - self._began
-        cascade.pipeline.submit(lease, stages.options(self._stage, self._places, options, age), self._answered)
+        age = options.age + cascade.loop.time() - self._started
+        cascade.pipeline.submit(lease, stages.options(self._stage, self._positions, options, age), self._on_stage_done)
 
-    def _answered(self, outcome: Outcome) -> None:
+    def _on_stage_done(self, outcome: Outcome) -> None:
         if outcome is not COMPLETE:
             if not outcome.answered:
                 self._done(outcome)
                 return
             if outcome.missing:
-                self._go_on_without(outcome.missing)
+                self._handle_missing(outcome.missing)
                 return
         stage, rows, stages = self._stage, self._rows, self._cascade.stages
-        # What a new combiner or a slow path has summed is a mean already.
-        total = stages.said(self._lease, stage, self._places, summed=outcome is COMPLETE and stages.summed_already)
+        # After a combiner restart or on a slow path, the output holds a mean instead of a sum.
+        total = stages.stage_sum(
+            self._lease, stage, self._positions, summed=outcome is COMPLETE and stages.summed_already
+        )
         if self._total is not None:
             total = self._total + total
-        if self._ended is not None:
-            self._ended.note(rows, total, stage)
+        if self._exits is not None:
+            self._exits.record(rows, total, stage)
         left = self._undecided(total) if stage < len(stages) - 1 else _NO_ROWS
         if len(left) < len(total):
             answers = stages.answers(total, stages.shares[stage])
             if rows is None:
-                self._answers = answers
+                self._outputs = answers
             else:
-                assert self._answers is not None
-                self._answers[rows] = answers
+                assert self._outputs is not None
+                self._outputs[rows] = answers
         if not len(left):
-            self._end()
+            self._finish()
             return
         self._total = total.take(left, axis=0)
         if len(left) < len(total):
             self._rows = left if rows is None else rows.take(left)
-            self._places = self._together(left)
+            self._positions = self._compact(left)
         self._stage += 1
-        self.ask()
+        self.submit()
 
-    def _together(self, left: NDArray[np.intp]) -> Rows:
-        """Move the inputs of rows that go on to the front, unless all rows are seen once more for an audit."""
-        lease, places = self._lease, self._places
-        now, count = places.take(left) if isinstance(places, np.ndarray) else left, len(left)
-        if self._ended is not None:
+    def _compact(self, left: NDArray[np.intp]) -> Rows:
+        """Move undecided inputs to the front, unless an audit needs all rows again; return their positions."""
+        lease, positions = self._lease, self._positions
+        now, count = positions.take(left) if isinstance(positions, np.ndarray) else left, len(left)
+        if self._exits is not None:
             return now
         inputs = [lease.input(i) for i in self._cascade.inputs]
         if count * sum(map(len, inputs)) > _MAX_COMPACTED_BYTES * lease.rows:
@@ -309,32 +313,35 @@ class _CascadeRequest:
         return slice(0, count)
 
     def _undecided(self, total: Array) -> NDArray[np.intp]:
-        """The places of the rows that go on."""
+        """Return the indices of the rows that continue to the next stage."""
         cascade = self._cascade
-        left, eased = cascade.stages.undecided(total, cascade.bars[self._stage]), cascade.relaxed_bars
-        if eased is None or not len(left):
+        left, under_load = (
+            cascade.stages.undecided(total, cascade.exit_thresholds[self._stage]),
+            cascade.relaxed_thresholds,
+        )
+        if under_load is None or not len(left):
             return left
-        still = left[cascade.stages.undecided(total[left], eased[self._stage])]
+        still = left[cascade.stages.undecided(total[left], under_load[self._stage])]
         self._relaxed |= len(still) < len(left)
         return still
 
-    def _go_on_without(self, missing: Mapping[str, str]) -> None:
-        """Members of the stage are missing: a quorum may be there already, or else has to come from the others."""
+    def _handle_missing(self, missing: Mapping[str, str]) -> None:
+        """Handle missing members: respond if there is a quorum already, otherwise query all remaining members."""
         cascade, stages, options = self._cascade, self._cascade.stages, self._options
         now = cascade.loop.time()
-        cascade.absence.note(now)
-        names, rows = stages.names, self._places
-        came = [name for name in names[self._stage] if name not in missing]
-        total = stages.sum_of(self._lease, came, ALL_ROWS if rows is None else rows)
-        present = (*chain(*names[: self._stage]), *came)
+        cascade.bypass.record(now)
+        names, rows = stages.names, self._positions
+        responded = [name for name in names[self._stage] if name not in missing]
+        total = stages.sum_of(self._lease, responded, ALL_ROWS if rows is None else rows)
+        present = (*chain(*names[: self._stage]), *responded)
         known = PartialSum(total if self._total is None else self._total + total, present, missing)
         others = tuple(chain(*names[self._stage + 1 :]))
-        quorum, age = cascade.config.serving.quorum, options.age + now - self._began
+        quorum, age = cascade.config.serving.quorum, options.age + now - self._started
         assert quorum is not None
         lacking = quorum.min_members - len(present)
         over = age * 1000 >= min(quorum.deadline_ms, (options.timeout or math.inf) * 1000)
         if not others or (over and lacking <= 0):
-            self._end_with(known)
+            self._finish_partial(known)
             return
         target_agreement = RequestOptions(
             options.priority, options.timeout, max(0, lacking), individually=True, age=age, only=others
@@ -345,29 +352,29 @@ class _CascadeRequest:
 
         def done(known: PartialSum, outcome: Outcome) -> None:
             if outcome.answered or lacking <= 0:
-                self._end_with(known)
+                self._finish_partial(known)
             else:
                 self._done(Outcome(outcome.verdict, dict(known.missing)))
 
-        cascade.remaining.ask(self._lease, every, known, target_agreement, done)
+        cascade.remaining.submit(self._lease, every, known, target_agreement, done)
 
-    def _end_with(self, known: PartialSum) -> None:
-        """Answer for the members that are there."""
+    def _finish_partial(self, known: PartialSum) -> None:
+        """Complete the request with a partial response from the members that are present."""
         stages, output = self._cascade.stages, self._lease.output(0)
         answers = stages.answers(known.total, stages.share_of(known.present))
-        if self._answers is None:
-            self._answers = answers
+        if self._outputs is None:
+            self._outputs = answers
         else:
-            self._answers[self._rows] = answers
-        output[...] = self._answers
+            self._outputs[self._rows] = answers
+        output[...] = self._outputs
         absent = [name for name in chain(*stages.names) if name not in known.present]
         self._done(Outcome(Verdict.PARTIAL, {name: known.missing.get(name, REASONS[0]) for name in absent}))
 
-    def _end(self) -> None:
+    def _finish(self) -> None:
         cascade, lease = self._cascade, self._lease
-        lease.output(0)[...] = self._answers
-        if self._ended is not None:
-            self._ended.relaxed = self._relaxed
-            cascade.keep(lease, self._ended)
+        lease.output(0)[...] = self._outputs
+        if self._exits is not None:
+            self._exits.relaxed = self._relaxed
+            cascade.schedule_audit(lease, self._exits)
         cascade.counts[cascade.relaxed] += self._relaxed
         self._done((cascade.relaxed_outcomes if self._relaxed else cascade.outcomes)[self._stage])

@@ -1,1 +1,1 @@
-"""Members on other nodes: a process that hands their rows over, and takes their predictions back."""
+"""Members on other nodes: a process sends their inputs to a shard and stores the predictions."""

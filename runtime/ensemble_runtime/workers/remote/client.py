@@ -1,4 +1,4 @@
-"""A kept-alive HTTP/1.1 connection to a shard, which sends rows without copying them."""
+"""The client side of the shard protocol: the HTTP connection, and requests built from rows in the arena."""
 
 from __future__ import annotations
 
@@ -25,19 +25,23 @@ from ensemble_runtime.workers.remote.wire import PartialSumSpec, ShardCodec, Sha
 
 CONNECT_SECONDS = 1.0
 _USER_TIMEOUT_MS = 5000
-"""A peer that acknowledges nothing for so long is gone, and its node perhaps as well."""
+"""TCP_USER_TIMEOUT: a peer that acknowledges nothing for this long is considered dead."""
 _MAX_HEADER_BYTES = 16_384
 _HEADER_END = b"\r\n\r\n"
 _MAX_IOVECS = 512
 
+Array = NDArray[Any]
+_OK = 200
+_WARM_UP_LENGTH = 1
+
 
 class ConnectionLostError(Exception):
-    """There is no connection any more, or there never was one; the message says why."""
+    """The connection was lost or could not be established; the message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class HttpResponse:
-    """An answer. Its views hold until the next one is received."""
+    """A shard's HTTP response. Its views are valid until the next response is received."""
 
     status: int
     json: memoryview
@@ -45,19 +49,19 @@ class HttpResponse:
 
 
 class ShardConnection:
-    """A connection."""
+    """A persistent HTTP/1.1 connection to a shard, which sends rows without copying them."""
 
     def __init__(self, url: str, authorization: bytes, target: str, seconds: float) -> None:
-        """Connect.
+        """Connect to a shard.
 
         Args:
-            url: The shard's, e.g. ``http://host:8000``.
-            authorization: Value of the header of that name.
-            target: Where requests go.
-            seconds: How long a peer that is there may take for anything.
+            url: The shard's URL, e.g. ``http://host:8000``.
+            authorization: Value of the Authorization header.
+            target: The request path.
+            seconds: Timeout of each socket operation.
 
         Raises:
-            ConnectionLostError: no server answers there.
+            ConnectionLostError: The connection failed.
         """
         address = urlsplit(url)
         try:
@@ -80,10 +84,10 @@ class ShardConnection:
         ).encode() + authorization
         self._buffer = bytearray(65_536)
         self.received = 0
-        """Bytes of the last answer."""
+        """Size of the last response in bytes."""
 
     def fileno(self) -> int:
-        """For poll: readable when an answer comes, or the end."""
+        """Return the descriptor, which becomes readable on a response or when the peer closes."""
         return self._socket.fileno()
 
     def set_timeout(self, seconds: float) -> None:
@@ -91,19 +95,19 @@ class ShardConnection:
         self._socket.settimeout(seconds)
 
     def close(self) -> None:
-        """End the connection."""
+        """Close the connection."""
         self._socket.close()
 
     def send(self, json: bytes, tensors: Sequence[memoryview], headers: bytes = b"") -> int:
-        """Send a request; returns its bytes.
+        """Send a request and return its size in bytes.
 
         Args:
-            json: Its beginning.
-            tensors: What follows.
-            headers: Further ones, each with a line break before it.
+            json: The JSON part of the body.
+            tensors: The binary tensors that follow it.
+            headers: Extra headers, each preceded by CRLF.
 
         Raises:
-            ConnectionLostError: the connection has ended.
+            ConnectionLostError: The connection has ended.
         """
         body = len(json) + sum(len(tensor) for tensor in tensors)
         sizes = f"\r\nInference-Header-Content-Length: {len(json)}\r\nContent-Length: {body}".encode()
@@ -117,10 +121,10 @@ class ShardConnection:
         return len(head) + body
 
     def receive(self) -> HttpResponse:
-        """The answer to the request that was sent last.
+        """Receive the response to the last request.
 
         Raises:
-            ConnectionLostError: the connection ends before it does, or it is no HTTP.
+            ConnectionLostError: The connection ended early, or the response is not HTTP.
         """
         filled = self._fill(0, 1)
         while (end := self._buffer.find(_HEADER_END, 0, filled)) < 0:
@@ -139,11 +143,11 @@ class ShardConnection:
         return HttpResponse(status, body[:json_bytes], body[json_bytes:])
 
     def _fill(self, filled: int, wanted: int) -> int:
-        """Read until so many bytes are there, or more."""
+        """Read until the buffer holds at least `wanted` bytes; return the number that it holds."""
         if len(self._buffer) < wanted:
             grown = bytearray(max(wanted, 2 * len(self._buffer)))
             grown[:filled] = self._buffer[:filled]
-            self._buffer = grown  # views of the old one may be held still
+            self._buffer = grown  # views of the old buffer may still be in use
         view = memoryview(self._buffer)
         try:
             while filled < wanted:
@@ -157,7 +161,7 @@ class ShardConnection:
 
 
 def _unsent_parts(parts: list[memoryview], sent: int) -> list[memoryview]:
-    """What is left to send."""
+    """Return the parts that remain after `sent` bytes."""
     for i, part in enumerate(parts):
         if sent < len(part):
             return [part[sent:], *parts[i + 1 :]]
@@ -177,11 +181,8 @@ def _parse_headers(head: bytes) -> tuple[int, dict[bytes, bytes]]:
 # Reads and writes the arena's rows for the process of a remote.
 
 
-Array = NDArray[Any]
-
-
 class RowAccess:
-    """Takes batches out of the inputs and puts members' outputs in."""
+    """Reads input batches from the arena and writes the shard's outputs to it."""
 
     def __init__(self, arena: Arena) -> None:
         self._arena = arena
@@ -195,18 +196,18 @@ class RowAccess:
             self._output_rows = [[arena.member_rows(m, o) for o in outputs] for m in range(len(config.members))]
             self._partial_rows = {m: [arena.partial_rows(m, o) for o in outputs] for m in arena.partials}
 
-    def alike(self, entries: Entries) -> Iterator[Entries]:
-        """Entries whose inputs have the same shapes: only those fit into one batch."""
+    def group_by_shape(self, entries: Entries) -> Iterator[Entries]:
+        """Group entries by input shape, because only equal shapes can be batched."""
         return group_by_input_shape(self._arena.requests.input_shapes, entries, fixed=self._fixed_inputs)
 
     def shapes(self, batch: Entries) -> list[tuple[int, ...]]:
-        """Of a batch's inputs, without the batch axis."""
+        """Return the shapes of a batch's inputs, without the batch axis."""
         if self._fixed_inputs:
             return [spec.shape for spec in self._config.inputs]
         return batch_input_shapes(self._arena, batch)
 
     def gather(self, batch: Entries) -> list[memoryview]:
-        """A batch's input bytes, input by input; a run of rows is a view of the arena, not a copy."""
+        """Return a batch's bytes, input by input. Contiguous rows are views of the arena, not copies."""
         if self._fixed_inputs:
             rows = entry_rows(batch)
             return [np.ascontiguousarray(table[rows]).data.cast("B") for table in self._input_rows]
@@ -216,7 +217,7 @@ class RowAccess:
         ]
 
     def put(self, member: int, batch: Entries, outputs: Sequence[Array]) -> NDArray[np.bool_]:
-        """Write a member's rows; returns which entries do not fit the shape that the rest of their request came in."""
+        """Write a member's outputs; return a mask of the entries whose shape differs from the rest of their request."""
         if not self._fixed_outputs:
             return write_variable_rows(self._arena, member, batch, outputs)
         rows = entry_rows(batch)
@@ -235,44 +236,40 @@ class RowAccess:
 # Encodes requests to a shard, and decodes its answers.
 
 
-_OK = 200
-_WARM_UP_LENGTH = 1
-
-
 @dataclass(frozen=True, slots=True)
 class ShardJob:
-    """Rows that go to some members together."""
+    """Rows that are sent to several members in one request."""
 
     members: tuple[int, ...]
     batch: Entries
-    alone: tuple[int, ...]
-    """Members whose own outputs are wanted; of the others, only what they add up to."""
+    individual: tuple[int, ...]
+    """Members whose own outputs are needed; the others return only their sum."""
     partial: PartialSumSpec | None
     headers: bytes = b""
-    """Those of traces; see `TraceTable.headers`."""
+    """Trace headers; see `TraceTable.headers`."""
 
 
 class ShardRequestBuilder:
     """Builds the requests to a shard, and caches their JSON."""
 
-    def __init__(self, arena: Arena, desk: RowAccess) -> None:
+    def __init__(self, arena: Arena, rows: RowAccess) -> None:
         self._arena = arena
-        self._rows = desk
+        self._rows = rows
         self._names = [member.name for member in arena.config.members]
-        self._wire = ShardCodec(arena.config)
+        self._codec = ShardCodec(arena.config)
         self.shares, self.neutral = _shard_shares(arena.config)
-        """The shares of the members that their shard sums, and the neutral element for the areas of all but one."""
+        """Return the weights of the members that shards sum, and the rule's neutral element."""
         self._partials: dict[tuple[int, ...], PartialSumSpec] = {}
-        self._questions: dict[tuple[object, ...], bytes] = {}
+        self._json_cache: dict[tuple[object, ...], bytes] = {}
 
     def job(self, members: tuple[int, ...], batch: Entries) -> ShardJob:
-        """A job for some members: asks for their own rows where a request needs them, else for partial sums."""
+        """Create a job that requests per-member outputs if any request needs them, and partial sums otherwise."""
         summed = [m for m in members if m in self.shares]
         requests, slots = self._arena.requests, batch[:, SLOT]
         flags = int(np.bitwise_or.reduce(requests.flags[slots]))
-        alone = members if flags & (DISAGREE | INDIVIDUAL) else tuple(m for m in members if m not in self.shares)
+        individual = members if flags & (DISAGREE | INDIVIDUAL) else tuple(m for m in members if m not in self.shares)
         headers = self._arena.traces.headers(requests, slots.tolist()) if flags & PROPAGATES_TRACE else b""
-        return ShardJob(members, batch, alone, self._partial(tuple(summed)), headers)
+        return ShardJob(members, batch, individual, self._partial(tuple(summed)), headers)
 
     def _partial(self, members: tuple[int, ...]) -> PartialSumSpec | None:
         if not members:
@@ -285,20 +282,20 @@ class ShardRequestBuilder:
             self._partials[members] = known
         return known
 
-    def question(self, job: ShardJob) -> bytes:
-        """The JSON that asks for a job."""
+    def encode_request(self, job: ShardJob) -> bytes:
+        """Return the JSON part of a job's request."""
         shapes, rows = self._rows.shapes(job.batch), int(job.batch[:, ROW_COUNT].sum())
-        key = (job.members, job.alone, rows, *shapes)
-        known = self._questions.get(key)
+        key = (job.members, job.individual, rows, *shapes)
+        known = self._json_cache.get(key)
         if known is None:
-            if len(self._questions) >= 1024:
-                self._questions.clear()
-            known = self._wire.question([self._names[m] for m in job.alone], job.partial, rows, shapes)
-            self._questions[key] = known
+            if len(self._json_cache) >= 1024:
+                self._json_cache.clear()
+            known = self._codec.encode_request([self._names[m] for m in job.individual], job.partial, rows, shapes)
+            self._json_cache[key] = known
         return known
 
     def sample(self, members: Sequence[int]) -> tuple[bytes, list[memoryview]]:
-        """The JSON and the tensors of a made-up row for all of these members."""
+        """Return the JSON and the tensors of a request with one synthetic row for these members."""
         config = self._arena.config
         shapes = [tuple(_WARM_UP_LENGTH if dim == -1 else dim for dim in spec.shape) for spec in config.inputs]
         rows = [
@@ -307,28 +304,28 @@ class ShardRequestBuilder:
             else np.zeros((1, *shape), dtype_of(spec)).data.cast("B")
             for spec, shape in zip(config.inputs, shapes, strict=True)
         ]
-        return self._wire.question([self._names[m] for m in members], None, 1, shapes), rows
+        return self._codec.encode_request([self._names[m] for m in members], None, 1, shapes), rows
 
-    def answers(self, job: ShardJob, reply: HttpResponse) -> ShardResponse:
-        """What a shard answered to a job; raises as `read` does."""
-        return self.read(job.alone, job.partial, int(job.batch[:, ROW_COUNT].sum()), reply)
+    def decode_response(self, job: ShardJob, reply: HttpResponse) -> ShardResponse:
+        """Decode the response to a job; raises like `read`."""
+        return self.read(job.individual, job.partial, int(job.batch[:, ROW_COUNT].sum()), reply)
 
     def read(
         self, members: Sequence[int], partial: PartialSumSpec | None, rows: int, reply: HttpResponse
     ) -> ShardResponse:
-        """What a shard answered.
+        """Decode a shard's response.
 
         Raises:
-            ConnectionLostError: a refusal.
-            UnreadableError: no answer to this question.
+            ConnectionLostError: The shard returned an error.
+            InvalidResponseError: The response does not match the request.
         """
         if reply.status != _OK:
             raise ConnectionLostError(_format_error(reply))
-        return self._wire.answers([self._names[m] for m in members], partial, rows, reply.json, reply.tensors)
+        return self._codec.decode_response([self._names[m] for m in members], partial, rows, reply.json, reply.tensors)
 
 
 def _shard_shares(config: RuntimeConfig) -> tuple[dict[int, float], float]:
-    """The shares of the members that their shard sums, and the neutral element for the areas of all but one."""
+    """Return the weights of the members that shards sum, and the rule's neutral element."""
     combined = [m for m, member in enumerate(config.members) if not member.shadow]
     summed = shard_summed_members(config)
     if not summed:
@@ -341,9 +338,9 @@ def _shard_shares(config: RuntimeConfig) -> tuple[dict[int, float], float]:
 
 
 def _format_error(reply: HttpResponse) -> str:
-    """The message of a shard's error."""
+    """Format a shard's error response."""
     try:
-        said = str(orjson.loads(reply.json)["error"])
+        message = str(orjson.loads(reply.json)["error"])
     except (orjson.JSONDecodeError, KeyError, TypeError):
-        said = "no reason given"
-    return f"answered {reply.status} ({said[:300]})"
+        message = "no reason given"
+    return f"answered {reply.status} ({message[:300]})"

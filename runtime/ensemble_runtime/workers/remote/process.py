@@ -1,11 +1,11 @@
-"""The process of a remote in the head: sends queued rows to the shard, and stores its answers in the arena.
+"""The head pod's process for one remote: sends queued rows to the shard and stores its outputs in the arena.
 
-To the rest of the pipeline it is a prediction process. Each connection has a cell for every member, so that several
-batches are on their way at once, each in the in-flight logs of its own cells. Members that have cells nowhere else are
-sent together: their rows travel once. So are those of a fold, from the queue of its first.
+To the rest of the pipeline it is a prediction process. Each connection has a cell for every member, so several batches
+can be in flight, each in its own cells' in-flight logs. Members that run only on this shard are sent together, so their
+inputs travel once; so are the members of a fused group.
 
-A batch that a connection was lost with is sent once more, over a new one. When there is none to be had, the shard's
-members have failed, at once and by name, until it is back: nothing waits for a node that may never return.
+A batch whose connection is lost is retried once on a new one. If that fails, the shard's members fail immediately until
+it is back, so that no request waits for a node that may never return.
 """
 
 from __future__ import annotations
@@ -68,37 +68,46 @@ from ensemble_runtime.workers.worker import BatchTimeRecorder
 
 # How a connection to a remote takes work: like a cell, but the same entries for all members that are sent together.
 
+logger = logging.getLogger(__name__)
+_MIN_BACKOFF, _MAX_BACKOFF = 0.05, 1.0
+_OVERLOAD_RETRY_SECONDS = 0.02
+"""Seconds before a request to an overloaded shard is retried."""
+_UNAVAILABLE = 503
+_WARM_UP_SECONDS = 5.0
+_ABSENT_SECONDS = 10.0
+"""Seconds after which a shard that neither serves nor reports that it is starting counts as failed."""
+
 
 class ConnectionConsumer(QueueConsumer):
-    """One cell's side of its member's queues."""
+    """A queue consumer for one connection, which takes the same entries for all members that are sent together."""
 
     @property
     def ring(self) -> Ring:
-        """Where the connection reports."""
+        """The connection's report ring."""
         return self._reports
 
     def begin_report(self) -> None:
-        """Mark the ring's next entries as the report on what is in flight; its tail tells whether they were pushed."""
+        """Record in the journal where the report will go; the ring's tail then shows whether it was pushed."""
         self._journal.words[REPORTED] = self._reports.tail + 1
 
     def clear(self) -> None:
-        """Nothing is in flight any more."""
+        """Mark the journal as empty."""
         clear_journal(self._journal)
 
-    def take_these(self, wanted: Entries) -> bool:
-        """Take exactly these entries, if they are what comes first; returns whether they were."""
+    def take_exactly(self, wanted: Entries) -> bool:
+        """Take exactly these entries if they are next in the queue; return whether they were."""
         priorities = self._arena.requests.priority
         with self._lock:
-            for index, ring in enumerate(self._rings):
-                if waiting := len(ring):
+            for index, queue in enumerate(self._rings):
+                if waiting := len(queue):
                     urgent = index == HIGH
-                    first = peek_by_priority(ring, priorities, len(wanted)) if urgent else ring.peek(waiting)
+                    first = peek_by_priority(queue, priorities, len(wanted)) if urgent else queue.peek(waiting)
                     if not np.array_equal(first[: len(wanted)], wanted):
                         return False
                     if urgent:
-                        self._claim_urgent(ring, wanted)
+                        self._claim_priority(queue, wanted)
                     else:
-                        self._claim(index, ring, len(wanted))
+                        self._claim(index, queue, len(wanted))
                     return True
         return False
 
@@ -109,23 +118,12 @@ def report_together(taken: Mapping[ConnectionConsumer, Entries]) -> None:
     for consumer, entries in taken.items():
         entries[:, CODE] |= np.uint32(consumer.member << MEMBER_SHIFT)
         named.append(entries)
-    ring = next(iter(taken)).ring
+    reports = next(iter(taken)).ring
     for consumer in taken:
         consumer.begin_report()
-    ring.push(np.concatenate(named).tobytes())
+    reports.push(np.concatenate(named).tobytes())
     for consumer in taken:
         consumer.clear()
-
-
-log = logging.getLogger(__name__)
-
-_MIN_BACKOFF, _MAX_BACKOFF = 0.05, 1.0
-_OVERLOAD_RETRY_SECONDS = 0.02
-"""Seconds after which a shard that had no room is asked again."""
-_OK, _UNAVAILABLE = 200, 503
-_WARM_UP_SECONDS = 5.0
-_ABSENT_SECONDS = 10.0
-"""A shard that has for so long neither served nor said that it is starting has failed: a start may go on without it."""
 
 
 def run_remote(arena: Arena, doorbells: Doorbells, process: int) -> int:
@@ -138,7 +136,7 @@ def run_remote(arena: Arena, doorbells: Doorbells, process: int) -> int:
     """
     remote = RemoteProcess(arena, doorbells, process)
     while True:
-        remote.turn()
+        remote.step()
 
 
 @dataclass(slots=True)
@@ -146,25 +144,25 @@ class _Connection:
     """One connection, and its jobs in flight."""
 
     cells: dict[int, int]
-    """By member, the cell whose journal has it."""
+    """The connection's cell for each member."""
     consumers: dict[int, ConnectionConsumer]
     times: dict[int, BatchTimeRecorder]
-    """By member, where spans are wanted."""
+    """The recorder of each member, if tracing is enabled."""
     link: ShardConnection | None = None
     taken: dict[int, Entries] = field(default_factory=dict)
-    """By member, what it has in flight; the last column becomes the code of each."""
+    """Each member's in-flight entries; the last column receives the report code."""
     jobs: deque[ShardJob] = field(default_factory=deque)
     """Jobs of the batch; the first has been sent."""
-    repeated: bool = False
-    """Whether that is so for the second time, since a connection was lost."""
+    retried: bool = False
+    """Whether the first job is being retried after a lost connection."""
     since: float = 0.0
-    """When work was taken."""
+    """Time at which the batch was taken."""
     retry_at: float = 0.0
-    """When to ask a shard again that had no room; 0: its answer is awaited."""
+    """Time at which to retry an overloaded shard; 0 while a response is pending."""
 
 
 class RemoteProcess:
-    """The connections to one remote."""
+    """Manages the connections to one remote."""
 
     def __init__(self, arena: Arena, doorbells: Doorbells, process: int) -> None:
         config, cells = arena.config, arena.geometry.processes[process]
@@ -177,28 +175,28 @@ class RemoteProcess:
         self._remote = remote = config.remotes[index]
         self._counters = arena.remotes[index]
         self._names = [member.name for member in config.members]
-        self._patience = config.serving.timeout_ms / 1000
+        self._timeout = config.serving.timeout_ms / 1000
         self._rows = RowAccess(arena)
         self._requests = ShardRequestBuilder(arena, self._rows)
         width = len(cells) // remote.connections
         self._connections = [self._connection(cells[i : i + width]) for i in range(0, len(cells), width)]
         self._members = tuple(self._connections[0].cells)
         self._sent_with: dict[int, list[int]] = {}
-        """By each member that has a queue, those whose requests wait there: itself, or all of its fold."""
+        """For each member with a queue, the members served from it: itself, or its whole fused group."""
         for member in self._members:
             self._sent_with.setdefault(arena.geometry.leaders[member], []).append(member)
-        self._together = [m for m in self._sent_with if self._elsewhere(m) == []]
-        self._pause = _MIN_BACKOFF
+        self._together = [m for m in self._sent_with if self._other_cells(m) == []]
+        self._backoff = _MIN_BACKOFF
         self._connect_at = 0.0
-        self._trouble = ""
-        self._grace = min(_ABSENT_SECONDS, config.serving.startup_timeout_ms / 1000 / 2)  # before the start fails
-        self._awaited_until = time.monotonic() + self._grace
+        self._last_error = ""
+        self._grace = min(_ABSENT_SECONDS, config.serving.startup_timeout_ms / 1000 / 2)  # within the startup timeout
+        self._grace_ends = time.monotonic() + self._grace
         arena.observed[process].set(remote.url)
         for connection in self._connections:
             for cell in connection.cells.values():
                 arena.state[cell] = LOADING
 
-    def turn(self) -> None:
+    def step(self) -> None:
         """Open missing connections, send queued rows, and sleep until something happens."""
         if time.monotonic() >= self._connect_at:
             self._connect_all()
@@ -207,7 +205,7 @@ class RemoteProcess:
                 self._send_waiting(connection)
         if all(connection.link is None for connection in self._connections):
             self._fail_waiting()
-        self._sleep()
+        self._wait()
 
     def _connection(self, cells: Sequence[int]) -> _Connection:
         consumers = [ConnectionConsumer(self._arena, cell) for cell in cells]
@@ -219,15 +217,15 @@ class RemoteProcess:
             {member: found for member, found in zip(members, times, strict=True) if found is not None},
         )
 
-    def _elsewhere(self, member: int) -> list[int]:
-        """The member's cells that are not on this remote."""
+    def _other_cells(self, member: int) -> list[int]:
+        """Return the member's cells that are not on this remote."""
         config = self._arena.config
         return [c for c in self._arena.geometry.cells_of[member] if config.cells[c].device != self._remote.name]
 
-    # -- out ----------------------------------------------------------------------------------------------------------
+    # -- requests ------------------------------------------------------------------------------------------------------
 
     def _send_waiting(self, connection: _Connection) -> None:
-        """Take a batch of the member that is furthest behind, and the same of those that go with it."""
+        """Take and send a batch of the member with the largest backlog, together with the members that share it."""
         waiting = [m for m in self._sent_with if connection.consumers[m].waiting()]
         if not waiting:
             return
@@ -237,11 +235,13 @@ class RemoteProcess:
             return
         entries = connection.consumers[leader].entries(count)
         followers = [m for m in self._together if m != leader] if leader in self._together else []
-        queues = (leader, *(m for m in followers if connection.consumers[m].take_these(entries)))
+        queues = (leader, *(m for m in followers if connection.consumers[m].take_exactly(entries)))
         members = tuple(member for m in queues for member in self._sent_with[m])
         connection.since = time.monotonic()
         cancelled = (self._arena.requests.flags[entries[:, SLOT]] & CANCELLED) != 0
-        connection.jobs.extend(self._requests.job(members, batch) for batch in self._rows.alike(entries[~cancelled]))
+        connection.jobs.extend(
+            self._requests.job(members, batch) for batch in self._rows.group_by_shape(entries[~cancelled])
+        )
         entries = entries.copy()
         entries[:, CODE] = np.where(cancelled, SKIPPED, ARRIVED)
         connection.taken = {member: entries.copy() for member in members}
@@ -251,7 +251,7 @@ class RemoteProcess:
 
     def _send_next(self, connection: _Connection) -> None:
         """Send the next job, or report when there is none."""
-        connection.repeated = False
+        connection.retried = False
         if connection.jobs:
             self._send(connection)
         else:
@@ -262,57 +262,57 @@ class RemoteProcess:
         job = connection.jobs[0]
         connection.retry_at = 0.0
         try:
-            sent = connection.link.send(self._requests.question(job), self._rows.gather(job.batch), job.headers)
+            sent = connection.link.send(self._requests.encode_request(job), self._rows.gather(job.batch), job.headers)
         except ConnectionLostError as error:
-            self._lost(connection, str(error))
+            self._handle_disconnect(connection, str(error))
             return
         self._counters[REQUESTS] += 1
         self._counters[SENT_BYTES] += sent
 
-    # -- back ---------------------------------------------------------------------------------------------------------
+    # -- responses -----------------------------------------------------------------------------------------------------
 
     def _receive(self, connection: _Connection) -> None:
-        """Read from a connection: an answer, or its end."""
+        """Handle a readable connection: a response, or the peer's close."""
         assert connection.link is not None
         if not connection.jobs or connection.retry_at:
-            self._lost(connection, "the connection was closed")
+            self._handle_disconnect(connection, "the connection was closed")
             return
         try:
             reply = connection.link.receive()
         except ConnectionLostError as error:
-            self._lost(connection, str(error))
+            self._handle_disconnect(connection, str(error))
             return
         self._counters[RECEIVED_BYTES] += connection.link.received
-        if reply.status == _UNAVAILABLE and time.monotonic() - connection.since < self._patience:
+        if reply.status == _UNAVAILABLE and time.monotonic() - connection.since < self._timeout:
             connection.retry_at = time.monotonic() + _OVERLOAD_RETRY_SECONDS
             return
         job = connection.jobs.popleft()
         try:
-            self._store(connection, job, self._requests.answers(job, reply))
+            self._store(connection, job, self._requests.decode_response(job, reply))
         except (InvalidResponseError, ConnectionLostError) as error:
-            self._fail(connection, job, UNREACHABLE, self._at(str(error)))
+            self._fail(connection, job, UNREACHABLE, self._format_error(str(error)))
         self._send_next(connection)
 
-    def _store(self, connection: _Connection, job: ShardJob, answers: ShardResponse) -> None:
-        failed = [m for m in job.members if self._names[m] in answers.missing]
-        for member in job.alone:
+    def _store(self, connection: _Connection, job: ShardJob, response: ShardResponse) -> None:
+        failed = [m for m in job.members if self._names[m] in response.missing]
+        for member in job.individual:
             if member not in failed:
-                misfits = self._rows.put(member, job.batch, answers.outputs[self._names[member]])
+                misfits = self._rows.put(member, job.batch, response.outputs[self._names[member]])
                 if misfits.any():
                     self._mark(connection, member, job.batch[misfits], BAD_SHAPE, "rows of one request differ in shape")
-        if answers.partial:
+        if response.partial:
             summed = [m for m in job.members if m in self._requests.shares and m not in failed]
-            self._rows.put_partial(summed, job.batch, answers.partial, self._requests.neutral)
+            self._rows.put_partial(summed, job.batch, response.partial, self._requests.neutral)
         if not failed:
             return
         if len(job.batch) > 1:
-            # Each request alone, so that it fails only those it must.
+            # Retry each request alone, so that only the faulty ones fail.
             single = (job.batch[i : i + 1] for i in range(len(job.batch)))
             connection.jobs.extend(self._requests.job(tuple(failed), entry) for entry in single)
             return
         for member in failed:
-            reason = answers.missing[self._names[member]]
-            self._mark(connection, member, job.batch, reason_to_code(reason), self._at(reason))
+            reason = response.missing[self._names[member]]
+            self._mark(connection, member, job.batch, reason_to_code(reason), self._format_error(reason))
 
     def _fail(self, connection: _Connection, job: ShardJob, code: int, detail: str) -> None:
         for member in job.members:
@@ -336,86 +336,87 @@ class RemoteProcess:
         report_together({connection.consumers[member]: entries for member, entries in connection.taken.items()})
         connection.taken = {}
         ring(self._combiner)
+        connection.consumers[self._members[0]].mark_announced()
 
     # -- connections --------------------------------------------------------------------------------------------------
 
     def _connect_all(self) -> None:
-        """Open the connections that are closed; after a failure, later."""
+        """Open all closed connections; after a failure, retry with exponential backoff."""
         self._connect_at = float("inf")
         for connection in self._connections:
             if connection.link is None and not self._connect(connection):
-                self._connect_at = time.monotonic() + self._pause
-                self._pause = min(_MAX_BACKOFF, 2 * self._pause)
+                self._connect_at = time.monotonic() + self._backoff
+                self._backoff = min(_MAX_BACKOFF, 2 * self._backoff)
                 return
-        self._pause = _MIN_BACKOFF
+        self._backoff = _MIN_BACKOFF
 
     def _connect(self, connection: _Connection) -> bool:
-        """Open a connection and see whether its shard answers as it should."""
+        """Open a connection and verify the shard with a warm-up request; return whether that succeeded."""
         link = None
         try:
             link = ShardConnection(
                 self._remote.url, read_authorization(self._remote.token_file), SHARD_INFER_PATH, _WARM_UP_SECONDS
             )
             self._warm_up(link)
-            link.set_timeout(self._patience)
+            link.set_timeout(self._timeout)
         except (ConnectionLostError, InvalidResponseError, ManifestError) as error:
             if link is not None:
                 link.close()
             for closed in (other for other in self._connections if other.link is None):
-                self._set_state(closed, self._at(str(error)))
+                self._set_state(closed, self._format_error(str(error)))
             return False
         connection.link = link
         self._set_state(connection, "")
         return True
 
     def _warm_up(self, link: ShardConnection) -> None:
-        """Ask all members for a made-up row."""
-        question, rows = self._requests.sample(self._members)
-        link.send(question, rows)
+        """Send one synthetic row to all members."""
+        json, rows = self._requests.sample(self._members)
+        link.send(json, rows)
         reply = link.receive()
-        if reply.status == _UNAVAILABLE:  # or still loading its models
-            self._awaited_until = time.monotonic() + self._grace
-        answers = self._requests.read(self._members, None, 1, reply)
-        if answers.missing:
-            raise ConnectionLostError("; ".join(f"{member} {reason}" for member, reason in answers.missing.items()))
+        if reply.status == _UNAVAILABLE:  # overloaded, or still loading its models
+            self._grace_ends = time.monotonic() + self._grace
+        response = self._requests.read(self._members, None, 1, reply)
+        if response.missing:
+            raise ConnectionLostError("; ".join(f"{member} {reason}" for member, reason in response.missing.items()))
 
     def _set_state(self, connection: _Connection, error: str) -> None:
         """Write the state of a connection's cells."""
         arena = self._arena
         for member, cell in connection.cells.items():
             arena.errors[cell].set(error)
-            with MemberLock(arena, member, cell):  # the supervisor looks after queues of members without a worker
+            with MemberLock(arena, member, cell):  # the supervisor drains the queues of members without a worker
                 if not error:
                     arena.state[cell] = READY
-                elif arena.state[cell] == READY or time.monotonic() > self._awaited_until:
+                elif arena.state[cell] == READY or time.monotonic() > self._grace_ends:
                     arena.state[cell] = FAILED
                 elif arena.starting[0]:
                     arena.state[cell] = LOADING
-        if error != self._trouble:
-            self._trouble = error
+        if error != self._last_error:
+            self._last_error = error
             fields = {"remote": self._remote.name, "url": self._remote.url}
             if error:
-                log.warning("shard out of reach", extra={**fields, "error": error})
+                logger.warning("shard out of reach", extra={**fields, "error": error})
             else:
-                log.info("shard connected", extra=fields)
+                logger.info("shard connected", extra=fields)
 
-    def _lost(self, connection: _Connection, why: str) -> None:
-        """A connection has ended: what was on its way goes once more, over a new one."""
+    def _handle_disconnect(self, connection: _Connection, reason: str) -> None:
+        """Handle a lost connection: reconnect, and retry the in-flight job once."""
         assert connection.link is not None
         connection.link.close()
         connection.link = None
         connected = self._connect(connection)
-        if connection.jobs or not connected:  # a shard closes connections that have been idle for long
+        if connection.jobs or not connected:  # a shard closes idle connections, which is not a loss
             self._counters[LOST_CONNECTIONS] += 1
-        if connected and not (connection.jobs and connection.repeated):
+        if connected and not (connection.jobs and connection.retried):
             if connection.jobs:
-                connection.repeated = True
+                connection.retried = True
                 self._send(connection)
             return
         self._connect_at = time.monotonic()
         if connection.jobs:
             for job in connection.jobs:
-                self._fail(connection, job, UNREACHABLE, self._trouble or self._at(why))
+                self._fail(connection, job, UNREACHABLE, self._last_error or self._format_error(reason))
             connection.jobs.clear()
             self._report(connection)
 
@@ -423,7 +424,7 @@ class RemoteProcess:
         """Fail queued entries while there is no connection: the shard may never return."""
         connection = self._connections[0]
         arena = self._arena
-        lost = [m for m in self._sent_with if not any(arena.state[cell] == READY for cell in self._elsewhere(m))]
+        lost = [m for m in self._sent_with if not any(arena.state[cell] == READY for cell in self._other_cells(m))]
         while taken := {
             member: connection.consumers[m].entries(count)
             for m in lost
@@ -436,13 +437,13 @@ class RemoteProcess:
             report_together({connection.consumers[member]: entries for member, entries in taken.items()})
             ring(self._combiner)
 
-    def _at(self, error: str) -> str:
+    def _format_error(self, error: str) -> str:
         return f"shard '{self._remote.name}' at {self._remote.url}: {error}"
 
     # -- sleep --------------------------------------------------------------------------------------------------------
 
-    def _sleep(self) -> None:
-        """Until there is work, an answer, or a time at which something is due."""
+    def _wait(self) -> None:
+        """Wait for new work, a response or the next deadline, and handle responses and deadlines."""
         poll, now = select.poll(), time.monotonic()
         poll.register(self._doorbell, select.POLLIN)
         connections, due = {}, [self._connect_at]
@@ -451,7 +452,7 @@ class RemoteProcess:
                 poll.register(connection.link.fileno(), select.POLLIN)
                 connections[connection.link.fileno()] = connection
                 if connection.jobs:
-                    due.append(connection.retry_at or connection.since + self._patience)
+                    due.append(connection.retry_at or connection.since + self._timeout)
         free = any(not connection.jobs for connection in connections.values())
         self._arena.idle[self._process] = int(free)
         if free and any(consumer.waiting() for consumer in self._connections[0].consumers.values()):
@@ -467,6 +468,6 @@ class RemoteProcess:
             if connection.link is not None and connection.jobs:
                 if connection.retry_at and now >= connection.retry_at:
                     self._send(connection)
-                elif not connection.retry_at and now - connection.since > self._patience:
-                    connection.repeated = True  # a second time would take as long
-                    self._lost(connection, f"no answer within {self._patience:g} s")
+                elif not connection.retry_at and now - connection.since > self._timeout:
+                    connection.retried = True  # a retry would take just as long
+                    self._handle_disconnect(connection, f"no answer within {self._timeout:g} s")

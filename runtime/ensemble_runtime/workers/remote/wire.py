@@ -1,7 +1,7 @@
-"""What travels between the head of an ensemble and a shard.
+"""The protocol between an ensemble's head pod and a shard.
 
-The Open Inference Protocol's binary requests, over a path of their own, for outputs of single members; the answer says
-which of these are missing and why.
+It uses binary Open Inference Protocol requests for per-member outputs, on a separate path. The response lists the
+missing members and the reasons.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ SHARD_INFER_PATH = "/v2/ensemble/shard/infer"
 """The path of a shard's endpoint."""
 
 PARTIAL_SUM_FIELD = "partial"
-"""The field of a question that says how to sum members' rows."""
+"""The request field that specifies how to sum members' outputs."""
 
 Array = NDArray[Any]
 
 
 class InvalidResponseError(Exception):
-    """What came back is not the answer of a shard of this ensemble."""
+    """The response does not come from a shard of this ensemble."""
 
 
 def read_authorization(token_file: str) -> bytes:
-    """The Authorization header between the shards of an ensemble.
+    """Return the Authorization header that the pods of an ensemble use with each other.
 
     Raises:
         ManifestError: the file cannot be read, or holds no token that a header can carry.
@@ -48,7 +48,7 @@ def read_authorization(token_file: str) -> bytes:
 
 
 class PartialSumSpec(Schema):
-    """How a shard sums some members' rows, so that only the sum travels back; see `rules.partial_accumulator`."""
+    """Specifies how a shard sums some members' outputs, so that only the sum is returned."""
 
     rule: Rule
     predictions: Predictions
@@ -57,31 +57,31 @@ class PartialSumSpec(Schema):
 
 @dataclass(frozen=True, slots=True)
 class ShardResponse:
-    """What a shard answered: members' outputs in their order, or the reason why there are none; and their sum."""
+    """A shard's decoded response: per-member outputs, the reason for each missing member, and the partial sum."""
 
     outputs: dict[str, list[Array]]
     missing: dict[str, str]
     partial: list[Array]
-    """Of those members that were to be summed and are not missing; empty if there are none."""
+    """Sum over the requested members that are not missing; empty if there are none."""
 
 
 class ShardCodec:
-    """Questions and answers of one ensemble."""
+    """Encodes shard requests and decodes shard responses for one ensemble."""
 
     def __init__(self, config: RuntimeConfig) -> None:
         self._inputs = config.inputs
         self._outputs = config.outputs
 
-    def question(
+    def encode_request(
         self, members: Sequence[str], partial: PartialSumSpec | None, rows: int, shapes: Sequence[tuple[int, ...]]
     ) -> bytes:
-        """The JSON before the input tensors.
+        """Return the JSON that precedes the input tensors.
 
         Args:
-            members: Whose own outputs are asked for.
-            partial: Who is asked for a sum, and how to make it.
-            rows: How many rows follow.
-            shapes: Of each input, without the batch axis.
+            members: Members whose own outputs are requested.
+            partial: The partial sum to compute, if any.
+            rows: Number of rows.
+            shapes: Shape of each input, without the batch axis.
         """
         names = [f"{spec.name}@{member}" for member in members for spec in self._outputs]
         document: dict[str, Any] = {
@@ -93,13 +93,13 @@ class ShardCodec:
         document["outputs"] = [{"name": name, "parameters": {"binary_data": True}} for name in names]
         return orjson.dumps(document)
 
-    def answers(
+    def decode_response(
         self, members: Sequence[str], partial: PartialSumSpec | None, rows: int, json: memoryview, tensors: memoryview
     ) -> ShardResponse:
-        """Read an answer; the arrays are views of `tensors`.
+        """Decode a response; the arrays are views of `tensors`.
 
         Raises:
-            InvalidResponseError: it does not fit what was asked.
+            InvalidResponseError: The response does not match the request.
         """
         try:
             document = orjson.loads(json)
@@ -122,7 +122,7 @@ class ShardCodec:
 
 
 def reason_to_code(reason: str) -> int:
-    """The code of a report whose reason another runtime gave; what came too late has died on the request."""
+    """Return the report code for a reason given by a shard. Timeouts and unknown reasons map to DIED."""
     return next((code for code, text in REASONS.items() if code and reason.startswith(text)), DIED)
 
 
