@@ -1,4 +1,4 @@
-"""The runtime's entry points: `serve` a configuration; the others answer the command line's questions."""
+"""The `ensemble-runtime` command: `serve`, and the subcommands that ensemblectl and the operator run."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from ensemble_runtime.util.logs import log_to_stderr
 from ensemble_runtime.util.optional_dependencies import install_hint
 
 PROGRESS_SECONDS = 1.0
-"""So often, `fetch` tells how far it is."""
+"""Interval between the progress records of `fetch`."""
 
 Document = TypeVar("Document", bound=Schema)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one command; returns the exit code (see `ensemble_runtime.errors`)."""
+    """Run one subcommand and return its exit code (see `ensemble_runtime.errors`)."""
     options = _build_parser().parse_args(arguments)
     log_to_stderr(options.log_level)
     try:
@@ -39,14 +39,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
         report.write_message(report.format_reason(error), getattr(options, "termination_message", None))
         return error.exit_code
     except ModuleNotFoundError as error:
-        if (told := install_hint(error)) is None:
+        if (hint := install_hint(error)) is None:
             raise
-        print(f"ensemble-runtime: {told}", file=sys.stderr)
+        print(f"ensemble-runtime: {hint}", file=sys.stderr)
         return 1
 
 
 def _build_parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="ensemble-runtime", description="Serves an ensemble of deep networks.")
+    parser = argparse.ArgumentParser(prog="ensemble-runtime", description="Inference server for model ensembles.")
     parser.add_argument("--version", action="version", version=version("ensemblectl"))
     parser.add_argument("--log-level", default="INFO", choices=("DEBUG", "INFO", "WARNING", "ERROR"))
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
@@ -54,41 +54,39 @@ def _build_parser() -> argparse.ArgumentParser:
     serve = commands.add_parser("serve", help="serve a runtime configuration until stopped")
     serve.add_argument("document", metavar="CONFIG.json", type=Path)
     serve.add_argument(
-        "--fetched", action="store_true", help="`fetch` has been run for pinned models: one that is missing was evicted"
+        "--fetched", action="store_true", help="pinned models were already fetched, so report a missing one as evicted"
     )
     serve.set_defaults(command=_serve)
 
     fetch = commands.add_parser(
-        "fetch", help="fetch the models of a request; prints path, sha256 and size of each, and how far the fetch is"
+        "fetch", help="download models; prints progress, then the path, sha256 and size of each"
     )
     fetch.add_argument("document", metavar="REQUEST.json", type=Path)
     fetch.add_argument(
-        "--cache-mib", type=int, metavar="N", help="evict what was used longest ago where all fetched models take more"
+        "--cache-mib", type=int, metavar="N", help="evict least recently used models if the cache exceeds this size"
     )
-    fetch.add_argument(
-        "--missing", action="store_true", help="only what is neither a local file nor in the cache; it is not read"
-    )
+    fetch.add_argument("--missing", action="store_true", help="skip local and cached files without verifying them")
     fetch.set_defaults(command=_fetch)
 
     describe = commands.add_parser(
-        "describe", help="tell what model files take and put out, before there is a manifest; one JSON record a line"
+        "describe", help="describe the inputs and outputs of model files; prints one JSON record per line"
     )
     describe.add_argument("document", metavar="REQUEST.json", type=Path)
     describe.set_defaults(command=_describe)
 
-    export = commands.add_parser("export", help="export a language model of Hugging Face; prints one JSON record")
+    export = commands.add_parser("export", help="export a Hugging Face model to ONNX; prints one JSON record")
     export.add_argument("document", metavar="REQUEST.json", type=Path)
     export.set_defaults(command=_export)
 
-    profile = commands.add_parser("profile", help="measure members on devices; prints one JSON record a line")
+    profile = commands.add_parser("profile", help="profile members on devices; prints one JSON record per line")
     profile.add_argument("document", metavar="REQUEST.json", type=Path)
     profile.set_defaults(command=_profile)
 
-    check = commands.add_parser("check", help="see whether members do what a manifest says; one JSON record a member")
+    check = commands.add_parser("check", help="validate members against a manifest; one JSON record per member")
     check.add_argument("document", metavar="REQUEST.json", type=Path)
     check.set_defaults(command=_check)
 
-    lengths = commands.add_parser("lengths", help="find how long the rows of members may be; one JSON record a member")
+    lengths = commands.add_parser("lengths", help="find the maximum input length; one JSON record per member")
     lengths.add_argument("document", metavar="REQUEST.json", type=Path)
     lengths.set_defaults(command=_lengths)
 
@@ -96,11 +94,11 @@ def _build_parser() -> argparse.ArgumentParser:
     interference.add_argument("document", metavar="REQUEST.json", type=Path)
     interference.set_defaults(command=_interference)
 
-    partition = commands.add_parser("partition", help="find how two devices share a model; prints JSON records")
+    partition = commands.add_parser("partition", help="partition a model over two devices; prints JSON records")
     partition.add_argument("document", metavar="REQUEST.json", type=Path)
     partition.set_defaults(command=_partition)
 
-    evaluate = commands.add_parser("evaluate", help="tell how right members are, alone and together; one JSON record")
+    evaluate = commands.add_parser("evaluate", help="evaluate members individually and combined; one JSON record")
     evaluate.add_argument("document", metavar="REQUEST.json", type=Path)
     evaluate.set_defaults(command=_evaluate)
 
@@ -111,32 +109,32 @@ def _build_parser() -> argparse.ArgumentParser:
             "--termination-message",
             type=Path,
             metavar="PATH",
-            help="also leave the reason of a failure, or a profile's records, in this file for Kubernetes",
+            help="also write the failure reason or the profile records to this Kubernetes termination log",
         )
 
     devices = commands.add_parser("devices", help="print this machine's devices as JSON")
     devices.add_argument(
-        "--cores-per-device", type=int, default=1, metavar="N", help="cores of a CPU device (default 1)"
+        "--cores-per-device", type=int, default=1, metavar="N", help="cores per CPU device (default 1)"
     )
     devices.set_defaults(command=_devices)
     return parser
 
 
 def default_cache() -> Path:
-    """Where models are kept: $XDG_CACHE_HOME/ensembles/models, by default under ~/.cache."""
+    """Return the model cache folder: $XDG_CACHE_HOME/ensembles/models, by default under ~/.cache."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "ensembles" / "models"
 
 
 def _serve(options: argparse.Namespace) -> int:
-    # Before numpy is imported: its linear algebra would start threads, which a fork does not survive.
+    # Set before numpy is imported: OpenBLAS would start threads, which do not survive a fork.
     os.environ["OPENBLAS_NUM_THREADS"] = "1"
     from ensemble_runtime.devices import discovery
     from ensemble_runtime.gateway.server import serve_until_stopped, validate_serving_files
     from ensemble_runtime.supervise import supervisor
 
-    # Containers start with 1,024, which many members or clients are beyond.
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    # Containers start with a soft limit of 1,024 descriptors, too few for many members or clients.
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     config = _read_document(options.document, RuntimeConfig)
     validate_serving_files(config.serving)
     config = config.model_copy(
@@ -154,7 +152,7 @@ def _fetch(options: argparse.Namespace) -> int:
     from ensemble_runtime.profiling.profiler import FetchRequest
     from ensemble_runtime.storage.cache import fetch, is_available_locally, trim_cache
 
-    fetched = []  # all of them at once: none makes room for another
+    fetched = []  # holds the leases, so that none of these is evicted below
     for member in _read_document(options.document, FetchRequest).members:
         if options.missing and all(is_available_locally(source, options.cache) for source in member.sources):
             continue
@@ -183,19 +181,19 @@ def _export(options: argparse.Namespace) -> int:
 
 
 def _progress_reporter(member: str) -> Callable[[int, int | None], None]:
-    """Prints now and then how much of a member's model is there; nothing of one that is there at once."""
-    told: float | None = None
+    """Return a callback that prints download progress periodically; a fast download prints nothing."""
+    last_report: float | None = None
 
-    def tell(count: int, total: int | None) -> None:
-        nonlocal told
+    def report_progress(count: int, total: int | None) -> None:
+        nonlocal last_report
         now = time.monotonic()
-        if told is None:
-            told = now
-        elif now - told >= PROGRESS_SECONDS:
-            told = now
+        if last_report is None:
+            last_report = now
+        elif now - last_report >= PROGRESS_SECONDS:
+            last_report = now
             _emit({"member": member, "bytes": count, "ofBytes": total})
 
-    return tell
+    return report_progress
 
 
 def _profile(options: argparse.Namespace) -> int:
@@ -204,13 +202,13 @@ def _profile(options: argparse.Namespace) -> int:
     from ensemble_runtime.profiling.profiler import ProfileRequest, profile
 
     request = _read_document(options.document, ProfileRequest)
-    nothing = {device.name: 0 for device in request.devices}  # what they need is to be found out
-    request = request.model_copy(update={"devices": discovery.resolve_slots(request.devices, nothing)})
+    no_memory = {device.name: 0 for device in request.devices}  # memory needs are unknown until profiled
+    request = request.model_copy(update={"devices": discovery.resolve_slots(request.devices, no_memory)})
     measured: dict[tuple[object, ...], dict[str, Any]] = {}
     for record in profile(request, options.cache):
         _emit(record)
         if "seconds" in record:
-            # Written each time: a container that runs out of memory is killed as a whole, and leaves what it has.
+            # Written after every record, so that partial results survive an OOM kill of the container.
             measured[tuple(record[key] for key in ("digest", "deviceType", "precision", "batchSize"))] = record
             report.write_message(report.pack([*measured.values()]), options.termination_message)
     return 0
@@ -260,11 +258,11 @@ def _partition(options: argparse.Namespace) -> int:
         request = request.model_copy(update={"devices": (first, second)})
     measured: list[dict[str, Any]] = []
 
-    def tell(done: int, of: int) -> None:
-        if request.chart:  # a person waits
-            _emit({"measured": done, "of": of})
+    def report_progress(done: int, total: int) -> None:
+        if request.chart:  # interactive use
+            _emit({"measured": done, "of": total})
 
-    for record in report_partitions(request, options.cache, tell):
+    for record in report_partitions(request, options.cache, report_progress):
         _emit(record)
         measured.append({name: record[name] for name in PROFILE_KEYS})
         report.write_message(report.pack(measured), options.termination_message)
@@ -287,14 +285,14 @@ def _devices(options: argparse.Namespace) -> int:
 
 
 def _read_document(path: Path, document: type[Document]) -> Document:
-    """Read and validate a JSON document; one line a fault, with its path."""
+    """Read and validate a JSON document; the error lists each invalid field on its own line."""
     try:
         return document.model_validate_json(path.read_bytes())
     except OSError as error:
         raise ManifestError(f"{path}: {error.strerror}") from error
     except ValidationError as error:
-        faults = "\n".join(f"  {format_path(fault['loc']) or 'document'}: {fault['msg']}" for fault in error.errors())
-        raise ManifestError(f"{path}: {error.error_count()} fault(s)\n{faults}") from error
+        errors = "\n".join(f"  {format_path(fault['loc']) or 'document'}: {fault['msg']}" for fault in error.errors())
+        raise ManifestError(f"{path}: {error.error_count()} fault(s)\n{errors}") from error
 
 
 def _emit(record: object) -> None:

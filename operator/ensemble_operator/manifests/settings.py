@@ -1,4 +1,4 @@
-"""Settings of the installation that the builders of manifests need."""
+"""Installation settings that the manifest builders need."""
 
 from __future__ import annotations
 
@@ -10,46 +10,47 @@ from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.slices import DRIVERS, DriverSchema
 from ensemble_operator.manifests.model_volumes import CACHE
 from ensemble_operator.manifests.resource_limits import ResourceLimits
-from ensemble_runtime.config import DeviceKind, ModelFormat
+from ensemble_runtime.config import DeviceKind
+from ensemble_runtime.config.formats import format_info
 
 USER = 65532
-"""As the images say it, too."""
+"""The user ID that the images run as."""
 
 
 @dataclass(frozen=True, slots=True)
 class PodSettings:
-    """The installation's part of every pod."""
+    """Installation-wide settings of every pod."""
 
     image_onnx: str
-    """For ONNX members on CPUs: no torch, no CUDA."""
+    """The image without torch and CUDA."""
     image_full: str
-    """For everything else."""
+    """The image with torch and CUDA."""
     pull_policy: str = "IfNotPresent"
     service_account: str | None = None
-    """Where the ensemble names none; None: the namespace's default."""
+    """Used if the ensemble names no service account; None selects the namespace's default."""
     pull_secrets: tuple[str, ...] = ()
     model_cache_claim: str | None = None
-    """PersistentVolumeClaim of the model cache, in the ensemble's namespace; None: a volume that ends with the pod."""
+    """PersistentVolumeClaim of the model cache, in the ensemble's namespace; None uses an ephemeral volume."""
     model_cache_mib: int = 0
-    """Most that fetched models may take in it; 0: no limit."""
+    """Size limit of the model cache; 0 is unlimited."""
     drivers: Mapping[str, DriverSchema] = field(default_factory=lambda: DRIVERS)
-    """Those of the GPUs that ResourceSlices tell of, by their names."""
+    """DRA drivers of the GPUs in ResourceSlices, by driver name."""
     log_level: str = "INFO"
     rules: ResourceLimits = field(default_factory=ResourceLimits)
-    """Those of the namespace that a pod is for."""
+    """Container resource rules of the pod's namespace."""
     user: int | None = USER
-    """User and group of all containers, and of their volumes; None: those that the namespace gives them."""
+    """User and group ID of all containers and volumes; None lets the namespace assign them."""
 
     @property
     def cache_options(self) -> list[str]:
-        """How `ensemble-runtime fetch` is told of the model cache."""
+        """The model cache arguments of `ensemble-runtime fetch`."""
         return ["--cache", CACHE, *(["--cache-mib", str(self.model_cache_mib)] if self.model_cache_mib else [])]
 
     def image(self, ensemble: InferenceEnsemble, devices: Sequence[Device]) -> str:
-        """The smallest image that can serve the members on these devices."""
+        """Return the smallest image that can serve the members on these devices."""
         models = [member.model for member in ensemble.spec.members]
         stacking = ensemble.spec.combination.model
         formats = {model.format for model in (*models, *([stacking] if stacking else []))}
-        needs_torch = formats != {ModelFormat.ONNX}
+        needs_full = any(format_info(name).image == "full" for name in formats)
         needs_cuda = any(device.kind is DeviceKind.GPU for device in devices)
-        return self.image_full if needs_torch or needs_cuda else self.image_onnx
+        return self.image_full if needs_full or needs_cuda else self.image_onnx

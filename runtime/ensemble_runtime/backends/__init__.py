@@ -1,1 +1,1 @@
-"""The backends package."""
+"""Model formats: the `ModelBackend` extension point, its registry and the built-in backends."""

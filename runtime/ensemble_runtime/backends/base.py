@@ -1,83 +1,176 @@
-"""Matches a model's tensors with the manifest's: by name, or by position where no name is the same.
-
-It is the same for every format.
-"""
+"""The `ModelBackend` extension point, the `Model` protocol, and helpers that map a model's tensors to the manifest."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache
+from pathlib import Path
 from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.config import Datatype, TensorSpec
+from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelSource, TensorSpec
+from ensemble_runtime.config.formats import format_info
+from ensemble_runtime.config.model_description import Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
 
-# Text in members: as the arena has it, padded to the longest that may come, and as models put it out.
-
-
-def _encode_texts(array: NDArray[Any], spec: TensorSpec) -> NDArray[Any]:
-    """Texts that a model puts out, as rows of its output.
-
-    Raises:
-        ModelInvalidError: One is longer than the manifest allows, or these are no texts.
-    """
-    if array.dtype.kind not in "OSU":
-        raise ModelInvalidError(
-            f"output '{spec.name}': the model gives {array.dtype.name}, the manifest says {spec.datatype}; change its "
-            "`datatype`, or name another output in the member's `outputs`"
-        )
-    texts = [text if isinstance(text, bytes) else str(text).encode() for text in array.ravel().tolist()]
-    if (longest := max(map(len, texts), default=0)) > spec.itemsize:
-        raise ModelInvalidError(
-            f"output '{spec.name}': a text of {longest} bytes, expected at most {spec.itemsize}; raise its `maxBytes`"
-        )
-    return np.array(texts, spec.numpy).reshape(array.shape)
-
-
-# The interface of loaded models.
-
+logger = logging.getLogger(__name__)
 
 Array = NDArray[Any]
+Rows = slice | list[int] | NDArray[np.integer[Any]]
+"""Row indices into a table."""
+SumTerms = tuple[tuple[int, float], ...]
+"""The terms of a weighted sum of outputs, as (output index, weight) in summation order."""
+UncheckedModel = Callable[[Sequence[Array]], list[tuple[str | None, Any]]]
+"""Maps one array per input, in the file's order, to the model's raw outputs and their names."""
 
+NOT_A_MODEL = "no model; expected ONNX, torch.export or TorchScript"
+"""The error message for a file in no recognized format."""
 
 _DTYPES = {datatype: np.dtype(datatype.numpy) for datatype in Datatype}
-_TEXT = Datatype.BYTES  # a class of choices looks its members up slowly
+_TEXT = Datatype.BYTES  # enum attribute access is slow
+
+
+class Model(Protocol):
+    """A loaded model."""
+
+    def predict(self, inputs: Sequence[Array]) -> list[Array]:
+        """Run inference on one batch.
+
+        Args:
+            inputs: One array per manifest input, in the manifest's order and datatype, of shape (rows, *shape).
+                The model must not modify them or keep them after the call.
+
+        Returns:
+            One array per manifest output, in the manifest's order and datatype, of shape (rows, *shape). The next
+            call may overwrite them.
+
+        Raises:
+            Exception: Any error of the model on these rows.
+        """
+
+
+class ModelBackend(ABC):
+    """A model file format: detects its files, reads their signatures and loads them.
+
+    Register a subclass in the entry-point group ``ensembles.backends``, under the name that manifests use as
+    `model.format`. Import heavy libraries inside the methods, since format detection imports every backend. Check the
+    result with `ensemble_runtime.backends.conformance.check_backend`.
+
+    Example::
+
+        class LinearBackend(ModelBackend):
+            def read_signature(self, path):
+                features, classes = np.load(path).shape
+                x = TensorSignature(name="x", datatype=Datatype.FP32, shape=(-1, features))
+                y = TensorSignature(name="y", datatype=Datatype.FP32, shape=(-1, classes))
+                return Signature(format=self.name, inputs=(x,), outputs=(y,))
+
+            def load(self, member, path, inputs, outputs, device):
+                return LinearModel(np.load(path))  # any object with `Model.predict`
+    """
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    @abstractmethod
+    def read_signature(self, path: Path) -> Signature:
+        """Read a file's inputs, outputs and class names without running the model or any code from the file.
+
+        Raises:
+            Exception: The file is not valid in this format. The caller reports it as `ModelInvalidError`.
+        """
+
+    @abstractmethod
+    def load(
+        self,
+        member: Member,
+        path: Path,
+        inputs: tuple[TensorSpec, ...],
+        outputs: tuple[TensorSpec, ...],
+        device: Device,
+    ) -> Model:
+        """Load a file as the reference model, against which engines are verified.
+
+        Args:
+            member: The member, with its precision and tensor name overrides.
+            path: The file, whose digest has been verified. A file in the model cache has no suffix.
+            inputs: The manifest's inputs; see `match_tensors`.
+            outputs: The manifest's outputs; see `match_tensors` and `cast_output`.
+            device: The GPU or CPU set that this process is bound to.
+
+        Raises:
+            Exception: The file is invalid or does not fit the manifest. The caller classifies any exception that is
+                not an `EnsembleError`.
+        """
+
+    def detect(self, path: Path) -> bool:
+        """Return whether a file is in this format.
+
+        The default checks the suffix. Check the content instead to detect downloaded files too.
+        """
+        return path.suffix.lower() in format_info(self.name).suffixes
+
+    def open_unchecked(self, path: Path, signature: Signature) -> UncheckedModel:
+        """Open a file on CPU without a manifest, so that `ensemblectl init` can run synthetic inputs through it.
+
+        The default calls `load` with tensors taken from the signature. Override it if only a run reveals the outputs.
+        """
+        inputs, outputs = signature_specs(signature)
+        member = Member(name="model", model=ModelSource(uri=path.absolute().as_uri(), format=self.name))
+        model = self.load(member, path, inputs, outputs, default_cpu_device())
+        names = [tensor.name for tensor in signature.outputs or ()]
+        return lambda batch: [(name, array.copy()) for name, array in zip(names, model.predict(batch), strict=True)]
+
+    def architecture_parts(self, path: Path) -> Iterable[bytes] | None:
+        """Return bytes that are equal for models that differ only in their weights, or None if that is unknown."""
+        return None
+
+
+def signature_specs(signature: Signature) -> tuple[tuple[TensorSpec, ...], tuple[TensorSpec, ...]]:
+    """Return the manifest inputs and outputs that correspond to a signature.
+
+    Raises:
+        ModelInvalidError: The signature lacks outputs, a datatype or a shape.
+    """
+
+    def to_spec(tensor: TensorSignature, default_name: str) -> TensorSpec:
+        name = tensor.name or default_name
+        if tensor.datatype is None or not tensor.shape:
+            raise ModelInvalidError(f"the {signature.format} signature has no datatype or shape for '{name}'")
+        # Not validated: a model may use names that are invalid on the wire.
+        return TensorSpec.model_construct(name=name, datatype=tensor.datatype, shape=tensor.shape[1:])
+
+    if not signature.outputs:
+        raise ModelInvalidError(f"the {signature.format} signature has no outputs")
+    return (
+        tuple(to_spec(tensor, f"input{i}") for i, tensor in enumerate(signature.inputs)),
+        tuple(to_spec(tensor, f"output{i}") for i, tensor in enumerate(signature.outputs)),
+    )
+
+
+def default_cpu_device() -> Device:
+    """Return a one-core device for loading a model outside a server."""
+    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    core = min(os.sched_getaffinity(0))
+    return Device(name="cpu0", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=memory, cores=(core,))
 
 
 def dtype_of(spec: TensorSpec) -> np.dtype[Any]:
-    """The numpy type of a tensor's elements; a look-up, since it is asked for on every batch."""
+    """Return the numpy dtype of a tensor. This runs on every batch, so it uses a lookup table."""
     datatype = spec.datatype
     return _DTYPES[datatype] if datatype is not _TEXT else np.dtype(spec.numpy)
 
 
-class Model(Protocol):
-    """A member that is ready to compute."""
-
-    def predict(self, inputs: Sequence[Array]) -> list[Array]:
-        """Compute one batch.
-
-        Args:
-            inputs: One array for each input of the manifest, in its order and datatype, of shape (rows, *shape).
-                They are only read, and not kept beyond the call.
-
-        Returns:
-            One array for each output of the manifest, in its order and datatype, of shape (rows, *shape). They may be
-            overwritten by the next call of the same model.
-
-        Raises:
-            Exception: whatever the model raises on these rows.
-        """
-
-
 def cast_output(array: Array, spec: TensorSpec) -> Array:
-    """The output in the datatype and with the axes that the manifest declares.
+    """Convert an output to the datatype and axes that the manifest declares.
 
     Raises:
-        ModelInvalidError: the cast would lose more than precision or range, e.g. FP32 to INT64.
+        ModelInvalidError: The cast would change the kind of value, e.g. FP32 to INT64.
     """
     if array.ndim != len(spec.shape) + 1:
         array = reshape_unit_axes(array, spec.shape)
@@ -95,12 +188,31 @@ def cast_output(array: Array, spec: TensorSpec) -> Array:
     return array.astype(wanted)
 
 
+def _encode_texts(array: NDArray[Any], spec: TensorSpec) -> NDArray[Any]:
+    """Encode a model's text output as fixed-width byte strings.
+
+    Raises:
+        ModelInvalidError: The output is not text, or a string exceeds `maxBytes`.
+    """
+    if array.dtype.kind not in "OSU":
+        raise ModelInvalidError(
+            f"output '{spec.name}': the model gives {array.dtype.name}, the manifest says {spec.datatype}; change its "
+            "`datatype`, or name another output in the member's `outputs`"
+        )
+    texts = [text if isinstance(text, bytes) else str(text).encode() for text in array.ravel().tolist()]
+    if (longest := max(map(len, texts), default=0)) > spec.itemsize:
+        raise ModelInvalidError(
+            f"output '{spec.name}': a text of {longest} bytes, expected at most {spec.itemsize}; raise its `maxBytes`"
+        )
+    return np.array(texts, spec.numpy).reshape(array.shape)
+
+
 def reshape_unit_axes(array: Array, shape: Sequence[int]) -> Array:
-    """Rows in a shape that differs by axes of length 1 alone, e.g. (rows,) as (rows, 1); any others as they are.
+    """Add or drop axes of length 1 to fit `shape`, e.g. (rows,) to (rows, 1); otherwise return the array unchanged.
 
     Args:
-        array: The batch axis first.
-        shape: What a row should have; -1 is variable.
+        array: A batch-first array.
+        shape: The target shape of one row; -1 is variable.
     """
     row = array.shape[1:]
     if not is_same_shape_squeezed(row, shape):
@@ -110,100 +222,99 @@ def reshape_unit_axes(array: Array, shape: Sequence[int]) -> Array:
 
 
 def is_same_shape_squeezed(found: Sequence[int], shape: Sequence[int]) -> bool:
-    """Whether two shapes of a row differ by axes of length 1 alone; -1 is any length."""
+    """Return whether two row shapes are equal apart from axes of length 1; -1 matches any length."""
     some, others = ([size for size in sizes if size != 1] for sizes in (found, shape))
     return len(some) == len(others) and all(a == b or -1 in (a, b) for a, b in zip(some, others, strict=True))
 
 
-logger = logging.getLogger(__name__)
-
-
 def match_tensors(
-    what: str, found: Sequence[str | None], specs: Sequence[TensorSpec], chosen: Mapping[str, str]
+    field: str, found: Sequence[str | None], specs: Sequence[TensorSpec], overrides: Mapping[str, str]
 ) -> list[int]:
-    """The place among the model's tensors of each of the manifest's.
+    """Return the index of the model's tensor for each manifest tensor.
 
-    Outputs that the manifest does not name are left out; every input has to be given.
+    Tensors are matched by name, or by position if no names match. Extra model outputs are ignored; every model
+    input must be matched.
 
     Args:
-        what: `inputs` or `outputs`, as the fields are called.
-        found: The model's names, None where it has none.
+        field: `inputs` or `outputs`.
+        found: The model's tensor names; None for an unnamed tensor.
         specs: The manifest's tensors.
-        chosen: What the member says itself: the model's name, or place, by the manifest's name.
+        overrides: The member's mapping from a manifest name to the model's name or index.
 
     Raises:
-        ModelInvalidError: what fits together is open; the message lists the candidates, and the field that decides.
+        ModelInvalidError: The match is ambiguous or impossible; the message lists the candidates and the field to set.
     """
-    places = {name: _resolve_override(what, found, name, wanted) for name, wanted in chosen.items()}
-    if unknown := places.keys() - {spec.name for spec in specs}:
+    indices = {name: _resolve_override(field, found, name, wanted) for name, wanted in overrides.items()}
+    if unknown := indices.keys() - {spec.name for spec in specs}:
         raise ModelInvalidError(
-            f"`{what}` names {_format_names(sorted(unknown))}; the manifest has {_format_spec_names(specs)}"
+            f"`{field}` names {_format_names(sorted(unknown))}; the manifest has {_format_spec_names(specs)}"
         )
-    by_name = {name: place for place, name in enumerate(found) if name is not None}
+    by_name = {name: index for index, name in enumerate(found) if name is not None}
     for spec in specs:
-        if spec.name in by_name and by_name[spec.name] not in places.values():
-            places.setdefault(spec.name, by_name[spec.name])
-    open_specs = [spec for spec in specs if spec.name not in places]
-    left = [place for place in range(len(found)) if place not in places.values()]
-    if open_specs:
-        places |= zip(
-            (spec.name for spec in open_specs), _match_remaining(what, found, specs, open_specs, left), strict=True
+        if spec.name in by_name and by_name[spec.name] not in indices.values():
+            indices.setdefault(spec.name, by_name[spec.name])
+    unmatched = [spec for spec in specs if spec.name not in indices]
+    remaining = [index for index in range(len(found)) if index not in indices.values()]
+    if unmatched:
+        indices |= zip(
+            (spec.name for spec in unmatched), _match_remaining(field, found, specs, unmatched, remaining), strict=True
         )
-    elif what == "inputs" and left:
-        raise _mismatch_error(what, found, specs)
-    return [places[spec.name] for spec in specs]
+    elif field == "inputs" and remaining:
+        raise _mismatch_error(field, found, specs)
+    return [indices[spec.name] for spec in specs]
 
 
-def _resolve_override(what: str, found: Sequence[str | None], name: str, wanted: str) -> int:
+def _resolve_override(field: str, found: Sequence[str | None], name: str, wanted: str) -> int:
     if wanted in found:
         return found.index(wanted)
     if wanted.isdecimal() and int(wanted) < len(found):
         return int(wanted)
-    raise ModelInvalidError(f"`{what}.{name}`: the model has no '{wanted}'; it has {_format_model_names(found)}")
+    raise ModelInvalidError(f"`{field}.{name}`: the model has no '{wanted}'; it has {_format_model_names(found)}")
 
 
 def _match_remaining(
-    what: str,
+    field: str,
     found: Sequence[str | None],
     specs: Sequence[TensorSpec],
-    open_specs: Sequence[TensorSpec],
-    left: Sequence[int],
+    unmatched: Sequence[TensorSpec],
+    remaining: Sequence[int],
 ) -> Sequence[int]:
-    """Places for what no name has decided."""
-    if len(open_specs) == len(left) == 1:
-        if len(specs) > 1 and found[left[0]]:
-            _warn_matched_by_elimination(what, open_specs[0].name, str(found[left[0]]))
-        return left
-    by_position = len(open_specs) == len(specs)  # no name of the one side is one of the other
-    if by_position and len(left) == len(specs):
-        return left
-    if by_position and what == "outputs" and len(left) > len(specs) and not any(found):
-        return left[: len(specs)]  # a tuple: what it is for comes first
-    raise _mismatch_error(what, found, specs)
+    """Return indices for the tensors that were not matched by name."""
+    if len(unmatched) == len(remaining) == 1:
+        if len(specs) > 1 and found[remaining[0]]:
+            _warn_matched_by_elimination(field, unmatched[0].name, str(found[remaining[0]]))
+        return remaining
+    by_position = len(unmatched) == len(specs)  # no names match
+    if by_position and len(remaining) == len(specs):
+        return remaining
+    if by_position and field == "outputs" and len(remaining) > len(specs) and not any(found):
+        return remaining[: len(specs)]  # in a tuple, the main outputs come first
+    raise _mismatch_error(field, found, specs)
 
 
 @cache
-def _warn_matched_by_elimination(what: str, ours: str, theirs: str) -> None:
-    """Warn, once a process, of two tensors that have nothing in common but that no other is left."""
+def _warn_matched_by_elimination(field: str, manifest_name: str, model_name: str) -> None:
+    """Warn, once per process, that two tensors were paired only because no others remained."""
     logger.warning(
         "'%s' of the model stands for the manifest's '%s', since all others match by name; if that is something else, "
         "say which is which in the member's `%s`",
-        *(theirs, ours, what),
+        *(model_name, manifest_name, field),
     )
 
 
-def _mismatch_error(what: str, found: Sequence[str | None], specs: Sequence[TensorSpec]) -> ModelInvalidError:
-    counts = f"the model has {len(found)} {what}, the manifest has {len(specs)} ({_format_spec_names(specs)})"
+def _mismatch_error(field: str, found: Sequence[str | None], specs: Sequence[TensorSpec]) -> ModelInvalidError:
+    counts = f"the model has {len(found)} {field}, the manifest has {len(specs)} ({_format_spec_names(specs)})"
     if not found:
         return ModelInvalidError(counts)
-    example = f"{what}: {{{specs[-1].name}: {found[-1] or len(found) - 1}}}"
+    example = f"{field}: {{{specs[-1].name}: {found[-1] or len(found) - 1}}}"
     return ModelInvalidError(
-        f"{counts}; the model's are {_format_model_names(found)}: say which is which in the member's `{what}`, e.g. {example}"
+        f"{counts}; the model's are {_format_model_names(found)}: "
+        f"say which is which in the member's `{field}`, e.g. {example}"
     )
 
 
 def _format_model_names(found: Sequence[str | None]) -> str:
-    return _format_names([name or f"unnamed {place}" for place, name in enumerate(found)])
+    return _format_names([name or f"unnamed {index}" for index, name in enumerate(found)])
 
 
 def _format_spec_names(specs: Sequence[TensorSpec]) -> str:

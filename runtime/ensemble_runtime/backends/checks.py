@@ -1,4 +1,4 @@
-"""Checks a member's answers against the manifest: once before it is ready, and cheaply on each batch."""
+"""Warm-up, synthetic inputs, output checks and error classification for loaded models."""
 
 from __future__ import annotations
 
@@ -16,37 +16,49 @@ from ensemble_runtime.devices.cuda import is_gpu_unavailable
 from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError, ModelInvalidError, OutOfMemoryError
 
 _MAX_COMPARED_VALUES = 100_000
-"""So many values of two answers are compared at the most."""
+"""Maximum number of values compared per output."""
 _OUTPUT_SHAPE_HINT = "; change its `shape`, or name another output in the member's `outputs`"
 _SAMPLING_RATE = re.compile(r"sr|fs|sampl(e|ing)_?rate", re.IGNORECASE)
 _FIRST_WORD_TOKEN, _EOS_TOKEN = 4, 2
-"""Tokens: those of lower numbers begin, end and fill up a text, in the vocabularies of language models."""
+"""In language model vocabularies, lower IDs are special tokens (BOS, EOS, padding)."""
 _WARM_UP_LENGTH = 32
-"""Length that a variable dimension has at warm-up, unless its maximum is smaller."""
+"""Length of a variable dimension during warm-up, unless its maximum is smaller."""
+
+_OUT_OF_MEMORY_PHRASES = (
+    "out of memory",
+    "outofmemory",
+    "can't allocate memory",
+    "cannot allocate memory",
+    "failed to allocate memory",
+    "is smaller than requested bytes",  # ONNX Runtime, at a session's GPU memory limit
+    "bad_alloc",
+    "bad allocation",
+    "_status_alloc_failed",  # cuBLAS and cuDNN workspace allocation
+)
 
 
 def warm_up(
     member: str, model: Model, inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec], batch_size: int
 ) -> None:
-    """Run the model on made-up rows and check what it answers.
+    """Run a model on synthetic inputs and check its outputs.
 
-    One row and a full batch, each twice: compiling runtimes specialise on the second call of a shape.
+    Batch sizes 1 and `batch_size` each run twice, because JIT compilers specialize on the second call with a shape.
 
     Raises:
-        ModelInvalidError: names the member, the output, what was found and what was expected, or the model's failure.
-        OutOfMemoryError: the model fails for lack of memory.
+        ModelInvalidError: The model fails, or an output does not match the manifest.
+        OutOfMemoryError: The model runs out of memory.
     """
     length = find_working_length(model, inputs, _WARM_UP_LENGTH)
     for rows in (1, batch_size):
         for value in (0, 1):
             batch = [_constant_rows(spec, _batch_shape(spec, rows, length), value) for spec in inputs]
             try:
-                answers = model.predict(batch)
+                results = model.predict(batch)
             except ModelInvalidError as error:
                 raise ModelInvalidError(f"member '{member}': {error}") from error
             except Exception as error:
                 raise _warm_up_error(member, inputs, batch, error) from error
-            check_outputs(member, answers, outputs, rows)
+            check_outputs(member, results, outputs, rows)
 
 
 def _warm_up_error(
@@ -54,13 +66,13 @@ def _warm_up_error(
 ) -> EnsembleError:
     shapes = ", ".join(f"{spec.name} {list(x.shape)}" for x, spec in zip(batch, inputs, strict=True))
     found = f"member '{member}': fails on made-up rows ({shapes}, batch first): {summarize_error(error)}"
-    refusal = classify_error(error, found)
-    if not isinstance(refusal, ModelInvalidError):  # other shapes would not help
-        return refusal
-    remedy = "if it takes others, change `shape` and `datatype` of the `inputs`"
+    classified = classify_error(error, found)
+    if not isinstance(classified, ModelInvalidError):  # other shapes would not help
+        return classified
+    hint = "if it takes others, change `shape` and `datatype` of the `inputs`"
     if any(spec.text for spec in inputs):
-        remedy += ", or write texts that it knows into their `examples`"
-    return ModelInvalidError(f"{found}; {remedy}")
+        hint += ", or write texts that it knows into their `examples`"
+    return ModelInvalidError(f"{found}; {hint}")
 
 
 def _constant_rows(spec: TensorSpec, shape: tuple[int, ...], value: int) -> Array:
@@ -69,19 +81,19 @@ def _constant_rows(spec: TensorSpec, shape: tuple[int, ...], value: int) -> Arra
     return make_plausible(spec.name, np.full(shape, value, dtype_of(spec)))
 
 
-def find_working_length(model: Model, inputs: Sequence[TensorSpec], least: int) -> int:
-    """What variable dimensions are tried with: a length that the model computes.
+def find_working_length(model: Model, inputs: Sequence[TensorSpec], preferred: int) -> int:
+    """Return a length for variable dimensions that the model accepts.
 
-    Models of sound take no row of a few samples: less than their first window is nothing.
+    Audio models, for example, reject inputs shorter than their first window.
 
     Args:
-        model: As loaded.
+        model: The loaded model.
         inputs: The manifest's inputs.
-        least: What most models take; also where none of the others works, so that the failure is told of this one.
+        preferred: The first length to try. It is also returned if none works, so that errors refer to it.
     """
-    most = max((spec.max_length for spec in inputs if not spec.fixed), default=0)
-    length, random = least, np.random.default_rng(0)
-    while most:
+    maximum = max((spec.max_length for spec in inputs if not spec.fixed), default=0)
+    length, random = preferred, np.random.default_rng(0)
+    while maximum:
         try:
             model.predict([random_rows(spec, 1, length, random) for spec in inputs])
         except Exception as error:
@@ -89,17 +101,17 @@ def find_working_length(model: Model, inputs: Sequence[TensorSpec], least: int) 
                 raise
         else:
             return length
-        if length >= most:
-            return least
-        length = min(most, 4 * length)
-    return least
+        if length >= maximum:
+            return preferred
+        length = min(maximum, 4 * length)
+    return preferred
 
 
 def random_rows(spec: TensorSpec, rows: int, length: int, random: np.random.Generator) -> Array:
-    """Made-up rows of an input: fractions between -1 and 1, words, or 0 and 1 for whole numbers.
+    """Return synthetic rows for an input: floats in [-1, 1), words, or the integers 0 and 1.
 
-    These may be indices into a vocabulary, as may the whole part of a fraction: on a GPU one too large would end
-    the process. Variable dimensions get `length`, or their maximum if that is less.
+    Values stay small because a model may use them as indices, and an out-of-range index on a GPU kills the process.
+    Variable dimensions get `length`, capped at their maximum.
     """
     shape, dtype = _batch_shape(spec, rows, length), dtype_of(spec)
     if spec.text:
@@ -109,84 +121,85 @@ def random_rows(spec: TensorSpec, rows: int, length: int, random: np.random.Gene
 
 
 def synthetic_inputs(model: Model, inputs: Sequence[TensorSpec], rows: int) -> list[Array]:
-    """Made-up rows of all inputs, as long as the model takes them."""
+    """Return a synthetic batch for all inputs, at a length that the model accepts."""
     length, random = find_working_length(model, inputs, _WARM_UP_LENGTH), np.random.default_rng(0)
     return [random_rows(spec, rows, length, random) for spec in inputs]
 
 
-def make_plausible(name: str, made_up: Array) -> Array:
-    """Made-up rows of an input, or what such a one usually has: a sampling rate, or tokens.
+def make_plausible(name: str, values: Array) -> Array:
+    """Replace synthetic values with realistic ones if the input's name indicates a sampling rate or token IDs.
 
-    Models refuse other rates. Tokens of the lowest numbers fill rows up, and have no place of their own among the
-    positions that a model knows: more of them are taken than of any others.
+    Models reject unusual sampling rates. Padding tokens get no position embedding, so they would make a model
+    appear to accept longer inputs than it does.
     """
-    if name == "input_ids" and made_up.dtype.kind in "iu":
-        tokens: Array = made_up + made_up.dtype.type(_FIRST_WORD_TOKEN)
-        tokens[..., -1] = _EOS_TOKEN  # where BART's classifiers look
+    if name == "input_ids" and values.dtype.kind in "iu":
+        tokens: Array = values + values.dtype.type(_FIRST_WORD_TOKEN)
+        tokens[..., -1] = _EOS_TOKEN  # BART classifiers read the EOS position
         return tokens
-    single = made_up.dtype.kind in "iu" and made_up.dtype.itemsize > 1 and made_up.size == len(made_up)
-    return np.full_like(made_up, 16_000) if single and _SAMPLING_RATE.fullmatch(name) else made_up
+    single = values.dtype.kind in "iu" and values.dtype.itemsize > 1 and values.size == len(values)
+    return np.full_like(values, 16_000) if single and _SAMPLING_RATE.fullmatch(name) else values
 
 
 def relative_difference(
     expected: Sequence[Array], found: Sequence[Array], scales: Sequence[float] | None = None
 ) -> float:
-    """The distance of two answers, relative to the largest value; infinite where shapes or datatypes differ.
+    """Return the largest difference between two sets of outputs, relative to their magnitude.
 
-    Whole numbers count only where there is nothing else: between two classes that are as likely, rounding decides.
+    The result is infinite if shapes or non-finite values differ. Non-float outputs are compared only if there are no
+    float outputs, because rounding can flip the label of a near tie.
 
     Args:
-        expected: One array for each output.
-        found: The same.
-        scales: What is large in each output; by default the largest value that is expected.
+        expected: One array per output.
+        found: The arrays to compare with them.
+        scales: The magnitude of each output; by default the largest expected value.
     """
     if any(a.shape != b.shape for a, b in zip(expected, found, strict=True)):
         return math.inf
     expected, found = [_subsample(array) for array in expected], [_subsample(array) for array in found]
-    fractions = [i for i, array in enumerate(expected) if array.dtype.kind == "f" and array.size]
-    if not fractions:
+    floats = [i for i, array in enumerate(expected) if array.dtype.kind == "f" and array.size]
+    if not floats:
         return 0.0 if all(map(np.array_equal, expected, found)) else math.inf
-    most = 0.0
-    for i in fractions:
+    maximum = 0.0
+    for i in floats:
         a, b = expected[i].astype(np.float64), found[i].astype(np.float64)
         if not np.array_equal(np.isfinite(a), np.isfinite(b)):
             return math.inf
-        known = np.isfinite(a)
-        gap = float(np.abs(a - b)[known].max(initial=0))
+        finite = np.isfinite(a)
+        gap = float(np.abs(a - b)[finite].max(initial=0))
         if gap:
-            most = max(most, gap / (scales[i] if scales and scales[i] else max_magnitude(a) or gap))
-    return most
+            maximum = max(maximum, gap / (scales[i] if scales and scales[i] else max_magnitude(a) or gap))
+    return maximum
 
 
 def _subsample(array: Array) -> Array:
-    """So many values as tell; a mask of many classes has millions."""
+    """Return a fixed random sample of a large array; a segmentation mask can have millions of values."""
     if array.size <= _MAX_COMPARED_VALUES:
         return array
     return array.reshape(-1)[np.random.default_rng(0).integers(0, array.size, _MAX_COMPARED_VALUES)]
 
 
 def max_magnitude(array: Array) -> float:
-    """The largest magnitude among the finite values; 0 without any."""
+    """Return the largest absolute finite value, or 0 if there is none."""
     if array.dtype.kind == "S":
         return 0.0
     array = _subsample(array)
     return float(np.abs(array[np.isfinite(array)]).max(initial=0))
 
 
-def check_outputs(member: str, answers: Sequence[Array], outputs: Sequence[TensorSpec], rows: int) -> None:
-    """Check one batch's answers: their number, shapes and datatypes.
+def check_outputs(member: str, results: Sequence[Array], outputs: Sequence[TensorSpec], rows: int) -> None:
+    """Check the number, shapes and datatypes of a batch's outputs.
 
     Raises:
-        ModelInvalidError: names the member, the output, what was found and what was expected.
+        ModelInvalidError: An output does not match the manifest.
     """
-    if len(answers) != len(outputs):
-        raise ModelInvalidError(f"member '{member}': {len(answers)} outputs, expected {len(outputs)}; see `outputs`")
-    for answer, spec in zip(answers, outputs, strict=True):
-        if answer.shape != (rows, *spec.shape) and (
-            answer.shape[:1] != (rows,) or not _matches_spec(answer.shape[1:], spec)
+    if len(results) != len(outputs):
+        raise ModelInvalidError(f"member '{member}': {len(results)} outputs, expected {len(outputs)}; see `outputs`")
+    for result, spec in zip(results, outputs, strict=True):
+        if result.shape != (rows, *spec.shape) and (
+            result.shape[:1] != (rows,) or not _matches_spec(result.shape[1:], spec)
         ):
             expected = ", ".join(map(str, (rows, *spec.shape)))
-            found = ", ".join(map(str, answer.shape))
+            found = ", ".join(map(str, result.shape))
             raise ModelInvalidError(
                 f"member '{member}': output '{spec.name}' has shape [{found}], expected [{expected}] (batch first)"
                 + ("" if spec.fixed else f", variable dimensions from 1 to {spec.max_length}")
@@ -196,30 +209,30 @@ def check_outputs(member: str, answers: Sequence[Array], outputs: Sequence[Tenso
                     else _OUTPUT_SHAPE_HINT
                 )
             )
-        if answer.dtype != dtype_of(spec):
+        if result.dtype != dtype_of(spec):
             raise ModelInvalidError(
-                f"member '{member}': output '{spec.name}' is {answer.dtype.name}, expected {spec.datatype.value}; "
+                f"member '{member}': output '{spec.name}' is {result.dtype.name}, expected {spec.datatype.value}; "
                 "change its `datatype`"
             )
 
 
-def find_non_finite_rows(answers: Sequence[Array]) -> NDArray[np.bool_] | None:
-    """Which rows hold a NaN or an infinity in any output; None if none does.
+def find_non_finite_rows(results: Sequence[Array]) -> NDArray[np.bool_] | None:
+    """Return a mask of the rows with NaN or infinity in any output, or None if there are none.
 
-    The common case costs one reduction: a sum of squares is finite only if all its terms are. Where it overflows, the
-    exact test clears the rows. (A dot product, unlike `sum`, needs no `errstate`, which costs more than the rest.)
+    The common case costs one reduction: a sum of squares is finite only if all its terms are. If it overflows, the
+    exact test decides. Unlike `sum`, a dot product needs no `errstate`, which would dominate the cost.
     """
     bad: NDArray[np.bool_] | None = None
-    for answer in answers:
-        if answer.dtype.kind != "f" or math.isfinite(np.vdot(answer, answer)):
+    for result in results:
+        if result.dtype.kind != "f" or math.isfinite(np.vdot(result, result)):
             continue
-        unsound = np.logical_not(np.isfinite(answer.reshape(len(answer), -1)).all(axis=1))
-        bad = unsound if bad is None else np.logical_or(bad, unsound)
+        non_finite = np.logical_not(np.isfinite(result.reshape(len(result), -1)).all(axis=1))
+        bad = non_finite if bad is None else np.logical_or(bad, non_finite)
     return bad if bad is not None and bad.any() else None
 
 
 def exclude_nan_inputs(bad: NDArray[np.bool_] | None, inputs: Sequence[Array]) -> NDArray[np.bool_] | None:
-    """Of bad rows those that did not come with a NaN already: what is missing in a row may be missing in its answer."""
+    """Remove from a mask the rows whose inputs contain NaN, since missing values may propagate; None if none remain."""
     if bad is None:
         return None
     for values in inputs:
@@ -229,38 +242,22 @@ def exclude_nan_inputs(bad: NDArray[np.bool_] | None, inputs: Sequence[Array]) -
 
 
 def classify_error(error: BaseException, message: str) -> EnsembleError:
-    """Classify an exception that a model or its library raised.
-
-    Lack of memory, a GPU that cannot be used now, or else a model of no use.
-    """
+    """Classify a model library's exception as out of memory, GPU unavailable, or invalid model."""
     if is_out_of_memory(error):
         return OutOfMemoryError(message)
     return (DeviceUnavailableError if is_gpu_unavailable(error) else ModelInvalidError)(message)
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Whether an exception tells of lacking memory; torch and ONNX Runtime have no common class for it."""
+    """Return whether an exception means out of memory; torch and ONNX Runtime have no common class for it."""
     text = f"{type(error).__name__} {error}".lower()
     return isinstance(error, MemoryError) or any(phrase in text for phrase in _OUT_OF_MEMORY_PHRASES)
 
 
-_OUT_OF_MEMORY_PHRASES = (
-    "out of memory",
-    "outofmemory",
-    "can't allocate memory",
-    "cannot allocate memory",
-    "failed to allocate memory",
-    "is smaller than requested bytes",  # ONNX Runtime, of the part of a GPU that a session may take
-    "bad_alloc",
-    "bad allocation",
-    "_status_alloc_failed",  # cuBLAS and cuDNN, whose workspace finds no room beside torch's
-)
-
-
 def summarize_error(error: BaseException) -> str:
-    """An exception as one line: its class and the line of its message that tells the cause.
+    """Format an exception as one line: its class and the cause.
 
-    That is the first that says something; the last where TorchScript puts its own traceback before it.
+    The cause is the first non-empty line of the message, or the last if TorchScript prepends its traceback.
     """
     lines = [line.strip() for line in str(error).splitlines() if line.strip()]
     if not lines:

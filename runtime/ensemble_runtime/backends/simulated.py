@@ -1,4 +1,4 @@
-"""A member on a simulated device: sleeps for the stated time of each batch, and answers what a test can foresee."""
+"""Models on simulated devices: they sleep for the profiled batch time and return deterministic outputs."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from ensemble_runtime.devices.simulated import STAGES, SimulatedClock
 
 
 def simulated_outputs(inputs: Sequence[Array], outputs: Sequence[TensorSpec], column: int) -> list[Array]:
-    """What the simulated member of a column answers.
+    """Return the outputs of the simulated member with index `column`.
 
     Element j of a row's output is ``mean of the row's inputs + column + j / elements``, computed in FP64 and cast to
-    the output's datatype; a text counts as its length. It depends on its own row alone, so that a scatter to the wrong
-    request shows. A variable dimension has length 1.
+    the output's datatype; a text counts as its length. Each output depends only on its own row, which exposes results
+    that are routed to the wrong request. Variable dimensions have length 1.
     """
     rows = len(inputs[0])
     numbers = [np.char.str_len(x) if x.dtype.kind == "S" else x for x in inputs]
@@ -32,7 +32,7 @@ def simulated_outputs(inputs: Sequence[Array], outputs: Sequence[TensorSpec], co
 
 
 class SimulatedModel:
-    """Takes the stated time of each batch by sleeping, so that a device it shares a machine with is not disturbed."""
+    """Simulates batch time by sleeping, so that it does not load real devices on the same machine."""
 
     def __init__(self, device: Device, member: str, outputs: Sequence[TensorSpec], column: int) -> None:
         self._clocks = [SimulatedClock(device, member, stage) for stage in STAGES]
@@ -40,15 +40,15 @@ class SimulatedModel:
         self._column = column
 
     def seconds(self, rows: int) -> list[float]:
-        """What a batch takes in each of the `STAGES`."""
+        """Return a batch's duration in each of the `STAGES`."""
         return [clock.seconds(rows) for clock in self._clocks]
 
     def answers(self, inputs: Sequence[Array]) -> list[Array]:
-        """What it answers, at once."""
+        """Return the outputs without sleeping."""
         return simulated_outputs(inputs, self._outputs, self._column)
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
-        """See `Model.predict`; the answer's own computation is part of the stated time."""
+        """See `Model.predict`. Computing the outputs counts towards the simulated time."""
         end = time.monotonic() + sum(self.seconds(len(inputs[0])))
         answers = self.answers(inputs)
         if (rest := end - time.monotonic()) > 0:
@@ -57,10 +57,10 @@ class SimulatedModel:
 
 
 class SimulatedFusedModel(SimulatedModel):
-    """Members of a fold, which compute one after the other on rows that are copied there once."""
+    """A fused group whose members run sequentially on inputs that are uploaded once."""
 
     def __init__(self, members: Sequence[SimulatedModel]) -> None:
-        """In the order of their outputs."""
+        """`members` are in output order."""
         self._members = tuple(members)
 
     def seconds(self, rows: int) -> list[float]:
@@ -70,4 +70,4 @@ class SimulatedFusedModel(SimulatedModel):
 
     def answers(self, inputs: Sequence[Array]) -> list[Array]:
         """See `SimulatedModel.answers`."""
-        return [answer for member in self._members for answer in member.answers(inputs)]
+        return [result for member in self._members for result in member.answers(inputs)]

@@ -1,4 +1,4 @@
-"""Tokenizers of language models, from their ``tokenizer.json``: they make the numbers of tokens of texts."""
+"""Hugging Face tokenizers, loaded from ``tokenizer.json``, as the preprocessing step of language models."""
 
 from __future__ import annotations
 
@@ -9,123 +9,138 @@ from typing import Any
 
 import numpy as np
 
-from ensemble_runtime.backends.base import Array, dtype_of
+from ensemble_runtime.backends.base import Array, Model, ModelBackend, dtype_of
 from ensemble_runtime.backends.checks import summarize_error
-from ensemble_runtime.config import Datatype, TensorSpec
-from ensemble_runtime.config.model_description import TensorSignature
+from ensemble_runtime.config import Datatype, Device, Member, TensorSpec
+from ensemble_runtime.config.model_description import Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
 
 TOKEN_TENSORS = {"input_ids": "ids", "attention_mask": "attention_mask", "token_type_ids": "type_ids"}
-"""What language models call the tensors that they take, by what the library calls them in an encoding."""
+"""Maps a model's input name to the corresponding attribute of a `tokenizers.Encoding`."""
 MAX_BATCH_TOKENS = 4096
-"""Of one call of a model, unless a single row has more: it bounds the memory that long texts take."""
+"""Token limit of one model call, unless a single row is longer. It bounds the memory used by long texts."""
 _MAX_PADDING_TOKENS = 512
-"""So many tokens that only fill rows up are computed sooner than another call is made."""
+"""Up to this many padding tokens cost less than an additional model call."""
 _PAD_TOKENS = ("[PAD]", "<pad>", "<|endoftext|>")
-"""Tokens that rows are filled up with, where the file does not tell."""
+"""Candidate padding tokens, for files that specify none."""
+
+
+class TokenizerBackend(ModelBackend):
+    """Registers the `Tokenizer` format, which is valid only as a member's `prepare`, and rejects it as a model."""
+
+    def read_signature(self, path: Path) -> Signature:
+        """Raise `ModelInvalidError`: a tokenizer's outputs depend on the model that follows it."""
+        raise ModelInvalidError("a tokenizer, and no model")
+
+    def load(
+        self,
+        member: Member,
+        path: Path,
+        inputs: tuple[TensorSpec, ...],
+        outputs: tuple[TensorSpec, ...],
+        device: Device,
+    ) -> Model:
+        """Raise `ModelInvalidError`: `members.preprocess` loads a `Tokenizer` together with its model."""
+        raise ModelInvalidError("a tokenizer predicts nothing; it belongs into a member's `prepare`")
 
 
 class Tokenizer:
-    """Makes rows of tokens of texts, or of pairs of them; the rows of a batch are as long as its longest."""
+    """Tokenizes texts or text pairs, and pads each batch to its longest row."""
 
     def __init__(self, path: Path, tensors: Sequence[TensorSpec], longest: int) -> None:
-        """Open a file.
+        """Load a tokenizer.
 
         Args:
-            path: A ``tokenizer.json``. What it says of a length is left out: that is the model's.
-            tensors: What to put out, named as in `TOKEN_TENSORS`.
-            longest: Texts of more tokens are cut, each at its end, the longer one of a pair first.
+            path: A ``tokenizer.json``. Its truncation and padding lengths are ignored; the model determines them.
+            tensors: The tensors to produce, named as in `TOKEN_TENSORS`.
+            longest: Truncation length. Texts are truncated on the right, the longer text of a pair first.
 
         Raises:
-            ModelInvalidError: It cannot be read, or the package is not installed.
+            ModelInvalidError: The file cannot be read, or the package is not installed.
         """
-        os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")  # a process has the cores of its device, and no others
+        os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")  # stay within the device's cores
         try:
             import tokenizers
         except ImportError as error:
             raise ModelInvalidError("a tokenizer needs a package: pip install 'ensemblectl[tokenizers]'") from error
         try:
             self._tokenizer = tokenizers.Tokenizer.from_file(str(path))
-        except Exception as error:  # the library raises no class of its own
+        except Exception as error:  # the library raises plain Exception
             raise ModelInvalidError(f"cannot be read as a tokenizer.json: {summarize_error(error)}") from error
         padding = self._tokenizer.padding or {}
         known = (number for token in _PAD_TOKENS if (number := self._tokenizer.token_to_id(token)) is not None)
-        fills = {"ids": padding.get("pad_id", next(known, 0)), "type_ids": padding.get("pad_type_id", 0)}
-        self._fields = [(field := TOKEN_TENSORS[spec.name], dtype_of(spec), fills.get(field, 0)) for spec in tensors]
-        self._from_the_left = padding.get("direction") == "left"
+        pad_values = {"ids": padding.get("pad_id", next(known, 0)), "type_ids": padding.get("pad_type_id", 0)}
+        self._fields = [
+            (field := TOKEN_TENSORS[spec.name], dtype_of(spec), pad_values.get(field, 0)) for spec in tensors
+        ]
+        self._pad_left = padding.get("direction") == "left"
         self._tokenizer.no_padding()
-        self.cut(longest)
+        self.set_truncation(longest)
 
-    def cut(self, longest: int) -> None:
-        """Cut texts at so many tokens, those counted that the tokenizer adds."""
+    def set_truncation(self, longest: int) -> None:
+        """Set the truncation length, including special tokens."""
         self._tokenizer.enable_truncation(longest)
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
-        """See `Model.predict`: the texts of each row to whole numbers of shape (rows, length)."""
-        return self._filled_up(self._read(inputs[0]))
+        """Tokenize a batch into integer tensors of shape (rows, length); see `Model.predict`."""
+        return self._pad(self._encode(inputs[0]))
 
-    def parts(self, texts: Array) -> list[tuple[Sequence[int], list[Array]]]:
-        """The same of rows that are computed together, with their places: those of about one length."""
-        found = self._read(texts)
-        return [
-            (rows, self._filled_up([found[row] for row in rows])) for rows in bucket_by_length(list(map(len, found)))
-        ]
+    def encode_buckets(self, texts: Array) -> list[tuple[Sequence[int], list[Array]]]:
+        """Tokenize a batch into buckets of similar length, and return each bucket's row indices and tensors."""
+        found = self._encode(texts)
+        return [(rows, self._pad([found[row] for row in rows])) for rows in bucket_by_length(list(map(len, found)))]
 
-    def _read(self, texts: Array) -> list[Any]:
+    def _encode(self, texts: Array) -> list[Any]:
         rows = np.char.decode(texts.reshape(len(texts), -1), "utf-8").tolist()
         found: list[Any] = self._tokenizer.encode_batch([tuple(row) if len(row) == 2 else row[0] for row in rows])
         return found
 
-    def _filled_up(self, rows: Sequence[Any]) -> list[Array]:
-        """Tensors as long as the longest row; an empty text may have no token at all, and models take no such rows."""
+    def _pad(self, rows: Sequence[Any]) -> list[Array]:
+        """Pad to the longest row, and to at least one token: models reject the empty row of an empty text."""
         length = max(1, *map(len, rows))
-        arrays = [np.full((len(rows), length), fill, dtype) for _, dtype, fill in self._fields]
-        for place, row in enumerate(rows):
-            taken = slice(length - len(row), None) if self._from_the_left else slice(len(row))
+        arrays = [np.full((len(rows), length), pad_value, dtype) for _, dtype, pad_value in self._fields]
+        for index, row in enumerate(rows):
+            taken = slice(length - len(row), None) if self._pad_left else slice(len(row))
             for array, (field, _, _) in zip(arrays, self._fields, strict=True):
-                array[place, taken] = getattr(row, field)
+                array[index, taken] = getattr(row, field)
         return arrays
 
 
 def bucket_by_length(lengths: Sequence[int]) -> list[Sequence[int]]:
-    """Places of rows that are worth computing together: a single long one would make all others as long.
-
-    Args:
-        lengths: Tokens of each row.
-    """
+    """Group row indices by token count, so that one long row does not force padding on all others."""
     if len(lengths) * max(lengths) <= min(MAX_BATCH_TOKENS, sum(lengths) + _MAX_PADDING_TOKENS):
         return [range(len(lengths))]
-    parts: list[Sequence[int]] = []
-    part: list[int] = []
+    buckets: list[Sequence[int]] = []
+    bucket: list[int] = []
     tokens = 0
     for row in sorted(range(len(lengths)), key=lengths.__getitem__):
-        whole = (len(part) + 1) * lengths[row]
-        if part and (whole > MAX_BATCH_TOKENS or whole - tokens - lengths[row] > _MAX_PADDING_TOKENS):
-            parts.append(part)
-            part, tokens = [], 0
-        part.append(row)
+        padded = (len(bucket) + 1) * lengths[row]
+        if bucket and (padded > MAX_BATCH_TOKENS or padded - tokens - lengths[row] > _MAX_PADDING_TOKENS):
+            buckets.append(bucket)
+            bucket, tokens = [], 0
+        bucket.append(row)
         tokens += lengths[row]
-    return [*parts, part]
+    return [*buckets, bucket]
 
 
 def token_specs(inputs: Sequence[TensorSignature], names: Mapping[str, str], longest: int) -> tuple[TensorSpec, ...]:
-    """What a model takes of what a tokenizer can put out.
+    """Return the specs of the tokenizer outputs that a model consumes.
 
     Args:
-        inputs: Of the model's file.
-        names: The model's name of each tensor, where it has one of its own.
-        longest: Most tokens of a row.
+        inputs: The model's inputs.
+        names: The member's input name overrides.
+        longest: Maximum tokens per row.
 
     Raises:
-        ModelInvalidError: It takes no tokens.
+        ModelInvalidError: The model has no token ID input.
     """
-    theirs = {tensor.name: tensor for tensor in inputs}
-    taken = {name: theirs[names.get(name, name)] for name in TOKEN_TENSORS if names.get(name, name) in theirs}
+    by_name = {tensor.name: tensor for tensor in inputs}
+    taken = {name: by_name[names.get(name, name)] for name in TOKEN_TENSORS if names.get(name, name) in by_name}
     if "input_ids" not in taken and len(inputs) == 1 and not (inputs[0].datatype or Datatype.INT64).fractions:
         taken = {"input_ids": inputs[0]}
     if "input_ids" not in taken:
         raise ModelInvalidError(
-            f"a tokenizer puts out {', '.join(TOKEN_TENSORS)}; the model takes {', '.join(map(str, theirs))}: "
+            f"a tokenizer puts out {', '.join(TOKEN_TENSORS)}; the model takes {', '.join(map(str, by_name))}: "
             "say in the member's `inputs` which is which, e.g. inputs: {input_ids: tokens}"
         )
     return tuple(
@@ -135,15 +150,15 @@ def token_specs(inputs: Sequence[TensorSignature], names: Mapping[str, str], lon
 
 
 def find_text_input(inputs: Sequence[TensorSpec]) -> int:
-    """The place of the manifest's input that a tokenizer reads.
+    """Return the index of the manifest input that the tokenizer reads.
 
     Raises:
-        ModelInvalidError: There is none, there are several, or its rows are more than a text or a pair of them.
+        ModelInvalidError: There is not exactly one text input, or its rows are neither a text nor a pair.
     """
-    places = [place for place, spec in enumerate(inputs) if spec.text]
-    if len(places) != 1 or inputs[places[0]].shape not in ((), (1,), (2,)):
+    indices = [index for index, spec in enumerate(inputs) if spec.text]
+    if len(indices) != 1 or inputs[indices[0]].shape not in ((), (1,), (2,)):
         found = ", ".join(f"'{spec.name}' {spec.datatype} {list(spec.shape)}" for spec in inputs)
         raise ModelInvalidError(
             f"a tokenizer takes one input of BYTES, of shape [1], or [2] for pairs of texts; the manifest has {found}"
         )
-    return places[0]
+    return indices[0]

@@ -1,4 +1,4 @@
-"""Models whose answers are postprocessed before they are combined."""
+"""Models that wrap another model: fixed batch sizes and postprocessing."""
 
 from __future__ import annotations
 
@@ -9,14 +9,12 @@ import numpy as np
 
 from ensemble_runtime.backends.base import Array, Model
 
-# Members that cannot compute every batch: exported for a fixed size, or with answers that depend on the batch.
-
 
 class FixedBatchModel:
-    """A model with a fixed batch size: larger batches are divided, smaller ones padded with the last row."""
+    """Adapts a model with a fixed batch size: splits larger batches and pads smaller ones with the last row."""
 
     def __init__(self, model: Model, size: int, *, apart: bool = False) -> None:
-        """With `apart` each row is computed without any other."""
+        """With `apart`, every row runs in a batch of its own."""
         self._model = model
         self.size = size
         self._step = 1 if apart else size
@@ -27,24 +25,24 @@ class FixedBatchModel:
         if rows == self.size == self._step:
             return self._model.predict(inputs)
         parts = [
-            self._part([values[start : start + self._step] for values in inputs])
+            self._predict_padded([values[start : start + self._step] for values in inputs])
             for start in range(0, rows, self._step)
         ]
-        return [np.concatenate(answers) for answers in zip(*parts, strict=True)]
+        return [np.concatenate(results) for results in zip(*parts, strict=True)]
 
-    def _part(self, inputs: list[Array]) -> list[Array]:
+    def _predict_padded(self, inputs: list[Array]) -> list[Array]:
         rows = len(inputs[0])
-        if lacking := self.size - rows:
-            inputs = [np.concatenate((values, np.repeat(values[-1:], lacking, axis=0))) for values in inputs]
-        # Copied: the next call may overwrite what this one answers.
-        return [answer[:rows].copy() for answer in self._model.predict(inputs)]
+        if padding := self.size - rows:
+            inputs = [np.concatenate((values, np.repeat(values[-1:], padding, axis=0))) for values in inputs]
+        # Copy, because the next call may overwrite the outputs.
+        return [result[:rows].copy() for result in self._model.predict(inputs)]
 
 
 class PostprocessedModel(ABC):
-    """A model and its postprocessing: apart, so that folds can be computed as one before it."""
+    """A model plus a postprocessing step. They are separable so that the underlying models can be fused."""
 
     def __init__(self, model: Model) -> None:
-        """Whose answers they are."""
+        """Wrap `model`."""
         self.model = model
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
@@ -52,24 +50,24 @@ class PostprocessedModel(ABC):
         return self.postprocess(self.model.predict(inputs))
 
     @abstractmethod
-    def postprocess(self, answers: Sequence[Array]) -> list[Array]:
-        """What becomes of the answers to a batch."""
+    def postprocess(self, results: Sequence[Array]) -> list[Array]:
+        """Transform the outputs of one batch."""
 
 
 class PostprocessedFusedModel:
-    """A model that is several: of its answers each has its own, one behind the other, and its own postprocessing."""
+    """A fused model that applies each member's postprocessing to that member's slice of the outputs."""
 
-    def __init__(self, together: Model, members: Sequence[Model], outputs: int) -> None:
-        """Each member answers so many tensors."""
-        self._together, self._outputs = together, outputs
+    def __init__(self, fused: Model, members: Sequence[Model], outputs: int) -> None:
+        """`outputs` is the number of outputs per member."""
+        self._fused, self._outputs = fused, outputs
         self._steps = [postprocessing_steps(member) for member in members]
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """See `Model.predict`."""
-        answers = self._together.predict(inputs)
+        results = self._fused.predict(inputs)
         found: list[Array] = []
         for i, steps in enumerate(self._steps):
-            own = answers[i * self._outputs : (i + 1) * self._outputs]
+            own = results[i * self._outputs : (i + 1) * self._outputs]
             for step in steps:
                 own = step.postprocess(own)
             found += own
@@ -77,10 +75,10 @@ class PostprocessedFusedModel:
 
 
 def postprocessing_steps(model: Model) -> list[PostprocessedModel]:
-    """A model's postprocessing, in the order in which it is done."""
+    """Return a model's postprocessing steps in execution order."""
     return [*postprocessing_steps(model.model), model] if isinstance(model, PostprocessedModel) else []
 
 
 def strip_postprocessing(model: Model) -> Model:
-    """The model alone."""
+    """Return the model underneath all postprocessing steps."""
     return strip_postprocessing(model.model) if isinstance(model, PostprocessedModel) else model

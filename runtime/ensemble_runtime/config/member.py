@@ -1,4 +1,4 @@
-"""Members, their model files and their tensors, as manifest and configuration have them. Read from `config`."""
+"""Members, model sources and tensor specs, shared by the manifest and `RuntimeConfig`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from pydantic import BeforeValidator, Field, StringConstraints, WithJsonSchema, 
 from ensemble_runtime.config.base import (
     MAX_DIMENSIONS,
     Datatype,
-    ModelFormat,
     Name,
     ObjectName,
     PartitionObjective,
@@ -22,25 +21,26 @@ from ensemble_runtime.config.base import (
     Sha256,
     TensorName,
 )
+from ensemble_runtime.config.formats import FormatName, format_info
 
 ModelTensorName = Annotated[str, StringConstraints(min_length=1, max_length=256)]
-"""What a model calls one of its tensors: anything."""
+"""A model's own name for a tensor; any characters are allowed."""
 ModelOutputRef = Annotated[
     ModelTensorName,
-    BeforeValidator(lambda value: str(value) if type(value) is int else value),  # a place, as YAML reads it
+    BeforeValidator(lambda value: str(value) if type(value) is int else value),  # YAML parses an index as an integer
     WithJsonSchema({"x-kubernetes-int-or-string": True}),
 ]
-"""The same of an output, or its place."""
+"""A model's own name for an output, or the output's index."""
 Classes = Annotated[
     tuple[Annotated[str, StringConstraints(min_length=1, max_length=256)], ...], Field(max_length=65536)
 ]
 
 TEXT_BYTES, LABEL_BYTES = 4096, 256
-"""Most bytes of a text that comes in, and of one that members put out, where the manifest does not say."""
+"""Default `maxBytes` of a text input and of a text output."""
 
 
 class ModelSource(Schema):
-    """Where a model file is and what it must be."""
+    """The location, format and digest of a model file."""
 
     uri: Annotated[str, StringConstraints(pattern=r"^[a-z][a-z0-9+.-]*://.+", max_length=2048)] = Field(
         description=(
@@ -48,11 +48,13 @@ class ModelSource(Schema):
             "file://./name; in a cluster pvc://CLAIM/path for a file on a PersistentVolumeClaim."
         )
     )
-    format: ModelFormat = Field(description="How the file is to be read; Tokenizer only of `prepare`.")
-    sha256: Sha256 | None = Field(None, description="Digest of the file; checked before a byte is parsed.")
+    format: FormatName = Field(
+        description="ONNX, TorchExport, TorchScript or a plug-in's name; in `prepare`, ONNX or Tokenizer."
+    )
+    sha256: Sha256 | None = Field(None, description="SHA-256 digest of the file, verified before it is parsed.")
     allow_pickle: bool = Field(False, description="Permit formats whose loading can run code from the file.")
     secret_name: ObjectName | None = Field(
-        None, description="In a cluster: the Secret whose keys are environment variables where the file is fetched."
+        None, description="In a cluster, a Secret whose keys become environment variables for the download."
     )
 
 
@@ -60,7 +62,7 @@ class TensorSpec(Schema):
     """One input or output, without the batch axis."""
 
     name: TensorName = Field(description="Name on the wire.")
-    datatype: Datatype = Field(description="Element type, in the words of the Open Inference Protocol.")
+    datatype: Datatype = Field(description="Element type, as named by the Open Inference Protocol.")
     shape: tuple[Annotated[int, Field(ge=-1, le=2**31 - 1)], ...] = Field(
         max_length=MAX_DIMENSIONS, description="Dimensions without the batch axis; -1 is variable."
     )
@@ -69,22 +71,22 @@ class TensorSpec(Schema):
         None,
         ge=1,
         le=2**24,
-        description=f"Of BYTES: bytes of the longest text; by default {TEXT_BYTES}, and {LABEL_BYTES} of an output.",
+        description=f"For BYTES, the maximum string size; by default {TEXT_BYTES}, or {LABEL_BYTES} for an output.",
     )
     examples: tuple[Annotated[str, StringConstraints(min_length=1, max_length=TEXT_BYTES)], ...] = Field(
         (),
         max_length=1024,
-        description="Of an input of BYTES: texts that the models take, for the places of a made-up row in turn.",
+        description="For a BYTES input, valid texts that fill the elements of synthetic rows in rotation.",
     )
     rule: Rule | None = Field(
-        None, description="Of an output: how it is combined, where not by `combination.rule`; labels are voted on."
+        None, description="For an output, a rule that overrides `combination.rule`; labels are voted on."
     )
     classes: Classes = Field(
-        (), description="Of an output: what the places of its last dimension stand for; told to clients that ask."
+        (), description="For an output, the class names along its last dimension, which clients can query."
     )
 
     @model_validator(mode="after")
-    def _positive(self) -> Self:
+    def _check_fields(self) -> Self:
         if 0 in self.shape:
             raise ValueError("a dimension of 0 holds nothing; expected a positive size, or -1 for variable")
         if self.max_bytes is not None and not self.text:
@@ -97,24 +99,24 @@ class TensorSpec(Schema):
 
     @property
     def labels(self) -> bool:
-        """Whether it holds classes by name or number, which have no mean; whole numbers of a byte may be scores."""
+        """Whether the tensor holds class labels, which cannot be averaged; 8- and 16-bit vectors may be scores."""
         if self.datatype.fractions:
             return False
-        whole = self.datatype.itemsize >= 4 or self.datatype is Datatype.BOOL or self.shape in ((), (1,))
-        return whole or self.text
+        is_label_type = self.datatype.itemsize >= 4 or self.datatype is Datatype.BOOL or self.shape in ((), (1,))
+        return is_label_type or self.text
 
     @property
     def text(self) -> bool:
-        """Whether its elements are text."""
+        """Whether the elements are strings."""
         return self.datatype is Datatype.BYTES
 
     @property
     def scores(self) -> bool:
-        """Whether it may hold a number for each of several classes."""
+        """Whether the tensor may hold one score per class."""
         return self.datatype.fractions and self.shape[-1:] not in ((), (1,))
 
     def texts(self, count: int) -> list[str]:
-        """So many texts as stand in a row of it."""
+        """Return `count` example texts."""
         return list(islice(cycle(self.examples or ("some text",)), count))
 
     @property
@@ -124,7 +126,7 @@ class TensorSpec(Schema):
 
     @property
     def itemsize(self) -> int:
-        """Bytes of one element in memory; each text has as many as the longest may have."""
+        """Bytes per element in memory; strings are padded to the maximum length."""
         return (self.max_bytes or TEXT_BYTES) if self.text else self.datatype.itemsize
 
     @property
@@ -134,7 +136,7 @@ class TensorSpec(Schema):
 
     @property
     def row_bytes(self) -> int:
-        """Most bytes that one row can take."""
+        """The maximum size of one row in bytes."""
         size = self.itemsize
         for dim in self.shape:
             size *= self.max_length if dim == -1 else dim
@@ -142,7 +144,7 @@ class TensorSpec(Schema):
 
 
 def with_short_labels(outputs: tuple[TensorSpec, ...]) -> tuple[TensorSpec, ...]:
-    """Outputs whose texts are as long as classes are called, where nothing else is said."""
+    """Return the outputs with `LABEL_BYTES` as the default `maxBytes` of text outputs."""
     return tuple(
         spec.model_copy(update={"max_bytes": LABEL_BYTES}) if spec.text and spec.max_bytes is None else spec
         for spec in outputs
@@ -150,15 +152,15 @@ def with_short_labels(outputs: tuple[TensorSpec, ...]) -> tuple[TensorSpec, ...]
 
 
 class Partition(Schema):
-    """The split of a recurrent ONNX model over two devices, operator by operator."""
+    """Operator-level partitioning of a recurrent ONNX model over two devices."""
 
     objective: PartitionObjective = Field(
-        description="Latency: the least time of a batch. Memory: the least on the scarce device within `latencyMs`."
+        description="Minimize batch Latency, or Memory on the scarce device subject to `latencyMs`."
     )
-    latency_ms: float | None = Field(None, gt=0, le=3_600_000, description="Bound of a batch's time; Memory needs it.")
+    latency_ms: float | None = Field(None, gt=0, le=3_600_000, description="Batch latency limit; required by Memory.")
 
     @model_validator(mode="after")
-    def _memory_has_bound(self) -> Self:
+    def _check_latency_bound(self) -> Self:
         if self.objective is PartitionObjective.MEMORY and self.latency_ms is None:
             raise ValueError("`latencyMs` is required by objective Memory")
         return self
@@ -169,68 +171,67 @@ class Member(Schema):
 
     name: Name = Field(description="Unique within the ensemble.")
     model: ModelSource
-    weight: float = Field(1.0, ge=0, allow_inf_nan=False, description="Share in weighted rules and votes.")
+    weight: float = Field(1.0, ge=0, allow_inf_nan=False, description="Weight in weighted rules and votes.")
     precision: Precision = Field(
         Precision.FP32,
-        description="Floating-point type to compute in; FP32 permits a GPU to use TF32, FP32Strict none.",
+        description="Compute precision; FP32 allows TF32 on a GPU, and FP32Strict does not.",
     )
     shadow: bool = Field(
         False,
-        description="Predicts on every request and is compared with the answer; never combined, never waited for.",
+        description="Run on every request and compare with the response, without contributing to it or delaying it.",
     )
-    partition: Partition | None = Field(None, description="Permit that one cell of it stands on two devices.")
+    partition: Partition | None = Field(None, description="Allow a cell of this member to span two devices.")
     inputs: dict[TensorName, ModelTensorName] = Field(
         {},
         max_length=64,
-        description="The model's names of the ensemble's inputs, by the latter's, where they are not the same.",
+        description="Maps ensemble input names to the model's input names where they differ.",
     )
     outputs: dict[TensorName, ModelOutputRef] = Field(
         {},
         max_length=64,
-        description="The model's outputs that the ensemble's stand for: a name each, or a place, counted from 0.",
+        description="Maps ensemble output names to the model's output names or zero-based indices.",
     )
     predictions: Predictions | None = Field(
-        None, description="What this member puts out, where that is not what `combination.predictions` says."
+        None, description="This member's kind of output, if it differs from `combination.predictions`."
     )
     classes: Classes = Field(
-        (), description="Its classes in its own order, where that is another; a missing one counts as probability 0."
+        (), description="The member's class order, if it differs; a missing class gets probability 0."
     )
     rows_interact: bool = Field(
-        False, description="The answer to a row may depend on the rows beside it; without this it is computed alone."
+        False, description="Allow batching even if a row's output depends on other rows in the batch."
     )
 
     prepare: ModelSource | None = Field(
         None,
         description=(
-            "An ONNX graph that runs before the model on the same device, e.g. one that resizes and normalises images, "
-            "or the tokenizer of a language model; the model takes what it puts out. Both files are pinned by their "
-            "digests."
+            "A preprocessing step that runs before the model on the same device: an ONNX graph (e.g. to resize and "
+            "normalize images) or a tokenizer. Both files must be pinned by `sha256`."
         ),
     )
 
     @property
     def sources(self) -> tuple[ModelSource, ...]:
-        """All its files, the model first."""
+        """The member's files, model first."""
         return (self.model,) if self.prepare is None else (self.model, self.prepare)
 
     @property
     def digest(self) -> str | None:
-        """What its profiles are kept under; None if it is not pinned.
+        """The key of the member's profiles; None if the model is not pinned.
 
-        The digest of its model, or one of all that its costs follow from besides: the graph before it, and whether its
-        rows may be in one batch though they interact.
+        It is the model's digest, or a hash that also covers the other factors of its cost: the `prepare` file and
+        `rowsInteract`.
         """
-        alone = self.partition is not None or not self.rows_interact
-        if self.model.sha256 is None or (self.prepare is None and alone):
+        independent_rows = self.partition is not None or not self.rows_interact
+        if self.model.sha256 is None or (self.prepare is None and independent_rows):
             return self.model.sha256
-        parts = [*(source.sha256 for source in reversed(self.sources)), *([] if alone else ["rowsInteract"])]
+        parts = [*(source.sha256 for source in reversed(self.sources)), *([] if independent_rows else ["rowsInteract"])]
         return hashlib.sha256(" ".join(map(str, parts)).encode()).hexdigest()
 
     @model_validator(mode="after")
-    def _prepare_is_a_pinned_graph(self) -> Self:
+    def _check_prepare(self) -> Self:
         if self.prepare is None:
             return self
-        if self.prepare.format not in (ModelFormat.ONNX, ModelFormat.TOKENIZER):
+        if not format_info(self.prepare.format).can_preprocess:
             raise ValueError(f"`prepare.format`: got {self.prepare.format}, expected ONNX or Tokenizer")
         if None in (self.model.sha256, self.prepare.sha256):
             raise ValueError("`prepare`: needs the digests of both files, `model.sha256` and `prepare.sha256`")
@@ -241,8 +242,8 @@ class Member(Schema):
         return self
 
     @model_validator(mode="after")
-    def _partition_splits_onnx(self) -> Self:
-        if self.partition is not None and self.model.format is not ModelFormat.ONNX:
+    def _check_partition(self) -> Self:
+        if self.partition is not None and not format_info(self.model.format).supports_partitioning:
             raise ValueError("`partition`: only ONNX models can be split")
         if self.partition is not None and self.precision is Precision.FP32_STRICT:
             raise ValueError("`partition`: recurrent layers on a GPU may use TF32; expected precision FP32")

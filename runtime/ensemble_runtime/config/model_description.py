@@ -1,59 +1,60 @@
-"""What a model file tells of itself, as documents that both wings read; `members/signature.py` fills them in."""
+"""Documents that describe model files. `tools.describe` produces them and `ensemblectl init` reads them."""
 
 from __future__ import annotations
 
 from pydantic import Field
 
-from ensemble_runtime.config.base import Datatype, ModelFormat, Schema
+from ensemble_runtime.config.base import Datatype, Schema
+from ensemble_runtime.config.formats import FormatName
 
 
 class TensorSignature(Schema):
-    """An input or output as the file has it: with the batch axis, and with what no manifest could name."""
+    """An input or output as the file declares it, including the batch axis and types that a manifest cannot express."""
 
-    name: str | None = Field(None, description="None where the format keeps no name for it.")
-    datatype: Datatype | None = Field(None, description="None where it is unknown, or is not numbers.")
+    name: str | None = Field(None, description="None if the format stores no name.")
+    datatype: Datatype | None = Field(None, description="None if unknown or unsupported.")
     shape: tuple[int, ...] | None = Field(
-        None, description="The batch axis first; -1 is variable. None where the file does not tell."
+        None, description="The batch axis first; -1 is variable. None if the file has no shape."
     )
     kind: str | None = Field(
-        None, description="What it is in the file's own words where no manifest can say it, e.g. a sequence of maps."
+        None, description="A description of a type that a manifest cannot express, e.g. a sequence of maps."
     )
     classes: tuple[str, ...] = Field(
-        (), description="Of an output: what the places of its last dimension stand for, where the file tells."
+        (), description="For an output, the class names along its last dimension, if the file has them."
     )
 
-    examples: tuple[str, ...] = Field((), description="Of an input: texts that it knows, where it takes no others.")
+    examples: tuple[str, ...] = Field((), description="For a categorical text input, valid values.")
 
     @property
     def fixed_batch(self) -> int | None:
-        """The only number of rows that it takes, where the file was exported with one."""
+        """The static batch size, if the model was exported with one."""
         return self.shape[0] if self.shape and self.shape[0] > 0 else None
 
 
 class Signature(Schema):
-    """What a file takes and puts out, in its own order."""
+    """A model's inputs and outputs, in the file's order."""
 
-    format: ModelFormat
+    format: FormatName
     inputs: tuple[TensorSignature, ...]
-    outputs: tuple[TensorSignature, ...] | None = Field(None, description="None where only a run can tell.")
+    outputs: tuple[TensorSignature, ...] | None = Field(None, description="None if only a run reveals them.")
 
 
 class SampleOutput(TensorSignature):
-    """An output as it came out of a run; `shape` has -1 where sizes followed those of the input."""
+    """An output observed in a run; `shape` has -1 where the size varies with the input."""
 
-    lowest: float | None = Field(None, description="Of all values; None of no numbers.")
+    lowest: float | None = Field(None, description="The minimum value; None if not numeric.")
     highest: float | None = None
-    distributions: bool = Field(False, description="Every row's last axis sums to 1 without a negative number.")
+    distributions: bool = Field(False, description="All values are non-negative and sum to 1 over the last axis.")
 
 
 class Sample(Schema):
-    """What a few made-up rows came to."""
+    """The result of running a model on synthetic inputs."""
 
-    inputs: tuple[tuple[int, ...], ...] = Field(description="Shapes that were taken, as in a signature.")
+    inputs: tuple[tuple[int, ...], ...] = Field(description="The accepted input shapes, as in a signature.")
     outputs: tuple[SampleOutput, ...]
-    max_length: int | None = Field(None, description="Longest variable dimension that was taken, of those tried.")
+    max_length: int | None = Field(None, description="The longest variable dimension that was tried and accepted.")
     samples: int | None = Field(
-        None, description="Of sound: what lasts some seconds. The answers to it are far shorter."
+        None, description="For audio, the default input length in samples; outputs are much shorter."
     )
 
 
@@ -61,49 +62,49 @@ ChannelValues = tuple[float, float, float]
 
 
 class ImagePreprocessing(Schema):
-    """What a model's publisher did to images while it was trained."""
+    """The image preprocessing that a model was trained with."""
 
-    height: int = Field(gt=0, description="What it got of each image, in pixels.")
+    height: int = Field(gt=0, description="The model's input size in pixels.")
     width: int = Field(gt=0)
     shortest: int | None = Field(
-        None, gt=0, description="The shorter side is scaled to this, and the middle kept. None: all of it is squeezed."
+        None, gt=0, description="Resize the shorter side to this, then center-crop; None resizes without cropping."
     )
     halves_to_even: bool = Field(
-        False, description="Half a pixel beside the middle is rounded as torchvision does; else it is dropped."
+        False, description="Round the crop offset half to even, as torchvision does, instead of down."
     )
-    cubic: bool = Field(False, description="Scaled by a cubic; else linearly.")
-    mean: ChannelValues = Field(description="Of each colour, with pixels from 0 to 1.")
+    cubic: bool = Field(False, description="Use bicubic instead of bilinear interpolation.")
+    mean: ChannelValues = Field(description="Per channel, for pixel values in [0, 1].")
     deviation: ChannelValues
 
 
 class TokenizerInfo(Schema):
-    """A tokenizer that was found beside a model."""
+    """A tokenizer file found next to a model."""
 
     uri: str
     sha256: str
-    vocabulary: str = Field(description="What tokenizers share that give a text the same numbers.")
+    vocabulary: str = Field(description="A hash of the vocabulary.")
 
 
 class DescribedModel(Schema):
-    """All that is known of a file without a manifest, or why it is none that can be served."""
+    """The description of a model file, or the reason why it cannot be served."""
 
     file: str
     sha256: str | None = None
-    architecture: str | None = Field(None, description="What files share that differ in weights alone.")
+    architecture: str | None = Field(None, description="A hash shared by models that differ only in weights.")
     signature: Signature | None = None
     sample: Sample | None = None
-    images: ImagePreprocessing | None = Field(None, description="Where what lies beside the file tells.")
-    tokenizer: TokenizerInfo | None = Field(None, description="What lies beside a model of tokens.")
-    pairs: bool = Field(False, description="Whether it was trained with two texts a row, where that is told.")
+    images: ImagePreprocessing | None = Field(None, description="From the metadata next to the file.")
+    tokenizer: TokenizerInfo | None = Field(None, description="The tokenizer next to a language model.")
+    pairs: bool = Field(False, description="Whether the metadata indicates a text-pair model.")
     refused: str | None = None
 
 
 class DescriptionRequest(Schema):
-    """Which files to describe."""
+    """The files to describe."""
 
-    files: tuple[str, ...] = Field(min_length=1, description="Paths on this machine, or addresses as in a manifest.")
-    digests: dict[str, str] = Field({}, description="Of files that were fetched before, by their address.")
-    tokenizers: bool = Field(False, description="Whether all models need their tokenizers, wherever they are.")
+    files: tuple[str, ...] = Field(min_length=1, description="Local paths or model URIs.")
+    digests: dict[str, str] = Field({}, description="Digests of already fetched files, by URI.")
+    tokenizers: bool = Field(False, description="Search for a tokenizer next to every model, for any URI scheme.")
     shapes: dict[str, tuple[int, ...]] = Field(
-        {}, description="Of inputs whose files do not tell them, without the batch axis; -1 is variable."
+        {}, description="Input shapes that the files lack, without the batch axis; -1 is variable."
     )

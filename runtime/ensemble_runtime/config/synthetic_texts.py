@@ -1,4 +1,4 @@
-"""Texts for rows that are made up: to warm up, to measure, and to put load on a server."""
+"""Synthetic texts for warm-up, profiling and load generation."""
 
 from __future__ import annotations
 
@@ -13,11 +13,13 @@ _MAX_WORDS = 24
 
 
 def synthetic_texts(
-    shape: Sequence[int], most: int, random: np.random.Generator, examples: Sequence[str] = ()
+    shape: Sequence[int], max_bytes: int, random: np.random.Generator, examples: Sequence[str] = ()
 ) -> NDArray[Any]:
-    """Texts of at most so many bytes: the examples in turn, or else a few usual words each."""
+    """Return texts of at most `max_bytes` bytes: the examples in rotation, or else a few common words each."""
     if examples:
-        return np.resize(np.array([text.encode() for text in examples], f"S{most}"), shape)
+        return np.resize(np.array([text.encode() for text in examples], f"S{max_bytes}"), shape)
     count = int(np.prod(shape))
-    texts = [b" ".join(random.choice(_WORDS, random.integers(1, _MAX_WORDS + 1)).tolist())[:most] for _ in range(count)]
-    return np.array(texts, f"S{most}").reshape(shape)
+    texts = [
+        b" ".join(random.choice(_WORDS, random.integers(1, _MAX_WORDS + 1)).tolist())[:max_bytes] for _ in range(count)
+    ]
+    return np.array(texts, f"S{max_bytes}").reshape(shape)

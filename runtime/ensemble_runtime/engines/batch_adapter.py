@@ -1,15 +1,16 @@
-"""Runs a batch through a model, from input rows to output rows: as cells serve it, and as profiles measure it."""
+"""Runs a model on rows of shared-memory tables, in the same way for serving and for profiling."""
 
 from __future__ import annotations
 
 import mmap
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.backends.base import Array, Model
+from ensemble_runtime.backends.base import Array, Model, Rows
 from ensemble_runtime.backends.checks import (
     check_outputs,
     exclude_nan_inputs,
@@ -19,90 +20,96 @@ from ensemble_runtime.backends.checks import (
 )
 from ensemble_runtime.config import TensorSpec
 from ensemble_runtime.engines.fusion.sums import FusedSums
-from ensemble_runtime.members.preprocess_cache import PreprocessCache, Rows
 
 __all__ = ["BatchAdapter", "Rows", "SyntheticBatches", "allocate_shared_table"]
 
 
+class RowCache(Protocol):
+    """A cache that needs to know which table rows a batch consists of; see `members.preprocess_cache`."""
+
+    def predict(self, model: Model, rows: Rows, inputs: Sequence[Array]) -> list[Array]:
+        """Run the model on `inputs`, which were gathered from `rows`."""
+
+
 @dataclass(frozen=True, slots=True)
 class BatchAdapter:
-    """A model between the table that its rows stand in and the table that its answers go to; all shapes are fixed."""
+    """Connects a model to its input and output tables. All shapes are fixed."""
 
     member: str
     model: Model
     inputs: Sequence[Array]
-    """(rows, *shape) of each input."""
+    """One table of shape (rows, *shape) per input."""
     outputs: Sequence[Array]
-    """The same of each output."""
+    """One table of shape (rows, *shape) per output."""
     specs: Sequence[TensorSpec]
-    """Of the outputs."""
-    shared: PreprocessCache | None = None
-    """Where other members may have prepared its rows."""
+    """The output specs."""
+    shared: RowCache | None = None
+    """The cache of preprocessed rows that this member shares with others."""
     sums: FusedSums | None = None
-    """Of a fold that adds up its members."""
+    """Set for a fused group that sums its members' outputs."""
 
     @property
     def written(self) -> list[Array]:
-        """All tables that answers go to: those of the outputs, and of sums."""
+        """All tables that are written: outputs and sums."""
         return [*self.outputs, *(self.sums.tables if self.sums else ())]
 
     def compute(self, rows: Rows, *, individually: bool = True) -> NDArray[np.bool_] | None:
-        """Gather rows (adjacent ones are read in place), compute and check them, and write the answers.
+        """Gather rows (contiguous rows are read in place), run the model, and check and write the outputs.
 
         Args:
-            rows: Of the tables.
-            individually: Of a fold with sums: write what each member answers as well. Where a sum is no number that is
-                done in any case, so that the member at fault can be told.
+            rows: Row indices into the tables.
+            individually: For a fused group with sums, also write each member's outputs. They are always written if a
+                sum is not finite, so that the responsible member can be identified.
 
         Returns:
-            Which rows hold a NaN or an infinity though none came in with them; None if none does.
+            A mask of the rows with non-finite outputs and no NaN in their inputs, or None if there are none.
 
         Raises:
-            Exception: whatever the model raises; ModelInvalidError where its answers have another shape or datatype.
+            Exception: Any error of the model; `ModelInvalidError` if an output has the wrong shape or datatype.
         """
         inputs = [table[rows] for table in self.inputs]
         shared = self.shared
-        answers = self.model.predict(inputs) if shared is None else shared.predict(self.model, rows, inputs)
-        return self.put(rows, answers, len(inputs[0]), individually=individually)
+        results = self.model.predict(inputs) if shared is None else shared.predict(self.model, rows, inputs)
+        return self.put(rows, results, len(inputs[0]), individually=individually)
 
     def put(
-        self, rows: Rows, answers: list[Array], count: int, *, individually: bool = True
+        self, rows: Rows, results: list[Array], count: int, *, individually: bool = True
     ) -> NDArray[np.bool_] | None:
-        """Check and write the answers of so many rows; see `compute`."""
-        check_outputs(self.member, answers, self.specs, count)
-        if self.sums is not None and self.sums.add_up(rows, answers) and not individually:
+        """Check and write the outputs of `count` rows; see `compute`."""
+        check_outputs(self.member, results, self.specs, count)
+        if self.sums is not None and self.sums.add_up(rows, results) and not individually:
             return None
-        return self.write_outputs(rows, answers)
+        return self.write_outputs(rows, results)
 
-    def write_outputs(self, rows: Rows, answers: Sequence[Array]) -> NDArray[np.bool_] | None:
-        """Write answers that have been checked, and no sums; see `compute`."""
-        for table, values in zip(self.outputs, answers, strict=True):
+    def write_outputs(self, rows: Rows, results: Sequence[Array]) -> NDArray[np.bool_] | None:
+        """Write outputs that have already been checked, without sums; see `compute`."""
+        for table, values in zip(self.outputs, results, strict=True):
             table[rows] = values
-        bad = find_non_finite_rows(answers)
+        bad = find_non_finite_rows(results)
         return None if bad is None else exclude_nan_inputs(bad, [table[rows] for table in self.inputs])
 
     def add_up(self, rows: Rows) -> None:
-        """Write the sums of answers that are in the tables already, where they are wanted."""
+        """Write the sums, if there are any, of outputs that are already in the tables."""
         if self.sums is not None:
             self.sums.add_up(rows, [table[rows] for table in self.outputs])
 
 
 class SyntheticBatches:
-    """A member and made-up rows for it, with which it computes as its cell does.
+    """Synthetic batches that run through a `BatchAdapter`, as they would in a cell.
 
-    The rows stand in memory that is shared, as the arena's are: it is not counted as the cell's. Rows of a batch are
-    not adjacent, as those of many small requests are not. Variable dimensions have their maximum length.
+    Like the arena, the tables are in shared memory, which does not count as the cell's memory. A batch's rows are
+    shuffled, as those of many small requests are. Variable dimensions have their maximum length.
     """
 
     def __init__(
         self, member: str, model: Model, inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec], largest: int
     ) -> None:
-        """`largest`: the largest batch that will be asked for."""
+        """`largest` is the maximum batch size."""
         self._inputs, self._outputs = inputs, outputs
         self._random = np.random.default_rng(0)
-        self._made = 0
+        self._filled_rows = 0
         self._warm: set[int] = set()
-        """Sizes that the model has seen."""
+        """Batch sizes that have been warmed up."""
         self.adapter = BatchAdapter(
             member,
             model,
@@ -112,18 +119,20 @@ class SyntheticBatches:
         )
 
     def rows(self, size: int) -> Rows:
-        """A batch of so many, for which the model is warmed up."""
+        """Warm up the model for a batch size, and return the row indices of such a batch."""
         adapter = self.adapter
         if size not in self._warm:
             warm_up(adapter.member, adapter.model, self._inputs, self._outputs, size)
-        for row in range(self._made, size):  # a row at a time: made-up rows take twice their room while they are made
+        for row in range(
+            self._filled_rows, size
+        ):  # row by row, because generating rows temporarily doubles their memory
             for table, spec in zip(adapter.inputs, self._inputs, strict=True):
                 table[row] = random_rows(spec, 1, spec.max_length, self._random)[0]
-        self._made = max(self._made, size)
+        self._filled_rows = max(self._filled_rows, size)
         return slice(0, 1) if size == 1 else self._random.permutation(size)
 
     def batch(self, size: int) -> Callable[[], object]:
-        """What computes a batch of so many rows, warmed up for it."""
+        """Return a warmed-up function that runs a batch of this size."""
         times = 1 if size in self._warm else 2
         adapter, rows = self.adapter, self.rows(size)
 
@@ -137,7 +146,7 @@ class SyntheticBatches:
 
 
 def allocate_shared_table(spec: TensorSpec, rows: int) -> Array:
-    """A table of so many rows in shared memory; pages that are never written take no room."""
+    """Allocate a table in shared memory; untouched pages use no memory."""
     shape = [spec.max_length if dimension == -1 else dimension for dimension in spec.shape]
     memory = mmap.mmap(-1, max(1, rows * int(np.prod(shape)) * np.dtype(spec.numpy).itemsize))
     table: Array = np.frombuffer(memory, spec.numpy, rows * int(np.prod(shape))).reshape(rows, *shape)

@@ -1,1 +1,1 @@
-"""From a model file to a callable: fetching, digest check, loading, warm-up, and the checks of what comes out."""
+"""Turns a member's files into a servable model: loading, preprocessing, postprocessing and validation."""

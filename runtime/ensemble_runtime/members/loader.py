@@ -1,52 +1,36 @@
-"""Loads a member's model file onto this process's device."""
+"""Loads a member: its backend reads the file, an engine optimizes it, and wrappers add pre- and postprocessing."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from ensemble_runtime.backends.base import Model
-from ensemble_runtime.config import Device, Member, ModelFormat, Predictions, TensorSpec
+from ensemble_runtime.backends.checks import classify_error, summarize_error
+from ensemble_runtime.backends.registry import describe_missing_package, explain_format_mismatch, get_backend
+from ensemble_runtime.config import Device, Member, Predictions, TensorSpec
+from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.engines.autotune import TuningCache
-from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
+from ensemble_runtime.engines.registry import optimize_model
+from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError, ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.members.postprocess import convert_predictions, reorder_classes
+from ensemble_runtime.members.preprocess import load_with_graph, load_with_tokenizer
 from ensemble_runtime.members.preprocess_cache import PreprocessCache
 from ensemble_runtime.members.validation import ensure_row_independence, limit_length
-from ensemble_runtime.util.optional_dependencies import install_hint
 
-if TYPE_CHECKING:
-    from ensemble_runtime.members.preprocess import PreprocessedModel
-
-__all__ = ["Model", "format_modules", "load_member", "preload_modules"]
-
-_TORCH = (
-    "ensemble_runtime.backends.torch.model",
-    "ensemble_runtime.engines.torch_onnx",
-    # What torch imports with its first export to ONNX.
-    "onnx",
-    "torch.onnx._internal.torchscript_exporter.utils",
-    "torch.onnx._internal.torchscript_exporter.symbolic_opset17",
-)
-_LIBRARIES = {
-    ModelFormat.ONNX: ("ensemble_runtime.backends.onnx.model",),
-    ModelFormat.TOKENIZER: ("ensemble_runtime.members.preprocess",),
-    ModelFormat.TORCH_SCRIPT: _TORCH,
-    # The last is what torch.export.load imports on its first call.
-    ModelFormat.TORCH_EXPORT: (*_TORCH, "ensemble_runtime.backends.torch.export", "torch.export._trace"),
-}
+__all__ = ["Model", "add_postprocessing", "format_modules", "load_member", "preload_modules"]
 
 
 def preload_modules(members: Iterable[Member]) -> tuple[str, ...]:
-    """Modules to import ahead, in a process that forks others: those that loading these members would import."""
+    """Return the modules that a fork server should import so that its children share them when they load members."""
     return format_modules({source.format for member in members for source in member.sources})
 
 
-def format_modules(formats: Iterable[ModelFormat]) -> tuple[str, ...]:
-    """The same of members in these formats."""
-    needed = [module for model_format in sorted(formats) for module in _LIBRARIES[model_format]]
-    return tuple(dict.fromkeys([*needed, "numpy.random"]))  # the last for made-up rows
+def format_modules(formats: Iterable[str]) -> tuple[str, ...]:
+    """Return the modules that loading files in these formats imports."""
+    modules = [module for name in sorted(formats) for module in format_info(name).preload]
+    return tuple(dict.fromkeys([*modules, "numpy.random"]))  # for synthetic inputs
 
 
 def load_member(
@@ -58,60 +42,48 @@ def load_member(
     predictions: Predictions | None = None,
     prepare: Path | None = None,
     shared: PreprocessCache | None = None,
-    findings: TuningCache | None = None,
+    cache: TuningCache | None = None,
 ) -> Model:
-    """Load a model onto the device that this process is bound to (`devices.binding.bind` comes first).
+    """Load a member onto the device that this process is bound to; call `devices.binding.bind` first.
 
-    Simulated devices load nothing: see `members.simulated_model`.
+    Simulated devices load nothing; see `backends.simulated`.
 
     Args:
-        member: Its format and precision, and whether it may be unpickled.
-        path: The file, its digest already checked.
+        member: The member's configuration.
+        path: The model file, whose digest has been verified.
         inputs: The manifest's inputs.
-        outputs: The manifest's outputs; see `matching` for which of the model's they are.
-        device: A GPU or a CPU core set.
-        predictions: What the ensemble combines; None where only the member's speed counts.
-        prepare: The file of the member's `prepare`, where it has one.
-        shared: Where members share the rows that the graph has prepared.
-        findings: What loading the member has shown before, on this device.
+        outputs: The manifest's outputs; `match_tensors` maps them to the model's.
+        device: A GPU or a CPU set.
+        predictions: The kind of predictions that the ensemble combines; None when only measuring speed.
+        prepare: The member's preprocessing file, if it has one.
+        shared: The cache of preprocessed rows that this member shares with others.
+        cache: Results of earlier loads of this member on this device.
 
     Raises:
-        ModelInvalidError: cannot be parsed, needs pickle without leave, or has not the manifest's inputs and outputs.
-        OutOfMemoryError: has no room on the device.
-        DeviceUnavailableError: the device cannot be used now.
+        ModelInvalidError: The file cannot be parsed, needs pickle without `allowPickle`, or does not fit the manifest.
+        OutOfMemoryError: The model does not fit on the device.
+        DeviceUnavailableError: The device is unavailable.
     """
-    findings = findings or TuningCache()
+    cache = TuningCache() if cache is None else cache
+    load_file = partial(_load_file, cache=cache)
     try:
-        prepared = None
+        preprocessed = None
         if member.prepare is None:
-            loaded = _load_file(member, path, inputs, outputs, device, findings=findings)
+            loaded = load_file(member, path, inputs, outputs, device)
         else:
             assert prepare is not None, "fetched with the model"
-            loaded = prepared = _behind(member.prepare.format)(
-                member, (path, prepare), inputs, outputs, device, partial(_load_file, findings=findings)
-            )
-        model = ensure_row_independence(member, loaded, inputs, device, findings)
-        if prepared is model and prepared is not None and shared is not None and not member.rows_interact:
-            prepared.share(shared)
+            load = load_with_tokenizer if format_info(member.prepare.format).is_tokenizer else load_with_graph
+            loaded = preprocessed = load(member, (path, prepare), inputs, outputs, device, load_file)
+        model = ensure_row_independence(member, loaded, inputs, device, cache)
+        if preprocessed is model and preprocessed is not None and shared is not None and not member.rows_interact:
+            preprocessed.use_cache(shared)
         model = limit_length(member.name, model, inputs) if predictions else model
         return add_postprocessing(predictions, member, model, inputs, outputs)
     except (ModelInvalidError, OutOfMemoryError, DeviceUnavailableError) as error:
         raise type(error)(f"member '{member.name}': {error}") from error
     except ImportError as error:
-        raise ModelInvalidError(
-            f"member '{member.name}': `model.format` {member.model.format} needs a package: {install_hint(error) or error}"
-        ) from error
-
-
-def _behind(prepare: ModelFormat) -> Callable[..., PreprocessedModel]:
-    """What loads a model behind a file that prepares its inputs; imported here, since most members do without."""
-    if prepare is ModelFormat.TOKENIZER:
-        from ensemble_runtime.members.preprocess import load_with_tokenizer
-
-        return load_with_tokenizer
-    from ensemble_runtime.members.preprocess import load_with_graph
-
-    return load_with_graph
+        message = describe_missing_package(member.model.format, error)
+        raise ModelInvalidError(f"member '{member.name}': `model.format` {message}") from error
 
 
 def add_postprocessing(
@@ -121,7 +93,7 @@ def add_postprocessing(
     inputs: tuple[TensorSpec, ...],
     outputs: tuple[TensorSpec, ...],
 ) -> Model:
-    """The model, such that its answers are the predictions that the ensemble combines, in the order of its classes."""
+    """Wrap a model so that it returns the ensemble's kind of predictions, in the ensemble's class order."""
     model = convert_predictions(predictions, member, model, inputs, outputs) if predictions else model
     return reorder_classes(outputs, member, model, predictions)
 
@@ -133,27 +105,17 @@ def _load_file(
     outputs: tuple[TensorSpec, ...],
     device: Device,
     *,
-    findings: TuningCache,
+    cache: TuningCache,
 ) -> Model:
-    # Imported here, so that a runtime whose members are all ONNX never imports torch, and the other way round.
+    """Load the reference model through its backend, and return it on the fastest engine."""
+    name = member.model.format
+    backend = get_backend(name)
     try:
-        match member.model.format:
-            case ModelFormat.ONNX:
-                from ensemble_runtime.backends.onnx.model import OnnxModel
-
-                model = OnnxModel(member, path, inputs, outputs, device, any_batch=False)
-                if model.fixed_batch is None:
-                    return model
-                from ensemble_runtime.backends.onnx.model import with_dynamic_batch
-
-                return with_dynamic_batch(model, (member, path, inputs, outputs, device))
-            case ModelFormat.TORCH_EXPORT | ModelFormat.TORCH_SCRIPT:
-                from ensemble_runtime.backends.torch.model import load_torch
-
-                return load_torch(member, path, inputs, outputs, device, findings)
-            case ModelFormat.TOKENIZER:
-                raise ModelInvalidError("a tokenizer predicts nothing; it belongs into a member's `prepare`")
+        reference = backend.load(member, path, inputs, outputs, device)
     except ModelInvalidError as error:
-        from ensemble_runtime.backends.registry import explain_format_mismatch
-
-        raise ModelInvalidError(explain_format_mismatch(path, member.model.format) or str(error)) from error
+        raise ModelInvalidError(explain_format_mismatch(path, name) or str(error)) from error
+    except (EnsembleError, ImportError):
+        raise
+    except Exception as error:  # a plug-in may pass on any exception of its library
+        raise classify_error(error, f"cannot be loaded as {name}: {summarize_error(error)}") from error
+    return optimize_model(reference, member, path, inputs, outputs, device, cache)

@@ -1,4 +1,4 @@
-"""Converts a member's predictions to those that the ensemble combines, and checks what they are."""
+"""Converts a member's outputs to the ensemble's kind of predictions and to its class order."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ logger = logging.getLogger(__name__)
 _PROBE_LENGTH = 16
 _PROBE_ROWS = 2
 _SUM_TOLERANCE = 0.02
-"""How far the sum of a row's probabilities may be from 1: models in FP16 and quantised ones are coarse."""
+"""Tolerance for probabilities summing to 1; FP16 and quantized models are imprecise."""
 
 _SOFTMAX_HINT = "export the model with its softmax along them"
 
 
 def softmax(logits: Array) -> Array:
-    """Probabilities over the last axis, in the type of the logits."""
+    """Return the softmax over the last axis, in the dtype of the logits."""
     exponentials: Array = np.exp(logits - logits.max(axis=-1, keepdims=True))
     exponentials /= exponentials.sum(axis=-1, keepdims=True)
     return exponentials
@@ -33,105 +33,102 @@ def softmax(logits: Array) -> Array:
 def convert_predictions(
     predictions: Predictions, member: Member, model: Model, inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec]
 ) -> Model:
-    """A member whose outputs are what the ensemble combines; the log tells of one that seems to put out something else.
+    """Wrap a model to convert between logits and probabilities, and warn if its outputs seem mislabeled.
 
     Args:
-        predictions: What the ensemble combines.
-        member: What it says itself.
-        model: As loaded.
+        predictions: The kind of predictions that the ensemble combines.
+        member: The member, which may declare another kind.
+        model: The loaded model.
         inputs: The manifest's inputs.
         outputs: The manifest's outputs.
     """
-    own = member.predictions or predictions
-    _warn_if_mislabeled(own, member, model, inputs, outputs)
-    if own is predictions:
+    declared = member.predictions or predictions
+    _warn_if_mislabeled(declared, member, model, inputs, outputs)
+    if declared is predictions:
         return model
-    return _ConvertedPredictions(model, softmax if own is Predictions.LOGITS else _log_probabilities, outputs)
+    return _ConvertedPredictions(model, softmax if declared is Predictions.LOGITS else _log_probabilities, outputs)
 
 
 class _ConvertedPredictions(PostprocessedModel):
-    """A model whose distributions are converted; labels and other whole numbers stay."""
+    """Converts score outputs, and leaves labels and other integers unchanged."""
 
     def __init__(self, model: Model, convert: Callable[[Array], Array], outputs: Sequence[TensorSpec]) -> None:
         super().__init__(model)
         self._convert = [convert if spec.scores else None for spec in outputs]
 
-    def postprocess(self, answers: Sequence[Array]) -> list[Array]:
-        """See `Postprocessed.postprocess`."""
-        return [answer if f is None else f(answer) for f, answer in zip(self._convert, answers, strict=True)]
+    def postprocess(self, results: Sequence[Array]) -> list[Array]:
+        """See `PostprocessedModel.postprocess`."""
+        return [result if f is None else f(result) for f, result in zip(self._convert, results, strict=True)]
 
 
 def _log_probabilities(probabilities: Array) -> Array:
-    """Logits whose softmax the probabilities are; finite, as answers have to be."""
+    """Return finite logits whose softmax is `probabilities`."""
     logits: Array = np.log(np.maximum(probabilities, np.finfo(probabilities.dtype).tiny))
     return logits
 
 
 def _warn_if_mislabeled(
-    own: Predictions, member: Member, model: Model, inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec]
+    declared: Predictions, member: Member, model: Model, inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec]
 ) -> None:
-    if own is Predictions.VALUES or not any(spec.scores for spec in outputs):
+    if declared is Predictions.VALUES or not any(spec.scores for spec in outputs):
         return
     random = np.random.default_rng(3)
     try:
         length = find_working_length(model, inputs, _PROBE_LENGTH)
-        answers = model.predict([random_rows(spec, _PROBE_ROWS, length, random) for spec in inputs])
-    except Exception as error:  # told at warm-up
+        results = model.predict([random_rows(spec, _PROBE_ROWS, length, random) for spec in inputs])
+    except Exception as error:  # warm-up reports this
         if is_out_of_memory(error):
             raise
         return
-    for spec, answer in zip(outputs, answers, strict=True):
-        if not spec.scores or not answer.size:
+    for spec, result in zip(outputs, results, strict=True):
+        if not spec.scores or not result.size:
             continue
-        found = _is_distribution(answer)
-        if own is Predictions.PROBABILITIES and not found:
-            sums = answer.sum(axis=-1, dtype=np.float64)
+        found = _is_distribution(result)
+        if declared is Predictions.PROBABILITIES and not found:
+            sums = result.sum(axis=-1, dtype=np.float64)
             logger.warning(
                 "member '%s': '%s' is no distribution (rows sum to %.3g up to %.3g and not to 1, the lowest value is "
                 "%.3g); if these are logits %s, if they are plain numbers set `combination.predictions: Values`",
-                *(member.name, spec.name, sums.min(), sums.max(), answer.min()),
-                _SOFTMAX_HINT if _is_mask(answer) else "set the member's `predictions: Logits`",
+                *(member.name, spec.name, sums.min(), sums.max(), result.min()),
+                _SOFTMAX_HINT if _is_mask(result) else "set the member's `predictions: Logits`",
             )
-        elif own is Predictions.LOGITS and found:
+        elif declared is Predictions.LOGITS and found:
             logger.warning(
                 "member '%s': '%s' is a distribution already, and gets another softmax; set the member's "
                 "`predictions: Probabilities`",
                 *(member.name, spec.name),
             )
-        elif own is Predictions.LOGITS and _is_mask(answer):
+        elif declared is Predictions.LOGITS and _is_mask(result):
             logger.warning(
                 "member '%s': '%s' has rows of shape %s, and its softmax goes along the last axis; if the classes are "
                 "on another one %s, and leave out `predictions: Logits`",
-                *(member.name, spec.name, list(answer.shape[1:]), _SOFTMAX_HINT),
+                *(member.name, spec.name, list(result.shape[1:]), _SOFTMAX_HINT),
             )
 
 
-def _is_mask(answer: Array) -> bool:
-    """Whether rows are like images, whose classes are on the first axis as a rule."""
-    return answer.ndim > 3
+def _is_mask(result: Array) -> bool:
+    """Return whether rows are image-like, in which case classes are usually on the first axis."""
+    return result.ndim > 3
 
 
-def _is_distribution(answer: Array) -> bool:
-    """Whether these are probabilities, of classes along any axis: those of masks are not on the last one."""
-    if answer.min() < -_SUM_TOLERANCE:
+def _is_distribution(result: Array) -> bool:
+    """Return whether the values are probabilities along any axis; masks do not have classes last."""
+    if result.min() < -_SUM_TOLERANCE:
         return False
-    axes = [axis for axis in range(1, answer.ndim) if answer.shape[axis] > 1]
-    return any(bool((abs(answer.sum(axis=axis, dtype=np.float64) - 1) < _SUM_TOLERANCE).all()) for axis in axes)
-
-
-# Members whose classes stand in another order than the ensemble's, or that lack some.
+    axes = [axis for axis in range(1, result.ndim) if result.shape[axis] > 1]
+    return any(bool((abs(result.sum(axis=axis, dtype=np.float64) - 1) < _SUM_TOLERANCE).all()) for axis in axes)
 
 
 def reorder_classes(
     outputs: Sequence[TensorSpec], member: Member, model: Model, predictions: Predictions | None = None
 ) -> Model:
-    """A member whose classes stand as the ensemble's do; the model itself where they do so already.
+    """Wrap a model so that its classes are in the ensemble's order; return it unchanged if they already are.
 
     Args:
         outputs: The manifest's outputs, with their classes.
-        member: Its own classes, none if they are the ensemble's.
-        model: Puts out what the ensemble combines.
-        predictions: What that is: it decides what a missing class counts as.
+        member: The member, with its own class list if that differs.
+        model: A model that returns the ensemble's kind of predictions.
+        predictions: That kind, which determines the value of a missing class.
     """
     if not member.classes or all(spec.classes in ((), member.classes) for spec in outputs):
         return model
@@ -144,31 +141,31 @@ class _ReorderedClasses(PostprocessedModel):
         self._outputs = outputs
         self._count = len(member.classes)
         self._logits = logits
-        place = {name: i for i, name in enumerate(member.classes)}
-        self._places = [np.array([place.get(name, -1) for name in spec.classes], np.intp) for spec in outputs]
-        self._missing = [np.flatnonzero(places < 0) for places in self._places]
+        index_of = {name: i for i, name in enumerate(member.classes)}
+        self._indices = [np.array([index_of.get(name, -1) for name in spec.classes], np.intp) for spec in outputs]
+        self._missing = [np.flatnonzero(indices < 0) for indices in self._indices]
 
-    def postprocess(self, answers: Sequence[Array]) -> list[Array]:
-        """See `Postprocessed.postprocess`."""
-        return [self._mapped(i, answer) if len(self._places[i]) else answer for i, answer in enumerate(answers)]
+    def postprocess(self, results: Sequence[Array]) -> list[Array]:
+        """See `PostprocessedModel.postprocess`."""
+        return [self._reorder(i, result) if len(self._indices[i]) else result for i, result in enumerate(results)]
 
-    def _mapped(self, output: int, answer: Array) -> Array:
+    def _reorder(self, output: int, result: Array) -> Array:
         spec, missing = self._outputs[output], self._missing[output]
-        if answer.ndim != len(spec.shape) + 1 or answer.shape[-1] != self._count:
+        if result.ndim != len(spec.shape) + 1 or result.shape[-1] != self._count:
             raise ModelInvalidError(
-                f"output '{spec.name}' has shape {list(answer.shape)} (batch first), but the member's `classes` names "
+                f"output '{spec.name}' has shape {list(result.shape)} (batch first), but the member's `classes` names "
                 f"{self._count}; expected as many in the last dimension"
             )
-        mapped: Array = answer.take(self._places[output], axis=-1)
+        mapped: Array = result.take(self._indices[output], axis=-1)
         if len(missing):
-            mapped[..., missing] = _negligible_logit(answer) if self._logits else 0
+            mapped[..., missing] = _negligible_logit(result) if self._logits else 0
         return mapped
 
 
 def _negligible_logit(logits: Array) -> Array:
-    """For each row a logit that its softmax makes 0; finite, as answers have to be."""
+    """Return, per row, a finite logit whose softmax underflows to 0."""
     if logits.dtype.kind != "f":
         return np.full((*logits.shape[:-1], 1), np.iinfo(logits.dtype).min, logits.dtype)
-    least = np.log(float(np.finfo(logits.dtype).smallest_subnormal)) - 1
-    found: Array = logits.max(axis=-1, keepdims=True) + logits.dtype.type(least)
+    offset = np.log(float(np.finfo(logits.dtype).smallest_subnormal)) - 1
+    found: Array = logits.max(axis=-1, keepdims=True) + logits.dtype.type(offset)
     return found

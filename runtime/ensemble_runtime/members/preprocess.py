@@ -1,4 +1,4 @@
-"""Members whose inputs are prepared by an ONNX graph of their own, e.g. images that are resized and normalised."""
+"""Loads a member together with its `prepare` step: an ONNX graph (e.g. image resizing) or a tokenizer."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.checks import classify_error, is_out_of_memory, summarize_error
 from ensemble_runtime.backends.registry import read_signature
 from ensemble_runtime.backends.tokenizer import MAX_BATCH_TOKENS, Tokenizer, find_text_input, token_specs
-from ensemble_runtime.config import Datatype, Device, Member, ModelFormat, Precision, TensorSpec
+from ensemble_runtime.config import Datatype, Device, Member, Precision, TensorSpec
 from ensemble_runtime.config.model_description import TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.preprocess_cache import PreprocessCache
@@ -24,34 +24,34 @@ LoadFile = Callable[[Member, Path, Specs, Specs, Device], Model]
 
 
 class PreprocessedModel:
-    """A graph and the model that takes what it puts out."""
+    """A preprocessing step followed by the model that consumes its outputs."""
 
     def __init__(self, graph: Model, model: Model, given: Specs, taken: Sequence[int], passed: Sequence[int]) -> None:
-        """Join them.
+        """Chain the two models.
 
         Args:
-            graph: Prepares.
-            model: Takes the graph's outputs, then the inputs that are passed on.
-            given: These.
-            taken: Places of the manifest's inputs that the graph takes.
-            passed: Places of those that the model gets as they are.
+            graph: The preprocessing step.
+            model: Receives the step's outputs, then the pass-through inputs.
+            given: The specs of the model's inputs.
+            taken: Indices of the manifest inputs that the step consumes.
+            passed: Indices of the manifest inputs that pass through to the model.
         """
         self.model, self.given = model, given
         self._graph, self._taken, self._passed = graph, taken, passed
         self._prepare: Callable[[Sequence[Array]], list[Array]] = graph.predict
 
-    def share(self, rows: PreprocessCache) -> None:
-        """Take what other members have prepared, and leave them what this one does."""
-        if rows.hold(self.given[: len(self.given) - len(self._passed)]):
-            self._prepare = partial(rows.prepared, compute=self._graph.predict)
+    def use_cache(self, rows: PreprocessCache) -> None:
+        """Share preprocessed rows with other members through a cache, if that pays off for these shapes."""
+        if rows.allocate(self.given[: len(self.given) - len(self._passed)]):
+            self._prepare = partial(rows.get_or_compute, compute=self._graph.predict)
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """See `Model.predict`."""
-        prepared = self._prepare([inputs[place] for place in self._taken])
-        return self.model.predict([*prepared, *(inputs[place] for place in self._passed)])
+        prepared = self._prepare([inputs[index] for index in self._taken])
+        return self.model.predict([*prepared, *(inputs[index] for index in self._passed)])
 
     def before(self, model: Model) -> PreprocessedModel:
-        """The same graph before another model."""
+        """Return a copy with the same preprocessing and another model."""
         found = copy(self)
         found.model = model
         return found
@@ -60,30 +60,30 @@ class PreprocessedModel:
 def load_with_graph(
     member: Member, files: tuple[Path, Path], inputs: Specs, outputs: Specs, device: Device, load: LoadFile
 ) -> PreprocessedModel:
-    """Load a member behind the graph that prepares its inputs.
+    """Load a member together with its preprocessing graph.
 
     Args:
-        member: One with `prepare`.
-        files: Its model's, and the graph's.
-        inputs: The manifest's; those that the graph does not take go to the model as they are.
-        outputs: The manifest's.
-        device: Where both compute.
+        member: A member with `prepare`.
+        files: The model file and the graph file.
+        inputs: The manifest's inputs; those that the graph does not consume pass through to the model.
+        outputs: The manifest's outputs.
+        device: The device that both run on.
         load: Loads one file.
 
     Raises:
-        ModelInvalidError: One of them cannot be loaded, or they do not fit together.
+        ModelInvalidError: A file cannot be loaded, or the graph's outputs do not fit the model.
     """
     assert member.prepare is not None
     path, graph_path = files
     try:
-        signature = read_signature(graph_path, ModelFormat.ONNX)
+        signature = read_signature(graph_path, member.prepare.format)
         taken = _graph_input_indices([str(tensor.name) for tensor in signature.inputs], inputs)
         longest = max((spec.max_length for spec in inputs if not spec.fixed), default=1)
         prepared = tuple(_graph_output_spec(tensor, longest) for tensor in signature.outputs or ())
         half = Datatype.FP16 in {tensor.datatype for tensor in (*signature.inputs, *(signature.outputs or ()))}
         full = Precision.FP32_STRICT if member.precision is Precision.FP32_STRICT else Precision.FP32
-        preparing = Member(name=member.name, model=member.prepare, precision=Precision.FP16 if half else full)
-        graph = load(preparing, graph_path, tuple(inputs[place] for place in taken), prepared, device)
+        step_member = Member(name=member.name, model=member.prepare, precision=Precision.FP16 if half else full)
+        graph = load(step_member, graph_path, tuple(inputs[index] for index in taken), prepared, device)
     except ModelInvalidError as error:
         raise ModelInvalidError(f"`prepare`: {error}") from error
     model, specs, passed = _load_downstream_model(member, path, (prepared, taken), inputs, outputs, device, load)
@@ -93,33 +93,33 @@ def load_with_graph(
 def _load_downstream_model(
     member: Member,
     path: Path,
-    puts_out: tuple[Specs, Sequence[int]],
+    step: tuple[Specs, Sequence[int]],
     inputs: Specs,
     outputs: Specs,
     device: Device,
     load: LoadFile,
 ) -> tuple[Model, Specs, list[int]]:
-    """Load a model behind what prepares some of its inputs.
+    """Load the model that follows a preprocessing step.
 
     Args:
-        member: Whose it is.
-        path: Its file.
-        puts_out: What is prepared, and the places of the manifest's inputs that it comes of.
-        inputs: The manifest's.
-        outputs: The manifest's.
-        device: Where it computes.
+        member: The member.
+        path: The model file.
+        step: The step's output specs, and the indices of the manifest inputs that it consumes.
+        inputs: The manifest's inputs.
+        outputs: The manifest's outputs.
+        device: The device to run on.
         load: Loads one file.
 
     Returns:
-        The model, what it takes, and the places of those inputs that are passed on to it.
+        The model, its input specs, and the indices of the pass-through inputs.
 
     Raises:
-        ModelInvalidError: They do not fit together.
+        ModelInvalidError: The step's outputs do not fit the model.
     """
-    prepared, taken = puts_out
+    prepared, taken = step
     named = {spec.name for spec in prepared}
     passed = [i for i, spec in enumerate(inputs) if i not in taken and spec.name not in named]
-    specs = (*prepared, *(inputs[place] for place in passed))
+    specs = (*prepared, *(inputs[index] for index in passed))
     try:
         model = load(member, path, specs, outputs, device)
     except ModelInvalidError as error:
@@ -129,79 +129,77 @@ def _load_downstream_model(
 
 
 def _graph_input_indices(names: Sequence[str], inputs: Specs) -> list[int]:
-    """Places of the manifest's inputs that the graph takes: by name, or all where no name is one of the other side."""
-    ours = [spec.name for spec in inputs]
-    if set(names) <= set(ours):
-        return [place for place, name in enumerate(ours) if name in names]
-    if len(names) == len(ours) and not set(names) & set(ours):
-        return list(range(len(ours)))
+    """Return the indices of the manifest inputs that the graph consumes: by name, or all if no names match."""
+    manifest_names = [spec.name for spec in inputs]
+    if set(names) <= set(manifest_names):
+        return [index for index, name in enumerate(manifest_names) if name in names]
+    if len(names) == len(manifest_names) and not set(names) & set(manifest_names):
+        return list(range(len(manifest_names)))
     raise ModelInvalidError(
-        f"takes {', '.join(names)}; the manifest's inputs are {', '.join(ours)}: name the graph's inputs like those"
+        f"takes {', '.join(names)}; the manifest's inputs are {', '.join(manifest_names)}: "
+        "name the graph's inputs like those"
     )
 
 
 def _graph_output_spec(tensor: TensorSignature, longest: int) -> TensorSpec:
-    """An output of the graph, as the model's manifest would say it."""
+    """Convert a graph output to an input spec for the model."""
     if tensor.datatype is None or not tensor.shape:
         raise ModelInvalidError(
             f"its output '{tensor.name}' has no type and shape in the file, or no batch axis; "
             "`onnx.shape_inference.infer_shapes` writes them"
         )
-    # Not validated: a graph may call its outputs what no name on the wire may be.
+    # Not validated: a graph may use names that are invalid on the wire.
     return TensorSpec.model_construct(
         name=str(tensor.name), datatype=tensor.datatype, shape=tensor.shape[1:], max_length=longest, rule=None
     )
 
 
-# Language models that take text, behind their own tokenizers.
-
-
 class TextModel(PreprocessedModel):
-    """A tokenizer and the model that takes its tokens, of texts of about one length at a time."""
+    """A tokenizer and its language model, which runs on buckets of texts of similar length."""
 
     def __init__(self, tokenizer: Tokenizer, model: Model, given: Specs, text: int, passed: Sequence[int]) -> None:
-        """See `PreprocessedModel`; `text`: the place of the input that is read."""
+        """See `PreprocessedModel`; `text` is the index of the text input."""
         super().__init__(tokenizer, model, given, [text], passed)
         self._tokenizer, self._text = tokenizer, text
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """See `Model.predict`."""
-        texts, others = inputs[self._text], [inputs[place] for place in self._passed]
-        parts = self._tokenizer.parts(texts)
-        if len(parts) == 1:
-            return self.model.predict([*parts[0][1], *others])
-        whole: list[Array] = []
-        for rows, tokens in parts:
-            answers = self.model.predict([*tokens, *(values[rows] for values in others)])
-            whole = whole or [np.empty((len(texts), *answer.shape[1:]), answer.dtype) for answer in answers]
-            for array, answer in zip(whole, answers, strict=True):
-                array[rows] = answer
-        return whole
+        texts, others = inputs[self._text], [inputs[index] for index in self._passed]
+        buckets = self._tokenizer.encode_buckets(texts)
+        if len(buckets) == 1:
+            return self.model.predict([*buckets[0][1], *others])
+        merged: list[Array] = []
+        for rows, tokens in buckets:
+            results = self.model.predict([*tokens, *(values[rows] for values in others)])
+            merged = merged or [np.empty((len(texts), *result.shape[1:]), result.dtype) for result in results]
+            for array, result in zip(merged, results, strict=True):
+                array[rows] = result
+        return merged
 
 
 def load_with_tokenizer(
     member: Member, files: tuple[Path, Path], inputs: Specs, outputs: Specs, device: Device, load: LoadFile
 ) -> TextModel:
-    """Load a member behind its tokenizer, which cuts texts where the model takes no more of them.
+    """Load a member together with its tokenizer, which truncates texts to the model's maximum length.
 
     Args:
-        member: One with `prepare`.
-        files: Its model's, and the tokenizer's.
-        inputs: The manifest's; all but the text go to the model as they are.
-        outputs: The manifest's.
-        device: Where the model computes.
+        member: A member with `prepare`.
+        files: The model file and the tokenizer file.
+        inputs: The manifest's inputs; all but the text pass through to the model.
+        outputs: The manifest's outputs.
+        device: The device that the model runs on.
         load: Loads one file.
 
     Raises:
-        ModelInvalidError: One of them cannot be loaded, or they do not fit together.
-        OutOfMemoryError: There is no room for long texts.
+        ModelInvalidError: A file cannot be loaded, or the tokenizer does not fit the model.
+        OutOfMemoryError: Long texts do not fit in memory.
     """
     path, file = files
     signature = read_signature(path, member.model.format)
     try:
-        place = find_text_input(inputs)
-        tokens = token_specs(signature.inputs, member.inputs, inputs[place].max_length)
-        tokenizer = Tokenizer(file, tokens, inputs[place].max_length)
+        index = find_text_input(inputs)
+        tokens = token_specs(signature.inputs, member.inputs, inputs[index].max_length)
+        tokenizer = Tokenizer(file, tokens, inputs[index].max_length)
     except ModelInvalidError as error:
         raise ModelInvalidError(f"`prepare`: {error}") from error
     if variable := [spec.name for spec in outputs if not spec.fixed]:
@@ -209,25 +207,24 @@ def load_with_tokenizer(
             f"`prepare`: '{variable[0]}' has a length that follows the tokens of a text, which clients do not know; "
             "send tokens instead, or choose an output of fixed shape"
         )
-    model, specs, passed = _load_downstream_model(member, path, (tokens, [place]), inputs, outputs, device, load)
+    model, specs, passed = _load_downstream_model(member, path, (tokens, [index]), inputs, outputs, device, load)
     longest = _fit_truncation(tokenizer, model, specs, len(tokens))
-    as_cut = tuple(spec.model_copy(update={"max_length": longest}) for spec in tokens)
-    return TextModel(tokenizer, model, (*as_cut, *specs[len(tokens) :]), place, passed)
+    truncated = tuple(spec.model_copy(update={"max_length": longest}) for spec in tokens)
+    return TextModel(tokenizer, model, (*truncated, *specs[len(tokens) :]), index, passed)
 
 
 def _fit_truncation(tokenizer: Tokenizer, model: Model, specs: Sequence[TensorSpec], tokens: int) -> int:
-    """Have texts cut where a model takes no more, which is found by trying; returns so many tokens.
+    """Probe the model's maximum length, set it as the truncation length, and return it.
 
-    As many of the longest as are ever computed together are computed once, so that the memory that they take is known
-    before the first client sends them.
+    The largest possible batch runs once, so that peak memory is reached before the first request.
     """
-    tried = _RealTokensModel(tokenizer, model, tokens)
-    longest = find_max_length(tried, specs)
+    probe = _RealTokensModel(tokenizer, model, tokens)
+    longest = find_max_length(probe, specs)
     assert longest is not None, "tokens have a variable length"
-    tokenizer.cut(longest)
+    tokenizer.set_truncation(longest)
     rows = max(1, MAX_BATCH_TOKENS // longest)
     try:
-        tried.predict(
+        probe.predict(
             [np.zeros((rows, *(longest if size == -1 else size for size in x.shape)), x.numpy) for x in specs]
         )
     except Exception as error:
@@ -239,9 +236,9 @@ def _fit_truncation(tokenizer: Tokenizer, model: Model, specs: Sequence[TensorSp
 
 
 class _RealTokensModel:
-    """A model whose rows of tokens are those of a text, however they were made up.
+    """Replaces synthetic token inputs with the tokens of a real text of the same length.
 
-    Models count positions only of tokens that do not fill up, and a made-up number may be one that does.
+    Models do not count the positions of padding tokens, and a synthetic ID may be one.
     """
 
     def __init__(self, tokenizer: Tokenizer, model: Model, tensors: int) -> None:
@@ -250,6 +247,6 @@ class _RealTokensModel:
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """See `Model.predict`."""
         rows, length = inputs[0].shape
-        self._tokenizer.cut(length)
+        self._tokenizer.set_truncation(length)
         texts = np.array([b"the of and to in " * length] * rows)
         return self._model.predict([*self._tokenizer.predict([texts]), *inputs[self._tensors :]])

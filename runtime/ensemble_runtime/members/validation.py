@@ -1,8 +1,8 @@
-"""Detects models whose answer to a row depends on the rest of the batch, which holds other clients' rows.
+"""Probes a loaded model for row independence, maximum input length and a lost GPU context.
 
-It does in models that were exported in training mode (batch norm takes the batch's own statistics), in those that
-`quantize_dynamic` made (one scale for the whole batch), and wherever something is normalised over the batch axis. Such
-a member computes each row alone.
+A batch mixes rows of different clients, so a row's output must not depend on the other rows. It does for models
+exported in training mode (batch norm uses batch statistics), for `quantize_dynamic` (one scale per batch), and for
+any normalization over the batch axis. Such members run one row at a time.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ from ensemble_runtime.backends.checks import (
     warm_up,
 )
 from ensemble_runtime.backends.wrappers import FixedBatchModel
-from ensemble_runtime.config import Device, DeviceKind, Member, ModelFormat, TensorSpec
+from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
+from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.devices.cuda import find_cuda_error
 from ensemble_runtime.engines.autotune import TuningCache
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, OutOfMemoryError
@@ -33,34 +34,34 @@ logger = logging.getLogger(__name__)
 _PROBE_LENGTH = 16
 _EXTREME_SCALE = 1000.0
 _TRACED_BATCH_SIZES = (2, 4, 8, 16, 32, 64, 128, 256, 3, 5, 6, 10, 12, 20, 24, 50, 100)
-"""Batches that a model may have been traced with that takes no single row."""
+"""Batch sizes to try if a model rejects a single row, since it may have been traced with one of them."""
 
 _BATCH_SIZE_KEY = "batches of"
-"""Among findings; 0: of any size."""
+"""Tuning cache key of the required batch size; 0 means any."""
 
 _Batch = list[Array]
 
 
 def ensure_row_independence(
-    member: Member, model: Model, inputs: Sequence[TensorSpec], device: Device, findings: TuningCache | None = None
+    member: Member, model: Model, inputs: Sequence[TensorSpec], device: Device, cache: TuningCache | None = None
 ) -> Model:
-    """The model, such that the answer to a row does not depend on the batch.
+    """Return the model, wrapped if necessary so that a row's output does not depend on the rest of the batch.
 
     Args:
-        member: Who it is, and whether its rows may interact.
-        model: As loaded.
+        member: The member; `rowsInteract` skips the check.
+        model: The loaded model.
         inputs: The manifest's inputs.
-        device: Where it computes.
-        findings: What loading it has shown before.
+        device: The device that the model runs on.
+        cache: Results of earlier loads.
     """
     if member.rows_interact:
         return model
-    findings = findings or TuningCache()
-    known = findings[_BATCH_SIZE_KEY]
+    cache = TuningCache() if cache is None else cache
+    known = cache[_BATCH_SIZE_KEY]
     if isinstance(known, int):
         return FixedBatchModel(model, known) if known else model
     found = _probe_row_independence(member, model, inputs, device)
-    findings[_BATCH_SIZE_KEY] = found.size if found is not model and isinstance(found, FixedBatchModel) else 0
+    cache[_BATCH_SIZE_KEY] = found.size if found is not model and isinstance(found, FixedBatchModel) else 0
     return found
 
 
@@ -71,15 +72,15 @@ def _probe_row_independence(member: Member, model: Model, inputs: Sequence[Tenso
     if alone is None:
         return _with_traced_batch_size(member, model, row)
     if len(alone[0]) != 1:
-        return model  # the first axis is no batch: told at warm-up
+        return model  # the first axis is not the batch axis; warm-up reports this
     pair = _try_predict(model, _concatenate(other, row))
-    if pair is None or any(len(answer) != 2 for answer in pair):
+    if pair is None or any(len(result) != 2 for result in pair):
         logger.warning(
             "member '%s' computes single rows only; for larger batches export it with a variable first axis",
             member.name,
         )
         return FixedBatchModel(model, 1)
-    scales = [max_magnitude(answer) for answer in pair]
+    scales = [max_magnitude(result) for result in pair]
     tolerance = _tolerance(member, device)
     if (again := relative_difference(alone, _try_predict(model, row) or alone, scales)) > tolerance:
         logger.warning(
@@ -91,13 +92,13 @@ def _probe_row_independence(member: Member, model: Model, inputs: Sequence[Tenso
         )
         return FixedBatchModel(model, 1)
     found = max(
-        (relative_difference(alone, [a[place : place + 1] for a in answer], scales), who)
-        for who, place, answer in _predict_with_neighbors(member, model, inputs, row, pair, device)
+        (relative_difference(alone, [a[index : index + 1] for a in result], scales), kind)
+        for kind, index, result in _predict_with_neighbors(member, model, inputs, row, pair, device)
     )
     if found[0] <= tolerance:
         return model
     second = _try_predict(model, other)
-    dead = second is not None and relative_difference(alone, second, scales) <= tolerance
+    is_constant = second is not None and relative_difference(alone, second, scales) <= tolerance
     logger.warning(
         "member '%s': its answer to a row depends on the rows beside it, by %.1f %% among %s neighbours, so each row "
         "is computed alone, which is slow%s. Export it after `.eval()`, quantise it statically, or set the member's "
@@ -105,7 +106,7 @@ def _probe_row_independence(member: Member, model: Model, inputs: Sequence[Tenso
         member.name,
         100 * min(found[0], 1),
         found[1],
-        "; alone every row gets the same answer, as batch norm left in training mode gives" if dead else "",
+        "; alone every row gets the same answer, as batch norm left in training mode gives" if is_constant else "",
     )
     return FixedBatchModel(model, 1)
 
@@ -113,21 +114,21 @@ def _probe_row_independence(member: Member, model: Model, inputs: Sequence[Tenso
 def _predict_with_neighbors(
     member: Member, model: Model, inputs: Sequence[TensorSpec], row: _Batch, pair: _Batch, device: Device
 ) -> Iterator[tuple[str, int, _Batch]]:
-    """Answers to batches that hold the row: who is beside it, its place, and the answer."""
+    """Yield the kind of neighbor, the row's index and the outputs for batches that contain the row."""
     yield "ordinary", 1, pair
-    neighbours = {"empty": [np.zeros_like(values) for values in row]}
-    # Any number may be an index to a model of torch: on a GPU one too large would end the process.
-    if device.kind is not DeviceKind.GPU or member.model.format is ModelFormat.ONNX:
-        neighbours["extreme"] = _extreme_row(row, device)
-    for who, others in neighbours.items():
-        beside = [make_plausible(spec.name, values) for spec, values in zip(inputs, others, strict=True)]
-        answer = _try_predict(model, _concatenate(row, beside))
-        if answer is not None and all(len(values) == 2 for values in answer):
-            yield who, 0, answer
+    neighbors = {"empty": [np.zeros_like(values) for values in row]}
+    # A model may use any value as an index, and an unchecked out-of-range index on a GPU kills the process.
+    if device.kind is not DeviceKind.GPU or format_info(member.model.format).checks_gpu_indices:
+        neighbors["extreme"] = _extreme_row(row, device)
+    for kind, others in neighbors.items():
+        neighbor = [make_plausible(spec.name, values) for spec, values in zip(inputs, others, strict=True)]
+        result = _try_predict(model, _concatenate(row, neighbor))
+        if result is not None and all(len(values) == 2 for values in result):
+            yield kind, 0, result
 
 
 def _extreme_row(row: _Batch, device: Device) -> _Batch:
-    """Values far from the ordinary. Whole numbers may be indices: on a GPU one too large would end the process."""
+    """Return a row of extreme values. Integers stay small on a GPU, where a bad index kills the process."""
     random = np.random.default_rng(2)
     found = []
     for values in row:
@@ -143,9 +144,9 @@ def _extreme_row(row: _Batch, device: Device) -> _Batch:
 
 
 def _try_predict(model: Model, rows: _Batch) -> _Batch | None:
-    """What the model answers, copied; None where it fails, which a later step tells about."""
+    """Return a copy of the model's outputs, or None if it fails; warm-up reports failures."""
     try:
-        return [answer.copy() for answer in model.predict(rows)]
+        return [result.copy() for result in model.predict(rows)]
     except Exception as error:
         if is_out_of_memory(error):
             raise
@@ -157,10 +158,10 @@ def _concatenate(*parts: _Batch) -> _Batch:
 
 
 def _with_traced_batch_size(member: Member, model: Model, row: _Batch) -> Model:
-    """The model in batches of the size that it was traced with, where there is one."""
+    """Wrap the model for the batch size that it was traced with, if one is found."""
     for size in _TRACED_BATCH_SIZES:
-        answer = _try_predict(model, [np.repeat(values, size, axis=0) for values in row])
-        if answer is not None and all(len(values) == size for values in answer):
+        result = _try_predict(model, [np.repeat(values, size, axis=0) for values in row])
+        if result is not None and all(len(values) == size for values in result):
             logger.warning(
                 "member '%s' computes batches of %d rows only, and fewer at the same cost; export it with a variable "
                 "first axis",
@@ -172,38 +173,35 @@ def _with_traced_batch_size(member: Member, model: Model, row: _Batch) -> Model:
 
 
 def _tolerance(member: Member, device: Device) -> float:
-    """What rounding may come to, as a share of the largest value."""
+    """Return the tolerated rounding error, relative to the largest value."""
     if not member.precision.full:
         return 5e-2
     return 1e-2 if device.kind is DeviceKind.GPU else 1e-3
 
 
-# The longest rows that a model takes, where their length varies: most files do not tell, and 512 are a BERT's most.
-
-
 def find_max_length(model: Model, inputs: Sequence[TensorSpec]) -> int | None:
-    """The longest variable dimension that a model computes, found by trying; None where no input has any.
+    """Find the maximum variable length that a model accepts, e.g. 512 for BERT; None if all shapes are fixed.
 
-    One that takes no length at all is left to the warm-up, which tells why.
+    If no length works, return the declared maximum and let warm-up report the error.
     """
-    most = _declared_max_length(inputs)
-    if most is None or _accepts_length(model, inputs, most):
-        return most
-    works, fails = 0, most
+    declared = _declared_max_length(inputs)
+    if declared is None or _accepts_length(model, inputs, declared):
+        return declared
+    works, fails = 0, declared
     while fails - works > 1:
         middle = 1 << (fails - 1).bit_length() - 1 if not works else (works + fails) // 2
         if _accepts_length(model, inputs, middle):
             works = middle
         else:
             fails = middle
-    return works or most
+    return works or declared
 
 
 def check_length(member: str, model: Model, inputs: Sequence[TensorSpec]) -> None:
-    """Make sure that a member takes rows as long as the manifest allows.
+    """Check that a member accepts rows as long as the manifest allows.
 
     Raises:
-        ModelInvalidError: It does not; the message tells what to write.
+        ModelInvalidError: It does not; the message gives the `maxLength` to set.
     """
     longest = find_max_length(model, inputs)
     if longest != _declared_max_length(inputs):
@@ -211,11 +209,11 @@ def check_length(member: str, model: Model, inputs: Sequence[TensorSpec]) -> Non
 
 
 def limit_length(member: str, model: Model, inputs: Sequence[TensorSpec]) -> Model:
-    """A model that refuses longer rows than it takes in words that tell how many these are."""
+    """Wrap a model so that rows beyond its maximum length fail with an error that states the limit."""
     try:
         longest = find_max_length(model, inputs)
     except Exception as error:
-        if is_out_of_memory(error):  # for the longest rows; shorter ones may have room
+        if is_out_of_memory(error):  # shorter rows may still fit
             return model
         raise
     if longest is None or longest == _declared_max_length(inputs):
@@ -242,8 +240,8 @@ def _declared_max_length(inputs: Sequence[TensorSpec]) -> int | None:
 
 
 def _length_hint(inputs: Sequence[TensorSpec], longest: int | None) -> str:
-    place = next(i for i, spec in enumerate(inputs) if not spec.fixed and spec.max_length > (longest or 0))
-    return f"takes at most {longest} elements of '{inputs[place].name}' a row; set inputs[{place}].maxLength: {longest}"
+    index = next(i for i, spec in enumerate(inputs) if not spec.fixed and spec.max_length > (longest or 0))
+    return f"takes at most {longest} elements of '{inputs[index].name}' a row; set inputs[{index}].maxLength: {longest}"
 
 
 def _accepts_length(model: Model, inputs: Sequence[TensorSpec], length: int) -> bool:
@@ -257,29 +255,23 @@ def _accepts_length(model: Model, inputs: Sequence[TensorSpec], length: int) -> 
     return True
 
 
-# Distinguishes the loss of a GPU's context from the failure of a single batch.
-#
-# Some errors of CUDA end the context that a process has on the device: a failed assertion, an illegal address, memory
-# that cannot be corrected. Every later call fails then, until the process ends. Others, lack of memory above all, do not.
-
-
 def check_device(
     member: str, model: Model, inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec], error: Exception
 ) -> None:
-    """After a batch has failed: make sure that this process can still compute.
+    """After a failed batch, check that this process can still use its GPU.
 
-    Which errors end a context differs between libraries and their versions, so the model is asked: one that fails on
-    the made-up rows that it has answered before it was ready fails on everything.
+    Some CUDA errors (a device-side assertion, an illegal address, an ECC error) destroy the context, while others, such
+    as out of memory, do not. This varies between libraries and versions, so the check repeats the warm-up.
 
     Args:
-        member: Its name.
-        model: It has answered such rows before.
-        inputs: The manifest's.
-        outputs: The manifest's.
-        error: What the batch has failed with.
+        member: The member's name.
+        model: A model that has passed warm-up.
+        inputs: The manifest's inputs.
+        outputs: The manifest's outputs.
+        error: The batch's exception.
 
     Raises:
-        DeviceUnavailableError: the process has lost its device, and has to end.
+        DeviceUnavailableError: The CUDA context is lost, and the process must exit.
     """
     if is_out_of_memory(error) or (cause := find_cuda_error(error)) is None:
         return

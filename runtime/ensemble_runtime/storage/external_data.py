@@ -1,6 +1,6 @@
-"""Weights that an ONNX file keeps in other files beside it, as `torch.onnx.export` does by default.
+"""ONNX external data: weights stored in separate files, as `torch.onnx.export` does by default.
 
-A local model's lie where it lies. Those of a model in the cache lie in a folder of its own, named after its entry.
+For a local model the files are in the model's folder. A cached model has a folder named after its cache entry.
 """
 
 from __future__ import annotations
@@ -14,33 +14,33 @@ from typing import Any
 from ensemble_runtime.errors import ModelInvalidError
 
 EXTERNAL_DATA_SUFFIX = ".files"
-"""Of the folder that holds the side files of an entry of the cache."""
+"""Suffix of the folder that holds a cache entry's external data."""
 _MAX_FILES = 4096
 _LOCATION_MARKER = b"\x0a\x08location\x12"
-"""How a reference to a side file begins in the bytes of a model."""
+"""The bytes that start an external data reference in a serialized model."""
 
 
 def external_data_folder(path: Path) -> Path:
-    """Where a model's side files lie."""
+    """Return the folder of a model's external data files."""
     own = path.with_name(path.name + EXTERNAL_DATA_SUFFIX)
     return own if own.is_dir() else path.parent
 
 
 def external_data_files(path: Path) -> tuple[str, ...]:
-    """Names of the files that hold a model's weights, relative to its own folder, in order.
+    """Return the sorted names of a model's external data files, relative to its folder.
 
     Raises:
-        ModelInvalidError: They lie outside of that folder, or are too many.
+        ModelInvalidError: A file is outside that folder, or there are too many.
     """
     with path.open("rb") as file:
         if file.seek(0, 2) == 0:
             return ()
         with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
-            if content.find(_LOCATION_MARKER) < 0:  # most models: `onnx` is not even imported
+            if content.find(_LOCATION_MARKER) < 0:  # the common case, which avoids importing onnx
                 return ()
     try:
         names = sorted(set(_locations(path)))
-    except Exception:  # no model at all: loading reports that
+    except Exception:  # not a valid model; loading reports that
         return ()
     if len(names) > _MAX_FILES:
         raise ModelInvalidError(
@@ -56,11 +56,11 @@ def external_data_files(path: Path) -> tuple[str, ...]:
 
 
 def total_model_bytes(path: Path) -> int:
-    """Of a model with its side files.
+    """Return the size of a model including its external data.
 
     Raises:
         ModelInvalidError: See `external_data_files`.
-        OSError: One is missing.
+        OSError: A file is missing.
     """
     return path.stat().st_size + sum(
         (external_data_folder(path) / name).stat().st_size for name in external_data_files(path)
@@ -78,10 +78,10 @@ def _locations(path: Path) -> Iterator[str]:
 
 @contextlib.contextmanager
 def attach_external_data(path: Path, options: Any) -> Iterator[None]:
-    """Give the options of a session of ONNX Runtime the content of a model's side files, while it is opened.
+    """Map a model's external data and add it to ONNX Runtime session options for the duration of the context.
 
     Raises:
-        ModelInvalidError: One is missing.
+        ModelInvalidError: A file is missing.
     """
     with contextlib.ExitStack() as stack:
         names = external_data_files(path)

@@ -1,1 +1,1 @@
-"""The tools package."""
+"""Offline commands that describe, export and measure model files."""

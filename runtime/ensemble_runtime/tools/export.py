@@ -1,6 +1,6 @@
-"""Exports language models and classifiers of images, as repositories of Hugging Face hold them, to ONNX.
+"""Exports Hugging Face language models and image classifiers to ONNX.
 
-Nothing of a repository is run or unpickled: transformers knows the architecture itself, and weights are safetensors.
+No repository code is run and nothing is unpickled: transformers provides the architecture, and weights are safetensors.
 """
 
 from __future__ import annotations
@@ -27,32 +27,32 @@ from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.tools.hub_metadata import parse_image_preprocessing
 
 _HEADS = ("ForSequenceClassification", "ForTokenClassification")
-"""Of a model whose class ends so, the scores count; of any other, what it makes of a text before its head."""
+"""Architectures with these suffixes export their logits; all others export their embeddings."""
 _EXAMPLES = (["a film", "one that was longer than others"], ["of", "yet another length", "and another one"])
-"""What is traced, and what the export is tried with."""
+"""The texts for tracing, and those for validating the export."""
 _PROCESSOR = "preprocessor_config.json"
-"""What a classifier of images gets of each."""
+"""The file that describes an image classifier's preprocessing."""
 _Tensors: TypeAlias = Mapping[str, torch.Tensor]
 
 
 class ExportRequest(Schema):
-    """What to export, and where to."""
+    """The model to export and the destination folder."""
 
     repository: str
-    """``OWNER/NAME``, with ``@REVISION`` if need be, or a folder."""
+    """``OWNER/NAME``, optionally with ``@REVISION``, or a local folder."""
     folder: str
 
 
 @dataclass(frozen=True)
 class _Pooling:
-    """How the answers for tokens become one for their text, as sentence-transformers says it."""
+    """The sentence-transformers pooling of token embeddings into one text embedding."""
 
     mode: str
     normalized: bool
 
 
 class _TextHead(torch.nn.Module):  # type: ignore[misc]
-    """A model that answers one tensor."""
+    """Wraps a language model so that it returns a single tensor."""
 
     def __init__(self, model: Any, pooling: _Pooling | None) -> None:
         super().__init__()
@@ -62,19 +62,19 @@ class _TextHead(torch.nn.Module):  # type: ignore[misc]
         self, input_ids: torch.Tensor, attention_mask: torch.Tensor, token_type_ids: torch.Tensor | None = None
     ) -> torch.Tensor:
         types = {} if token_type_ids is None else {"token_type_ids": token_type_ids}
-        answer = self.model(input_ids=input_ids, attention_mask=attention_mask, **types)
-        if "logits" in answer:
-            return answer.logits
-        each = answer.last_hidden_state
+        output = self.model(input_ids=input_ids, attention_mask=attention_mask, **types)
+        if "logits" in output:
+            return output.logits
+        hidden = output.last_hidden_state
         if self.pooling is None:
-            return each
-        seen = attention_mask.unsqueeze(-1).to(each.dtype)
-        text = each[:, 0] if self.pooling.mode == "cls" else (each * seen).sum(1) / seen.sum(1).clamp(min=1e-9)
+            return hidden
+        mask = attention_mask.unsqueeze(-1).to(hidden.dtype)
+        text = hidden[:, 0] if self.pooling.mode == "cls" else (hidden * mask).sum(1) / mask.sum(1).clamp(min=1e-9)
         return torch.nn.functional.normalize(text, dim=-1) if self.pooling.normalized else text
 
 
 class _ImageHead(torch.nn.Module):  # type: ignore[misc]
-    """A classifier of images that answers one tensor."""
+    """Wraps an image classifier so that it returns only its logits."""
 
     def __init__(self, model: Any) -> None:
         super().__init__()
@@ -88,11 +88,11 @@ def export(request: ExportRequest) -> dict[str, str]:
     """Write ``model.onnx`` and ``config.json`` into a folder, with ``tokenizer.json`` or ``preprocessor_config.json``.
 
     Returns:
-        The file of the model, and what it puts out.
+        The model file and the name of its output.
 
     Raises:
-        ModelUnavailableError: There is no such repository, or the folder cannot be written to.
-        ModelInvalidError: It has no weights for its architecture, needs code of its own, or cannot be exported.
+        ModelUnavailableError: The repository does not exist, or the folder is not empty or not writable.
+        ModelInvalidError: The model lacks weights, needs remote code, or cannot be exported.
     """
     folder = Path(request.folder)
     if folder.is_dir() and any(folder.iterdir()):
@@ -100,21 +100,21 @@ def export(request: ExportRequest) -> dict[str, str]:
     transformers.utils.logging.disable_progress_bar()
     transformers.utils.logging.set_verbosity_error()
     name, _, revision = request.repository.partition("@")
-    said = {"revision": revision} if revision else {}
-    with redirect_stdout(sys.stderr), warnings.catch_warnings():  # exporters tell how far they are
+    hub_options = {"revision": revision} if revision else {}
+    with redirect_stdout(sys.stderr), warnings.catch_warnings():  # exporters print progress
         warnings.simplefilter("ignore")
         try:
-            config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False, **said)
-            puts_out = _select_exporter(config)(name, said, config, folder)
+            config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False, **hub_options)
+            output_name = _select_exporter(config)(name, hub_options, config, folder)
         except (ModelInvalidError, ModelUnavailableError):
             raise
         except OSError as error:
             raise ModelUnavailableError(f"{request.repository}: {summarize_error(error)}") from error
-        except ImportError as error:  # which package, and how to install it, in lines of their own
+        except ImportError as error:  # the install instructions span several lines
             raise ModelInvalidError(f"{request.repository}: {' '.join(str(error).split())[:300]}") from error
-        except Exception as error:  # transformers and torch raise whatever they like
+        except Exception as error:  # transformers and torch raise arbitrary exceptions
             raise ModelInvalidError(f"{request.repository}: cannot be exported: {summarize_error(error)}") from error
-    return {"file": str(folder / "model.onnx"), "output": puts_out}
+    return {"file": str(folder / "model.onnx"), "output": output_name}
 
 
 def _select_exporter(config: Any) -> Callable[[str, Mapping[str, str], Any, Path], str]:
@@ -123,41 +123,41 @@ def _select_exporter(config: Any) -> Callable[[str, Mapping[str, str], Any, Path
     return _export_images if (config.architectures or [""])[0].endswith("ForImageClassification") else _export_texts
 
 
-def _export_texts(name: str, said: Mapping[str, str], config: Any, folder: Path) -> str:
-    tokenizer = transformers.AutoTokenizer.from_pretrained(name, trust_remote_code=False, **said)
+def _export_texts(name: str, hub_options: Mapping[str, str], config: Any, folder: Path) -> str:
+    tokenizer = transformers.AutoTokenizer.from_pretrained(name, trust_remote_code=False, **hub_options)
     if tokenizer.pad_token is None:
         raise ModelInvalidError(
             f"{name}: its tokenizer has no token to pad with, as of models that write text; set `pad_token`, save the "
             "tokenizer beside the model, and export that folder"
         )
-    model, puts_out = _load_text_model(name, said, config)
+    model, output_name = _load_text_model(name, hub_options, config)
     folder.mkdir(parents=True, exist_ok=True)
     tokenizer.save_pretrained(folder)
     model.model.config.save_pretrained(folder)
 
-    def given(texts: Sequence[str]) -> _Tensors:
+    def tokenize(texts: Sequence[str]) -> _Tensors:
         tokens = tokenizer(texts, return_tensors="pt", padding=True)
         return {name: tokens[name] for name in TOKEN_TENSORS if name in tokens}
 
-    traced, tried = map(given, _EXAMPLES)
-    _export_and_verify(model, traced, tried, {0: "rows", 1: "tokens"}, puts_out, folder / "model.onnx")
-    return puts_out
+    traced, validation = map(tokenize, _EXAMPLES)
+    _export_and_verify(model, traced, validation, {0: "rows", 1: "tokens"}, output_name, folder / "model.onnx")
+    return output_name
 
 
-def _export_images(name: str, said: Mapping[str, str], config: Any, folder: Path) -> str:
-    processor = cached_file(name, _PROCESSOR, _raise_exceptions_for_missing_entries=False, **said)
+def _export_images(name: str, hub_options: Mapping[str, str], config: Any, folder: Path) -> str:
+    processor = cached_file(name, _PROCESSOR, _raise_exceptions_for_missing_entries=False, **hub_options)
     images = None if processor is None else parse_image_preprocessing(json.loads(Path(processor).read_bytes()))
     if processor is None or images is None:
         raise ModelInvalidError(f"{name}: no {_PROCESSOR} says which pixels it takes of an image")
-    puts_out = _write_classifier(
-        _load_pretrained(getattr(transformers, config.architectures[0]), name, said), images, folder
+    output_name = _write_classifier(
+        _load_pretrained(getattr(transformers, config.architectures[0]), name, hub_options), images, folder
     )
     copyfile(processor, folder / _PROCESSOR)
-    return puts_out
+    return output_name
 
 
-def _export_timm(name: str, said: Mapping[str, str], config: Any, folder: Path) -> str:
-    """Its ``config.json`` also says what it gets of an image."""
+def _export_timm(name: str, hub_options: Mapping[str, str], config: Any, folder: Path) -> str:
+    """Export a timm model, whose ``config.json`` also describes the preprocessing."""
     if ":" in config.architecture or "checkpoint_path" in (config.model_args or ()):  # timm would unpickle that file
         raise ModelInvalidError(f"{name}: its config.json points to another model or a checkpoint; save it whole")
     if not config.num_labels:
@@ -165,9 +165,9 @@ def _export_timm(name: str, said: Mapping[str, str], config: Any, folder: Path) 
     images = parse_image_preprocessing(config.to_dict())
     if images is None:
         raise ModelInvalidError(f"{name}: no `pretrained_cfg` in config.json says which pixels it takes of an image")
-    if config.model_args:  # timm notes it of a head that was trained anew, and transformers would pass it twice
+    if config.model_args:  # timm sets it for a retrained head, and transformers would pass it twice
         config.model_args.pop("num_classes", None)
-    model = _load_pretrained(transformers.TimmWrapperForImageClassification, name, {**said, "config": config})
+    model = _load_pretrained(transformers.TimmWrapperForImageClassification, name, {**hub_options, "config": config})
     return _write_classifier(model, images, folder)
 
 
@@ -175,49 +175,51 @@ def _write_classifier(model: Any, images: ImagePreprocessing, folder: Path) -> s
     folder.mkdir(parents=True, exist_ok=True)
     model.config.save_pretrained(folder)
     pixels = torch.rand(5, 3, images.height, images.width, generator=torch.Generator().manual_seed(0))
-    traced, tried = ({"pixel_values": part} for part in (pixels[:2], pixels[2:]))
-    _export_and_verify(_ImageHead(model.eval()), traced, tried, {0: "rows"}, "logits", folder / "model.onnx")
+    traced, validation = ({"pixel_values": part} for part in (pixels[:2], pixels[2:]))
+    _export_and_verify(_ImageHead(model.eval()), traced, validation, {0: "rows"}, "logits", folder / "model.onnx")
     return "logits"
 
 
-def _load_text_model(name: str, said: Mapping[str, str], config: Any) -> tuple[_TextHead, str]:
-    """The model of texts of a repository, and what its answer is called."""
+def _load_text_model(name: str, hub_options: Mapping[str, str], config: Any) -> tuple[_TextHead, str]:
+    """Load a language model, and return it with the name of its output."""
     architecture = (config.architectures or [""])[0]
     if architecture.endswith(_HEADS):
-        return _TextHead(_load_pretrained(getattr(transformers, architecture), name, said).eval(), None), "logits"
-    model = _load_pretrained(transformers.AutoModel, name, said, but="pooler")
-    pooling = _read_pooling(name, said)
+        return _TextHead(
+            _load_pretrained(getattr(transformers, architecture), name, hub_options).eval(), None
+        ), "logits"
+    model = _load_pretrained(transformers.AutoModel, name, hub_options, optional="pooler")
+    pooling = _read_pooling(name, hub_options)
     encoder = model.get_encoder() if config.is_encoder_decoder else model
     return _TextHead(encoder.eval(), pooling), "sentence_embedding" if pooling else "last_hidden_state"
 
 
-def _load_pretrained(kind: Any, name: str, said: Mapping[str, Any], but: str | None = None) -> Any:
-    """A model with all its weights, but for those of a part that is not needed."""
-    model, loaded = kind.from_pretrained(
-        name, dtype=torch.float32, use_safetensors=True, output_loading_info=True, **said
+def _load_pretrained(model_class: Any, name: str, hub_options: Mapping[str, Any], optional: str | None = None) -> Any:
+    """Load a model and check that no weights are missing, except those whose name contains `optional`."""
+    model, loaded = model_class.from_pretrained(
+        name, dtype=torch.float32, use_safetensors=True, output_loading_info=True, **hub_options
     )
-    if missing := sorted(key for key in loaded["missing_keys"] if but is None or but not in key):
+    if missing := sorted(key for key in loaded["missing_keys"] if optional is None or optional not in key):
         raise ModelInvalidError(f"{name}: has no weights for {', '.join(missing[:3])}; train it, and save it whole")
     return model
 
 
-def _read_pooling(name: str, said: Mapping[str, str]) -> _Pooling | None:
-    """None of a repository that is not one of sentence-transformers."""
+def _read_pooling(name: str, hub_options: Mapping[str, str]) -> _Pooling | None:
+    """Read the pooling config; None if this is not a sentence-transformers repository."""
 
     def read(file: str) -> Any:
-        path = cached_file(name, file, _raise_exceptions_for_missing_entries=False, **said)
+        path = cached_file(name, file, _raise_exceptions_for_missing_entries=False, **hub_options)
         return None if path is None else json.loads(Path(path).read_bytes())
 
     modules = {str(module["type"]).rpartition(".")[2]: module["path"] for module in read("modules.json") or ()}
     if "Pooling" not in modules:
         return None
-    stated = read(f"{modules['Pooling']}/config.json")
+    pooling_config = read(f"{modules['Pooling']}/config.json")
     modes = [
         key.removeprefix("pooling_mode_").removesuffix("_token").removesuffix("_tokens")
-        for key in stated
-        if stated[key] is True
+        for key in pooling_config
+        if pooling_config[key] is True
     ]
-    mode = stated.get("pooling_mode") or next(iter(modes), "")
+    mode = pooling_config.get("pooling_mode") or next(iter(modes), "")
     if mode not in ("mean", "cls") or modules.keys() - {"Transformer", "Pooling", "Normalize"}:
         raise ModelInvalidError(
             f"{name}: makes one answer of a text by {mode or 'nothing'} and {', '.join(modules)}; only the "
@@ -227,17 +229,22 @@ def _read_pooling(name: str, said: Mapping[str, str]) -> _Pooling | None:
 
 
 def _export_and_verify(
-    model: torch.nn.Module, traced: _Tensors, tried: _Tensors, axes: Mapping[int, str], puts_out: str, path: Path
+    model: torch.nn.Module,
+    traced: _Tensors,
+    validation: _Tensors,
+    axes: Mapping[int, str],
+    output_name: str,
+    path: Path,
 ) -> None:
-    """Export a model, and see whether the file answers alike for other rows than those that were traced.
+    """Export a model, and verify the file against it on inputs other than the traced ones.
 
     Args:
-        model: Answers one tensor.
-        traced: An example of its inputs.
-        tried: Another, of another size.
-        axes: Those of the inputs that are variable.
-        puts_out: What the output is called.
-        path: Where to write it.
+        model: A module that returns one tensor.
+        traced: Example inputs for the export.
+        validation: Inputs of another size.
+        axes: The dynamic axes of the inputs.
+        output_name: The name of the output.
+        path: The destination file.
     """
     import onnxruntime
 
@@ -248,13 +255,13 @@ def _export_and_verify(
             path,
             kwargs=dict(traced),
             input_names=list(traced),
-            output_names=[puts_out],
+            output_names=[output_name],
             dynamic_shapes={name: dict(axes) for name in traced},
             dynamo=True,
             verbose=False,
         )
-        expected = model(**tried).numpy()
+        expected = model(**validation).numpy()
     session = onnxruntime.InferenceSession(path, providers=["CPUExecutionProvider"])
-    found = session.run(None, {name: values.numpy() for name, values in tried.items()})
+    found = session.run(None, {name: values.numpy() for name, values in validation.items()})
     if (gap := relative_difference([expected], found)) > 1e-3:
         raise ModelInvalidError(f"the exported model answers otherwise, by {100 * gap:.1f} %")

@@ -1,6 +1,6 @@
-"""What publishers put beside a model, as on the Hugging Face hub: names of classes, what it gets of images or sound.
+"""Reads the Hugging Face files next to a model: the tokenizer, class names, and image or audio preprocessing.
 
-`config.json` and `preprocessor_config.json` are those of transformers; timm has both in its `config.json`.
+transformers writes `config.json` and `preprocessor_config.json`; timm keeps everything in `config.json`.
 """
 
 from __future__ import annotations
@@ -23,50 +23,56 @@ from ensemble_runtime.config.model_description import ImagePreprocessing, Sample
 from ensemble_runtime.errors import ModelInvalidError, ModelUnavailableError
 from ensemble_runtime.storage.cache import FetchedModel, fetch
 
-# What lies beside a model in a repository of Hugging Face, and in the folders that its exporters write.
-
-
 _MAX_DOCUMENT_BYTES = 2**24
-"""Of a document; few have more than some thousand."""
+"""Size limit of a JSON file; most are a few kilobytes."""
+
+_MAX_CLASS_NAME = 256
+_MAX_SAMPLING_RATE = 192_000
+_AUDIO_SECONDS = 10
+"""Default maximum audio duration. It is short because profiling uses the longest rows."""
+_CUBIC = ("bicubic", "lanczos", 3, 1)
+"""timm's names and Pillow's constants; cubic is the closest that ONNX has to Lanczos."""
 
 
 def find_tokenizer(model: str, cache: Path) -> TokenizerInfo | None:
-    """The tokenizer of a model, given by its address.
+    """Find the tokenizer next to a model URI.
 
     Raises:
-        ModelUnavailableError: It cannot be told whether there is one.
-        ModelInvalidError: It cannot be read.
+        ModelUnavailableError: The lookup failed for another reason than a missing file.
+        ModelInvalidError: The tokenizer cannot be parsed.
     """
     found = _fetch_sibling(model, "tokenizer.json", cache)
     if found is None:
         return None
     address, file = found
     try:
-        words = json.dumps(json.loads(file.path.read_bytes())["model"].get("vocab"), sort_keys=True)
+        vocabulary = json.dumps(json.loads(file.path.read_bytes())["model"].get("vocab"), sort_keys=True)
     except (ValueError, AttributeError, KeyError, TypeError) as error:
         raise ModelInvalidError(f"{address}: cannot be read as a tokenizer.json") from error
-    return TokenizerInfo(uri=address, sha256=file.sha256, vocabulary=hashlib.sha256(words.encode()).hexdigest())
+    return TokenizerInfo(uri=address, sha256=file.sha256, vocabulary=hashlib.sha256(vocabulary.encode()).hexdigest())
 
 
 def has_sibling_files(model: str) -> bool:
-    """Whether to look beside a model that nobody has said more of: a web server may never have heard of such files."""
+    """Return whether to search next to a model by default; an arbitrary web server may not support that."""
     return urlsplit(model).scheme in ("file", "hf")
 
 
 def _read_sibling_json(model: str, name: str, cache: Path) -> Mapping[str, Any]:
-    """What a JSON file beside a model says; nothing where there is none, or it is somebody else's."""
+    """Return the JSON object in a file next to a model; empty if the file is missing or invalid."""
     if not has_sibling_files(model):
         return {}
     try:
         found = _fetch_sibling(model, name, cache)
-        said = {} if found is None or found[1].size > _MAX_DOCUMENT_BYTES else json.loads(found[1].path.read_bytes())
+        document = (
+            {} if found is None or found[1].size > _MAX_DOCUMENT_BYTES else json.loads(found[1].path.read_bytes())
+        )
     except (ModelUnavailableError, ValueError, RecursionError):
         return {}
-    return said if isinstance(said, dict) else {}
+    return document if isinstance(document, dict) else {}
 
 
 def _fetch_sibling(model: str, name: str, cache: Path) -> tuple[str, FetchedModel] | None:
-    """A file in the folder of a model, or in the one around it, as of ``onnx/model.onnx``."""
+    """Fetch a file from the model's folder or its parent, as needed for ``onnx/model.onnx``."""
     for address in _sibling_uris(model, name):
         try:
             return address, fetch(ModelSource(uri=address, format=ModelFormat.TOKENIZER), cache)
@@ -77,41 +83,33 @@ def _fetch_sibling(model: str, name: str, cache: Path) -> tuple[str, FetchedMode
 
 
 def _is_not_found(cause: BaseException | None) -> bool:
-    """Whether a file could not be fetched for the reason that there is none."""
+    """Return whether a fetch failed because the file does not exist."""
     return isinstance(cause, FileNotFoundError | NotADirectoryError) or getattr(cause, "code", None) in (403, 404)
 
 
 def _sibling_uris(model: str, name: str) -> Iterator[str]:
     folder = model.rpartition("/")[0]
     yield f"{folder}/{name}"
-    around = folder.rpartition("/")[0]
-    depth = around.partition("://")[2].count("/")
-    if depth >= (1 if urlsplit(model).scheme == "hf" else 0) and not around.endswith("/"):  # not above OWNER/NAME
-        yield f"{around}/{name}"
-
-
-_MAX_CLASS_NAME = 256
-_MAX_SAMPLING_RATE = 192_000
-_AUDIO_SECONDS = 10
-"""Of sound that an ensemble takes, until its user says more: what is measured are the longest rows."""
-_CUBIC = ("bicubic", "lanczos", 3, 1)
-"""In the words of timm, and in Pillow's numbers; graphs have nothing closer to Lanczos."""
+    parent = folder.rpartition("/")[0]
+    depth = parent.partition("://")[2].count("/")
+    if depth >= (1 if urlsplit(model).scheme == "hf" else 0) and not parent.endswith("/"):  # not above OWNER/NAME
+        yield f"{parent}/{name}"
 
 
 @dataclass(frozen=True)
 class HubMetadata:
-    """What was found beside a model."""
+    """Metadata found next to a model."""
 
     classes: tuple[str, ...] = ()
     images: ImagePreprocessing | None = None
     sampling_rate: int | None = None
-    """Of sound, in hertz."""
+    """Audio sampling rate in hertz."""
     pairs: bool = False
-    """Whether it was trained with two texts a row."""
+    """Whether the model was trained on text pairs."""
 
 
 def read_hub_metadata(model: str, cache: Path) -> HubMetadata:
-    """Read what lies beside a model, given by its address; nothing where nothing does, or it is of something else."""
+    """Read the metadata next to a model URI, ignoring missing and unrelated files."""
     config, processor = (_read_sibling_json(model, name, cache) for name in ("config.json", "preprocessor_config.json"))
     images = parse_image_preprocessing(config if "pretrained_cfg" in config else processor)
     rate = processor.get("sampling_rate")
@@ -121,7 +119,7 @@ def read_hub_metadata(model: str, cache: Path) -> HubMetadata:
 
 
 def parse_image_preprocessing(told: Mapping[str, Any]) -> ImagePreprocessing | None:
-    """What a model gets of images, by its publisher's document; None if that tells it of none, or in other words."""
+    """Parse a timm or transformers image preprocessing config; None if it is missing or unsupported."""
     try:
         return _parse_timm(told["pretrained_cfg"]) if "pretrained_cfg" in told else _parse_transformers(told)
     except (LookupError, TypeError, ValueError, ArithmeticError, ValidationError):
@@ -129,24 +127,26 @@ def parse_image_preprocessing(told: Mapping[str, Any]) -> ImagePreprocessing | N
 
 
 def _class_names(config: Mapping[str, Any]) -> tuple[str, ...]:
-    """The names in the order of their numbers. ImageNet has two cranes: such names get their number behind them."""
+    """Return the class names in index order. Duplicates, such as ImageNet's two cranes, get their index appended."""
     labels = config.get("id2label") or dict(enumerate(config.get("label_names") or ()))
     if not isinstance(labels, dict):
         return ()
-    numbered = {str(place): name for place, name in labels.items() if isinstance(name, str)}
-    names = [numbered.get(str(place), "").strip() for place in range(len(labels))]
-    if not all(names) or all(name == f"LABEL_{place}" for place, name in enumerate(names)):
+    numbered = {str(index): name for index, name in labels.items() if isinstance(name, str)}
+    names = [numbered.get(str(index), "").strip() for index in range(len(labels))]
+    if not all(names) or all(name == f"LABEL_{index}" for index, name in enumerate(names)):
         return ()
-    often = Counter(names)
-    told = [name if often[name] == 1 else f"{name} ({place})" for place, name in enumerate(names)]
+    counts = Counter(names)
+    told = [name if counts[name] == 1 else f"{name} ({index})" for index, name in enumerate(names)]
     fit = len(set(told)) == len(told) and max(map(len, told)) <= _MAX_CLASS_NAME
     return tuple(told) if fit else ()
 
 
 def _is_pair_model(config: Mapping[str, Any], classes: tuple[str, ...]) -> bool:
-    """Cross-encoders of sentence-transformers do, rerankers among them, and models that tell whether a text follows."""
-    newer = config.get("sentence_transformers")
-    encoder = "sbert_ce_default_activation_function" in config or (isinstance(newer, dict) and "activation_fn" in newer)
+    """Return whether the model is a sentence-transformers cross-encoder (e.g. a reranker) or an NLI model."""
+    settings = config.get("sentence_transformers")
+    encoder = "sbert_ce_default_activation_function" in config or (
+        isinstance(settings, dict) and "activation_fn" in settings
+    )
     return encoder or "entailment" in map(str.lower, classes)
 
 
@@ -168,19 +168,19 @@ def _parse_timm(config: Mapping[str, Any]) -> ImagePreprocessing | None:
 
 def _parse_transformers(config: Mapping[str, Any]) -> ImagePreprocessing | None:
     if config.get("do_flip_channel_order") or not math.isclose(config.get("rescale_factor", 1 / 255), 1 / 255):
-        return None  # blue first, or other numbers than from 0 to 1: its user has to say so
-    size, cuts = config["size"], config.get("do_center_crop", False)
+        return None  # BGR, or a range other than [0, 1]: the user must configure it
+    size, crops = config["size"], config.get("do_center_crop", False)
     shortest: Any = size.get("shortest_edge") if isinstance(size, dict) else size
-    height, width = _height_and_width(config.get("crop_size", size) if cuts else size)
-    if "crop_pct" in config:  # ConvNeXt's: what is smaller than 384 pixels is cut out of something larger
-        cuts, shortest = shortest < 384, int(shortest / config["crop_pct"])
-    elif cuts and shortest is None and (height, width) != _height_and_width(size):
-        return None  # squeezed to one size, then cut to another: few do, and no graph here does
+    height, width = _height_and_width(config.get("crop_size", size) if crops else size)
+    if "crop_pct" in config:  # ConvNeXt crops only below 384 pixels
+        crops, shortest = shortest < 384, int(shortest / config["crop_pct"])
+    elif crops and shortest is None and (height, width) != _height_and_width(size):
+        return None  # resizing to a fixed size before cropping is rare and unsupported
     normalizes = config.get("do_normalize", True)
     return ImagePreprocessing(
         height=height,
         width=width,
-        shortest=shortest if cuts else None,
+        shortest=shortest if crops else None,
         cubic=config.get("resample", 2) in _CUBIC,
         mean=config["image_mean"] if normalizes else (0, 0, 0),
         deviation=config["image_std"] if normalizes else (1, 1, 1),
@@ -188,29 +188,29 @@ def _parse_transformers(config: Mapping[str, Any]) -> ImagePreprocessing | None:
 
 
 def _height_and_width(size: Any) -> tuple[int, int]:
-    """Height and width, however a processor writes them; of one that only bounds a side, a square."""
+    """Parse a processor's size as (height, width); `shortest_edge` gives a square."""
     if not isinstance(size, dict):
         return size, size
     return (size["height"], size["width"]) if "height" in size else (size["shortest_edge"], size["shortest_edge"])
 
 
 def with_audio_length(sample: Sample, signature: Signature, rate: int | None) -> Sample:
-    """What a model was seen to take, where that is samples of sound in rows of any length: a thousand last no time."""
+    """Set the default input length of a model that takes variable-length raw audio."""
     samples = [x.shape for x in signature.inputs] == [(-1, -1)] and signature.inputs[0].datatype is Datatype.FP32
     return sample.model_copy(update={"samples": _AUDIO_SECONDS * rate}) if samples and rate else sample
 
 
 def with_classes(sample: Sample, classes: tuple[str, ...]) -> Sample:
-    """What a model was seen to put out, its scores with the names of their classes, unless its file told them."""
+    """Attach class names to the only score output that fits them, unless the file already names its classes."""
     fits = [
-        place
-        for place, output in enumerate(sample.outputs)
+        index
+        for index, output in enumerate(sample.outputs)
         if output.datatype and output.datatype.fractions and (output.shape or ())[1:][-1:] == (len(classes),)
     ]
     if len(classes) < 2 or len(fits) != 1 or any(output.classes for output in sample.outputs):
         return sample
     named = [
-        output.model_copy(update={"classes": classes}) if place in fits else output
-        for place, output in enumerate(sample.outputs)
+        output.model_copy(update={"classes": classes}) if index in fits else output
+        for index, output in enumerate(sample.outputs)
     ]
     return sample.model_copy(update={"outputs": tuple(named)})

@@ -1,4 +1,4 @@
-"""Finds the longest rows of variable shape that a member takes: most files do not say."""
+"""Measures the maximum variable input length of members, which most model files do not state."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 
 
 class LengthsRequest(Schema):
-    """Members, and what they are said to take and to put out."""
+    """The members to measure, and the manifest's inputs and outputs."""
 
     members: tuple[Member, ...] = Field(min_length=1)
     inputs: tuple[TensorSpec, ...] = Field(min_length=1)
@@ -31,15 +31,14 @@ class LengthsRequest(Schema):
 
 
 def measure_lengths(request: LengthsRequest, cache: Path) -> Iterator[dict[str, Any]]:
-    """Run each member whose file is on this machine; nothing is downloaded.
+    """Measure each member whose files are available locally; nothing is downloaded.
 
     Yields:
-        ``{"member", "maxLength", "outputs"}``: the longest rows that it takes, up to what the manifest allows, and for
-        each output the longest of its variable dimensions then. None where all inputs' shapes are fixed. Members
-            whose longest rows have no room on the device are left out.
+        ``{"member", "maxLength", "outputs"}``: the maximum input length, capped by the manifest's (None if all shapes
+        are fixed), and the resulting length of each variable output. Members that run out of memory are skipped.
 
     Raises:
-        EnsembleError: a member cannot be loaded.
+        EnsembleError: A member cannot be loaded.
     """
     bind(request.device)
     for member in request.members:
@@ -63,25 +62,25 @@ def measure_lengths(request: LengthsRequest, cache: Path) -> Iterator[dict[str, 
 def _max_output_lengths(
     model: Model, inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec], length: int
 ) -> dict[str, int]:
-    """What the longest rows give, where that follows from their length: as much, or less by strides.
+    """Return the maximum length of each output that is proportional to the input length.
 
-    Learnt from two lengths, since the number of e.g. the boxes that are found in a row follows from what is in it.
+    Two lengths are compared to exclude outputs whose size depends on the content, such as detected boxes.
     """
-    whole, half = (_output_lengths(model, inputs, outputs, size) for size in (length, length // 2))
-    return {name: size for name, size in whole.items() if abs(2 * half.get(name, 0) - size) <= 4 < size}
+    full, half = (_output_lengths(model, inputs, outputs, size) for size in (length, length // 2))
+    return {name: size for name, size in full.items() if abs(2 * half.get(name, 0) - size) <= 4 < size}
 
 
 def _output_lengths(
     model: Model, inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec], length: int
 ) -> dict[str, int]:
-    """The longest variable dimension of each output for a row of a length."""
+    """Return the largest variable dimension of each output for one input row of this length."""
     random = np.random.default_rng(0)
     try:
-        answers = model.predict([random_rows(spec, 1, length, random) for spec in inputs])
-    except Exception:  # told at warm-up
+        results = model.predict([random_rows(spec, 1, length, random) for spec in inputs])
+    except Exception:  # warm-up reports this
         return {}
     return {
-        spec.name: max(size for size, dim in zip(answer.shape[1:], spec.shape, strict=True) if dim == -1)
-        for spec, answer in zip(outputs, answers, strict=True)
-        if not spec.fixed and answer.ndim == len(spec.shape) + 1
+        spec.name: max(size for size, dim in zip(result.shape[1:], spec.shape, strict=True) if dim == -1)
+        for spec, result in zip(outputs, results, strict=True)
+        if not spec.fixed and result.ndim == len(spec.shape) + 1
     }

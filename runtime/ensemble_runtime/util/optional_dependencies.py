@@ -1,4 +1,4 @@
-"""Tells which extra to install where a package is missing."""
+"""Maps a missing module to the extra that installs it."""
 
 from __future__ import annotations
 
@@ -26,26 +26,26 @@ EXTRAS = {
     "export": ("onnxscript", "timm", "transformers"),
     "torch": ("torch",),
 }
-"""Modules by the extra that brings them."""
+"""Top-level modules, by the extra that installs them."""
 
 
 def install_hint(error: ImportError) -> str | None:
-    """One line that names the package and the extra; None where it is none of an extra's."""
+    """Return a line that names the missing package and its extra, or None if no extra provides it."""
     module = (error.name or "").partition(".")[0]
     extra = next((extra for extra, modules in EXTRAS.items() if module in modules), None)
     return f"{module} is not installed; pip install 'ensemblectl[{extra}]'" if extra else None
 
 
 def run_main(module: str, name: str) -> None:
-    """Run the `main` of a module that may need an extra.
+    """Run a module's `main`, and exit with an install hint if an optional dependency is missing.
 
-    Linear algebra gets one thread: what is solved here is small, and OpenBLAS' threads would wait for each other.
+    OpenBLAS is limited to one thread: the problems solved here are too small to gain from more.
     """
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # before numpy is imported
     try:
         main: Callable[[], None] = import_module(module).main
         main()
     except ModuleNotFoundError as error:
-        if (told := install_hint(error)) is None:
+        if (hint := install_hint(error)) is None:
             raise
-        sys.exit(f"{name}: {told}")
+        sys.exit(f"{name}: {hint}")

@@ -16,7 +16,7 @@ import pytest
 from onnx import helper, numpy_helper
 
 from ensemble_runtime.backends.base import Model
-from ensemble_runtime.backends.onnx import session as trial_opening
+from ensemble_runtime.backends.onnx import session as onnx_session
 from ensemble_runtime.backends.onnx.session import create_cpu_session, has_fp16_weights, run_in_child
 from ensemble_runtime.config import Device, Member, ModelFormat, ModelSource, Precision, TensorSpec
 from ensemble_runtime.errors import ModelInvalidError
@@ -66,7 +66,7 @@ def test_only_what_crashes_is_opened_with_fewer_optimisations(monkeypatch: pytes
     def session(model: bytes, options: Any, **_: Any) -> Any:
         return crash() if options.graph_optimization_level == ALL and b"attention" in model else options
 
-    monkeypatch.setattr(trial_opening.onnxruntime, "InferenceSession", session)
+    monkeypatch.setattr(onnx_session.onnxruntime, "InferenceSession", session)
     other = attention().replace(b"attention", b"convolute")
     levels = [
         create_cpu_session(m, onnxruntime.SessionOptions()).graph_optimization_level for m in (attention(), other)
@@ -75,7 +75,7 @@ def test_only_what_crashes_is_opened_with_fewer_optimisations(monkeypatch: pytes
 
 
 def test_a_graph_that_is_not_survived_at_all_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(trial_opening.onnxruntime, "InferenceSession", crash)
+    monkeypatch.setattr(onnx_session.onnxruntime, "InferenceSession", crash)
     with pytest.raises(ModelInvalidError, match=r"killed by signal 11 \(Segmentation fault\).*export the model anew"):
         create_cpu_session(attention(), onnxruntime.SessionOptions())
 
@@ -147,7 +147,7 @@ def test_threads_that_share_a_model_open_it_with_the_same_care(monkeypatch: pyte
     if len(cores) < 2:
         pytest.skip("needs two cores")
     pair = [Device(name=f"cpu{i}", kind="CPU", type="cpu-1", memory_bytes=2**30, cores=(i,)) for i in cores[:2]]
-    monkeypatch.setattr(trial_opening, "run_in_child", lambda _: -signal.SIGSEGV)
+    monkeypatch.setattr(onnx_session, "run_in_child", lambda _: -signal.SIGSEGV)
     graph = parse_graph(onnx.load_from_string(attention()), {"x": (2, 5, 4)})
     with pytest.raises(ModelInvalidError, match="killed by signal 11"):
         time_multithreaded(graph, (pair[0], pair[1]))

@@ -140,14 +140,15 @@ import json, sys
 from pathlib import Path
 from ensemble_runtime.config import Device, Member, TensorSpec
 from ensemble_runtime.devices.binding import bind
-from ensemble_runtime.members import checks, storage
-from ensemble_runtime.members.loader import format_modules as libraries, load_member as load
+from ensemble_runtime.backends import checks
+from ensemble_runtime.storage import cache
+from ensemble_runtime.members.loader import format_modules, load_member
 member, device, inputs, outputs = [json.loads(text) for text in sys.argv[1:5]]
 member, device = Member(**member), Device(**device)
 inputs, outputs = (tuple(TensorSpec(**spec) for spec in specs) for specs in (inputs, outputs))
 bind(device)
-__import__("importlib").import_module(libraries([member.model.format])[0])
-model = load(member, storage.fetch(member.model, Path(sys.argv[5])).path, inputs, outputs, device)
+__import__("importlib").import_module(format_modules([member.model.format])[0])
+model = load_member(member, cache.fetch(member.model, Path(sys.argv[5])).path, inputs, outputs, device)
 checks.warm_up(member.name, model, inputs, outputs, 8)
 print(json.dumps(sorted({name.partition(".")[0] for name in sys.modules})))
 """

@@ -37,7 +37,7 @@ def test_each_row_is_computed_with_its_own_state_and_setting(rows: int, layers: 
         return [x + state.sum(axis=0) * rate, state + 1, rate]
 
     layout = BatchLayout([0, 1, None])
-    layout.learn(model, [np.zeros((11, 2)), np.zeros((11, layers, 2)), np.full(11, 8)])
+    layout.probe_output_axes(model, [np.zeros((11, 2)), np.zeros((11, layers, 2)), np.full(11, 8)])
     random = np.random.default_rng(0)
     x, state, rate = random.normal(size=(rows, 2)), random.normal(size=(rows, layers, 2)), np.array(rates[:rows])
     answer, states, echo = layout.run(model, [x, state, rate])

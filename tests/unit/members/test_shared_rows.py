@@ -31,7 +31,7 @@ SENT = np.ones(64, np.uint32)
 
 def shared(memory: tuple[int, mmap.mmap], size: int = 48 * ROW) -> PreprocessCache:
     rows = PreprocessCache(CacheRegion(memoryview(memory[1])[:size], memory[0], 100), SENT)
-    assert rows.hold([PIXELS])
+    assert rows.allocate([PIXELS])
     return rows
 
 
@@ -42,7 +42,7 @@ class Behind:
         self.rows, self.graph = rows, graph
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
-        return self.rows.prepared(inputs, self.graph)
+        return self.rows.get_or_compute(inputs, self.graph)
 
 
 def prepared(rows: PreprocessCache, batch: Iterable[int], graph: Callable[..., list[Array]]) -> Array:
@@ -101,15 +101,15 @@ def test_a_row_that_could_not_be_prepared_is_tried_by_the_next(memory: tuple[int
 
 def test_rows_of_any_length_and_small_ones_are_not_shared(memory: tuple[int, mmap.mmap]) -> None:
     rows = PreprocessCache(CacheRegion(memoryview(memory[1]), memory[0], 100), SENT)
-    assert not rows.hold([PIXELS.model_copy(update={"shape": (-1,)})])
-    assert not rows.hold([PIXELS.model_copy(update={"shape": (4,)})])
-    assert not rows.hold([PIXELS.model_copy(update={"shape": (2048, 2048)})])
+    assert not rows.allocate([PIXELS.model_copy(update={"shape": (-1,)})])
+    assert not rows.allocate([PIXELS.model_copy(update={"shape": (4,)})])
+    assert not rows.allocate([PIXELS.model_copy(update={"shape": (2048, 2048)})])
 
 
 def test_the_next_request_in_a_row_is_another_one(memory: tuple[int, mmap.mmap]) -> None:
     graph, sent = Graph(), np.ones(4, np.uint32)
     rows = PreprocessCache(CacheRegion(memoryview(memory[1]), memory[0], 100), sent)
-    assert rows.hold([PIXELS])
+    assert rows.allocate([PIXELS])
     for number in (5, 6):
         inputs = [np.array([[number]])]
         assert rows.predict(Behind(rows, graph.predict), slice(2, 3), inputs)[0][0, 0] == number
@@ -125,5 +125,5 @@ def test_made_up_rows_are_never_left_to_others(memory: tuple[int, mmap.mmap]) ->
 
     with pytest.raises(ValueError, match="before its graph"):
         rows.predict(Broken(), [3], [np.array([[3]])])
-    rows.prepared([np.array([[7]])], graph.predict)
+    rows.get_or_compute([np.array([[7]])], graph.predict)
     assert prepared(rows, [3], graph.predict)[0, 0] == 3

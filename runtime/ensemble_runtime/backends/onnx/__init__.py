@@ -1,1 +1,1 @@
-"""The onnx package."""
+"""The ONNX backend, on ONNX Runtime."""

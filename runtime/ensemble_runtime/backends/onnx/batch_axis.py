@@ -1,7 +1,7 @@
-"""Models whose batch is not on the first axis of every tensor.
+"""Adapts models whose batch axis is not the first axis of every tensor.
 
-Recurrent layers have their states as [layers, batch, size], and some models take a setting for all rows, such as a
-sampling rate, which has no axis at all. After this conversion rows come first, as in any other model.
+Recurrent states have shape [layers, batch, size], and scalar inputs such as a sampling rate have no batch axis.
+`BatchLayout` makes such models batch-first.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from ensemble_runtime.backends.base import Array
 from ensemble_runtime.config import TensorSpec
 
 BatchAxis = int | None
-"""The axis of the batch; None where there is none."""
+"""The index of the batch axis; None for a scalar."""
 Dims = Sequence[Any]
-"""A shape as its file has it: a number for each size that is fixed, anything else where it varies."""
+"""A shape as the file declares it: an integer for a static size, anything else for a dynamic one."""
 Compute = Callable[[Sequence[Array]], Sequence[Any]]
 
 
 def find_batch_axes(shapes: Sequence[Dims | None]) -> list[BatchAxis]:
-    """Where the batch is in each input, or in each output, of a model; the first axis where its file does not say."""
+    """Return the batch axis of each tensor; 0 if the shape is unknown or ambiguous."""
     first = [_static_size(shape[0]) for shape in shapes if shape]
     batch = -1 if -1 in first else Counter(first).most_common(1)[0][0] if first else -1
     return [0 if shape is None else _find_batch_axis([_static_size(dim) for dim in shape], batch) for shape in shapes]
@@ -32,86 +32,91 @@ def find_batch_axes(shapes: Sequence[Dims | None]) -> list[BatchAxis]:
 def _find_batch_axis(sizes: Sequence[int], batch: int) -> BatchAxis:
     if not sizes:
         return None
-    if len(sizes) < 3:  # [1, length], which counts for all rows, is no state
+    if len(sizes) < 3:  # a [1, length] tensor shared by all rows is not a recurrent state
         return 0
-    there = [axis for axis, size in enumerate(sizes) if size == batch]
-    return there[0] if len(there) == 1 else 0
+    candidates = [axis for axis, size in enumerate(sizes) if size == batch]
+    return candidates[0] if len(candidates) == 1 else 0
 
 
 def _static_size(dim: object) -> int:
     return dim if isinstance(dim, int) and dim > 0 else -1
 
 
-def batch_first_shape(shape: Dims, place: BatchAxis) -> tuple[Any, ...]:
-    """A shape with the batch on its first axis."""
-    if place is None:
+def batch_first_shape(shape: Dims, batch_axis: BatchAxis) -> tuple[Any, ...]:
+    """Return the shape with the batch axis moved to the front."""
+    if batch_axis is None:
         return (-1, *shape)
-    return (shape[place], *shape[:place], *shape[place + 1 :])
+    return (shape[batch_axis], *shape[:batch_axis], *shape[batch_axis + 1 :])
 
 
 class BatchLayout:
-    """Transposes inputs to the model's own axes, and its answers back."""
+    """Transposes batch-first inputs to the model's layout, and its outputs back."""
 
     def __init__(self, inputs: Sequence[BatchAxis]) -> None:
-        """`inputs`: where the model has the batch."""
+        """`inputs` gives the batch axis of each model input."""
         self._inputs = inputs
         self._outputs: list[BatchAxis] | None = None
 
     @property
-    def learnt(self) -> bool:
-        """Whether it is known where the answers have the batch."""
+    def has_output_axes(self) -> bool:
+        """Whether the batch axes of the outputs have been probed."""
         return self._outputs is not None
 
-    def learn(self, compute: Compute, rows: Sequence[Array]) -> None:
-        """Find out where the batch is in the answers, from rows of a number that is no other size there."""
+    def probe_output_axes(self, compute: Compute, rows: Sequence[Array]) -> None:
+        """Find the batch axis of each output, using a batch size that differs from all other dimensions."""
         count = len(rows[0])
-        answers = compute(self._given(rows))
-        self._outputs = [_find_axis_of_size(count, answer) for answer in answers]
+        results = compute(self._to_model_layout(rows))
+        self._outputs = [_find_axis_of_size(count, result) for result in results]
 
     def run(self, compute: Compute, inputs: Sequence[Array]) -> list[Any]:
-        """Compute a batch; rows of different settings apart."""
-        groups = self._alike(inputs)
+        """Run a batch, split into groups of rows whose scalar inputs are equal."""
+        groups = self._group_by_scalars(inputs)
         if len(groups) == 1:
-            return self._batch(compute, inputs)
-        parts = [self._batch(compute, [values[rows] for values in inputs]) for rows in groups]
+            return self._run_group(compute, inputs)
+        parts = [self._run_group(compute, [values[rows] for values in inputs]) for rows in groups]
         order = np.argsort(np.concatenate(groups))
-        return [np.concatenate(answers)[order] for answers in zip(*parts, strict=True)]
+        return [np.concatenate(results)[order] for results in zip(*parts, strict=True)]
 
-    def _alike(self, inputs: Sequence[Array]) -> list[Array]:
-        """The rows that have the same settings."""
+    def _group_by_scalars(self, inputs: Sequence[Array]) -> list[Array]:
+        """Group the row indices by the values of the scalar inputs."""
         groups: dict[bytes, list[int]] = {}
-        settings = [values for values, place in zip(inputs, self._inputs, strict=True) if place is None]
+        scalars = [values for values, batch_axis in zip(inputs, self._inputs, strict=True) if batch_axis is None]
         for row in range(len(inputs[0])):
-            groups.setdefault(b"".join(values[row].tobytes() for values in settings), []).append(row)
+            groups.setdefault(b"".join(values[row].tobytes() for values in scalars), []).append(row)
         return [np.array(rows) for rows in groups.values()]
 
-    def _batch(self, compute: Compute, inputs: Sequence[Array]) -> list[Any]:
-        answers = compute(self._given(inputs))
-        places = self._outputs or [0] * len(answers)
-        return [_to_batch_first(answer, place, len(inputs[0])) for answer, place in zip(answers, places, strict=True)]
-
-    def _given(self, inputs: Sequence[Array]) -> list[Array]:
+    def _run_group(self, compute: Compute, inputs: Sequence[Array]) -> list[Any]:
+        results = compute(self._to_model_layout(inputs))
+        batch_axes = self._outputs or [0] * len(results)
         return [
-            np.array(values[0]).reshape(()) if place is None else np.ascontiguousarray(np.moveaxis(values, 0, place))
-            for values, place in zip(inputs, self._inputs, strict=True)
+            _to_batch_first(result, batch_axis, len(inputs[0]))
+            for result, batch_axis in zip(results, batch_axes, strict=True)
+        ]
+
+    def _to_model_layout(self, inputs: Sequence[Array]) -> list[Array]:
+        return [
+            np.array(values[0]).reshape(())
+            if batch_axis is None
+            else np.ascontiguousarray(np.moveaxis(values, 0, batch_axis))
+            for values, batch_axis in zip(inputs, self._inputs, strict=True)
         ]
 
 
 def probe_batch_size(inputs: Sequence[TensorSpec], outputs: Sequence[TensorSpec]) -> int:
-    """A number of rows that no fixed size of these tensors is."""
+    """Return a batch size that differs from every static dimension of these tensors."""
     sizes = {size for spec in (*inputs, *outputs) for size in spec.shape}
     return next(rows for rows in range(3, len(sizes) + 4) if rows not in sizes)
 
 
-def _find_axis_of_size(count: int, answer: Any) -> BatchAxis:
-    if not isinstance(answer, np.ndarray):
+def _find_axis_of_size(count: int, result: Any) -> BatchAxis:
+    if not isinstance(result, np.ndarray):
         return 0
-    if not answer.ndim:
+    if not result.ndim:
         return None
-    return next((axis for axis, size in enumerate(answer.shape) if size == count), 0)
+    return next((axis for axis, size in enumerate(result.shape) if size == count), 0)
 
 
-def _to_batch_first(answer: Any, place: BatchAxis, count: int) -> Any:
-    if place is None:
-        return np.full(count, answer)
-    return answer if place == 0 else np.moveaxis(answer, place, 0)
+def _to_batch_first(result: Any, batch_axis: BatchAxis, count: int) -> Any:
+    if batch_axis is None:
+        return np.full(count, result)
+    return result if batch_axis == 0 else np.moveaxis(result, batch_axis, 0)

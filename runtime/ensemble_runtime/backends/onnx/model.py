@@ -1,4 +1,7 @@
-"""Members in ONNX, through ONNX Runtime; nothing here imports torch."""
+"""ONNX models running in ONNX Runtime.
+
+`backends.onnx.graph` is imported only where a model needs a rewrite, so that most workers never import `onnx`.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,7 @@ import onnxruntime
 from ensemble_runtime.backends.base import (
     Array,
     Model,
+    SumTerms,
     cast_output,
     dtype_of,
     is_same_shape_squeezed,
@@ -35,14 +39,14 @@ from ensemble_runtime.backends.onnx.batch_axis import (
     find_batch_axes,
     probe_batch_size,
 )
-from ensemble_runtime.backends.onnx.graph import make_batch_dynamic, read_graph, with_portable_locale
 from ensemble_runtime.backends.onnx.session import create_cpu_session, retry_with_extensions
 from ensemble_runtime.backends.wrappers import FixedBatchModel
 from ensemble_runtime.config import Device, DeviceKind, Member, Precision, TensorSpec
 from ensemble_runtime.devices.binding import thread_count
-from ensemble_runtime.engines.fusion.sums import SumTerms
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
 from ensemble_runtime.storage.external_data import attach_external_data
+
+logger = logging.getLogger(__name__)
 
 _MAPS = "seq(map("
 _NUMPY_TYPES = {
@@ -61,9 +65,14 @@ _NUMPY_TYPES = {
     "tensor(string)": "S",
 }
 
+_LoadArguments = tuple[Member, Path, tuple[TensorSpec, ...], tuple[TensorSpec, ...], Device]
+"""The positional arguments of `OnnxModel`."""
+_PROBE_LENGTH = 8
+_TOLERANCE = 1e-3
+
 
 class _SessionSettings(NamedTuple):
-    """What a session needs beside its device and its graph."""
+    """Session settings other than the device and the graph."""
 
     spins: bool
     tf32: bool
@@ -73,7 +82,10 @@ class _SessionSettings(NamedTuple):
 
 
 class OnnxModel:
-    """An ONNX Runtime session that takes and gives numpy arrays."""
+    """An ONNX Runtime session with numpy inputs and outputs."""
+
+    framework = "onnx"
+    """Selects the engines that may apply to this model."""
 
     def __init__(
         self,
@@ -88,18 +100,18 @@ class OnnxModel:
         changed: Any = None,
         weights: Mapping[str, Array] | None = None,
     ) -> None:
-        """Open a session; see `loading.load`.
+        """Create the session; see `ModelBackend.load`.
 
         Args:
-            member: Its precision, and what it says itself of names.
-            path: The file.
+            member: The member, with its precision and tensor name overrides.
+            path: The model file.
             inputs: The manifest's inputs.
             outputs: The manifest's outputs.
-            device: Where it computes.
-            spins: Its threads wait for each other without sleeping.
-            any_batch: Refuse a model that was exported for one number of rows.
-            changed: A graph to open in place of the file's; see `onnx_graph`.
-            weights: What it says to be in files of these names.
+            device: The device to run on.
+            spins: Let intra-op threads spin instead of sleeping.
+            any_batch: Reject a model with a static batch size.
+            changed: A rewritten graph to load instead of the file; see `backends.onnx.graph`.
+            weights: In-memory external data of that graph, by file name.
         """
         self._given = member, path, inputs, outputs, device
         self._outputs = outputs
@@ -116,34 +128,38 @@ class OnnxModel:
             )
 
     def _open(self, changed: Any, stream: int | None = None, *, spins: bool = False, graphs: bool = False) -> Any:
-        """Open a session and learn what it takes and gives; returns its graph, unless that is the file's."""
+        """Create the session and match its tensors. Return the rewritten graph, or None if the file is used as is."""
         member, path, inputs, outputs, device = self._given
         tf32 = member.precision is not Precision.FP32_STRICT
-        how = _SessionSettings(spins, tf32, stream, graphs, self._weights)
+        settings = _SessionSettings(spins, tf32, stream, graphs, self._weights)
         if changed is None and any(spec.text for spec in inputs):
-            changed = with_portable_locale(path)
-        self._session = _load_session(path, device, changed, how)
-        if _match_session_tensors("outputs", self._session.get_outputs(), outputs, member.outputs, _MAPS):
-            changed, self._session = _reload_without_zipmaps(path, device, changed, how)
-        if halves := [x.name for x in _session_tensors(self._session) if x.type == "tensor(bfloat16)"]:
-            from ensemble_runtime.backends.onnx.graph import cast_graph_io  # here: most members do without
+            from ensemble_runtime.backends.onnx.graph import with_portable_locale
 
-            changed = cast_graph_io(path, changed, dict.fromkeys(halves, np.dtype(np.float32)))
-            self._session = _load_session(path, device, changed, how)
+            changed = with_portable_locale(path)
+        self._session = _load_session(path, device, changed, settings)
+        if _match_session_tensors("outputs", self._session.get_outputs(), outputs, member.outputs, _MAPS):
+            changed, self._session = _reload_without_zipmaps(path, device, changed, settings)
+        if bf16_names := [x.name for x in _session_tensors(self._session) if x.type == "tensor(bfloat16)"]:
+            from ensemble_runtime.backends.onnx.graph import cast_graph_io
+
+            changed = cast_graph_io(path, changed, dict.fromkeys(bf16_names, np.dtype(np.float32)))
+            self._session = _load_session(path, device, changed, settings)
         found_inputs = _match_session_tensors("inputs", self._session.get_inputs(), inputs, member.inputs)
         found_outputs = _match_session_tensors("outputs", self._session.get_outputs(), outputs, member.outputs)
-        if stream is None:  # else its types are the manifest's, whatever it computes in
+        if stream is None:  # with a stream, the graph is cast to the manifest's types
             _check_precision(member.precision, [*found_inputs, *found_outputs])
-        places = _input_batch_axes(found_inputs, inputs)
+        batch_axes = _input_batch_axes(found_inputs, inputs)
         batches = [
-            batch_first_shape(x.shape, place)[0] for x, place in zip(found_inputs, places, strict=True) if x.shape
+            batch_first_shape(x.shape, batch_axis)[0]
+            for x, batch_axis in zip(found_inputs, batch_axes, strict=True)
+            if x.shape
         ]
         self.fixed_batch = next((size for size in batches if isinstance(size, int)), None)
-        """The only number of rows that it computes, where it was exported for one."""
+        """The static batch size, if the model was exported with one."""
         # In the manifest's order.
         self.input_names = [found.name for found in found_inputs]
         self.output_names = [found.name for found in found_outputs]
-        self._axes = list(map(_reshape_target, found_inputs, places, inputs))
+        self._axes = list(map(_reshape_target, found_inputs, batch_axes, inputs))
         self._input_types = [_input_type(found, spec) for found, spec in zip(found_inputs, inputs, strict=True)]
         self._casts = any(axes is not None for axes in self._axes) or any(
             dtype_of(spec) != wanted for spec, wanted in zip(inputs, self._input_types, strict=True)
@@ -151,33 +167,33 @@ class OnnxModel:
         self._structured = any(not found.type.startswith("tensor(") for found in found_outputs)
         self._layout = None
         shapes = [found.shape or None for found in (*found_inputs, *found_outputs)]
-        if any(place != 0 for place in (*places, *find_batch_axes(shapes)[len(places) :])):
-            self._layout = BatchLayout(places)
-            with contextlib.suppress(Exception):  # one that does not run is for the warm-up to report
-                made_up = synthetic_inputs(self, inputs, probe_batch_size(inputs, outputs))
-                self._layout.learn(self._run, self._cast(made_up))
+        if any(batch_axis != 0 for batch_axis in (*batch_axes, *find_batch_axes(shapes)[len(batch_axes) :])):
+            self._layout = BatchLayout(batch_axes)
+            with contextlib.suppress(Exception):  # warm-up reports a model that fails
+                probe_batch = synthetic_inputs(self, inputs, probe_batch_size(inputs, outputs))
+                self._layout.probe_output_axes(self._run, self._cast(probe_batch))
         return changed
 
     @property
     def has_plain_io(self) -> bool:
-        """Whether its session takes and gives rows as they stand: not text, nor states with their layers first."""
+        """Whether all inputs and outputs are numeric and batch-first, so that rows can be bound directly."""
         _, _, inputs, outputs, _ = self._given
         return self._layout is None and not any(spec.text for spec in (*inputs, *outputs))
 
     def reopen(self, stream: int | None = None, *, graphs: bool = False, terms: Sequence[SumTerms] = ()) -> Any:
-        """Close the session on a GPU and open another, since there may be no room for two.
+        """Replace the GPU session. The old one is closed first, since two may not fit in memory.
 
         Args:
-            stream: Of CUDA, in which the new one computes. It takes and gives the manifest's datatypes and converts
-                them there, so that an image crosses in bytes. None: as it was at first.
-            graphs: Its runs can be captured as CUDA graphs. Those of `predict` are not.
-            terms: Of sums that it puts out as well; see `onnx_graph.with_sums`.
+            stream: The CUDA stream of the new session. The session then uses the manifest's datatypes and casts on the
+                GPU, so that images are transferred as bytes. None restores the original session.
+            graphs: Enable CUDA graph capture. Runs through `predict` are not captured.
+            terms: Weighted sums to add as outputs; see `add_sum_outputs`.
 
         Returns:
-            The session.
+            The new session.
 
         Raises:
-            EnsembleError: it cannot be opened so; there is none then.
+            EnsembleError: The session cannot be created, which leaves the model without one.
         """
         _, path, inputs, outputs, _ = self._given
         names = *self.input_names, *self.output_names
@@ -197,15 +213,15 @@ class OnnxModel:
         """See `Model.predict`. IO binding and OrtValues were measured and are slower than a plain run on a CPU."""
         if self._casts:
             inputs = self._cast(inputs)
-        answers = self._run(inputs) if self._layout is None else self._layout.run(self._run, inputs)
+        results = self._run(inputs) if self._layout is None else self._layout.run(self._run, inputs)
         if self._structured:
-            answers = [_as_array(answer) for answer in answers]
-        return [cast_output(answer, spec) for answer, spec in zip(answers, self._outputs, strict=True)]
+            results = [_as_array(result) for result in results]
+        return [cast_output(result, spec) for result, spec in zip(results, self._outputs, strict=True)]
 
     def _run(self, inputs: Sequence[Array]) -> Sequence[Any]:
         given = dict(zip(self.input_names, inputs, strict=True))
-        answers: Sequence[Any] = self._session.run(self.output_names, given, self._run_options)
-        return answers
+        results: Sequence[Any] = self._session.run(self.output_names, given, self._run_options)
+        return results
 
     def _cast(self, inputs: Sequence[Array]) -> list[Array]:
         return [
@@ -215,22 +231,22 @@ class OnnxModel:
 
 
 def run_options(graph: str) -> Any:
-    """Options of a run that is captured as a CUDA graph of this number, or of none: -1."""
+    """Return run options that select a CUDA graph ID; "-1" disables capture."""
     chosen = onnxruntime.RunOptions()
     chosen.add_run_config_entry("gpu_graph_id", graph)
     return chosen
 
 
 def session_options(device: Device, *, spins: bool = False) -> Any:
-    """How a session computes on a device."""
+    """Return the session options for a device."""
     chosen = onnxruntime.SessionOptions()
     chosen.intra_op_num_threads = thread_count(device)
     chosen.inter_op_num_threads = 1
     chosen.execution_mode = onnxruntime.ExecutionMode.ORT_SEQUENTIAL
-    # On cores all errors are raised as well, and some are expected: rows are tried until one is too long. On a GPU some
-    # are only logged, as that a library of CUDA's is missing.
+    # On CPU every error is also raised, and length probing causes some on purpose. On a GPU some errors, such as a
+    # missing CUDA library, are only logged.
     chosen.log_severity_level = 3 if device.kind is DeviceKind.GPU else 4
-    # Threads that wait must not burn the cores of the cells beside them, where there may be any.
+    # Spinning threads would take CPU time from other cells on the same cores.
     chosen.add_session_config_entry("session.intra_op.allow_spinning", "1" if spins else "0")
     return chosen
 
@@ -238,26 +254,26 @@ def session_options(device: Device, *, spins: bool = False) -> Any:
 def execution_providers(
     device: Device, stream: int | None = None, *, tf32: bool = True, graphs: bool = False
 ) -> list[Any]:
-    """What computes on a device, in the words of ONNX Runtime; on a GPU in a stream of its own, unless one is given.
+    """Return the execution providers for a device. A GPU session gets its own stream unless one is given.
 
-    With `tf32` a GPU may multiply numbers of FP32 in TF32; with `graphs` runs can be captured as CUDA graphs.
+    `tf32` allows TF32 matrix multiplication, and `graphs` enables CUDA graph capture.
 
     Raises:
-        DeviceUnavailableError: a GPU, and this ONNX Runtime has no CUDA.
+        DeviceUnavailableError: The device is a GPU and this ONNX Runtime build has no CUDA support.
     """
     if device.kind is not DeviceKind.GPU:
         return ["CPUExecutionProvider"]
     if "CUDAExecutionProvider" not in onnxruntime.get_available_providers():
         raise DeviceUnavailableError(f"{device.name}: this ONNX Runtime has no CUDA; install onnxruntime-gpu instead")
-    # CUDA and cuDNN may be there as packages alone, where the loader does not look by itself.
+    # CUDA and cuDNN may be installed as Python packages, outside the dynamic loader's search path.
     onnxruntime.preload_dlls()
-    # It warns with each session that CUDA is not there as a plugin, which it need not be.
+    # Suppress a harmless per-session warning that the CUDA plugin is missing.
     onnxruntime.set_default_logger_severity(3)
     cuda = {
         "device_id": 0,  # the process is bound to this one device
         "gpu_mem_limit": device.memory_bytes,
         "arena_extend_strategy": "kSameAsRequested",
-        # The exhaustive default searches anew for every new batch size; graphs have a few, which are captured at load.
+        # Exhaustive search repeats for every new batch size; CUDA graphs use only a few sizes, captured at load time.
         "cudnn_conv_algo_search": "EXHAUSTIVE" if graphs else "HEURISTIC",
         "use_tf32": int(tf32),
     }
@@ -277,46 +293,49 @@ def create_session(
     tf32: bool = True,
     graphs: bool = False,
 ) -> Any:
-    """A session that computes on a device; where CUDA does not start, ONNX Runtime would go on without it.
+    """Create a session on a device, without ONNX Runtime's silent fallback to CPU.
 
     Args:
-        model: Serialised, or its path.
-        device: Where.
-        chosen: Options of the session.
-        stream: The CUDA stream in which it computes.
-        tf32: Whether a GPU may multiply in TF32.
-        graphs: Whether its runs can be captured as CUDA graphs.
+        model: The serialized model, or its path.
+        device: The device to run on.
+        chosen: The session options.
+        stream: The CUDA stream to run in.
+        tf32: Allow TF32 matrix multiplication on a GPU.
+        graphs: Enable CUDA graph capture.
 
     Raises:
-        DeviceUnavailableError: a GPU, and this ONNX Runtime has no CUDA, or cannot start it.
-        Exception: whatever ONNX Runtime raises.
+        DeviceUnavailableError: The device is a GPU and ONNX Runtime has no CUDA support or cannot initialize it.
+        Exception: Any other error of ONNX Runtime.
     """
     if device.kind is not DeviceKind.GPU:
         return create_cpu_session(model, chosen, enable_fallback=0)
-    lacking = f"{device.name}: ONNX Runtime cannot start CUDA here; check that its CUDA and cuDNN fit"
+    message = f"{device.name}: ONNX Runtime cannot start CUDA here; check that its CUDA and cuDNN fit"
     try:
         found = execution_providers(device, stream, tf32=tf32, graphs=graphs)
         session = onnxruntime.InferenceSession(model, chosen, providers=found, enable_fallback=0)
-    except RuntimeError as error:  # of the provider; those of the model have other classes
+    except RuntimeError as error:  # provider errors; model errors have other classes
         if not is_out_of_memory(error):
-            raise DeviceUnavailableError(f"{lacking}: {summarize_error(error)}") from error
+            raise DeviceUnavailableError(f"{message}: {summarize_error(error)}") from error
         raise
     if "CUDAExecutionProvider" not in session.get_providers():
-        raise DeviceUnavailableError(lacking)
+        raise DeviceUnavailableError(message)
     return session
 
 
-def _load_session(path: Path, device: Device, changed: Any, how: _SessionSettings) -> Any:
-    chosen = session_options(device, spins=how.spins)
+def _load_session(path: Path, device: Device, changed: Any, settings: _SessionSettings) -> Any:
+    chosen = session_options(device, spins=settings.spins)
     try:
-        # Opened by descriptor, a model has no folder: only those side files are found that its digest covers.
+        # Opening by descriptor hides the folder, so only external data covered by the digest can be loaded.
         with path.open("rb") as file, attach_external_data(path, chosen):
-            if contents := list(how.weights.values()):
+            if contents := list(settings.weights.values()):
                 sizes = [content.nbytes for content in contents]
-                chosen.add_external_initializers_from_files_in_memory(list(how.weights), contents, sizes)
+                chosen.add_external_initializers_from_files_in_memory(list(settings.weights), contents, sizes)
             model = changed.SerializeToString() if changed is not None else f"/proc/self/fd/{file.fileno()}"
             return retry_with_extensions(
-                chosen, lambda: create_session(model, device, chosen, how.stream, tf32=how.tf32, graphs=how.graphs)
+                chosen,
+                lambda: create_session(
+                    model, device, chosen, settings.stream, tf32=settings.tf32, graphs=settings.graphs
+                ),
             )
     except (DeviceUnavailableError, ModelInvalidError):
         raise
@@ -333,56 +352,56 @@ def _session_tensors(session: Any) -> list[Any]:
 def _match_session_tensors(
     what: str, found: Sequence[Any], specs: Sequence[TensorSpec], chosen: Mapping[str, str], kind: str = ""
 ) -> list[Any]:
-    """The model's tensors in the manifest's order; only those whose type begins so."""
-    places = match_tensors(what, [tensor.name for tensor in found], specs, chosen)
-    return [found[place] for place in places if found[place].type.startswith(kind)]
+    """Return the session's tensors in the manifest's order, keeping those whose type starts with `kind`."""
+    batch_axes = match_tensors(what, [tensor.name for tensor in found], specs, chosen)
+    return [found[batch_axis] for batch_axis in batch_axes if found[batch_axis].type.startswith(kind)]
 
 
-def _reload_without_zipmaps(path: Path, device: Device, changed: Any, how: _SessionSettings) -> tuple[Any, Any]:
-    """The graph without dictionaries at its end, where that is how they come about, and a session of it."""
-    from ensemble_runtime.backends.onnx.graph import read_graph, remove_zipmaps  # here: most members do without
+def _reload_without_zipmaps(path: Path, device: Device, changed: Any, settings: _SessionSettings) -> tuple[Any, Any]:
+    """Remove ZipMap outputs, and return the rewritten graph and its session."""
+    from ensemble_runtime.backends.onnx.graph import read_graph, remove_zipmaps
 
     graph = changed if changed is not None else read_graph(path)
     remove_zipmaps(graph)
-    return graph, _load_session(path, device, graph, how)
+    return graph, _load_session(path, device, graph, settings)
 
 
-def _as_array(answer: Any) -> Array:
-    """Sequences and maps as a tensor: a row for each element, a column for each key in order."""
-    if isinstance(answer, dict):
-        answer = [answer]
-    if isinstance(answer, list) and answer and isinstance(answer[0], dict):
-        keys = sorted(answer[0])
-        return np.array([[row[key] for key in keys] for row in answer])
-    return np.stack(answer) if isinstance(answer, list) else answer
+def _as_array(result: Any) -> Array:
+    """Convert a sequence or map output to a tensor with one row per element and one column per sorted key."""
+    if isinstance(result, dict):
+        result = [result]
+    if isinstance(result, list) and result and isinstance(result[0], dict):
+        keys = sorted(result[0])
+        return np.array([[row[key] for key in keys] for row in result])
+    return np.stack(result) if isinstance(result, list) else result
 
 
 def _input_batch_axes(tensors: Sequence[Any], specs: Sequence[TensorSpec]) -> list[BatchAxis]:
-    """Where the batch is in each input: not on the first axis only where the manifest's row fits so."""
-    single = [spec.shape in ((), (1,)) for spec in specs]  # without a shape it may be a setting
-    shapes = [tensor.shape or (() if alone else None) for tensor, alone in zip(tensors, single, strict=True)]
+    """Return each input's batch axis. An axis other than 0 is used only if the remaining shape fits the manifest."""
+    single = [spec.shape in ((), (1,)) for spec in specs]  # a shapeless input may be a scalar
+    shapes = [tensor.shape or (() if is_single else None) for tensor, is_single in zip(tensors, single, strict=True)]
     return [
-        place if place is None or _matches_spec(_row_shape(tensor, place), spec) else 0
-        for tensor, place, spec in zip(tensors, find_batch_axes(shapes), specs, strict=True)
+        batch_axis if batch_axis is None or _matches_spec(_row_shape(tensor, batch_axis), spec) else 0
+        for tensor, batch_axis, spec in zip(tensors, find_batch_axes(shapes), specs, strict=True)
     ]
 
 
-def _row_shape(tensor: Any, place: BatchAxis) -> list[int]:
-    return [dim if isinstance(dim, int) else -1 for dim in batch_first_shape(tensor.shape, place)[1:]]
+def _row_shape(tensor: Any, batch_axis: BatchAxis) -> list[int]:
+    return [dim if isinstance(dim, int) else -1 for dim in batch_first_shape(tensor.shape, batch_axis)[1:]]
 
 
 def _matches_spec(dims: Sequence[int], spec: TensorSpec) -> bool:
     return len(dims) == len(spec.shape) and all(x in (-1, dim) for x, dim in zip(dims, spec.shape, strict=True))
 
 
-def _reshape_target(tensor: Any, place: BatchAxis, spec: TensorSpec) -> list[int] | None:
-    """The shape that rows of an input are given, where the manifest's has more or fewer axes of length 1.
+def _reshape_target(tensor: Any, batch_axis: BatchAxis, spec: TensorSpec) -> list[int] | None:
+    """Return the row shape to reshape an input to if it differs from the manifest's by axes of length 1, else None.
 
-    Outputs are checked when they are real, at warm-up.
+    Output shapes are checked during warm-up.
     """
-    if not tensor.shape:  # a setting, or the file does not say
+    if not tensor.shape:  # a scalar, or an unknown shape
         return None
-    dims = _row_shape(tensor, place)
+    dims = _row_shape(tensor, batch_axis)
     if _matches_spec(dims, spec):
         return None
     if len(dims) != len(spec.shape) and spec.fixed and is_same_shape_squeezed(spec.shape, dims):
@@ -394,21 +413,21 @@ def _reshape_target(tensor: Any, place: BatchAxis, spec: TensorSpec) -> list[int
 
 
 def _check_precision(precision: Precision, tensors: Sequence[Any]) -> None:
-    """ONNX Runtime computes in the types that are written into the graph; it does not convert."""
+    """Check the member's precision against the graph's types, which ONNX Runtime does not convert."""
     types = {tensor.type for tensor in tensors}
-    written = Precision.FP32
+    graph_precision = Precision.FP32
     if "tensor(bfloat16)" in types:
-        written = Precision.BF16
+        graph_precision = Precision.BF16
     elif "tensor(float16)" in types:
-        written = Precision.FP16
-    if precision is Precision.BF16 or written is Precision.BF16:
+        graph_precision = Precision.FP16
+    if precision is Precision.BF16 or graph_precision is Precision.BF16:
         raise ModelInvalidError(
             "no ONNX member computes in BF16; set `precision` to FP32 or FP16, or use a torch format"
         )
-    if precision is not written and not (precision.full and written.full):
+    if precision is not graph_precision and not (precision.full and graph_precision.full):
         raise ModelInvalidError(
-            f"precision {precision.value} is asked for, but the graph takes and gives {written.value}; "
-            f"set `precision: {written.value}`, or convert the file (onnxconverter_common.float16 makes FP16)"
+            f"precision {precision.value} is asked for, but the graph takes and gives {graph_precision.value}; "
+            f"set `precision: {graph_precision.value}`, or convert the file (onnxconverter_common.float16 makes FP16)"
         )
 
 
@@ -434,31 +453,21 @@ def _input_type(tensor: Any, spec: TensorSpec) -> np.dtype[Any]:
     return np.dtype(name)
 
 
-# ONNX models that were exported for one number of rows: served with any, as fast as their graph allows.
-
-
-logger = logging.getLogger(__name__)
-
-_LoadArguments = tuple[Member, Path, tuple[TensorSpec, ...], tuple[TensorSpec, ...], Device]
-"""What the model was loaded from."""
-
-_PROBE_LENGTH = 8
-_TOLERANCE = 1e-3
-
-
 def with_dynamic_batch(model: OnnxModel, given: _LoadArguments) -> Model:
-    """The model with a variable first axis, if it answers then as it did; otherwise in batches of its own size."""
+    """Make the batch axis dynamic if that preserves the outputs; otherwise run batches of the exported size."""
+    from ensemble_runtime.backends.onnx.graph import make_batch_dynamic, read_graph
+
     assert model.fixed_batch is not None
     size = model.fixed_batch
-    steady = FixedBatchModel(model, size)
+    static = FixedBatchModel(model, size)
     member = given[0].name
     try:
         graph = read_graph(given[1])
         make_batch_dynamic(graph, size)
-        freed = OnnxModel(*given, any_batch=True, changed=graph)
-        if _outputs_match(steady, freed, given[2], size):
-            return freed
-    except Exception as error:  # its operators or their constants hold on to the size
+        dynamic = OnnxModel(*given, any_batch=True, changed=graph)
+        if _outputs_match(static, dynamic, given[2], size):
+            return dynamic
+    except Exception as error:  # operators or constants depend on the batch size
         if is_out_of_memory(error):
             raise
     logger.warning(
@@ -466,14 +475,14 @@ def with_dynamic_batch(model: OnnxModel, given: _LoadArguments) -> Model:
         member,
         size,
     )
-    return steady
+    return static
 
 
-def _outputs_match(steady: Model, freed: Model, inputs: Sequence[TensorSpec], size: int) -> bool:
-    """Whether both answer alike for fewer and for more rows than the model was exported for."""
+def _outputs_match(static: Model, dynamic: Model, inputs: Sequence[TensorSpec], size: int) -> bool:
+    """Return whether both models agree on batches smaller and larger than the exported size."""
     random = np.random.default_rng(0)
     for rows in (1, size + 1, 2 * size + 1):
         batch = [random_rows(spec, rows, _PROBE_LENGTH, random) for spec in inputs]
-        if relative_difference(steady.predict(batch), freed.predict(batch)) > _TOLERANCE:
+        if relative_difference(static.predict(batch), dynamic.predict(batch)) > _TOLERANCE:
             return False
     return True

@@ -1,7 +1,7 @@
-"""Opens graphs with weights in FP16 on cores, where ONNX Runtime may crash instead of refusing them.
+"""Creates ONNX Runtime sessions safely: with custom operators, and without crashing on FP16 weights.
 
-Its last optimisation folds the conversions of such weights. That is worth a multiple of the speed, and in some releases
-it ends the process, with vision transformers for one. So a process of its own tries whether that is survived.
+ONNX Runtime's highest optimization level folds the casts of FP16 weights on CPU. That is several times faster, but
+some releases segfault on it, e.g. for vision transformers. Such models are therefore opened in a child process first.
 """
 
 from __future__ import annotations
@@ -12,7 +12,8 @@ import mmap
 import os
 import resource
 import signal
-from collections.abc import Callable, Iterator
+import sys
+from collections.abc import Callable
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, TypeVar
@@ -22,28 +23,37 @@ import onnxruntime
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_parent
 
-# Operators that ONNX Runtime takes from onnxruntime-extensions: tokenizers, above all.
-
+logger = logging.getLogger(__name__)
 
 _EXTENSIONS_DOMAIN = "ai.onnx.contrib"
 
 T = TypeVar("T")
 
+_FULL_OPTIMIZATION = onnxruntime.GraphOptimizationLevel.ORT_ENABLE_ALL
+_REDUCED_OPTIMIZATION = getattr(
+    onnxruntime.GraphOptimizationLevel, "ORT_ENABLE_LAYOUT", onnxruntime.GraphOptimizationLevel.ORT_ENABLE_EXTENDED
+)
+_TRIAL_TIMEOUT_SECONDS = 300
+"""The child deadlocks if it needs a lock that another thread held at the fork."""
+
+_FP16_MARKER = b"\x10\x0a"
+"""The serialized `data_type: FLOAT16` of a tensor. A file without these bytes has no FP16 weights."""
+
 
 def retry_with_extensions(options: Any, load: Callable[[], T]) -> T:
-    """What `load` returns; where the graph has such operators, it is called once more with them.
+    """Call `load`, and retry with onnxruntime-extensions registered if the graph needs its operators.
 
     Args:
-        options: Of the session that it opens.
-        load: Opens it.
+        options: The session options that `load` uses.
+        load: Creates the session.
 
     Raises:
         ModelInvalidError: The package is not installed.
-        Exception: Whatever `load` raises besides.
+        Exception: Any other error of `load`.
     """
     try:
         return load()
-    except Exception as error:  # ONNX Runtime's own have no common base
+    except Exception as error:  # ONNX Runtime's exceptions have no common base class
         if _EXTENSIONS_DOMAIN not in str(error):
             raise
         options.register_custom_ops_library(_extensions_library())
@@ -51,7 +61,7 @@ def retry_with_extensions(options: Any, load: Callable[[], T]) -> T:
 
 
 def _extensions_library() -> str:
-    """The package's library; to import the package would take seconds."""
+    """Return the path of the package's shared library without importing the package, which takes seconds."""
     found = find_spec("onnxruntime_extensions")
     if found is None or found.origin is None:
         raise ModelInvalidError(
@@ -60,44 +70,32 @@ def _extensions_library() -> str:
     return str(next(Path(found.origin).parent.glob("_extensions_pydll*.so")))
 
 
-logger = logging.getLogger(__name__)
-
-_FULL_OPTIMIZATION = onnxruntime.GraphOptimizationLevel.ORT_ENABLE_ALL
-_REDUCED_OPTIMIZATION = getattr(
-    onnxruntime.GraphOptimizationLevel, "ORT_ENABLE_LAYOUT", onnxruntime.GraphOptimizationLevel.ORT_ENABLE_EXTENDED
-)
-_TRIAL_TIMEOUT_SECONDS = 300
-"""Seconds; a lock that another thread held at the fork never opens."""
-_GRAPH, _INITIALIZER, _DATA_TYPE, _FLOAT16 = 7, 5, 2, 10
-"""Fields of ONNX's messages, and a value of the last."""
-
-
-def create_cpu_session(model: bytes | str, options: Any, **how: Any) -> Any:
-    """A session of ONNX Runtime on cores, with all optimisations that it survives.
+def create_cpu_session(model: bytes | str, options: Any, **kwargs: Any) -> Any:
+    """Create a CPU session at the highest optimization level that does not crash.
 
     Args:
-        model: Serialised, or its path.
-        options: Of the session.
-        how: Other arguments of `InferenceSession`.
+        model: The serialized model, or its path.
+        options: The session options.
+        kwargs: Other arguments of `InferenceSession`.
 
     Raises:
-        ModelInvalidError: It survives none of them.
-        Exception: Whatever ONNX Runtime raises.
+        ModelInvalidError: ONNX Runtime crashes at both levels.
+        Exception: Any error of ONNX Runtime.
     """
 
-    def opened() -> Any:
-        return onnxruntime.InferenceSession(model, options, providers=["CPUExecutionProvider"], **how)
+    def create() -> Any:
+        return onnxruntime.InferenceSession(model, options, providers=["CPUExecutionProvider"], **kwargs)
 
-    if options.graph_optimization_level == _FULL_OPTIMIZATION and has_fp16_weights(model):
-        _choose_optimization_level(options, opened)
-    return opened()
+    if options.graph_optimization_level == _FULL_OPTIMIZATION and _may_have_fp16_weights(model):
+        _choose_optimization_level(options, lambda: has_fp16_weights(model) and create())
+    return create()
 
 
-def _choose_optimization_level(options: Any, opened: Callable[[], object]) -> None:
-    first = code = run_in_child(opened)
+def _choose_optimization_level(options: Any, attempt: Callable[[], object]) -> None:
+    first = code = run_in_child(attempt)
     if first != 0:
         options.graph_optimization_level = _REDUCED_OPTIMIZATION
-        code = run_in_child(opened)
+        code = run_in_child(attempt)
     if code < 0:
         version = onnxruntime.__version__
         raise ModelInvalidError(
@@ -110,19 +108,19 @@ def _choose_optimization_level(options: Any, opened: Callable[[], object]) -> No
 
 
 def run_in_child(attempt: Callable[[], object]) -> int:
-    """The exit code of a process that makes an attempt: 0 where it succeeds, negative where a signal ended it."""
+    """Run a function in a forked child and return its exit code: 0 on success, negative if killed by a signal."""
     parent = os.getpid()
     pid = os.fork()
     if pid == 0:
         code = 1
         try:
             die_with_parent(parent)
-            faulthandler.disable()  # a crash is an answer here
+            faulthandler.disable()  # a crash is an expected result
             resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
             signal.alarm(_TRIAL_TIMEOUT_SECONDS)
-            silence = os.open(os.devnull, os.O_WRONLY)
-            os.dup2(silence, 1)
-            os.dup2(silence, 2)
+            devnull = os.open(os.devnull, os.O_WRONLY)
+            os.dup2(devnull, 1)
+            os.dup2(devnull, 2)
             attempt()
             code = 0
         finally:
@@ -131,51 +129,27 @@ def run_in_child(attempt: Callable[[], object]) -> int:
 
 
 def has_fp16_weights(model: bytes | str) -> bool:
-    """Whether a graph has weights in FP16; `onnx` would take long to import, and reads all of them."""
+    """Return whether a serialized model, or the model at a path, has FP16 initializers."""
+    import onnx
+
     try:
-        if isinstance(model, bytes):
-            return _has_halves(model)
-        with Path(model).open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
-            return _has_halves(content)
-    except (IndexError, ValueError, OSError):  # no model at all: opening it tells
+        parsed = onnx.load_from_string(model if isinstance(model, bytes) else Path(model).read_bytes())
+    except Exception:  # not a valid model; creating the session reports that
         return False
+    return any(tensor.data_type == onnx.TensorProto.FLOAT16 for tensor in parsed.graph.initializer)
 
 
-def _has_halves(content: Any) -> bool:
-    return any(
-        content[start] == _FLOAT16
-        for graph in _fields(content, 0, len(content), _GRAPH)
-        for tensor in _fields(content, *graph, _INITIALIZER)
-        for start, _ in _fields(content, *tensor, _DATA_TYPE)
-    )
+def _may_have_fp16_weights(model: bytes | str) -> bool:
+    """Like `has_fp16_weights`, but allow false positives instead of importing `onnx`, which every worker would pay for.
 
-
-def _fields(content: Any, at: int, end: int, wanted: int) -> Iterator[tuple[int, int]]:
-    """Where the values of a field begin and end in a message of protobuf."""
-    while at < end:
-        tag, start = _number(content, at)
-        match tag & 7:
-            case 0:
-                _, at = _number(content, start)
-            case 1:
-                at = start + 8
-            case 2:
-                size, start = _number(content, start)
-                at = start + size
-            case 5:
-                at = start + 4
-            case _:
-                raise ValueError("no message")
-        if tag >> 3 == wanted:
-            yield start, at
-
-
-def _number(content: Any, at: int) -> tuple[int, int]:
-    """A number of variable length, and where it ends."""
-    value = 0
-    for place in range(10):
-        byte = content[at + place]
-        value |= (byte & 0x7F) << 7 * place
-        if byte < 0x80:
-            return value, at + place + 1
-    raise ValueError("no number")
+    The child process makes the exact check in that case.
+    """
+    if isinstance(model, bytes):
+        has_marker = _FP16_MARKER in model
+    else:
+        try:
+            with Path(model).open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
+                has_marker = content.find(_FP16_MARKER) >= 0
+        except (ValueError, OSError):  # empty or unreadable; creating the session reports that
+            return False
+    return has_marker and ("onnx" not in sys.modules or has_fp16_weights(model))

@@ -1,0 +1,135 @@
+"""Facts about model formats that the operator can read without importing a backend or its libraries."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import cache
+from importlib.metadata import entry_points
+from typing import Annotated, Literal
+
+from pydantic import AfterValidator, StringConstraints
+
+from ensemble_runtime.config.base import ModelFormat
+
+BACKENDS_GROUP = "ensembles.backends"
+"""Entry-point group of `ModelBackend` classes; an entry's name is the value of `model.format`."""
+FORMATS_GROUP = "ensembles.formats"
+"""Entry-point group in which a plug-in may register a `FormatInfo` under its backend's name."""
+
+
+def canonical_format(name: str) -> str:
+    """Return the `ModelFormat` member for a built-in name in any case, and any other name unchanged."""
+    try:
+        return ModelFormat(name)
+    except ValueError:
+        return name
+
+
+FormatName = Annotated[
+    str, StringConstraints(pattern=r"^[A-Za-z][A-Za-z0-9]*$", max_length=63), AfterValidator(canonical_format)
+]
+"""A `ModelFormat` member, or the name of a plug-in's backend."""
+
+
+@dataclass(frozen=True, slots=True)
+class FormatInfo:
+    """Requirements and capabilities of a model format. The defaults suit a simple plug-in."""
+
+    suffixes: tuple[str, ...] = ()
+    """Lower-case file suffixes that `ensemblectl init` searches a folder for."""
+    extra: str | None = None
+    """The extra of ensemblectl that installs the format's libraries."""
+    image: Literal["onnx", "full"] = "onnx"
+    """The smallest runtime image that serves the format on CPU."""
+    preload: tuple[str, ...] = ()
+    """Modules that the fork server imports, so that workers share them."""
+    is_tokenizer: bool = False
+    """The file is a tokenizer: it is valid as `prepare`, but not as `model`."""
+    can_preprocess: bool = False
+    """The format is valid as a member's `prepare`. The CRD allows this for built-in formats only."""
+    supports_partitioning: bool = False
+    """A model can be split over two devices."""
+    may_contain_pickle: bool = False
+    """Files may hold pickled objects, which the backend must load only if `model.allowPickle` is set."""
+    has_external_data: bool = False
+    """Weights may be stored in ONNX external data files, which are fetched and hashed with the model."""
+    reshapes_inputs: bool = False
+    """The backend adds and drops axes of length 1 to fit the shapes in the file."""
+    has_fixed_precision: bool = False
+    """The file determines the precision; the backend does not convert it."""
+    has_traced_shapes: bool = False
+    """Shapes in the signature are those of the tracing example, so other sizes may work too."""
+    has_global_tf32: bool = False
+    """The library's TF32 switch applies to the whole process."""
+    checks_gpu_indices: bool = False
+    """An out-of-range index on a GPU does not destroy the CUDA context."""
+
+
+_TORCH = FormatInfo(
+    extra="torch",
+    image="full",
+    preload=(
+        "ensemble_runtime.backends.torch.model",
+        "ensemble_runtime.engines.torchscript",
+        "ensemble_runtime.engines.torch_onnx",
+        # torch imports these on its first export to ONNX.
+        "onnx",
+        "torch.onnx._internal.torchscript_exporter.utils",
+        "torch.onnx._internal.torchscript_exporter.symbolic_opset17",
+    ),
+    has_global_tf32=True,
+)
+_BUILT_IN: dict[str, FormatInfo] = {
+    ModelFormat.ONNX: FormatInfo(
+        suffixes=(".onnx",),
+        extra="runtime",
+        preload=("ensemble_runtime.backends.onnx.model",),
+        can_preprocess=True,
+        supports_partitioning=True,
+        has_external_data=True,
+        reshapes_inputs=True,
+        has_fixed_precision=True,
+        checks_gpu_indices=True,
+    ),
+    ModelFormat.TORCH_EXPORT: replace(
+        _TORCH,
+        suffixes=(".pt2",),
+        # torch.export.load imports the last module on its first call.
+        preload=(*_TORCH.preload, "ensemble_runtime.backends.torch.export", "torch.export._trace"),
+        may_contain_pickle=True,
+    ),
+    ModelFormat.TORCH_SCRIPT: replace(
+        _TORCH, suffixes=(".pt", ".pth", ".ts", ".jit", ".torchscript"), has_traced_shapes=True
+    ),
+    ModelFormat.TOKENIZER: FormatInfo(
+        extra="tokenizers", preload=("ensemble_runtime.backends.tokenizer",), is_tokenizer=True, can_preprocess=True
+    ),
+}
+
+
+def format_info(name: str) -> FormatInfo:
+    """Return the description of a format.
+
+    A plug-in that registers no `FormatInfo`, or is not installed here, gets the defaults and its name as the suffix.
+    """
+    return _BUILT_IN.get(name) or _plugin_info(name)
+
+
+@cache
+def _plugin_info(name: str) -> FormatInfo:
+    for entry in entry_points(group=FORMATS_GROUP, name=name):
+        info: FormatInfo = entry.load()
+        return info
+    return FormatInfo(suffixes=(f".{name.lower()}",))
+
+
+@cache
+def installed_formats() -> tuple[str, ...]:
+    """Return the names of the built-in formats, then those of installed plug-ins. No backend is imported."""
+    return tuple(dict.fromkeys([*ModelFormat, *sorted(entry_points(group=BACKENDS_GROUP).names)]))
+
+
+def model_suffixes() -> tuple[str, ...]:
+    """Return the file suffixes of all installed formats."""
+    names = dict.fromkeys([*_BUILT_IN, *installed_formats()])
+    return tuple(dict.fromkeys(suffix for name in names for suffix in format_info(name).suffixes))
