@@ -1,4 +1,4 @@
-"""Small classifiers of text as repositories of Hugging Face hold them: a model, its tokenizer, its classes."""
+"""Small text classifiers in the layout of a Hugging Face repository: model, tokenizer and class names."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ SPECIAL = ("[PAD]", "[UNK]", "[CLS]", "[SEP]")
 
 
 def write_tokenizer(path: Path, words: Sequence[str]) -> Tokenizer:
-    """One that knows some words, and begins and ends a text as BERT's does."""
+    """Write a small word-level tokenizer with BERT's special tokens."""
     tokenizer = Tokenizer(models.WordLevel({word: i for i, word in enumerate((*SPECIAL, *words))}, unk_token="[UNK]"))
     tokenizer.normalizer = normalizers.Lowercase()
     tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
     tokenizer.post_processor = processors.TemplateProcessing(
         single="[CLS] $A [SEP]", pair="[CLS] $A [SEP] $B:1 [SEP]:1", special_tokens=[("[CLS]", 2), ("[SEP]", 3)]
     )
-    tokenizer.enable_padding(length=9)  # as some repositories have it: to be left out
+    tokenizer.enable_padding(length=9)  # some repositories set this; the runtime must ignore it
     tokenizer.enable_truncation(4)
     tokenizer.save(str(path))
     return tokenizer
@@ -56,7 +56,7 @@ def write_repository(
         helper.make_node("Shape", ["input_ids"], ["length"], start=1, end=2),
         helper.make_node("Squeeze", ["length"], ["end"]),
         helper.make_node("Range", ["zero", "end", "one"], ["places"]),
-        helper.make_node("Gather", ["positions", "places"], ["position"]),  # fails for more than there are
+        helper.make_node("Gather", ["positions", "places"], ["position"]),  # fails beyond the last position
         helper.make_node("Add", ["words", "position"], ["embedded"]),
         helper.make_node("Cast", ["attention_mask"], ["mask"], to=TensorProto.FLOAT),
         helper.make_node("Unsqueeze", ["mask", "last"], ["shares"]),

@@ -1,4 +1,4 @@
-"""Models as their publishers have them, from Hugging Face to an answer; `make test-hub` runs these."""
+"""End-to-end tests with published Hugging Face models; `make test-hub` runs them."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def manifest_of(folder: Path, repositories: Sequence[str], *how: str) -> Path:
 
 @contextmanager
 def served(manifest: Path) -> Iterator[str]:
-    """Serve a manifest; gives the address for requests."""
+    """Serve a manifest and yield its inference URL."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
@@ -55,7 +55,7 @@ def served(manifest: Path) -> Iterator[str]:
 
 
 def answered(url: str, name: str, datatype: str, shape: Sequence[int], data: list[Any]) -> Any:
-    """What the ensemble answers."""
+    """Return the ensemble's output."""
     document = {"inputs": [{"name": name, "datatype": datatype, "shape": shape, "data": data}]}
     with urllib.request.urlopen(url, json.dumps(document).encode(), PATIENCE) as answer:
         (output,) = json.load(answer)["outputs"]
@@ -63,13 +63,13 @@ def answered(url: str, name: str, datatype: str, shape: Sequence[int], data: lis
 
 
 def of_texts(folder: Path, name: str) -> tuple[Any, Any]:
-    """What the ensemble of one model answers to the texts, and their tokens."""
+    """Return the output of a single-model ensemble for the texts, and their tokens."""
     with served(manifest_of(folder, [name], "--text")) as url:
         found = answered(url, "text", "BYTES", [len(TEXTS), 1], TEXTS)
     return found, transformers.AutoTokenizer.from_pretrained(name)(TEXTS, padding=True, return_tensors="pt")
 
 
-def test_a_classifier_of_texts_answers_as_transformers_does(tmp_path: Path) -> None:
+def test_text_classifier_matches_transformers(tmp_path: Path) -> None:
     name = "distilbert/distilbert-base-uncased-finetuned-sst-2-english"
     found, tokens = of_texts(tmp_path, name)
     model = transformers.AutoModelForSequenceClassification.from_pretrained(name).eval()
@@ -77,7 +77,7 @@ def test_a_classifier_of_texts_answers_as_transformers_does(tmp_path: Path) -> N
         np.testing.assert_allclose(found, torch.softmax(model(**tokens).logits, -1), atol=1e-4)
 
 
-def test_an_embedding_is_the_mean_of_its_tokens(tmp_path: Path) -> None:
+def test_embedding_is_mean_of_token_embeddings(tmp_path: Path) -> None:
     name = "sentence-transformers/all-MiniLM-L6-v2"
     found, tokens = of_texts(tmp_path, name)
     model = transformers.AutoModel.from_pretrained(name).eval()
@@ -87,7 +87,7 @@ def test_an_embedding_is_the_mean_of_its_tokens(tmp_path: Path) -> None:
     np.testing.assert_allclose(found, torch.nn.functional.normalize(mean), atol=1e-4)
 
 
-def test_a_reranker_scores_pairs_of_texts(tmp_path: Path) -> None:
+def test_reranker_scores_text_pairs(tmp_path: Path) -> None:
     name, questions = "cross-encoder/ms-marco-MiniLM-L6-v2", ["Is the film any good?"] * len(TEXTS)
     pairs = [text for pair in zip(questions, TEXTS, strict=True) for text in pair]
     with served(manifest_of(tmp_path, [name], "--text")) as url:
@@ -98,8 +98,8 @@ def test_a_reranker_scores_pairs_of_texts(tmp_path: Path) -> None:
         np.testing.assert_allclose(found, model(**tokens).logits, atol=1e-3)
 
 
-def test_a_resnet_and_a_vision_transformer_are_one_ensemble(tmp_path: Path) -> None:
-    """Each gets pixels as it was trained with; the image needs no scaling for the one, and a cut for the other."""
+def test_resnet_and_vit_form_one_ensemble(tmp_path: Path) -> None:
+    """Each member gets its own preprocessing; the image needs no resize for one and only a crop for the other."""
     names = "google/vit-base-patch16-224", "microsoft/resnet-50"
     image = np.random.default_rng(0).integers(0, 256, (1, 224, 224, 3))
     with served(manifest_of(tmp_path, names, "--image", "224")) as url:
@@ -119,7 +119,7 @@ def test_a_resnet_and_a_vision_transformer_are_one_ensemble(tmp_path: Path) -> N
     np.testing.assert_allclose(found[0], np.mean(each, axis=0), atol=1e-4)
 
 
-def test_a_classifier_of_timm_answers_as_timm_does(tmp_path: Path) -> None:
+def test_timm_classifier_matches_timm(tmp_path: Path) -> None:
     import timm
     from PIL import Image
 
@@ -133,4 +133,4 @@ def test_a_classifier_of_timm_answers_as_timm_does(tmp_path: Path) -> None:
     with torch.no_grad():
         expected = torch.softmax(model(pixels[None]), -1).numpy()
     assert found.argmax() == expected.argmax()
-    np.testing.assert_allclose(found, expected, atol=1e-2)  # Pillow rounds what it has scaled
+    np.testing.assert_allclose(found, expected, atol=1e-2)  # Pillow rounds resized pixels

@@ -1,4 +1,4 @@
-"""Small real model files, made once a session."""
+"""Fixtures that write and load small real models."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ CORE = min(os.sched_getaffinity(0))
 
 @pytest.fixture(scope="session")
 def core() -> Device:
-    """A device of one core."""
+    """A one-core CPU device."""
     return Device(name="cpu0", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=2**30, cores=(CORE,))
 
 
 @pytest.fixture
 def loaded(core: Device) -> Callable[..., Model]:
-    """Loads a file as a member."""
+    """Return a function that loads a file as a member."""
 
     def run(
         path: Path,
@@ -53,7 +53,7 @@ def loaded(core: Device) -> Callable[..., Model]:
 
 @pytest.fixture(scope="session")
 def spec() -> Callable[..., TensorSpec]:
-    """A tensor of the manifest."""
+    """Return a factory of tensor specs."""
 
     def make(name: str, *shape: int, datatype: Datatype = Datatype.FP32, **limits: int) -> TensorSpec:
         return TensorSpec(name=name, datatype=datatype, shape=shape, **limits)
@@ -63,7 +63,7 @@ def spec() -> Callable[..., TensorSpec]:
 
 @pytest.fixture(scope="session")
 def onnx_mlp(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., Path]:
-    """Writes y = softmax(x w + b), s = sum of y; sizes, types and names as asked for."""
+    """Return a function that writes y = softmax(x w + b), s = sum of y, with the given sizes, types and names."""
     import onnx
     from onnx import TensorProto, helper, numpy_helper
 

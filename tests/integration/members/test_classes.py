@@ -1,4 +1,4 @@
-"""Folds that saw their classes in another order are served in the ensemble's, whatever their format."""
+"""Members with a different class order are served in the ensemble's order, in every format."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ X = np.random.default_rng(0).normal(size=(5, 4)).astype(np.float32)
 
 @pytest.fixture(params=[ModelFormat.ONNX, ModelFormat.TORCH_SCRIPT])
 def fold(request, onnx_mlp, tmp_path):
-    """A file of a model with two classes, and its format."""
+    """Return a two-class model file and its format."""
     if request.param is ModelFormat.ONNX:
         return onnx_mlp(classes=2), request.param
     net = torch.nn.Sequential(torch.nn.Linear(4, 2), torch.nn.Softmax(-1)).eval()
@@ -25,7 +25,7 @@ def fold(request, onnx_mlp, tmp_path):
     return tmp_path / "fold.pt", request.param
 
 
-def test_a_fold_with_a_class_less_in_its_own_order_is_one_of_the_ensemble(loaded, spec, fold):
+def test_member_with_missing_class_is_reordered(loaded, spec, fold):
     path, kind = fold
     own = loaded(path, [spec("x", 4)], [spec("y", 2)], kind).predict([X])[0]
     outputs = [spec("y", 3, classes=("bird", "cat", "dog"))]
@@ -34,7 +34,7 @@ def test_a_fold_with_a_class_less_in_its_own_order_is_one_of_the_ensemble(loaded
     np.testing.assert_allclose(model.predict([X])[0], np.stack([0 * own[:, 0], own[:, 1], own[:, 0]], 1), rtol=1e-5)
 
 
-def test_a_fold_that_does_not_say_which_class_it_lacks_is_told_how(loaded, spec, fold):
+def test_undeclared_missing_class_is_rejected_with_hint(loaded, spec, fold):
     outputs = [spec("y", 3, classes=("bird", "cat", "dog"))]
     model = loaded(fold[0], [spec("x", 4)], outputs, fold[1])
     with pytest.raises(ModelInvalidError, match=r"has shape \[1, 2\], expected \[1, 3\].*the member's `classes`"):

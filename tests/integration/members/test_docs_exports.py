@@ -1,4 +1,4 @@
-"""The table of docs/formats.md says how a model file is made; each of its expressions makes one."""
+"""Each export expression in docs/formats.md produces a valid model file."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ MADE = [
 
 
 @pytest.mark.parametrize(("kind", "suffix", "code"), MADE, ids=lambda part: str(part)[:40])
-def test_an_expression_makes_a_model_file(kind: str, suffix: str, code: str, tmp_path: Path) -> None:
+def test_documented_expression_exports_model(kind: str, suffix: str, code: str, tmp_path: Path) -> None:
     path = str(tmp_path / f"model{suffix}")
     known = {"torch": torch, "Dim": Dim, "model": torch.nn.Linear(4, 3), "example": (torch.zeros(2, 4),), "path": path}
     eval(code, known)
@@ -34,9 +34,10 @@ def test_an_expression_makes_a_model_file(kind: str, suffix: str, code: str, tmp
     assert signature.format is ModelFormat(kind)
 
 
-def test_every_format_is_in_the_table() -> None:
+def test_every_format_is_documented() -> None:
     assert (
         {kind for kind, *_ in ROWS}
-        == {kind.value for kind in ModelFormat if kind is not ModelFormat.TOKENIZER}  # no model; docs/text.md has it
+        # not a model format; see docs/text.md
+        == {kind.value for kind in ModelFormat if kind is not ModelFormat.TOKENIZER}
         == {kind for kind, *_ in MADE} | NOT_RUN.keys()
     )

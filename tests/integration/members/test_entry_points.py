@@ -1,4 +1,4 @@
-"""`python -m ensemble_runtime devices | fetch | profile`, as the planner calls them."""
+"""The subcommands of `python -m ensemble_runtime`, as ensemblectl and the operator call them."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def lines(finished):
 
 @pytest.fixture
 def request_for(core, onnx_mlp, tmp_path):
-    """A profile request; models by member name."""
+    """Write a profile request for models given by member name."""
 
     def make(batch_sizes=(1, 4), device=core, classes=3, features=4, **models):
         members = [
@@ -62,12 +62,12 @@ def request_for(core, onnx_mlp, tmp_path):
 
 
 WIDE = 2**22
-"""Elements of a row of the wide model: 16 MiB."""
+"""Elements per row of the wide model: 16 MiB."""
 
 
 @pytest.fixture
 def wide(tmp_path):
-    """A model that adds a weight to each of very many elements, so that memory is what it needs."""
+    """A model with one weight per element of a very wide row, so that its memory use is measurable."""
     weights = np.ones((1, WIDE), np.float32)
     graph = helper.make_graph(
         [helper.make_node("Add", ["x", "w"], ["y"])],
@@ -81,12 +81,12 @@ def wide(tmp_path):
     return path
 
 
-def test_devices_are_those_that_discovery_finds():
+def test_devices_prints_discovered_devices():
     (found,) = lines(run("devices", "--cores-per-device", "1"))
     assert [Device(**device).cores for device in found] == [device.cores for device in discover(1)]
 
 
-def test_fetch_tells_path_digest_and_size(request_for, onnx_mlp, tmp_path):
+def test_fetch_prints_path_digest_and_size(request_for, onnx_mlp, tmp_path):
     path = onnx_mlp()
     request = request_for(m=path)
     (record,) = lines(run("fetch", "/dev/stdin", document={"members": request["members"]}))
@@ -95,7 +95,7 @@ def test_fetch_tells_path_digest_and_size(request_for, onnx_mlp, tmp_path):
     assert lines(run("fetch", "/dev/stdin", document=request)) == [record]
 
 
-def test_profile_tells_progress_and_results(request_for, onnx_mlp):
+def test_profile_prints_progress_and_results(request_for, onnx_mlp):
     records = lines(run("profile", "/dev/stdin", document=request_for((4, 1), a=onnx_mlp(), b=onnx_mlp())))
     progress = [record for record in records if "done" in record]
     results = [record for record in records if "digest" in record]
@@ -104,14 +104,14 @@ def test_profile_tells_progress_and_results(request_for, onnx_mlp):
         *(("b", 1, 2), ("b", 4, 3), ("b", 0, 4)),
     ]
     assert all(p["deviceType"] == "cpu-1" and p["total"] == 4 for p in progress)
-    # Of each member first what was seen at once, then what it came to after several looks.
+    # Each member has a preliminary result first, then the result of several samples.
     assert [result["batchSize"] for result in results] == [1, 4, 1, 4] * 2
     assert all(result["precision"] == "FP32" and len(result["digest"]) == 64 for result in results)
     assert all(0 < result["seconds"] < 1 for result in results)
     assert all(0 < result["memoryBytes"] < 64 * MIB < result["baselineBytes"] + 64 * MIB for result in results)
 
 
-def test_profile_of_a_slot_leaves_its_records_for_kubernetes(request_for, onnx_mlp, tmp_path):
+def test_profile_writes_records_to_termination_message(request_for, onnx_mlp, tmp_path):
     slot = Device(name="cpu3", kind="CPU", type="cpu-1", memory_bytes=1)
     message = tmp_path / "termination-log"
     command = ("profile", "--termination-message", str(message), "/dev/stdin")
@@ -119,8 +119,8 @@ def test_profile_of_a_slot_leaves_its_records_for_kubernetes(request_for, onnx_m
     assert unpack(message.read_text()) == [record for record in records if "digest" in record][2:]
 
 
-def test_partition_of_slots_leaves_the_profile_of_the_pair_for_kubernetes(onnx_mlp, tmp_path):
-    """Under a quota the slots get no cores of their own, and computing goes on all the same."""
+def test_partition_writes_profile_to_termination_message(onnx_mlp, tmp_path):
+    """Under a CPU quota the slots get no exclusive cores, and profiling still works."""
     slots = [Device(name=f"cpu{i}", kind="CPU", type="cpu-1", memory_bytes=1) for i in (0, 1)]
     document = {
         "member": {"name": "m", "model": {"uri": onnx_mlp().as_uri(), "format": "ONNX"}},
@@ -137,7 +137,7 @@ def test_partition_of_slots_leaves_the_profile_of_the_pair_for_kubernetes(onnx_m
         assert record["memoryBytes"] + record["secondBytes"] > 0 < record["seconds"] < 1
 
 
-def test_a_failure_leaves_its_reason_for_kubernetes(request_for, tmp_path):
+def test_failure_is_written_to_termination_message(request_for, tmp_path):
     message = tmp_path / "termination-log"
     command = ("profile", "--termination-message", str(message), "/dev/stdin")
     finished = run(*command, document=request_for(m=tmp_path / "absent.onnx"))
@@ -145,7 +145,7 @@ def test_a_failure_leaves_its_reason_for_kubernetes(request_for, tmp_path):
     assert finished.stderr.splitlines()[-1] == f"ensemble-runtime: {message.read_text()}"
 
 
-def test_profiled_bytes_are_the_weights_and_the_working_memory(request_for, wide):
+def test_profiled_bytes_cover_weights_and_working_memory(request_for, wide):
     request = request_for((1, 8), classes=WIDE, features=WIDE, m=wide)
     _, _, one, many = [record for record in lines(run("profile", "/dev/stdin", document=request)) if "digest" in record]
     row = 4 * WIDE
@@ -155,9 +155,7 @@ def test_profiled_bytes_are_the_weights_and_the_working_memory(request_for, wide
     assert many["seconds"] > one["seconds"]
 
 
-def test_a_file_that_is_overwritten_while_it_is_measured_is_not_measured_under_its_old_digest(
-    core, spec, onnx_mlp, tmp_path
-):
+def test_file_overwritten_during_profiling_is_rejected(core, spec, onnx_mlp, tmp_path):
     path = tmp_path / "m.onnx"
     path.write_bytes(onnx_mlp().read_bytes())
     member = Member(name="m", model=ModelSource(uri=path.as_uri(), format="ONNX"))
@@ -171,7 +169,7 @@ def test_a_file_that_is_overwritten_while_it_is_measured_is_not_measured_under_i
 
 @pytest.fixture
 def exploding(tmp_path):
-    """A model that needs two to the power of its rows bytes: hardly any for 4 rows, 32 PiB for 55."""
+    """A model that needs 2**rows bytes: almost nothing for 4 rows, 32 PiB for 55."""
     nodes = [
         helper.make_node("Shape", ["x"], ["rows"], start=0, end=1),
         helper.make_node("Pow", ["two", "rows"], ["bytes"]),
@@ -192,7 +190,7 @@ def exploding(tmp_path):
     return path
 
 
-def test_sizes_for_which_a_model_finds_no_memory_are_left_out(request_for, exploding, onnx_mlp):
+def test_out_of_memory_batch_sizes_are_skipped(request_for, exploding, onnx_mlp):
     request = request_for((1, 4, 55, 56), features=3, m=exploding, n=onnx_mlp(features=3))
     finished = run("profile", "/dev/stdin", document=request)
     results = [record for record in lines(finished) if "digest" in record]
@@ -201,14 +199,14 @@ def test_sizes_for_which_a_model_finds_no_memory_are_left_out(request_for, explo
     assert "larger batches are not measured" in finished.stderr
 
 
-def test_a_model_for_whose_smallest_batch_there_is_no_memory_has_the_code_of_lacking_memory(request_for, exploding):
+def test_out_of_memory_at_smallest_batch_sets_exit_code(request_for, exploding):
     finished = run("profile", "/dev/stdin", document=request_for((55,), features=3, m=exploding))
     assert finished.returncode == OutOfMemoryError.exit_code, finished.stderr
 
 
 @pytest.fixture
 def profiling(request_for, wide, tmp_path):
-    """A running profile command whose first batch size is measured, and the processes that it measures in."""
+    """Start a profile command, wait for its first result, and provide it with its child processes."""
     (tmp_path / "request.json").write_text(json.dumps(request_for((1, 16, 32), classes=WIDE, features=WIDE, m=wide)))
     command = [*COMMAND, "profile", str(tmp_path / "request.json")]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
@@ -221,7 +219,7 @@ def profiling(request_for, wide, tmp_path):
 
 
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="one core has none beside it")
-def test_the_core_sets_beside_a_measured_one_are_busy_and_end_with_the_command(request_for, onnx_mlp, core):
+def test_peer_devices_are_busy_and_exit_with_command(request_for, onnx_mlp, core):
     one, other = sorted(os.sched_getaffinity(0))[:2]
     beside = core.model_copy(update={"name": "cpu1", "cores": (other,)})
     peers = [device.model_dump(mode="json", by_alias=True) for device in (core, beside)]
@@ -244,7 +242,7 @@ def test_the_core_sets_beside_a_measured_one_are_busy_and_end_with_the_command(r
         assert not alive
 
 
-def test_a_peer_that_cannot_compute_is_done_without(request_for, onnx_mlp, core):
+def test_failing_peer_is_ignored(request_for, onnx_mlp, core):
     absent = core.model_copy(update={"name": "cpu1", "cores": (100_000,)})
     request = request_for((1,), m=onnx_mlp()) | {"peers": [absent.model_dump(mode="json", by_alias=True)]}
     finished = run("profile", "/dev/stdin", document=request)
@@ -252,7 +250,7 @@ def test_a_peer_that_cannot_compute_is_done_without(request_for, onnx_mlp, core)
     assert "measured without a load on cpu1" in finished.stderr
 
 
-def test_a_size_that_the_measuring_process_does_not_survive_is_left_out(profiling):
+def test_batch_size_that_kills_process_is_skipped(profiling):
     process, measuring = profiling
     for child in measuring:
         child.kill()
@@ -262,7 +260,7 @@ def test_a_size_that_the_measuring_process_does_not_survive_is_left_out(profilin
     assert not any("digest" in line and '"batchSize": 32' in line for line in rest.splitlines())
 
 
-def test_the_measuring_process_ends_with_the_command(profiling):
+def test_profiling_process_exits_with_command(profiling):
     process, measuring = profiling
     process.kill()
     process.wait()
@@ -279,7 +277,7 @@ def test_the_measuring_process_ends_with_the_command(profiling):
         ({"outputs": [{"name": "y", "datatype": "FP32", "shape": [7]}]}, 68, "member 'm': output 'y' has shape [1, 3]"),
     ],
 )
-def test_what_is_wrong_with_a_request_is_told_in_one_line_a_fault(request_for, change, code, message):
+def test_invalid_request_reports_one_line_per_error(request_for, change, code, message):
     finished = run("profile", "/dev/stdin", document=request_for() | change)
     assert finished.returncode == code
     assert finished.stderr.startswith("ensemble-runtime: ")
@@ -287,13 +285,13 @@ def test_what_is_wrong_with_a_request_is_told_in_one_line_a_fault(request_for, c
     assert "Traceback" not in finished.stderr
 
 
-def test_a_missing_model_and_a_missing_core_have_codes_of_their_own(request_for, core, tmp_path):
+def test_missing_model_and_missing_core_have_distinct_exit_codes(request_for, core, tmp_path):
     assert run("profile", "/dev/stdin", document=request_for(m=tmp_path / "none.onnx")).returncode == 66
     absent = core.model_copy(update={"cores": (100_000,)})
     assert run("profile", "/dev/stdin", document=request_for(device=absent)).returncode == 69
 
 
-def test_there_is_nothing_to_measure_on_a_simulated_device(request_for):
+def test_profile_rejects_simulated_device(request_for):
     device = Device(name="s0", kind="Simulated", type="sim", memory_bytes=1)
     finished = run("profile", "/dev/stdin", document=request_for(device=device))
     assert finished.returncode == 65
@@ -301,14 +299,14 @@ def test_there_is_nothing_to_measure_on_a_simulated_device(request_for):
 
 
 @pytest.mark.parametrize(("text", "message"), [("{", "Invalid JSON"), ("{}", "members: Field required")])
-def test_a_document_that_cannot_be_read(tmp_path, text, message):
+def test_unparsable_document_is_rejected(tmp_path, text, message):
     (tmp_path / "config.json").write_text(text)
     finished = run("serve", str(tmp_path / "config.json"))
     assert finished.returncode == 65
     assert message in finished.stderr
 
 
-def test_a_document_that_is_not_there(tmp_path):
+def test_missing_document_is_rejected(tmp_path):
     start = time.monotonic()
     finished = run("serve", str(tmp_path / "none.json"))
     assert finished.returncode == 65
@@ -324,15 +322,15 @@ def pairs_request(request_for, device, **models):
     return plain | {"device": device.model_dump(mode="json", by_alias=True), "batchSizes": sizes, "pairs": [names]}
 
 
-def test_a_pair_is_measured_side_by_side(request_for, core, onnx_mlp):
+def test_interference_measures_pair_concurrently(request_for, core, onnx_mlp):
     request = pairs_request(request_for, core, a=onnx_mlp(), b=onnx_mlp())
     (record,) = lines(run("interference", "/dev/stdin", document=request))
     assert (record["member"], record["otherMember"], record["deviceType"]) == ("a", "b", core.type)
-    # Two small models on one core: neither can gain by the other's company, and the caches hold both.
+    # Two small models on one core: neither can speed up the other, and both fit in the CPU caches.
     assert 0.05 < record["factor"] < 2
 
 
-def test_a_pair_on_a_simulated_device_is_refused(request_for, onnx_mlp):
+def test_interference_rejects_simulated_device(request_for, onnx_mlp):
     device = Device(name="s", kind="Simulated", type="t", memory_bytes=1)
     finished = run(
         "interference", "/dev/stdin", document=pairs_request(request_for, device, a=onnx_mlp(), b=onnx_mlp())
@@ -340,7 +338,7 @@ def test_a_pair_on_a_simulated_device_is_refused(request_for, onnx_mlp):
     assert finished.returncode == 65 and "nothing to measure" in finished.stderr
 
 
-def test_a_pair_of_which_one_cannot_be_loaded_is_refused(request_for, core, onnx_mlp, tmp_path):
+def test_interference_rejects_unloadable_member(request_for, core, onnx_mlp, tmp_path):
     broken = tmp_path / "broken.onnx"
     broken.write_bytes(b"no model")
     finished = run("interference", "/dev/stdin", document=pairs_request(request_for, core, a=onnx_mlp(), b=broken))

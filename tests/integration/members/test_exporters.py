@@ -1,4 +1,4 @@
-"""Files as ordinary exporters write them, served as they are."""
+"""Files from common exporters are served without modification."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def softmax(z):
 
 
 def graph(path, nodes, inputs, outputs, *weights, opsets=(("", 17),)):
-    """Writes an ONNX file; inputs and outputs as (name, shape), or whole."""
+    """Write an ONNX file; inputs and outputs are (name, shape) pairs or value infos."""
     values = [
         [v if not isinstance(v, tuple) else helper.make_tensor_value_info(v[0], TensorProto.FLOAT, v[1]) for v in side]
         for side in (inputs, outputs)
@@ -48,18 +48,18 @@ def graph(path, nodes, inputs, outputs, *weights, opsets=(("", 17),)):
     return path
 
 
-# -- weights in side files --------------------------------------------------------------------------------------------
+# External data
 
 
 @pytest.fixture
 def split(onnx_mlp):
-    """A model and its weights beside it, as torch.onnx.export writes them."""
+    """A model with external data, as torch.onnx.export writes it."""
     path = onnx_mlp(save_as_external_data=True, location="side.bin", size_threshold=0)
     yield path
     path.with_name("side.bin").unlink(missing_ok=True)
 
 
-def test_weights_in_a_side_file_are_served_and_covered_by_the_digest(loaded, spec, onnx_mlp, split, tmp_path):
+def test_external_data_is_served_and_covered_by_digest(loaded, spec, onnx_mlp, split, tmp_path):
     source = ModelSource(uri=split.as_uri(), format=ONNX)
     found = fetch(source, tmp_path)
     (answer,) = loaded(split, [spec("x", 4)], [spec("y", 3)], ONNX).predict([rows(3, 4)])
@@ -73,7 +73,7 @@ def test_weights_in_a_side_file_are_served_and_covered_by_the_digest(loaded, spe
         fetch(source.model_copy(update={"sha256": found.sha256}), tmp_path)
 
 
-def test_a_graph_is_read_with_the_weights_of_its_side_files_also_from_the_cache(onnx_mlp, split, tmp_path):
+def test_graph_is_read_with_external_data_from_cache(onnx_mlp, split, tmp_path):
     cached = tmp_path / "entry"
     cached.write_bytes(split.read_bytes())
     (tmp_path / "entry.files").mkdir()
@@ -84,19 +84,19 @@ def test_a_graph_is_read_with_the_weights_of_its_side_files_also_from_the_cache(
         assert all(map(np.array_equal, found, expected))
 
 
-def test_a_digest_of_the_first_file_alone_is_told_what_to_be(split, tmp_path):
+def test_digest_without_external_data_reports_full_digest(split, tmp_path):
     alone = subprocess.run(["sha256sum", split], capture_output=True, text=True, check=True).stdout.split()[0]
     with pytest.raises(DigestMismatchError, match=r"pins its first file alone.*pin all of them: sha256: [0-9a-f]{64}"):
         fetch(ModelSource(uri=split.as_uri(), format=ONNX, sha256=alone), tmp_path)
 
 
-def test_a_side_file_that_is_missing_is_named(split, tmp_path):
+def test_missing_external_data_file_is_named(split, tmp_path):
     split.with_name("side.bin").unlink()
     with pytest.raises(ModelUnavailableError, match=r"No such file.*side\.bin; the model keeps weights in it"):
         fetch(ModelSource(uri=split.as_uri(), format=ONNX), tmp_path)
 
 
-def test_weights_outside_of_the_models_folder_are_refused(onnx_mlp, tmp_path):
+def test_external_data_outside_model_folder_is_rejected(onnx_mlp, tmp_path):
     model = onnx.load(onnx_mlp())
     for tensor in model.graph.initializer:
         onnx.external_data_helper.set_external_data(tensor, "../../secret")
@@ -106,12 +106,12 @@ def test_weights_outside_of_the_models_folder_are_refused(onnx_mlp, tmp_path):
         fetch(ModelSource(uri=(tmp_path / "model.onnx").as_uri(), format=ONNX), tmp_path)
 
 
-# -- a fixed batch ----------------------------------------------------------------------------------------------------
+# Fixed batch size
 
 
 @pytest.mark.parametrize("size", [1, 4])
 @pytest.mark.parametrize("baked", [[1, 6], [1, -1], [1, 2, 3]])
-def test_a_fixed_batch_also_in_a_reshape_is_made_variable(loaded, spec, tmp_path, caplog, size, baked):
+def test_fixed_batch_in_reshape_is_made_dynamic(loaded, spec, tmp_path, caplog, size, baked):
     last = 6 if len(baked) == 2 else 3
     nodes = [helper.make_node("Reshape", ["x", "to"], ["flat"]), helper.make_node("MatMul", ["flat", "w"], ["y"])]
     weights = rows(last, 5)
@@ -127,7 +127,7 @@ def test_a_fixed_batch_also_in_a_reshape_is_made_variable(loaded, spec, tmp_path
     assert not caplog.text
 
 
-def test_a_fixed_batch_that_cannot_be_freed_is_computed_at_its_own_size(loaded, spec, tmp_path, caplog):
+def test_unchangeable_fixed_batch_runs_at_exported_size(loaded, spec, tmp_path, caplog):
     nodes = [
         helper.make_node("Add", ["x", "each"], ["z"]),  # a constant with an entry for each of the two rows
         helper.make_node("Sub", ["z", "each"], ["y"]),
@@ -150,7 +150,7 @@ class Baked(nn.Module):
 
 @pytest.mark.parametrize("size", [1, 4])
 @pytest.mark.parametrize("model_format", [SCRIPT, EXPORT])
-def test_a_fixed_batch_of_a_torch_model_is_computed_at_its_own_size(loaded, spec, tmp_path, model_format, size):
+def test_fixed_batch_torch_model_runs_at_exported_size(loaded, spec, tmp_path, model_format, size):
     module, example = Baked(size).eval(), torch.randn(size, 2, 3)
     if model_format is SCRIPT:
         with suppress_warnings():
@@ -165,11 +165,11 @@ def test_a_fixed_batch_of_a_torch_model_is_computed_at_its_own_size(loaded, spec
         np.testing.assert_allclose(model.predict([x.numpy()])[0], expected, rtol=1e-4, atol=1e-5)
 
 
-# -- dictionaries, sequences, objects ---------------------------------------------------------------------------------
+# Dictionary, sequence and object outputs
 
 
 @pytest.mark.parametrize("labels", [{"classlabels_int64s": [0, 1, 2]}, {"classlabels_strings": ["b", "a", "c"]}])
-def test_the_dictionaries_of_scikit_learns_exporters_are_their_tensor(loaded, spec, tmp_path, labels):
+def test_zipmap_output_is_served_as_tensor(loaded, spec, tmp_path, labels):
     kind = TensorProto.INT64 if "classlabels_int64s" in labels else TensorProto.STRING
     number = helper.make_tensor_type_proto(TensorProto.FLOAT, [])
     maps = helper.make_sequence_type_proto(helper.make_map_type_proto(kind, number))
@@ -208,7 +208,7 @@ class HuggingFace(Backbone):
 
 @pytest.mark.parametrize("says", [{}, {"outputs": {"p": "0"}}])
 @pytest.mark.parametrize("model_format", [SCRIPT, EXPORT])
-def test_the_first_of_several_outputs_also_nested_ones(loaded, spec, tmp_path, model_format, says):
+def test_first_of_nested_outputs_is_selected(loaded, spec, tmp_path, model_format, says):
     module, example = Backbone().eval(), torch.randn(2, 4)
     if model_format is SCRIPT:
         with suppress_warnings():
@@ -235,7 +235,7 @@ print(model.predict([np.ones((2, 4), np.float32)])[0].tolist())
 """
 
 
-def test_an_object_of_a_package_that_is_not_imported_is_told_by_its_fields(tmp_path):
+def test_output_of_unimported_class_is_matched_by_field(tmp_path):
     torch.export.register_dataclass(ModelOutput, serialized_type_name="transformers.modeling_outputs.ModelOutput")
     module = HuggingFace().eval()
     program = torch.export.export(module, (torch.randn(2, 4),), dynamic_shapes=({0: torch.export.Dim("n")},))
@@ -247,7 +247,7 @@ def test_an_object_of_a_package_that_is_not_imported_is_told_by_its_fields(tmp_p
 
 
 class Detector(nn.Module):
-    """Marks the boxes that stay, as detectors of torchvision choose them."""
+    """Marks the boxes that torchvision's non-maximum suppression keeps."""
 
     def forward(self, boxes: torch.Tensor) -> torch.Tensor:
         keep = torch.ops.torchvision.nms(boxes[0, :, :4], boxes[0, :, 4], 0.5)
@@ -268,7 +268,7 @@ print(model.predict([np.stack([boxes, boxes[::-1]])])[0].tolist())
 
 
 @pytest.mark.parametrize("model_format", [SCRIPT, EXPORT])
-def test_operators_of_torchvision_are_there_once_the_package_is(tmp_path, model_format):
+def test_torchvision_operators_are_loaded_on_demand(tmp_path, model_format):
     import torchvision  # noqa: F401  # exports need it as well
 
     path = tmp_path / "m.pt2"
@@ -283,7 +283,7 @@ def test_operators_of_torchvision_are_there_once_the_package_is(tmp_path, model_
     assert eval(done.stdout) == [[1, 0, 1], [1, 0, 1]]
 
 
-# -- types and axes ---------------------------------------------------------------------------------------------------
+# Datatypes and axes
 
 
 class Image(nn.Module):
@@ -296,7 +296,7 @@ class Image(nn.Module):
 
 
 @pytest.mark.parametrize("model_format", [SCRIPT, EXPORT])
-def test_pixels_as_whole_numbers_go_into_torch_models(loaded, spec, tmp_path, model_format):
+def test_integer_pixels_are_cast_for_torch_models(loaded, spec, tmp_path, model_format):
     module, example = Image().eval(), torch.randn(2, 3, 8, 8)
     if model_format is SCRIPT:
         with suppress_warnings():
@@ -314,7 +314,7 @@ def test_pixels_as_whole_numbers_go_into_torch_models(loaded, spec, tmp_path, mo
 
 
 @pytest.mark.parametrize(("model_has", "manifest_has"), [((), (1,)), ((1,), ()), ((1, 4), (4,)), ((4,), (4, 1))])
-def test_axes_of_length_one_are_dropped_and_added(loaded, spec, tmp_path, model_has, manifest_has):
+def test_unit_axes_are_dropped_and_added(loaded, spec, tmp_path, model_has, manifest_has):
     nodes = [helper.make_node("Identity", ["x"], ["y"])]
     path = graph(tmp_path / "m.onnx", nodes, [("x", ["n", *model_has])], [("y", ["n", *model_has])])
     model = loaded(path, [spec("x", *manifest_has)], [spec("y", *manifest_has)], ONNX)
@@ -322,7 +322,7 @@ def test_axes_of_length_one_are_dropped_and_added(loaded, spec, tmp_path, model_
     assert np.array_equal(model.predict([x])[0], x)
 
 
-def test_side_files_are_fetched_with_a_remote_model_and_leave_with_it(loaded, spec, split, tmp_path):
+def test_external_data_is_fetched_and_evicted_with_model(loaded, spec, split, tmp_path):
     class Quiet(http.server.SimpleHTTPRequestHandler):
         def log_message(self, *_):
             pass

@@ -1,4 +1,4 @@
-"""Files of many exporters answer as what they were exported from, served by the manifest that is written from them."""
+"""Exported models, served with the manifest that `init` generates, match their source models."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ X = IRIS.data.astype(np.float32)
 
 
 def answer(path: Path, device: Device, rows: dict[str, Any], **shapes: tuple[int, ...]) -> np.ndarray:
-    """What a file answers as the only member of the ensemble that `init` makes of it."""
+    """Return a file's outputs as the only member of the ensemble that `init` generates."""
     request = DescriptionRequest(files=(str(path),), shapes=shapes)
     found = [require_runnable(described) for described in describe(request, path.parent / "cache")]
     agreement = infer_signature(found)
@@ -62,7 +62,7 @@ def answer(path: Path, device: Device, rows: dict[str, Any], **shapes: tuple[int
     ],
     ids=lambda estimator: type(estimator).__name__,
 )
-def test_an_estimator_of_scikit_learn(core: Device, tmp_path: Path, estimator: Any) -> None:
+def test_sklearn_estimator_matches_source(core: Device, tmp_path: Path, estimator: Any) -> None:
     estimator.fit(X, IRIS.target)
     (tmp_path / "m.onnx").write_bytes(to_onnx(estimator, X[:1]).SerializeToString())
     telling = ("predict_proba", "decision_function", "predict")
@@ -71,7 +71,7 @@ def test_an_estimator_of_scikit_learn(core: Device, tmp_path: Path, estimator: A
     np.testing.assert_allclose(found, expected.reshape(found.shape), rtol=1e-3, atol=1e-3)
 
 
-def test_a_pipeline_with_an_input_a_column(core: Device, tmp_path: Path) -> None:
+def test_pipeline_with_one_input_per_column_matches_source(core: Device, tmp_path: Path) -> None:
     columns = {name: X[:, [i]] for i, name in enumerate(("length", "width"))}
     scaled = make_column_transformer((StandardScaler(), [0, 1]))
     pipeline = make_pipeline(scaled, LogisticRegression()).fit(X[:, :2], IRIS.target)
@@ -81,7 +81,7 @@ def test_a_pipeline_with_an_input_a_column(core: Device, tmp_path: Path) -> None
 
 
 class HuggingFace(nn.Module):
-    """Takes what it is given by name, and answers nothing for what it was not."""
+    """Takes keyword arguments, and returns None for outputs that were not requested."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -92,7 +92,7 @@ class HuggingFace(nn.Module):
 
 
 class Optional(nn.Module):
-    """An argument that may be left out, and is."""
+    """Has an optional argument that the manifest omits."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -103,7 +103,7 @@ class Optional(nn.Module):
         return (scores if mask is None else scores * mask).softmax(-1)
 
 
-def test_keyword_arguments_and_nothing_among_the_answers(core: Device, tmp_path: Path) -> None:
+def test_keyword_arguments_and_none_outputs_are_served(core: Device, tmp_path: Path) -> None:
     module = HuggingFace().eval()
     rows = {"pixel_values": {0: torch.export.Dim.AUTO}}
     program = torch.export.export(module, (), {"pixel_values": torch.rand(2, 4)}, dynamic_shapes=rows)
@@ -112,7 +112,7 @@ def test_keyword_arguments_and_nothing_among_the_answers(core: Device, tmp_path:
     np.testing.assert_allclose(answer(tmp_path / "m.pt2", core, {"pixel_values": X}), expected, rtol=1e-3, atol=1e-3)
 
 
-def test_scripted_with_an_argument_that_may_be_left_out(core: Device, tmp_path: Path) -> None:
+def test_scripted_model_with_optional_argument_is_served(core: Device, tmp_path: Path) -> None:
     module = Optional().eval()
     with suppress_warnings():
         torch.jit.script(module).save(str(tmp_path / "m.pt"))
@@ -120,7 +120,7 @@ def test_scripted_with_an_argument_that_may_be_left_out(core: Device, tmp_path: 
     np.testing.assert_allclose(found, module(torch.from_numpy(X)).detach(), rtol=1e-3, atol=1e-3)
 
 
-def test_weights_of_double_precision(core: Device, tmp_path: Path) -> None:
+def test_fp64_weights_are_served(core: Device, tmp_path: Path) -> None:
     module = nn.Sequential(nn.Linear(4, 3), nn.Softmax(-1)).double().eval()
     with suppress_warnings():
         torch.jit.trace(module, torch.rand(2, 4).double()).save(str(tmp_path / "m.pt"))

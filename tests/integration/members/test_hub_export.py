@@ -1,4 +1,4 @@
-"""Repositories of Hugging Face, small ones that are made here, as files that are served; needs the extra `export`."""
+"""Exports of small, locally generated Hugging Face repositories; needs the `export` extra."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ WORDS = ["good", "bad", "film", "a"]
 
 @pytest.fixture
 def repository(tmp_path: Path) -> Callable[..., Path]:
-    """Writes a small BERT as `save_pretrained` does, with random weights."""
+    """Write a small BERT with random weights through `save_pretrained`."""
 
     def make(kind: str, **says: Any) -> Path:
         folder = tmp_path / kind
@@ -52,7 +52,7 @@ def exported(folder: Path) -> dict[str, str]:
     return hub_export.export(hub_export.ExportRequest(repository=str(folder), folder=str(folder / "exported")))
 
 
-def test_a_classifier_keeps_its_classes_and_takes_rows_of_any_length(repository: Callable[..., Path]) -> None:
+def test_text_classifier_keeps_classes_and_dynamic_length(repository: Callable[..., Path]) -> None:
     folder = repository("BertForSequenceClassification", id2label={0: "no", 1: "yes"})
     written = exported(folder)
     assert written["output"] == "logits"
@@ -65,7 +65,7 @@ def test_a_classifier_keeps_its_classes_and_takes_rows_of_any_length(repository:
         exported(folder)
 
 
-def test_an_embedding_is_one_for_each_text(repository: Callable[..., Path]) -> None:
+def test_embedding_model_returns_one_vector_per_text(repository: Callable[..., Path]) -> None:
     import onnxruntime
 
     folder = repository("BertModel")
@@ -86,7 +86,7 @@ def test_an_embedding_is_one_for_each_text(repository: Callable[..., Path]) -> N
     np.testing.assert_allclose(found, [row / np.linalg.norm(row) for row in alone], atol=1e-5)
 
 
-def test_a_classifier_of_images_keeps_its_classes_and_what_it_gets_of_an_image(tmp_path: Path) -> None:
+def test_image_classifier_keeps_classes_and_preprocessing(tmp_path: Path) -> None:
     folder = tmp_path / "vit"
     shape = {"image_size": 16, "patch_size": 8, "hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
     config = transformers.ViTConfig(**shape, intermediate_size=16, id2label={0: "cat", 1: "dog", 2: "cow"})
@@ -101,7 +101,7 @@ def test_a_classifier_of_images_keeps_its_classes_and_what_it_gets_of_an_image(t
     assert found.images is not None and (found.images.height, found.images.width) == (16, 16)
 
 
-def test_so_does_one_of_timm(tmp_path: Path) -> None:
+def test_timm_classifier_keeps_classes_and_preprocessing(tmp_path: Path) -> None:
     import onnxruntime
     import timm
 
@@ -126,7 +126,7 @@ def test_so_does_one_of_timm(tmp_path: Path) -> None:
     np.testing.assert_allclose(scores, model(pixels).detach(), atol=1e-4)
 
 
-def test_a_tokenizer_that_cannot_pad_is_told(repository: Callable[..., Path]) -> None:
+def test_tokenizer_without_pad_token_is_rejected(repository: Callable[..., Path]) -> None:
     folder = repository("BertForSequenceClassification")
     (folder / "tokenizer_config.json").write_text(json.dumps({"tokenizer_class": "PreTrainedTokenizerFast"}))
     whole = json.loads((folder / "tokenizer.json").read_text())
@@ -135,7 +135,7 @@ def test_a_tokenizer_that_cannot_pad_is_told(repository: Callable[..., Path]) ->
         exported(folder)
 
 
-def test_a_head_that_was_never_trained_is_not_made_up(repository: Callable[..., Path]) -> None:
+def test_untrained_head_is_rejected(repository: Callable[..., Path]) -> None:
     folder = repository("BertModel")
     config = json.loads((folder / "config.json").read_text()) | {"architectures": ["BertForSequenceClassification"]}
     (folder / "config.json").write_text(json.dumps(config))

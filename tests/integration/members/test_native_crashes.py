@@ -1,4 +1,4 @@
-"""Model libraries that end the process instead of raising: what users are told, and what opens all the same."""
+"""Native crashes in model libraries are avoided where possible, and reported otherwise."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ WEIGHTS = np.arange(12).reshape(4, 3)
 
 
 def attention(kind: type[np.floating[Any]] = np.float16) -> bytes:
-    """What a vision transformer's attention begins with; in FP16, ONNX Runtime 1.32 crashes when it opens it."""
+    """Build the start of a ViT attention block, which crashes ONNX Runtime 1.32 on load in FP16."""
     graph = helper.make_graph(
         [
             helper.make_node("Transpose", ["x"], ["t"], perm=[1, 0, 2]),
@@ -47,13 +47,13 @@ def attention(kind: type[np.floating[Any]] = np.float16) -> bytes:
 
 
 def crash(*_: Any, **__: Any) -> NoReturn:
-    """As a library does."""
-    faulthandler.disable()  # pytest's would tell of it
+    """Segfault, as a native library would."""
+    faulthandler.disable()  # pytest's handler would print a traceback
     os.kill(os.getpid(), signal.SIGSEGV)
     raise AssertionError("it did not end")
 
 
-def test_a_vision_transformer_in_fp16_is_served_on_cores(loaded: Callable[..., Model], tmp_path: Path) -> None:
+def test_fp16_vision_transformer_is_served_on_cpu(loaded: Callable[..., Model], tmp_path: Path) -> None:
     path = tmp_path / "attention.onnx"
     path.write_bytes(attention())
     tensors = [TensorSpec(name=name, datatype="FP16", shape=(5, size)) for name, size in (("x", 4), ("y", 3))]
@@ -62,7 +62,7 @@ def test_a_vision_transformer_in_fp16_is_served_on_cores(loaded: Callable[..., M
     np.testing.assert_array_equal(model.predict([x])[0], x @ WEIGHTS)
 
 
-def test_only_what_crashes_is_opened_with_fewer_optimisations(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_crashing_graph_gets_reduced_optimization(monkeypatch: pytest.MonkeyPatch) -> None:
     def session(model: bytes, options: Any, **_: Any) -> Any:
         return crash() if options.graph_optimization_level == ALL and b"attention" in model else options
 
@@ -74,13 +74,13 @@ def test_only_what_crashes_is_opened_with_fewer_optimisations(monkeypatch: pytes
     assert [level == ALL for level in levels] == [False, True]
 
 
-def test_a_graph_that_is_not_survived_at_all_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_graph_that_always_crashes_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(onnx_session.onnxruntime, "InferenceSession", crash)
     with pytest.raises(ModelInvalidError, match=r"killed by signal 11 \(Segmentation fault\).*export the model anew"):
         create_cpu_session(attention(), onnxruntime.SessionOptions())
 
 
-def test_what_a_trial_raises_is_left_to_the_opening() -> None:
+def test_exception_in_child_is_raised_by_real_load() -> None:
     assert run_in_child(lambda: None) == 0
     assert run_in_child(lambda: [][0]) == 1
     with pytest.raises(Exception, match=r"INVALID_PROTOBUF|INVALID_GRAPH"):
@@ -88,7 +88,7 @@ def test_what_a_trial_raises_is_left_to_the_opening() -> None:
 
 
 @pytest.mark.parametrize("beside", [False, True], ids=["in one file", "weights beside it"])
-def test_weights_in_fp16_are_seen_in_the_file(tmp_path: Path, beside: bool) -> None:
+def test_fp16_weights_are_detected(tmp_path: Path, beside: bool) -> None:
     for kind in (np.float16, np.float32):
         path = tmp_path / f"{kind.__name__}.onnx"
         onnx.save(onnx.load_from_string(attention(kind)), path, save_as_external_data=beside, size_threshold=0)
@@ -96,14 +96,12 @@ def test_weights_in_fp16_are_seen_in_the_file(tmp_path: Path, beside: bool) -> N
 
 
 @pytest.mark.parametrize("content", [b"", b"\xff" * 99, b"PK\x03\x04"])
-def test_a_file_that_is_no_graph_has_none(tmp_path: Path, content: bytes) -> None:
+def test_invalid_file_has_no_fp16_weights(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "file").write_bytes(content)
     assert not has_fp16_weights(str(tmp_path / "file"))
 
 
-def test_a_member_whose_library_crashes_while_it_is_measured_is_named(
-    core: Device, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_crash_during_profiling_names_member(core: Device, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "model.onnx"
     path.write_bytes(attention(np.float32))
     member = Member(name="vit", model=ModelSource(uri=path.as_uri(), format=ModelFormat.ONNX))
@@ -118,7 +116,7 @@ def test_a_member_whose_library_crashes_while_it_is_measured_is_named(
 
 
 @pytest.mark.parametrize("task", ["_ready", "_in_turn"], ids=["loading", "while the other awaits its turn"])
-def test_a_member_whose_library_crashes_in_a_pair_is_named(
+def test_crash_during_interference_names_member(
     core: Device, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, task: str
 ) -> None:
     path = tmp_path / "model.onnx"
@@ -141,8 +139,8 @@ def test_a_member_whose_library_crashes_in_a_pair_is_named(
         list(interference.measure_interference(request, tmp_path))
 
 
-def test_threads_that_share_a_model_open_it_with_the_same_care(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of a pair of core sets; on one core this is refused before anything is opened."""
+def test_multithreaded_partition_baseline_is_guarded_against_crashes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Needs two CPU sets; with one core the request is rejected before any session is created."""
     cores = sorted(os.sched_getaffinity(0))
     if len(cores) < 2:
         pytest.skip("needs two cores")

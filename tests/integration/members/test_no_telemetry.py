@@ -18,8 +18,8 @@ onnxruntime.InferenceSession(model.SerializeToString())
 """
 
 
-def test_onnx_runtime_keeps_no_device_id_and_no_events_to_send(tmp_path: Path) -> None:
-    # Its telemetry is off by itself where one of these is set, as it is on many test machines.
+def test_onnx_runtime_writes_no_telemetry_files(tmp_path: Path) -> None:
+    # Telemetry is disabled anyway if one of these is set, as on many CI machines.
     hidden = ("CI", "ORT_RUNNING_UNIT_TESTS", "ORT_DISABLE_TELEMETRY", "XDG_CACHE_HOME")
     environment = {name: value for name, value in os.environ.items() if name not in hidden}
     run = subprocess.run(

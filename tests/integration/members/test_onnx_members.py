@@ -28,7 +28,7 @@ def reference(path, rows):
 
 @settings(deadline=None, max_examples=20, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(rows=st.integers(1, 70))
-def test_answers_are_the_models_at_any_batch_size(loaded, spec, onnx_mlp, rows):
+def test_outputs_match_reference_at_any_batch_size(loaded, spec, onnx_mlp, rows):
     path = onnx_mlp()
     model = loaded(path, [spec("x", 4)], [spec("y", 3)], ONNX)
     x = np.random.default_rng(rows).normal(size=(rows, 4)).astype(np.float32)
@@ -36,12 +36,12 @@ def test_answers_are_the_models_at_any_batch_size(loaded, spec, onnx_mlp, rows):
     np.testing.assert_allclose(answer, reference(path, x), rtol=1e-5)
 
 
-def test_inputs_by_position_where_names_differ(loaded, spec, onnx_mlp):
+def test_inputs_match_by_position_if_names_differ(loaded, spec, onnx_mlp):
     model = loaded(onnx_mlp(input_name="input.1"), [spec("image", 4)], [spec("s", 3), spec("y", 3)], ONNX)
     warm_up("m", model, [spec("image", 4)], [spec("s", 3), spec("y", 3)], 8)
 
 
-def test_outputs_by_name_in_the_manifests_order(loaded, spec, onnx_mlp):
+def test_outputs_match_by_name_in_manifest_order(loaded, spec, onnx_mlp):
     path = onnx_mlp()
     x = np.ones((2, 4), np.float32)
     (y_alone,) = loaded(path, [spec("x", 4)], [spec("y", 3)], ONNX).predict([x])
@@ -49,7 +49,7 @@ def test_outputs_by_name_in_the_manifests_order(loaded, spec, onnx_mlp):
     assert np.array_equal(y, y_alone)
 
 
-def test_outputs_in_the_datatype_of_the_manifest(loaded, spec, onnx_mlp):
+def test_outputs_are_cast_to_manifest_datatype(loaded, spec, onnx_mlp):
     model = loaded(onnx_mlp(), [spec("x", 4)], [spec("y", 3, datatype=Datatype.FP64)], ONNX)
     assert model.predict([np.ones((2, 4), np.float32)])[0].dtype == np.float64
 
@@ -61,7 +61,7 @@ def test_inputs_are_cast_within_their_kind(loaded, spec, onnx_mlp):
     np.testing.assert_allclose(model.predict([x])[0], reference(path, x.astype(np.float32)), rtol=1e-6)
 
 
-def test_a_half_precision_graph_needs_fp16_and_gets_it(loaded, spec, onnx_mlp):
+def test_fp16_graph_requires_fp16_precision(loaded, spec, onnx_mlp):
     path = onnx_mlp(half=True)
     model = loaded(path, [spec("x", 4)], [spec("y", 3)], ONNX, Precision.FP16)
     x = np.random.default_rng(0).normal(size=(2, 4)).astype(np.float32)
@@ -84,7 +84,7 @@ def test_a_half_precision_graph_needs_fp16_and_gets_it(loaded, spec, onnx_mlp):
         ({}, {"x": (4,)}, {"probabilities": (3,)}, "FP32", "the model has 2 outputs, the manifest has 1"),
     ],
 )
-def test_what_differs_from_the_manifest_is_named(loaded, spec, onnx_mlp, model, inputs, outputs, precision, message):
+def test_manifest_mismatch_is_reported(loaded, spec, onnx_mlp, model, inputs, outputs, precision, message):
     with pytest.raises(ModelInvalidError, match=f"member 'm': .*{message}"):
         loaded(
             onnx_mlp(**model),
@@ -95,7 +95,7 @@ def test_what_differs_from_the_manifest_is_named(loaded, spec, onnx_mlp, model, 
         )
 
 
-def test_floats_for_an_input_of_whole_numbers_are_refused(loaded, spec, tmp_path):
+def test_floats_for_integer_input_are_rejected(loaded, spec, tmp_path):
     node = helper.make_node("Cast", ["ids"], ["y"], to=TensorProto.FLOAT)
     ids = helper.make_tensor_value_info("ids", TensorProto.INT64, ["n", 4])
     y = helper.make_tensor_value_info("y", TensorProto.FLOAT, ["n", 4])
@@ -110,21 +110,21 @@ def test_floats_for_an_input_of_whole_numbers_are_refused(loaded, spec, tmp_path
     assert np.array_equal(answer, np.full((2, 4), 7, np.float32))
 
 
-def test_a_wrong_output_shape_shows_at_warm_up(loaded, spec, onnx_mlp):
+def test_wrong_output_shape_fails_warm_up(loaded, spec, onnx_mlp):
     model = loaded(onnx_mlp(classes=5), [spec("x", 4)], [spec("y", 3)], ONNX)
     with pytest.raises(ModelInvalidError, match=r"member 'm': output 'y' has shape \[1, 5\], expected \[1, 3\]"):
         warm_up("m", model, [spec("x", 4)], [spec("y", 3)], 8)
 
 
 @pytest.mark.parametrize("content", [b"", b"not a model", b"\x08\x09" + bytes(100)], ids=["empty", "text", "zeros"])
-def test_a_damaged_file_is_one_clear_line(loaded, spec, tmp_path, content):
+def test_damaged_file_gives_one_line_error(loaded, spec, tmp_path, content):
     path = tmp_path / "bad.onnx"
     path.write_bytes(content)
     with pytest.raises(ModelInvalidError, match=r"^member 'm': cannot be loaded by ONNX Runtime [^\n]+$"):
         loaded(path, [spec("x", 4)], [spec("y", 3)], ONNX)
 
 
-def test_a_model_that_has_no_room_on_the_device_is_no_broken_one(loaded, spec, onnx_mlp, monkeypatch):
+def test_out_of_memory_on_load_is_not_invalid_model(loaded, spec, onnx_mlp, monkeypatch):
     def full(*_, **__):
         raise RuntimeError(
             "[ONNXRuntimeError] : 6 : RUNTIME_EXCEPTION : Failed to allocate memory for requested buffer"
@@ -154,7 +154,7 @@ print(json.dumps(sorted({name.partition(".")[0] for name in sys.modules})))
 """
 
 
-def test_a_process_of_onnx_members_never_imports_torch(spec, onnx_mlp, core, tmp_path):
+def test_onnx_only_process_imports_neither_torch_nor_onnx(spec, onnx_mlp, core, tmp_path):
     member = {"name": "m", "model": {"uri": onnx_mlp().as_uri(), "format": "ONNX"}}
     documents = [member, core.model_dump(mode="json"), [spec("x", 4).model_dump()], [spec("y", 3).model_dump()]]
     finished = subprocess.run(

@@ -1,4 +1,4 @@
-"""Folds with and without their softmax are one ensemble, and one that is not what it is said to be is told."""
+"""Members that return logits and probabilities can be mixed, and mislabeled outputs cause a warning."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ P, L, V = Predictions.PROBABILITIES, Predictions.LOGITS, Predictions.VALUES
 
 @pytest.fixture
 def served(tmp_path, core: Device, spec):
-    """Loads a fold with or without a softmax, for an ensemble that combines something."""
+    """Return a function that loads a member, with or without softmax, for a kind of predictions."""
 
     def make(combined, own=None, *, distribution=False, shape=(3,), axis=-1):
         node = (
@@ -39,12 +39,12 @@ def served(tmp_path, core: Device, spec):
 X = np.random.default_rng(0).normal(0, 4, (5, 3)).astype(np.float32)
 
 
-def test_logits_among_probabilities_get_their_softmax(served, caplog):
+def test_logits_are_converted_to_probabilities(served, caplog):
     np.testing.assert_allclose(served(P, L).predict([X])[0], softmax(X), rtol=1e-5)
     assert not caplog.text
 
 
-def test_probabilities_among_logits_are_the_same_after_the_softmax(served, caplog):
+def test_probabilities_are_converted_to_equivalent_logits(served, caplog):
     answer = served(L, P, distribution=True).predict([X])[0]
     np.testing.assert_allclose(softmax(answer), softmax(X), rtol=1e-4)
     assert not caplog.text
@@ -60,19 +60,19 @@ def test_probabilities_among_logits_are_the_same_after_the_softmax(served, caplo
         (V, None, False, ""),
     ],
 )
-def test_what_is_not_what_it_is_said_to_be_is_told(served, caplog, combined, own, distribution, said):
+def test_mislabeled_predictions_log_warning(served, caplog, combined, own, distribution, said):
     served(combined, own, distribution=distribution)
     messages = "\n".join(record.getMessage() for record in caplog.records)
     assert re.search(said, messages) if said else not messages
 
 
-def test_logits_of_masks_are_told_to_be_exported_with_their_softmax(served, caplog):
+def test_mask_logits_warning_suggests_exporting_softmax(served, caplog):
     for combined, said in ((L, "its softmax goes along the last axis"), (P, "'p' is no distribution")):
         caplog.clear()
         served(combined, shape=(3, 4, 4))
         assert said in caplog.text and "export the model with its softmax along them" in caplog.text
 
 
-def test_classes_of_a_mask_may_be_on_another_axis(served, caplog):
+def test_mask_classes_may_be_on_any_axis(served, caplog):
     served(P, distribution=True, shape=(3, 4, 4), axis=1)
     assert not caplog.text

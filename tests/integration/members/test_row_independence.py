@@ -1,4 +1,4 @@
-"""No answer depends on other requests: members that mix the rows of a batch compute each alone."""
+"""Members that mix the rows of a batch run one row at a time, so that requests cannot affect each other."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def alone_and_among(model, x):
 
 
 def dynamically_quantised(path):
-    """As `quantize_dynamic` writes a layer: one scale for all rows of a batch."""
+    """Write a layer as `quantize_dynamic` does, with one scale for the whole batch."""
     weights = np.random.default_rng(0).integers(-100, 100, (4, 3)).astype(np.int8)
     nodes = [
         helper.make_node("DynamicQuantizeLinear", ["x"], ["q", "scale", "zero"]),
@@ -50,7 +50,7 @@ def dynamically_quantised(path):
     return path
 
 
-def test_a_model_with_one_scale_for_the_batch_answers_each_row_as_if_alone(loaded, spec, tmp_path, caplog):
+def test_dynamically_quantized_model_runs_rows_separately(loaded, spec, tmp_path, caplog):
     path = dynamically_quantised(tmp_path / "q.onnx")
     x = rows(6, 4)
     x[3] *= 500
@@ -65,7 +65,7 @@ def test_a_model_with_one_scale_for_the_batch_answers_each_row_as_if_alone(loade
     assert not caplog.text
 
 
-def test_batch_norm_left_in_training_mode_is_named(loaded, spec, traced, caplog):
+def test_batch_norm_in_training_mode_logs_warning(loaded, spec, traced, caplog):
     net = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Linear(8, 3)).train()
     model = loaded(traced(net, torch.randn(8, 4)), [spec("x", 4)], [spec("y", 3)], SCRIPT)
     alone, among = alone_and_among(model, rows(5, 4))
@@ -73,13 +73,13 @@ def test_batch_norm_left_in_training_mode_is_named(loaded, spec, traced, caplog)
     assert "batch norm left in training mode" in caplog.text
 
 
-def test_dropout_is_named(loaded, spec, traced, caplog):
+def test_dropout_logs_warning(loaded, spec, traced, caplog):
     net = nn.Sequential(nn.Linear(4, 64), nn.Dropout(0.5), nn.Linear(64, 3)).train()
     loaded(traced(net, torch.randn(8, 4)), [spec("x", 4)], [spec("y", 3)], SCRIPT)
     assert "answers one row differently each time" in caplog.text
 
 
-def test_dropout_beside_batch_norm_leaves_no_row_to_depend_on_others(loaded, spec, traced, caplog):
+def test_dropout_with_batch_norm_runs_rows_separately(loaded, spec, traced, caplog):
     net = nn.Sequential(
         nn.Conv2d(1, 8, 3), nn.BatchNorm2d(8), nn.ReLU(), nn.Dropout(0.5), nn.Flatten(), nn.Linear(72, 3)
     )
@@ -94,7 +94,7 @@ def test_dropout_beside_batch_norm_leaves_no_row_to_depend_on_others(loaded, spe
 
 
 @pytest.mark.parametrize("datatype", [Datatype.FP32, Datatype.FP16])
-def test_an_ordinary_model_keeps_its_batches_and_nothing_is_said(loaded, spec, onnx_mlp, traced, caplog, datatype):
+def test_independent_model_keeps_batching_without_warning(loaded, spec, onnx_mlp, traced, caplog, datatype):
     caplog.set_level(logging.WARNING)
     inputs = [spec("x", 4, datatype=datatype)]
     net = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Linear(8, 3)).eval()

@@ -1,4 +1,4 @@
-"""Classifiers of scikit-learn as skl2onnx writes them by default, with their dictionaries and labels."""
+"""scikit-learn classifiers as skl2onnx exports them by default, with ZipMap and label outputs."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from ensemble_runtime.config import Datatype, ModelFormat
 IRIS = load_iris()
 X = IRIS.data.astype(np.float32)
 NAMES = ("virginica", "setosa", "versicolor")
-"""As the ensemble has them; scikit-learn has them in the order of the alphabet."""
+"""The ensemble's class order; scikit-learn sorts classes alphabetically."""
 
 KINDS = {
     "boosted trees": GradientBoostingClassifier(n_estimators=5, random_state=0),
@@ -32,7 +32,7 @@ KINDS = {
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
 @pytest.mark.parametrize("seen", [("setosa", "versicolor", "virginica"), ("setosa", "versicolor")])
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_fold_answers_in_the_ensembles_order(loaded, spec, tmp_path, kind, seen):
+def test_outputs_are_in_ensemble_class_order(loaded, spec, tmp_path, kind, seen):
     targets = IRIS.target_names[IRIS.target]
     rows = np.isin(targets, seen)
     fold = KINDS[kind].fit(X[rows], targets[rows])
@@ -48,7 +48,7 @@ def test_a_fold_answers_in_the_ensembles_order(loaded, spec, tmp_path, kind, see
 
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
 @pytest.mark.parametrize("kind", KINDS)
-def test_scores_in_a_tensor_have_the_names_of_their_classes(kind):
+def test_score_tensor_has_class_names(kind):
     for targets, names in (
         (IRIS.target_names[IRIS.target], ("setosa", "versicolor", "virginica")),
         (IRIS.target + 1, ("1", "2", "3")),
@@ -58,7 +58,7 @@ def test_scores_in_a_tensor_have_the_names_of_their_classes(kind):
         assert _class_names(graph)["probabilities"] == names
 
 
-def test_labels_that_are_numbers_come_beside_the_probabilities(loaded, spec, tmp_path):
+def test_integer_labels_are_served_with_probabilities(loaded, spec, tmp_path):
     fold = KINDS["forest"].fit(X, IRIS.target)
     (tmp_path / "fold.onnx").write_bytes(to_onnx(fold, X[:1]).SerializeToString())
     outputs = [spec("output_probability", 3), spec("output_label", datatype=Datatype.INT64)]

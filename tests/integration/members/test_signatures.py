@@ -1,4 +1,4 @@
-"""What model files tell of themselves before anything of them runs."""
+"""Format detection and signatures, read without running the model."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def signature_of(path: Path) -> Signature:
     return read_signature(path, detect_format(path))
 
 
-def test_an_onnx_file_tells_all(onnx_mlp):
+def test_onnx_signature_is_complete(onnx_mlp):
     found = signature_of(onnx_mlp(features="length"))
     assert found.format is ModelFormat.ONNX
     assert found.inputs == (TensorSignature(name="x", datatype=Datatype.FP32, shape=(-1, -1)),)
@@ -50,7 +50,7 @@ def test_an_onnx_file_tells_all(onnx_mlp):
     assert signature_of(onnx_mlp(batch=7)).inputs[0].fixed_batch == 7
 
 
-def test_weights_that_old_onnx_files_list_among_the_inputs_are_none(tmp_path):
+def test_initializers_listed_as_inputs_are_excluded(tmp_path):
     values = [helper.make_tensor_value_info(name, TensorProto.FLOAT, [None, 2]) for name in ("x", "w", "y")]
     weights = [numpy_helper.from_array(torch.zeros(1, 2).numpy(), "w")]
     graph = helper.make_graph([helper.make_node("Add", ["x", "w"], ["y"])], "old", values[:2], values[2:], weights)
@@ -58,7 +58,7 @@ def test_weights_that_old_onnx_files_list_among_the_inputs_are_none(tmp_path):
     assert [tensor.name for tensor in signature_of(tmp_path / "old.onnx").inputs] == ["x"]
 
 
-def test_what_no_manifest_can_say_is_told_in_words(tmp_path):
+def test_unsupported_types_are_described(tmp_path):
     number = helper.make_tensor_type_proto(TensorProto.FLOAT, [])
     maps = helper.make_sequence_type_proto(helper.make_map_type_proto(TensorProto.INT64, number))
     graph = helper.make_graph(
@@ -72,7 +72,7 @@ def test_what_no_manifest_can_say_is_told_in_words(tmp_path):
     assert (found.inputs[0].kind, found.outputs[0].kind) == ("a tensor of complex64", "a sequence of maps")
 
 
-def test_an_exported_program_tells_names_types_and_variable_sizes(tmp_path):
+def test_export_signature_has_names_types_and_dynamic_sizes(tmp_path):
     rows = torch.export.Dim("rows")
     program = torch.export.export(Backbone().eval(), EXAMPLES, dynamic_shapes=({0: rows}, {0: rows}))
     torch.export.save(program, tmp_path / "model.pt2")
@@ -85,7 +85,7 @@ def test_an_exported_program_tells_names_types_and_variable_sizes(tmp_path):
     )
 
 
-def test_a_traced_archive_tells_the_shapes_of_its_inputs_and_a_scripted_one_their_names(tmp_path):
+def test_traced_signature_has_shapes_and_scripted_has_names(tmp_path):
     with suppress_warnings():
         torch.jit.trace(Backbone().eval(), EXAMPLES, strict=False).save(tmp_path / "traced.pt")
         torch.jit.script(Backbone().eval()).save(tmp_path / "scripted.pt")
@@ -94,7 +94,7 @@ def test_a_traced_archive_tells_the_shapes_of_its_inputs_and_a_scripted_one_thei
     assert scripted.inputs == (TensorSignature(name="image"), TensorSignature(name="mask"))
 
 
-def test_neither_onnx_runtime_nor_torch_is_needed_for_graphs_that_are_data(onnx_mlp):
+def test_onnx_signature_imports_neither_onnxruntime_nor_torch(onnx_mlp):
     code = (
         "import sys; from pathlib import Path; from ensemble_runtime.backends.registry import *; "
         "path = Path(sys.argv[1]); read_signature(path, format_of(path)); "
@@ -115,19 +115,19 @@ def test_neither_onnx_runtime_nor_torch_is_needed_for_graphs_that_are_data(onnx_
         (b'\x40\0\0\0\0\0\0\0{"w":{}}', "safetensors"),
     ],
 )
-def test_other_files_are_refused_for_what_they_are(tmp_path, content, words):
+def test_unsupported_files_are_identified(tmp_path, content, words):
     (tmp_path / "file").write_bytes(content)
     with pytest.raises(ModelInvalidError, match=words):
         signature_of(tmp_path / "file")
 
 
-def test_what_torch_save_pickled_is_refused(tmp_path):
+def test_torch_save_pickle_is_rejected(tmp_path):
     torch.save(Backbone().state_dict(), tmp_path / "weights.pt")
     with pytest.raises(ModelInvalidError, match=r"pickled by torch\.save"):
         signature_of(tmp_path / "weights.pt")
 
 
-def test_a_file_in_another_format_than_is_said_is_told_what_to_write(loaded, spec, onnx_mlp, tmp_path):
+def test_wrong_format_error_names_actual_format(loaded, spec, onnx_mlp, tmp_path):
     def refused(path, model_format):
         with pytest.raises(ModelInvalidError) as refusal:
             loaded(path, [spec("x", 4)], [spec("y", 3)], model_format)

@@ -1,4 +1,4 @@
-"""Models that read or write text: pipelines of scikit-learn with vectorizer or encoder, and torch behind a graph."""
+"""Models with text inputs or outputs: scikit-learn vectorizers and encoders, and torch after a preprocessing graph."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def saved(path: Path, pipeline: Any, columns: int) -> Path:
     return path
 
 
-def test_a_vectorizer_reads_text(loaded: Loaded, tmp_path: Path) -> None:
+def test_vectorizer_accepts_text(loaded: Loaded, tmp_path: Path) -> None:
     pipeline = make_pipeline(TfidfVectorizer(), LogisticRegression()).fit(FILMS, LIKED)
     inputs = (text("x", 1),)
     model = loaded(saved(tmp_path / "films.onnx", pipeline, 1), inputs, OUTPUTS, ModelFormat.ONNX)
@@ -62,7 +62,7 @@ def test_a_vectorizer_reads_text(loaded: Loaded, tmp_path: Path) -> None:
     assert SyntheticBatches("films", model, inputs, OUTPUTS, 4).batch(4)() is None  # as profiles are measured
 
 
-def test_the_case_of_letters_needs_no_locale_that_few_images_have(loaded: Loaded, tmp_path: Path) -> None:
+def test_case_folding_uses_portable_locale(loaded: Loaded, tmp_path: Path) -> None:
     ends = [helper.make_tensor_value_info(name, TensorProto.STRING, ["rows"]) for name in "xy"]
     node = helper.make_node("StringNormalizer", ["x"], ["y"], case_change_action="UPPER")
     graph = helper.make_graph([node], "upper", ends[:1], ends[1:])
@@ -71,7 +71,7 @@ def test_the_case_of_letters_needs_no_locale_that_few_images_have(loaded: Loaded
     assert model.predict([np.array(["größe".encode()], "S4096")])[0].tolist() == ["GRÖßE".encode()]
 
 
-def test_an_encoder_of_categories_takes_only_those_it_knows(loaded: Loaded, tmp_path: Path) -> None:
+def test_category_encoder_accepts_only_known_categories(loaded: Loaded, tmp_path: Path) -> None:
     rows = np.array([["red", "S"], ["blue", "M"], ["red", "L"], ["green", "S"]], object)
     pipeline = make_pipeline(OneHotEncoder(), LogisticRegression()).fit(rows, LIKED)
     path = saved(tmp_path / "shirts.onnx", pipeline, 2)
@@ -86,7 +86,7 @@ def test_an_encoder_of_categories_takes_only_those_it_knows(loaded: Loaded, tmp_
         warm_up("shirts", loaded(path, others, OUTPUTS, ModelFormat.ONNX), others, OUTPUTS, 4)
 
 
-def test_a_tokenizer_in_the_graph_that_takes_one_text_is_served_with_any(loaded: Loaded, tmp_path: Path) -> None:
+def test_single_text_graph_tokenizer_is_served_in_batches(loaded: Loaded, tmp_path: Path) -> None:
     vocabulary = "\n".join(["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "great", "bad", "film"])
     scores = np.zeros((8, 2), np.float32)
     scores[5:7] = [[0, 9], [9, 0]]
@@ -115,7 +115,7 @@ def test_a_tokenizer_in_the_graph_that_takes_one_text_is_served_with_any(loaded:
 
 
 def encoder(path: Path, values: list[str] | list[float]) -> Path:
-    """A graph that has a text or a number for each of two words."""
+    """Write a graph that maps each of two words to a string or a number."""
     texts = isinstance(values[0], str)
     said = {"values_strings": values} if texts else {"values_floats": values}
     kind = TensorProto.STRING if texts else TensorProto.FLOAT
@@ -130,7 +130,7 @@ def encoder(path: Path, values: list[str] | list[float]) -> Path:
     return path
 
 
-def test_a_text_longer_than_the_manifest_allows_is_named(loaded: Loaded, tmp_path: Path) -> None:
+def test_text_output_beyond_max_bytes_is_rejected(loaded: Loaded, tmp_path: Path) -> None:
     path, word = encoder(tmp_path / "words.onnx", ["short", "much too long"]), text("word", 2)
     model = loaded(path, [word], [text("y", 2, max_bytes=10)], ModelFormat.ONNX)
     assert model.predict([np.array([["a", "a"]], word.numpy)])[0].tolist() == [[b"short", b"short"]]
@@ -149,13 +149,15 @@ def test_a_text_longer_than_the_manifest_allows_is_named(loaded: Loaded, tmp_pat
         ),
     ],
 )
-def test_text_is_no_number(loaded: Loaded, tmp_path: Path, given: TensorSpec, answered: TensorSpec, told: str) -> None:
+def test_text_and_numeric_datatypes_do_not_mix(
+    loaded: Loaded, tmp_path: Path, given: TensorSpec, answered: TensorSpec, told: str
+) -> None:
     path = encoder(tmp_path / "w.onnx", ["a", "b"])
     with pytest.raises(ModelInvalidError, match=told):
         warm_up("m", loaded(path, [given], [answered], ModelFormat.ONNX), [given], [answered], 2)
 
 
-def test_torch_reads_text_through_a_graph_alone(loaded: Loaded, core: Device, tmp_path: Path) -> None:
+def test_torch_model_needs_graph_for_text_input(loaded: Loaded, core: Device, tmp_path: Path) -> None:
     path, word = tmp_path / "sum.pt", text("word", 2, examples=("a", "b"))
     answer = TensorSpec(name="y", datatype=Datatype.FP32, shape=(2,))
     with suppress_warnings():

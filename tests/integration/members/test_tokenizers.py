@@ -1,4 +1,4 @@
-"""Language models that take text, which their own tokenizer reads."""
+"""Language models with server-side tokenization."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def member_of(model: Path, tokenizer: Path, kind: ModelFormat = ModelFormat.ONNX
 
 @pytest.fixture
 def behind(core: Device) -> Behind:
-    """Loads a model behind a tokenizer."""
+    """Return a function that loads a model with a tokenizer."""
 
     def run(model: Path, tokenizer: Path, text: TensorSpec = TEXT, kind: ModelFormat = ModelFormat.ONNX) -> Model:
         return load_member(member_of(model, tokenizer, kind), model, (text,), (LOGITS,), core, prepare=tokenizer)
@@ -53,19 +53,19 @@ def behind(core: Device) -> Behind:
     return run
 
 
-def test_texts_of_any_length_are_answered_together_as_alone(behind: Behind, tmp_path: Path) -> None:
+def test_batched_texts_match_single_texts(behind: Behind, tmp_path: Path) -> None:
     folder = write_repository(tmp_path / "films", FILMS)
     model = behind(folder / "model.onnx", folder / "tokenizer.json")
     warm_up("m", model, (TEXT,), (LOGITS,), 8)
     (together,) = model.predict(rows("Good", "a BAD bad film", "", "nothing of it"))
-    # Between the mark that begins a text and the one that ends it; what fills a row up does not count.
+    # The tokens between the start and end markers; padding does not count.
     np.testing.assert_allclose(together, [[0, 4 / 3], [8 / 6, 0], [0, 0], [0, 0]], rtol=1e-6)
     together = together.copy()
     alone = [model.predict(rows(text))[0][0].copy() for text in ("Good", "a BAD bad film")]
     np.testing.assert_allclose(together[:2], alone, rtol=1e-6)
 
 
-def test_a_text_is_cut_where_its_model_takes_no_more_or_the_manifest_says_so(
+def test_text_is_truncated_at_model_or_manifest_limit(
     behind: Behind, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     folder = write_repository(tmp_path / "films", FILMS, positions=12)
@@ -77,7 +77,7 @@ def test_a_text_is_cut_where_its_model_takes_no_more_or_the_manifest_says_so(
     np.testing.assert_allclose(behind(*files, short).predict(long)[0], [[16 / 6, 0]], rtol=1e-6)
 
 
-def test_pairs_of_texts_are_told_apart_by_their_types(behind: Behind, tmp_path: Path) -> None:
+def test_text_pairs_get_token_type_ids(behind: Behind, tmp_path: Path) -> None:
     folder = write_repository(tmp_path / "films", FILMS, types=True)
     pair = TensorSpec(name="text", datatype=Datatype.BYTES, shape=(2,))
     model = behind(folder / "model.onnx", folder / "tokenizer.json", pair)
@@ -85,7 +85,7 @@ def test_pairs_of_texts_are_told_apart_by_their_types(behind: Behind, tmp_path: 
     np.testing.assert_allclose(answer, [[40 / 23, 4 / 23], [4 / 24, 40 / 24]], rtol=1e-6)
 
 
-def test_folds_have_a_text_read_once_for_all(behind: Behind, core: Device, tmp_path: Path) -> None:
+def test_fused_members_tokenize_once(behind: Behind, core: Device, tmp_path: Path) -> None:
     scores = [{"good": (0, 4), "bad": (4, 0)}, {"good": (1, 2), "bad": (3, 1)}]
     folders = [write_repository(tmp_path / str(i), each) for i, each in enumerate(scores)]
     tokenizer, paths = folders[0] / "tokenizer.json", [folder / "model.onnx" for folder in folders]
@@ -97,7 +97,7 @@ def test_folds_have_a_text_read_once_for_all(behind: Behind, core: Device, tmp_p
     np.testing.assert_allclose(together.predict(texts), expected, rtol=1e-5)
 
 
-def test_a_torch_model_of_tokens_reads_text_too(behind: Behind, tmp_path: Path) -> None:
+def test_torch_model_works_with_tokenizer(behind: Behind, tmp_path: Path) -> None:
     class Counts(torch.nn.Module):
         def forward(self, tokens: torch.Tensor) -> torch.Tensor:
             return torch.stack([(tokens == 4).sum(1), (tokens == 5).sum(1)], 1).float()
@@ -109,9 +109,7 @@ def test_a_torch_model_of_tokens_reads_text_too(behind: Behind, tmp_path: Path) 
     assert model.predict(rows("good bad good", "bad"))[0].tolist() == [[2, 1], [0, 1]]
 
 
-def test_what_a_tokenizer_cannot_be_used_for_is_told(
-    behind: Behind, onnx_mlp: Callable[..., Path], tmp_path: Path
-) -> None:
+def test_invalid_tokenizer_use_is_rejected(behind: Behind, onnx_mlp: Callable[..., Path], tmp_path: Path) -> None:
     folder = write_repository(tmp_path / "films", FILMS)
     model, tokenizer = folder / "model.onnx", folder / "tokenizer.json"
     with pytest.raises(ModelInvalidError, match=r"`prepare`: cannot be read as a tokenizer\.json"):
@@ -122,9 +120,9 @@ def test_what_a_tokenizer_cannot_be_used_for_is_told(
         behind(onnx_mlp(), tokenizer)
 
 
-def test_rows_of_tokens_are_as_long_as_real_ones_may_be(tmp_path: Path) -> None:
+def test_max_length_is_probed_with_real_tokens(tmp_path: Path) -> None:
     class Positions(torch.nn.Module):
-        """As in RoBERTa: what fills a row up has no position of its own."""
+        """As in RoBERTa, padding tokens do not advance the position."""
 
         def __init__(self) -> None:
             super().__init__()
@@ -139,7 +137,7 @@ def test_rows_of_tokens_are_as_long_as_real_ones_may_be(tmp_path: Path) -> None:
     assert found.sample and found.sample.max_length == 20
 
 
-def test_a_long_text_makes_short_ones_beside_it_no_longer(behind: Behind, tmp_path: Path) -> None:
+def test_long_text_does_not_pad_short_texts(behind: Behind, tmp_path: Path) -> None:
     folder = write_repository(tmp_path / "films", FILMS, positions=700)
     model = behind(folder / "model.onnx", folder / "tokenizer.json")
     texts = [("good " if i % 2 else "bad ") * (600 if i == 3 else 1 + i % 5) for i in range(12)]
@@ -149,7 +147,7 @@ def test_a_long_text_makes_short_ones_beside_it_no_longer(behind: Behind, tmp_pa
 
 
 @given(st.lists(st.integers(0, 512), min_size=1, max_size=128))
-def test_every_row_is_computed_once_and_no_call_is_larger_than_was_tried(lengths: list[int]) -> None:
+def test_buckets_cover_each_row_once_within_token_limit(lengths: list[int]) -> None:
     parts = bucket_by_length(lengths)
     assert sorted(row for part in parts for row in part) == list(range(len(lengths)))
     assert all(len(part) * max(lengths[row] for row in part) <= MAX_BATCH_TOKENS for part in parts)

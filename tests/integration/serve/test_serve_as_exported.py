@@ -1,4 +1,4 @@
-"""Classifiers as exporters write them, through the whole runtime."""
+"""Unmodified exported classifiers, served end to end."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from onnx import TensorProto, helper, numpy_helper
 
 
 def classifier(path: Path, scores: list[float]) -> Path:
-    """A label beside probabilities, for rows of any length: always the same, but for NaN in its rows."""
+    """Write a model that returns a constant label and probabilities for rows of any length, and propagates NaN."""
     nodes = [
         helper.make_node("ReduceSum", ["x", "last"], ["sum"], keepdims=1),
         helper.make_node("Mul", ["sum", "zero"], ["nothing"]),
@@ -41,7 +41,7 @@ def classifier(path: Path, scores: list[float]) -> Path:
     return path
 
 
-def test_labels_are_voted_on_and_missing_numbers_come_and_go(serve: Callable[..., Any], tmp_path: Path) -> None:
+def test_labels_are_voted_on_and_nan_propagates(serve: Callable[..., Any], tmp_path: Path) -> None:
     folds = [classifier(tmp_path / f"{i}.onnx", s) for i, s in enumerate(([3, 0, 0], [3, 0, 0], [0, 0, 4]))]
     core = min(os.sched_getaffinity(0))
     server = serve(

@@ -1,4 +1,4 @@
-"""Members that name the same graph have their rows prepared once, through the whole runtime."""
+"""Members with the same preprocessing graph share its results, end to end."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SIZE = 1200
 
 
 def write(path: Path, nodes: list[Any], taken: tuple[str, list[Any]], made: tuple[str, list[Any]]) -> dict[str, str]:
-    """A graph's file, as a manifest names it."""
+    """Save a graph and return its model source."""
     x, y = (helper.make_tensor_value_info(name, TensorProto.FLOAT, ["n", *shape]) for name, shape in (taken, made))
     graph = helper.make_graph(nodes, "g", [x], [y])
     onnx.save(helper.make_model(graph, opset_imports=[helper.make_opsetid("", 17)], ir_version=8), path)
@@ -31,10 +31,10 @@ def write(path: Path, nodes: list[Any], taken: tuple[str, list[Any]], made: tupl
     [([SIZE], []), ([-1], []), ([SIZE], [["m0", "m1"]]), ([-1], [["m0", "m1", "m2"]])],
     ids=["fixed", "variable", "two-as-one", "all-as-one"],
 )
-def test_what_one_member_has_prepared_the_others_take(
+def test_members_share_preprocessed_rows(
     serve: Callable[..., Any], tmp_path: Path, shape: list[int], folds: list[list[str]]
 ) -> None:
-    """The graph puts out random numbers, as close as rounding brings them: only members that share them are equal."""
+    """The graph returns random numbers, so members agree only if they share its results."""
     dims = ["length" if size == -1 else size for size in shape]
     nodes = [
         helper.make_node("RandomUniformLike", ["x"], ["noise"], low=1.0, high=1.0005),

@@ -1,4 +1,4 @@
-"""Models that packages ship, served from the manifest that `init` writes, answer as a bare session does."""
+"""Real models from Python packages, served with the manifest from `init`, match a plain ONNX Runtime session."""
 
 from __future__ import annotations
 
@@ -51,14 +51,14 @@ ROWS: dict[str, Callable[[], Arrays]] = {
 
 
 def as_the_model_takes_it(name: str, values: np.ndarray, datatype: type) -> np.ndarray:
-    """States have their layers first, and there is one sampling rate for all."""
+    """Convert to the model's layout: layer-first states and a scalar sampling rate."""
     if name == "sr":
         return np.array(values[0], datatype)
     return np.ascontiguousarray(values.swapaxes(0, 1) if name == "state" else values, datatype)
 
 
 @pytest.mark.parametrize("what", FILES)
-def test_a_real_model_answers_as_by_itself(serve: Callable[..., Any], tmp_path: Path, what: str) -> None:
+def test_real_model_matches_plain_session(serve: Callable[..., Any], tmp_path: Path, what: str) -> None:
     package, file = FILES[what]
     try:
         path = Path(str(distribution(package).locate_file(file)))

@@ -1,4 +1,4 @@
-"""An ensemble of text classifiers as scikit-learn's exporters write them, served and asked with Triton's client."""
+"""An ensemble of scikit-learn text classifiers, queried with Triton's client."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ FILMS = ["a great film", "lovely and great", "an awful film", "awful and sad", "
 LIKED = ["yes", "yes", "no", "no", "so so", "so so"]
 
 
-def test_texts_get_the_mean_of_probabilities_and_the_label_with_most_votes(
+def test_text_ensemble_averages_probabilities_and_votes_on_labels(
     serve: Callable[..., Any], config: dict[str, Any], tmp_path: Path
 ) -> None:
     vectorizers = TfidfVectorizer(), CountVectorizer(), CountVectorizer(binary=True)

@@ -1,4 +1,4 @@
-"""Members whose classes stand in another order, or that lack some, answer in the ensemble's order."""
+"""Outputs of members with reordered or missing classes are mapped to the ensemble's class order."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LABEL = TensorSpec(name="label", datatype=Datatype.INT64, shape=())
 
 
 class Putting:
-    """A model that puts out what it is given."""
+    """A model that returns its inputs."""
 
     def predict(self, inputs):
         return list(inputs)
@@ -31,7 +31,7 @@ def served(classes, own, predictions=Predictions.PROBABILITIES, datatype=Datatyp
 
 
 @given(st.permutations("abcdef"), st.permutations("abcdef"), st.integers(1, 6), st.sampled_from(["FP16", "FP32"]))
-def test_each_class_keeps_its_number_and_a_missing_one_has_none(classes, own, count, datatype):
+def test_classes_keep_scores_and_missing_class_gets_zero(classes, own, count, datatype):
     own, datatype = own[:count], Datatype(datatype)
     values = np.random.default_rng(count).normal(0, 3, (4, count)).astype(datatype.numpy)
     labels = np.arange(4)
@@ -46,12 +46,12 @@ def test_each_class_keeps_its_number_and_a_missing_one_has_none(classes, own, co
     assert not softmax(logits)[:, [name not in own for name in classes]].any()
 
 
-def test_classes_in_the_same_order_cost_nothing():
+def test_same_class_order_adds_no_wrapper():
     assert isinstance(served("abc", "abc"), Putting)
     assert isinstance(served("abc", ""), Putting)
 
 
-def test_another_number_of_classes_than_the_member_names_is_told():
+def test_wrong_class_count_is_rejected():
     words = "output 'p' has shape [1, 3] (batch first), but the member's `classes` names 2"
     with pytest.raises(ModelInvalidError, match=re.escape(words)):
         served("abc", "ca").predict([np.ones((1, 3), np.float32), np.zeros(1)])

@@ -1,4 +1,4 @@
-"""How long rows may be is found by trying."""
+"""Probing of a model's maximum input length."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ensemble_runtime.members.validation import check_length, find_max_length, l
 
 
 class Bounded:
-    """A text model with so many positions."""
+    """A text model with a limited number of positions."""
 
     def __init__(self, positions: int) -> None:
         self.positions, self.runs = positions, 0
@@ -30,18 +30,18 @@ def ids(most, *shape):
 
 
 @given(positions=st.integers(1, 3000), most=st.integers(1, 3000))
-def test_the_longest_that_works_is_found_in_few_runs(positions, most):
+def test_max_length_is_found_in_few_runs(positions, most):
     model = Bounded(positions)
     assert find_max_length(model, ids(most)) == min(positions, most)
     assert model.runs <= 26
 
 
-def test_fixed_shapes_have_no_bound_and_a_model_that_takes_nothing_is_left_to_the_warm_up():
+def test_fixed_shapes_and_failing_models_get_no_limit():
     assert find_max_length(Bounded(0), ids(64, 4)) is None
     assert find_max_length(Bounded(0), ids(64)) == 64
 
 
-def test_a_model_that_takes_less_than_the_manifest_says_is_told_with_the_field(caplog):
+def test_too_large_max_length_error_names_field(caplog):
     with pytest.raises(ModelInvalidError, match=r"member 'bert': .* 512 elements .*; set inputs\[0\]\.maxLength: 512"):
         check_length("bert", Bounded(512), ids(1024))
     check_length("bert", Bounded(512), ids(512))

@@ -1,4 +1,4 @@
-"""Classes that cannot be combined are refused in one line, which names the field."""
+"""Incompatible class lists are rejected with a one-line error that names the field."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ def config(own, classes=("cat", "dog"), *, shape=(2,), **changes):
         ([], {"of_input": ["cat"]}, r"inputs\[0\].classes: only outputs have classes"),
     ],
 )
-def test_what_cannot_be_combined_names_its_field(own, changes, words):
+def test_incompatible_classes_error_names_field(own, changes, words):
     with pytest.raises(ValidationError, match=words):
         config(own, **changes)
 
 
-def test_what_can_be_combined_is_taken():
+def test_compatible_classes_are_accepted():
     config(["dog"])
     config(["dog", "cat"], combination={"predictions": "Values"})

@@ -1,4 +1,4 @@
-"""Rows reach a model as it takes them, and its answers come back as rows, wherever it has the batch."""
+"""Batch-first rows are converted to and from a model's own batch axes."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from ensemble_runtime.backends.onnx.batch_axis import BatchLayout, find_batch_ax
         ([["n", "length", 3], None], [0, 0]),
     ],
 )
-def test_a_file_tells_where_the_batch_is(shapes: Sequence[Sequence[object] | None], places: list[int | None]) -> None:
+def test_batch_axes_are_found_from_shapes(shapes: Sequence[Sequence[object] | None], places: list[int | None]) -> None:
     assert find_batch_axes(shapes) == places
 
 
 @given(rows=st.integers(1, 9), layers=st.integers(1, 4), rates=st.lists(st.sampled_from([8, 16]), min_size=9))
-def test_each_row_is_computed_with_its_own_state_and_setting(rows: int, layers: int, rates: list[int]) -> None:
+def test_each_row_uses_its_own_state_and_scalar(rows: int, layers: int, rates: list[int]) -> None:
     def model(inputs: Sequence[Array]) -> list[Array]:
-        """Adds the layers' states up, in units of a rate that is one for all."""
+        """Sum the layer states, scaled by a scalar rate."""
         x, state, rate = inputs
         assert state.shape == (layers, len(x), 2) and rate.shape == ()
         return [x + state.sum(axis=0) * rate, state + 1, rate]

@@ -1,4 +1,4 @@
-"""Members on simulated devices: their answers are known, and belong to their row alone."""
+"""Simulated models return deterministic outputs that depend only on their own row."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def device(**seconds):
 
 
 @given(rows=st.integers(1, 20), column=st.integers(0, 20), seed=st.integers(0, 2**32 - 1))
-def test_a_row_is_answered_alike_in_whatever_batch(rows, column, seed):
+def test_row_output_is_independent_of_batch(rows, column, seed):
     inputs = [np.random.default_rng(seed).normal(size=(rows, 5)).astype(np.float32), np.arange(rows)[:, None]]
     together = simulated_outputs(inputs, OUTPUTS, column)
     check_outputs("m", together, OUTPUTS, rows)
@@ -33,12 +33,12 @@ def test_a_row_is_answered_alike_in_whatever_batch(rows, column, seed):
         assert all(np.array_equal(a[0], b[i]) for a, b in zip(alone, together, strict=True))
 
 
-def test_the_stated_formula():
+def test_outputs_follow_documented_formula():
     (answer, *_) = simulated_outputs([np.array([[1.0, 3.0]]), np.array([[4.0]])], OUTPUTS, column=10)
     np.testing.assert_allclose(answer, [[13.0, 13 + 1 / 3, 13 + 2 / 3]], rtol=1e-6)
 
 
-def test_a_batch_takes_the_stated_time():
+def test_batch_takes_profiled_time():
     model = SimulatedModel(device(m={1: 0.05, 2: 0.1}), "m", OUTPUTS, column=0)
     start = time.monotonic()
     model.predict([np.zeros((2, 5), np.float32)])

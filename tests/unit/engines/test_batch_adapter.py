@@ -16,7 +16,7 @@ Y = TensorSpec(name="y", datatype=Datatype.FP32, shape=(1,))
 
 
 class Sum:
-    """Adds up each row, and records its inputs."""
+    """Sums each row, and records its inputs."""
 
     def __init__(self) -> None:
         self.seen: list[Array] = []
@@ -31,7 +31,7 @@ def adapter(rows: Array) -> BatchAdapter:
 
 
 @pytest.mark.parametrize("chosen", [slice(1, 3), np.array([3, 0])])
-def test_answers_land_where_their_rows_stand(chosen: slice | Array) -> None:
+def test_outputs_are_written_to_their_rows(chosen: slice | Array) -> None:
     rows = np.arange(8, dtype=np.float32).reshape(4, 2)
     through = adapter(rows)
     assert through.compute(chosen) is None
@@ -40,7 +40,7 @@ def test_answers_land_where_their_rows_stand(chosen: slice | Array) -> None:
     assert np.array_equal(through.outputs[0], expected)
 
 
-def test_rows_that_are_no_numbers_are_told() -> None:
+def test_non_finite_rows_are_reported() -> None:
     rows = np.ones((3, 2), np.float32)
     rows[1], rows[2] = np.nan, np.inf
     assert adapter(rows).compute(np.array([0, 1])) is None, "what came without numbers may go without"
@@ -48,13 +48,13 @@ def test_rows_that_are_no_numbers_are_told() -> None:
     assert bad is not None and bad.tolist() == [False, True]
 
 
-def test_answers_of_another_shape_are_refused() -> None:
+def test_wrong_output_shape_is_rejected() -> None:
     through = BatchAdapter("m", Sum(), [np.ones((3, 2), np.float32)], [np.zeros((3, 2), np.float32)], [X])
     with pytest.raises(ModelInvalidError, match="output 'x' has shape"):
         through.compute(slice(0, 2))
 
 
-def test_a_made_up_batch_has_its_size_and_rows_of_its_own() -> None:
+def test_synthetic_batch_has_distinct_rows() -> None:
     model = Sum()
     made = SyntheticBatches("m", model, [X], [Y], largest=8)
     for size in (8, 1, 4):
@@ -65,14 +65,14 @@ def test_a_made_up_batch_has_its_size_and_rows_of_its_own() -> None:
         assert len(np.unique(seen, axis=0)) == len(seen) == size
 
 
-def test_made_up_rows_of_a_variable_dimension_have_its_maximum() -> None:
+def test_synthetic_rows_have_max_length() -> None:
     of_any_length = TensorSpec(name="x", datatype=Datatype.FP32, shape=(-1,), max_length=5)
     model = Sum()
     SyntheticBatches("m", model, [of_any_length], [Y], largest=2).batch(2)()
     assert model.seen[-1].shape == (2, 5)
 
 
-def test_made_up_rows_are_no_memory_of_the_cell() -> None:
+def test_synthetic_rows_use_no_private_memory() -> None:
     def anonymous_kib() -> int:
         lines = Path("/proc/self/status").read_text().splitlines()
         return next(int(line.split()[1]) for line in lines if line.startswith("RssAnon"))

@@ -1,4 +1,4 @@
-"""What lies beside models of the Hugging Face hub, in the words of its many processors."""
+"""Parsing of the metadata files next to Hugging Face models."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ NORMAL = {"image_mean": [0.5, 0.5, 0.5], "image_std": [0.5, 0.5, 0.5]}
 
 
 def beside(folder: Path, **files: Any) -> HubMetadata:
-    """What is found there."""
+    """Write metadata files next to a model and parse them."""
     for name, content in files.items():
         (folder / f"{name}.json").write_text(content if isinstance(content, str) else json.dumps(content))
     return read_hub_metadata((folder / "model.onnx").as_uri(), folder / "cache")
@@ -29,12 +29,12 @@ def beside(folder: Path, **files: Any) -> HubMetadata:
         ({"size": {"height": 384, "width": 256}}, (384, 256), None),  # ViTPose
         ({"size": {"shortest_edge": 256}, "do_center_crop": True, "crop_size": 224}, (224, 224), 256),  # DINOv2
         ({"size": 224, "do_center_crop": True}, (224, 224), 224),  # CLIP
-        ({"size": 224, "crop_pct": 0.875}, (224, 224), 256),  # ConvNeXt, of which larger ones see all of an image
+        ({"size": 224, "crop_pct": 0.875}, (224, 224), 256),  # ConvNeXt, whose larger variants do not crop
         ({"size": {"shortest_edge": 384}, "crop_pct": 0.875}, (384, 384), None),
         ({"size": {"shortest_edge": 800, "longest_edge": 1333}}, (800, 800), None),  # DETR
     ],
 )
-def test_each_processor_tells_what_a_model_gets_of_an_image(
+def test_image_preprocessing_is_parsed_for_each_processor(
     tmp_path: Path, processor: dict[str, Any], size: tuple[int, int], shortest: int | None
 ) -> None:
     found = beside(tmp_path, preprocessor_config={**NORMAL, "resample": 3, **processor}).images
@@ -45,7 +45,7 @@ def test_each_processor_tells_what_a_model_gets_of_an_image(
 @pytest.mark.parametrize(
     "processor",
     [
-        {"size": 224, "do_flip_channel_order": True, **NORMAL},  # MobileViT wants blue first
+        {"size": 224, "do_flip_channel_order": True, **NORMAL},  # MobileViT expects BGR
         {"size": 224, "rescale_factor": 1 / 127.5, **NORMAL},
         {"size": {"height": 256, "width": 256}, "do_center_crop": True, "crop_size": 224, **NORMAL},
         {"size": 224},
@@ -55,7 +55,7 @@ def test_each_processor_tells_what_a_model_gets_of_an_image(
         "no JSON",
     ],
 )
-def test_what_is_not_understood_is_not_guessed(tmp_path: Path, processor: Any) -> None:
+def test_unsupported_preprocessing_is_ignored(tmp_path: Path, processor: Any) -> None:
     assert beside(tmp_path, preprocessor_config=processor).images is None
 
 
@@ -70,11 +70,11 @@ def test_what_is_not_understood_is_not_guessed(tmp_path: Path, processor: Any) -
         ({}, ()),
     ],
 )
-def test_classes_are_those_that_config_json_names(tmp_path: Path, config: Any, classes: tuple[str, ...]) -> None:
+def test_classes_are_read_from_config_json(tmp_path: Path, config: Any, classes: tuple[str, ...]) -> None:
     assert beside(tmp_path, config=config).classes == classes
 
 
-def test_sound_lasts_some_seconds() -> None:
+def test_audio_length_follows_sampling_rate() -> None:
     samples = TensorSignature(name="x", datatype=Datatype.FP32, shape=(-1, -1))
     tokens = samples.model_copy(update={"datatype": Datatype.INT64})
     seen = Sample(inputs=((-1, -1),), outputs=(), max_length=1024)

@@ -1,4 +1,4 @@
-"""What members answer, checked against the manifest."""
+"""Checks of model outputs against the manifest."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ tables = hnp.arrays(
 
 
 class Answers:
-    """A model with given answers that records its inputs."""
+    """A model with fixed outputs that records its inputs."""
 
     def __init__(self, answer):
         self.answer, self.asked = answer, []
@@ -50,7 +50,7 @@ def good(rows):
 
 
 @given(st.lists(tables, min_size=1, max_size=3))
-def test_bad_rows_are_exactly_those_with_a_nan_or_an_infinity(arrays):
+def test_non_finite_rows_are_found_exactly(arrays):
     rows = min(map(len, arrays))
     arrays = [array[:rows] for array in arrays]
     expected = np.array([any(not np.isfinite(array[i]).all() for array in arrays) for i in range(rows)])
@@ -59,24 +59,24 @@ def test_bad_rows_are_exactly_those_with_a_nan_or_an_infinity(arrays):
 
 
 @pytest.mark.parametrize("dtype", [np.float16, np.float32, np.float64])
-def test_large_sound_values_are_no_bad_rows_and_no_warning(dtype):
+def test_large_finite_values_pass_without_warning(dtype):
     array = np.full((4, 100), np.finfo(dtype).max, dtype)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         assert find_non_finite_rows([array]) is None
 
 
-def test_whole_numbers_are_never_bad():
+def test_integer_outputs_are_always_finite():
     assert find_non_finite_rows([np.full((2, 2), 2**62)]) is None
 
 
-def test_a_row_without_elements_is_sound():
+def test_empty_row_is_finite():
     assert find_non_finite_rows([np.zeros((2, 0), np.float32)]) is None
 
 
 @pytest.mark.parametrize("spec", [P, BOXES])
 @given(shape=st.lists(st.integers(0, 6), min_size=1, max_size=3).map(tuple), rows=st.integers(1, 6))
-def test_only_shapes_of_the_manifest_pass(spec, shape, rows):
+def test_only_manifest_shapes_pass(spec, shape, rows):
     dims = shape[1:]
     fits = shape[0] == rows and (dims == (3,) if spec is P else len(dims) == 2 and 1 <= dims[0] <= 5 and dims[1] == 4)
     answers = [np.zeros(shape, np.float32)]
@@ -87,7 +87,7 @@ def test_only_shapes_of_the_manifest_pass(spec, shape, rows):
             check_outputs("m", answers, [spec], rows)
 
 
-def test_found_and_expected_are_named():
+def test_error_names_actual_and_expected():
     with pytest.raises(ModelInvalidError, match=r"has shape \[2, 7\], expected \[2, 3\] \(batch first\)"):
         check_outputs("m", [np.zeros((2, 7), np.float32)], [P], 2)
     with pytest.raises(ModelInvalidError, match=r"expected \[2, -1, 4\].*from 1 to 5"):
@@ -98,25 +98,25 @@ def test_found_and_expected_are_named():
         check_outputs("m", good(2) * 2, [P], 2)
 
 
-def test_warm_up_runs_one_row_and_a_full_batch_twice_each():
+def test_warm_up_runs_one_row_and_full_batch_twice():
     model = Answers(good)
     warm_up("m", model, [X], [P], 8)
     assert [asked[0].shape for asked in model.asked] == [(1, 4), (1, 4), (8, 4), (8, 4)]
     assert all(asked[0].dtype == np.float32 for asked in model.asked)
 
 
-def test_warm_up_keeps_variable_dimensions_within_their_maximum():
+def test_warm_up_respects_max_length():
     model = Answers(good)
     warm_up("m", model, [BOXES], [P], 2)
     assert model.asked[0][0].shape == (1, 5, 4)
 
 
-def test_a_model_that_ignores_the_batch_axis_is_found_out():
+def test_model_that_ignores_batch_axis_is_rejected():
     with pytest.raises(ModelInvalidError, match=r"output 'p' has shape \[1, 3\], expected \[8, 3\]"):
         warm_up("m", Answers(lambda _: good(1)), [X], [P], 8)
 
 
-def test_a_model_that_raises_is_reported_with_what_it_was_given():
+def test_model_error_reports_input_shapes():
     def fails(rows):
         raise RuntimeError("\n  mat1 and mat2 do not match\nand a long trace")
 
@@ -129,7 +129,7 @@ def test_a_model_that_raises_is_reported_with_what_it_was_given():
 
 
 class CudaOutOfMemoryError(RuntimeError):
-    """Named as torch names its own."""
+    """Has the same name as torch's exception."""
 
 
 @pytest.mark.parametrize(
@@ -151,7 +151,7 @@ class CudaOutOfMemoryError(RuntimeError):
         ),
     ],
 )
-def test_a_model_that_lacks_memory_for_a_full_batch_is_no_broken_one(error):
+def test_out_of_memory_at_warm_up_is_not_invalid_model(error):
     def fails(rows):
         if rows > 1:
             raise error
@@ -161,7 +161,7 @@ def test_a_model_that_lacks_memory_for_a_full_batch_is_no_broken_one(error):
         warm_up("m", Answers(fails), [X], [P], 8)
 
 
-def test_a_gpu_that_fails_is_no_matter_of_shapes():
+def test_gpu_failure_gets_no_shape_hint():
     def fails(rows):
         raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
 
@@ -170,11 +170,11 @@ def test_a_gpu_that_fails_is_no_matter_of_shapes():
 
 
 @pytest.mark.parametrize(("error", "line"), [(ValueError(), "ValueError"), (KeyError("a\nb"), "KeyError: 'a\\nb'")])
-def test_an_exception_as_one_line(error, line):
+def test_exception_is_summarized_in_one_line(error, line):
     assert summarize_error(error) == line
 
 
-def test_casts_lose_no_more_than_precision():
+def test_casts_lose_only_precision():
     assert cast_output(np.ones((1, 3)), P).dtype == np.float32
     already = np.ones((1, 3), np.float32)
     assert cast_output(already, P) is already
@@ -182,13 +182,13 @@ def test_casts_lose_no_more_than_precision():
         cast_output(already, TensorSpec(name="n", datatype=Datatype.INT64, shape=(3,)))
 
 
-def test_what_came_without_a_number_may_go_without():
+def test_nan_input_allows_nan_output():
     inputs = [np.array([[1, np.nan], [1, 2], [3, 4]], np.float32), np.zeros((3, 1), np.int64)]
     assert exclude_nan_inputs(np.array([True, False, False]), inputs) is None
     assert exclude_nan_inputs(np.array([True, True, False]), inputs).tolist() == [False, True, False]
 
 
-def test_the_cause_of_an_error_in_torchscript_is_its_last_line():
+def test_torchscript_error_is_summarized_by_last_line():
     error = RuntimeError(
         "The following operation failed in the TorchScript interpreter.\n"
         "Traceback of TorchScript (most recent call last):\n"
@@ -197,7 +197,7 @@ def test_the_cause_of_an_error_in_torchscript_is_its_last_line():
     assert summarize_error(error) == "RuntimeError: mat1 and mat2 shapes cannot be multiplied (2x5 and 4x3)"
 
 
-def test_a_warm_up_takes_as_long_rows_as_the_model_needs():
+def test_warm_up_finds_minimum_length():
     def heard(inputs):
         if inputs[0].shape[1] < 400:
             raise RuntimeError("the kernel is larger than the input")
@@ -211,7 +211,7 @@ def test_a_warm_up_takes_as_long_rows_as_the_model_needs():
         warm_up("m", model, [sound.model_copy(update={"max_length": 300})], [P], 4)
 
 
-def test_large_answers_are_compared_by_as_many_values_as_tell():
+def test_large_outputs_are_compared_by_sample():
     mask = np.ones((1, 21, 100, 100), np.float32)
     other = mask.copy()
     other[:, 3] = 0.5
@@ -220,7 +220,7 @@ def test_large_answers_are_compared_by_as_many_values_as_tell():
     assert relative_difference([mask], [mask[:, :20]]) == np.inf
 
 
-def test_a_sampling_rate_is_made_up_as_one_that_models_take():
+def test_synthetic_sampling_rate_is_realistic():
     random = np.random.default_rng(0)
     rate, features = (
         TensorSpec(name="sr", datatype="INT64", shape=()),

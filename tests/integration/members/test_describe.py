@@ -1,4 +1,4 @@
-"""What a few rows tell of a model file that its signature leaves open."""
+"""`describe` runs synthetic inputs to complete a model's signature."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ensemble_runtime.tools.describe import describe
 
 
 class Reader(nn.Module):
-    """Takes rows of up to 100 tokens."""
+    """Accepts rows of up to 100 tokens."""
 
     def __init__(self):
         super().__init__()
@@ -26,7 +26,7 @@ class Reader(nn.Module):
 
 @pytest.fixture
 def told(tmp_path):
-    """Describes files of a folder."""
+    """Describe the files in a folder."""
 
     def run(*files, **shapes):
         request = DescriptionRequest(files=tuple(str(tmp_path / file) for file in files), shapes=shapes)
@@ -35,11 +35,11 @@ def told(tmp_path):
     return run
 
 
-def test_the_longest_row_that_a_model_takes_is_found(told, tmp_path):
+def test_max_length_is_found(told, tmp_path):
     with suppress_warnings():
         torch.jit.trace(Reader().eval(), torch.zeros(2, 7, dtype=torch.int64)).save(tmp_path / "reader.pt")
         torch.jit.script(Reader().eval()).save(tmp_path / "scripted.pt")
-    for found in told("reader.pt", "scripted.pt"):  # of the scripted one the other tells type and shape
+    for found in told("reader.pt", "scripted.pt"):  # the scripted model gets its datatype and shape from the other file
         assert found.signature.inputs[0].datatype is Datatype.INT64
         assert (found.sample.max_length, found.sample.inputs) == (100, ((-1, -1),))
         probabilities, seen = found.sample.outputs
@@ -47,7 +47,7 @@ def test_the_longest_row_that_a_model_takes_is_found(told, tmp_path):
         assert (seen.distributions, seen.shape) == (False, (-1, -1, 4))
 
 
-def test_a_scripted_model_alone_needs_to_be_told_its_shape(told, tmp_path):
+def test_scripted_model_alone_needs_explicit_shape(told, tmp_path):
     with suppress_warnings():
         torch.jit.script(nn.Linear(4, 3).eval()).save(tmp_path / "alone.pt")
     (refused,) = told("alone.pt")
@@ -56,13 +56,13 @@ def test_a_scripted_model_alone_needs_to_be_told_its_shape(told, tmp_path):
     assert (found.refused, found.sample.outputs[0].shape) == (None, (-1, 3))
 
 
-def test_a_fixed_batch_is_run_at_its_own_size(told, onnx_mlp):
+def test_fixed_batch_model_runs_at_its_batch_size(told, onnx_mlp):
     (found,) = told(onnx_mlp(batch=7))
     answer = next(output for output in found.sample.outputs if output.name == "y")
     assert (found.signature.inputs[0].fixed_batch, answer.shape, answer.distributions) == (7, (7, 3), True)
 
 
-def test_what_fails_is_told_with_the_rows_that_it_failed_on(told, onnx_mlp):
-    (found,) = told(onnx_mlp(features="n"))  # any number of features, says the file; its weights take 4
+def test_failure_reports_input_shapes(told, onnx_mlp):
+    (found,) = told(onnx_mlp(features="n"))  # the file declares any number of features, but the weights need 4
     assert found.sample is None
     assert "fails on made-up rows (x [3, 8], batch first)" in found.refused

@@ -1,4 +1,4 @@
-"""Rows that several members need are prepared once, and are right whichever process prepared them."""
+"""The preprocessing cache computes each row once and returns correct rows in every process."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ROW = PIXELS.row_bytes
 
 @pytest.fixture
 def memory() -> Iterator[tuple[int, mmap.mmap]]:
-    """A file, and itself in memory; it has room for some dozen rows."""
+    """A memory-mapped file that holds a few dozen rows."""
     with tempfile.TemporaryFile() as file:
         file.truncate(48 * ROW)
         yield file.fileno(), mmap.mmap(file.fileno(), 0)
@@ -36,7 +36,7 @@ def shared(memory: tuple[int, mmap.mmap], size: int = 48 * ROW) -> PreprocessCac
 
 
 class Behind:
-    """A member that answers what its graph makes."""
+    """A member that returns its preprocessed inputs."""
 
     def __init__(self, rows: PreprocessCache, graph: Callable[..., list[Array]]) -> None:
         self.rows, self.graph = rows, graph
@@ -46,14 +46,14 @@ class Behind:
 
 
 def prepared(rows: PreprocessCache, batch: Iterable[int], graph: Callable[..., list[Array]]) -> Array:
-    """What the graph makes of numbers that stand in rows of the same number."""
+    """Preprocess numbers, each in the arena row with that index."""
     places = np.array(list(batch), np.int64)
     (found,) = rows.predict(Behind(rows, graph), places, [places[:, None]])
     return found
 
 
 class Graph:
-    """Makes pixels of a number, and counts for which."""
+    """Expands a number to pixels, and records the numbers that it computes."""
 
     def __init__(self) -> None:
         self.counts = np.frombuffer(mmap.mmap(-1, 8 * 64), np.int64)
@@ -63,7 +63,7 @@ class Graph:
         return [np.repeat(inputs[0], 2048, axis=1).astype(np.float32)]
 
 
-def test_processes_that_need_the_same_rows_prepare_each_once(memory: tuple[int, mmap.mmap]) -> None:
+def test_concurrent_processes_compute_each_row_once(memory: tuple[int, mmap.mmap]) -> None:
     graph, children = Graph(), []
     for seed in range(4):
         if (pid := os.fork()) == 0:
@@ -81,7 +81,7 @@ def test_processes_that_need_the_same_rows_prepare_each_once(memory: tuple[int, 
     assert graph.counts[:32].tolist() == [1] * 32
 
 
-def test_more_rows_than_there_is_room_for_are_right_and_the_next_find_room(memory: tuple[int, mmap.mmap]) -> None:
+def test_batch_larger_than_cache_is_correct(memory: tuple[int, mmap.mmap]) -> None:
     graph, rows = Graph(), shared(memory, 8 * ROW)
     for batch in (range(20), range(17, 20)):
         found = prepared(rows, batch, graph.predict)
@@ -90,7 +90,7 @@ def test_more_rows_than_there_is_room_for_are_right_and_the_next_find_room(memor
     assert graph.counts[17:20].tolist() == [2, 2, 2]  # there was no room for them the first time
 
 
-def test_a_row_that_could_not_be_prepared_is_tried_by_the_next(memory: tuple[int, mmap.mmap]) -> None:
+def test_failed_row_is_retried_by_next_member(memory: tuple[int, mmap.mmap]) -> None:
     def fails(_: list[Array]) -> list[Array]:
         raise ValueError("no image")
 
@@ -99,14 +99,14 @@ def test_a_row_that_could_not_be_prepared_is_tried_by_the_next(memory: tuple[int
     assert prepared(shared(memory), [2], Graph().predict)[0, 0] == 2
 
 
-def test_rows_of_any_length_and_small_ones_are_not_shared(memory: tuple[int, mmap.mmap]) -> None:
+def test_variable_and_small_rows_are_not_cached(memory: tuple[int, mmap.mmap]) -> None:
     rows = PreprocessCache(CacheRegion(memoryview(memory[1]), memory[0], 100), SENT)
     assert not rows.allocate([PIXELS.model_copy(update={"shape": (-1,)})])
     assert not rows.allocate([PIXELS.model_copy(update={"shape": (4,)})])
     assert not rows.allocate([PIXELS.model_copy(update={"shape": (2048, 2048)})])
 
 
-def test_the_next_request_in_a_row_is_another_one(memory: tuple[int, mmap.mmap]) -> None:
+def test_reused_arena_row_is_cache_miss(memory: tuple[int, mmap.mmap]) -> None:
     graph, sent = Graph(), np.ones(4, np.uint32)
     rows = PreprocessCache(CacheRegion(memoryview(memory[1]), memory[0], 100), sent)
     assert rows.allocate([PIXELS])
@@ -116,7 +116,7 @@ def test_the_next_request_in_a_row_is_another_one(memory: tuple[int, mmap.mmap])
         sent[2] += 1
 
 
-def test_made_up_rows_are_never_left_to_others(memory: tuple[int, mmap.mmap]) -> None:
+def test_synthetic_rows_are_not_cached(memory: tuple[int, mmap.mmap]) -> None:
     rows, graph = shared(memory), Graph()
 
     class Broken:

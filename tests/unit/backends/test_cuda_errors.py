@@ -1,4 +1,4 @@
-"""What errors of CUDA come to, in the words of those who raise them."""
+"""Classification of the CUDA error messages that libraries raise."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ ADVICE = (
         ("custom error of a model", ModelInvalidError),
     ],
 )
-def test_a_gpu_that_cannot_be_used_is_no_invalid_model(text: str, kind: type[Exception]) -> None:
+def test_unavailable_gpu_is_not_invalid_model(text: str, kind: type[Exception]) -> None:
     assert type(classify_error(RuntimeError(text), "m")) is kind
 
 
-def test_the_line_that_tells_is_found_among_others() -> None:
+def test_cuda_error_line_is_extracted() -> None:
     text = f"The following operation failed in TorchScript.\n  x.to('cuda')\nCUDA error: out of luck{ADVICE}"
     assert find_cuda_error(RuntimeError(text)) == "CUDA error: out of luck"
     assert find_cuda_error(RuntimeError("x.to('cuda') of a model")) is None

@@ -1,4 +1,4 @@
-"""Which of a model's tensors are the manifest's."""
+"""Matching of a model's tensors to the manifest's."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ def specs(*tensors):
 
 
 @given(names, st.randoms())
-def test_names_decide_whatever_the_order(found, random):
+def test_names_match_in_any_order(found, random):
     wanted = random.sample(found, len(found))
     assert [found[place] for place in match_tensors("inputs", found, specs(*wanted), {})] == wanted
 
 
 @given(names, names, st.sampled_from(["inputs", "outputs"]))
-def test_a_name_that_both_sides_have_is_never_given_to_another(found, wanted, what):
+def test_shared_name_is_never_reassigned(found, wanted, what):
     try:
         places = match_tensors(what, found, specs(*wanted), {})
     except ModelInvalidError:
@@ -35,13 +35,13 @@ def test_a_name_that_both_sides_have_is_never_given_to_another(found, wanted, wh
     assert what == "outputs" or len(places) == len(found)
 
 
-def test_by_position_only_where_no_name_is_shared():
+def test_position_is_used_only_without_shared_names():
     assert match_tensors("inputs", ["input.1", "input.2"], specs("image", "mask"), {}) == [0, 1]
     with pytest.raises(ModelInvalidError, match=r"say which is which in the member's `inputs`, e\.g\. inputs: {mask: "):
         match_tensors("inputs", ["ids", "types", "attention"], specs("ids", "kinds", "mask"), {})
 
 
-def test_the_last_of_each_side_belong_together_and_the_log_says_so(caplog):
+def test_last_unmatched_pair_is_matched_with_warning(caplog):
     assert match_tensors("inputs", ["ids", "token_types"], specs("ids", "mask"), {}) == [0, 1]
     assert "'token_types' of the model stands for the manifest's 'mask'" in caplog.text
     caplog.clear()
@@ -50,14 +50,14 @@ def test_the_last_of_each_side_belong_together_and_the_log_says_so(caplog):
     assert not caplog.text
 
 
-def test_the_first_of_a_tuple_that_has_more_and_the_named_of_a_dictionary():
+def test_extra_outputs_of_tuple_or_dict_are_ignored():
     assert match_tensors("outputs", [None, None], specs("probabilities"), {}) == [0]
     assert match_tensors("outputs", ["features", "p"], specs("p"), {}) == [1]
     with pytest.raises(ModelInvalidError, match=r"the model's are label, scores: .* outputs: {p: scores}"):
         match_tensors("outputs", ["label", "scores"], specs("p"), {})
 
 
-def test_the_member_says_which_by_name_or_by_place():
+def test_member_overrides_by_name_or_index():
     assert match_tensors("outputs", ["label", "scores"], specs("p"), {"p": "scores"}) == [1]
     assert match_tensors("outputs", [None, None], specs("p"), {"p": "1"}) == [1]
     assert match_tensors("inputs", ["a", "b"], specs("b", "x"), {"b": "a", "x": "b"}) == [0, 1]
@@ -71,6 +71,6 @@ def test_the_member_says_which_by_name_or_by_place():
         ({"p": "2"}, "the model has no '2'"),
     ],
 )
-def test_a_choice_that_cannot_be_is_told(chosen, words):
+def test_invalid_override_is_rejected(chosen, words):
     with pytest.raises(ModelInvalidError, match=words):
         match_tensors("outputs", ["label", "scores"], specs("p"), chosen)

@@ -1,4 +1,4 @@
-"""Members whose inputs an ONNX graph of their own prepares."""
+"""Members with an ONNX preprocessing graph."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def source(path: Path, model_format: ModelFormat = ModelFormat.ONNX) -> ModelSou
 
 @pytest.fixture
 def halves(tmp_path: Path) -> Callable[..., Path]:
-    """Writes a graph that takes bytes and puts out their halves as fractions."""
+    """Write a graph that converts bytes to floats and halves them."""
 
     def make(batch: int | str = "n", name: str = "raw", **outputs: Sequence[int | str] | None) -> Path:
         names = outputs or {"halves": [batch, 4]}
@@ -51,7 +51,7 @@ def halves(tmp_path: Path) -> Callable[..., Path]:
 
 @pytest.fixture
 def prepared(core: Device, tmp_path: Path) -> Callable[..., Model]:
-    """Loads a model behind a graph, both by way of the cache's check."""
+    """Return a function that fetches, verifies and loads a model and its preprocessing graph."""
 
     def run(
         model: ModelSource, graph: ModelSource, given: Sequence[TensorSpec], output: TensorSpec, **says: Any
@@ -64,7 +64,7 @@ def prepared(core: Device, tmp_path: Path) -> Callable[..., Model]:
 
 
 @pytest.mark.parametrize(("batch", "says"), [("n", {}), (1, {}), ("n", {"inputs": {"halves": "x"}})])
-def test_an_onnx_member_takes_what_its_graph_puts_out(
+def test_onnx_member_receives_graph_outputs(
     onnx_mlp: Callable[..., Path],
     halves: Callable[..., Path],
     prepared: Callable[..., Model],
@@ -81,7 +81,7 @@ def test_an_onnx_member_takes_what_its_graph_puts_out(
     np.testing.assert_allclose(model.predict([rows])[0], plain.predict([rows.astype(np.float32) / 2])[0], rtol=1e-5)
 
 
-def test_a_torch_member_takes_what_its_graph_puts_out_beside_an_input_as_it_is(
+def test_torch_member_receives_graph_outputs_and_passthrough_input(
     halves: Callable[..., Path], prepared: Callable[..., Model], spec: Spec, tmp_path: Path
 ) -> None:
     class Scaled(torch.nn.Module):
@@ -97,7 +97,7 @@ def test_a_torch_member_takes_what_its_graph_puts_out_beside_an_input_as_it_is(
     np.testing.assert_allclose(model.predict([scale, rows])[0], rows / 2 * scale)
 
 
-def test_what_does_not_fit_together_is_told_with_what_the_graph_puts_out(
+def test_mismatch_error_lists_graph_outputs(
     onnx_mlp: Callable[..., Path], halves: Callable[..., Path], prepared: Callable[..., Model], spec: Spec
 ) -> None:
     image, answer = spec("image", 4, datatype=Datatype.UINT8), spec("y", 3)
@@ -109,7 +109,7 @@ def test_what_does_not_fit_together_is_told_with_what_the_graph_puts_out(
         prepared(source(onnx_mlp()), source(halves(halves=None)), [image], answer)
 
 
-def test_the_graph_is_held_against_its_digest(
+def test_graph_digest_is_verified(
     onnx_mlp: Callable[..., Path], halves: Callable[..., Path], prepared: Callable[..., Model], spec: Spec
 ) -> None:
     other = source(halves()).model_copy(update={"sha256": "0" * 64})
