@@ -22,8 +22,6 @@ REQUEST_WORDS = 48
 """Words for a gateway's request counters, in addition to one per member."""
 MAX_RECENT_ERRORS = 10
 _ERROR_BYTES = 512
-CONNECTIONS, LOOKS = range(2)
-"""Words of a gateway's load at a port: its open connections, and how often it has looked for new ones (0: it won't)."""
 
 
 class SharedCounters:
@@ -79,8 +77,6 @@ class GatewayTables:
         """Requests that hold rows."""
         self.heartbeats = [allocator.bytes(8).cast("q") for _ in gateways]
         """Time at which each event loop last ran, in CLOCK_MONOTONIC nanoseconds; 0 until it serves."""
-        self.connections = {port: [allocator.bytes(16).cast("q") for _ in gateways] for port in ("http", "grpc")}
-        """Each gateway's load at the ports that take requests; see `gateway.accepting`."""
         self.troubles = [[ErrorRecord(allocator) for _ in range(MAX_RECENT_ERRORS)] for _ in gateways]
         several = lock is not None and len(gateways) > 1
         self.clients = (
@@ -96,8 +92,6 @@ class GatewayTables:
     def forget(self, gateway: int) -> None:
         """Reset the gauges of a gateway that has died."""
         self.held[gateway][0] = self.heartbeats[gateway][0] = 0
-        for loads in self.connections.values():
-            loads[gateway][LOOKS] = loads[gateway][CONNECTIONS] = 0
         if self.clients is not None:
             np.frombuffer(self.clients.in_flight[gateway], np.int64)[:] = 0
 

@@ -48,9 +48,12 @@ async def every_process(client: Any) -> int:
     return len(ready())
 
 
-def test_hundreds_of_prediction_processes_serve(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
-    cells = [(f"s{i}", name, 8) for i in range(130) for name in "abcd"]
-    assert run(simulated(["a", "b", "c", "d"], cells, serving={"hosting": "PerCell"}), "every_process") == 520
+@pytest.mark.parametrize("devices", [50, pytest.param(130, marks=pytest.mark.slow)])
+def test_hundreds_of_prediction_processes_serve(
+    run: Callable[..., Any], simulated: Callable[..., Any], devices: int
+) -> None:
+    cells = [(f"s{i}", name, 8) for i in range(devices) for name in "abcd"]
+    assert run(simulated(["a", "b", "c", "d"], cells, serving={"hosting": "PerCell"}), "every_process") == 4 * devices
 
 
 async def whole_requests(client: Any) -> dict[str, int]:

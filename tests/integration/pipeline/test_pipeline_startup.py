@@ -64,7 +64,7 @@ def test_wrong_digest(refused: Callable[..., Any], on_cores: Callable[..., Any],
     assert hashlib.sha256((model_files / "steady.pt").read_bytes()).hexdigest() in message
 
 
-@pytest.mark.parametrize("role", ["member", "stacking model"])
+@pytest.mark.parametrize("role", ["member", pytest.param("stacking model", marks=pytest.mark.slow)])
 def test_corrupt_model(refused: Callable[..., Any], on_cores: Callable[..., Any], role: str) -> None:
     if role == "member":
         code, message = refused(on_cores({"sound": {"file": "steady"}, "broken": {"file": "corrupt"}}))

@@ -74,7 +74,7 @@ def computed(server: Any) -> float:
     return sum(server.metric("ensemble_cell_rows_total").values())
 
 
-@pytest.mark.parametrize("folds", [[], FOLDS], ids=["apart", "as-one"])
+@pytest.mark.parametrize("folds", [[], FOLDS], ids=["unfused", "fused"])
 def test_cascade_gives_full_ensemble_class_with_less_work(
     serve: Callable[..., Any], cascade: dict[str, Any], folds: list[list[str]]
 ) -> None:
@@ -108,9 +108,9 @@ def test_cascade_gives_full_ensemble_class_with_less_work(
     ("hosting", "role", "folds"),
     [
         ("Isolated", "m4@cpu", []),
-        ("Isolated", "m2@cpu", []),
-        ("Isolated", "m0@cpu,m1@cpu,m4@cpu", FOLDS),
-        ("PerCell", ",".join(f"m{i}@cpu" for i in range(MEMBERS)), []),
+        pytest.param("Isolated", "m2@cpu", [], marks=pytest.mark.slow),
+        pytest.param("Isolated", "m0@cpu,m1@cpu,m4@cpu", FOLDS, marks=pytest.mark.slow),
+        pytest.param("PerCell", ",".join(f"m{i}@cpu" for i in range(MEMBERS)), [], marks=pytest.mark.slow),
         ("PerCell", "combiner", FOLDS),
     ],
 )
@@ -166,7 +166,11 @@ def test_stage_row_counts_are_reported(serve: Callable[..., Any], cascade: dict[
 
 @pytest.mark.parametrize(
     ("certainty", "thresholds", "folds"),
-    [("Margin", [0.5, 0.4], []), ("Entropy", [0.5, 0.6], [["m2", "m4"]]), ("Votes", [0.9, 0.6], [["m2", "m4"]])],
+    [
+        ("Margin", [0.5, 0.4], []),
+        pytest.param("Entropy", [0.5, 0.6], [["m2", "m4"]], marks=pytest.mark.slow),
+        ("Votes", [0.9, 0.6], [["m2", "m4"]]),
+    ],
 )
 def test_thresholds_exit_rows_and_audits_report_agreement(
     serve: Callable[..., Any],

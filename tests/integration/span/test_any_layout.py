@@ -25,7 +25,7 @@ MOST, CLASSES = 6, 3
 STAGED = ("Mean", "WeightedMean", "SoftVote", "HardVote", "GeometricMean")
 RULES = (*STAGED, "Median", "Maximum")
 MATRICES = {f"m{i}": np.random.default_rng(i).normal(size=(MOST, CLASSES)).astype("f4") for i in range(MOST)}
-SEEDS = [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 120))]
+SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 120))]
 Document = dict[str, Any]
 
 

@@ -109,7 +109,10 @@ def test_cascade_quorum_responds_without_lost_shard(start: Any, configs: Any, mo
     np.testing.assert_allclose(tensors["y"], np.mean(votes, axis=0), rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.parametrize("role", ["gateway", "m2@cpu", "combiner"])
+@pytest.mark.parametrize(
+    "role",
+    ["gateway", pytest.param("m2@cpu", marks=pytest.mark.slow), pytest.param("combiner", marks=pytest.mark.slow)],
+)
 def test_shard_process_death_fails_no_request(role: str, start: Any, configs: Any) -> None:
     shard = start(configs.shard()).ready()
     head = start(configs.head(shard.port)).ready()

@@ -34,7 +34,13 @@ def laid_out(configs: Any, layout: str) -> tuple[dict[str, Any], dict[str, Any]]
 
 
 @pytest.mark.parametrize(
-    "layout", ["one on each", "one of them on both", "all as one on both", "a head that knows of none"]
+    "layout",
+    [
+        "one on each",
+        "all as one on both",
+        pytest.param("one of them on both", marks=pytest.mark.slow),
+        pytest.param("a head that knows of none", marks=pytest.mark.slow),
+    ],
 )
 def test_fused_outputs_match_members_while_processes_die(layout: str, start: Any, configs: Any, models: Any) -> None:
     shard, head = (start(config).ready() for config in laid_out(configs, layout))

@@ -32,7 +32,16 @@ def combined(rule: str, models: Any, values: NDArray[np.float32]) -> NDArray[np.
     return answer
 
 
-@pytest.mark.parametrize("rule", [rule.value for rule in Rule if rule is not Rule.STACKING])
+@pytest.mark.parametrize(
+    "rule",
+    [
+        rule.value
+        if rule.value in ("WeightedMean", "Maximum", "Median")
+        else pytest.param(rule.value, marks=pytest.mark.slow)
+        for rule in Rule
+        if rule is not Rule.STACKING
+    ],
+)
 def test_every_rule_matches_single_runtime(rule: str, start: Any, configs: Any, models: Any, shard: Any) -> None:
     head = start(configs.head(shard.port, combination={"rule": rule})).ready()
     for count in (1, 5, 30):  # one row, a batch, more than the cells' batch sizes
