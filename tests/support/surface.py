@@ -1,7 +1,7 @@
-"""The public surface, read from the code: `python tests/support/surface.py > tests/unit/surface/released.tsv`.
+"""Reads the public surface from the code.
 
-One line each: what kind of thing, its name, and what is promised of it in JSON. `released.tsv` holds what the released
-versions had; it only ever grows, by being written anew at a release.
+Each line holds a kind, a name and the promise in JSON. Record a release with
+`python tests/support/surface.py > tests/unit/surface/COMMIT.tsv`, and never edit a recorded file.
 """
 
 from __future__ import annotations
@@ -196,7 +196,7 @@ def _words() -> Iterator[Line]:
     marks = {mark for text in sources.values() for mark in re.findall(r'"(?:ensembles\.dev|{GROUP})/([a-z]+)"', text)}
     for mark in sorted(marks):
         yield "label", f"ensembles.dev/{mark}", {}
-    said = [text for path, text in sources.items() if path.parent.name == "controller"]
+    said = [text for path, text in sources.items() if "controller" in path.parts]
     for reason in sorted({word for text in said for word in re.findall(r'"([A-Z][a-z]+[A-Za-z]*)"', text)}):
         yield "reason", reason, {}
 

@@ -12,6 +12,7 @@ import pytest
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import load_manifest
+from ensemble_operator.api.profile import ModelProfile
 from ensemble_operator.cli.local.measured_plans import load_measured_plan
 from ensemble_operator.cli.local.planning import PlanningInput, prepare_planning
 from ensemble_operator.controller.kube.records import ProfileRecord, parse_record, parse_spec_revision
@@ -25,7 +26,7 @@ from ensemble_runtime.storage.cache import fetch
 
 A, B = "a" * 64, "b" * 64
 MIB = 2**20
-RELEASES = sorted(path for path in Path(__file__).parent.iterdir() if path.is_dir() and path.name.startswith("v"))
+RELEASES = sorted(path for path in Path(__file__).parent.iterdir() if path.is_dir() and (path / "hashes.json").exists())
 
 
 @pytest.fixture(params=RELEASES, ids=lambda path: path.name)
@@ -73,7 +74,7 @@ def test_profiles_of_a_cluster_are_read_with_fields_of_a_later_release(release: 
     bodies = json.loads((release / "profiles.json").read_text())
     bodies[0]["spec"] |= {"energy": {"joules": 7}}
     bodies[0]["spec"]["points"][0]["watts"] = 11
-    single, pair = (parse_record(PROFILES, body) for body in bodies)
+    single, pair = (parse_record(PROFILES, body) for body in bodies[:2])
     assert isinstance(single, ProfileRecord) and isinstance(pair, ProfileRecord)
     assert single.uri == "https://nowhere/big"
     found = parse_model_profiles([single.document, pair.document])
@@ -122,3 +123,15 @@ def test_manifests_and_profiles_written_then_are_read(release: Path) -> None:
     manifest = load_manifest((release / "ensemble.yaml").read_text(), folder="/models")
     assert [member.name for member in manifest.ensemble.spec.members] == ["big", "small"]
     assert [profile.spec.device_type for profile in manifest.profiles] == ["A100", "A100"]
+
+
+def test_gpu_and_fusion_costs_of_format_version_1_are_read() -> None:
+    folder, digest = Path(__file__).parent / "7f0b1a2", "c" * 64
+    point = Point(8, 0.5, 900 * MIB, 0, 0.25, 0.125, 300 * MIB, 0.0625)
+    expected = Profile(digest, "A100", "FP32", (point,), architecture="d" * 64)
+    store = ProfileStore(folder / "cache" / "ensembles" / "profiles", "EPYC (25-1-1)", row_bytes=16)
+    assert store.load([(digest, "A100", "FP32", None)]).get(digest, "A100", "FP32") == expected
+    body = json.loads((folder / "profiles.json").read_text())[2]
+    document = ModelProfile.model_validate_json(json.dumps(body | {"metadata": {"name": body["metadata"]["name"]}}))
+    assert document.spec.row_bytes == 16
+    assert parse_model_profiles([document]).get(digest, "A100", "FP32") == expected

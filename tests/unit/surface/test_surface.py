@@ -8,12 +8,12 @@ import pytest
 
 from support.surface import surface
 
-RELEASED = Path(__file__).parent / "released.tsv"
+SNAPSHOTS = sorted(Path(__file__).parent.glob("*.tsv"))
 LOWER, UPPER = ("minimum", "exclusiveMinimum", "minItems"), ("maximum", "exclusiveMaximum", "maxLength", "maxItems")
 
 
-def broken(old: dict[str, Any], new: dict[str, Any]) -> str | None:
-    """What a program or document that kept to the old promise would trip over."""
+def describe_break(old: dict[str, Any], new: dict[str, Any]) -> str | None:
+    """Describe how the new promise breaks a user of the old one, or return None."""
     if new.get("required") and not old.get("required"):
         return "is required now"
     if "default" in old and new.get("default") != old["default"]:
@@ -26,10 +26,10 @@ def broken(old: dict[str, Any], new: dict[str, Any]) -> str | None:
     for bound, sign in [(bound, 1) for bound in LOWER] + [(bound, -1) for bound in UPPER]:
         if bound in new and (bound not in old or sign * new[bound] > sign * old[bound]):
             return f"has a narrower {bound}: {new[bound]}"
-    return _narrowed(old.get("parameters", []), new.get("parameters", []))
+    return _compare_parameters(old.get("parameters", []), new.get("parameters", []))
 
 
-def _narrowed(old: list[list[Any]], new: list[list[Any]]) -> str | None:
+def _compare_parameters(old: list[list[Any]], new: list[list[Any]]) -> str | None:
     by_place = [name for name, kind, _ in old if kind.startswith("POSITIONAL")]
     if by_place != [name for name, kind, _ in new if kind.startswith("POSITIONAL")][: len(by_place)]:
         return f"took {by_place} by position"
@@ -41,17 +41,18 @@ def _narrowed(old: list[list[Any]], new: list[list[Any]]) -> str | None:
     return f"asks for {asked}" if asked else None
 
 
-def test_nothing_that_was_released_is_gone_or_narrower() -> None:
+@pytest.mark.parametrize("snapshot", SNAPSHOTS, ids=lambda path: path.stem)
+def test_released_surface_is_not_removed_or_narrowed(snapshot: Path) -> None:
     now = {
         ("name" if kind == "import" else kind, name): json.loads(json.dumps(promise, default=str))
         for kind, name, promise in surface()
     }
     faults = []
-    for line in RELEASED.read_text().splitlines():
+    for line in snapshot.read_text().splitlines():
         kind, name, promise = line.split("\t")
         if (kind, name) not in now:
             faults.append(f"{kind} {name} is gone")
-        elif why := broken(json.loads(promise), now[kind, name]):
+        elif why := describe_break(json.loads(promise), now[kind, name]):
             faults.append(f"{kind} {name} {why}")
     assert not faults, "\n".join(faults)
 
@@ -85,5 +86,5 @@ def test_nothing_that_was_released_is_gone_or_narrower() -> None:
         ({"parameters": []}, {"parameters": [["a", "KEYWORD_ONLY", False]]}, True),
     ],
 )
-def test_what_breaks_and_what_does_not(old: dict[str, Any], new: dict[str, Any], breaks: bool) -> None:
-    assert bool(broken(old, new)) is breaks
+def test_only_narrowing_counts_as_a_break(old: dict[str, Any], new: dict[str, Any], breaks: bool) -> None:
+    assert bool(describe_break(old, new)) is breaks
