@@ -20,7 +20,7 @@ CODE := operator runtime tests examples benchmarks
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-slow test-e2e test-full-image announce cluster-check cluster-demo cluster-shell lint typecheck format crds lock clean \
+.PHONY: help venv demo test test-system test-all test-slow test-e2e test-full-image announce cluster-check cluster-demo cluster-shell lint typecheck format crds lock clean \
 	test-gpu test-hub test-quick test-parsers bench-plumbing bench-grpc bench-folds bench-compute bench-bulk bench-cascade bench-simulated bench-memory bench-start bench-images bench-partition bench-partition-gpu \
 	bench-gpu bench-planner bench-gateways bench-before bench-waits soak bench-operator bench-lost-node bench-cluster bench-span
 
@@ -30,19 +30,25 @@ help: ## List these commands
 demo: $(DEMO_READY) ## Train five members, serve them as one ensemble, show what it is worth
 	$(BIN)/python examples/digits/demo.py
 
-test: announce lint typecheck ## Check style, types and layers, then run all tests but the slow ones
-	$(ENCLOSED) $(BIN)/pytest --numprocesses 3 -m "not slow and not hub"
+test: lint typecheck ## Check style, types and layers, then run the unit and integration tests
+	$(BIN)/pytest tests/integration tests/unit --numprocesses 3 --durations 10 -m "not (slow or hub or browser or proxy)"
 
-test-slow: $(DEV_READY) ## The tests that take minutes: lost and drained nodes, faults, stubs of GPUs; on the newest Kubernetes
+test-system: announce $(DEV_READY) ## Run the cluster, browser and proxy tests (needs root, Go, Chromium and nginx)
+	$(ENCLOSED) $(BIN)/pytest tests/cluster tests/integration tests/unit --numprocesses 3 --durations 10 \
+		-m "(cluster or browser or proxy) and not slow"
+
+test-all: test test-system ## Run both of the above
+
+test-slow: $(DEV_READY) ## Run the slow tests: node failures, fault injection and exhaustive variants, on the newest Kubernetes
 	ENSEMBLES_BUILD_ALL=true $(ENCLOSED) $(BIN)/pytest --numprocesses 2 -m slow
 
 test-hub: $(DEV_READY) ## Published models from Hugging Face (a GiB), exported, served and compared with transformers
 	$(BIN)/pytest tests/integration/hub
 
-test-quick: $(DEV_READY) ## The tests that need neither a cluster nor processes that serve
+test-quick: $(DEV_READY) ## Run the unit tests that start no server
 	$(BIN)/pytest tests/unit --numprocesses 2 -m "not slow and not measures"
 
-test-parsers: $(DEV_READY) ## Heads, bodies and tensors drawn at random, 20,000 for each test in place of 100
+test-parsers: $(DEV_READY) ## Run the gateway's property tests with 20,000 examples each instead of 100
 	ENSEMBLES_EXAMPLES=20000 $(BIN)/pytest --timeout 3600 tests/unit/gateway
 
 test-e2e: $(DEV_READY) ## Run the tests that need real nodes: here (root on Linux), or in the cluster that KUBECONFIG names
@@ -70,7 +76,7 @@ cluster-demo: cluster-check $(DEV_READY) ## Bring up a cluster of real nodes, in
 cluster-shell: cluster-check $(DEV_READY) ## The same, and then a shell with kubectl and helm
 	$(ENCLOSED) $(BIN)/python tests/support/testbed/play.py shell
 
-lint: $(DEV_READY) ## Check style, format and the floors of the rooms
+lint: $(DEV_READY) ## Check style, formatting and import layers
 	$(BIN)/ruff check $(CODE)
 	$(BIN)/ruff format --check $(CODE)
 	$(BIN)/lint-imports
@@ -105,7 +111,7 @@ bench-plumbing: $(DEV_READY) ## Requests/s of tiny members against a bare server
 bench-gateways: $(DEV_READY) ## What further gateways bring, or cost where there is no core for them (needs wrk)
 	$(BIN)/python benchmarks/gateways.py
 
-bench-before: $(DEV_READY) ## Whether serving is slower than at another commit: BASE=HEAD~1 [ONLY=planned] (needs wrk)
+bench-before: $(DEV_READY) ## Throughput and latency compared with another commit: BASE=HEAD~1 [ONLY=planned] (needs wrk)
 	$(BIN)/python benchmarks/before.py
 
 bench-waits: $(DEV_READY) ## How long small requests wait beside large ones

@@ -37,7 +37,7 @@ RUN /opt/builder/bin/pip wheel --no-build-isolation --no-deps --wheel-dir /wheel
 
 FROM ${BASE}
 RUN apt-get update \
- && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends ca-certificates libnghttp2-14 python3 \
+ && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends ca-certificates python3 \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt /var/log/*
 COPY --from=build /opt/ensembles /opt/ensembles
 # The NVIDIA container toolkit mounts the driver's libraries into the container, nothing of CUDA beyond them.

@@ -1,4 +1,4 @@
-"""What holds for all tests."""
+"""Settings and scheduling for all tests."""
 
 from __future__ import annotations
 
@@ -13,33 +13,43 @@ import pytest
 from hypothesis import settings
 from xdist.scheduler import LoadScopeScheduling
 
-# A busy machine is no failure: how long an example takes is for the benchmarks. What CI tries, it tries again.
+# Examples have no deadline, because timings belong in benchmarks. CI draws the same examples in every run.
 EXAMPLES = int(os.environ.get("ENSEMBLES_EXAMPLES", "100"))
 settings.register_profile("ensembles", deadline=None, derandomize="CI" in os.environ, max_examples=EXAMPLES)
 settings.load_profile("ensembles")
 
-STREAMS = (
+CLUSTER_TESTS = Path(__file__).parent / "cluster"
+SERIAL_GROUPS = (
     "tests/cluster/machines/",
     "tests/cluster/",
     "tests/integration/members/",
     "tests/integration/gateway/",
-    "tests/integration/",
+    "tests/integration/pipeline/",
+    "tests/integration/span/",
 )
-"""Tests that share a cluster, or the cores: one after the other, the longest stream first."""
+"""Folders whose tests share session fixtures, such as a cluster or exported models, and so run in one process."""
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Mark the tests in tests/cluster, before `-m` selects by marker."""
+    for item in items:
+        if item.path.is_relative_to(CLUSTER_TESTS):
+            item.add_marker(pytest.mark.cluster)
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadScopeScheduling:
-    """With `--numprocesses` the streams run side by side; a process that is through with one takes others."""
-    config.option.loadscopereorder = False  # not by their number: few tests of real nodes take longest
-    return Streams(config, log)
+    """Distribute serial groups and single files over the workers, in the order of collection."""
+    config.option.loadscopereorder = False  # the groups with the most tests are not the longest ones
+    return SerialGroupScheduling(config, log)
 
 
-class Streams(LoadScopeScheduling):
-    """Keeps a stream in one process."""
+class SerialGroupScheduling(LoadScopeScheduling):
+    """Keeps each serial group in one worker."""
 
     def _split_scope(self, nodeid: str) -> str:
         file = nodeid.split("::", 1)[0]
-        return next((stream for stream in STREAMS if file.startswith(stream)), file)
+        return next((group for group in SERIAL_GROUPS if file.startswith(group)), file)
 
 
 @pytest.fixture(scope="session")

@@ -127,7 +127,7 @@ def parse_static_inventory(data: Mapping[str, str], source: str = "static invent
     return StaticInventory({node.name: node for node in nodes}, pools)
 
 
-_ListModel = TypeVar("Listed", bound=Schema)
+_ListModel = TypeVar("_ListModel", bound=Schema)
 
 
 def _parse_list(text: str, model: type[_ListModel], what: str, source: str) -> _ListModel:
