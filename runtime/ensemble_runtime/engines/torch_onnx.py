@@ -1,6 +1,6 @@
-"""Computes torch modules on cores with ONNX Runtime, which is quicker with most nets.
+"""The engine that runs a torch model on CPU with ONNX Runtime, which is faster for most networks.
 
-It lays their weights out beforehand, where torch does so for every batch, and its operators cost less to call.
+ONNX Runtime prepacks the weights once, where torch does so for every batch, and it has less overhead per operator.
 """
 
 from __future__ import annotations
@@ -13,18 +13,23 @@ from typing import Any, NamedTuple
 import onnxruntime
 import torch
 
-from ensemble_runtime.backends.base import Array
+from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.onnx.model import session_options
 from ensemble_runtime.backends.torch.graph import freeze_module, suppress_warnings
+from ensemble_runtime.backends.torch.model import TorchModel
 from ensemble_runtime.config import Device
 from ensemble_runtime.devices.resources import available_memory
+from ensemble_runtime.engines.base import Engine, ModelTarget
 from ensemble_runtime.engines.fusion.torch_stacking import StackedModule
+from ensemble_runtime.engines.torchscript import shared_script
 
 _MAX_WEIGHT_BYTES = 2**29
-"""Of a module's weights."""
+"""Larger models stay in torch."""
 _MEMORY_FACTOR = 16
-"""So many times its weights have to be free: while it is turned into a graph they are there up to six times, and the
-members beside it may be at the same."""
+"""The free memory that an export requires, as a multiple of the weights.
+
+The export holds up to six copies, and other members may be exporting at the same time.
+"""
 
 _OPSET = 17
 _SUPPORTED_OPS = {
@@ -39,7 +44,7 @@ _SUPPORTED_OPS = {
     "split_with_sizes", "sqrt", "squeeze", "stack", "sub", "sum", "t", "tanh", "to", "transpose", "unbind", "unflatten",
     "unsqueeze", "view", "where", "zeros",
 }  # fmt: skip
-"""Operators that mean the same in both libraries, whatever the numbers."""
+"""Operators that have the same semantics in both libraries for all values."""
 _EMBEDDING = """
 graph(%words, %index, %padding, %scaled, %sparse):
     %found : Tensor = aten::embedding(%words, %index, %padding, %scaled, %sparse)
@@ -54,47 +59,67 @@ graph(%words, %index, %padding, %scaled, %sparse):
     %found : Tensor = aten::embedding(%words, %checked, %padding, %scaled, %sparse)
     return (%found)
 """
-"""torch refuses an index below 0, where ONNX Runtime counts from the end; one beyond it both refuse."""
+"""torch rejects a negative index, where ONNX Runtime counts from the end. Both reject one that is too large."""
 _TENSOR, _TUPLE = "TensorType", "TupleType"
 _SUPPORTED_PRIMITIVES = {"Constant", "ListConstruct", "ListUnpack", "NumToTensor", "TupleConstruct", "TupleUnpack"}
 
 
+class OnnxRuntimeEngine(Engine[ModelTarget, Model]):
+    """Exports an FP32 torch model to ONNX, and runs it in ONNX Runtime."""
+
+    priority = 20
+    max_time_ratio = 1.02  # ties go to ONNX Runtime, so that all cells of a member select the same engine
+    propagates_out_of_memory = True
+
+    def applies(self, target: ModelTarget) -> bool:
+        """See `Engine.applies`."""
+        return isinstance(target.model, TorchModel) and target.model.precision is torch.float32
+
+    def build(self, target: ModelTarget) -> Model | None:
+        """See `Engine.build`."""
+        model = target.model
+        assert isinstance(model, TorchModel)
+        session = convert_to_session(shared_script(target), model.example_inputs(), model.dynamic_axes(), target.device)
+        return None if session is None else model.with_forward(session)
+
+
 class ExportedGraph(NamedTuple):
-    """A graph of ONNX, and what its inputs and outputs are called, in the module's order."""
+    """A serialized ONNX model, with the names of its inputs and outputs in the module's order."""
 
     model: bytes
     inputs: Sequence[str]
     outputs: Sequence[str]
-    alone: bool = False
-    """Whether the module answers a tensor and no tuple."""
+    is_single: bool = False
+    """Whether the module returns a single tensor instead of a tuple."""
 
 
-def in_onnx_runtime(
+def convert_to_session(
     module: torch.jit.ScriptModule, example: tuple[torch.Tensor, ...], variable: Sequence[Sequence[int]], device: Device
 ) -> Callable[..., Any] | None:
-    """What answers as the module does; for arguments and errors see `export_to_onnx`."""
-    found = export_to_onnx(module, example, variable)
-    return found and OnnxSession(found, device)
+    """Return an ONNX Runtime session that replaces the module; see `export_to_onnx` for arguments and errors."""
+    result = export_to_onnx(module, example, variable)
+    return result and OnnxSession(result, device)
 
 
 def export_to_onnx(
     module: torch.jit.ScriptModule, example: tuple[torch.Tensor, ...], variable: Sequence[Sequence[int]]
 ) -> ExportedGraph | None:
-    """The module as a graph.
+    """Export a module to ONNX.
 
     Args:
-        module: In FP32, on cores.
-        example: Its inputs.
-        variable: The axes of each input whose lengths vary.
+        module: An FP32 module on CPU.
+        example: Example inputs.
+        variable: The dynamic axes of each input.
 
     Returns:
-        None where it holds what may mean something else in ONNX, or answers no plain tensors.
+        None if the module is too large, has an operator whose semantics may differ in ONNX, or returns anything but
+        tensors.
 
     Raises:
-        Exception: whatever torch raises; not every module can be exported.
+        Exception: Any error that torch raises on a module that it cannot export.
     """
-    whole = freeze_module(module)
-    graph = whole.graph
+    frozen = freeze_module(module)
+    graph = frozen.graph
     size = _weight_bytes(graph)
     if (
         not all(map(_is_supported, graph.nodes()))
@@ -102,48 +127,48 @@ def export_to_onnx(
         or _MEMORY_FACTOR * size > available_memory()
     ):
         return None
-    answer = next(graph.outputs()).type()
-    alone = answer.kind() == _TENSOR
-    if not alone and not (answer.kind() == _TUPLE and all(part.kind() == _TENSOR for part in answer.elements())):
+    output = next(graph.outputs()).type()
+    is_single = output.kind() == _TENSOR
+    if not is_single and not (output.kind() == _TUPLE and all(part.kind() == _TENSOR for part in output.elements())):
         return None
     torch._C._jit_pass_custom_pattern_based_rewrite_graph(_EMBEDDING, _CHECKED_EMBEDDING, graph)
-    count = 1 if alone else len(answer.elements())
+    count = 1 if is_single else len(output.elements())
     inputs, outputs = [f"input{i}" for i in range(len(example))], [f"output{i}" for i in range(count)]
-    written = io.BytesIO()
+    buffer = io.BytesIO()
     with suppress_warnings(), _suppress_stdout():
         torch.onnx.export(
             StackedModule(
-                [whole], range(count), torch.device("cpu")
-            ),  # traced, it tells the shapes that some operators need
+                [frozen], range(count), torch.device("cpu")
+            ),  # retracing records the shapes that some operators need
             example,
-            written,
+            buffer,
             dynamo=False,
             opset_version=_OPSET,
             input_names=inputs,
             output_names=outputs,
             dynamic_axes={name: list(axes) for name, axes in zip(inputs, variable, strict=True)},
         )
-    return ExportedGraph(written.getvalue(), inputs, outputs, alone)
+    return ExportedGraph(buffer.getvalue(), inputs, outputs, is_single)
 
 
 class OnnxSession:
-    """A session that takes and gives torch's tensors, whose memory numpy's arrays share."""
+    """An ONNX Runtime session that can be called like a torch module. Tensors and arrays share their memory."""
 
     def __init__(self, graph: ExportedGraph, device: Device) -> None:
-        """Open it on cores."""
+        """Create a session on CPU."""
         session = onnxruntime.InferenceSession(graph.model, session_options(device), providers=["CPUExecutionProvider"])
         self._run = session.run
-        _, self._given, self._wanted, self._alone = graph
+        _, self._input_names, self._output_names, self._is_single = graph
 
     def __call__(self, *inputs: torch.Tensor) -> Any:
-        """The module's answer."""
-        found = [torch.from_numpy(answer) for answer in self.on_arrays([tensor.numpy() for tensor in inputs])]
-        return found[0] if self._alone else tuple(found)
+        """Return the outputs in the structure that the module returns."""
+        result = [torch.from_numpy(output) for output in self.run_arrays([tensor.numpy() for tensor in inputs])]
+        return result[0] if self._is_single else tuple(result)
 
-    def on_arrays(self, inputs: Sequence[Array]) -> list[Array]:
-        """The same without torch's tensors in between."""
-        found: list[Array] = self._run(self._wanted, dict(zip(self._given, inputs, strict=True)))
-        return found
+    def run_arrays(self, inputs: Sequence[Array]) -> list[Array]:
+        """Run on numpy arrays, without the conversion to tensors and back."""
+        result: list[Array] = self._run(self._output_names, dict(zip(self._input_names, inputs, strict=True)))
+        return result
 
 
 def _weight_bytes(graph: Any) -> int:
@@ -156,18 +181,18 @@ def _holds_tensor(node: Any) -> bool:
 
 
 def _is_supported(node: Any) -> bool:
-    space, _, name = str(node.kind()).partition("::")
-    if name == "floor_divide":  # a size is never below 0, where ONNX rounds the other way
+    namespace, _, name = str(node.kind()).partition("::")
+    if name == "floor_divide":  # ONNX rounds negative quotients differently, but sizes are never negative
         return bool(next(node.inputs()).node().kind() == "prim::NumToTensor")
     return (
         name.removesuffix("_") in _SUPPORTED_OPS
-        if space == "aten"
-        else space == "prim" and name in _SUPPORTED_PRIMITIVES
+        if namespace == "aten"
+        else namespace == "prim" and name in _SUPPORTED_PRIMITIVES
     )
 
 
 @contextlib.contextmanager
 def _suppress_stdout() -> Iterator[None]:
-    """Without the graphs that torch prints where it fails."""
+    """Suppress the graphs that torch prints when an export fails."""
     with contextlib.redirect_stdout(io.StringIO()):
         yield

@@ -1,6 +1,6 @@
-"""What a batch takes of a GPU, by the way that it takes in serving.
+"""Profiles a member on a GPU with the executor that would serve it.
 
-Copies and computing are measured apart, since each of them takes place beside those of other batches.
+Uploads, computation and downloads are timed separately, because each overlaps with other batches.
 """
 
 from __future__ import annotations
@@ -12,102 +12,98 @@ from pathlib import Path
 
 import numpy as np
 
+from ensemble_runtime.backends.base import Rows
 from ensemble_runtime.backends.checks import summarize_error, warm_up
 from ensemble_runtime.config import IN_FLIGHT, Device, Member, TensorSpec
 from ensemble_runtime.devices.cuda import CudaContext
-from ensemble_runtime.engines.batch_adapter import Rows, SyntheticBatches
+from ensemble_runtime.engines.batch_adapter import SyntheticBatches
 from ensemble_runtime.engines.cuda.executor import FinishBatch
 from ensemble_runtime.engines.cuda.fused import ConcurrentExecutor, GpuFusedModel
 from ensemble_runtime.engines.cuda.memory import DeviceInputs
-from ensemble_runtime.engines.cuda.selection import StreamModel, compilable, reopen_model
-from ensemble_runtime.engines.cuda.streams import StreamExecutor
+from ensemble_runtime.engines.cuda.selection import reopen_model, stream_candidates
+from ensemble_runtime.engines.cuda.streams import StreamExecutor, StreamModel
 from ensemble_runtime.engines.fusion.group import FusionGroup
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
-from ensemble_runtime.members.fusion import in_one_call
+from ensemble_runtime.members.fusion import fusion_candidates
 from ensemble_runtime.members.loader import load_member
 
 logger = logging.getLogger(__name__)
 
 MeanTimer = Callable[[Callable[[], object]], float]
-"""Mean seconds of what is called again and again."""
+"""Calls a function repeatedly, and returns the mean seconds per call."""
 
 
 class GpuProfiler:
-    """A member on a GPU with made-up rows."""
+    """Times a member on a GPU with synthetic inputs."""
 
     def __init__(self, member: Member, rows: SyntheticBatches) -> None:
-        """Compile it, if that can be; otherwise it is measured by itself."""
+        """Compile the model for a stream. If that fails, it is timed with blocking copies."""
         self._rows = rows
-        self._ways: dict[int, StreamExecutor | None] = {}
-        """By batch size; None: it is quicker by itself."""
-        self._compiled = _build_stream_model(member, rows)
+        self._executors: dict[int, StreamExecutor | None] = {}
+        """The executor for each batch size, or None where blocking calls are faster."""
+        self._stream_model = _build_stream_model(member, rows)
 
     def seconds(self, size: int, mean: MeanTimer) -> dict[str, float]:
-        """Of a batch: ``{"seconds"}``, and ``{"uploadSeconds", "downloadSeconds"}`` where it is quicker so."""
-        if size in self._ways:
-            way = self._ways[size]
-            return self._alone(size, mean) if way is None else self._apart(way, size, mean)
-        alone, way = self._alone(size, mean), self._way(size)
-        apart = self._apart(way, size, mean) if way else alone
-        self._ways[size] = way if max(apart.values()) < alone["seconds"] else None
-        return apart if self._ways[size] else alone
+        """Return ``{"seconds"}`` per batch, with ``{"uploadSeconds", "downloadSeconds"}`` if streams are faster."""
+        if size in self._executors:
+            executor = self._executors[size]
+            return self._time_blocking(size, mean) if executor is None else self._time_streamed(executor, size, mean)
+        blocking, executor = self._time_blocking(size, mean), self._create_executor(size)
+        overlapped = self._time_streamed(executor, size, mean) if executor else blocking
+        self._executors[size] = executor if max(overlapped.values()) < blocking["seconds"] else None
+        return overlapped if self._executors[size] else blocking
 
-    def _alone(self, size: int, mean: MeanTimer) -> dict[str, float]:
+    def _time_blocking(self, size: int, mean: MeanTimer) -> dict[str, float]:
         return {"seconds": mean(self._rows.batch(size))}
 
-    def _apart(self, way: StreamExecutor, size: int, mean: MeanTimer) -> dict[str, float]:
+    def _time_streamed(self, executor: StreamExecutor, size: int, mean: MeanTimer) -> dict[str, float]:
         rows = self._rows.rows(size)
-        up, down = way.copies(rows)
-        computing = _time_compute(way, rows, size, mean)
-        return {"seconds": computing, "uploadSeconds": mean(up), "downloadSeconds": mean(down)}
+        up, down = executor.copy_functions(rows)
+        compute_seconds = _time_compute(executor, rows, size, mean)
+        return {"seconds": compute_seconds, "uploadSeconds": mean(up), "downloadSeconds": mean(down)}
 
-    def _way(self, size: int) -> StreamExecutor | None:
-        if self._compiled is None:
+    def _create_executor(self, size: int) -> StreamExecutor | None:
+        if self._stream_model is None:
             return None
         try:
-            return self._compiled.way([size])
-        except Exception as error:  # lack of memory, above all
+            return self._stream_model.create_executor([size])
+        except Exception as error:  # usually out of memory
             logger.warning("batches of %d are measured with copies that block: %s", size, summarize_error(error))
             return None
 
 
 def _build_stream_model(member: Member, rows: SyntheticBatches) -> StreamModel | None:
-    if not compilable(member, rows.adapter):
-        return None
     try:
-        uploads = DeviceInputs(CudaContext(), rows.adapter.inputs)
+        device_inputs = DeviceInputs(CudaContext(), rows.adapter.inputs)
     except EnsembleError as error:
         logger.warning("member '%s' is measured with copies that block: %s", member.name, error)
         return None
-    for graphs in (True, False):
+    for candidate in stream_candidates(rows.adapter, device_inputs):
         try:
-            found = StreamModel(member, rows.adapter, uploads, graphs=graphs)
-            found.way([1])
-            return found
-        except Exception as error:  # whatever the libraries raise
-            logger.info("member '%s', CUDA graphs %s: %s", member.name, graphs, summarize_error(error))
+            if (model := candidate.build()) is not None:
+                model.create_executor([1])
+                return model
+        except Exception as error:  # libraries raise many classes
+            logger.info("member '%s': skipping engine '%s': %s", member.name, candidate.name, summarize_error(error))
     reopen_model(rows.adapter)
     return None
 
 
-def _time_compute(way: StreamExecutor, rows: Rows, size: int, mean: MeanTimer) -> float:
-    """Seconds of a batch among others, with rows that are there already."""
-    begun: deque[FinishBatch] = deque()
+def _time_compute(executor: StreamExecutor, rows: Rows, size: int, mean: MeanTimer) -> float:
+    """Return the seconds per batch with several in flight, for rows that are already on the device."""
+    in_flight: deque[FinishBatch] = deque()
     requests = np.zeros(size, np.int64)
 
     def compute() -> None:
-        begun.append(way.begin(rows, requests)())
-        if len(begun) == IN_FLIGHT:
-            begun.popleft()()
+        in_flight.append(executor.begin(rows, requests)())
+        if len(in_flight) == IN_FLIGHT:
+            in_flight.popleft()()
 
-    way.begin(rows, requests)()()  # now they are there
-    found = mean(compute)
-    for finish in begun:
+    executor.begin(rows, requests)()()  # uploads the rows
+    result = mean(compute)
+    for finish in in_flight:
         finish()
-    return found
-
-
-# What copies of a member take of a GPU as one model, and side by side.
+    return result
 
 
 def measure_fused_on_gpu(
@@ -116,28 +112,30 @@ def measure_fused_on_gpu(
     inputs: tuple[TensorSpec, ...],
     outputs: tuple[TensorSpec, ...],
     device: Device,
-    largest: int,
+    max_batch_size: int,
     copies: int,
 ) -> Callable[[int], dict[str, float]]:
-    """What tells the seconds of a batch of them, both ways, as they were compared when the copies were loaded.
+    """Fuse copies of a member, and return a function that reports their fused and concurrent times by batch size.
 
     Raises:
-        ModelInvalidError: they are no quicker as one model, or cannot be one.
+        ModelInvalidError: The copies cannot be fused, or fusing them is not faster.
     """
     members = [member.model_copy(update={"name": f"{member.name}-{i}"}) for i in range(copies)]
     models = [load_member(each, path, inputs, outputs, device) for each in members]
     for model in models:
-        warm_up(member.name, model, inputs, outputs, largest)
-    fold = GpuFusedModel(
-        members, models, in_one_call(FusionGroup(members, models, [path] * copies, inputs, outputs, device))
+        warm_up(member.name, model, inputs, outputs, max_batch_size)
+    fused_model = GpuFusedModel(
+        members, models, fusion_candidates(FusionGroup(members, models, [path] * copies, inputs, outputs, device))
     )
-    rows = SyntheticBatches(member.name, fold, inputs, outputs * copies, largest)
-    way = fold.way(inputs, rows.adapter, largest, DeviceInputs(CudaContext(), rows.adapter.inputs))
-    if isinstance(way, ConcurrentExecutor):
+    rows = SyntheticBatches(member.name, fused_model, inputs, outputs * copies, max_batch_size)
+    executor = fused_model.select_executor(
+        inputs, rows.adapter, max_batch_size, DeviceInputs(CudaContext(), rows.adapter.inputs)
+    )
+    if isinstance(executor, ConcurrentExecutor):
         raise ModelInvalidError(f"copies of member '{member.name}' are no quicker as one model")
 
     def costs(size: int) -> dict[str, float]:
-        apart, together = fold.seconds[min(known for known in fold.seconds if known >= size)]
-        return {"seconds": together, "apartSeconds": apart}
+        unfused, fused = fused_model.seconds[min(known for known in fused_model.seconds if known >= size)]
+        return {"seconds": fused, "apartSeconds": unfused}
 
     return costs

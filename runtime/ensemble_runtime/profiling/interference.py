@@ -1,10 +1,9 @@
-"""Measures the interference of two members on one device: their rate side by side over their rate in turn.
+"""Measures the interference of two members on one device: their combined throughput relative to running alone.
 
-Each member of a pair has a process of its own, as in serving. On cores, which run one batch at a time, the two take
-turns batch by batch: what it costs is what each leaves of the other's caches, and the change from one process to the
-other. A GPU may overlap their batches: there both run freely. Interference varies with the state of the machine, so
-the pair is measured alone and together in turn, several times. Other core sets are left alone: what they cost is in the
-profiles, and a ratio does not count it again.
+Each member has its own process, as in serving. A CPU set runs one batch at a time, so the two alternate batch by batch,
+and the cost is cache pollution and context switches. A GPU can overlap batches, so there both run freely. Interference
+varies with the state of the machine, so the pair is measured alone and together in several rounds. Other CPU sets stay
+idle, because the profiles already include their effect.
 """
 
 from __future__ import annotations
@@ -34,12 +33,12 @@ from ensemble_runtime.util.process import die_with_spawner
 
 ROUNDS = 3
 RUN_SECONDS = 0.4
-"""Of each of a round's three runs: one member alone, the other, both."""
+"""The duration of each of a round's three runs: one member, the other, and both."""
 TIMEOUT_SECONDS = 600.0
 
 
 class PairsRequest(Schema):
-    """Which pairs to measure on one device, and at which batch sizes."""
+    """The pairs to measure on one device, and their batch sizes."""
 
     members: tuple[Member, ...] = Field(min_length=2)
     inputs: tuple[TensorSpec, ...] = Field(min_length=1)
@@ -51,45 +50,45 @@ class PairsRequest(Schema):
 
 @dataclass(frozen=True, slots=True)
 class _PairProcess:
-    """A member of a pair in its process."""
+    """The process of one member of a pair."""
 
-    who: str
+    label: str
     pipe: Connection
     process: Any
 
-    def said(self) -> float:
-        """What has come: seconds of a batch alone, or of all batches in turn.
+    def receive(self) -> float:
+        """Return the next result: the seconds per batch when running freely, or the total when alternating.
 
         Raises:
-            EnsembleError: it fails, or its process has ended.
+            EnsembleError: The member failed, or its process exited.
         """
         try:
-            answer = self.pipe.recv()
+            message = self.pipe.recv()
         except (EOFError, ConnectionResetError):
-            raise process_exit_error(self.process, f"{self.who}, in a pair") from None
-        if isinstance(answer, EnsembleError):
-            raise answer
-        return float(answer)
+            raise process_exit_error(self.process, f"{self.label}, in a pair") from None
+        if isinstance(message, EnsembleError):
+            raise message
+        return float(message)
 
 
 def measure_interference(request: PairsRequest, cache: Path) -> Iterator[dict[str, Any]]:
     """Measure each pair.
 
     Yields:
-        ``{"member", "otherMember", "digest", "other", "deviceType", "factor"}``; the factor is 1 where the two lose and
-        gain nothing, above 1 where they are faster side by side.
+        ``{"member", "otherMember", "digest", "other", "deviceType", "factor"}``. The factor is 1 if the two do not
+        affect each other, and above 1 if they are faster together.
 
     Raises:
-        EnsembleError: a model or the device cannot be used.
+        EnsembleError: A model or the device is unusable.
     """
     if request.device.kind is DeviceKind.SIMULATED:
         raise ManifestError(f"device '{request.device.name}': nothing to measure, a simulated device has no caches")
     members = {member.name: member for member in request.members}
-    in_turn = _is_exclusive(request.device)
+    is_exclusive = _is_exclusive(request.device)
     for one, other in request.pairs:
         pair = [members[one], members[other]]
         models = [fetch_member(member, cache) for member in pair]
-        factor = 1.0 if in_turn else _measure_pair(request, pair, [model.without_lease() for model in models])
+        factor = 1.0 if is_exclusive else _measure_pair(request, pair, [model.without_lease() for model in models])
         yield {
             "member": one,
             "otherMember": other,
@@ -101,10 +100,10 @@ def measure_interference(request: PairsRequest, cache: Path) -> Iterator[dict[st
 
 
 def _is_exclusive(device: Device) -> bool:
-    """Whether the members of a device have to share a process, in which they compute one after the other."""
+    """Return whether a GPU admits only one process, in which its members then run sequentially."""
     if device.kind is not DeviceKind.GPU or device.uuid is None:
         return False
-    from ensemble_runtime.devices import nvidia  # imported here: a machine without GPUs needs no NVML bindings
+    from ensemble_runtime.devices import nvidia  # lazy: a machine without GPUs needs no NVML bindings
 
     return nvidia.find_gpu(device.uuid).exclusive
 
@@ -112,12 +111,12 @@ def _is_exclusive(device: Device) -> bool:
 def _measure_pair(request: PairsRequest, pair: list[Member], models: list[FetchedModel]) -> float:
     cores = request.device.kind is DeviceKind.CPU
     if cores:
-        for member in pair:  # once, for both to share by forking
+        for member in pair:  # once, for both processes to inherit
             import_libraries(member)
     context: Any = multiprocessing.get_context("fork" if cores else "spawn")
-    # Whose turn it is on cores; a GPU is there for both at once.
+    # On CPU, semaphores make the two alternate. On a GPU they run concurrently.
     turns = [context.Semaphore(0), context.Semaphore(0)] if cores else [None, None]
-    sides: list[_PairProcess] = []
+    peers: list[_PairProcess] = []
     try:
         for i, (member, model) in enumerate(zip(pair, models, strict=True)):
             ours, theirs = context.Pipe()
@@ -126,55 +125,55 @@ def _measure_pair(request: PairsRequest, pair: list[Member], models: list[Fetche
             )
             process.start()
             theirs.close()
-            sides.append(_PairProcess(f"member '{member.name}' on {request.device.name}", ours, process))
-        _receive_all(sides)  # loaded and warm
-        return statistics.median(_measure_round(sides, turns) for _ in range(ROUNDS))
+            peers.append(_PairProcess(f"member '{member.name}' on {request.device.name}", ours, process))
+        _receive_all(peers)  # both are loaded and warmed up
+        return statistics.median(_measure_round(peers, turns) for _ in range(ROUNDS))
     finally:
-        for side in sides:
-            side.process.kill()
-            side.process.join()
+        for peer in peers:
+            peer.process.kill()
+            peer.process.join()
 
 
-def _measure_round(sides: list[_PairProcess], turns: list[Any]) -> float:
+def _measure_round(peers: list[_PairProcess], turns: list[Any]) -> float:
     alone: list[float] = []
-    for side in sides:
-        side.pipe.send(("alone", RUN_SECONDS))
-        alone += _receive_all([side])
+    for peer in peers:
+        peer.pipe.send(("alone", RUN_SECONDS))
+        alone += _receive_all([peer])
     if turns[0] is None:
-        for side in sides:
-            side.pipe.send(("alone", RUN_SECONDS))
-        together = _receive_all(sides)
+        for peer in peers:
+            peer.pipe.send(("alone", RUN_SECONDS))
+        together = _receive_all(peers)
         return sum(before / after for before, after in zip(alone, together, strict=True))
     batches = max(3, round(RUN_SECONDS / sum(alone)))
-    for side in sides:
-        side.pipe.send(("in turn", batches))
+    for peer in peers:
+        peer.pipe.send(("in turn", batches))
     turns[0].release()
-    both = _receive_all(sides)
-    turns[0].acquire()  # what the last turn left
-    # Either saw all of its own batches, and the other's between them.
+    both = _receive_all(peers)
+    turns[0].acquire()  # the last batch released it
+    # Each process timed all its own batches, and the other's between them.
     return sum(alone) / (sum(both) / (2 * batches - 1))
 
 
-def _receive_all(sides: Sequence[_PairProcess]) -> list[float]:
-    """What each says next, as `_Side.said`; one that dies is told of at once, though the other awaits its turn."""
-    found: dict[str, float] = {}
-    while waiting := {side.pipe: side for side in sides if side.who not in found}:
+def _receive_all(peers: Sequence[_PairProcess]) -> list[float]:
+    """Return the next result of each process. An exit is reported at once, even while the other process waits."""
+    result: dict[str, float] = {}
+    while waiting := {peer.pipe: peer for peer in peers if peer.label not in result}:
         ready = wait(list(waiting), TIMEOUT_SECONDS)
         if not ready:
             raise ModelInvalidError(
-                f"{next(iter(waiting.values())).who}: did not finish within {TIMEOUT_SECONDS:.0f} s"
+                f"{next(iter(waiting.values())).label}: did not finish within {TIMEOUT_SECONDS:.0f} s"
             )
-        found |= {side.who: side.said() for pipe, side in waiting.items() if pipe in ready}
-    return [found[side.who] for side in sides]
+        result |= {peer.label: peer.receive() for pipe, peer in waiting.items() if pipe in ready}
+    return [result[peer.label] for peer in peers]
 
 
 def _member_process(
-    pipe: Connection, request: PairsRequest, member: Member, found: FetchedModel, own_turn: Any, next_turn: Any
+    pipe: Connection, request: PairsRequest, member: Member, result: FetchedModel, own_turn: Any, next_turn: Any
 ) -> None:
-    os.dup2(2, 1)  # what libraries print must not get between the records of the command
+    os.dup2(2, 1)  # keeps library output out of the records on stdout
     die_with_spawner()
     try:
-        compute = _load_batch_runner(request, member, found)
+        compute = _load_batch_runner(request, member, result)
         pipe.send(0.0)
         while True:
             task, amount = pipe.recv()
@@ -189,34 +188,34 @@ def _member_process(
         pipe.send(classify_error(error, f"member '{member.name}' on {request.device.name}: {summarize_error(error)}"))
 
 
-def _load_batch_runner(request: PairsRequest, member: Member, found: FetchedModel) -> Callable[[], object]:
-    """What computes a batch of the member as its cell does."""
+def _load_batch_runner(request: PairsRequest, member: Member, result: FetchedModel) -> Callable[[], object]:
+    """Load the member, and return a function that computes a batch as its cell would."""
     retain_freed_memory()
     bind(request.device)
     import_libraries(member)
-    prepare = verified_prepare_path(found)
-    model = load_member(member, found.path, request.inputs, request.outputs, request.device, prepare=prepare)
+    prepare = verified_prepare_path(result)
+    model = load_member(member, result.path, request.inputs, request.outputs, request.device, prepare=prepare)
     size = request.batch_sizes[member.name]
     return SyntheticBatches(member.name, model, request.inputs, request.outputs, size).batch(size)
 
 
 def _time_free_running(compute: Callable[[], object], seconds: float) -> float:
-    """Mean seconds of a batch over a stretch of time."""
+    """Return the mean seconds per batch over a period."""
     start, batches = time.perf_counter(), 0
-    while (passed := time.perf_counter() - start) < seconds or batches < 3:
+    while (elapsed := time.perf_counter() - start) < seconds or batches < 3:
         compute()
         batches += 1
-    return passed / batches
+    return elapsed / batches
 
 
 def _time_alternating(compute: Callable[[], object], batches: int, own_turn: Any, next_turn: Any) -> float:
-    """Seconds from the first of these batches to the end of the last, when the other computes between any two."""
+    """Return the seconds from the first batch to the end of the last, alternating with the other member."""
     own_turn.acquire()
     start = time.perf_counter()
-    for left in reversed(range(batches)):
+    for remaining in reversed(range(batches)):
         compute()
         end = time.perf_counter()
         next_turn.release()
-        if left:
+        if remaining:
             own_turn.acquire()
     return end - start

@@ -1,6 +1,6 @@
-"""Runs members in processes of their own, each bound to a device, to measure them.
+"""Runs each profiled member in its own process, bound to a device.
 
-As in serving: on a CPU they are forked from a process that has imported the model libraries, and all end with it.
+As in serving, CPU processes are forked from one that has imported the model libraries, and all exit with their parent.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_sp
 logger = logging.getLogger(__name__)
 
 MIN_RUNS, MIN_SECONDS = 4, 0.1
-"""In one look a batch is run at least so often and for so long ..."""
+"""One sample runs a batch at least this many times and for at least this long."""
 MAX_RUNS, MAX_SECONDS = 4_000, 1.5
-"""... and no more than this, but at least once."""
+"""One sample stops at either of these limits, but runs at least once."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProfiledMember:
-    """A member with its file, and the largest batch that it will compute."""
+    """A member to profile, with its model file and its maximum batch size."""
 
     member: Member
     model: FetchedModel
@@ -49,14 +49,14 @@ class ProfiledMember:
 
 
 class ProfilingProcess:
-    """A member in a process of its own on a device, which ends with this process."""
+    """A process that runs a member on a device, and exits with its parent."""
 
     def __init__(self, subject: ProfiledMember, device: Device, copies: int = 1) -> None:
-        """`copies`: so many of it compute as one, beside as many that compute one after the other."""
+        """Start the process. With several `copies`, it times them both fused and sequentially."""
         self.device = device
         self._name = subject.member.name
         if device.kind is DeviceKind.CPU:
-            # Imported here once, for all to share by forking; CUDA, which does not survive a fork, starts afresh.
+            # Import once, for forked processes to inherit. CUDA does not survive a fork, so GPU processes are spawned.
             import_libraries(subject.member)
         context: Any = multiprocessing.get_context("fork" if device.kind is DeviceKind.CPU else "spawn")
         self._pipe, theirs = context.Pipe()
@@ -65,34 +65,34 @@ class ProfilingProcess:
         theirs.close()
 
     def loaded(self) -> int:
-        """Bytes that the loaded model holds.
+        """Wait until the model is loaded, and return the bytes that it uses.
 
         Raises:
-            EnsembleError: It cannot be loaded, or not on this device.
+            EnsembleError: The model cannot be loaded on this device.
         """
-        return int(self._answer("loading"))
+        return int(self._receive("loading"))
 
-    def look(self, size: int) -> dict[str, Any]:
-        """Measure a batch size once; see `profiler.profile`. Seconds are means.
+    def sample(self, size: int) -> dict[str, Any]:
+        """Take one sample of a batch size, with mean times; see `profiler.profile`.
 
         Raises:
-            EnsembleError: The model fails; OutOfMemoryError where the process does not survive it.
+            EnsembleError: The model failed. OutOfMemoryError if the process was killed.
         """
         self._send((size, True))
-        record: dict[str, Any] = self._answer(f"batch size {size}")
+        record: dict[str, Any] = self._receive(f"batch size {size}")
         return record
 
     def start(self, size: int) -> None:
-        """Compute batches of a size until the next command."""
+        """Run batches of a size continuously until the next command."""
         self._send((size, False))
 
-    def started(self) -> None:
-        """Wait until it does.
+    def wait_started(self) -> None:
+        """Wait until the batches of `start` are running.
 
         Raises:
-            EnsembleError: It does not.
+            EnsembleError: They failed.
         """
-        self._answer("keeping a device busy")
+        self._receive("keeping a device busy")
 
     def end(self) -> None:
         """Kill the process."""
@@ -101,21 +101,23 @@ class ProfilingProcess:
         self._pipe.close()
 
     def _send(self, task: tuple[int, bool]) -> None:
-        with contextlib.suppress(OSError):  # a process that has ended is told of by its answer
+        with contextlib.suppress(OSError):  # the next receive reports that the process has exited
             self._pipe.send(task)
 
-    def _answer(self, doing: str) -> Any:
+    def _receive(self, activity: str) -> Any:
         try:
-            answer = self._pipe.recv()
+            message = self._pipe.recv()
         except (EOFError, ConnectionResetError):
-            raise process_exit_error(self._process, f"member '{self._name}' on {self.device.name}, {doing}") from None
-        if isinstance(answer, EnsembleError):
-            raise answer
-        return answer
+            raise process_exit_error(
+                self._process, f"member '{self._name}' on {self.device.name}, {activity}"
+            ) from None
+        if isinstance(message, EnsembleError):
+            raise message
+        return message
 
 
 def process_exit_error(process: Any, where: str) -> EnsembleError:
-    """What to say of a measuring process that has ended without an answer."""
+    """Return the error for a profiling process that exited without a result."""
     process.join()
     code = process.exitcode or 0
     if code == -signal.SIGKILL:
@@ -124,44 +126,44 @@ def process_exit_error(process: Any, where: str) -> EnsembleError:
 
 
 class BackgroundLoad:
-    """A member on further core sets, which it keeps busy while it is measured on one, as they are in serving.
+    """Copies of a member that keep other CPU sets busy during profiling, as they would be in serving.
 
-    Beside a busy core a core is slower: they share the clock's budget, caches, memory bandwidth, at times a pipeline.
+    A core is slower next to a busy one: they share the power budget, caches, memory bandwidth and sometimes a pipeline.
     """
 
     def __init__(self, subject: ProfiledMember, devices: Sequence[Device]) -> None:
         self._subject, self._devices = subject, devices
         self._running: list[ProfilingProcess] | None = None
 
-    def busy(self, size: int, memory_bytes: int) -> None:
-        """Let all of them compute batches of a size; those that cannot are left out.
+    def run(self, size: int, memory_bytes: int) -> None:
+        """Make all copies run batches of a size. Copies that fail are dropped.
 
         Args:
-            size: Rows of a batch.
-            memory_bytes: What the member was last seen to hold. Twice that must be there for each: members are measured
-                that are too large for their device, too.
+            size: The batch size.
+            memory_bytes: The member's last measured memory use. Twice that must be free for each copy, because members
+                that are too large for their device are profiled too.
         """
         if self._running is None:
             self._running = []
-            if self._room_for(len(self._devices), memory_bytes):
+            if self._has_memory_for(len(self._devices), memory_bytes):
                 self._running = [ProfilingProcess(self._subject, device) for device in self._devices]
-                self._keep(ProfilingProcess.loaded)
-        if self._running and not self._room_for(len(self._running), memory_bytes):
+                self._apply_or_drop(ProfilingProcess.loaded)
+        if self._running and not self._has_memory_for(len(self._running), memory_bytes):
             self.end()
         for peer in self._running:
             peer.start(size)
-        self._keep(ProfilingProcess.started)
+        self._apply_or_drop(ProfilingProcess.wait_started)
 
     def end(self) -> None:
-        """Kill them all."""
+        """Kill all copies."""
         for peer in self._running or ():
             peer.end()
         self._running = []
 
-    def _room_for(self, count: int, memory_bytes: int) -> bool:
+    def _has_memory_for(self, count: int, memory_bytes: int) -> bool:
         return count * memory_bytes <= available_memory() // 2
 
-    def _keep(self, step: Callable[[ProfilingProcess], object]) -> None:
+    def _apply_or_drop(self, step: Callable[[ProfilingProcess], object]) -> None:
         for peer in list(self._running or ()):
             try:
                 step(peer)
@@ -174,24 +176,24 @@ class BackgroundLoad:
 
 @contextlib.contextmanager
 def profiling_processes(
-    subject: ProfiledMember, device: Device, beside: Sequence[Device]
+    subject: ProfiledMember, device: Device, peer_devices: Sequence[Device]
 ) -> Iterator[tuple[ProfilingProcess, BackgroundLoad]]:
-    """A member on a device and on those beside it; all processes end with the context."""
-    measured, peers = ProfilingProcess(subject, device), BackgroundLoad(subject, beside)
+    """Yield a profiling process and its background load, and kill both on exit."""
+    process, peers = ProfilingProcess(subject, device), BackgroundLoad(subject, peer_devices)
     try:
-        yield measured, peers
+        yield process, peers
     finally:
         peers.end()
-        measured.end()
+        process.end()
 
 
 def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copies: int) -> None:
-    """Load, then execute commands: (batch size, whether to measure it, or else to compute until the next command)."""
-    os.dup2(2, 1)  # what libraries print must not get between the records of the command
+    """Load the member, then run commands: a batch size, and whether to time it or to run it until the next command."""
+    os.dup2(2, 1)  # keeps library output out of the records on stdout
     die_with_spawner()
     name = subject.member.name
     try:
-        retain_freed_memory()  # as in serving: a batch that faults its memory in again takes a fifth longer
+        retain_freed_memory()  # as in serving: page faults would make a batch a fifth slower
         bind(device)
         import_libraries(subject.member)
         meter: _MemoryMeter = GpuMemoryMeter(device).begin() if device.kind is DeviceKind.GPU else _CpuMemoryMeter()
@@ -207,7 +209,7 @@ def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copi
             size, measure = pipe.recv()
             if measure:
                 seconds = costs(size)
-                pipe.send({**seconds, "memoryBytes": meter.peak_bytes(), **meter.apart()})
+                pipe.send({**seconds, "memoryBytes": meter.peak_bytes(), **meter.extra_fields()})
                 continue
             compute = rows.batch(size)
             pipe.send(size)
@@ -222,44 +224,44 @@ def _run_process(pipe: Connection, subject: ProfiledMember, device: Device, copi
 def _fusion_timer(
     subject: ProfiledMember, device: Device, model: Model, path: Path, copies: int
 ) -> Callable[[int], dict[str, float]]:
-    """What measures a batch size of copies of a member, as one and one after the other."""
+    """Return a function that times copies of a member at a batch size, both fused and sequentially."""
     from ensemble_runtime.engines.autotune import time_calls
-    from ensemble_runtime.engines.fusion.group import FusionGroup  # here: few members need it
+    from ensemble_runtime.engines.fusion.group import FusionGroup  # lazy: few members are fused
     from ensemble_runtime.members.fusion import SequentialModel, fuse_members
 
     if device.kind is DeviceKind.GPU:
-        from ensemble_runtime.profiling.gpu import measure_fused_on_gpu  # here: only a GPU needs its driver
+        from ensemble_runtime.profiling.gpu import measure_fused_on_gpu  # lazy: needs the CUDA driver
 
         return measure_fused_on_gpu(
             subject.member, path, subject.inputs, subject.outputs, device, subject.largest, copies
         )
     inputs, outputs = subject.inputs, subject.outputs
-    fold = FusionGroup([subject.member] * copies, [model] * copies, [path] * copies, inputs, outputs, device)
-    together = fuse_members(fold, subject.largest)
-    one, turns = (
+    group = FusionGroup([subject.member] * copies, [model] * copies, [path] * copies, inputs, outputs, device)
+    fused_model = fuse_members(group, subject.largest)
+    fused, sequential = (
         SyntheticBatches(subject.member.name, each, inputs, outputs * copies, subject.largest)
-        for each in (together, SequentialModel(fold.models))
+        for each in (fused_model, SequentialModel(group.models))
     )
 
     def costs(size: int) -> dict[str, float]:
-        seconds, apart = time_calls([one.batch(size), turns.batch(size)])
-        return {"seconds": seconds, "apartSeconds": apart}
+        seconds, unfused = time_calls([fused.batch(size), sequential.batch(size)])
+        return {"seconds": seconds, "apartSeconds": unfused}
 
     return costs
 
 
 def _batch_timer(subject: ProfiledMember, device: Device, rows: SyntheticBatches) -> Callable[[int], dict[str, float]]:
-    """What measures the seconds of a batch size."""
+    """Return a function that times a batch size."""
     if device.kind is DeviceKind.GPU and all(spec.fixed for spec in (*subject.inputs, *subject.outputs)):
-        from ensemble_runtime.profiling.gpu import GpuProfiler  # here: only a GPU needs its driver
+        from ensemble_runtime.profiling.gpu import GpuProfiler  # lazy: needs the CUDA driver
 
-        on_gpu = GpuProfiler(subject.member, rows)
-        return lambda size: on_gpu.seconds(size, _mean_seconds)
+        profiler = GpuProfiler(subject.member, rows)
+        return lambda size: profiler.seconds(size, _mean_seconds)
     return lambda size: {"seconds": _mean_seconds(rows.batch(size))}
 
 
 def _mean_seconds(compute: Callable[[], object]) -> float:
-    """Of a batch. The mean, since a rate is made of all batches, the slow ones as well."""
+    """Return the mean seconds per batch. Throughput depends on all batches, including the slow ones."""
     start, runs = time.perf_counter(), 0
     while True:
         compute()
@@ -271,27 +273,27 @@ def _mean_seconds(compute: Callable[[], object]) -> float:
 class _MemoryMeter(Protocol):
     def peak_bytes(self) -> int: ...
 
-    def apart(self) -> dict[str, int]: ...
+    def extra_fields(self) -> dict[str, int]: ...
 
 
 class _CpuMemoryMeter:
-    """Anonymous memory of this process beyond what it had at first, at its highest."""
+    """Measures the peak growth of this process's anonymous memory."""
 
     def __init__(self) -> None:
-        with contextlib.suppress(OSError):  # where it is forbidden, the peak of the imports counts as well
-            Path("/proc/self/clear_refs").write_text("5")  # forget the highest resident size so far
+        with contextlib.suppress(OSError):  # if this is not permitted, the peak during imports counts too
+            Path("/proc/self/clear_refs").write_text("5")  # resets the peak resident size
         self._baseline = read_process_memory()["RssAnon"]
 
     def peak_bytes(self) -> int:
         now = read_process_memory()
         return now["RssAnon"] + max(0, now["VmHWM"] - now["VmRSS"]) - self._baseline
 
-    def apart(self) -> dict[str, int]:
+    def extra_fields(self) -> dict[str, int]:
         return {"baselineBytes": self._baseline}
 
 
 class GpuMemoryMeter:
-    """By how much a device's free memory has fallen; the allocators of torch and ONNX Runtime hold on to their peak."""
+    """Measures the drop in a GPU's free memory. The allocators of torch and ONNX Runtime retain their peak."""
 
     def __init__(self, device: Device) -> None:
         self._uuid = str(device.uuid)
@@ -299,32 +301,32 @@ class GpuMemoryMeter:
         self._context = 0
 
     def begin(self) -> Self:
-        """Make the context of this process, to know what it takes."""
-        from ensemble_runtime.devices.cuda import CudaContext  # here: only a GPU needs its driver
+        """Create this process's CUDA context, and record its size."""
+        from ensemble_runtime.devices.cuda import CudaContext  # lazy: needs the CUDA driver
 
         CudaContext()
         self._context = self.peak_bytes()
         return self
 
     def peak_bytes(self) -> int:
-        """Bytes of the fall since this was made."""
+        """Return the drop in free memory since the meter was created."""
         return max(0, self._before - self._free_bytes())
 
-    def apart(self) -> dict[str, int]:
-        """What the record says of other bytes: none are left out, and so many are the context's."""
+    def extra_fields(self) -> dict[str, int]:
+        """Return the other memory fields of a record: no baseline, and the size of the CUDA context."""
         return {"baselineBytes": 0, "contextBytes": self._context}
 
     def _free_bytes(self) -> int:
-        from ensemble_runtime.devices import nvidia  # here: the bindings are optional
+        from ensemble_runtime.devices import nvidia  # lazy: the bindings are optional
 
         return nvidia.find_gpu(self._uuid).free_bytes
 
 
 def read_process_memory(process: int | str = "self") -> dict[str, int]:
-    """The sizes in /proc/PROCESS/status, in bytes.
+    """Return the sizes in /proc/PROCESS/status, in bytes.
 
     Raises:
-        OSError: There is no such process any more.
+        OSError: The process no longer exists.
     """
     sizes = {}
     for line in Path(f"/proc/{process}/status").read_text().splitlines():
@@ -335,7 +337,7 @@ def read_process_memory(process: int | str = "self") -> dict[str, int]:
 
 
 def import_libraries(member: Member) -> None:
-    """Import what the member's format needs; one that is missing is told of by loading."""
+    """Import the libraries of the member's format. Loading the member reports any that are missing."""
     for module in preload_modules([member]):
         with contextlib.suppress(ImportError):
             importlib.import_module(module)

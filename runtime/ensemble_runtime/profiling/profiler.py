@@ -1,17 +1,17 @@
-"""Measures what members cost: seconds of a batch and peak bytes of a cell, by member, device and batch size.
+"""Profiles members: seconds per batch and peak bytes per cell, for each member, device and batch size.
 
-Each (member, device) is measured in a process of its own that is bound to the device, at rising batch sizes, on random
-rows; variable dimensions have their maximum length, so that what is measured holds for every request. A batch is what
-a cell makes of it: its rows are gathered, the answers checked and written. The core sets beside a measured one compute
-the same meanwhile: a profile is of a machine that serves, not of one that is idle.
+Each member and device is measured in its own bound process, at increasing batch sizes, on synthetic inputs. Variable
+dimensions have their maximum length, so the result bounds every request. A batch includes the cell's work: gathering
+rows, and validating and writing outputs. The other CPU sets run the same member meanwhile, so that the profile
+describes a loaded machine and not an idle one.
 
-Other programs may disturb a machine for a while. So every size is looked at several times, each time after all others:
-a passing disturbance affects one sample of a size, and the median counts. Where samples still differ, more are taken.
+Other programs can disturb a machine for a while. Sizes are therefore sampled in several rounds, so that a disturbance
+affects one sample of a size, and the median is reported. Sizes whose samples vary are sampled more often.
 
-Bytes are what a cell adds to a process that has imported its libraries: weights, working memory, and the peak of
-loading if that is higher. On a CPU that is anonymous memory beyond the baseline, from which cells are forked here as in
-serving; on a GPU the fall of the device's free memory, with the CUDA context that cells of one process share, provided
-that nothing else uses the device meanwhile.
+Memory is what a cell adds to a process that has imported its libraries: weights and working memory, or the peak during
+loading if that is higher. On CPU it is the anonymous memory above the baseline that cells are forked from. On a GPU it
+is the drop in free device memory, including the CUDA context that the cells of a process share, and it is valid only if
+nothing else uses the device meanwhile.
 """
 
 from __future__ import annotations
@@ -25,66 +25,59 @@ from typing import Any, Self
 from pydantic import ConfigDict, Field, model_validator
 from pydantic.alias_generators import to_camel
 
-from ensemble_runtime.backends.torch.architecture import ARCHITECTURE_DIGITS, architecture_hash
+from ensemble_runtime.backends.registry import ARCHITECTURE_DIGITS, architecture_hash
 from ensemble_runtime.config import LONG_BATCH_SECONDS, BatchSize, Device, DeviceKind, Member, Schema, TensorSpec
 from ensemble_runtime.config.fusion import can_gain_from_fusion
 from ensemble_runtime.errors import EnsembleError, ManifestError, ModelUnavailableError, OutOfMemoryError
 from ensemble_runtime.profiling.processes import BackgroundLoad, ProfiledMember, ProfilingProcess, profiling_processes
 from ensemble_runtime.storage.cache import fetch_member, is_available_locally, verified_path
 
-# Measures what a small member costs as one with others of its architecture, by way of copies of itself.
-#
-# A large one gains nothing by it: what it computes is the same, and one core does what several would do side by side.
-# On a GPU copies that are no quicker as one model are no fold: there they are side by side as it is.
-
-
 logger = logging.getLogger(__name__)
 
 FUSED_COPIES = 4
+SAMPLES, EXTRA_SAMPLES = 3, 2
+"""The number of samples of each batch size, and the number of extra samples if they vary."""
+MAX_SAMPLE_SPREAD = 1.1
+"""Samples vary if the slowest takes more than this multiple of the fastest."""
+TIMING_KEYS = ("seconds", "uploadSeconds", "downloadSeconds")
 
 
 def measure_fusion_cost(
     subject: ProfiledMember, device: Device, known: Mapping[int, dict[str, Any]]
 ) -> Iterator[dict[str, Any]]:
-    """The records that lack it again, with what each further fold takes of a batch.
+    """Yield the records that lack ``furtherSeconds``, adding the time per batch of each additional fused member.
 
-    Where that cannot be measured they come as they are: who keeps them need not ask again.
+    The cost is measured by fusing copies of the member. Large members are skipped, since they gain nothing from fusion.
+    If the measurement fails, the records are yielded unchanged, so that the caller does not request it again.
 
     Args:
         subject: The member.
-        device: A set of cores, or a GPU.
+        device: A CPU set or a GPU.
         known: The records, by batch size.
     """
     if not known or not can_gain_from_fusion(device.kind, known[min(known)]["seconds"]):
         return
-    lacking = {size: record for size, record in sorted(known.items()) if not record.get("furtherSeconds")}
-    if not lacking:
+    missing = {size: record for size, record in sorted(known.items()) if not record.get("furtherSeconds")}
+    if not missing:
         return
-    measured = ProfilingProcess(subject, device, copies=FUSED_COPIES)
+    process = ProfilingProcess(subject, device, copies=FUSED_COPIES)
     try:
-        measured.loaded()
-        for size in list(lacking):
-            found = measured.look(size)
-            # Copies as one take what one takes, and a further part for each of the others.
+        process.loaded()
+        for size in list(missing):
+            found = process.sample(size)
+            # Fused copies take the time of one, plus a fraction of it for each of the others.
             further = (FUSED_COPIES * found["seconds"] / found["apartSeconds"] - 1) / (FUSED_COPIES - 1)
-            record = lacking.pop(size)
+            record = missing.pop(size)
             yield record | {"furtherSeconds": min(1.0, max(0.01, further)) * record["seconds"]}
     except EnsembleError as error:
         logger.info("not measured as folds: %s", error)
-        yield from lacking.values()
+        yield from missing.values()
     finally:
-        measured.end()
-
-
-SAMPLES, EXTRA_SAMPLES = 3, 2
-"""So often a batch size is looked at, and so much more often where the looks differ ..."""
-MAX_SAMPLE_SPREAD = 1.1
-"""... by more than this factor."""
-TIMING_KEYS = ("seconds", "uploadSeconds", "downloadSeconds")
+        process.end()
 
 
 class FetchRequest(Schema):
-    """Whose models to fetch; a whole profile request will do as well."""
+    """The members whose models to fetch. A complete profile request is accepted too."""
 
     model_config = ConfigDict(alias_generator=to_camel, populate_by_name=True, extra="ignore", frozen=True)
 
@@ -92,7 +85,7 @@ class FetchRequest(Schema):
 
 
 class KnownSize(Schema):
-    """What was measured of a batch size earlier."""
+    """An earlier measurement of a batch size."""
 
     batch_size: BatchSize
     seconds: float = Field(gt=0)
@@ -104,7 +97,7 @@ class KnownSize(Schema):
 
 
 class ProfileRequest(Schema):
-    """What to measure: every member on every device at every batch size."""
+    """A request to measure every member on every device at every batch size."""
 
     members: tuple[Member, ...] = Field(min_length=1)
     inputs: tuple[TensorSpec, ...] = Field(min_length=1)
@@ -117,7 +110,7 @@ class ProfileRequest(Schema):
     )
 
     @model_validator(mode="after")
-    def _one_is_known(self) -> Self:
+    def _check_known(self) -> Self:
         if self.known and len(self.members) * len(self.devices) > 1:
             raise ValueError("known: expected one member and one device")
         return self
@@ -128,22 +121,25 @@ class ProfileRequest(Schema):
 
 
 def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
-    """Measure a request.
+    """Profile the members of a request.
 
-    Sizes from the first that does not fit into memory are left out, with a warning, and those after a long batch.
+    Measurement stops after a long batch, and, with a warning, at the first size that does not fit in memory.
 
     Yields:
-        Progress: ``{"member", "deviceType", "batchSize", "done", "total"}``, batchSize being the next to be measured, 0
-            once a member is complete; results: ``{"digest", "deviceType", "precision", "batchSize", "seconds",
-            "memoryBytes", "baselineBytes"}``, where the baseline is what memoryBytes leaves out. A size has a result
-            after its first look, which may be the last if the next size is too large, and one that replaces it.
-            On a GPU there is ``{"contextBytes"}``, of memoryBytes those that cells of one process share, and, where
-            copies take place beside other batches, ``{"uploadSeconds", "downloadSeconds"}``, which seconds leave out.
-            Where members may be folds, small ones have results once more, with ``"architecture"``, which folds share,
-            and ``"furtherSeconds"``, what a batch takes of each further one; so have the sizes that were known.
+        Progress records, ``{"member", "deviceType", "batchSize", "done", "total"}``, where batchSize is the next size
+        to measure, or 0 when a member is complete.
+
+        Result records, ``{"digest", "deviceType", "precision", "batchSize", "seconds", "memoryBytes",
+        "baselineBytes"}``, where memoryBytes excludes the baseline. A size yields one after its first sample, and a
+        final one that replaces it, unless memory runs out. GPU records add ``"contextBytes"``, the part of memoryBytes
+        that the cells of a process share. If copies overlap other batches, they also add ``"uploadSeconds"`` and
+        ``"downloadSeconds"``, which seconds excludes.
+
+        If the request enables fusion, small members yield their results again, including the known sizes, with
+        ``"architecture"`` and ``"furtherSeconds"``, the time per batch of each additional fused member.
 
     Raises:
-        EnsembleError: a model or a device cannot be used, or not even the smallest batch fits.
+        EnsembleError: A model or a device is unusable, or the smallest batch does not fit in memory.
     """
     for device in request.devices:
         if device.kind is DeviceKind.SIMULATED:
@@ -154,11 +150,11 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
     done = 0
     for member in request.members:
         model = fetch_member(member, cache)
-        # A process that is not forked is sent what it needs; this one holds the lease.
+        # A spawned process receives a pickled copy, so this process keeps the lease.
         largest = max(*sizes, *known, 1)
         subject = ProfiledMember(member, model.without_lease(), request.inputs, request.outputs, largest)
         for device in request.devices:
-            who = {"member": member.name, "deviceType": device.type}
+            labels = {"member": member.name, "deviceType": device.type}
             key = {
                 "digest": member.digest or model.sha256,
                 "deviceType": device.type,
@@ -167,7 +163,7 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
             seen: set[int] = set()
             found = dict(known)
             if sizes:
-                yield {**who, "batchSize": sizes[0], "done": done, "total": total}
+                yield {**labels, "batchSize": sizes[0], "done": done, "total": total}
             for record in (
                 _measure_sizes(subject, device, _disjoint_peers(device, request.peers), sizes) if sizes else ()
             ):
@@ -175,53 +171,54 @@ def profile(request: ProfileRequest, cache: Path) -> Iterator[dict[str, Any]]:
                 yield {**key, **record}
                 if record["batchSize"] not in seen and len(seen) < len(sizes) - 1:
                     seen.add(record["batchSize"])
-                    yield {**who, "batchSize": sizes[len(seen)], "done": done + len(seen), "total": total}
+                    yield {**labels, "batchSize": sizes[len(seen)], "done": done + len(seen), "total": total}
             if request.folds:
-                # A file that cannot be read so is like itself alone.
-                alike = (
+                # A model without an architecture hash matches only itself.
+                architecture = (
                     architecture_hash(verified_path(model), member.model.format) or key["digest"][:ARCHITECTURE_DIGITS]
                 )
                 yield from (
-                    {**key, "architecture": alike, **record} for record in measure_fusion_cost(subject, device, found)
+                    {**key, "architecture": architecture, **record}
+                    for record in measure_fusion_cost(subject, device, found)
                 )
             done += len(sizes)
-            yield {**who, "batchSize": 0, "done": done, "total": total}
+            yield {**labels, "batchSize": 0, "done": done, "total": total}
 
 
 def _disjoint_peers(device: Device, peers: tuple[Device, ...]) -> tuple[Device, ...]:
-    """The core sets that share no core with a core set."""
+    """Return the CPU sets that share no core with the device."""
     if device.kind is not DeviceKind.CPU or not device.cores:
         return ()
     return tuple(p for p in peers if p.kind is DeviceKind.CPU and p.cores and not set(p.cores) & set(device.cores))
 
 
 def _measure_sizes(
-    subject: ProfiledMember, device: Device, beside: Sequence[Device], sizes: tuple[int, ...]
+    subject: ProfiledMember, device: Device, peer_devices: Sequence[Device], sizes: tuple[int, ...]
 ) -> Iterator[dict[str, Any]]:
-    """A record of each size that fits, at its first look and when it is settled."""
+    """Yield two records for each size that fits: its first sample, and its final result."""
     found: list[dict[str, Any]] = []
-    with profiling_processes(subject, device, beside) as (measured, peers):
-        for record in _take_first_samples(measured, peers, sizes):
+    with profiling_processes(subject, device, peer_devices) as (process, peers):
+        for record in _take_first_samples(process, peers, sizes):
             found.append(record)
             yield record
         if len(found) == len(sizes) or _is_long_batch(found[-1]):
-            yield from _resample(measured, peers, found)
+            yield from _resample(process, peers, found)
             return
-    # The process did not survive the size that is too large.
-    with profiling_processes(subject, device, beside) as (measured, peers):
-        measured.loaded()
-        yield from _resample(measured, peers, found)
+    # The size that was too large killed the process.
+    with profiling_processes(subject, device, peer_devices) as (process, peers):
+        process.loaded()
+        yield from _resample(process, peers, found)
 
 
 def _take_first_samples(
-    measured: ProfilingProcess, peers: BackgroundLoad, sizes: tuple[int, ...]
+    process: ProfilingProcess, peers: BackgroundLoad, sizes: tuple[int, ...]
 ) -> Iterator[dict[str, Any]]:
-    """A record of each size, up to a long batch, or to the first that does not fit."""
-    memory_bytes, any_fits = measured.loaded(), False
+    """Yield one sample of each size, up to a long batch or the first size that does not fit."""
+    memory_bytes, any_fits = process.loaded(), False
     for size in sizes:
-        peers.busy(size, memory_bytes)
+        peers.run(size, memory_bytes)
         try:
-            record = {"batchSize": size, **measured.look(size)}
+            record = {"batchSize": size, **process.sample(size)}
         except OutOfMemoryError as error:
             if not any_fits:
                 raise
@@ -238,25 +235,25 @@ def _is_long_batch(record: dict[str, Any]) -> bool:
     return seconds >= LONG_BATCH_SECONDS
 
 
-def _resample(measured: ProfilingProcess, peers: BackgroundLoad, found: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """The records with their seconds settled; none where memory runs out meanwhile."""
-    looks = {record["batchSize"]: [record] for record in found}
+def _resample(process: ProfilingProcess, peers: BackgroundLoad, found: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Take more samples and return the records with median times, or nothing if memory runs out."""
+    samples = {record["batchSize"]: [record] for record in found}
     memory_bytes = found[-1]["memoryBytes"]
 
     def seconds(size: int, part: str = "seconds") -> list[float]:
-        return [look.get(part, 0.0) for look in looks[size]]
+        return [sample.get(part, 0.0) for sample in samples[size]]
 
-    def look_at(sizes: list[int]) -> None:
+    def take_samples(sizes: list[int]) -> None:
         for size in sizes:
-            peers.busy(size, memory_bytes)
-            looks[size].append(measured.look(size))
+            peers.run(size, memory_bytes)
+            samples[size].append(process.sample(size))
 
     try:
         for _ in range(SAMPLES - 1):
-            look_at(list(looks))
-        differ = [size for size in looks if max(seconds(size)) > MAX_SAMPLE_SPREAD * min(seconds(size))]
+            take_samples(list(samples))
+        varying = [size for size in samples if max(seconds(size)) > MAX_SAMPLE_SPREAD * min(seconds(size))]
         for _ in range(EXTRA_SAMPLES):
-            look_at(differ)
+            take_samples(varying)
     except OutOfMemoryError as error:
         logger.warning("%s; it is not measured again", error)
         return []
@@ -269,11 +266,8 @@ def _resample(measured: ProfilingProcess, peers: BackgroundLoad, found: list[dic
     ]
 
 
-# Checks that members do what a manifest says, without measuring what they cost.
-
-
 class CheckRequest(Schema):
-    """What to check, and where."""
+    """The members to check against the manifest, and the device to check them on."""
 
     members: tuple[Member, ...] = Field(min_length=1)
     inputs: tuple[TensorSpec, ...] = Field(min_length=1)
@@ -283,14 +277,13 @@ class CheckRequest(Schema):
 
 
 def check(request: CheckRequest, cache: Path) -> Iterator[dict[str, Any]]:
-    """Load each member as its cell would, and compute made-up rows.
+    """Load each member as its cell would and run it on synthetic inputs, without timing it.
 
     Yields:
-        ``{"member", "checked"}``: false where that cannot be told here, as the model is not on this machine or has no
-            room on the device.
+        ``{"member", "checked"}``. Checked is false if the model is not on this machine or does not fit on the device.
 
     Raises:
-        EnsembleError: a model contradicts the manifest, or is not the one that is pinned.
+        EnsembleError: A model contradicts the manifest, or does not match its pinned digest.
     """
     for member in request.members:
         yield {
@@ -310,7 +303,7 @@ def _can_load_and_run(member: Member, request: CheckRequest, cache: Path) -> boo
         with profiling_processes(subject, request.device, ()) as (worker, _):
             worker.loaded()
             worker.start(request.batch_size)
-            worker.started()
+            worker.wait_started()
     except (ModelUnavailableError, OutOfMemoryError):
         return False
     return True

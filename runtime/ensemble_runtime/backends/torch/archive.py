@@ -1,4 +1,4 @@
-"""What kind of archive a torch file is, told from the names inside."""
+"""Inspects torch archives without importing torch."""
 
 from __future__ import annotations
 
@@ -12,12 +12,14 @@ from typing import TypeVar
 
 from ensemble_runtime.errors import ModelInvalidError
 
+Loaded = TypeVar("Loaded")
+
 
 def list_archive(path: Path) -> list[str]:
-    """Names of the files in an archive.
+    """Return the names of the files in an archive.
 
     Raises:
-        ModelInvalidError: no archive, or a damaged one.
+        ModelInvalidError: The file is not a zip archive, or is damaged.
     """
     try:
         with zipfile.ZipFile(path) as archive:
@@ -27,14 +29,14 @@ def list_archive(path: Path) -> list[str]:
 
 
 def check_script(path: Path) -> None:
-    """Tell a TorchScript archive from the other things that torch saves.
+    """Check that a file is a TorchScript archive, and not another kind of file that torch saves.
 
-    It needs no deeper look: ``torch.jit.load`` never enters Python's unpickler. A reader of its own in C++ reads the
-    archive's ``data.pkl`` and builds only tensors, plain values and the classes that the archive's TorchScript code
-    defines. That code is compiled, never run by Python; like any graph it may call operators that read files.
+    No deeper inspection is needed, because ``torch.jit.load`` never uses Python's unpickler. Its C++ reader parses
+    ``data.pkl`` and builds only tensors, plain values and the classes that the archive's TorchScript code defines.
+    That code is compiled, never run by Python. Like any graph, it may call operators that read files.
 
     Raises:
-        ModelInvalidError: no TorchScript archive; the message says what it is, where that can be told.
+        ModelInvalidError: The file is not a TorchScript archive. The message names its kind, if that is known.
     """
     names = {name.partition("/")[2] for name in list_archive(path)}
     if "constants.pkl" in names:
@@ -48,26 +50,20 @@ def check_script(path: Path) -> None:
     raise ModelInvalidError("not a TorchScript archive; expected a file from torch.jit.save")
 
 
-# Operators that torch has only once another package is imported.
-
-
-Loaded = TypeVar("Loaded")
-
-
 def retry_with_torchvision(path: Path, load: Callable[[], Loaded]) -> Loaded:
-    """Load a torch file whose operators may be torchvision's, e.g. `nms`.
+    """Call `load`, and retry after importing torchvision if the model uses its operators, such as `nms`.
 
     Raises:
-        ModelInvalidError: They are, and the package is not installed.
-        Exception: whatever the load raises.
+        ModelInvalidError: The model needs torchvision, which is not installed.
+        Exception: Any error of `load`.
     """
     try:
         return load()
     except ModelInvalidError:
         raise
     except Exception as error:
-        named = "torchvision" in str(error) or _contains(path, b"torchvision")
-        if "torchvision" in sys.modules or not named:
+        mentions_torchvision = "torchvision" in str(error) or _contains(path, b"torchvision")
+        if "torchvision" in sys.modules or not mentions_torchvision:
             raise
         try:
             importlib.import_module("torchvision")
@@ -77,6 +73,6 @@ def retry_with_torchvision(path: Path, load: Callable[[], Loaded]) -> Loaded:
 
 
 def _contains(path: Path, word: bytes) -> bool:
-    """Whether an archive of torch holds a word where it is not compressed: its list of operators never is."""
+    """Return whether the raw bytes of an archive contain a word. Its list of operators is never compressed."""
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
         return content.find(word) >= 0

@@ -1,13 +1,13 @@
-"""Loads torch.export archives (``.pt2``), after making sure that loading runs no code from the file.
+"""Loads torch.export archives (``.pt2``), after checking that loading executes no code from the file.
 
-``torch.export.load`` has several ways into Python: example inputs fall back to a full unpickling, tensor subclasses
-and custom objects are pickled, compiled kernels are native libraries, and sympy passes shape expressions to ``eval``.
-A plain archive (JSON graph, raw weights, example inputs that the restricted unpickler takes) needs none of them, and
-only that passes here. The records are read through torch's own reader, so that what is checked is what is loaded.
+``torch.export.load`` can execute code in several ways: example inputs fall back to unrestricted unpickling, tensor
+subclasses and custom objects are pickled, compiled kernels are native libraries, and sympy passes shape expressions
+to ``eval``. A plain archive (JSON graph, raw weights, example inputs that the restricted unpickler accepts) needs none
+of these, and only plain archives pass. The check uses torch's own reader, so it sees the records that torch loads.
 
-The format is no sandbox: a graph may call any operator that torch has registered, some of which read files.
+The format is not a sandbox: a graph may call any operator that torch has registered, and some of them read files.
 
-Importing this takes seconds (it brings torch's compiler with it), so only members of this format do.
+Importing this module takes seconds, because it imports torch's compiler. Only members of this format import it.
 """
 
 from __future__ import annotations
@@ -45,25 +45,26 @@ def load_export(path: Path, target: torch.device, precision: torch.dtype, allow_
     """Load an exported program onto a device.
 
     Raises:
-        ModelInvalidError: no torch.export archive, or one that needs leave; the message names the part.
-        Exception: whatever torch raises on damaged archives.
+        ModelInvalidError: The file is not a torch.export archive, or requires `allowPickle`.
+        Exception: Any error that torch raises on a damaged archive.
     """
     check_export(path, allow_pickle)
     _register_unknown_pytrees(path)
-    with path.open("rb") as file:  # by name torch would insist on the suffix .pt2, which files in the cache lack
+    with path.open("rb") as file:  # given a path, torch requires the suffix .pt2, which cached files lack
         program = torch.export.load(file)
     return flatten_program(move_to_device_pass(program, target), precision)
 
 
 def check_export(path: Path, allow_pickle: bool) -> None:
-    """Make sure that ``torch.export.load`` will run no code from the file.
+    """Check that ``torch.export.load`` will execute no code from the file.
 
     Args:
-        path: The file.
-        allow_pickle: Accept archives that can.
+        path: The archive.
+        allow_pickle: Accept archives that can execute code.
 
     Raises:
-        ModelInvalidError: no torch.export archive, or one that needs leave; the message names the part.
+        ModelInvalidError: The file is not a torch.export archive, or requires `allowPickle`. The message names the
+            offending record.
     """
     names = list_archive(path)
     if "serialized_exported_program.json" in names:
@@ -75,7 +76,7 @@ def check_export(path: Path, allow_pickle: bool) -> None:
         raise ModelInvalidError("not a torch.export archive; expected a file from torch.export.save")
     if allow_pickle:
         return
-    # torch.export.load tries its older layout, which this check does not read, if the newer one fails.
+    # If the current layout fails to load, torch falls back to the older one, which this check does not inspect.
     if "version" in names:
         raise ModelInvalidError(f"mixes two archive layouts; {_ALLOW_PICKLE_HINT}")
     with path.open("rb") as file, PT2ArchiveReader(file) as archive:
@@ -84,9 +85,9 @@ def check_export(path: Path, allow_pickle: bool) -> None:
 
 
 def _register_unknown_pytrees(path: Path) -> None:
-    """Let programs load that take or answer objects of a package that is not imported here.
+    """Register placeholders for input and output container types whose package is not imported.
 
-    Such as the ModelOutput of Hugging Face: only the names of its fields are needed, and those are in the archive.
+    An example is Hugging Face's ModelOutput. Only its field names are needed, and the archive contains them.
     """
     with path.open("rb") as file, PT2ArchiveReader(file) as archive:
         for name in archive.get_file_names():
@@ -96,7 +97,7 @@ def _register_unknown_pytrees(path: Path) -> None:
 
 
 def _pytree_specs(program: Any) -> Iterator[str]:
-    """The serialised structures of what a program and its parts take and answer."""
+    """Yield the serialized pytree specs of the inputs and outputs of a program and its submodules."""
     for call in program["graph_module"]["module_call_graph"]:
         for key in ("in_spec", "out_spec"):
             if text := (call.get("signature") or {}).get(key):
@@ -106,16 +107,16 @@ def _pytree_specs(program: Any) -> Iterator[str]:
 def _register_placeholder(structure: Any) -> None:
     kind = structure["type"]
     if kind is not None and kind not in pytree.SERIALIZED_TYPE_TO_PYTHON_TYPE:
-        stand_in = type("Structure", (tuple,), {"__doc__": kind})
+        placeholder = type("Structure", (tuple,), {"__doc__": kind})
         pytree.register_pytree_node(
-            stand_in, lambda value: (list(value), None), lambda values, _: tuple(values), serialized_type_name=kind
+            placeholder, lambda value: (list(value), None), lambda values, _: tuple(values), serialized_type_name=kind
         )
     for child in structure["children_spec"]:
         _register_placeholder(child)
 
 
 def _check_record(name: str, archive: Any) -> None:
-    """One record of the archive; kinds that are not known are not loaded, except those refused here."""
+    """Reject a record that can execute code. torch does not load records of unknown kinds."""
     if name.startswith("data/aotinductor/"):
         raise ModelInvalidError(f"holds native code ({name}); {_ALLOW_PICKLE_HINT}")
     if name.endswith(".pt"):
@@ -138,7 +139,7 @@ def _check_record(name: str, archive: Any) -> None:
 
 
 def _strings(value: Any, key: str = "") -> Iterator[tuple[str, str]]:
-    """All strings of a JSON document, each with the key that it (or its list) stands under."""
+    """Yield every string of a JSON document with the key that holds it or its list."""
     if isinstance(value, str):
         yield key, value
     elif isinstance(value, list):
@@ -150,7 +151,7 @@ def _strings(value: Any, key: str = "") -> Iterator[tuple[str, str]]:
 
 
 def _check_string(key: str, text: str) -> None:
-    """The strings that torch evaluates, calls, or writes into generated Python; the others stay data."""
+    """Check a string that torch evaluates, calls or writes into generated Python. Other strings are only data."""
     if key == "expr_str" and not _is_arithmetic(text):
         raise ModelInvalidError(f"the shape expression {text[:80]!r} is more than arithmetic; {_ALLOW_PICKLE_HINT}")
     if key == "target" and not _OPERATOR.fullmatch(text):
@@ -160,7 +161,7 @@ def _check_string(key: str, text: str) -> None:
 
 
 def _is_arithmetic(expression: str) -> bool:
-    """Whether an expression is arithmetic alone: sympy's functions by name, on numbers, symbols and each other."""
+    """Return whether an expression consists only of numbers, symbols, operators and sympy functions."""
     try:
         tree = ast.parse(expression, mode="eval")
     except (SyntaxError, ValueError, RecursionError, MemoryError):

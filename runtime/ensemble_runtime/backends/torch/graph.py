@@ -1,9 +1,9 @@
-"""Makes torch models cheap to call.
+"""Transformations of torch modules: flattening, scripting, freezing, and retargeting of traces.
 
-A call of ``ExportedProgram.module()`` spends 150 to 200 us in Python on guards and on the tree of its arguments,
-whatever the model computes. The same graph with flat arguments, compiled by TorchScript, costs a tenth of that, keeps
-its variable sizes (it is compiled from the graph's text, not traced), and gains the CPU optimisations of frozen
-modules: folded batch norms, weights laid out for oneDNN.
+A call of ``ExportedProgram.module()`` spends 150 to 200 us in Python on guards and pytree handling, whatever the model
+computes. The same graph with flat arguments, compiled by TorchScript, has a tenth of that overhead. It keeps its
+dynamic shapes, because it is scripted and not traced, and it can be frozen, which folds batch norms and lays out
+weights for oneDNN.
 """
 
 from __future__ import annotations
@@ -22,30 +22,36 @@ from torch.export import ExportedProgram
 from torch.fx.graph import CodeGen
 
 _MAX_RELOAD_BYTES = 2**29
-"""Bytes of weights."""
+"""Modules with more bytes of weights are not reloaded; see `_reload`."""
 _CONVOLUTION = re.compile(r"aten::\w*conv")
+_FLOAT32, _DTYPE_CODES = 6, {torch.float32: 6, torch.float16: 5, torch.bfloat16: 15}
+"""TorchScript's integer codes for dtypes."""
+_FACTORY_OPS = {f"aten::{name}" for name in ("arange", "empty", "full", "linspace", "ones", "rand", "randn", "zeros")}
+"""Operators that create tensors from scalars."""
+_CONV_ARGUMENTS, _CONV_TRANSPOSE_ARGUMENTS = (0, 1, 2, 3, 4, 5, 8), (0, 1, 2, 3, 4, 7, 8, 5)
+"""The positions of the arguments of `aten::_convolution` that the public operators take, in their order."""
 
 
 @dataclass(frozen=True, slots=True)
 class FlatProgram:
-    """An exported program as a module that takes its tensors by position and answers a flat tuple."""
+    """An exported program as a module with positional tensor inputs and a flat tuple of outputs."""
 
     module: torch.fx.GraphModule
     inputs: tuple[str, ...]
     types: tuple[torch.dtype | None, ...]
-    """Of the inputs, as exported."""
+    """The input dtypes, as exported."""
     outputs: tuple[str | None, ...]
-    """Names, where the program answers a dictionary or an object with fields."""
+    """The output names, if the program returns a dictionary or an object with fields."""
 
 
 def flatten_program(program: ExportedProgram, precision: torch.dtype) -> FlatProgram:
-    """Make a program cheap to call.
+    """Convert an exported program to a module with low call overhead.
 
-    Guards are left out: their code comes from the file, and shapes are checked before and after.
+    Guards are omitted: their code comes from the file, and shapes are validated before and after each call.
 
     Args:
-        program: On its final device.
-        precision: Floating-point type of weights and of the tensors that the graph itself makes.
+        program: The program, on its final device.
+        precision: The floating-point dtype of the weights and of the tensors that the graph creates.
     """
     unlifted = program.module(check_guards=False)
     graph = unlifted.graph
@@ -58,7 +64,7 @@ def flatten_program(program: ExportedProgram, precision: torch.dtype) -> FlatPro
     named = given if len(given) == len(placeholders) else (None,) * len(placeholders)
     arguments = [(node, name or str(node.target)) for node, name in zip(placeholders, named, strict=True)]
     for node, _ in arguments:
-        if not _is_tensor(node) and not node.users:  # a constant that the exporter was given, e.g. None
+        if not _is_tensor(node) and not node.users:  # a constant argument of the export, such as None
             graph.erase_node(node)
     arguments = [(node, name) for node, name in arguments if _is_tensor(node) or node.users]
     return FlatProgram(
@@ -70,19 +76,19 @@ def flatten_program(program: ExportedProgram, precision: torch.dtype) -> FlatPro
 
 
 def _leaf_names(spec: Any, label: str | None = None) -> tuple[str | None, ...]:
-    """The key or field that each tensor of a structure stands under; None where it has a place alone."""
+    """Return the key or field name of each tensor in a pytree, or None for a positional one."""
     if spec.is_leaf():
         return (label,)
     context = spec.context
-    if isinstance(context, list) and context and isinstance(context[0], list):  # a dataclass: fields, and empty ones
+    if isinstance(context, list) and context and isinstance(context[0], list):  # a dataclass: [fields, None fields]
         context = context[0]
-    fields = getattr(context, "_fields", context)  # of a named tuple: its class
+    fields = getattr(context, "_fields", context)  # the context of a named tuple is its class
     keyed = isinstance(fields, list | tuple) and len(fields) == spec.num_children
     names: list[str | None] = []
-    for place, child in enumerate(spec.children()):
-        key = str(fields[place]) if keyed else None
-        below = key if label is None else f"{label}.{key or place}"
-        names += _leaf_names(child, below)
+    for index, child in enumerate(spec.children()):
+        key = str(fields[index]) if keyed else None
+        path = key if label is None else f"{label}.{key or index}"
+        names += _leaf_names(child, path)
     return tuple(names)
 
 
@@ -90,11 +96,11 @@ def script_module(module: torch.fx.GraphModule) -> torch.jit.ScriptModule:
     """Compile a flat module with TorchScript.
 
     Raises:
-        Exception: the graph holds something that TorchScript does not know, e.g. a higher-order operator.
+        Exception: TorchScript does not support the graph, for example because of a higher-order operator.
     """
     graph = copy.deepcopy(module.graph)
     for node in graph.nodes:
-        # TorchScript resolves overloads by itself and calls sizes by another name.
+        # TorchScript resolves overloads itself, and has another name for `sym_size`.
         if node.target is torch.ops.aten.sym_size.int:
             node.target = torch.ops.aten.size
         elif isinstance(node.target, torch._ops.OpOverload):
@@ -103,45 +109,50 @@ def script_module(module: torch.fx.GraphModule) -> torch.jit.ScriptModule:
         return _reload(torch.jit.script(torch.fx.GraphModule(module, graph).eval()))
 
 
-def _reload(module: torch.jit.ScriptModule) -> torch.jit.ScriptModule:
-    """The module as if it came from a file: what a process compiles itself torch never forgets, nor its weights.
+def as_script(module: Any) -> torch.jit.ScriptModule:
+    """Return a loaded module as TorchScript; see `script_module` for errors."""
+    return script_module(module) if isinstance(module, torch.fx.GraphModule) else module
 
-    Large ones stay as they are: it takes their weights twice for a moment, and torch goes on to compute them.
+
+def _reload(module: torch.jit.ScriptModule) -> torch.jit.ScriptModule:
+    """Save and reload a module, because torch never frees a module that the process compiled, or its weights.
+
+    Large modules are returned unchanged: reloading briefly doubles their weights, and they stay in torch anyway.
     """
     if sum(tensor.nbytes for tensor in module.state_dict().values()) > _MAX_RELOAD_BYTES:
         return module
-    written = io.BytesIO()
-    torch.jit.save(module, written)
-    written.seek(0)
-    return torch.jit.load(written)
+    buffer = io.BytesIO()
+    torch.jit.save(module, buffer)
+    buffer.seek(0)
+    return torch.jit.load(buffer)
 
 
 def freeze_module(module: torch.jit.ScriptModule) -> Any:
-    """With its weights as constants, and without what only training needs; it may have been saved so."""
+    """Inline the weights as constants and remove training-only code, unless the module is already frozen."""
     with suppress_warnings():
         return torch.jit.freeze(module.eval()) if hasattr(module, "training") else module
 
 
 def optimize_for_cpu(module: torch.jit.ScriptModule, precision: torch.dtype) -> Any:
-    """A frozen copy for inference on a CPU; convolutions in FP32 with weights laid out for oneDNN."""
-    found = freeze_module(module)
+    """Return a frozen copy for CPU inference, with the weights of FP32 convolutions laid out for oneDNN."""
+    frozen = freeze_module(module)
     with suppress_warnings():
-        # Without convolutions all that the pass does is to turn the weights of linear layers round, which makes every
-        # batch of more than two rows slower, by 3 to 6 %.
-        convolves = _CONVOLUTION.search(str(found.graph)) is not None
-        return torch.jit.optimize_for_inference(found) if convolves and precision is torch.float32 else found
+        # Without convolutions, the pass only transposes the weights of linear layers, which slows every batch of more
+        # than two rows by 3 to 6%.
+        has_convolutions = _CONVOLUTION.search(str(frozen.graph)) is not None
+        return torch.jit.optimize_for_inference(frozen) if has_convolutions and precision is torch.float32 else frozen
 
 
 @contextlib.contextmanager
 def suppress_warnings() -> Iterator[None]:
-    """Without TorchScript's warnings that it is deprecated: torch offers no other way to calls this cheap."""
+    """Suppress TorchScript's deprecation warnings. torch has no replacement with equally low call overhead."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         yield
 
 
 def _cast_factory_ops(graph: torch.fx.Graph, precision: torch.dtype) -> None:
-    """Make what the graph creates match weights of another precision, e.g. the zero state of a recurrent layer."""
+    """Make the graph create its tensors, such as the initial state of a recurrent layer, in another precision."""
     for node in list(graph.nodes):
         if node.target is torch.ops.aten._assert_tensor_metadata.default:
             graph.erase_node(node)
@@ -153,11 +164,8 @@ def _is_tensor(node: torch.fx.Node) -> bool:
     return isinstance(node.meta.get("val"), torch.Tensor)
 
 
-# Whether torch may multiply numbers of FP32 in TF32 on a GPU, which is said of each member.
-
-
 def with_tf32(module: Any, *, tf32: bool) -> Callable[..., Any]:
-    """A module that may use TF32 or not: torch knows that of the process, which may serve several members."""
+    """Wrap a module so that each call sets the TF32 flags, which are global to a process with several members."""
     forward = module.forward if isinstance(module, torch.jit.ScriptModule) else module
     matrices, cudnn = torch.backends.cuda.matmul, torch.backends.cudnn
 
@@ -169,24 +177,14 @@ def with_tf32(module: Any, *, tf32: bool) -> Callable[..., Any]:
     return compute
 
 
-# What TorchScript's traces hold of the process that made them, and another one has to take out.
-#
-# Tensors that a model makes, as the first state of a recurrent layer, were made on the device where it was traced, and in
-# the precision that it had there. Convolutions hold what cuDNN was told: whether to use TF32, and to try its algorithms.
-
-
-_FLOAT32, _DTYPE_CODES = 6, {torch.float32: 6, torch.float16: 5, torch.bfloat16: 15}
-"""TorchScript's numbers of datatypes."""
-_FACTORY_OPS = {f"aten::{name}" for name in ("arange", "empty", "full", "linspace", "ones", "rand", "randn", "zeros")}
-"""Operators that make tensors of numbers alone."""
-_CONV_ARGUMENTS, _CONV_TRANSPOSE_ARGUMENTS = (0, 1, 2, 3, 4, 5, 8), (0, 1, 2, 3, 4, 7, 8, 5)
-"""Which arguments of a traced convolution the operators take that programs call, in their order."""
-
-
 def retarget_trace(
     module: torch.jit.ScriptModule, device: torch.device, precision: torch.dtype
 ) -> torch.jit.ScriptModule:
-    """Change a module as if it had been traced on this device, in this precision and process."""
+    """Modify a module in place as if it had been traced in this process, on this device and in this precision.
+
+    A trace records the device and dtype of the tensors that the model creates, such as the initial state of a
+    recurrent layer. Its convolutions record the cuDNN flags for TF32 and benchmarking.
+    """
     parts = [part._c for part in module.modules()]
     for graph in [part._get_method(name).graph for part in parts for name in part._method_names()]:
         for node in list(_walk_nodes(graph)):
@@ -207,17 +205,17 @@ def _walk_nodes(block: Any) -> Iterator[Any]:
 
 
 def _set_device(graph: Any, node: Any, device: torch.device) -> None:
-    """Have a node compute on the device that it named another one for."""
+    """Replace the device constants among a node's inputs."""
     lengths = [use.user.kind() == "aten::_pack_padded_sequence" for output in node.outputs() for use in output.uses()]
-    if any(lengths):  # which are read on the host
+    if any(lengths):  # sequence lengths are read on the host
         return
-    for place, given in enumerate(node.inputs()):
+    for index, given in enumerate(node.inputs()):
         if isinstance(_constant(given), torch.device):
-            _replace_input(graph, node, place, device)
+            _replace_input(graph, node, index, device)
 
 
 def _keep_on_host(node: Any) -> None:
-    """Single whole numbers, as sizes are computed with: what reads one on the device waits for it."""
+    """Keep integer scalars, which shape arithmetic uses, on the host. Reading one from the device synchronizes."""
     if node.kind() == "prim::Constant" and node.hasAttribute("value") and node.kindOf("value") == "t":
         tensor = node.t("value")
         if not tensor.dim() and not tensor.is_floating_point():
@@ -237,10 +235,10 @@ def _strip_cudnn_flags(graph: Any, node: Any) -> None:
     sizes = given[3].node()
     rank = sizes.inputsSize() if sizes.kind() == "prim::ListConstruct" else len(_constant(given[3]))
     name, order = ("conv_transpose", _CONV_TRANSPOSE_ARGUMENTS) if transposed else ("conv", _CONV_ARGUMENTS)
-    plain = graph.create(f"aten::{name}{rank}d", [given[place] for place in order], 1)
-    plain.insertBefore(node)
-    plain.output().setType(node.output().type())
-    node.output().replaceAllUsesWith(plain.output())
+    convolution = graph.create(f"aten::{name}{rank}d", [given[index] for index in order], 1)
+    convolution.insertBefore(node)
+    convolution.output().setType(node.output().type())
+    node.output().replaceAllUsesWith(convolution.output())
     node.destroy()
 
 
@@ -248,6 +246,6 @@ def _constant(value: Any) -> Any:
     return value.toIValue() if value.node().kind() == "prim::Constant" else None
 
 
-def _replace_input(graph: Any, node: Any, place: int, constant: Any) -> None:
+def _replace_input(graph: Any, node: Any, index: int, constant: Any) -> None:
     with graph.insert_point_guard(node):
-        node.replaceInput(place, graph.insertConstant(constant))
+        node.replaceInput(index, graph.insertConstant(constant))

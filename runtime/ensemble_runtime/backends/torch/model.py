@@ -1,9 +1,8 @@
-"""Members in torch's formats: torch.export (``.pt2``) and TorchScript."""
+"""Loads and runs torch.export (``.pt2``) and TorchScript models."""
 
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,13 +20,10 @@ from ensemble_runtime.backends.checks import (
     synthetic_inputs,
 )
 from ensemble_runtime.backends.torch.archive import check_script, retry_with_torchvision
-from ensemble_runtime.backends.torch.graph import retarget_trace, script_module, suppress_warnings, with_tf32
+from ensemble_runtime.backends.torch.graph import as_script, retarget_trace, suppress_warnings, with_tf32
 from ensemble_runtime.config import Datatype, Device, DeviceKind, Member, ModelFormat, Precision, TensorSpec
 from ensemble_runtime.devices.binding import thread_count
-from ensemble_runtime.engines.autotune import TuningCache
 from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError
-
-logger = logging.getLogger(__name__)
 
 _TYPES: Mapping[Datatype, torch.dtype] = {
     datatype: torch.from_numpy(np.empty(0, datatype.numpy)).dtype
@@ -43,33 +39,34 @@ _DTYPES = {
 
 
 _CPU = torch.device("cpu")
-_MUTATES_INPUTS_KEY = "writes into its inputs"
 
 
 @dataclass(frozen=True, slots=True)
 class Argument:
-    """One of a model's own inputs."""
+    """An input argument of a model."""
 
     name: str
     dtype: torch.dtype | None = None
-    """As exported; None where the format does not tell."""
+    """The dtype as exported, or None if the format does not record it."""
 
 
 @dataclass(frozen=True, slots=True)
 class TorchSignature:
-    """What is known of a model before it runs."""
+    """The inputs and outputs that a model file declares."""
 
     inputs: tuple[Argument, ...]
     outputs: tuple[str | None, ...] | None = None
-    """Names of a flat answer's tensors; None where only the answer itself tells them."""
+    """The names of the flattened outputs, or None if they are known only after a call."""
 
 
 class TorchModel:
-    """A torch callable that takes and gives numpy arrays, without a copy on a CPU in FP32."""
+    """A torch callable with numpy inputs and outputs. On CPU in FP32, it copies neither."""
+
+    framework = "torch"
 
     def __init__(
         self,
-        compute: Callable[..., Any],
+        forward: Callable[..., Any],
         signature: TorchSignature,
         member: Member,
         inputs: Sequence[TensorSpec],
@@ -79,45 +76,47 @@ class TorchModel:
         """Wrap a callable.
 
         Args:
-            compute: Takes the inputs by position; answers tensors, also within tuples, lists and dictionaries.
-            signature: What the model calls them.
-            member: Its precision, and what it says itself of names.
+            forward: Takes positional inputs. It returns tensors, which may be nested in tuples, lists and dicts.
+            signature: The model's names for them.
+            member: Supplies the precision and the overrides of tensor names.
             inputs: The manifest's inputs.
             outputs: The manifest's outputs.
-            device: Where the inputs go.
+            device: The device that the inputs are copied to.
 
         Raises:
-            ModelInvalidError: The model takes other inputs than the manifest has.
+            ModelInvalidError: The model's inputs do not match the manifest's.
         """
-        self._given = compute, signature, member, inputs, outputs, device
-        # A ScriptModule's call is its `forward`, behind some microseconds of looking for hooks that it has none of.
-        self._compute = compute.forward if isinstance(compute, torch.jit.ScriptModule) else compute
-        self._on_arrays: Callable[[Sequence[Array]], list[Array]] | None = getattr(compute, "on_arrays", None)
+        self._arguments = forward, signature, member, inputs, outputs, device
+        # Calling `forward` directly saves the microseconds that a ScriptModule spends checking for hooks.
+        self._forward = forward.forward if isinstance(forward, torch.jit.ScriptModule) else forward
+        self._run_arrays: Callable[[Sequence[Array]], list[Array]] | None = getattr(forward, "run_arrays", None)
+        self.module: Any = forward
+        """The torch module, which engines transform."""
         self._signature = signature
-        self._chosen = member.outputs
+        self._output_overrides = member.outputs
         self._inputs = tuple(inputs)
         self._outputs = tuple(outputs)
         self.precision = _DTYPES[member.precision]
         self._device = device
-        places = match_tensors("inputs", [argument.name for argument in signature.inputs], inputs, member.inputs)
-        self._order = [places.index(i) for i in range(len(places))]
+        indices = match_tensors("inputs", [argument.name for argument in signature.inputs], inputs, member.inputs)
+        self._order = [indices.index(i) for i in range(len(indices))]
         self._types = [
-            self._type_of(argument, inputs[place])
-            for argument, place in zip(signature.inputs, self._order, strict=True)
+            self._input_dtype(argument, inputs[index])
+            for argument, index in zip(signature.inputs, self._order, strict=True)
         ]
-        self._places: list[int] | None = None
-        self._private_inputs = False
+        self._output_indices: list[int] | None = None
+        self._mutates_inputs = False
         self._inference = torch.inference_mode()
-        self._settle()
+        self._update_fast_path()
 
-    def _settle(self) -> None:
-        """See whether the inputs can be passed as they are."""
-        wanted = [_torch_type(self._inputs[place]) for place in self._order]
+    def _update_fast_path(self) -> None:
+        """Determine whether the inputs can be passed without reordering, casting or copying."""
+        wanted = [_torch_type(self._inputs[index]) for index in self._order]
         in_order = self._order == sorted(self._order)
-        self._as_is = self._device.type == "cpu" and in_order and self._types == wanted
+        self._passes_through = self._device.type == "cpu" and in_order and self._types == wanted
 
-    def _type_of(self, argument: Argument, spec: TensorSpec) -> torch.dtype:
-        """What an input is cast to."""
+    def _input_dtype(self, argument: Argument, spec: TensorSpec) -> torch.dtype:
+        """Return the dtype that an input is cast to."""
         given = _torch_type(spec)
         if given.is_floating_point and argument.dtype is not None and not argument.dtype.is_floating_point:
             name = str(argument.dtype).removeprefix("torch.")
@@ -130,73 +129,71 @@ class TorchModel:
 
     @property
     def device(self) -> torch.device:
-        """Where its inputs go."""
+        """The device that the inputs are copied to."""
         return self._device
 
     @property
-    def places(self) -> Sequence[int]:
-        """Which of the tensors that it answers the manifest has, in its order, once it has answered."""
-        return (0,) if self._places is None else tuple(self._places)  # see `predict`
+    def output_indices(self) -> Sequence[int]:
+        """The index of each of the manifest's outputs among the model's. It is valid after the first call."""
+        return (0,) if self._output_indices is None else tuple(self._output_indices)  # see the fast path of `predict`
 
     @property
-    def way_in(self) -> tuple[tuple[int, ...], tuple[torch.dtype, ...], bool]:
-        """How it takes the manifest's inputs: in which order, as which types, and whether it writes into them."""
-        return tuple(self._order), tuple(self._types), self._private_inputs
+    def input_layout(self) -> tuple[tuple[int, ...], tuple[torch.dtype, ...], bool]:
+        """The order and dtypes of the inputs, and whether the model mutates them."""
+        return tuple(self._order), tuple(self._types), self._mutates_inputs
 
-    def example(self) -> tuple[torch.Tensor, ...]:
-        """Made-up rows, as its own inputs."""
+    def example_inputs(self) -> tuple[torch.Tensor, ...]:
+        """Return synthetic inputs in the model's order and dtypes, on its device."""
         rows = synthetic_inputs(self, self._inputs, 2)
-        return tuple(map(self._onto_device, self._order, self._types, [rows] * len(self._order)))
+        return tuple(map(self._to_device, self._order, self._types, [rows] * len(self._order)))
 
-    def variable_axes(self) -> list[list[int]]:
-        """Of its own inputs, those whose lengths vary: the rows, and what the manifest leaves open."""
-        shapes = [self._inputs[place].shape for place in self._order]
+    def dynamic_axes(self) -> list[list[int]]:
+        """Return the dynamic axes of each input: the batch axis, and the manifest's variable dimensions."""
+        shapes = [self._inputs[index].shape for index in self._order]
         return [[0, *(axis for axis, length in enumerate(shape, 1) if length < 0)] for shape in shapes]
 
-    def computing(self, compute: Callable[..., Any]) -> TorchModel:
-        """The same model with another way to compute it."""
-        return self._like(TorchModel(compute, *self._given[1:]))
+    def with_forward(self, forward: Callable[..., Any]) -> TorchModel:
+        """Return the same model, computed by another callable."""
+        return self._copy_input_layout(TorchModel(forward, *self._arguments[1:]))
 
-    def beside(self, compute: Callable[..., Any], member: Member, outputs: Sequence[TensorSpec]) -> TorchModel:
-        """A model that takes what this one takes, and answers more."""
-        _, signature, _, inputs, _, device = self._given
-        return self._like(TorchModel(compute, TorchSignature(signature.inputs), member, inputs, outputs, device))
+    def with_outputs(self, forward: Callable[..., Any], member: Member, outputs: Sequence[TensorSpec]) -> TorchModel:
+        """Return a model with the same inputs and other outputs, such as those of a fused group."""
+        _, signature, _, inputs, _, device = self._arguments
+        return self._copy_input_layout(
+            TorchModel(forward, TorchSignature(signature.inputs), member, inputs, outputs, device)
+        )
 
-    def _like(self, model: TorchModel) -> TorchModel:
-        model._private_inputs = self._private_inputs
+    def _copy_input_layout(self, model: TorchModel) -> TorchModel:
+        model._mutates_inputs = self._mutates_inputs
         model._types = self._types
-        model._settle()
+        model._update_fast_path()
         return model
 
-    def protect_inputs(self, findings: TuningCache) -> None:
-        """Compute on copies from now on, if this model writes into its inputs: other members read the same rows."""
-        if (known := findings[_MUTATES_INPUTS_KEY]) is not None:
-            self._private_inputs = bool(known)
-            return
+    def protect_inputs(self) -> None:
+        """Pass copies from here on if the model mutates its inputs, since other members read the same rows."""
         random = np.random.default_rng(0)
         batch = [random_rows(spec, 3, 5, random) for spec in self._inputs]
         before = [values.copy() for values in batch]
         self.predict(batch)
-        self._private_inputs = any(map(_differs, batch, before))
-        findings[_MUTATES_INPUTS_KEY] = int(self._private_inputs)
+        self._mutates_inputs = any(map(_differs, batch, before))
 
-    def find_types(self) -> None:
-        """Find out whether whole numbers, e.g. the pixels of an image, have to become fractions for this model."""
-        whole = [place for place, dtype in enumerate(self._types) if not dtype.is_floating_point]
-        unknown = [place for place in whole if self._signature.inputs[place].dtype is None]
-        if not unknown or self._runs():
+    def detect_input_dtypes(self) -> None:
+        """Detect by trial which integer inputs, such as pixels, the model needs as floats."""
+        integers = [index for index, dtype in enumerate(self._types) if not dtype.is_floating_point]
+        unknown = [index for index in integers if self._signature.inputs[index].dtype is None]
+        if not unknown or self._can_run():
             return
-        as_given = list(self._types)
-        small = [place for place in unknown if as_given[place].itemsize == 1]
-        for places in (small, unknown):
-            self._types = [self.precision if i in places else dtype for i, dtype in enumerate(as_given)]
-            self._settle()
-            if places and self._runs():
+        original = list(self._types)
+        small = [index for index in unknown if original[index].itemsize == 1]
+        for indices in (small, unknown):
+            self._types = [self.precision if i in indices else dtype for i, dtype in enumerate(original)]
+            self._update_fast_path()
+            if indices and self._can_run():
                 return
-        self._types = as_given
-        self._settle()
+        self._types = original
+        self._update_fast_path()
 
-    def _runs(self) -> bool:
+    def _can_run(self) -> bool:
         random = np.random.default_rng(0)
         for rows, length in ((1, 32), (2, 32)):
             try:
@@ -210,56 +207,63 @@ class TorchModel:
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """See `Model.predict`."""
-        if self._on_arrays is not None and self._as_is and self._places is not None:
-            found = self._on_arrays(inputs)
-            return [cast_output(found[place], spec) for place, spec in zip(self._places, self._outputs, strict=True)]
-        if self._private_inputs:
+        if self._run_arrays is not None and self._passes_through and self._output_indices is not None:
+            found = self._run_arrays(inputs)
+            return [
+                cast_output(found[index], spec) for index, spec in zip(self._output_indices, self._outputs, strict=True)
+            ]
+        if self._mutates_inputs:
             inputs = [values.copy() for values in inputs]
         with self._inference:
-            if self._as_is:
-                answer = self._compute(*map(torch.from_numpy, inputs))
+            if self._passes_through:
+                result = self._forward(*map(torch.from_numpy, inputs))
             else:
-                answer = self._compute(*map(self._onto_device, self._order, self._types, [inputs] * len(self._order)))
-        if self._as_is and self._on_arrays is None and len(self._outputs) == 1 and isinstance(answer, torch.Tensor):
-            return [cast_output(self._onto_host(answer), self._outputs[0])]  # most members: nothing to look up
+                result = self._forward(*map(self._to_device, self._order, self._types, [inputs] * len(self._order)))
+        if (
+            self._passes_through
+            and self._run_arrays is None
+            and len(self._outputs) == 1
+            and isinstance(result, torch.Tensor)
+        ):
+            return [cast_output(self._to_host(result), self._outputs[0])]  # the common case needs no lookup
         return [
-            cast_output(self._onto_host(tensor), spec)
-            for tensor, spec in zip(self._wanted(answer), self._outputs, strict=True)
+            cast_output(self._to_host(tensor), spec)
+            for tensor, spec in zip(self._select_outputs(result), self._outputs, strict=True)
         ]
 
-    def tensors(self, *inputs: torch.Tensor) -> list[torch.Tensor]:
-        """What it answers to tensors in its own order and types."""
-        return self._wanted(self._compute(*inputs))
+    def forward_native(self, *inputs: torch.Tensor) -> list[torch.Tensor]:
+        """Return the manifest's outputs for tensors in the model's own order and dtypes."""
+        return self._select_outputs(self._forward(*inputs))
 
-    def answers_there(self, inputs: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        """What it answers on its device, in its own types, to inputs there that have the manifest's."""
-        if self._private_inputs:
+    def forward_on_device(self, inputs: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        """Return the outputs on the device, in the model's dtypes, for inputs in the manifest's order and dtypes."""
+        if self._mutates_inputs:
             inputs = [tensor.clone() for tensor in inputs]
-        given = (inputs[place].to(dtype) for place, dtype in zip(self._order, self._types, strict=True))
-        return self._wanted(self._compute(*given))
+        given = (inputs[index].to(dtype) for index, dtype in zip(self._order, self._types, strict=True))
+        return self._select_outputs(self._forward(*given))
 
-    def _onto_device(self, place: int, dtype: torch.dtype, inputs: Sequence[Array]) -> torch.Tensor:
-        return torch.from_numpy(inputs[place]).to(self._device).to(dtype)  # in one step a core would convert it
+    def _to_device(self, index: int, dtype: torch.dtype, inputs: Sequence[Array]) -> torch.Tensor:
+        return torch.from_numpy(inputs[index]).to(self._device).to(dtype)  # a single `to` would cast on the CPU
 
-    def _onto_host(self, tensor: torch.Tensor) -> Array:
-        if tensor.dtype is torch.bfloat16:  # numpy has none
+    def _to_host(self, tensor: torch.Tensor) -> Array:
+        if tensor.dtype is torch.bfloat16:  # numpy has no bfloat16
             tensor = tensor.float()
         array: Array = tensor.cpu().numpy()
         return array
 
-    def _wanted(self, answer: Any) -> list[torch.Tensor]:
-        """Of the answer's tensors those that the manifest has, in its order."""
-        named = list(_flatten_output(answer))
+    def _select_outputs(self, result: Any) -> list[torch.Tensor]:
+        """Return the tensors of a result that the manifest declares, in its order."""
+        named = list(_flatten_output(result))
         if not named:
             raise ModelInvalidError(
-                f"answers {type(answer).__name__}, expected a tensor, or a tuple, list or dictionary of them"
+                f"answers {type(result).__name__}, expected a tensor, or a tuple, list or dictionary of them"
             )
-        if self._places is None:  # the structure of an answer stays
+        if self._output_indices is None:  # every call returns the same structure
             names = self._signature.outputs
             if names is None or len(names) != len(named):
                 names = tuple(name for name, _ in named)
-            self._places = match_tensors("outputs", names, self._outputs, self._chosen)
-        return [named[place][1] for place in self._places]
+            self._output_indices = match_tensors("outputs", names, self._outputs, self._output_overrides)
+        return [named[index][1] for index in self._output_indices]
 
 
 def load_torch(
@@ -268,9 +272,8 @@ def load_torch(
     inputs: tuple[TensorSpec, ...],
     outputs: tuple[TensorSpec, ...],
     device: Device,
-    findings: TuningCache,
 ) -> TorchModel:
-    """Load a torch.export or TorchScript archive; see `loading.load`."""
+    """Load a torch.export or TorchScript archive as the reference model; see `ModelBackend.load`."""
     if text := next((spec.name for spec in (*inputs, *outputs) if spec.text), None):
         raise ModelInvalidError(
             f"'{text}' is text, and torch has none; use ONNX, or let an ONNX graph that reads it come first: "
@@ -278,33 +281,26 @@ def load_torch(
         )
     torch.set_num_threads(thread_count(device))
     target = _torch_device(device)
-    plain, signature = _load_module(member, path, inputs, target)
+    module, signature = _load_module(member, path, inputs, target)
     tf32 = member.precision is not Precision.FP32_STRICT
-    compute = plain if target.type == "cpu" else with_tf32(plain, tf32=tf32)
-    reference = TorchModel(compute, signature, member, inputs, outputs, target)
-    reference.find_types()
-    with contextlib.suppress(Exception):  # one that cannot be run at all is for the warm-up to report
-        reference.protect_inputs(findings)
-    # Imported here: those modules are built on this one.
-    if target.type != "cpu":
-        from ensemble_runtime.engines.channels_last import for_tensor_cores
-
-        return for_tensor_cores(plain, reference, inputs, tf32=tf32) or reference
-    from ensemble_runtime.engines.torchscript import faster
-
-    return faster(plain, reference, inputs, device, findings)
+    forward = module if target.type == "cpu" else with_tf32(module, tf32=tf32)
+    reference = TorchModel(forward, signature, member, inputs, outputs, target)
+    reference.module = module
+    reference.detect_input_dtypes()
+    with contextlib.suppress(Exception):  # the warm-up reports a model that cannot run at all
+        reference.protect_inputs()
+    return reference
 
 
 def load_as_script(
     member: Member, path: Path, inputs: tuple[TensorSpec, ...], target: torch.device = _CPU
 ) -> torch.jit.ScriptModule:
-    """A member's file as TorchScript on a device, before it is optimised.
+    """Load a member's file onto a device as unoptimized TorchScript.
 
     Raises:
-        Exception: whatever torch raises on what it cannot compile.
+        Exception: Any error that torch raises on a graph that it cannot compile.
     """
-    plain, _ = _load_module(member, path, inputs, target)
-    return script_module(plain) if isinstance(plain, torch.fx.GraphModule) else plain
+    return as_script(_load_module(member, path, inputs, target)[0])
 
 
 def _load_module(
@@ -313,7 +309,7 @@ def _load_module(
     precision = _DTYPES[member.precision]
     try:
         if member.model.format is ModelFormat.TORCH_EXPORT:
-            from ensemble_runtime.backends.torch.export import load_export  # here: it takes seconds to import
+            from ensemble_runtime.backends.torch.export import load_export  # lazy: the import takes seconds
 
             flat = retry_with_torchvision(path, lambda: load_export(path, target, precision, member.model.allow_pickle))
             return flat.module, TorchSignature(tuple(map(Argument, flat.inputs, flat.types)), flat.outputs)
@@ -349,20 +345,20 @@ def _torch_device(device: Device) -> torch.device:
     return torch.device("cuda", 0)  # the process is bound to this one device
 
 
-def _flatten_output(answer: Any, label: str | None = None) -> Iterator[tuple[str | None, torch.Tensor]]:
-    """The tensors of an answer of any structure, each with the key or field that it stands under."""
-    if isinstance(answer, torch.Tensor):
-        yield label, answer
+def _flatten_output(result: Any, label: str | None = None) -> Iterator[tuple[str | None, torch.Tensor]]:
+    """Yield the tensors of an arbitrarily nested result, each with its key or field name."""
+    if isinstance(result, torch.Tensor):
+        yield label, result
         return
-    if isinstance(answer, Mapping):
-        named: Iterable[tuple[Any, Any]] = answer.items()
-    elif isinstance(answer, tuple | list):
-        fields = getattr(answer, "_fields", None)
-        named = zip(fields, answer, strict=True) if fields else ((None, value) for value in answer)
-    else:  # a number, or nothing, beside the tensors
+    if isinstance(result, Mapping):
+        named: Iterable[tuple[Any, Any]] = result.items()
+    elif isinstance(result, tuple | list):
+        fields = getattr(result, "_fields", None)
+        named = zip(fields, result, strict=True) if fields else ((None, value) for value in result)
+    else:  # a scalar or None among the tensors
         return
-    for place, (key, value) in enumerate(named):
-        yield from _flatten_output(value, key if label is None else f"{label}.{place if key is None else key}")
+    for index, (key, value) in enumerate(named):
+        yield from _flatten_output(value, key if label is None else f"{label}.{index if key is None else key}")
 
 
 def _torch_type(spec: TensorSpec) -> torch.dtype:
@@ -370,7 +366,7 @@ def _torch_type(spec: TensorSpec) -> torch.dtype:
 
 
 def _forward_arguments(module: Any, named: Collection[str]) -> list[str]:
-    """What the `forward` of a TorchScript module takes; optional arguments only where they are named."""
+    """Return the argument names of a TorchScript module's `forward`, with optional ones only if they are named."""
     arguments = module.forward.schema.arguments[1:]
     while arguments and arguments[-1].has_default_value() and arguments[-1].name not in named:
         arguments.pop()

@@ -1,4 +1,4 @@
-"""The interface of ways to execute a member's batches on a GPU."""
+"""The interface of executors, which run a member's batches on a GPU, and the threads that they run in."""
 
 from __future__ import annotations
 
@@ -6,49 +6,47 @@ import sys
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.backends.base import Array, Model
-from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
+from ensemble_runtime.backends.base import Array, Model, Rows
+from ensemble_runtime.engines.batch_adapter import BatchAdapter
+from ensemble_runtime.engines.cuda.memory import DeviceInputs, RequestIds
 
-if TYPE_CHECKING:
-    from ensemble_runtime.engines.cuda.memory import DeviceInputs
-
-
-RequestIds = NDArray[np.integer[Any]]
-"""For each row of a batch the number of its request, which no other request has meanwhile."""
 FinishBatch = Callable[[], NDArray[np.bool_] | None]
-"""Waits for a batch and writes its answers; returns and raises what `TableAdapter.compute` does."""
+"""Waits for a batch and writes its outputs. It returns and raises like `BatchAdapter.compute`."""
 LaunchBatch = Callable[[], FinishBatch]
-"""Has the device compute a batch."""
+"""Enqueues the computation of a batch on the device."""
 
 
 class BatchExecutor(Protocol):
-    """A member's way. Of its batches each step is taken in their order; a step of one may be beside another's."""
+    """Runs batches in three steps: begin, launch and finish.
+
+    Each step is called in batch order. Different steps of different batches may overlap.
+    """
 
     def begin(self, rows: Rows, requests: RequestIds, *, individually: bool = True) -> LaunchBatch:
-        """Begin to copy rows to the device; for `individually` see `TableAdapter.compute`."""
+        """Start uploading rows to the device. For `individually`, see `BatchAdapter.compute`."""
 
-    def through(self, adapter: BatchAdapter, uploads: DeviceInputs) -> BatchExecutor:
-        """The same way between other tables."""
+    def rebind(self, adapter: BatchAdapter, device_inputs: DeviceInputs) -> BatchExecutor:
+        """Return the same executor, reading from and writing to other tables."""
 
 
 class SyncExecutor:
-    """The way of a model that copies and computes by itself, while its caller waits."""
+    """An executor that calls the model directly, and blocks while it copies and computes."""
 
     def __init__(self, adapter: BatchAdapter) -> None:
-        """By way of its adapter."""
+        """Run the adapter's model."""
         self._adapter = adapter
 
-    def through(self, adapter: BatchAdapter, _: object) -> SyncExecutor:
-        """See `Way.through`."""
+    def rebind(self, adapter: BatchAdapter, _: object) -> SyncExecutor:
+        """See `BatchExecutor.rebind`."""
         return SyncExecutor(replace(adapter, model=self._adapter.model))
 
     def begin(self, rows: Rows, _: RequestIds, *, individually: bool = True) -> LaunchBatch:
-        """See `Way.begin`."""
+        """See `BatchExecutor.begin`."""
 
         def compute() -> FinishBatch:
             bad = self._adapter.compute(rows, individually=individually)
@@ -57,19 +55,16 @@ class SyncExecutor:
         return compute
 
 
-# Threads in which members compute on a GPU, each in a stream of its own.
-
-
 def create_compute_thread(name: str) -> ThreadPoolExecutor:
-    """A single thread, whose work is done in its order."""
+    """Return a single thread that runs its tasks in order, on its own CUDA stream."""
     return ThreadPoolExecutor(1, name, _use_own_stream)
 
 
 class ThreadBoundModel:
-    """A model that computes in the thread of its batches: a session of CUDA graphs bears no other beside it."""
+    """A model that always runs in its compute thread, because a session with CUDA graphs supports only one thread."""
 
     def __init__(self, model: Model, thread: ThreadPoolExecutor) -> None:
-        """Of a thread that is not the caller's."""
+        """Bind a model to a thread other than the caller's."""
         self._model, self._thread = model, thread
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
@@ -78,7 +73,7 @@ class ThreadBoundModel:
 
 
 def _use_own_stream() -> None:
-    """Torch computes in one stream for all threads of a process unless it is told otherwise."""
+    """Give this thread its own stream. By default, torch uses one stream for all threads of a process."""
     torch = sys.modules.get("torch")
     if torch is not None and torch.cuda.is_available():
         torch.cuda.set_stream(torch.cuda.Stream())

@@ -1,183 +1,194 @@
-"""Members of one architecture on a GPU: as one model where that is no slower, else side by side as without a fold."""
+"""Runs a fusion group on a GPU: as one fused model if that is no slower, and otherwise on a stream for each member."""
 
 from __future__ import annotations
 
 import gc
-import logging
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
-from functools import reduce
+from functools import partial, reduce
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.backends.base import Array, Model
-from ensemble_runtime.backends.checks import summarize_error, warm_up
+from ensemble_runtime.backends.base import Array, Model, Rows
+from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.config import Member, TensorSpec
-from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
+from ensemble_runtime.engines.autotune import Benchmark, Policy, autotune, sole_result
+from ensemble_runtime.engines.base import Candidate
+from ensemble_runtime.engines.batch_adapter import BatchAdapter
 from ensemble_runtime.engines.cuda.executor import (
     BatchExecutor,
     FinishBatch,
     LaunchBatch,
-    RequestIds,
     ThreadBoundModel,
     create_compute_thread,
 )
-from ensemble_runtime.engines.cuda.memory import DeviceInputs
-from ensemble_runtime.engines.cuda.selection import TOLERANCE, ExecutorBenchmark, select_executor
-from ensemble_runtime.members.fusion import OpenWay, tuning_batch_sizes
+from ensemble_runtime.engines.cuda.memory import DeviceInputs, RequestIds
+from ensemble_runtime.engines.cuda.selection import TOLERANCE, SyntheticWorkload, select_executor
+from ensemble_runtime.engines.fusion.group import tuning_batch_sizes
 
-logger = logging.getLogger(__name__)
-
-_QUICK = 1.02
-"""As one model they compute where no size of a batch takes longer than so many times what it takes side by side."""
+_MAX_TIME_RATIO = 1.02
+"""The fused model is selected if no batch size takes more than this multiple of the time on separate streams."""
 
 BadRows = NDArray[np.bool_] | None
 
 
 class ConcurrentExecutor:
-    """The way of members of which each goes its own, in a thread of its own; their rows cross once."""
+    """Runs each member's executor in its own thread. The members share the uploaded rows."""
 
     def __init__(
-        self, ways: Sequence[BatchExecutor], threads: Sequence[ThreadPoolExecutor], adapter: BatchAdapter
+        self, executors: Sequence[BatchExecutor], threads: Sequence[ThreadPoolExecutor], adapter: BatchAdapter
     ) -> None:
-        """In the members' order; each way was found in its thread, and leads to its part of the adapter's tables."""
-        self._ways, self._threads, self._adapter = ways, threads, adapter
+        """Each executor must have been created in its thread, and write to its member's outputs of the adapter."""
+        self._executors, self._threads, self._adapter = executors, threads, adapter
 
-    def through(self, adapter: BatchAdapter, uploads: DeviceInputs) -> ConcurrentExecutor:
-        """See `Way.through`."""
-        parts = _split_adapter(adapter, len(self._ways))
-        ways = [way.through(part, uploads) for way, part in zip(self._ways, parts, strict=True)]
-        return ConcurrentExecutor(ways, self._threads, adapter)
+    def rebind(self, adapter: BatchAdapter, device_inputs: DeviceInputs) -> ConcurrentExecutor:
+        """See `BatchExecutor.rebind`."""
+        pairs = zip(self._executors, _split_adapter(adapter, len(self._executors)), strict=True)
+        executors = [executor.rebind(part, device_inputs) for executor, part in pairs]
+        return ConcurrentExecutor(executors, self._threads, adapter)
 
     def begin(self, rows: Rows, requests: RequestIds, *, individually: bool = True) -> LaunchBatch:
-        """See `Way.begin`. What each member answers is written in any case: nobody else has it to add it up."""
-        begun: list[LaunchBatch] = []
+        """See `BatchExecutor.begin`. The members' outputs are always written, since the sums are computed from them."""
+        launches: list[LaunchBatch] = []
         try:
-            for way in self._ways:
-                begun.append(way.begin(rows, requests))
+            for executor in self._executors:
+                launches.append(executor.begin(rows, requests))
         except BaseException:
-            _finish_all(queue() for queue in begun)  # they have taken room that others wait for
+            _finish_all(launch() for launch in launches)  # releases the buffers that later batches wait for
             raise
 
-        def compute() -> FinishBatch:
-            queued = [thread.submit(queue) for thread, queue in zip(self._threads, begun, strict=True)]
+        def launch_all() -> FinishBatch:
+            futures = [thread.submit(launch) for thread, launch in zip(self._threads, launches, strict=True)]
 
             def finish() -> BadRows:
-                bad = _finish_all(found.result for found in queued)
+                bad_rows = _finish_all(future.result for future in futures)
                 self._adapter.add_up(rows)
-                return bad
+                return bad_rows
 
             return finish
 
-        return compute
+        return launch_all
 
 
 def _finish_all(steps: Iterable[Callable[[], FinishBatch | BadRows]]) -> BadRows:
-    """Take what is left of each member's batch to its end; raises what the first of them does, but only then."""
-    found: list[BadRows] = []
+    """Complete every member's batch, and only then raise the first error."""
+    results: list[BadRows] = []
     errors: list[Exception] = []
     for step in steps:
         try:
             rest = step()
-            found.append(rest() if callable(rest) else rest)
+            results.append(rest() if callable(rest) else rest)
         except Exception as error:  # a model may raise anything
             errors.append(error)
     if errors:
         raise errors[0]
-    unsound = [bad for bad in found if bad is not None]
-    return reduce(np.logical_or, unsound) if unsound else None
+    masks = [mask for mask in results if mask is not None]
+    return reduce(np.logical_or, masks) if masks else None
+
+
+class _Execution(NamedTuple):
+    """An executor for a group, and its fused model if it has one."""
+
+    executor: BatchExecutor
+    fused_model: Model | None = None
 
 
 class GpuFusedModel:
-    """The members of a cell: a model that answers what they answer one behind the other."""
+    """The model of a fusion group on a GPU. It returns the outputs of all members in order."""
 
-    def __init__(self, members: Sequence[Member], models: Sequence[Model], ways: Sequence[OpenWay]) -> None:
-        """Load nothing yet.
-
-        Args:
-            members: Of one format and precision.
-            models: Theirs, warmed up.
-            ways: What opens a model that is all of them.
-        """
-        self._members, self._open_ways = members, list(ways)
+    def __init__(
+        self, members: Sequence[Member], models: Sequence[Model], candidates: Sequence[Candidate[Model]]
+    ) -> None:
+        """Wrap the members' warmed-up models. The fusion `candidates` are built only by `select_executor`."""
+        self._members, self._models, self._candidates = members, models, candidates
         self._threads = [create_compute_thread(member.name) for member in members]
-        self._models = [ThreadBoundModel(model, thread) for model, thread in zip(models, self._threads, strict=True)]
-        self._own: Sequence[Model] = models
-        self._together: Model | None = None
-        self.seconds: dict[int, tuple[float, float]] = {}
-        """By batch size what a batch was seen to take side by side, and as one model."""
+        self._active: Sequence[Model] = list(map(ThreadBoundModel, models, self._threads))
+        self.seconds: dict[int, Sequence[float]] = {}
+        """The measured seconds per batch on separate streams and fused, by batch size."""
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """See `Model.predict`."""
-        if self._together is not None:
-            return self._together.predict(inputs)
-        return [answer for model in self._models for answer in model.predict(inputs)]
+        return [output for model in self._active for output in model.predict(inputs)]
 
-    def way(
-        self, inputs: Sequence[TensorSpec], adapter: BatchAdapter, largest: int, uploads: DeviceInputs
+    def select_executor(
+        self, inputs: Sequence[TensorSpec], adapter: BatchAdapter, max_batch_size: int, device_inputs: DeviceInputs
     ) -> BatchExecutor:
-        """The quickest way of their batches; see `choice.quickest`."""
-        apart = self._apart(inputs, adapter, largest, uploads)
-        found: BatchExecutor | None = None
-        while self._open_ways and found is None:
-            try:
-                found = self._as_one(self._open_ways.pop(0), apart, inputs, adapter, largest, uploads)
-            except Exception as error:  # whatever the libraries raise, lack of memory above all
-                logger.info("a way to compute a fold is left out: %s", summarize_error(error))
-            if found is not None:
-                self._forget_members()
-                del apart
+        """Return the fastest executor for the group; see `selection.select_executor`."""
+        executor, fused_model = self._autotune(inputs, adapter, max_batch_size, device_inputs)
+        self._candidates = []  # they refer to the members' models
+        if fused_model is not None:
+            self._active, self._models = [fused_model], []
+            for thread in self._threads:
+                thread.shutdown()
             _free_memory()
-        return found or apart
+        return executor
 
-    def _apart(
-        self, inputs: Sequence[TensorSpec], adapter: BatchAdapter, largest: int, uploads: DeviceInputs
-    ) -> ConcurrentExecutor:
-        """Each member's own way, found one after the other: only one may use the device while a graph is captured."""
-        parts = _split_adapter(adapter, len(self._members))
-        each = [
-            thread.submit(select_executor, member, inputs, replace(part, model=model), largest, uploads).result()
-            for thread, member, part, model in zip(self._threads, self._members, parts, self._own, strict=True)
-        ]
-        return ConcurrentExecutor(each, self._threads, adapter)
+    def _autotune(
+        self, inputs: Sequence[TensorSpec], adapter: BatchAdapter, max_batch_size: int, device_inputs: DeviceInputs
+    ) -> _Execution:
+        def select(member: Member, part: BatchAdapter, model: Model) -> BatchExecutor:
+            return select_executor(member, inputs, replace(part, model=model), max_batch_size, device_inputs)
 
-    def _forget_members(self) -> None:
-        """Let go of their models: what opens them as one refers to them, too."""
-        self._models, self._own, self._open_ways = [], [], []
-        for thread in self._threads:
-            thread.shutdown()
-
-    def _as_one(
-        self,
-        open_way: OpenWay,
-        apart: ConcurrentExecutor,
-        inputs: Sequence[TensorSpec],
-        adapter: BatchAdapter,
-        largest: int,
-        uploads: DeviceInputs,
-    ) -> BatchExecutor | None:
-        """The way of all as one model, where that is no slower."""
-        model = open_way()
-        if model is None:
-            return None
-        warm_up(adapter.member, model, inputs, adapter.specs, largest)
-        way = select_executor(self._members[0], inputs, replace(adapter, model=model), largest, uploads)
-        for size in tuning_batch_sizes(largest):
-            trial = ExecutorBenchmark(inputs, adapter, size, uploads, TOLERANCE[self._members[0].precision])
-            one, other = (min(trial.seconds(each) for _ in range(2)) for each in (apart, way))
-            self.seconds[size] = one, other
-            logger.info("fold, %d rows: %.3g ms side by side, %.3g as one model", size, 1e3 * one, 1e3 * other)
-            if other > _QUICK * one:
+        def build(candidate: Candidate[Model]) -> _Execution | None:
+            if (model := candidate.build()) is None:
                 return None
-        self._together = model
-        return way
+            warm_up(adapter.member, model, inputs, adapter.specs, max_batch_size)
+            return _Execution(select(first, adapter, model), model)
+
+        first, parts = self._members[0], _split_adapter(adapter, len(self._members))
+        # One member at a time, because no other thread may use the device during a graph capture.
+        executors = [
+            thread.submit(select, *arguments).result()
+            for thread, *arguments in zip(self._threads, self._members, parts, self._models, strict=True)
+        ]
+        reference = _Execution(ConcurrentExecutor(executors, self._threads, adapter))
+        candidates: list[Candidate[Any]] = [
+            Candidate(each.name, partial(build, each), _MAX_TIME_RATIO, each.tolerance) for each in self._candidates
+        ]
+        create_workload = partial(SyntheticWorkload, inputs, adapter, device_inputs=device_inputs)
+        benchmark = _GroupBenchmark(create_workload, max_batch_size, TOLERANCE[first.precision], self.seconds)
+        subject = f"fusion group of '{first.name}'"
+        return sole_result(autotune(subject, reference, candidates, benchmark, policy=Policy.FIRST))
+
+
+class _GroupBenchmark(Benchmark[_Execution]):
+    """Compares a fused model with separate streams, and records the times in `seconds`."""
+
+    def __init__(
+        self,
+        create_workload: Callable[[int], SyntheticWorkload],
+        max_batch_size: int,
+        tolerance: float,
+        seconds: dict[int, Sequence[float]],
+    ) -> None:
+        self.sizes = tuning_batch_sizes(max_batch_size)
+        self._create_workload, self._tolerance, self._seconds = create_workload, tolerance, seconds
+        self._workloads: dict[int, SyntheticWorkload] = {}
+
+    def verify(self, result: _Execution, tolerance: float | None) -> str | None:
+        for size in self.sizes:
+            workload = self._workloads[size] = self._create_workload(size)
+            if mismatch := workload.verify(result.executor, self._tolerance if tolerance is None else tolerance):
+                return f"{mismatch} at batch size {size}"
+        return None
+
+    def time(self, best: _Execution, challenger: _Execution, size: int) -> Sequence[float]:
+        workload = self._workloads[size]
+        self._seconds[size] = [min(workload.time(each.executor) for _ in range(2)) for each in (best, challenger)]
+        return self._seconds[size]
+
+    def reset(self) -> None:
+        while self._workloads:
+            self._workloads.popitem()[1].drain()
+        _free_memory()
 
 
 def _split_adapter(adapter: BatchAdapter, count: int) -> list[BatchAdapter]:
-    """The part of each member: its outputs."""
+    """Return an adapter for each member, with only that member's outputs."""
     width = len(adapter.outputs) // count
     return [
         replace(adapter, outputs=adapter.outputs[i : i + width], specs=adapter.specs[i : i + width], sums=None)
@@ -186,7 +197,7 @@ def _split_adapter(adapter: BatchAdapter, count: int) -> list[BatchAdapter]:
 
 
 def _free_memory() -> None:
-    """Give back what models that have gone held of the device: torch keeps it for itself."""
+    """Return the device memory of discarded models to the driver. torch would keep it in its cache."""
     gc.collect()
     torch = sys.modules.get("torch")
     if torch is not None and torch.cuda.is_available():

@@ -1,4 +1,4 @@
-"""Rows in the memory of a GPU, and memory of the host that a GPU reads and writes by itself."""
+"""Row buffers in GPU memory and in pinned host memory."""
 
 from __future__ import annotations
 
@@ -6,28 +6,30 @@ import logging
 import mmap
 from collections.abc import Sequence
 from math import prod
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
-from ensemble_runtime.backends.base import Array
+from ensemble_runtime.backends.base import Array, Rows
 from ensemble_runtime.devices.cuda import CudaContext, CudaError, DeviceBuffer, MemoryCopy, PinnedMemory, Stream
-from ensemble_runtime.engines.batch_adapter import Rows
-from ensemble_runtime.engines.cuda.executor import RequestIds
 from ensemble_runtime.errors import OutOfMemoryError
 
 logger = logging.getLogger(__name__)
 
+RequestIds = NDArray[np.integer[Any]]
+"""The request ID of each row of a batch. IDs are unique among the requests in flight."""
 _NO_REQUEST = -1
 
 
 class DeviceRows:
-    """Rows on the device, of the kind of an array's on the host."""
+    """A device buffer with the dtype and row shape of a host array."""
 
     def __init__(self, cuda: CudaContext, like: Array, rows: int) -> None:
-        """Allocate so many.
+        """Allocate `rows` rows.
 
         Raises:
-            OutOfMemoryError: there is no room.
+            OutOfMemoryError: The device has too little free memory.
         """
         self.dtype = like.dtype
         self.shape = (rows, *like.shape[1:])
@@ -35,24 +37,24 @@ class DeviceRows:
         self._block = DeviceBuffer(cuda, rows * self.row_bytes)
 
     def at(self, row: int) -> int:
-        """The address of a row."""
+        """Return the device address of a row."""
         return self._block.address + row * self.row_bytes
 
 
 class PinnedRows:
-    """Pinned rows on the host, which are copied without a staging buffer."""
+    """A pinned host buffer, which the device copies without a staging buffer."""
 
     def __init__(self, cuda: CudaContext, like: Array, rows: int) -> None:
-        """Allocate so many; where they cannot be pinned, copies block the calling thread."""
+        """Allocate `rows` rows. If they cannot be pinned, copies block the calling thread."""
         shape = (rows, *like.shape[1:])
         size = prod(shape)
-        memory = mmap.mmap(-1, max(1, size * like.itemsize))  # whole pages
+        memory = mmap.mmap(-1, max(1, size * like.itemsize))  # page-aligned
         self.rows: Array = np.frombuffer(memory, like.dtype, size).reshape(shape)
         self._pinned = pin_arrays(cuda, [self.rows])
 
 
 def pin_arrays(cuda: CudaContext, arrays: Sequence[Array]) -> list[PinnedMemory]:
-    """Pin the pages of arrays, until the objects are gone; no page can be pinned twice."""
+    """Pin the pages of arrays while the returned objects live. Overlaps are merged: no page can be pinned twice."""
     spans: list[tuple[int, int]] = []
     for begin, end in sorted(_page_range(array) for array in arrays if array.size):
         if spans and begin < spans[-1][1]:
@@ -71,43 +73,43 @@ def _page_range(array: Array) -> tuple[int, int]:
 
 
 class DeviceInputs:
-    """Tables of the host on the device, where rows have the same places: each crosses once for all members.
+    """A device mirror of the host's input tables, so that each row is uploaded once for all members.
 
-    A row stays in its place on the host until all members have reported it, and so it does on the device.
+    A row keeps its index, on the host and on the device, until all members have completed it.
     """
 
     def __init__(self, cuda: CudaContext, tables: Sequence[Array]) -> None:
-        """For all inputs of the members.
+        """Allocate mirrors of the tables.
 
         Raises:
-            OutOfMemoryError: the device has no room for them.
+            OutOfMemoryError: The device has too little free memory.
         """
         self.cuda = cuda
         self.tables = tables
-        self.there = [DeviceRows(cuda, table, len(table)) for table in tables]
+        self.mirrors = [DeviceRows(cuda, table, len(table)) for table in tables]
         self.stream = Stream(cuda)
         self._requests = np.full(len(tables[0]), _NO_REQUEST, np.int64)
-        """The request whose row is on the device."""
+        """The ID of the request whose data each device row holds."""
         self._pinned = pin_arrays(cuda, tables)
 
-    def bring(self, rows: Rows, requests: RequestIds) -> None:
-        """Have the stream copy those that are not there, nor on their way."""
-        wanted = np.arange(rows.start, rows.stop) if isinstance(rows, slice) else np.asarray(rows)
-        missing = self._requests[wanted] != requests
+    def upload_missing(self, rows: Rows, requests: RequestIds) -> None:
+        """Enqueue the upload of the rows that are neither on the device nor in flight."""
+        indices = np.arange(rows.start, rows.stop) if isinstance(rows, slice) else np.asarray(rows)
+        missing = self._requests[indices] != requests
         if not missing.any():
             return
-        for first, count in contiguous_ranges(wanted[missing]):
-            for table, there in zip(self.tables, self.there, strict=True):
-                here = table.ctypes.data + first * there.row_bytes
-                self.stream.upload(MemoryCopy(there.at(first), here, count * there.row_bytes))
-        self._requests[wanted[missing]] = requests[missing]
+        for first, count in contiguous_ranges(indices[missing]):
+            for table, mirror in zip(self.tables, self.mirrors, strict=True):
+                host_address = table.ctypes.data + first * mirror.row_bytes
+                self.stream.upload(MemoryCopy(mirror.at(first), host_address, count * mirror.row_bytes))
+        self._requests[indices[missing]] = requests[missing]
 
 
 def contiguous_ranges(rows: Rows) -> list[tuple[int, int]]:
-    """Adjacent rows together: the first of them, and how many."""
+    """Return the runs of adjacent rows, each as its first index and its length."""
     if isinstance(rows, slice):
         return [(rows.start, rows.stop - rows.start)]
-    places = np.asarray(rows, np.intp)
-    begins = np.flatnonzero(np.diff(places, prepend=places[0] - 2) != 1)
-    counts = np.diff(begins, append=len(places))
-    return list(zip(places[begins].tolist(), counts.tolist(), strict=True))
+    indices = np.asarray(rows, np.intp)
+    begins = np.flatnonzero(np.diff(indices, prepend=indices[0] - 2) != 1)
+    counts = np.diff(begins, append=len(indices))
+    return list(zip(indices[begins].tolist(), counts.tolist(), strict=True))

@@ -1,12 +1,13 @@
-"""ONNX members as programs on a GPU: sessions bound to memory there, captured as CUDA graphs where that can be.
+"""The engines that run an ONNX session on a CUDA stream with bound device buffers, with or without CUDA graphs.
 
-As https://onnxruntime.ai/docs/execution-providers/CUDA-ExecutionProvider.html and ONNX Runtime's sources have it:
+These constraints follow from https://onnxruntime.ai/docs/execution-providers/CUDA-ExecutionProvider.html and from ONNX
+Runtime's source:
 
-- a graph needs fixed addresses, and one of each shape has an id of its own;
-- the first run with an id captures it, in which time no other thread may use the device, nor may the session take more
-  of its memory. It runs twice beforehand by itself, which does not always suffice: so it is run here as well, as id -1;
-- it belongs to the thread that captured it: in another the same run would be captured again;
-- from then on a run queues it, and need not wait for the device (older releases do all the same).
+- A graph needs fixed addresses, and each shape needs its own graph ID.
+- The first run with an ID captures the graph. Meanwhile, no other thread may use the device, and the session may not
+  allocate. ONNX Runtime's own two warm-up runs do not always suffice, so more are made here with ID -1.
+- A graph belongs to the thread that captured it. The same run in another thread would capture it again.
+- Later runs enqueue the graph and need not wait for the device, although older releases do.
 """
 
 from __future__ import annotations
@@ -19,36 +20,62 @@ from typing import Any
 
 import onnxruntime
 
+from ensemble_runtime.backends.base import SumTerms
 from ensemble_runtime.backends.onnx.graph import sum_name
 from ensemble_runtime.backends.onnx.model import OnnxModel, run_options
 from ensemble_runtime.devices.cuda import Stream
+from ensemble_runtime.engines.base import Engine
 from ensemble_runtime.engines.cuda.memory import DeviceRows
-from ensemble_runtime.engines.fusion.sums import SumTerms
+from ensemble_runtime.engines.cuda.streams import StreamModel, StreamTarget
 
 Run = Callable[[], None]
 
 _WARM_UP_RUNS = 2
 
 
+class OnnxStreamEngine(Engine[StreamTarget, StreamModel]):
+    """Runs the session on a stream, and waits for each batch."""
+
+    priority = 20
+    _graphs = False
+
+    def applies(self, target: StreamTarget) -> bool:
+        """See `Engine.applies`."""
+        return isinstance(target.adapter.model, OnnxModel) and target.adapter.model.has_plain_io
+
+    def build(self, target: StreamTarget) -> StreamModel:
+        """See `Engine.build`."""
+        assert isinstance(target.adapter.model, OnnxModel)
+        return StreamModel(target, partial(OnnxCompiler, target.adapter.model, graphs=self._graphs))
+
+
+class OnnxGraphEngine(OnnxStreamEngine):
+    """Captures a CUDA graph of the session for each batch size."""
+
+    priority = 10
+    _graphs = True
+
+
 class OnnxCompiler:
-    """Programs of one model, which share its session."""
+    """Compiles one ONNX model for several batch sizes, which share its session."""
 
     def __init__(self, model: OnnxModel, stream: Stream, *, graphs: bool, terms: Sequence[SumTerms] = ()) -> None:
-        """Open the model's session anew, to compute in a stream, also the sums that `terms` make of its outputs.
+        """Reopen the model's session on a stream, with extra outputs for the sums that `terms` define.
 
         Raises:
-            EnsembleError: it cannot be opened so, e.g. since some of its operators compute on cores.
+            EnsembleError: The session cannot be opened, for example because some operators run on CPU.
         """
-        self._model, self._graphs, self._ids = model, graphs, count(1)  # 0 is ONNX Runtime's own
+        self._model, self._graphs, self._ids = model, graphs, count(1)  # ONNX Runtime reserves ID 0
         self._session = model.reopen(stream.handle, graphs=graphs, terms=terms)
         self._output_names = [*model.output_names, *map(sum_name, range(len(terms)))]
 
-    def runs(self, inputs: Sequence[DeviceRows], outputs: Sequence[DeviceRows], sizes: Sequence[int]) -> list[Run]:
-        """See `Compiler.runs`. What is no graph waits for what it computes."""
-        largest_first = [self._bound(inputs, outputs, size) for size in reversed(sizes)]  # the others find room there
+    def compile(self, inputs: Sequence[DeviceRows], outputs: Sequence[DeviceRows], sizes: Sequence[int]) -> list[Run]:
+        """See `StreamCompiler.compile`. Without CUDA graphs, each run waits for its result."""
+        # smaller sizes reuse its memory
+        largest_first = [self._bind(inputs, outputs, size) for size in reversed(sizes)]
         return largest_first[::-1]
 
-    def _bound(self, inputs: Sequence[DeviceRows], outputs: Sequence[DeviceRows], size: int) -> Run:
+    def _bind(self, inputs: Sequence[DeviceRows], outputs: Sequence[DeviceRows], size: int) -> Run:
         session, model = self._session, self._model
         binding = session.io_binding()
         shapes = {tensor.name: tensor.shape[1:] for tensor in (*session.get_inputs(), *session.get_outputs())}
@@ -60,18 +87,18 @@ class OnnxCompiler:
                 bind(name, "cuda", 0, rows.dtype, (size, *_row_shape(shapes[name], rows)), rows.at(0))
         if not self._graphs:
             run = partial(session.run_with_iobinding, binding, onnxruntime.RunOptions())
-            run()  # libraries choose their kernels
+            run()  # lets the libraries select their kernels
             return run
         uncaptured, options = run_options("-1"), run_options(str(next(self._ids)))
         for _ in range(_WARM_UP_RUNS):
             session.run_with_iobinding(binding, uncaptured)
         session.run_with_iobinding(binding, options)
-        # From now on: the device would idle until this thread has awaited it and queued the next batch.
+        # If later runs synchronized, the device would idle until this thread had enqueued the next batch.
         options.add_run_config_entry("disable_synchronize_execution_providers", "1")
         return partial(session.run_with_iobinding, binding, options)
 
 
-def _row_shape(found: Sequence[Any], rows: DeviceRows) -> Sequence[int]:
-    """As the model has it, which may differ by axes of length 1, where it says."""
-    known = all(isinstance(size, int) for size in found) and prod(found) == prod(rows.shape[1:])
-    return found if known else rows.shape[1:]
+def _row_shape(declared: Sequence[Any], rows: DeviceRows) -> Sequence[int]:
+    """Return the model's row shape if it is static. It may differ from the buffer's by axes of length 1."""
+    is_static = all(isinstance(size, int) for size in declared) and prod(declared) == prod(rows.shape[1:])
+    return declared if is_static else rows.shape[1:]

@@ -1,7 +1,7 @@
-"""Executes batches on a GPU in streams: upload, computation and download overlap those of other batches.
+"""Runs batches on CUDA streams, so that the upload, computation and download of different batches overlap.
 
-A batch is filled up to one of a few sizes, for which everything is prepared. What fills it are rows of earlier batches,
-at first zeros: any of them is something that the model can read.
+A batch is padded to one of a few precompiled sizes. The padding is zeros at first and rows of earlier batches later,
+all of which are valid inputs.
 """
 
 from __future__ import annotations
@@ -13,175 +13,228 @@ from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from queue import SimpleQueue
+from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.backends.base import Array
+from ensemble_runtime.backends.base import Array, Rows
 from ensemble_runtime.config import IN_FLIGHT
 from ensemble_runtime.devices.cuda import CudaContext, Event, MemoryCopy, Stream
-from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
-from ensemble_runtime.engines.cuda.executor import FinishBatch, LaunchBatch, RequestIds
-from ensemble_runtime.engines.cuda.memory import DeviceInputs, DeviceRows, PinnedRows, contiguous_ranges
+from ensemble_runtime.engines.batch_adapter import BatchAdapter
+from ensemble_runtime.engines.cuda.executor import FinishBatch, LaunchBatch
+from ensemble_runtime.engines.cuda.memory import DeviceInputs, DeviceRows, PinnedRows, RequestIds, contiguous_ranges
 
 _MIN_COPY_BYTES = 2**14
-"""Bytes: runs of rows that are shorter than this on average are gathered on the host, and cross together."""
+"""If runs of adjacent rows average fewer bytes than this, they are gathered on the host and uploaded in one copy."""
 
 
 @dataclass(frozen=True, slots=True)
 class StreamProgram:
-    """A model on the device, which reads its inputs from the same places in every run, and so with its outputs."""
+    """A compiled model whose inputs and outputs are at fixed device addresses."""
 
     stream: Stream
     inputs: Sequence[DeviceRows]
     outputs: Sequence[DeviceRows]
     sizes: Sequence[int]
     runs: Sequence[Callable[[], None]]
-    """By size: has the stream compute so many rows."""
+    """For each size, a function that enqueues a batch of that size on the stream."""
 
 
-def padded_sizes(largest: int) -> list[int]:
-    """The sizes that batches are filled up to: powers of two, and the largest."""
-    return [*(1 << i for i in range((largest - 1).bit_length())), largest]
+def padded_sizes(max_batch_size: int) -> list[int]:
+    """Return the sizes that batches are padded to: the powers of two, and the maximum."""
+    return [*(1 << i for i in range((max_batch_size - 1).bit_length())), max_batch_size]
 
 
 class _BatchBuffers:
-    """What one batch in flight has of its own."""
+    """The buffers and events of one batch in flight."""
 
-    def __init__(self, cuda: CudaContext, inputs: Sequence[Array], outputs: Sequence[Array], largest: int) -> None:
-        gathered = largest if sum(x.nbytes // len(x) for x in inputs) < _MIN_COPY_BYTES else 0
+    def __init__(
+        self, cuda: CudaContext, inputs: Sequence[Array], outputs: Sequence[Array], max_batch_size: int
+    ) -> None:
+        gathered = max_batch_size if sum(x.nbytes // len(x) for x in inputs) < _MIN_COPY_BYTES else 0
         self.gathered = [PinnedRows(cuda, x, gathered) for x in inputs]
-        self.outputs = [DeviceRows(cuda, x, largest) for x in outputs]
-        self.answers = [PinnedRows(cuda, x, largest) for x in outputs]
-        self.arrived, self.computed, self.left = Event(cuda), Event(cuda), Event(cuda, blocking=True)
+        self.outputs = [DeviceRows(cuda, x, max_batch_size) for x in outputs]
+        self.host_outputs = [PinnedRows(cuda, x, max_batch_size) for x in outputs]
+        self.uploaded, self.computed, self.downloaded = Event(cuda), Event(cuda), Event(cuda, blocking=True)
 
 
 @dataclass(frozen=True, slots=True)
 class _Batch:
-    """A batch on its way."""
+    """A batch in flight."""
 
-    place: _BatchBuffers
+    buffers: _BatchBuffers
     rows: Rows
     count: int
     download: slice
-    """Which of the outputs come down: all, or only the sums behind those of the model."""
+    """The outputs to download: all of them, or only the sums that follow the model's outputs."""
 
 
 class StreamExecutor:
-    """The way of a member whose model is a program."""
+    """An executor that runs a `StreamProgram` with several batches in flight."""
 
-    def __init__(self, uploads: DeviceInputs, program: StreamProgram, adapter: BatchAdapter) -> None:
-        """Make room for as many batches as may be in flight.
+    def __init__(self, device_inputs: DeviceInputs, program: StreamProgram, adapter: BatchAdapter) -> None:
+        """Allocate buffers for the maximum number of batches in flight.
 
         Args:
-            uploads: Of the adapter's inputs.
-            program: Computes.
-            adapter: The member's; `through` has the rows stand elsewhere.
+            device_inputs: The mirror of the adapter's inputs.
+            program: The compiled model.
+            adapter: The member's tables; `rebind` replaces them.
 
         Raises:
-            OutOfMemoryError: the device has no room.
+            OutOfMemoryError: The device has too little free memory.
         """
-        self._uploads, self._program, self._adapter = uploads, program, adapter
-        self._down = Stream(uploads.cuda)
+        self._device_inputs, self._program, self._adapter = device_inputs, program, adapter
+        self._download_stream = Stream(device_inputs.cuda)
         self._free: SimpleQueue[_BatchBuffers] = SimpleQueue()
         for _ in range(IN_FLIGHT):
-            self._free.put(_BatchBuffers(uploads.cuda, adapter.inputs, adapter.written, program.sizes[-1]))
-        self._own = len(adapter.outputs)
-        """Outputs of the model; behind them are sums."""
+            self._free.put(_BatchBuffers(device_inputs.cuda, adapter.inputs, adapter.written, program.sizes[-1]))
+        self._output_count = len(adapter.outputs)
+        """The number of model outputs. The sums follow them."""
         self._row_bytes = sum(x.row_bytes for x in program.inputs)
 
-    def through(self, adapter: BatchAdapter, uploads: DeviceInputs) -> StreamExecutor:
-        """See `Way.through`."""
-        found = copy(self)
-        found._adapter, found._uploads = adapter, uploads
-        return found
+    def rebind(self, adapter: BatchAdapter, device_inputs: DeviceInputs) -> StreamExecutor:
+        """See `BatchExecutor.rebind`."""
+        executor = copy(self)
+        executor._adapter, executor._device_inputs = adapter, device_inputs
+        return executor
 
     def begin(self, rows: Rows, requests: RequestIds, *, individually: bool = True) -> LaunchBatch:
-        """See `Way.begin`."""
-        place, count, parts = self._free.get(), len(requests), contiguous_ranges(rows)
-        everything = individually or self._adapter.sums is None
-        batch = _Batch(place, rows, count, slice(None if everything else self._own, None))
-        if self._gathers(parts, count):
-            return partial(self._queue, batch, partial(self._gather, place, rows, count))
+        """See `BatchExecutor.begin`."""
+        buffers, count, ranges = self._free.get(), len(requests), contiguous_ranges(rows)
+        needs_all = individually or self._adapter.sums is None
+        batch = _Batch(buffers, rows, count, slice(None if needs_all else self._output_count, None))
+        if self._should_gather(ranges, count):
+            return partial(self._launch, batch, partial(self._gather, buffers, rows, count))
         try:
-            self._uploads.bring(rows, requests)
-            place.arrived.record(self._uploads.stream)  # behind what other members have brought, too
+            self._device_inputs.upload_missing(rows, requests)
+            buffers.uploaded.record(self._device_inputs.stream)  # also covers rows that other members uploaded
         except BaseException:
-            self._free.put(place)
+            self._free.put(buffers)
             raise
-        return partial(self._queue, batch, partial(self._read, place, parts))
+        return partial(self._launch, batch, partial(self._copy_from_mirror, buffers, ranges))
 
-    def copies(self, rows: Rows) -> tuple[Callable[[], None], Callable[[], None]]:
-        """What copies the rows of a batch there, and its answers back, each alone and to the end: to be measured."""
-        parts, requests = contiguous_ranges(rows), itertools.count(1)
-        count = sum(number for _, number in parts)
-        place = self._free.get()
-        self._free.put(place)
+    def copy_functions(self, rows: Rows) -> tuple[Callable[[], None], Callable[[], None]]:
+        """Return two functions for profiling, which upload a batch and download its outputs, and wait for the copy."""
+        ranges, requests = contiguous_ranges(rows), itertools.count(1)
+        count = sum(number for _, number in ranges)
+        buffers = self._free.get()
+        self._free.put(buffers)
 
         def upload() -> None:
-            if not self._gathers(parts, count):  # those cross where they are computed
-                self._uploads.bring(rows, np.full(count, next(requests)))
-                self._uploads.stream.synchronize()
+            if not self._should_gather(ranges, count):  # gathered rows are uploaded on the compute stream
+                self._device_inputs.upload_missing(rows, np.full(count, next(requests)))
+                self._device_inputs.stream.synchronize()
 
         def download() -> None:
-            self._fetch(place, count, slice(self._own))
-            self._down.synchronize()
+            self._download(buffers, count, slice(self._output_count))
+            self._download_stream.synchronize()
 
         return upload, download
 
-    def _gathers(self, parts: Sequence[tuple[int, int]], count: int) -> bool:
-        return count * self._row_bytes < _MIN_COPY_BYTES * len(parts)
+    def _should_gather(self, ranges: Sequence[tuple[int, int]], count: int) -> bool:
+        return count * self._row_bytes < _MIN_COPY_BYTES * len(ranges)
 
-    def _queue(self, batch: _Batch, read: Callable[[], None]) -> FinishBatch:
-        program, stream, download, place = self._program, self._program.stream, self._down, batch.place
+    def _launch(self, batch: _Batch, read: Callable[[], None]) -> FinishBatch:
+        program, stream, download, buffers = self._program, self._program.stream, self._download_stream, batch.buffers
         try:
-            self._uploads.cuda.make_current()
+            self._device_inputs.cuda.make_current()
             read()
             program.runs[bisect_left(program.sizes, batch.count)]()
-            for own, there in zip(place.outputs, program.outputs, strict=True):
-                stream.copy_on_device(own.at(0), there.at(0), batch.count * there.row_bytes)
-            place.computed.record(stream)
-            download.wait_event(place.computed)
-            self._fetch(place, batch.count, batch.download)
-            place.left.record(download)
+            for buffer, source in zip(buffers.outputs, program.outputs, strict=True):
+                stream.copy_on_device(buffer.at(0), source.at(0), batch.count * source.row_bytes)
+            buffers.computed.record(stream)
+            download.wait_event(buffers.computed)
+            self._download(buffers, batch.count, batch.download)
+            buffers.downloaded.record(download)
         except BaseException:
-            self._free.put(place)
+            self._free.put(buffers)
             raise
         return partial(self._finish, batch)
 
-    def _fetch(self, place: _BatchBuffers, count: int, which: slice) -> None:
-        for own, answers in zip(place.outputs[which], place.answers[which], strict=True):
-            self._down.download(MemoryCopy(own.at(0), answers.rows.ctypes.data, count * own.row_bytes))
+    def _download(self, buffers: _BatchBuffers, count: int, which: slice) -> None:
+        for buffer, host_outputs in zip(buffers.outputs[which], buffers.host_outputs[which], strict=True):
+            self._download_stream.download(
+                MemoryCopy(buffer.at(0), host_outputs.rows.ctypes.data, count * buffer.row_bytes)
+            )
 
     def _finish(self, batch: _Batch) -> NDArray[np.bool_] | None:
-        place, adapter = batch.place, self._adapter
+        buffers, adapter = batch.buffers, self._adapter
         try:
-            self._uploads.cuda.make_current()
-            place.left.wait()
-            answers = [answers.rows[: batch.count] for answers in place.answers]
+            self._device_inputs.cuda.make_current()
+            buffers.downloaded.wait()
+            host_outputs = [host_outputs.rows[: batch.count] for host_outputs in buffers.host_outputs]
             if adapter.sums is not None:
-                sound, only_sums = adapter.sums.put(batch.rows, answers[self._own :]), batch.download.start is not None
-                if only_sums and sound:
+                is_finite, only_sums = (
+                    adapter.sums.put(batch.rows, host_outputs[self._output_count :]),
+                    batch.download.start is not None,
+                )
+                if only_sums and is_finite:
                     return None
-                if only_sums:  # what each member answers tells whose fault it is
-                    self._fetch(place, batch.count, slice(self._own))
-                    place.left.record(self._down)
-                    place.left.wait()
-            return adapter.write_outputs(batch.rows, answers[: self._own])
+                if only_sums:  # the individual outputs identify the member at fault
+                    self._download(buffers, batch.count, slice(self._output_count))
+                    buffers.downloaded.record(self._download_stream)
+                    buffers.downloaded.wait()
+            return adapter.write_outputs(batch.rows, host_outputs[: self._output_count])
         finally:
-            self._free.put(place)
+            self._free.put(buffers)
 
-    def _read(self, place: _BatchBuffers, parts: Sequence[tuple[int, int]]) -> None:
-        """Have the program's inputs filled with rows that are on the device, or on their way."""
-        self._program.stream.wait_event(place.arrived)
-        for there, own in zip(self._uploads.there, self._program.inputs, strict=True):
+    def _copy_from_mirror(self, buffers: _BatchBuffers, ranges: Sequence[tuple[int, int]]) -> None:
+        """Enqueue copies from the device mirror to the program's inputs, after the pending uploads."""
+        self._program.stream.wait_event(buffers.uploaded)
+        for source, buffer in zip(self._device_inputs.mirrors, self._program.inputs, strict=True):
             filled = 0
-            for first, count in parts:
-                self._program.stream.copy_on_device(own.at(filled), there.at(first), count * own.row_bytes)
+            for first, count in ranges:
+                self._program.stream.copy_on_device(buffer.at(filled), source.at(first), count * buffer.row_bytes)
                 filled += count
 
-    def _gather(self, place: _BatchBuffers, rows: Rows, count: int) -> None:
-        """The same with rows from the host."""
-        for table, gathered, own in zip(self._uploads.tables, place.gathered, self._program.inputs, strict=True):
+    def _gather(self, buffers: _BatchBuffers, rows: Rows, count: int) -> None:
+        """Gather rows on the host, and enqueue their upload to the program's inputs."""
+        for table, gathered, buffer in zip(
+            self._device_inputs.tables, buffers.gathered, self._program.inputs, strict=True
+        ):
             gathered.rows[:count] = table[rows]
-            self._program.stream.upload(MemoryCopy(own.at(0), gathered.rows.ctypes.data, count * own.row_bytes))
+            self._program.stream.upload(MemoryCopy(buffer.at(0), gathered.rows.ctypes.data, count * buffer.row_bytes))
+
+
+class StreamCompiler(Protocol):
+    """Compiles a model to run on a stream, between fixed device buffers."""
+
+    def compile(
+        self, inputs: Sequence[DeviceRows], outputs: Sequence[DeviceRows], sizes: Sequence[int]
+    ) -> list[Callable[[], None]]:
+        """Return a function for each size that enqueues a batch. The buffers for sums follow the model's outputs.
+
+        Raises:
+            Exception: Any error that the library raises on a model that cannot run this way.
+        """
+
+
+@dataclass(frozen=True, slots=True)
+class StreamTarget:
+    """The target of stream engines: a warmed-up model with its tables, and the mirror of its inputs."""
+
+    adapter: BatchAdapter
+    device_inputs: DeviceInputs
+
+
+class StreamModel:
+    """A model on its own CUDA stream. This is the result of stream engines."""
+
+    def __init__(self, target: StreamTarget, create_compiler: Callable[..., StreamCompiler]) -> None:
+        """Create the stream, and call `create_compiler(stream, terms=...)` with the terms of the adapter's sums."""
+        self._adapter, self._device_inputs = target.adapter, target.device_inputs
+        self._stream, sums = Stream(target.device_inputs.cuda), target.adapter.sums
+        self._compiler = create_compiler(self._stream, terms=sums.terms if sums else ())
+
+    def create_executor(self, sizes: Sequence[int]) -> StreamExecutor:
+        """Return an executor that pads each batch to one of these ascending sizes."""
+        inputs, outputs = (
+            [DeviceRows(self._device_inputs.cuda, table, sizes[-1]) for table in tables]
+            for tables in (self._adapter.inputs, self._adapter.written)
+        )
+        for rows in (*inputs, *outputs):
+            self._stream.clear(rows.at(0), sizes[-1] * rows.row_bytes)
+        self._stream.synchronize()
+        program = StreamProgram(self._stream, inputs, outputs, sizes, self._compiler.compile(inputs, outputs, sizes))
+        return StreamExecutor(self._device_inputs, program, self._adapter)

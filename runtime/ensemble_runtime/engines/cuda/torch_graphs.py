@@ -1,10 +1,10 @@
-"""Torch members as programs on a GPU: CUDA graphs, or operators one by one where a model cannot be captured.
+"""The engines that run a torch model on a CUDA stream, as CUDA graphs or eagerly.
 
-As https://docs.pytorch.org/docs/stable/notes/cuda.html#cuda-graphs has it:
+These constraints follow from https://docs.pytorch.org/docs/stable/notes/cuda.html#cuda-graphs:
 
-- a model is run some times in the stream of its capture beforehand;
-- meanwhile no thread of the process allocates memory of the device, or waits for it;
-- graphs may share a pool of memory that never run at once and do not read each other's answers.
+- The model must be warmed up on the stream that captures it.
+- During a capture, no thread of the process may allocate device memory or synchronize.
+- Graphs may share a memory pool if they never run concurrently and do not read each other's outputs.
 """
 
 from __future__ import annotations
@@ -16,31 +16,56 @@ from functools import partial
 
 import torch
 
+from ensemble_runtime.backends.base import SumTerms
 from ensemble_runtime.backends.torch.graph import suppress_warnings
 from ensemble_runtime.backends.torch.model import TorchModel
 from ensemble_runtime.devices.cuda import Stream
+from ensemble_runtime.engines.base import Engine
 from ensemble_runtime.engines.cuda.memory import DeviceRows
-from ensemble_runtime.engines.fusion.sums import SumTerms
+from ensemble_runtime.engines.cuda.streams import StreamModel, StreamTarget
 
 Run = Callable[[], None]
 
 _WARM_UP_RUNS = 3
 
 
+class TorchStreamEngine(Engine[StreamTarget, StreamModel]):
+    """Launches the model's operators one by one on a stream."""
+
+    priority = 20
+    _graphs = False
+
+    def applies(self, target: StreamTarget) -> bool:
+        """See `Engine.applies`."""
+        return isinstance(target.adapter.model, TorchModel)
+
+    def build(self, target: StreamTarget) -> StreamModel:
+        """See `Engine.build`."""
+        assert isinstance(target.adapter.model, TorchModel)
+        return StreamModel(target, partial(TorchCompiler, target.adapter.model, graphs=self._graphs))
+
+
+class TorchGraphEngine(TorchStreamEngine):
+    """Captures a CUDA graph of the model for each batch size."""
+
+    priority = 10
+    _graphs = True
+
+
 class TorchStream:
-    """What torch does in a stream of ours."""
+    """Runs torch operations on an external CUDA stream."""
 
     def __init__(self, stream: Stream) -> None:
-        """Of the device that torch uses."""
+        """Wrap a stream of torch's current device."""
         self._stream = torch.cuda.ExternalStream(stream.handle)
         self._pool = torch.cuda.graph_pool_handle()
 
     def tensor(self, rows: DeviceRows) -> torch.Tensor:
-        """Rows as a tensor, in their place."""
+        """Return a tensor that shares the memory of a device buffer."""
         return torch.as_tensor(_CudaArray(rows), device="cuda")
 
-    def repeated(self, compute: Run) -> Run:
-        """What has the stream compute this anew, operator by operator."""
+    def eager(self, compute: Run) -> Run:
+        """Return a function that runs `compute` eagerly on the stream."""
 
         def run() -> None:
             with torch.cuda.stream(self._stream):
@@ -48,60 +73,62 @@ class TorchStream:
 
         return run
 
-    def captured(self, compute: Run) -> Run:
-        """The same as one graph.
+    def capture(self, compute: Run) -> Run:
+        """Capture `compute` as a CUDA graph, and return a function that replays it.
 
         Raises:
-            Exception: whatever torch raises on a model that cannot be captured, e.g. since it waits for the device.
+            Exception: Any error that torch raises on a model that cannot be captured, such as one that synchronizes.
         """
-        run = self.repeated(compute)
-        torch.cuda.synchronize()  # weights may still be on their way, in another stream
+        run = self.eager(compute)
+        torch.cuda.synchronize()  # another stream may still be uploading the weights
         try:
             for _ in range(_WARM_UP_RUNS):
                 run()
             _check_no_sync(run)
             graph = torch.cuda.CUDAGraph()
-            gc.disable()  # memory of the device that is given back meanwhile ends the capture
+            gc.disable()  # freeing device memory would invalidate the capture
             with torch.cuda.graph(graph, pool=self._pool, stream=self._stream):
                 compute()
         finally:
             gc.enable()
-        return self.repeated(graph.replay)
+        return self.eager(graph.replay)
 
 
 class TorchCompiler:
-    """Programs of one model, which share memory: they never run at once."""
+    """Compiles one torch model for several batch sizes, which share memory because they never run concurrently."""
 
     def __init__(self, model: TorchModel, stream: Stream, *, graphs: bool, terms: Sequence[SumTerms] = ()) -> None:
-        """Compute in a stream, as graphs or operator by operator, also the sums that `terms` make of its outputs."""
+        """Compile for a stream, with extra outputs for the sums that `terms` define."""
         self._model, self._torch, self._terms = model, TorchStream(stream), terms
-        self._made = self._torch.captured if graphs else self._torch.repeated
+        self._build_run = self._torch.capture if graphs else self._torch.eager
 
-    def runs(self, inputs: Sequence[DeviceRows], outputs: Sequence[DeviceRows], sizes: Sequence[int]) -> list[Run]:
-        """See `Compiler.runs`."""
-        given, answered = map(self._torch.tensor, inputs), map(self._torch.tensor, outputs)
-        compute = partial(self._compute, list(given), list(answered))
+    def compile(self, inputs: Sequence[DeviceRows], outputs: Sequence[DeviceRows], sizes: Sequence[int]) -> list[Run]:
+        """See `StreamCompiler.compile`."""
+        input_tensors, output_tensors = map(self._torch.tensor, inputs), map(self._torch.tensor, outputs)
+        compute = partial(self._compute, list(input_tensors), list(output_tensors))
         with _cudnn_benchmark():
-            largest = self._made(partial(compute, sizes[-1]))  # first: the others find room in its memory
-        return [*(self._made(partial(compute, size)) for size in sizes[:-1]), largest]
+            largest = self._build_run(partial(compute, sizes[-1]))  # first, so that smaller sizes reuse its memory
+        return [*(self._build_run(partial(compute, size)) for size in sizes[:-1]), largest]
 
-    def _compute(self, given: Sequence[torch.Tensor], answered: Sequence[torch.Tensor], size: int) -> None:
+    def _compute(
+        self, input_tensors: Sequence[torch.Tensor], output_tensors: Sequence[torch.Tensor], size: int
+    ) -> None:
         with torch.inference_mode():
-            answers = self._model.answers_there([x[:size] for x in given])
-            places = [place[:size] for place in answered]
-            for place, answer in zip(places, answers, strict=False):
-                place.copy_(answer.reshape(place.shape))
-            for total, ((first, share), *others) in zip(places[len(answers) :], self._terms, strict=True):
-                torch.mul(places[first], share, out=total)
-                for other, its_share in others:
-                    total.add_(places[other], alpha=its_share)
+            results = self._model.forward_on_device([x[:size] for x in input_tensors])
+            buffers = [buffer[:size] for buffer in output_tensors]
+            for buffer, result in zip(buffers, results, strict=False):
+                buffer.copy_(result.reshape(buffer.shape))
+            for total, ((first, weight), *others) in zip(buffers[len(results) :], self._terms, strict=True):
+                torch.mul(buffers[first], weight, out=total)
+                for other, other_weight in others:
+                    total.add_(buffers[other], alpha=other_weight)
 
 
 @contextmanager
 def _cudnn_benchmark() -> Iterator[None]:
-    """Have cuDNN try its algorithms on the shapes of convolutions that it meets.
+    """Enable cuDNN's algorithm search for convolutions.
 
-    Each thread does so anew for each size of a batch, and the member is not ready meanwhile: full ones are worth it.
+    The search repeats for each thread and batch size and delays readiness, so it pays off only for full batches.
     """
     before, torch.backends.cudnn.benchmark = torch.backends.cudnn.benchmark, True
     try:
@@ -111,7 +138,7 @@ def _cudnn_benchmark() -> Iterator[None]:
 
 
 def _check_no_sync(run: Run) -> None:
-    """Older releases of torch do not recover from a capture that fails, so what can be known is found out before."""
+    """Raise if a run synchronizes. This precedes the capture, since older torch cannot recover from a failed one."""
     with suppress_warnings():
         torch.cuda.set_sync_debug_mode("error")
         try:
@@ -121,7 +148,7 @@ def _check_no_sync(run: Run) -> None:
 
 
 class _CudaArray:
-    """Rows for torch, which keeps the object as long as a tensor reads them."""
+    """A device buffer with the CUDA array interface. torch keeps the object alive while a tensor uses it."""
 
     def __init__(self, rows: DeviceRows) -> None:
         self._rows = rows

@@ -1,42 +1,43 @@
-"""Members of one architecture that are to be computed as one."""
+"""Fusion groups: members of one architecture that are computed as a single model."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from ensemble_runtime.backends.base import Model
-from ensemble_runtime.config import Device, Member, TensorSpec
+from ensemble_runtime.config import Device, DeviceKind, Member, TensorSpec
 from ensemble_runtime.storage.external_data import total_model_bytes
 
-# Why members are not computed by common operators.
+MAX_SMALL_GROUP_BYTES = 2**26
+"""Up to this size of its files, a group on CPU may keep a copy of its weights for each selected engine."""
 
 
 class UnstackableError(Exception):
-    """Members cannot be computed by common operators."""
+    """The members' operators cannot be stacked."""
 
 
 @dataclass(frozen=True, slots=True)
 class FusionGroup:
-    """What there is to open them as one model."""
+    """The target of fusion engines."""
 
     members: Sequence[Member]
-    """Of one format and precision, and behind one graph that prepares their inputs, if any."""
+    """They have the same format, precision and preprocessing."""
     models: Sequence[Model]
-    """Theirs, loaded and warmed up."""
+    """The members' models, loaded and warmed up."""
     paths: Sequence[Path]
-    """Their files."""
     inputs: tuple[TensorSpec, ...]
-    """The manifest's."""
     outputs: tuple[TensorSpec, ...]
-    """The manifest's."""
+    """The manifest's outputs, which each member returns."""
     device: Device
-    """Where they compute."""
+    scratch: dict[str, Any] = field(default_factory=dict, init=False)
+    """Intermediate results that engines share. They are released with the group."""
 
     @property
-    def outputs_of_all(self) -> tuple[TensorSpec, ...]:
-        """The manifest's outputs of each member, under names of their own."""
+    def fused_outputs(self) -> tuple[TensorSpec, ...]:
+        """The outputs of all members, with unique names."""
         return tuple(
             spec.model_copy(update={"name": f"{member.name}:{spec.name}"})
             for member in self.members
@@ -45,5 +46,20 @@ class FusionGroup:
 
     @property
     def file_bytes(self) -> int:
-        """Of all files, with the weights beside them."""
+        """The total size of the model files, including external data."""
         return sum(map(total_model_bytes, self.paths))
+
+    @property
+    def is_small(self) -> bool:
+        """Whether operator overhead, and not memory bandwidth, is likely to limit the group on CPU."""
+        return self.file_bytes <= MAX_SMALL_GROUP_BYTES
+
+    @property
+    def can_gain_from_stacking(self) -> bool:
+        """Whether stacked operators can be faster than separate ones."""
+        return self.device.kind is DeviceKind.GPU or self.is_small
+
+
+def tuning_batch_sizes(max_batch_size: int) -> list[int]:
+    """Return the batch sizes at which fusion engines are compared."""
+    return sorted({1, min(8, max_batch_size), max_batch_size})

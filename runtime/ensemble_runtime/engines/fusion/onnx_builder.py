@@ -1,7 +1,7 @@
-"""The ONNX graph of all members of a fold while it is written, and how it lays out what each member has its own of.
+"""Builds the stacked ONNX graph of a fused group: static shape inference, tensor layouts, and node construction.
 
-Operators differ in where they can do the work of all: matrices want the members on an axis of their own in front,
-convolutions want their channels side by side. A tensor goes from one layout to another only where an operator asks.
+Operators need different layouts to compute for all members at once. Matrix products need the members stacked on a new
+leading axis, and convolutions need their channels concatenated. A tensor changes layout only when an operator needs it.
 """
 
 from __future__ import annotations
@@ -18,48 +18,46 @@ from onnx.reference import ReferenceEvaluator
 from ensemble_runtime.backends.base import Array
 from ensemble_runtime.engines.fusion.group import UnstackableError
 
-# What is known of an ONNX graph's tensors before it runs: their axes, and whole numbers that follow from these.
-#
-# Exporters have graphs compute the sizes that they reshape to. Worked out for two numbers of rows, what stays the same is
-# known, and the rest depends on the rows.
-
-
 Dims = tuple[int | None, ...]
 
 _PROBE_BATCH_SIZES = (7, 64)
-"""Two batches that nothing but rows would make alike."""
+"""Shapes are inferred for two batch sizes. Whatever is equal for both is independent of the batch size."""
 _MAX_FOLDED_ELEMENTS = 64
-"""Numbers that a tensor may hold to be worked out."""
+"""Larger tensors are not constant-folded."""
 
 
 _BROADCAST_INPUT_COUNTS = {"GreaterOrEqual": 2, "GroupNormalization": 1, "LessOrEqual": 2}
-"""Operators whose axes ONNX does not tell in each opset: those of so many inputs, broadcast."""
+"""Operators that lack shape inference in some opsets, with the number of inputs whose broadcast gives the shape."""
+RANDOM_OPS = {"Bernoulli", "Multinomial", "RandomNormal", "RandomNormalLike", "RandomUniform", "RandomUniformLike"}
+"""Nondeterministic operators."""
 
 
 @dataclass(frozen=True, slots=True)
 class StaticInfo:
-    """Of a tensor, whatever the rows."""
+    """The static shape and value of a tensor, independent of the batch size."""
 
     dims: Dims | None = None
-    """None: not even how many axes it has. An axis of None varies."""
+    """None if the rank is unknown. A dimension of None is dynamic."""
     content: Array | None = None
 
 
 def infer_static_info(
     graph: Any, opsets: Mapping[str, int], inputs: Mapping[str, Sequence[int]], constants: Mapping[str, Array]
 ) -> dict[str, StaticInfo]:
-    """What is known of each tensor, by its name.
+    """Return the static information about each tensor, by name.
+
+    Exported graphs compute their reshape targets at run time, so small integer tensors are constant-folded.
 
     Args:
-        graph: Whose nodes stand in the order that they compute in.
-        opsets: Of each domain; of ONNX's own operators it is the empty one.
-        inputs: Shapes of a row of each; -1 varies.
-        constants: Initializers whose content is known.
+        graph: A topologically sorted graph.
+        opsets: The version of each domain. The default domain is the empty string.
+        inputs: The row shape of each input, with -1 for dynamic dimensions.
+        constants: The initializers whose values are known.
     """
     one, other = (
         _propagate(graph, opsets, _input_types(graph, inputs, rows), constants) for rows in _PROBE_BATCH_SIZES
     )
-    return {name: _intersect(found, other[name]) for name, found in one.items() if name in other}
+    return {name: _intersect(result, other[name]) for name, result in one.items() if name in other}
 
 
 def _intersect(one: StaticInfo, other: StaticInfo) -> StaticInfo:
@@ -72,95 +70,93 @@ def _intersect(one: StaticInfo, other: StaticInfo) -> StaticInfo:
 
 
 def _input_types(graph: Any, inputs: Mapping[str, Sequence[int]], rows: int) -> dict[str, Any]:
-    """The types of the graph's inputs, whose axes are its own where it has them fixed."""
+    """Return the types of the graph's inputs for a batch size. Static dimensions of the graph take precedence."""
     types = {}
     for value in graph.input:
-        found = value.type.tensor_type
-        own = [dim.dim_value for dim in found.shape.dim]
-        told = [rows, *inputs.get(value.name, ())]
-        if not found.HasField("shape"):
-            own = told
-        elif len(own) == len(told):
-            own = [x if x > 0 else y for x, y in zip(own, told, strict=True)]
-        types[value.name] = helper.make_tensor_type_proto(found.elem_type, [dim if dim > 0 else None for dim in own])
+        result = value.type.tensor_type
+        actual = [dim.dim_value for dim in result.shape.dim]
+        declared = [rows, *inputs.get(value.name, ())]
+        if not result.HasField("shape"):
+            actual = declared
+        elif len(actual) == len(declared):
+            actual = [x if x > 0 else y for x, y in zip(actual, declared, strict=True)]
+        types[value.name] = helper.make_tensor_type_proto(
+            result.elem_type, [dim if dim > 0 else None for dim in actual]
+        )
     return types
 
 
 def _propagate(
     graph: Any, opsets: Mapping[str, int], types: dict[str, Any], constants: Mapping[str, Array]
 ) -> dict[str, StaticInfo]:
-    """For one number of rows."""
+    """Propagate shapes and constants through the graph for one batch size."""
     for tensor in graph.initializer:
         types[tensor.name] = helper.make_tensor_type_proto(tensor.data_type, tensor.dims)
     contents = {name: content for name, content in constants.items() if content.size <= _MAX_FOLDED_ELEMENTS}
     for node in graph.node:
         types |= _infer_output_types(node, opsets, types, contents)
         contents |= _fold_constants(node, opsets, types, contents)
-    return {name: StaticInfo(_dims(found), contents.get(name)) for name, found in types.items()}
+    return {name: StaticInfo(_dims(result), contents.get(name)) for name, result in types.items()}
 
 
-def _dims(found: Any) -> Dims | None:
-    if not found.tensor_type.HasField("shape"):
+def _dims(result: Any) -> Dims | None:
+    if not result.tensor_type.HasField("shape"):
         return None
-    return tuple(dim.dim_value if dim.HasField("dim_value") else None for dim in found.tensor_type.shape.dim)
+    return tuple(dim.dim_value if dim.HasField("dim_value") else None for dim in result.tensor_type.shape.dim)
 
 
 def _infer_output_types(
     node: Any, opsets: Mapping[str, int], types: Mapping[str, Any], contents: Mapping[str, Array]
 ) -> dict[str, Any]:
-    """Of what a node makes; nothing where it cannot be told."""
-    inner = any(attribute.HasField("g") or attribute.graphs for attribute in node.attribute)
-    if inner or any(name and name not in types for name in node.input):
+    """Return the types of a node's outputs, or nothing if they cannot be inferred."""
+    has_subgraph = any(attribute.HasField("g") or attribute.graphs for attribute in node.attribute)
+    if has_subgraph or any(name and name not in types for name in node.input):
         return {}
-    own = {name: types[name] for name in node.input if name}
-    numbers = {name: numpy_helper.from_array(contents[name], name) for name in own if name in contents}
+    actual = {name: types[name] for name in node.input if name}
+    known_inputs = {name: numpy_helper.from_array(contents[name], name) for name in actual if name in contents}
     try:
         schema = defs.get_schema(node.op_type, opsets[node.domain], node.domain)
         imports = [helper.make_opsetid(*each) for each in opsets.items()]
-        found = dict(shape_inference.infer_node_outputs(schema, node, own, numbers, opset_imports=imports))
-    except Exception:  # of the schema, or where the sizes do not fit: then ONNX Runtime reports it
+        result = dict(shape_inference.infer_node_outputs(schema, node, actual, known_inputs, opset_imports=imports))
+    except Exception:  # an unknown schema or a shape mismatch, which ONNX Runtime reports later
         return {}
-    given = [_dims(types[name]) for name in node.input[: _BROADCAST_INPUT_COUNTS.get(node.op_type, 0)]]
-    if given and not any(dims is None or None in dims for dims in given):
-        dims = np.broadcast_shapes(*given)  # type: ignore[arg-type]
-        kind = found[node.output[0]].tensor_type.elem_type
+    operands = [_dims(types[name]) for name in node.input[: _BROADCAST_INPUT_COUNTS.get(node.op_type, 0)]]
+    if operands and not any(dims is None or None in dims for dims in operands):
+        dims = np.broadcast_shapes(*operands)  # type: ignore[arg-type]
+        kind = result[node.output[0]].tensor_type.elem_type
         return {node.output[0]: helper.make_tensor_type_proto(kind, dims)}
-    return found
+    return result
 
 
 def _fold_constants(
     node: Any, opsets: Mapping[str, int], types: Mapping[str, Any], contents: Mapping[str, Array]
 ) -> dict[str, Array]:
-    """What a node makes of numbers that are known."""
-    made = [name for name in node.output if name]
-    dims = [_dims(types.get(name, TypeProto())) for name in made]
+    """Return the values of a node's outputs, if they are small and follow from known values."""
+    created = [name for name in node.output if name]
+    dims = [_dims(types.get(name, TypeProto())) for name in created]
     if any(each is None or None in each or math.prod(filter(None, each)) > _MAX_FOLDED_ELEMENTS for each in dims):
         return {}
     if node.op_type == "Shape":
-        given = _dims(types[node.input[0]])
-        if given is None or None in given:
+        operands = _dims(types[node.input[0]])
+        if operands is None or None in operands:
             return {}
-        ends = {attribute.name: attribute.i for attribute in node.attribute}
-        return {made[0]: np.array(given[ends.get("start", 0) : ends.get("end", len(given))], np.int64)}
+        bounds = {attribute.name: attribute.i for attribute in node.attribute}
+        return {created[0]: np.array(operands[bounds.get("start", 0) : bounds.get("end", len(operands))], np.int64)}
     if node.domain or node.op_type in RANDOM_OPS or not all(name in contents for name in node.input if name):
         return {}
-    numbers = {name: contents[name] for name in node.input if name}
-    # A node by itself would be taken for one of the newest opset.
-    one = helper.make_function("", "one", list(numbers), made, [node], [helper.make_opsetid("", opsets[""])])
+    known_inputs = {name: contents[name] for name in node.input if name}
+    # A bare node would be evaluated with the newest opset.
+    one = helper.make_function("", "one", list(known_inputs), created, [node], [helper.make_opsetid("", opsets[""])])
     try:
-        found = ReferenceEvaluator(one).run(None, numbers, {})
-    except Exception:  # it lacks a few operators
+        result = ReferenceEvaluator(one).run(None, known_inputs, {})
+    except Exception:  # the reference evaluator lacks a few operators
         return {}
-    values = dict(zip(made, map(np.asarray, found), strict=True))
+    values = dict(zip(created, map(np.asarray, result), strict=True))
     return {name: value for name, value in values.items() if _matches_type(value, types[name])}
 
 
-def _matches_type(value: Array, found: Any) -> bool:
-    return value.shape == _dims(found) and value.dtype == helper.tensor_dtype_to_np_dtype(found.tensor_type.elem_type)
-
-
-RANDOM_OPS = {"Bernoulli", "Multinomial", "RandomNormal", "RandomNormalLike", "RandomUniform", "RandomUniformLike"}
-"""Operators that answer otherwise each time."""
+def _matches_type(value: Array, result: Any) -> bool:
+    return value.shape == _dims(result) and value.dtype == helper.tensor_dtype_to_np_dtype(result.tensor_type.elem_type)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -174,36 +170,36 @@ class SharedTensor:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class MemberWeights:
-    """Constants of which each member has its own."""
+    """A constant with a different value for each member."""
 
-    each: tuple[Array, ...]
+    arrays: tuple[Array, ...]
 
     @property
     def dims(self) -> Dims:
-        """Of each member's."""
-        return self.each[0].shape
+        """The shape of one member's value."""
+        return self.arrays[0].shape
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class MemberTensor:
-    """What is computed for each member."""
+    """A computed tensor with a different value for each member."""
 
     names: tuple[str, ...]
-    """One tensor for all, or one for each."""
+    """The name of one tensor for all members, or one name for each member."""
     dims: Dims | None
-    """Of each member's."""
-    beside: int | None = None
-    """The axis along which members stand side by side in the one tensor; None: they have one in front of all others."""
+    """The shape of one member's value."""
+    concat_axis: int | None = None
+    """The axis along which the members are concatenated, or None if they are stacked on a new leading axis."""
 
 
 Value = SharedTensor | MemberWeights | MemberTensor
 
 
 def rank(value: Value) -> int:
-    """How many axes each member's has.
+    """Return the rank of one member's value.
 
     Raises:
-        UnstackableError: nobody knows.
+        UnstackableError: The rank is unknown.
     """
     if value.dims is None:
         raise UnstackableError("a tensor whose axes are not known")
@@ -211,10 +207,10 @@ def rank(value: Value) -> int:
 
 
 def reshape_sizes(dims: Sequence[int | None]) -> list[int]:
-    """Sizes for Reshape, of which it works out one.
+    """Return the target shape for a Reshape, with -1 for the dynamic dimension.
 
     Raises:
-        UnstackableError: several vary.
+        UnstackableError: More than one dimension is dynamic.
     """
     if sum(dim is None for dim in dims) > 1 or 0 in dims:
         raise UnstackableError("several sizes that vary")
@@ -222,212 +218,209 @@ def reshape_sizes(dims: Sequence[int | None]) -> list[int]:
 
 
 class GraphBuilder:
-    """The graph of all members."""
+    """Accumulates the nodes and initializers of the stacked graph."""
 
     def __init__(self, count: int, opset: int) -> None:
-        """Start an empty one for so many members."""
+        """Start an empty graph for `count` members."""
         self.count, self.opset = count, opset
         self.nodes: list[Any] = []
         self.initializers: dict[str, Callable[[], Array]] = {}
-        """Weights by their names; they are put together when the graph is written, so that they are not held twice."""
-        self._made: dict[Hashable, tuple[object, Any]] = {}
+        """Functions that produce the weights, by name. They run when the graph is written, to avoid a second copy."""
+        self._cache: dict[Hashable, tuple[object, Any]] = {}
         self._reshaped: dict[str, str] = {}
-        """What tensors in other axes have been made of."""
-        self._named = 0
+        """The source of each reshaped tensor."""
+        self._name_count = 0
 
     def add(self, kind: str, names: Sequence[str], outputs: int = 1, **attributes: Any) -> list[str]:
-        """An operator of ONNX; returns the names of what it makes."""
-        made = [self._name() for _ in range(outputs)]
-        self.nodes.append(helper.make_node(kind, names, made, **attributes))
-        return made
+        """Add a standard operator, and return the names of its outputs."""
+        created = [self._new_name() for _ in range(outputs)]
+        self.nodes.append(helper.make_node(kind, names, created, **attributes))
+        return created
 
-    def again(self, node: Any, names: Sequence[str], **changes: Any) -> list[str]:
-        """A node of the members' graphs on other tensors, with some attributes changed, or left out where None."""
-        made = [self._name() if name else "" for name in node.output]
-        found = type(node)()
-        found.CopyFrom(node)
-        found.name = ""
-        found.input[:], found.output[:] = names, made
+    def copy_node(self, node: Any, names: Sequence[str], **changes: Any) -> list[str]:
+        """Add a copy of a member's node with other inputs. `changes` replaces attributes, or removes them if None."""
+        created = [self._new_name() if name else "" for name in node.output]
+        result = type(node)()
+        result.CopyFrom(node)
+        result.name = ""
+        result.input[:], result.output[:] = names, created
         kept = [attribute for attribute in node.attribute if attribute.name not in changes]
-        del found.attribute[:]
-        found.attribute.extend(kept)
-        found.attribute.extend(helper.make_attribute(k, value) for k, value in changes.items() if value is not None)
-        self.nodes.append(found)
-        return made
+        del result.attribute[:]
+        result.attribute.extend(kept)
+        result.attribute.extend(helper.make_attribute(k, value) for k, value in changes.items() if value is not None)
+        self.nodes.append(result)
+        return created
 
     def constant(self, content: Array) -> str:
-        """A tensor that is known."""
+        """Return the name of a constant, and add it unless it exists."""
         key = content.dtype.str, content.shape, content.tobytes()
-        return str(self._once(key, None, lambda: self._initializer(lambda: content)))
+        return str(self._memoize(key, None, lambda: self._initializer(lambda: content)))
 
-    def changed(self, weights: MemberWeights, key: Hashable, change: Callable[[Array], Array]) -> MemberWeights:
-        """Weights that are made of others before the graph runs; the key tells what of."""
-        made: MemberWeights = self._once(
-            ("changed", key), weights, lambda: MemberWeights(tuple(map(change, weights.each)))
+    def transform(self, weights: MemberWeights, key: Hashable, change: Callable[[Array], Array]) -> MemberWeights:
+        """Return weights that are transformed at build time. `key` identifies the transformation for caching."""
+        created: MemberWeights = self._memoize(
+            ("changed", key), weights, lambda: MemberWeights(tuple(map(change, weights.arrays)))
         )
-        return made
+        return created
 
-    def copies(self, value: SharedTensor, content: Array) -> MemberWeights:
-        """Constants that members have in common, as if each had its own."""
-        made: MemberWeights = self._once("copies", value, lambda: MemberWeights((content,) * self.count))
-        return made
+    def replicate(self, value: SharedTensor, content: Array) -> MemberWeights:
+        """Return a shared constant as per-member weights."""
+        created: MemberWeights = self._memoize("copies", value, lambda: MemberWeights((content,) * self.count))
+        return created
 
     def integers(self, content: Sequence[int]) -> str:
-        """Axes or sizes."""
+        """Return the name of an INT64 constant, such as axes or sizes."""
         return self.constant(np.array(content, np.int64))
 
-    def along(self, kind: str, name: str, axes: Sequence[int], **attributes: Any) -> str:
-        """An operator that is told axes: by an attribute or, since some opset, by an input."""
+    def add_with_axes(self, kind: str, name: str, axes: Sequence[int], **attributes: Any) -> str:
+        """Add an operator whose axes are an attribute in older opsets and an input in newer ones."""
         since = 18 if kind.startswith("Reduce") and kind != "ReduceSum" else 13
         if self.opset < since:
             return self.add(kind, [name], axes=list(axes), **attributes)[0]
         return self.add(kind, [name, self.integers(axes)], **attributes)[0]
 
-    def parts(self, name: str, axis: int) -> list[str]:
-        """Equal parts of a tensor, one for each member."""
+    def split(self, name: str, axis: int) -> list[str]:
+        """Split a tensor into equal parts, one for each member."""
         if self.opset < 18:
             return self.add("Split", [name], self.count, axis=axis)
         return self.add("Split", [name], self.count, axis=axis, num_outputs=self.count)
 
-    def reshaped(self, name: str, dims: Sequence[int]) -> str:
-        """A tensor in other axes: 0 takes over the size in its place, -1 is worked out."""
-        whole = self._reshaped.get(name, name) if 0 not in dims else name  # what was in between is of no interest
-        made = self.add("Reshape", [whole, self.integers(dims)])[0]
-        self._reshaped[made] = whole
-        return made
+    def reshape(self, name: str, dims: Sequence[int]) -> str:
+        """Add a Reshape. A size of 0 copies the input's size, and -1 is inferred."""
+        source = self._reshaped.get(name, name) if 0 not in dims else name  # skips intermediate reshapes
+        created = self.add("Reshape", [source, self.integers(dims)])[0]
+        self._reshaped[created] = source
+        return created
 
-    def front(self, value: Value) -> str:
-        """All members' in one tensor, with an axis of their own in front."""
-        return str(self._once("front", value, lambda: self._front(value)))
+    def stack(self, value: Value) -> str:
+        """Return one tensor with the members stacked on a new leading axis."""
+        return str(self._memoize("front", value, lambda: self._stack(value)))
 
-    def _front(self, value: Value) -> str:
+    def _stack(self, value: Value) -> str:
         if isinstance(value, MemberWeights):
-            return self._initializer(lambda: np.stack(value.each))
+            return self._initializer(lambda: np.stack(value.arrays))
         if isinstance(value, SharedTensor):
             return self.add("Expand", [value.name, self.integers([self.count] + [1] * rank(value))])[0]
         if len(value.names) > 1:
             rank(value)
-            return self.add("Concat", [self.along("Unsqueeze", name, [0]) for name in value.names], axis=0)[0]
-        if value.beside is None:
+            return self.add("Concat", [self.add_with_axes("Unsqueeze", name, [0]) for name in value.names], axis=0)[0]
+        if value.concat_axis is None:
             return value.names[0]
-        opened, axis = self.opened(value), value.beside
+        unflatten_members, axis = self.unflatten_members(value), value.concat_axis
         others = [i for i in range(rank(value) + 1) if i != axis]
-        return opened if not axis else self.add("Transpose", [opened], perm=[axis, *others])[0]
+        return unflatten_members if not axis else self.add("Transpose", [unflatten_members], perm=[axis, *others])[0]
 
-    def opened(self, value: MemberTensor) -> str:
-        """Of members that stand side by side: with an axis of their own before the one that they stand along."""
-        assert value.dims is not None and value.beside is not None
-        sizes = [0] * value.beside + [self.count, *reshape_sizes(value.dims[value.beside :])]
-        return self.reshaped(value.names[0], sizes)
+    def unflatten_members(self, value: MemberTensor) -> str:
+        """Split the concatenation axis of a tensor into a member axis and the original axis."""
+        assert value.dims is not None and value.concat_axis is not None
+        sizes = [0] * value.concat_axis + [self.count, *reshape_sizes(value.dims[value.concat_axis :])]
+        return self.reshape(value.names[0], sizes)
 
-    def closed(self, name: str, dims: Dims, axis: int) -> str:
-        """Members side by side along an axis, before which they have had one of their own."""
+    def flatten_members(self, name: str, dims: Dims, axis: int) -> str:
+        """Merge the member axis into the axis that follows it. This is the inverse of `unflatten_members`."""
         size = dims[axis]
         merged = None if size is None else self.count * size
-        return self.reshaped(name, [0] * axis + reshape_sizes([merged, *dims[axis + 1 :]]))
+        return self.reshape(name, [0] * axis + reshape_sizes([merged, *dims[axis + 1 :]]))
 
-    def side_by_side(self, value: Value, axis: int) -> str:
-        """All members' in one tensor, along an axis that each has."""
-        return str(self._once(("beside", axis), value, lambda: self._side_by_side(value, axis)))
+    def concatenate(self, value: Value, axis: int) -> str:
+        """Return one tensor with the members concatenated along an existing axis."""
+        return str(self._memoize(("beside", axis), value, lambda: self._concatenate(value, axis)))
 
-    def _side_by_side(self, value: Value, axis: int) -> str:
+    def _concatenate(self, value: Value, axis: int) -> str:
         if isinstance(value, MemberWeights):
-            return self._initializer(lambda: np.concatenate(value.each, axis))
+            return self._initializer(lambda: np.concatenate(value.arrays, axis))
         if isinstance(value, SharedTensor):
             return self.add("Concat", [value.name] * self.count, axis=axis)[0]
         if len(value.names) > 1:
             return self.add("Concat", value.names, axis=axis)[0]
-        if value.beside == axis:
+        if value.concat_axis == axis:
             return value.names[0]
-        name, axes = self.front(value), rank(value)
+        name, axes = self.stack(value), rank(value)
         assert value.dims is not None
         if axis:
             name = self.add("Transpose", [name], perm=[*range(1, axis + 1), 0, *range(axis + 1, axes + 1)])[0]
-        return self.closed(name, value.dims, axis)
+        return self.flatten_members(name, value.dims, axis)
 
-    def apart(self, value: Value) -> list[str]:
-        """A tensor for each member."""
-        return list(self._once("apart", value, lambda: self._apart(value)))
+    def unstack(self, value: Value) -> list[str]:
+        """Return one tensor for each member."""
+        return list(self._memoize("apart", value, lambda: self._unstack(value)))
 
-    def _apart(self, value: Value) -> list[str]:
+    def _unstack(self, value: Value) -> list[str]:
         if isinstance(value, MemberWeights):
-            return [self._initializer(lambda content=content: content) for content in value.each]  # type: ignore[misc]
+            return [self._initializer(lambda content=content: content) for content in value.arrays]  # type: ignore[misc]
         if isinstance(value, SharedTensor):
             return [value.name] * self.count
         if len(value.names) > 1:
             return list(value.names)
-        if value.beside is not None:
-            return self.parts(value.names[0], value.beside)
+        if value.concat_axis is not None:
+            return self.split(value.names[0], value.concat_axis)
         if value.dims and value.dims.count(None) <= 1:
-            return self.parts(self.side_by_side(value, 0), 0)
-        return [self.along("Squeeze", name, [0]) for name in self.parts(value.names[0], 0)]
+            return self.split(self.concatenate(value, 0), 0)
+        return [self.add_with_axes("Squeeze", name, [0]) for name in self.split(value.names[0], 0)]
 
-    def _once(self, key: Hashable, value: object, make: Callable[[], Any]) -> Any:
-        """What has been made before is not made again; the value is kept, so that no other gets its id."""
-        if (key, id(value)) not in self._made:
-            self._made[key, id(value)] = value, make()
-        return self._made[key, id(value)][1]
+    def _memoize(self, key: Hashable, value: object, make: Callable[[], Any]) -> Any:
+        """Cache a result by key and value identity. The value is retained, so that its `id` is not reused."""
+        if (key, id(value)) not in self._cache:
+            self._cache[key, id(value)] = value, make()
+        return self._cache[key, id(value)][1]
 
     def _initializer(self, content: Callable[[], Array]) -> str:
-        name = self._name()
+        name = self._new_name()
         self.initializers[name] = content
         return name
 
-    def _name(self) -> str:
-        self._named += 1
-        return f"all/{self._named}"
+    def _new_name(self) -> str:
+        self._name_count += 1
+        return f"all/{self._name_count}"
 
 
 def node_attributes(node: Any) -> Mapping[str, Any]:
-    """A node's attributes by their names."""
+    """Return a node's attributes by name."""
     return {attribute.name: helper.get_attribute_value(attribute) for attribute in node.attribute}
-
-
-# A node that all members of a fold have, and what it reads.
 
 
 @dataclass(frozen=True, slots=True)
 class NodeContext:
-    """A node that all members have."""
+    """A node that all members have, with its resolved inputs."""
 
     node: Any
-    settings: Mapping[str, Any]
-    """Its attributes."""
-    given: tuple[Value | None, ...]
-    """What it reads; None where an input is left out."""
+    attributes: Mapping[str, Any]
+    """The node's attributes."""
+    operands: tuple[Value | None, ...]
+    """The node's inputs, with None for omitted ones."""
     dims: tuple[Dims | None, ...]
-    """Of what it makes."""
+    """The shapes of the node's outputs."""
 
-    def input(self, place: int) -> Value:
-        """An input that has to be there."""
-        value = self.given[place] if place < len(self.given) else None
+    def input(self, index: int) -> Value:
+        """Return a required input."""
+        value = self.operands[index] if index < len(self.operands) else None
         if value is None:
-            raise UnstackableError(f"{self.node.op_type} without its input {place}")
+            raise UnstackableError(f"{self.node.op_type} without its input {index}")
         return value
 
-    def option(self, place: int) -> Value | None:
-        """One that may be left out."""
-        return self.given[place] if place < len(self.given) else None
+    def optional_input(self, index: int) -> Value | None:
+        """Return an optional input, or None."""
+        return self.operands[index] if index < len(self.operands) else None
 
     @property
-    def made(self) -> Dims:
-        """The axes of the first tensor that it makes, which has to be the only one."""
+    def output_dims(self) -> Dims:
+        """The shape of the node's only output."""
         if sum(map(bool, self.node.output)) > 1 or self.dims[0] is None:
             raise UnstackableError(f"{self.node.op_type} with several answers, or axes that are not known")
         return self.dims[0]
 
 
 def constant_value(value: Value | None) -> Array:
-    """The numbers of a tensor that all members have in common."""
+    """Return the value of a constant that all members share."""
     if isinstance(value, SharedTensor) and value.content is not None:
         return value.content
     raise UnstackableError("numbers that are worked out while it runs")
 
 
 def constant_integers(value: Value | None) -> list[int]:
-    """Axes or sizes that all members have in common."""
+    """Return the axes or sizes in a constant that all members share."""
     return [int(number) for number in constant_value(value).ravel()]
 
 
 StackingRule = Callable[[GraphBuilder, NodeContext], list[Value]]
-"""Adds what computes a node for all members; raises where the node is not of the kind that it knows."""
+"""Adds the nodes that compute one node for all members. It raises UnstackableError for unsupported variants."""

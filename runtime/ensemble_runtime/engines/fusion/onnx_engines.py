@@ -1,13 +1,14 @@
-"""The ONNX members of a fold as one graph: one call of ONNX Runtime for all.
+"""Fusion engines for ONNX members, which compute a whole group in one ONNX Runtime call.
 
-Imports `onnx`, which processes of ordinary members do without.
+This module imports `onnx`, which the processes of unfused members do not need.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Mapping, Sequence
+from abc import abstractmethod
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,66 +19,69 @@ from ensemble_runtime.backends.base import Array, Model
 from ensemble_runtime.backends.onnx.architecture import io_names
 from ensemble_runtime.backends.onnx.graph import read_graph_with_weights, remove_zipmaps, rename_tensor
 from ensemble_runtime.backends.onnx.model import OnnxModel
-from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.devices.resources import available_memory
+from ensemble_runtime.engines.base import Engine
 from ensemble_runtime.engines.fusion.group import FusionGroup, UnstackableError
 from ensemble_runtime.engines.fusion.onnx_stacking import stack_graphs
-from ensemble_runtime.members.fusion import MAX_SMALL_GROUP_BYTES
 
-# Large weights of ONNX graphs, held apart from them: with all of its weights a graph ends at 2 GB.
-#
-# So they are there once, however often the graph is copied or becomes a part of another, until ONNX Runtime has them.
+logger = logging.getLogger(__name__)
 
-
+_MEMORY_FACTOR = 3
+"""The free memory required, as a multiple of the weights. Creating a session holds more than two copies."""
 _MIN_EXTERNAL_BYTES = 2**16
-"""Bytes; sizes and axes, which ONNX Runtime has to know early, are smaller."""
+"""Smaller tensors stay in the graph. They include shapes and axes, which ONNX Runtime needs for shape inference."""
+
+TensorNames = Sequence[Sequence[str]]
+"""For each member, the names of its inputs or outputs in the manifest's order."""
 
 
 class ExternalWeights:
-    """The large weights of one graph, or of several."""
+    """Holds large initializers outside their graphs, since a serialized graph is limited to 2 GB.
+
+    The weights then exist once, however often a graph is copied or merged, until ONNX Runtime takes them over.
+    """
 
     def __init__(self) -> None:
-        """Hold none yet."""
+        """Start empty."""
         self._contents: dict[str, Array] = {}
 
     @property
     def contents(self) -> Mapping[str, Array]:
-        """By the names of the files that graphs say they are in."""
+        """The raw bytes, by the external-data location that the graphs refer to."""
         return self._contents
 
     def read(self, path: Path) -> Any:
-        """A file's graph, whose large weights are here from now on; for errors see `read_graph_with_weights`."""
+        """Read a graph and take over its large weights; see `read_graph_with_weights` for errors."""
         model = read_graph_with_weights(path)
         for tensor in model.graph.initializer:
             content = np.frombuffer(tensor.raw_data, np.uint8)
-            if content.nbytes >= _MIN_EXTERNAL_BYTES and content.nbytes == _tensor_bytes(
-                tensor
-            ):  # else several numbers share a byte
+            # The sizes differ for packed sub-byte types.
+            if content.nbytes >= _MIN_EXTERNAL_BYTES and content.nbytes == _tensor_bytes(tensor):
                 tensor.ClearField("raw_data")
-                self._take(tensor, content)
-        light = type(model)()
-        light.CopyFrom(model)  # a graph gives nothing back before it goes itself
-        return light
+                self._externalize(tensor, content)
+        stripped = type(model)()
+        stripped.CopyFrom(model)  # a protobuf message frees its memory only when it is destroyed
+        return stripped
 
     def array(self, tensor: Any) -> Array:
-        """The content of a graph's tensor."""
+        """Return the value of an initializer."""
         if tensor.data_location != TensorProto.EXTERNAL:
             small: Array = numpy_helper.to_array(tensor)
             return small
-        kind = np.dtype(helper.tensor_dtype_to_np_dtype(tensor.data_type))
-        large: Array = self._contents[tensor.external_data[0].value].view(kind).reshape(tuple(tensor.dims))
+        dtype = np.dtype(helper.tensor_dtype_to_np_dtype(tensor.data_type))
+        large: Array = self._contents[tensor.external_data[0].value].view(dtype).reshape(tuple(tensor.dims))
         return large
 
     def write(self, tensor: Any, name: str, content: Array) -> None:
-        """Make a graph's tensor the one of a name and a content."""
+        """Set the name and value of an initializer."""
         if content.nbytes < _MIN_EXTERNAL_BYTES:
             tensor.CopyFrom(numpy_helper.from_array(content, name))
             return
         tensor.name, tensor.data_type = name, helper.np_dtype_to_tensor_dtype(content.dtype)
         tensor.dims.extend(content.shape)
-        self._take(tensor, np.ascontiguousarray(content).reshape(-1).view(np.uint8))
+        self._externalize(tensor, np.ascontiguousarray(content).reshape(-1).view(np.uint8))
 
-    def _take(self, tensor: Any, content: Array) -> None:
+    def _externalize(self, tensor: Any, content: Array) -> None:
         name = f"weights/{len(self._contents)}"
         self._contents[name] = content
         tensor.data_location = TensorProto.EXTERNAL
@@ -90,114 +94,108 @@ def _tensor_bytes(tensor: Any) -> int:
     return size * math.prod(map(int, tensor.dims))
 
 
-logger = logging.getLogger(__name__)
+class _OnnxFusionEngine(Engine[FusionGroup, Model]):
+    """Creates one session from the members' graphs."""
 
-_MEMORY_FACTOR = 3
-"""So many times its weights have to be free: while a graph is opened, they are there more than twice."""
+    propagates_out_of_memory = True
 
-TensorNames = Sequence[Sequence[str]]
-Join = Callable[[Sequence[Any], TensorNames, TensorNames, ExternalWeights], tuple[Any, ExternalWeights, TensorNames]]
-"""Makes one graph of several.
+    def applies(self, target: FusionGroup) -> bool:
+        """See `Engine.applies`."""
+        return all(isinstance(model, OnnxModel) and model.has_plain_io for model in target.models)
 
-It is given the names of each one's inputs and outputs in the manifest's order, and their large weights; it tells the
-weights of the new one, and what those outputs are called before the place of their member is put in front.
-"""
+    def build(self, target: FusionGroup) -> Model | None:
+        """See `Engine.build`."""
+        if (needed := _MEMORY_FACTOR * target.file_bytes) > (free := available_memory()):
+            logger.info("engine '%s' needs %d MiB of memory, but only %d are free", self.name, needed >> 20, free >> 20)
+            return None
+        models = [model for model in target.models if isinstance(model, OnnxModel)]
+        input_names = [model.input_names for model in models]
+        graph, weights, output_names = self._join(target, input_names, [model.output_names for model in models])
+        fused_names = [f"{i}/{name}" for i, names in enumerate(output_names) for name in names]
+        inputs, outputs = target.inputs, target.fused_outputs
+        member = target.members[0].model_copy(
+            update={
+                "inputs": {spec.name: f"0/{name}" for spec, name in zip(inputs, input_names[0], strict=True)},
+                "outputs": {spec.name: name for spec, name in zip(outputs, fused_names, strict=True)},
+            }
+        )
+        path = target.paths[0]
+        return OnnxModel(member, path, inputs, outputs, target.device, changed=graph, weights=weights.contents)
 
-
-def in_one_session(fold: FusionGroup) -> Model | None:
-    """A session of all models; None comes back where one is more than a session.
-
-    Raises:
-        Exception: whatever ONNX and ONNX Runtime raise.
-    """
-
-    def join(
-        graphs: Sequence[Any], taken: TensorNames, answers: TensorNames, weights: ExternalWeights
+    @abstractmethod
+    def _join(
+        self, group: FusionGroup, inputs: TensorNames, outputs: TensorNames
     ) -> tuple[Any, ExternalWeights, TensorNames]:
-        return merge_graphs(graphs, taken), weights, answers
-
-    return _create_fused_model(join, fold)
+        """Read the graphs, and return the fused one, its large weights, and its output names without member prefix."""
 
 
-def with_common_operators(fold: FusionGroup) -> Model | None:
-    """A session in which an operator computes for all members; see `in_one_session`."""
-    if fold.device.kind is not DeviceKind.GPU and fold.file_bytes > MAX_SMALL_GROUP_BYTES:
-        return None  # it would wait for its weights, and not for its operators
+class MergedOnnxEngine(_OnnxFusionEngine):
+    """Puts the members' graphs into one, in which they share only the inputs."""
 
-    def join(
-        graphs: Sequence[Any], taken: TensorNames, answers: TensorNames, weights: ExternalWeights
+    priority = 20
+
+    def _join(
+        self, group: FusionGroup, inputs: TensorNames, outputs: TensorNames
     ) -> tuple[Any, ExternalWeights, TensorNames]:
-        ways = (zip(map(io_names, graphs), names, strict=True) for names in (taken, answers))
-        if any(len({tuple(map(own.index, wanted)) for own, wanted in way}) > 1 for way in ways):
-            raise UnstackableError("members that take or give tensors in another order")
-        rows = {name: spec.shape for name, spec in zip(taken[0], fold.inputs, strict=True)}
-        made = ExternalWeights()
-        whole = stack_graphs(graphs, rows, answers[0], weights.array, made.write)
-        return whole, made, [answers[0]] * len(graphs)
-
-    return _create_fused_model(join, fold)
+        weights = ExternalWeights()
+        return merge_graphs([weights.read(path) for path in group.paths], inputs), weights, outputs
 
 
-def _create_fused_model(join: Join, fold: FusionGroup) -> Model | None:
-    """A session of what `join` makes of their graphs."""
-    sessions = [model for model in fold.models if isinstance(model, OnnxModel) and model.has_plain_io]
-    if len(sessions) < len(fold.models):
-        return None
-    if (needed := _MEMORY_FACTOR * fold.file_bytes) > (free := available_memory()):
-        logger.info("a way to compute a fold is left out: it needs %d MiB, %d are free", needed >> 20, free >> 20)
-        return None
-    taken, wanted = [model.input_names for model in sessions], [model.output_names for model in sessions]
-    graph, weights, answers = _read_and_join(join, fold.paths, taken, wanted)
-    given = [f"{i}/{name}" for i, names in enumerate(answers) for name in names]
-    outputs = fold.outputs_of_all
-    own = fold.members[0].model_copy(
-        update={
-            "inputs": dict(zip([spec.name for spec in fold.inputs], [f"0/{name}" for name in taken[0]], strict=True)),
-            "outputs": dict(zip([spec.name for spec in outputs], given, strict=True)),
-        }
-    )
-    path, weights_apart = fold.paths[0], weights.contents
-    return OnnxModel(own, path, fold.inputs, outputs, fold.device, changed=graph, weights=weights_apart)
+class StackedOnnxEngine(_OnnxFusionEngine):
+    """Stacks the members' weights, so that each operator computes for all of them."""
+
+    priority = 10
+
+    def applies(self, target: FusionGroup) -> bool:
+        """See `Engine.applies`."""
+        return super().applies(target) and target.can_gain_from_stacking
+
+    def _join(
+        self, group: FusionGroup, inputs: TensorNames, outputs: TensorNames
+    ) -> tuple[Any, ExternalWeights, TensorNames]:
+        weights, stacked_weights = ExternalWeights(), ExternalWeights()
+        graphs = [weights.read(path) for path in group.paths]
+        for names in (inputs, outputs):
+            pairs = zip(map(io_names, graphs), names, strict=True)
+            if len({tuple(map(declared.index, used)) for declared, used in pairs}) > 1:
+                raise UnstackableError("the members order their inputs or outputs differently")
+        rows = {name: spec.shape for name, spec in zip(inputs[0], group.inputs, strict=True)}
+        graph = stack_graphs(graphs, rows, outputs[0], weights.array, stacked_weights.write)
+        return graph, stacked_weights, [outputs[0]] * len(graphs)
 
 
-def _read_and_join(
-    join: Join, paths: Sequence[Path], taken: TensorNames, answers: TensorNames
-) -> tuple[Any, ExternalWeights, TensorNames]:
-    """In a function of its own, so that what was read is forgotten before the session is opened."""
-    weights = ExternalWeights()
-    return join([weights.read(path) for path in paths], taken, answers, weights)
-
-
-def merge_graphs(graphs: Sequence[Any], inputs: Sequence[Sequence[str]]) -> Any:
-    """One graph of several, whose tensors are called as before behind their place: `0/`, `1/` and so on.
+def merge_graphs(graphs: Sequence[Any], inputs: TensorNames) -> Any:
+    """Return one graph that contains all, with tensor names prefixed by the member: `0/`, `1/`, ...
 
     Args:
-        graphs: Of the same operator sets; they are changed.
-        inputs: Names of each one's inputs; those in the same place become one, called as the first graph's.
+        graphs: Models with the same opsets, which are modified in place.
+        inputs: The input names of each. Inputs at the same position become one, named as in the first graph.
 
     Raises:
-        ValueError: They use different operator sets.
+        ValueError: The graphs use different opsets.
     """
     shared = [f"0/{name}" for name in inputs[0]]
-    whole: Any = None
+    merged: Any = None
     for i, (model, names) in enumerate(zip(graphs, inputs, strict=True)):
         remove_zipmaps(model)
         weights = {tensor.name for tensor in model.graph.initializer}
-        taken = [value for value in model.graph.input if value.name not in weights]
+        real_inputs = [value for value in model.graph.input if value.name not in weights]
         del model.graph.input[:]
-        model.graph.input.extend(taken)
+        model.graph.input.extend(real_inputs)
         prefixed = compose.add_prefix(model, f"{i}/")
         graph = prefixed.graph
-        if whole is None:
-            whole = prefixed
+        if merged is None:
+            merged = prefixed
             continue
-        if {(x.domain, x.version) for x in prefixed.opset_import} != {
-            (x.domain, x.version) for x in whole.opset_import
-        }:
+        if _opsets(prefixed) != _opsets(merged):
             raise ValueError("members use different operator sets")
         for name, common in zip(names, shared, strict=True):
             rename_tensor(graph, f"{i}/{name}", common)
         for part in ("node", "initializer", "sparse_initializer", "value_info", "output"):
-            getattr(whole.graph, part).extend(getattr(graph, part))
-        whole.functions.extend(prefixed.functions)
-    return whole
+            getattr(merged.graph, part).extend(getattr(graph, part))
+        merged.functions.extend(prefixed.functions)
+    return merged
+
+
+def _opsets(model: Any) -> set[tuple[str, int]]:
+    return {(opset.domain, opset.version) for opset in model.opset_import}

@@ -1,6 +1,6 @@
-"""The ONNX members of a fold as one graph whose weights have one more axis: a node computes for all of them.
+"""Stacks ONNX graphs of one architecture into one graph, in which each node computes for all members.
 
-A node that no rule is known for is there once for each member, between others that are there once for all.
+A node without a stacking rule is replicated for each member.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from ensemble_runtime.engines.fusion.onnx_rules import AXIS_RULES, LAYER_RULES
 logger = logging.getLogger(__name__)
 
 _OPSETS = range(11, 26)
-"""Of ONNX's own operators: those whose differences the rules know."""
+"""The opsets of the default domain that the rules support."""
 _ONNX_DOMAINS = {"", "ai.onnx"}
 _RULES: Mapping[str, StackingRule] = {**AXIS_RULES, **LAYER_RULES}
 
@@ -52,68 +52,77 @@ def stack_graphs(
     read: Callable[[Any], Array] = numpy_helper.to_array,
     write: Callable[[Any, str, Array], None] | None = None,
 ) -> Any:
-    """One graph of several, whose tensors are called as before behind their place: `0/`, `1/` and so on.
+    """Return one stacked graph. Its tensors have the first graph's names, prefixed by the member: `0/`, `1/`, ...
 
     Args:
-        graphs: Of one architecture; they are changed. What they take and give is called as in the first one.
-        rows: The shape of a row of each input, which all members share; -1 varies.
-        wanted: Names of the outputs that are asked for.
-        read: Gives the content of a tensor of the graphs.
-        write: Gives a tensor of the new one its name and content; see `weights_apart`.
+        graphs: Models of one architecture, which are modified in place.
+        rows: The row shape of each input, with -1 for dynamic dimensions. All members share the inputs.
+        wanted: The names of the required outputs.
+        read: Returns the value of an initializer of the graphs.
+        write: Sets the name and value of an initializer of the result; see `onnx_engines.ExternalWeights`.
 
     Raises:
-        UnstackableError: they differ in more than weights, or there is no node that can compute for all.
+        UnstackableError: The graphs differ in more than their weights, or no node can be stacked.
     """
     for model in graphs:
         remove_zipmaps(model)
-    if graphs[0].functions:  # older exports of torch name parts of the net so
+    if graphs[0].functions:  # older torch exports wrap submodules in functions
         graphs = list(map(inliner.inline_local_functions, graphs))
     first = graphs[0]
     opsets = {each.domain if each.domain != "ai.onnx" else "": each.version for each in first.opset_import}
     if opsets.get("") not in _OPSETS:
         raise UnstackableError(f"opset {opsets.get('')}")
-    called = io_names(first)
+    io_order = io_names(first)
     for model in graphs:
-        own = io_names(model)
-        if len(own) != len(called):
+        per_member = io_names(model)
+        if len(per_member) != len(io_order):
             raise UnstackableError("graphs that take or give more than others")
-        canonicalize_names(model, dict(zip(own, called, strict=True)))
+        canonicalize_names(model, dict(zip(per_member, io_order, strict=True)))
     _promote_differing_constants(graphs)
     if any(_structure(model) != _structure(first) for model in graphs[1:]):
         raise UnstackableError("graphs that differ in more than weights")
-    whole = GraphBuilder(len(graphs), opsets[""])
-    values = _read_initializers(graphs, whole, read)
-    taken = [value for value in first.graph.input if value.name not in values]
+    builder = GraphBuilder(len(graphs), opsets[""])
+    values = _read_initializers(graphs, builder, read)
+    graph_inputs = [value for value in first.graph.input if value.name not in values]
     known = {
         name: value.content
         for name, value in values.items()
         if isinstance(value, SharedTensor) and value.content is not None
     }
-    facts = infer_static_info(first.graph, opsets, rows, known)
-    values |= {value.name: SharedTensor(f"0/{value.name}", _tensor_info(facts, value.name).dims) for value in taken}
+    static_info = infer_static_info(first.graph, opsets, rows, known)
+    values |= {
+        value.name: SharedTensor(f"0/{value.name}", _tensor_info(static_info, value.name).dims)
+        for value in graph_inputs
+    }
     nodes = _required_nodes(wanted, first.graph.node)
-    alike = {tuple(each[0].output): each for each in zip(*(model.graph.node for model in graphs), strict=True)}
-    apart = [node.op_type for node in nodes if not _stack_node(whole, alike[tuple(node.output)], values, facts)]
-    if len(apart) == sum(not isinstance(values[node.output[0]], SharedTensor) for node in nodes):
+    nodes_by_output = {
+        tuple(each[0].output): each for each in zip(*(model.graph.node for model in graphs), strict=True)
+    }
+    unstack = [
+        node.op_type
+        for node in nodes
+        if not _stack_node(builder, nodes_by_output[tuple(node.output)], values, static_info)
+    ]
+    if len(unstack) == sum(not isinstance(values[node.output[0]], SharedTensor) for node in nodes):
         raise UnstackableError("none of its operators can be common")
-    if apart:
-        logger.info("folds have nodes of their own for %s", ", ".join(sorted(set(apart))))
-    answers = {value.name: values[value.name] for value in first.graph.output if value.name in wanted}
-    return _build_model(whole, first, taken, answers, write or _write_tensor)
+    if unstack:
+        logger.info("folds have nodes of their own for %s", ", ".join(sorted(set(unstack))))
+    output_values = {value.name: values[value.name] for value in first.graph.output if value.name in wanted}
+    return _build_model(builder, first, graph_inputs, output_values, write or _write_tensor)
 
 
 def _promote_differing_constants(graphs: Sequence[Any]) -> None:
-    """Those that members hold as constants of their own, such as the mean of what each was trained with."""
-    places = list(enumerate(zip(*(model.graph.node for model in graphs), strict=False)))
-    for place, nodes in reversed(places):
-        held = [float_constant(node) for node in nodes]
-        if None in held or all(tensor == held[0] for tensor in held):
+    """Turn Constant nodes that differ between members, such as the mean of the training data, into initializers."""
+    columns = list(enumerate(zip(*(model.graph.node for model in graphs), strict=False)))
+    for index, nodes in reversed(columns):
+        constants = [float_constant(node) for node in nodes]
+        if None in constants or all(tensor == constants[0] for tensor in constants):
             continue
-        for model, node, tensor in zip(graphs, nodes, held, strict=True):
+        for model, node, tensor in zip(graphs, nodes, constants, strict=True):
             weight = model.graph.initializer.add()
             weight.CopyFrom(tensor)
             weight.name = node.output[0]
-            del model.graph.node[place]
+            del model.graph.node[index]
 
 
 def _structure(model: Any) -> tuple[Any, ...]:
@@ -130,122 +139,129 @@ def _structure(model: Any) -> tuple[Any, ...]:
 def _without_learned(node: Any) -> Any:
     if not learned_attributes(node):
         return node
-    found = type(node)()
-    found.CopyFrom(node)
-    remove_learned_attributes(found)
-    return found
+    result = type(node)()
+    result.CopyFrom(node)
+    remove_learned_attributes(result)
+    return result
 
 
-def _read_initializers(graphs: Sequence[Any], whole: GraphBuilder, read: Callable[[Any], Array]) -> dict[str, Value]:
-    """The graphs' initializers.
+def _read_initializers(graphs: Sequence[Any], builder: GraphBuilder, read: Callable[[Any], Array]) -> dict[str, Value]:
+    """Return the graphs' initializers as shared constants or per-member weights.
 
-    Weights are each member's own even if they are equal: what copies of a member cost is to hold for others.
+    Weights stay per-member even if they are equal, because profiling uses copies of a member to predict real groups.
     """
-    found: dict[str, Value] = {}
+    result: dict[str, Value] = {}
     factors = {name for node in graphs[0].graph.node if node.op_type == "Resize" for name in node.input[1:]}
     for tensors in zip(*(model.graph.initializer for model in graphs), strict=True):
         each = tuple(map(read, tensors))
-        whole_numbers = each[0].dtype.kind == "b" or each[0].dtype in {np.dtype("i4"), np.dtype("i8")}
-        setting = each[0].size <= 1 or whole_numbers or tensors[0].name in factors
-        if setting and all(np.array_equal(each[0], other) for other in each[1:]):
-            found[tensors[0].name] = SharedTensor(whole.constant(each[0]), each[0].shape, each[0])
+        is_integer = each[0].dtype.kind == "b" or each[0].dtype in {np.dtype("i4"), np.dtype("i8")}
+        is_parameter = each[0].size <= 1 or is_integer or tensors[0].name in factors
+        if is_parameter and all(np.array_equal(each[0], other) for other in each[1:]):
+            result[tensors[0].name] = SharedTensor(builder.constant(each[0]), each[0].shape, each[0])
         else:
-            found[tensors[0].name] = MemberWeights(each)
-    return found
+            result[tensors[0].name] = MemberWeights(each)
+    return result
 
 
-def _tensor_info(facts: Mapping[str, StaticInfo], name: str) -> StaticInfo:
-    return facts.get(name, StaticInfo())
+def _tensor_info(static_info: Mapping[str, StaticInfo], name: str) -> StaticInfo:
+    return static_info.get(name, StaticInfo())
 
 
 def _stack_node(
-    whole: GraphBuilder, nodes: Sequence[Any], values: dict[str, Value], facts: Mapping[str, StaticInfo]
+    builder: GraphBuilder, nodes: Sequence[Any], values: dict[str, Value], static_info: Mapping[str, StaticInfo]
 ) -> bool:
-    """Add what a node of each member computes to the values; whether one does for all of them."""
+    """Add the nodes that compute one node of every member, and record the outputs. Return False if it is replicated."""
     node = nodes[0]
-    made = [_tensor_info(facts, name) for name in node.output]
-    contents = [fact.content for fact in made]
+    produced = [_tensor_info(static_info, name) for name in node.output]
+    contents = [info.content for info in produced]
     read = {name: values[name] for name in _input_names(node) if name in values}
-    found: Sequence[Value]
+    result: Sequence[Value]
     if learned_attributes(node):
-        values |= zip(node.output, _replicate_node(whole, nodes, read, made), strict=True)
+        values |= zip(node.output, _replicate_node(builder, nodes, read, produced), strict=True)
         return False
     if all(content is not None for content in contents):
-        found = [
-            SharedTensor(whole.constant(content), content.shape, content) for content in contents if content is not None
+        result = [
+            SharedTensor(builder.constant(content), content.shape, content)
+            for content in contents
+            if content is not None
         ]
     elif node.op_type not in RANDOM_OPS and all(isinstance(value, SharedTensor) for value in read.values()):
         names = {name: value.name for name, value in read.items() if isinstance(value, SharedTensor)}
-        found = [SharedTensor(name, fact.dims) for name, fact in zip(_copy_node(whole, node, names), made, strict=True)]
+        result = [
+            SharedTensor(name, info.dims) for name, info in zip(_copy_node(builder, node, names), produced, strict=True)
+        ]
     else:
         try:
             if node.domain not in _ONNX_DOMAINS or node.op_type not in _RULES:
                 raise UnstackableError(node.op_type)
-            given = tuple(values[name] if name else None for name in node.input)
-            found = _RULES[node.op_type](
-                whole, NodeContext(node, node_attributes(node), given, tuple(fact.dims for fact in made))
+            operands = tuple(values[name] if name else None for name in node.input)
+            result = _RULES[node.op_type](
+                builder, NodeContext(node, node_attributes(node), operands, tuple(info.dims for info in produced))
             )
         except UnstackableError as error:
             logger.debug("folds have nodes of their own for %s: %s", node.op_type, error)
-            values |= zip(node.output, _replicate_node(whole, nodes, read, made), strict=True)
+            values |= zip(node.output, _replicate_node(builder, nodes, read, produced), strict=True)
             return False
-    values |= zip(node.output, found, strict=False)
+    values |= zip(node.output, result, strict=False)
     return True
 
 
 def _replicate_node(
-    whole: GraphBuilder, nodes: Sequence[Any], read: Mapping[str, Value], made: Sequence[StaticInfo]
+    builder: GraphBuilder, nodes: Sequence[Any], read: Mapping[str, Value], produced: Sequence[StaticInfo]
 ) -> list[Value]:
-    """Each member's node."""
-    own = {name: whole.apart(value) for name, value in read.items()}
-    each = [_copy_node(whole, node, {name: names[i] for name, names in own.items()}) for i, node in enumerate(nodes)]
-    return [MemberTensor(names, fact.dims) for names, fact in zip(zip(*each, strict=True), made, strict=True)]
+    """Add a separate copy of the node for each member."""
+    per_member = {name: builder.unstack(value) for name, value in read.items()}
+    each = [
+        _copy_node(builder, node, {name: names[i] for name, names in per_member.items()})
+        for i, node in enumerate(nodes)
+    ]
+    return [MemberTensor(names, info.dims) for names, info in zip(zip(*each, strict=True), produced, strict=True)]
 
 
-def _copy_node(whole: GraphBuilder, node: Any, names: Mapping[str, str]) -> list[str]:
-    """A node on tensors of other names, also where its inner graphs read them."""
-    made = whole.again(node, [names.get(name, name) for name in node.input])
-    for attribute in whole.nodes[-1].attribute:
-        for inner in [attribute.g] if attribute.HasField("g") else attribute.graphs:
+def _copy_node(builder: GraphBuilder, node: Any, names: Mapping[str, str]) -> list[str]:
+    """Add a copy of a node with renamed inputs, including those that its subgraphs read."""
+    produced = builder.copy_node(node, [names.get(name, name) for name in node.input])
+    for attribute in builder.nodes[-1].attribute:
+        for subgraph in [attribute.g] if attribute.HasField("g") else attribute.graphs:
             for name, other in names.items():
-                rename_tensor(inner, name, other)
-    return made
+                rename_tensor(subgraph, name, other)
+    return produced
 
 
 def _input_names(node: Any) -> set[str]:
-    """Names of tensors that a node reads; inner graphs also name their own."""
+    """Return the names of the tensors that a node reads, including all that its subgraphs read."""
     names = {name for name in node.input if name}
     for attribute in node.attribute:
-        for inner in [attribute.g] if attribute.HasField("g") else attribute.graphs:
-            names |= {name for each in inner.node for name in _input_names(each)}
+        for subgraph in [attribute.g] if attribute.HasField("g") else attribute.graphs:
+            names |= {name for each in subgraph.node for name in _input_names(each)}
     return names
 
 
 def _build_model(
-    whole: GraphBuilder,
+    builder: GraphBuilder,
     first: Any,
-    taken: Sequence[Any],
-    answers: Mapping[str, Value],
+    graph_inputs: Sequence[Any],
+    output_values: Mapping[str, Value],
     write: Callable[[Any, str, Array], None],
 ) -> Any:
-    """The model, without what nothing reads."""
+    """Assemble the model, without unused nodes and weights."""
     outputs = []
     for value in first.graph.output:
-        for i, name in enumerate(whole.apart(answers[value.name]) if value.name in answers else ()):
+        for i, name in enumerate(builder.unstack(output_values[value.name]) if value.name in output_values else ()):
             outputs.append(_renamed(value, f"{i}/{value.name}"))
-            whole.nodes.append(helper.make_node("Identity", [name], [outputs[-1].name]))
-    nodes = _required_nodes([value.name for value in outputs], whole.nodes)
+            builder.nodes.append(helper.make_node("Identity", [name], [outputs[-1].name]))
+    nodes = _required_nodes([value.name for value in outputs], builder.nodes)
     read = {name for node in nodes for name in _input_names(node)}
-    graph = helper.make_graph(nodes, "folds", [_renamed(value, f"0/{value.name}") for value in taken], outputs)
+    graph = helper.make_graph(nodes, "folds", [_renamed(value, f"0/{value.name}") for value in graph_inputs], outputs)
     model = helper.make_model(graph, opset_imports=first.opset_import, ir_version=first.ir_version)
-    for name, content in whole.initializers.items():
+    for name, content in builder.initializers.items():
         if name in read:
             write(model.graph.initializer.add(), name, content())
     return model
 
 
 def _write_tensor(tensor: Any, name: str, content: Array) -> None:
-    """As `numpy_helper.from_array`, which would copy the weights once more."""
+    """Fill a tensor like `numpy_helper.from_array`, but with one copy fewer."""
     if content.dtype.kind not in "iufb":
         tensor.CopyFrom(numpy_helper.from_array(content, name))
         return
@@ -255,17 +271,17 @@ def _write_tensor(tensor: Any, name: str, content: Array) -> None:
 
 
 def _required_nodes(wanted: Collection[str], nodes: Sequence[Any]) -> list[Any]:
-    """The nodes that tensors of these names need."""
-    needed, found = set(wanted), []
+    """Return the nodes that the named tensors depend on."""
+    needed, result = set(wanted), []
     for node in reversed(nodes):
         if not needed.isdisjoint(node.output):
-            found.append(node)
+            result.append(node)
             needed |= _input_names(node)
-    return found[::-1]
+    return result[::-1]
 
 
 def _renamed(value: Any, name: str) -> Any:
-    found = type(value)()
-    found.CopyFrom(value)
-    found.name = name
-    return found
+    result = type(value)()
+    result.CopyFrom(value)
+    result.name = name
+    return result
