@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import tomllib
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
@@ -48,9 +49,23 @@ def provide(folder: Path) -> dict[str, str]:
         )  # fmt: skip
         if done.returncode:
             raise RuntimeError(f"{WHEELS} cannot be used: {done.stderr.strip().splitlines()[-1]}")
+    _register_checkout(folder)
     paths = (str(folder), str(ROOT / "runtime"), os.environ.get("PYTHONPATH", ""))
     programs = {"PYTHONUSERBASE": str(folder)} if "mosec" in missing else {}  # there mosec looks for its own
     return {"PYTHONPATH": os.pathsep.join(filter(None, paths)), **programs}
+
+
+def _register_checkout(folder: Path) -> None:
+    """Publish the checkout's entry points in a folder, so that built-in backends, engines and rules are found."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    metadata = folder / f"{project['name'].replace('-', '_')}-0.dist-info"
+    metadata.mkdir(parents=True, exist_ok=True)
+    release = project.get("version", "0")
+    (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {project['name']}\nVersion: {release}\n")
+    lines = []
+    for group, entries in project["entry-points"].items():
+        lines += [f"[{group}]", *(f"{name} = {target}" for name, target in entries.items())]
+    (metadata / "entry_points.txt").write_text("\n".join(lines) + "\n")
 
 
 def _lacks(package: str) -> bool:

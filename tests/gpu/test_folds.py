@@ -25,7 +25,7 @@ def test_members_answer_as_they_do_alone(
 ) -> None:
     if suffix != "onnx":
         pytest.importorskip("torch")
-    monkeypatch.setattr(module, "_QUICK", np.inf if as_one else 0)
+    monkeypatch.setattr(module, "_MAX_TIME_RATIO", np.inf if as_one else 0)
     fold = Fold(tmp_path, suffix, width, gpu)
     way = fold.way()
     assert isinstance(way, ConcurrentExecutor) is not as_one

@@ -12,8 +12,8 @@ from ensemble_runtime.config import Datatype, Device, Member, ModelFormat, Model
 from ensemble_runtime.devices.cuda import CudaContext
 from ensemble_runtime.engines.batch_adapter import BatchAdapter
 from ensemble_runtime.engines.cuda.memory import DeviceInputs
-from ensemble_runtime.engines.cuda.selection import StreamModel
 from ensemble_runtime.members.loader import load_member
+from support.gpu.member_checks import stream_executor
 
 LENGTH, WIDTH, CLASSES = 5, 6, 3
 
@@ -36,7 +36,7 @@ def test_sizes_are_computed_on_the_host(gpu: Device, tmp_path: Path) -> None:
     model = load_member(member, tmp_path / "net.pt", (x,), (y,), gpu)
     rows, answers = (np.random.default_rng(0).random((4, WIDTH), np.float32) for _ in range(2))
     adapter = BatchAdapter("m", model, [rows], [answers], (y,))
-    way = StreamModel(member, adapter, DeviceInputs(CudaContext(), [rows]), graphs=True).way([1, 4])
+    way = stream_executor(adapter, DeviceInputs(CudaContext(), [rows]), [1, 4])
     way.begin(slice(0, 4), np.arange(4))()()
     np.testing.assert_allclose(answers, np.exp(rows[:, [0, 3, 1, 4, 2, 5]]), rtol=1e-5)
 

@@ -20,7 +20,7 @@ class Seen(ProfilingProcess):
     def __init__(self, *looks: float) -> None:
         self._looks: Iterator[float] = iter(looks)
 
-    def look(self, size: int) -> dict[str, Any]:
+    def sample(self, size: int) -> dict[str, Any]:
         found = next(self._looks, None)
         if found is None:
             raise OutOfMemoryError("no more")
@@ -59,7 +59,7 @@ def test_where_they_agree_there_are_no_more() -> None:
 
 def test_copies_that_are_measured_apart_are_settled_as_well() -> None:
     class Apart(Seen):
-        def look(self, size: int) -> dict[str, Any]:
+        def sample(self, size: int) -> dict[str, Any]:
             return {**super().look(size), "uploadSeconds": next(self.uploads), "contextBytes": 5}
 
         uploads = iter([3.0, 0.2])
@@ -108,7 +108,7 @@ def test_what_cannot_be_measured_as_folds_is_told_as_it_is(monkeypatch: pytest.M
         def __init__(self, *_: object, copies: int) -> None:
             super().__init__(2.0)
 
-        def look(self, size: int) -> dict[str, Any]:
+        def sample(self, size: int) -> dict[str, Any]:
             return {**super().look(size), "apartSeconds": 8.0}
 
         def loaded(self) -> int:

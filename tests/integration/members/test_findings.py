@@ -11,12 +11,13 @@ from torch import nn
 
 from ensemble_runtime.backends.torch.graph import suppress_warnings
 from ensemble_runtime.config import Member, ModelFormat, ModelSource
-from ensemble_runtime.engines import torchscript
+from ensemble_runtime.engines import autotune
 from ensemble_runtime.engines.autotune import TuningCache
 from ensemble_runtime.members import validation
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.shm.arena import TEXT_BYTES
 from ensemble_runtime.shm.rings import SharedText
+from support.engines import fake_timings
 
 
 @pytest.fixture
@@ -45,7 +46,7 @@ def opened(core, spec, tmp_path):
         with suppress_warnings():
             torch.jit.trace(net.eval(), torch.rand(2, 6)).save(str(path))
         member = Member(name="m", model=ModelSource(uri=path.as_uri(), format=ModelFormat.TORCH_SCRIPT))
-        return load_member(member, path, (spec("x", 6),), (spec("y", 6),), core, findings=TuningCache(note))
+        return load_member(member, path, (spec("x", 6),), (spec("y", 6),), core, cache=TuningCache(note))
 
     return run
 
@@ -56,7 +57,7 @@ def no_trials(monkeypatch):
         raise AssertionError("it was known")
 
     def begin():
-        monkeypatch.setattr(torchscript, "_quickest", refuse)
+        monkeypatch.setattr(autotune._Tournament, "run", refuse)
         monkeypatch.setattr(validation, "_probe_row_independence", refuse)
 
     return begin
@@ -65,7 +66,7 @@ def no_trials(monkeypatch):
 @pytest.mark.parametrize("seconds", [[1.0, 0.5], [0.5, 1.0]], ids=["ONNX Runtime", "torch"])
 @pytest.mark.parametrize("net", [nn.Sequential(nn.Linear(6, 6), nn.Softmax(-1)), Scaling(), Comparing()])
 def test_what_was_found_stays(opened, note, no_trials, monkeypatch, net, seconds):
-    monkeypatch.setattr(torchscript, "time_calls", lambda calls: seconds)
+    fake_timings(monkeypatch, lambda: seconds)
     rows = np.random.default_rng(0).normal(size=(5, 6)).astype(np.float32)
     before = opened(net, note)
     expected = [answer.copy() for answer in before.predict([rows.copy()])]
@@ -76,10 +77,10 @@ def test_what_was_found_stays(opened, note, no_trials, monkeypatch, net, seconds
     assert type(again) is type(before)
 
 
-@pytest.mark.parametrize("text", ['{"computed": "by ONNX Run', '{"batches of": "x"}'])
+@pytest.mark.parametrize("text", ['{"engine": "torch.cpu.onnxrun', '{"batches of": "x"}'])
 def test_a_note_that_is_none_is_not_followed(opened, note, text, caplog):
     caplog.set_level(logging.INFO)
     note.set(text)
     rows = np.ones((2, 6), np.float32)
     np.testing.assert_allclose(opened(nn.Softmax(-1), note).predict([rows])[0], np.full((2, 6), 1 / 6), rtol=1e-6)
-    assert "in ONNX Runtime" in caplog.text, "it was tried"
+    assert "ms with 'torch.cpu.onnxruntime'" in caplog.text, "it was tried"

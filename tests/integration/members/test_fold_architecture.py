@@ -20,10 +20,10 @@ from sklearn.neural_network import MLPClassifier
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
-from ensemble_runtime.backends.torch.architecture import architecture_hash
+from ensemble_runtime.backends.registry import architecture_hash
 from ensemble_runtime.config import Datatype, Member, ModelFormat, ModelSource, TensorSpec
 from ensemble_runtime.engines.fusion.group import FusionGroup, UnstackableError
-from ensemble_runtime.members.fusion import SequentialModel, in_one_call
+from ensemble_runtime.members.fusion import SequentialModel, fusion_candidates
 from ensemble_runtime.members.loader import load_member
 
 ONNX = ModelFormat.ONNX
@@ -128,9 +128,9 @@ def test_folds_of_scikit_learn_are_found_and_computed_in_one_call(
     expected = SequentialModel(models).predict([x])
     assert np.abs(expected[0] - expected[1]).max() > 1e-3
     found = []
-    for open_way in in_one_call(FusionGroup(members, models, paths, inputs, outputs, core)):
+    for candidate in fusion_candidates(FusionGroup(members, models, paths, inputs, outputs, core)):
         try:
-            found.append(open_way())
+            found.append(candidate.build())
         except UnstackableError:
             continue
         for answer, right in zip(found[-1].predict([x]), expected, strict=True):

@@ -16,12 +16,12 @@ from skl2onnx import to_onnx
 from sklearn.neural_network import MLPClassifier
 from torch import nn
 
-from ensemble_runtime.backends.torch.architecture import architecture_hash
+from ensemble_runtime.backends.registry import architecture_hash
 from ensemble_runtime.config import Datatype, Member, ModelFormat, ModelSource, TensorSpec
 from ensemble_runtime.engines.fusion.group import FusionGroup
-from ensemble_runtime.engines.fusion.onnx_engines import with_common_operators
 from ensemble_runtime.members.fusion import SequentialModel
 from ensemble_runtime.members.loader import load_member
+from support.engines import build_with
 
 
 class Residual(nn.Module):
@@ -137,7 +137,7 @@ def test_folds_are_computed_by_common_operators(
     ]
     models = [load_member(member, path, inputs, outputs, core) for member, path in zip(members, paths, strict=True)]
     caplog.set_level(logging.INFO)
-    together = with_common_operators(FusionGroup(members, models, paths, inputs, outputs, core))
+    together = build_with("onnx.fusion.stacked", FusionGroup(members, models, paths, inputs, outputs, core))
     assert together is not None
     assert "nodes of their own" not in caplog.text
     for rows in (1, 5):
@@ -163,7 +163,7 @@ def test_texts_may_have_any_length(tmp_path: Path, core: Any) -> None:
     outputs = (TensorSpec(name="y", datatype=Datatype.FP32, shape=(-1, 3)),)
     members = [Member(name=f"m{p.stem}", model=ModelSource(uri=p.as_uri(), format=ModelFormat.ONNX)) for p in paths]
     models = [load_member(member, path, inputs, outputs, core) for member, path in zip(members, paths, strict=True)]
-    together = with_common_operators(FusionGroup(members, models, paths, inputs, outputs, core))
+    together = build_with("onnx.fusion.stacked", FusionGroup(members, models, paths, inputs, outputs, core))
     assert together is not None
     for shape in ((1, 32), (3, 1), (2, 50)):
         x = np.random.default_rng(0).integers(0, 20, shape)

@@ -15,14 +15,13 @@ from torch import nn
 from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.config import Datatype, Member, ModelFormat, ModelSource, TensorSpec
 from ensemble_runtime.engines.autotune import TuningCache
-from ensemble_runtime.engines.fusion import torch_engines
+from ensemble_runtime.engines.fusion import group
 from ensemble_runtime.engines.fusion.group import FusionGroup, UnstackableError
-from ensemble_runtime.engines.fusion.torch_engines import in_onnx_runtime, with_common_operators
-from ensemble_runtime.members import fusion
 from ensemble_runtime.members.fusion import SequentialModel, fuse_members
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.shm.arena import TEXT_BYTES
 from ensemble_runtime.shm.rings import SharedText
+from support.engines import build_with, fake_timings
 
 SCRIPT, EXPORT = ModelFormat.TORCH_SCRIPT, ModelFormat.TORCH_EXPORT
 
@@ -182,7 +181,10 @@ def members_of(folder: Path, name: str, kind: ModelFormat, core: Any, count: int
 def test_members_answer_as_one_by_one(tmp_path: Path, core: Any, name: str, kind: ModelFormat) -> None:
     models, members, paths, inputs, outputs = members_of(tmp_path, name, kind, core)
     check_answers(
-        with_common_operators(FusionGroup(members, models, paths, inputs, outputs, core)), models, inputs, name
+        build_with("torch.fusion.stacked", FusionGroup(members, models, paths, inputs, outputs, core)),
+        models,
+        inputs,
+        name,
     )
 
 
@@ -191,8 +193,9 @@ def test_members_answer_as_one_by_one(tmp_path: Path, core: Any, name: str, kind
 )
 def test_members_answer_as_one_by_one_in_onnx_runtime(tmp_path: Path, core: Any, name: str, ways: int) -> None:
     models, members, paths, inputs, outputs = members_of(tmp_path, name, SCRIPT, core)
-    opened = in_onnx_runtime(FusionGroup(members, models, paths, inputs, outputs, core))
-    found = [way for open_way in opened if (way := open_way()) is not None]
+    target = FusionGroup(members, models, paths, inputs, outputs, core)
+    built = [build_with(f"torch.fusion.onnx-{layout}", target) for layout in ("merged", "stacked")]
+    found = [model for model in built if model is not None]
     assert len(found) == ways
     for way in found:
         check_answers(way, models, inputs, name)
@@ -216,7 +219,7 @@ def test_what_is_not_known_is_refused(tmp_path: Path, core: Any) -> None:
     """A dictionary in TorchScript; such members are computed one by one."""
     models, members, paths, inputs, outputs = members_of(tmp_path, "two answers", SCRIPT, core, 2)
     with pytest.raises(UnstackableError, match="DictConstruct"):
-        with_common_operators(FusionGroup(members, models, paths, inputs, outputs, core))
+        build_with("torch.fusion.stacked", FusionGroup(members, models, paths, inputs, outputs, core))
     found = fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 2)
     x = np.ones((2, 4), "f4")
     np.testing.assert_allclose(found.predict([x])[1], models[1].predict([x])[0], rtol=1e-5, atol=1e-6)
@@ -231,8 +234,9 @@ def test_each_batch_size_is_computed_in_its_own_way(
     Who loads the fold once more knows that.
     """
     models, members, paths, inputs, outputs = members_of(tmp_path, "dense", SCRIPT, core, 2)
-    looks = iter([[3.0, 2.0, 1.0], [3.0, 1.0, 2.0], [1.0, 2.0, 3.0]])
-    monkeypatch.setattr(fusion, "time_calls", lambda calls: next(looks) + [9.0] * (len(calls) - 3))
+    wins, loses = [1.0, 0.5], [1.0, 2.0]
+    timings = iter([wins, loses, loses, loses, wins, loses] + [loses] * 6)  # by engine, then by batch size
+    fake_timings(monkeypatch, lambda: next(timings))
     findings = TuningCache(SharedText(memoryview(bytearray(TEXT_BYTES))))
     found = fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 64, findings)
     if once_more:
@@ -250,9 +254,8 @@ def test_each_batch_size_is_computed_in_its_own_way(
 def test_heavy_members_are_held_for_one_way_alone(tmp_path: Path, core: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """One that is slower at any size is none for them."""
     models, members, paths, inputs, outputs = members_of(tmp_path, "dense", SCRIPT, core, 2)
-    monkeypatch.setattr(fusion, "MAX_SMALL_GROUP_BYTES", 0)
+    monkeypatch.setattr(group, "MAX_SMALL_GROUP_BYTES", 0)
     for full, kind in ((2.0, SequentialModel), (0.9, type(models[0]))):
         looks = iter([[1.0, 0.5], [1.0, 0.5], [1.0, full]] * 2)
-        monkeypatch.setattr(fusion, "time_calls", lambda calls, looks=looks: next(looks)[: len(calls)])
-        monkeypatch.setattr(torch_engines, "MAX_SMALL_GROUP_BYTES", 0)
+        fake_timings(monkeypatch, looks.__next__)
         assert isinstance(fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 64), kind)

@@ -18,20 +18,20 @@ from onnx import TensorProto, helper, numpy_helper
 from torch import nn
 
 from ensemble_runtime.backends.onnx.model import OnnxModel
-from ensemble_runtime.backends.torch.architecture import architecture_hash
+from ensemble_runtime.backends.registry import architecture_hash
 from ensemble_runtime.backends.torch.graph import optimize_for_cpu
 from ensemble_runtime.backends.torch.model import Argument, TorchModel, TorchSignature, load_as_script
 from ensemble_runtime.backends.wrappers import strip_postprocessing
 from ensemble_runtime.config import Member, ModelFormat, ModelSource, Predictions
 from ensemble_runtime.engines.fusion import onnx_engines, torch_engines
 from ensemble_runtime.engines.fusion.group import FusionGroup
-from ensemble_runtime.engines.fusion.onnx_engines import ExternalWeights, in_one_session, with_common_operators
-from ensemble_runtime.engines.fusion.torch_engines import in_one_module
-from ensemble_runtime.members import fusion
+from ensemble_runtime.engines.fusion.onnx_engines import ExternalWeights
 from ensemble_runtime.members.fusion import SequentialModel, fuse_members
 from ensemble_runtime.members.loader import load_member
+from support.engines import build_with, fake_timings
 
 ONNX, SCRIPT, EXPORT = ModelFormat.ONNX, ModelFormat.TORCH_SCRIPT, ModelFormat.TORCH_EXPORT
+ONNX_ENGINES = ["onnx.fusion.merged", "onnx.fusion.stacked"]
 
 
 def onnx_net(
@@ -120,24 +120,24 @@ def test_what_one_script_saves_is_one_architecture(way: str, tmp_path: Path) -> 
     count=st.integers(2, 5),
     rows=st.integers(1, 40),
     inner=st.booleans(),
-    join=st.sampled_from([in_one_session, with_common_operators]),
+    engine=st.sampled_from(ONNX_ENGINES),
 )
 def test_onnx_folds_answer_in_one_session_as_one_by_one(
-    tmp_path_factory, core, spec, seed, hidden, count, rows, inner, join
+    tmp_path_factory, core, spec, seed, hidden, count, rows, inner, engine
 ):
     folder = tmp_path_factory.mktemp("folds")
     paths = [onnx_net(folder / f"{i}.onnx", seed + i, [4, *hidden, 3], inner=inner) for i in range(count)]
     members, models, inputs, outputs = fold(paths, ONNX, core, spec)
-    together = join(FusionGroup(members, models, paths, inputs, outputs, core))
+    together = build_with(engine, FusionGroup(members, models, paths, inputs, outputs, core))
     x = np.random.default_rng(seed).normal(size=(rows, 4)).astype("f4")
     for found, expected in zip(together.predict([x]), SequentialModel(models).predict([x]), strict=True):
         np.testing.assert_allclose(found, expected, rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.parametrize("join", [in_one_session, with_common_operators])
+@pytest.mark.parametrize("engine", ONNX_ENGINES)
 @pytest.mark.parametrize("half", [False, True], ids=["FP32", "FP16"])
 @pytest.mark.parametrize("side_files", [False, True])
-def test_large_weights_are_given_apart_from_the_graph(tmp_path, core, spec, monkeypatch, join, side_files, half):
+def test_large_weights_are_given_apart_from_the_graph(tmp_path, core, spec, monkeypatch, engine, side_files, half):
     """Large ones: here those of more than 40 bytes. A graph that held them would end at 2 GB."""
     monkeypatch.setattr(onnx_engines, "_MIN_EXTERNAL_BYTES", 40)
     paths = [onnx_net(tmp_path / f"{i}.onnx", i, [4, 32, 3], half=half) for i in range(3)]
@@ -148,7 +148,7 @@ def test_large_weights_are_given_apart_from_the_graph(tmp_path, core, spec, monk
     sizes, width = [weights.read(path).ByteSize() for path in paths], 2 if half else 4
     assert max(sizes) < 800 and [len(x) // width for x in weights.contents.values()] == 3 * [4 * 32, 32, 32 * 3]
     members, models, inputs, outputs = fold(paths, ONNX, core, spec, "FP16" if half else "FP32")
-    together = join(FusionGroup(members, models, paths, inputs, outputs, core))
+    together = build_with(engine, FusionGroup(members, models, paths, inputs, outputs, core))
     x = np.random.default_rng(0).normal(size=(5, 4)).astype("f4")
     for found, expected in zip(together.predict([x]), SequentialModel(models).predict([x]), strict=True):
         np.testing.assert_allclose(found, expected, rtol=1e-5, atol=1e-2 if half else 1e-6)
@@ -158,7 +158,7 @@ def test_large_weights_are_given_apart_from_the_graph(tmp_path, core, spec, monk
 def test_torch_folds_answer_in_one_module_as_one_by_one(tmp_path, core, spec, kind):
     paths = [torch_net(tmp_path / f"{i}.pt", i, 8, kind) for i in range(3)]
     members, models, inputs, outputs = fold(paths, kind, core, spec)
-    together = in_one_module(FusionGroup(members, models, paths, inputs, outputs, core))
+    together = build_with("torch.fusion.merged", FusionGroup(members, models, paths, inputs, outputs, core))
     for rows in (1, 2, 17):
         x = np.random.default_rng(rows).normal(size=(rows, 4)).astype("f4")
         for found, expected in zip(together.predict([x]), SequentialModel(models).predict([x]), strict=True):
@@ -176,8 +176,8 @@ def test_torch_folds_are_traced_where_their_members_are(tmp_path, core, spec, ki
         TorchModel(load_as_script(member, path, inputs, device), signature, member, inputs, outputs, device)
         for member, path in zip(members, paths, strict=True)
     ]
-    together = in_one_module(FusionGroup(members, there, paths, inputs, outputs, core))
-    answers = together.answers_there([torch.empty(5, *inputs[0].shape, device=device)])
+    together = build_with("torch.fusion.merged", FusionGroup(members, there, paths, inputs, outputs, core))
+    answers = together.forward_on_device([torch.empty(5, *inputs[0].shape, device=device)])
     assert [answer.shape for answer in answers] == 2 * [(5, *outputs[0].shape)]
 
 
@@ -190,7 +190,7 @@ def test_copies_of_a_torch_member_cost_what_others_like_it_do(tmp_path, core, sp
     paths = [torch_net(tmp_path / f"{i}.pt", i, 8, SCRIPT) for i in range(3)]
     for each in (paths, paths[:1] * 3):
         members, models, inputs, outputs = fold(each, SCRIPT, core, spec)
-        together = in_one_module(FusionGroup(members, models, each, inputs, outputs, core))
+        together = build_with("torch.fusion.merged", FusionGroup(members, models, each, inputs, outputs, core))
         x = np.random.default_rng(0).normal(size=(5, 4)).astype("f4")
         for found, expected in zip(together.predict([x]), SequentialModel(models).predict([x]), strict=True):
             np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-6)
@@ -205,7 +205,7 @@ def test_without_room_for_all_weights_once_more_they_compute_in_turn(tmp_path, c
     for left, kind in ((free, OnnxModel), (free - 1, type(None))):
         monkeypatch.setattr(onnx_engines, "available_memory", lambda left=left: left)
         members, models, inputs, outputs = given
-        found = in_one_session(FusionGroup(members, models, paths, inputs, outputs, core))
+        found = build_with("onnx.fusion.merged", FusionGroup(members, models, paths, inputs, outputs, core))
         assert type(found) is kind
     assert isinstance(fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 8), SequentialModel)
 
@@ -224,7 +224,7 @@ def test_what_members_say_of_their_answers_keeps_none_from_a_fold(tmp_path, core
         models.append(load_member(members[-1], path, inputs, outputs, core, Predictions.PROBABILITIES))
     x = np.random.default_rng(0).normal(size=(5, 4)).astype("f4")
     expected = SequentialModel(models).predict([x])
-    monkeypatch.setattr(fusion, "time_calls", lambda calls: [1 / (i + 1) for i in range(len(calls))])
+    fake_timings(monkeypatch, lambda: [1.0, 0.5])
     together = fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 8)
     for model in map(strip_postprocessing, models):
         monkeypatch.setattr(model, "predict", None)

@@ -56,7 +56,7 @@ def test_nothing_is_given_back_while_a_graph_is_captured(monkeypatch: pytest.Mon
         if capture.capturing:
             capture.captured.append("collects" if gc.isenabled() else "keeps")
 
-    run = stream.captured(compute)
+    run = stream.capture(compute)
     assert gc.isenabled()
     run()
     assert capture.captured == ["keeps", "replayed"]
@@ -70,5 +70,5 @@ def test_a_model_that_cannot_be_captured_leaves_python_as_it_was(monkeypatch: py
             raise RuntimeError("operation not permitted when stream is capturing")
 
     with pytest.raises(RuntimeError, match="not permitted"):
-        TorchStream(SimpleNamespace(handle=1)).captured(compute)
+        TorchStream(SimpleNamespace(handle=1)).capture(compute)
     assert gc.isenabled() and not torch.backends.cudnn.benchmark

@@ -10,7 +10,14 @@ import pytest
 import torch
 
 from ensemble_runtime.backends.torch.model import Argument, TorchModel, TorchSignature
-from ensemble_runtime.config import Datatype, Member, ModelFormat, ModelSource, Precision, TensorSpec
+from ensemble_runtime.config import (
+    Datatype,
+    Member,
+    ModelFormat,
+    ModelSource,
+    Precision,
+    TensorSpec,
+)
 from ensemble_runtime.engines import channels_last as torch_on_gpu
 from ensemble_runtime.engines.channels_last import optimize_convolutions
 

@@ -17,6 +17,7 @@ from ensemble_runtime.errors import DeviceUnavailableError, ModelInvalidError, O
 from ensemble_runtime.members.loader import load_member
 
 EXPORT, SCRIPT = ModelFormat.TORCH_EXPORT, ModelFormat.TORCH_SCRIPT
+SKIPPED = "skipping engine 'torch.cpu.torchscript'"
 BATCH, LENGTH = torch.export.Dim("batch"), torch.export.Dim("length", max=64)
 
 
@@ -134,7 +135,7 @@ def test_the_answers_are_the_modules_at_any_batch_size(saved, loaded, spec, capl
     module = make()
     caplog.set_level(logging.INFO)
     model = loaded(save(module, torch.ones(2, *shape)), [spec("x", *shape)], [spec("p", 3)], model_format)
-    assert "uncompiled" not in caplog.text
+    assert SKIPPED not in caplog.text
     for rows in (1, 2, 7, 64):
         x = rows_of(shape, rows)
         before = x.copy()
@@ -156,7 +157,7 @@ def test_variable_lengths_stay_variable_when_compiled(exported, loaded, spec, ca
     path = exported(module, torch.zeros(2, 6, dtype=torch.int64), length=True)
     caplog.set_level(logging.INFO)
     model = loaded(path, [spec("ids", -1, datatype=Datatype.INT64, max_length=64)], [spec("p", 3)], EXPORT)
-    assert "uncompiled" not in caplog.text
+    assert SKIPPED not in caplog.text
     for rows, length in ((1, 3), (5, 64), (8, 17)):
         ids = ids_of(rows, length)
         np.testing.assert_allclose(model.predict([ids])[0], truth(module, ids), rtol=1e-4, atol=1e-5)
@@ -212,7 +213,7 @@ def test_a_program_for_a_fixed_batch_shows_at_warm_up(loaded, spec, tmp_path):
 def test_what_torchscript_does_not_know_runs_uncompiled_and_right(exported, loaded, spec, caplog):
     caplog.set_level(logging.INFO)
     model = loaded(exported(Branch(), torch.ones(2, 4)), [spec("x", 4)], [spec("p", 3)], EXPORT)
-    assert "runs uncompiled" in caplog.text
+    assert SKIPPED in caplog.text
     x = np.ones((3, 4), np.float32)
     assert np.array_equal(model.predict([x])[0], x[:, :3] + 1)
     assert np.array_equal(model.predict([-x])[0], -x[:, :3] - 1)
@@ -221,7 +222,7 @@ def test_what_torchscript_does_not_know_runs_uncompiled_and_right(exported, load
 def test_what_answers_differently_when_compiled_runs_uncompiled(exported, loaded, spec, caplog):
     caplog.set_level(logging.INFO)
     loaded(exported(Noise(), torch.ones(2, 4)), [spec("x", 4)], [spec("p", 3)], EXPORT)
-    assert "compiled, it answers differently" in caplog.text
+    assert f"{SKIPPED}: outputs differ" in caplog.text
 
 
 halves = pytest.mark.parametrize(("precision", "tolerance"), [(Precision.FP16, 5e-3), (Precision.BF16, 3e-2)])

@@ -11,8 +11,9 @@ from torch import nn
 
 from ensemble_runtime.backends.torch.graph import flatten_program, script_module, suppress_warnings
 from ensemble_runtime.config import Device, DeviceKind, ModelFormat
-from ensemble_runtime.engines import torch_onnx, torchscript
-from ensemble_runtime.engines.torch_onnx import in_onnx_runtime
+from ensemble_runtime.engines import torch_onnx
+from ensemble_runtime.engines.torch_onnx import convert_to_session
+from support.engines import fake_timings
 
 CORE = Device(name="cpu0", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=2**30, cores=(0,))
 
@@ -87,7 +88,7 @@ def traced(net, example):
 def test_answers_are_the_modules_at_any_batch_size(net, shape):
     torch.manual_seed(0)
     module = traced(net, torch.rand(2, *shape))
-    compute = in_onnx_runtime(module, (torch.rand(2, *shape),), [[0]], CORE)
+    compute = convert_to_session(module, (torch.rand(2, *shape),), [[0]], CORE)
     assert compute is not None
     for rows in (1, 2, 7):
         x = torch.randn(rows, *shape)
@@ -103,7 +104,7 @@ def test_no_weights_of_the_module_stay_behind():
     example = (torch.zeros(2, 299),)
     program = torch.export.export(nn.Linear(299, 301).eval(), example, dynamic_shapes=({0: torch.export.Dim("rows")},))
     module = script_module(flatten_program(program, torch.float32).module)
-    assert in_onnx_runtime(module, example, [[0]], CORE) is not None and ours()
+    assert convert_to_session(module, example, [[0]], CORE) is not None and ours()
     del program, module
     gc.collect()
     assert not ours()
@@ -111,7 +112,7 @@ def test_no_weights_of_the_module_stay_behind():
 
 def test_rows_of_any_length_stay_so():
     module = traced(Recurrent(nn.LSTM), torch.rand(2, 5, 6))
-    compute = in_onnx_runtime(module, (torch.rand(2, 5, 6),), [[0, 1]], CORE)
+    compute = convert_to_session(module, (torch.rand(2, 5, 6),), [[0, 1]], CORE)
     assert compute is not None
     x = torch.randn(3, 11, 6)
     torch.testing.assert_close(compute(x), module(x), rtol=1e-4, atol=1e-5)
@@ -119,14 +120,14 @@ def test_rows_of_any_length_stay_so():
 
 def test_what_may_mean_something_else_stays_in_torch():
     with suppress_warnings():
-        assert in_onnx_runtime(torch.jit.script(Branch()), (torch.ones(2, 6),), [[0]], CORE) is None
+        assert convert_to_session(torch.jit.script(Branch()), (torch.ones(2, 6),), [[0]], CORE) is None
 
 
 def test_text_of_any_length_and_with_padding_answers_as_the_module():
     torch.manual_seed(0)
     ids, mask = torch.randint(0, 9, (2, 5)), torch.ones(2, 5, dtype=torch.int64)
     module = traced(Attentive(), (ids, mask))
-    compute = in_onnx_runtime(module, (ids, mask), [[0, 1], [0, 1]], CORE)
+    compute = convert_to_session(module, (ids, mask), [[0, 1], [0, 1]], CORE)
     assert compute is not None
     ids, mask = torch.randint(0, 9, (3, 8)), torch.ones(3, 8, dtype=torch.int64)
     mask[0, 4:] = 0
@@ -137,7 +138,7 @@ def test_text_of_any_length_and_with_padding_answers_as_the_module():
 @pytest.mark.parametrize("index", [-1, 9])
 def test_an_index_out_of_range_is_refused_as_by_torch(index):
     ids = torch.zeros(2, 3, dtype=torch.int64)
-    compute = in_onnx_runtime(traced(nn.Embedding(9, 4), ids), (ids,), [[0]], CORE)
+    compute = convert_to_session(traced(nn.Embedding(9, 4), ids), (ids,), [[0]], CORE)
     assert compute is not None
     ids[1, 2] = index
     with pytest.raises(Exception, match="out of"):
@@ -146,16 +147,16 @@ def test_an_index_out_of_range_is_refused_as_by_torch(index):
 
 def test_heavy_models_are_not_held_twice(monkeypatch):
     monkeypatch.setattr(torch_onnx, "_MAX_WEIGHT_BYTES", 100)
-    assert in_onnx_runtime(traced(dense(), torch.rand(2, 6)), (torch.rand(2, 6),), [[0]], CORE) is None
+    assert convert_to_session(traced(dense(), torch.rand(2, 6)), (torch.rand(2, 6),), [[0]], CORE) is None
 
 
 @pytest.mark.parametrize(("seconds", "taken"), [([1.0, 0.5], True), ([0.5, 1.0], False)])
 def test_the_quicker_library_computes(loaded, spec, tmp_path, monkeypatch, seconds, taken):
     net = dense()
     traced(net, torch.rand(2, 6)).save(str(tmp_path / "net.pt"))
-    monkeypatch.setattr(torchscript, "time_calls", lambda calls: seconds)
+    fake_timings(monkeypatch, lambda: seconds)
     model = loaded(tmp_path / "net.pt", [spec("x", 6)], [spec("p", 3)], ModelFormat.TORCH_SCRIPT)
-    assert isinstance(model._compute, torch_onnx.OnnxSession) == taken
+    assert isinstance(model.module, torch_onnx.OnnxSession) == taken
     x = np.random.default_rng(0).random((5, 6), np.float32)
     with torch.inference_mode():
         np.testing.assert_allclose(model.predict([x])[0], net(torch.from_numpy(x)), rtol=1e-4)

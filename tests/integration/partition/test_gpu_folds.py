@@ -9,13 +9,11 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from test_gpu_rows import CORE, LateTorch
 
 from ensemble_runtime.config import Cell, Combination, Predictions, RuntimeConfig
 from ensemble_runtime.engines.cuda import fused as module
 from ensemble_runtime.engines.cuda import torch_graphs
 from ensemble_runtime.engines.cuda.fused import ConcurrentExecutor
-from ensemble_runtime.engines.cuda.selection import StreamModel
 from ensemble_runtime.engines.cuda.streams import padded_sizes
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.profiling.gpu import measure_fused_on_gpu
@@ -24,15 +22,16 @@ from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.storage.cache import fetch_member
 from ensemble_runtime.workers.instances import GpuInstance
 from ensemble_runtime.workers.prediction_process import create_instance
+from support.gpu.deferred_torch import CORE, DeferredTorchStream
 from support.gpu.fake_gpu import DEVICE, AbsentGpu
-from support.gpu.member_checks import CLASSES, LARGE, LARGEST, SMALL, Fold, Member, check_fold, numbers
+from support.gpu.member_checks import CLASSES, LARGE, LARGEST, SMALL, Fold, Member, check_fold, numbers, stream_executor
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(params=["onnx", "pt"])
 def suffix(gpu: AbsentGpu, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> str:
-    monkeypatch.setattr(torch_graphs, "TorchStream", partial(LateTorch, gpu))
+    monkeypatch.setattr(torch_graphs, "TorchStream", partial(DeferredTorchStream, gpu))
     return str(request.param)
 
 
@@ -45,7 +44,7 @@ def made(folder: Path, suffix: str, width: int) -> Fold:
 def test_members_answer_as_they_do_alone(
     suffix: str, tmp_path: Path, width: int, as_one: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "_QUICK", np.inf if as_one else 0)
+    monkeypatch.setattr(module, "_MAX_TIME_RATIO", np.inf if as_one else 0)
     fold = made(tmp_path, suffix, width)
     way = fold.way()
     assert isinstance(way, ConcurrentExecutor) is not as_one
@@ -55,7 +54,7 @@ def test_members_answer_as_they_do_alone(
 def test_rows_cross_once_for_members_that_go_their_own_ways(
     gpu: AbsentGpu, suffix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "_QUICK", 0)
+    monkeypatch.setattr(module, "_MAX_TIME_RATIO", 0)
     monkeypatch.setattr(module, "select_executor", in_streams)
     fold = made(tmp_path, suffix, LARGE)
     way, x = fold.way(), fold.members[0].x
@@ -67,13 +66,13 @@ def test_rows_cross_once_for_members_that_go_their_own_ways(
 
 def in_streams(member, inputs, adapter, largest, uploads):
     uploads.cuda.make_current()
-    return StreamModel(member, adapter, uploads, graphs=True).way(padded_sizes(largest))
+    return stream_executor(adapter, uploads, padded_sizes(largest))
 
 
 @pytest.fixture
 def streamed(monkeypatch: pytest.MonkeyPatch) -> None:
     """As one model, whose rows go up and come down in streams."""
-    monkeypatch.setattr(module, "_QUICK", np.inf)
+    monkeypatch.setattr(module, "_MAX_TIME_RATIO", np.inf)
     monkeypatch.setattr(module, "select_executor", in_streams)
 
 
@@ -107,7 +106,7 @@ def test_where_a_sum_is_no_number_each_members_answer_follows(suffix: str, tmp_p
 def test_where_there_is_no_room_for_one_model_more_members_serve_as_before(
     gpu: AbsentGpu, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "_QUICK", np.inf)
+    monkeypatch.setattr(module, "_MAX_TIME_RATIO", np.inf)
     fold = Fold(tmp_path, "onnx", LARGE, DEVICE, before=lambda: gpu.stub.stub_limit(gpu.stub.stub_held()))
     way = fold.way()
     assert isinstance(way, ConcurrentExecutor)
@@ -119,10 +118,10 @@ def test_what_copies_take_is_told_where_they_are_quicker_as_one(
 ) -> None:
     member = Member(tmp_path, "onnx", SMALL, DEVICE)
     subject = member.member, member.path, member.inputs, member.outputs, DEVICE, LARGEST, 2
-    monkeypatch.setattr(module, "_QUICK", np.inf)
+    monkeypatch.setattr(module, "_MAX_TIME_RATIO", np.inf)
     costs = measure_fused_on_gpu(*subject)
     assert all(costs(size).keys() == {"seconds", "apartSeconds"} for size in (1, 2, LARGEST))
-    monkeypatch.setattr(module, "_QUICK", 0)
+    monkeypatch.setattr(module, "_MAX_TIME_RATIO", 0)
     with pytest.raises(ModelInvalidError, match="no quicker as one model"):
         measure_fused_on_gpu(*subject)
 
@@ -130,7 +129,7 @@ def test_what_copies_take_is_told_where_they_are_quicker_as_one(
 def test_the_device_holds_their_weights_once(
     gpu: AbsentGpu, suffix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "_QUICK", np.inf)
+    monkeypatch.setattr(module, "_MAX_TIME_RATIO", np.inf)
     fold = made(tmp_path, suffix, LARGE)
     own = [weakref.ref(member.model) for member in fold.members]
     for member in fold.members:
@@ -148,7 +147,7 @@ def test_a_cell_of_the_runtime_serves_them(
     gpu: AbsentGpu, tmp_path: Path, as_one: bool, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As a prediction process makes it from its configuration, beside a member that is no fold, or without any."""
-    monkeypatch.setattr(module, "_QUICK", np.inf if as_one else 0)
+    monkeypatch.setattr(module, "_MAX_TIME_RATIO", np.inf if as_one else 0)
     members = [Member(tmp_path, "onnx", SMALL, DEVICE, seed) for seed in range(3)]
     names = [each.member.name for each in members]
     arena = Arena.create(

@@ -10,66 +10,33 @@ from typing import Any
 
 import numpy as np
 import pytest
-import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_runtime.config import IN_FLIGHT, Device, DeviceKind
-from ensemble_runtime.devices.cuda import CudaContext, Stream
+from ensemble_runtime.config import IN_FLIGHT
+from ensemble_runtime.devices.cuda import CudaContext
 from ensemble_runtime.engines.batch_adapter import BatchAdapter, SyntheticBatches
 from ensemble_runtime.engines.cuda import selection, torch_graphs
 from ensemble_runtime.engines.cuda.executor import SyncExecutor
-from ensemble_runtime.engines.cuda.memory import DeviceInputs, DeviceRows, contiguous_ranges
+from ensemble_runtime.engines.cuda.memory import DeviceInputs, contiguous_ranges
 from ensemble_runtime.engines.cuda.streams import StreamExecutor, padded_sizes
 from ensemble_runtime.profiling.gpu import GpuProfiler
-from support.gpu.fake_gpu import DEVICE, AbsentGpu, Queued, at
+from support.gpu.deferred_torch import CORE, DeferredTorchStream
+from support.gpu.fake_gpu import DEVICE, AbsentGpu
 from support.gpu.member_checks import CLASSES, LARGE, LARGEST, SMALL, Member, check_batches, check_sharing
 
 pytestmark = pytest.mark.slow
 
-CORE = Device(name="core", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=2**30, cores=(0,))
-
-
-class LateTorch:
-    """What torch does in a stream, done by a core when the stream comes to it."""
-
-    refuses = False
-    captures = 0
-
-    def __init__(self, gpu: AbsentGpu, stream: Stream) -> None:
-        self._gpu, self._stream = gpu, stream
-
-    def tensor(self, rows: DeviceRows) -> torch.Tensor:
-        found = at(rows.at(0), rows.shape[0] * rows.row_bytes).view(rows.dtype)
-        return torch.from_numpy(found.reshape(rows.shape))
-
-    def repeated(self, compute: Callable[[], None]) -> Callable[[], None]:
-        def on_one_core(_: object) -> None:
-            torch.set_num_threads(1)  # else each stream's thread gets a team of its own, which spins
-            compute()
-
-        def run() -> None:
-            self._gpu.kept.append(Queued(on_one_core))
-            assert self._gpu.stub.cuLaunchHostFunc(self._stream.handle, self._gpu.kept[-1], None) == 0
-
-        return run
-
-    def captured(self, compute: Callable[[], None]) -> Callable[[], None]:
-        if LateTorch.refuses:
-            raise RuntimeError("called a synchronizing CUDA operation")
-        LateTorch.captures += 1
-        return self.repeated(compute)
-
 
 @pytest.fixture(params=["onnx", "pt"])
 def suffix(gpu: AbsentGpu, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> str:
-    monkeypatch.setattr(torch_graphs, "TorchStream", partial(LateTorch, gpu))
-    monkeypatch.setattr(LateTorch, "refuses", False)
+    monkeypatch.setattr(torch_graphs, "TorchStream", partial(DeferredTorchStream, gpu))
+    monkeypatch.setattr(DeferredTorchStream, "refuses", False)
     return str(request.param)
 
 
 def made(folder: Path, suffix: str, width: int = LARGE) -> Member:
-    """What torch computes on the device, it computes on a core here: see `LateTorch`."""
+    """What torch computes on the device, it computes on a core here: see `DeferredTorchStream`."""
     return Member(folder, suffix, width, DEVICE if suffix == "onnx" else CORE)
 
 
@@ -153,22 +120,24 @@ def overlapping_wins(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("overlapping_wins")
 def test_the_quicker_way_is_taken_and_the_model_still_computes_by_itself(gpu: AbsentGpu, member: Member) -> None:
-    adapter, before = member.adapter(), LateTorch.captures
+    adapter, before = member.adapter(), DeferredTorchStream.captures
     way = quickest(member, adapter)
     assert isinstance(way, StreamExecutor)
-    captures = gpu.captures + LateTorch.captures - before
+    captures = gpu.captures + DeferredTorchStream.captures - before
     assert captures == len(padded_sizes(LARGEST))
     way.begin(slice(0, 5), np.arange(5))()()
     adapter.compute([8, 20])
     member.check(adapter, [0, 1, 2, 3, 4, 8, 20])
-    assert gpu.captures + LateTorch.captures - before == captures, "nothing is captured while others are served"
+    assert gpu.captures + DeferredTorchStream.captures - before == captures, (
+        "nothing is captured while others are served"
+    )
 
 
 @pytest.mark.usefixtures("overlapping_wins")
 def test_what_cannot_be_captured_is_computed_operator_by_operator(
     gpu: AbsentGpu, member: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(LateTorch, "refuses", True)
+    monkeypatch.setattr(DeferredTorchStream, "refuses", True)
     gpu.host_only = {"Conv"}
     adapter, before = member.adapter(), gpu.captures
     way = quickest(member, adapter)

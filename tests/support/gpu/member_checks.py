@@ -6,6 +6,7 @@ torch is imported only where a member needs it: a process has to be bound to its
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -20,17 +21,25 @@ from ensemble_runtime.engines.batch_adapter import BatchAdapter, Rows
 from ensemble_runtime.engines.cuda.executor import BatchExecutor
 from ensemble_runtime.engines.cuda.fused import GpuFusedModel
 from ensemble_runtime.engines.cuda.memory import DeviceInputs
-from ensemble_runtime.engines.cuda.selection import StreamModel
-from ensemble_runtime.engines.cuda.streams import StreamExecutor, padded_sizes
+from ensemble_runtime.engines.cuda.streams import StreamExecutor, StreamTarget, padded_sizes
 from ensemble_runtime.engines.fusion import group
 from ensemble_runtime.engines.fusion.sums import FusedSums
-from ensemble_runtime.members.fusion import in_one_call
+from ensemble_runtime.members.fusion import fusion_candidates
 from ensemble_runtime.members.loader import load_member
+from support.engines import build_with
 
 LARGEST, ROWS, CLASSES = 6, 32, 3
 FORMATS = {"onnx": "ONNX", "pt": "TorchScript", "pt2": "TorchExport"}
 SMALL, LARGE = 1, 2500
 """Widths of images: of 8 bytes a row, and of 20,000."""
+
+
+def stream_executor(
+    adapter: BatchAdapter, uploads: DeviceInputs, sizes: Sequence[int], *, graphs: bool = True
+) -> StreamExecutor:
+    """Build the adapter's model with a stream engine, without autotuning."""
+    name = f"{adapter.model.framework}.stream.{'cuda-graph' if graphs else 'eager'}"
+    return build_with(name, StreamTarget(adapter, uploads)).create_executor(sizes)
 
 
 class Member:
@@ -84,7 +93,7 @@ class Member:
 
     def way(self, adapter: BatchAdapter, uploads: DeviceInputs, *, graphs: bool = True) -> StreamExecutor:
         """In streams."""
-        return StreamModel(self.member, adapter, uploads, graphs=graphs).way(padded_sizes(LARGEST))
+        return stream_executor(adapter, uploads, padded_sizes(LARGEST), graphs=graphs)
 
     def check(self, adapter: BatchAdapter, rows: Rows) -> None:
         """Whether the answers to these rows are there."""
@@ -115,8 +124,10 @@ class Fold:
         for member, model in zip(members, models, strict=True):
             warm_up(member.name, model, first.inputs, first.outputs, LARGEST)
         paths = [each.path for each in self.members]
-        ways = in_one_call(group.FusionGroup(members, models, paths, first.inputs, first.outputs, device))
-        self.model = GpuFusedModel(members, models, [lambda way=way: (before(), way())[1] for way in ways])
+        ways = fusion_candidates(group.FusionGroup(members, models, paths, first.inputs, first.outputs, device))
+        self.model = GpuFusedModel(
+            members, models, [replace(each, build=lambda each=each: (before(), each.build())[1]) for each in ways]
+        )
         answers = [np.full((ROWS, CLASSES), np.nan, np.float32) for _ in members]
         self.mean = np.full((ROWS, CLASSES), np.nan, np.float32)
         sums = FusedSums([tuple((place, 1 / count) for place in range(count))], [self.mean])
@@ -125,7 +136,7 @@ class Fold:
     def way(self) -> BatchExecutor:
         """The quickest."""
         first = self.members[0]
-        return self.model.way(first.inputs, self.adapter, LARGEST, DeviceInputs(CudaContext(), [first.x]))
+        return self.model.select_executor(first.inputs, self.adapter, LARGEST, DeviceInputs(CudaContext(), [first.x]))
 
     def check(self, rows: Rows) -> None:
         """Whether the answers of all members to these rows are there, and their mean; they are taken away."""

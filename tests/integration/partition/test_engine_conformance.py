@@ -1,0 +1,106 @@
+"""The conformance test of the `Engine` extension point, which every registered engine runs.
+
+Stream engines run on the CUDA stubs. The other kinds run on CPU, where their results can be checked just as well.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from ensemble_runtime.backends.checks import warm_up
+from ensemble_runtime.backends.registry import get_backend
+from ensemble_runtime.devices.cuda import CudaContext
+from ensemble_runtime.engines.base import Engine, ModelTarget
+from ensemble_runtime.engines.cuda import torch_graphs
+from ensemble_runtime.engines.cuda.memory import DeviceInputs
+from ensemble_runtime.engines.cuda.streams import StreamTarget, padded_sizes
+from ensemble_runtime.engines.fusion.group import FusionGroup
+from ensemble_runtime.engines.registry import ENGINES, load_engine
+from support.engines import build_with
+from support.gpu.deferred_torch import CORE, DeferredTorchStream
+from support.gpu.fake_gpu import DEVICE
+from support.gpu.member_checks import LARGEST, SMALL, Member, check_batches, save_onnx
+
+SUFFIXES = {"onnx": "onnx", "torch": "pt"}
+
+
+def engines_of(*kinds: str) -> list[str]:
+    return [name for name in ENGINES.list_names() if name.split(".")[0] in SUFFIXES and name.split(".")[1] in kinds]
+
+
+def check_outputs(model, members: list[Member]) -> None:
+    """Check the outputs at several batch sizes, and that the inputs stay unchanged."""
+    for rows in (1, 2, 7):
+        x = members[0].x[:rows].copy()
+        for actual, member in zip(model.predict([x]), members, strict=True):
+            assert actual.dtype == np.float32
+            np.testing.assert_allclose(actual, member.right[:rows], atol=1e-4 * np.abs(member.right).max())
+        np.testing.assert_array_equal(x, members[0].x[:rows])
+
+
+@pytest.mark.parametrize("name", ENGINES.list_names())
+def test_engine_is_named_by_framework_and_kind(name: str) -> None:
+    engine = load_engine(name)
+    assert isinstance(engine, Engine) and engine.name == name
+    assert len(name.split(".")) == 3 and "," not in name
+
+
+@pytest.mark.parametrize("name", engines_of("cpu", "gpu"))
+def test_model_engine_matches_reference_and_leaves_it_usable(name: str, tmp_path: Path) -> None:
+    member = Member(tmp_path, SUFFIXES[name.split(".")[0]], SMALL, CORE)
+    files = member.path, member.inputs, member.outputs, CORE
+    reference = get_backend(member.member.model.format).load(member.member, *files)
+    check_outputs(build_with(name, ModelTarget(member.member, reference, *files)), [member])
+    check_outputs(reference, [member])
+    assert not load_engine(name).applies(ModelTarget(member.member, object(), *files))
+
+
+@pytest.mark.parametrize("name", engines_of("fusion"))
+def test_fusion_engine_returns_outputs_of_all_members(name: str, tmp_path: Path) -> None:
+    members = [Member(tmp_path, SUFFIXES[name.split(".")[0]], SMALL, CORE, seed) for seed in range(2)]
+    inputs, outputs = members[0].inputs, members[0].outputs
+    for member in members:
+        warm_up("m", member.model, inputs, outputs, 2)
+    specs, models, paths = zip(*((each.member, each.model, each.path) for each in members), strict=True)
+    check_outputs(build_with(name, FusionGroup(specs, models, paths, inputs, outputs, CORE)), members)
+    check_outputs(models[0], members[:1])
+    assert not load_engine(name).applies(FusionGroup(specs, [object()] * 2, paths, inputs, outputs, CORE))
+
+
+@pytest.mark.parametrize("name", engines_of("stream"))
+def test_stream_engine_computes_overlapping_batches(name: str, gpu, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(torch_graphs, "TorchStream", partial(DeferredTorchStream, gpu))
+    suffix = SUFFIXES[name.split(".")[0]]
+    member = Member(tmp_path, suffix, SMALL, DEVICE if suffix == "onnx" else CORE)
+    adapter = member.adapter()
+    model = build_with(name, StreamTarget(adapter, DeviceInputs(CudaContext(), [member.x])))
+    check_batches(member, adapter, model.create_executor(padded_sizes(LARGEST)))
+
+
+FUSE_ONNX = """
+import sys
+from pathlib import Path
+from ensemble_runtime.config import Device, Member, TensorSpec
+from ensemble_runtime.engines.fusion.group import FusionGroup
+from ensemble_runtime.engines.registry import ENGINES
+from ensemble_runtime.members.fusion import fusion_candidates
+from ensemble_runtime.members.loader import load_member
+path, cpu = Path(sys.argv[1]), Device(name="cpu0", kind="CPU", type="cpu-1", memory_bytes=2**30, cores=(0,))
+member = Member(name="m", model={"uri": path.as_uri(), "format": "ONNX"})
+x, y = ((TensorSpec(name=name, datatype="FP32", shape=shape),) for name, shape in (("x", (1, 8, 1)), ("y", (3,))))
+model = load_member(member, path, x, y, cpu)
+assert "torch.cpu.torchscript" in ENGINES.list_names()
+assert len(fusion_candidates(FusionGroup([member] * 2, [model] * 2, [path] * 2, x, y, cpu))) == 2
+assert "torch" not in sys.modules
+"""
+
+
+def test_finding_engines_for_onnx_members_does_not_import_torch(tmp_path: Path) -> None:
+    path = save_onnx(tmp_path / "m.onnx", np.ones((2, 1, 3, 3), "f4"), np.ones((16, 3), "f4"))
+    subprocess.run([sys.executable, "-c", FUSE_ONNX, path], check=True)

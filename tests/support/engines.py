@@ -1,0 +1,23 @@
+"""Helpers for tests that run one engine, or decide the outcome of autotuning."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import pytest
+
+from ensemble_runtime.engines import autotune
+from ensemble_runtime.engines.registry import load_engine
+
+
+def build_with(name: str, target: object) -> Any:
+    """Build a target with the named engine, which must apply to it."""
+    engine = load_engine(name)
+    assert engine.applies(target)
+    return engine.build(target)
+
+
+def fake_timings(monkeypatch: pytest.MonkeyPatch, seconds: Callable[[], Sequence[float]]) -> None:
+    """Make each comparison report `seconds()`: the time of the best model so far, and that of the challenger."""
+    monkeypatch.setattr(autotune, "time_calls", lambda _: seconds())
