@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -12,14 +13,18 @@ import torch
 from ensemble_runtime.backends.torch.model import Argument, TorchModel, TorchSignature
 from ensemble_runtime.config import (
     Datatype,
+    Device,
+    DeviceKind,
     Member,
     ModelFormat,
     ModelSource,
     Precision,
     TensorSpec,
 )
-from ensemble_runtime.engines import channels_last as torch_on_gpu
+from ensemble_runtime.engines import channels_last as engine_module
 from ensemble_runtime.engines.channels_last import optimize_convolutions
+from ensemble_runtime.engines.registry import optimize_model
+from support.engines import fake_timings
 
 
 class Net(torch.nn.Module):
@@ -87,10 +92,8 @@ def test_what_convolves_no_images_stays_as_it_is() -> None:
 
 @pytest.mark.parametrize(("seconds", "wins"), [([1.0, 1.04], True), ([1.0, 1.1], False)])
 def test_it_serves_where_it_is_no_slower(monkeypatch: pytest.MonkeyPatch, seconds: list[float], wins: bool) -> None:
-    monkeypatch.setattr(torch_on_gpu, "time_calls", lambda _: seconds)
-    model, module = reference()
-    found = torch_on_gpu.for_tensor_cores(module, model, INPUTS, tf32=True)
-    assert (found is not None) is wins
+    fake_timings(monkeypatch, lambda: seconds)
+    assert is_selected(reference()[0], Precision.FP32) is wins
 
 
 @pytest.mark.parametrize(("factor", "tf32", "kept"), [(2, True, False), (1.003, True, True), (1.003, False, False)])
@@ -102,9 +105,17 @@ def test_one_that_answers_otherwise_is_left_out(
     other = copy.deepcopy(module)
     for value in other.parameters():
         value.data.mul_(factor ** (1 / 3))
-    monkeypatch.setattr(torch_on_gpu, "optimize_convolutions", lambda *_, **__: other)
-    monkeypatch.setattr(torch_on_gpu, "time_calls", lambda _: [1.0, 1.0])
-    assert (torch_on_gpu.for_tensor_cores(module, model, INPUTS, tf32=tf32) is not None) is kept
+    monkeypatch.setattr(engine_module, "optimize_convolutions", lambda *_, **__: other)
+    fake_timings(monkeypatch, lambda: [1.0, 1.0])
+    assert is_selected(model, Precision.FP32 if tf32 else Precision.FP32_STRICT) is kept
+
+
+def is_selected(model: TorchModel, precision: Precision) -> bool:
+    """Return whether autotuning for a GPU replaces the model, which itself computes on CPU."""
+    source = ModelSource(uri="file:///none", format=ModelFormat.TORCH_EXPORT)
+    gpu = Device(name="gpu0", kind=DeviceKind.GPU, type="any", memory_bytes=2**30)
+    member = Member(name="m", model=source, precision=precision)
+    return optimize_model(model, member, Path("none"), INPUTS, (), gpu) is not model
 
 
 INPUTS = (TensorSpec(name="x", datatype=Datatype.FP32, shape=(3, 8, 8)),)
