@@ -111,9 +111,9 @@ class OnnxBackend(ModelBackend):
 
     def architecture_parts(self, path: Path) -> Iterable[bytes]:
         """See `ModelBackend.architecture_parts`."""
-        from ensemble_runtime.backends.torch.architecture import _onnx_parts
+        from ensemble_runtime.backends.onnx.architecture import architecture_parts
 
-        return _onnx_parts(path)
+        return architecture_parts(path)
 
 
 def _with_batch_first(tensors: Sequence[TensorSignature]) -> list[TensorSignature]:

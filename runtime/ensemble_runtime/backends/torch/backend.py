@@ -11,8 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from ensemble_runtime.backends.base import Array, Model, ModelBackend, UncheckedModel
+from ensemble_runtime.backends.torch.architecture import export_parts, script_parts
 from ensemble_runtime.backends.torch.archive import list_archive, retry_with_torchvision
-from ensemble_runtime.config import Datatype, Device, Member, ModelFormat, TensorSpec
+from ensemble_runtime.config import Datatype, Device, Member, TensorSpec
 from ensemble_runtime.config.model_description import Signature, TensorSignature
 from ensemble_runtime.errors import ModelInvalidError
 
@@ -49,9 +50,8 @@ class _TorchBackend(ModelBackend):
     ) -> Model:
         """See `ModelBackend.load`."""
         from ensemble_runtime.backends.torch.model import load_torch
-        from ensemble_runtime.engines.autotune import TuningCache
 
-        return load_torch(member, path, inputs, outputs, device, TuningCache())
+        return load_torch(member, path, inputs, outputs, device)
 
 
 class TorchExportBackend(_TorchBackend):
@@ -88,9 +88,7 @@ class TorchExportBackend(_TorchBackend):
 
     def architecture_parts(self, path: Path) -> Iterable[bytes]:
         """See `ModelBackend.architecture_parts`."""
-        from ensemble_runtime.backends.torch.architecture import _archive_parts
-
-        return _archive_parts(path, ModelFormat.TORCH_EXPORT)
+        return export_parts(path)
 
 
 class TorchScriptBackend(_TorchBackend):
@@ -130,9 +128,7 @@ class TorchScriptBackend(_TorchBackend):
 
     def architecture_parts(self, path: Path) -> Iterable[bytes]:
         """See `ModelBackend.architecture_parts`."""
-        from ensemble_runtime.backends.torch.architecture import _archive_parts
-
-        return _archive_parts(path, ModelFormat.TORCH_SCRIPT)
+        return script_parts(path)
 
 
 def _archive_entries(path: Path) -> set[str]:
