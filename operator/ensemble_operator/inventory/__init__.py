@@ -1,1 +1,1 @@
-"""The inventory: a cluster's devices, from every source that publishes them."""
+"""The inventory of a cluster's devices, from every source that publishes them."""

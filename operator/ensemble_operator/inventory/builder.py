@@ -44,22 +44,22 @@ def build_inventory(
     kept: Mapping[str, Collection[Device]] | None = None,
     taint_rules: Collection[TaintRule] = (),
 ) -> Inventory:
-    """Build the inventory; the order of the arguments' items plays no part.
+    """Build the inventory. The result does not depend on the order of the items.
 
     Args:
-        nodes: Nodes of the cluster (`node_record`); empty where they may not be read.
-        pods: What pods take (`claimed`).
-        slices: Published devices (`slice_record`).
-        claims: Allocated devices (`allocated`).
-        static: What a person stated; counts before labels and slices on the nodes that it names.
-        held: Names of the devices that pods of ours hold, by node (`held_devices`).
-        reserve_bytes: Memory of each GPU that is not for members.
-        drivers: DRA drivers whose devices are GPUs.
-        broken: Names of the broken devices that pods of ours hold, by node (`broken_devices`).
-        platforms: Those of the runtime's images, e.g. linux/amd64; linux alone: of any architecture.
-        kept: GPUs of pods of ours that run well, by node. While a device plugin, a DRA driver or a kubelet starts anew,
-            they are not published, and the pods run on: they count as there as long as their node is ready.
-        taint_rules: Taints of published devices that their slices do not tell of.
+        nodes: The cluster's nodes. It is empty if RBAC does not allow reading them.
+        pods: The resource usage of pods.
+        slices: The ResourceSlices.
+        claims: The allocated ResourceClaims.
+        static: The static inventory. It overrides labels and slices on the nodes that it names.
+        held: The names of the devices that our pods hold, by node.
+        reserve_bytes: The memory of each GPU that members may not use.
+        drivers: The DRA drivers whose devices are GPUs.
+        broken: The names of the unhealthy devices that our pods hold, by node.
+        platforms: The platforms of the runtime images, such as linux/amd64. Plain linux matches any architecture.
+        kept: The GPUs of our healthy pods, by node. They are not published while a device plugin, DRA driver or
+            kubelet restarts, but the pods keep running, so they count as present while the node is ready.
+        taint_rules: Device taints that do not appear in the slices.
     """
     held, broken, kept, slices = held or {}, broken or {}, kept or {}, tuple(slices)
     taken: dict[str, Counter[str]] = {}
@@ -88,7 +88,7 @@ def build_inventory(
             )
         else:
             source, offer = InventorySource.NONE, GpuOffer()
-        if record.ready and source is not InventorySource.STATIC:  # what a person states is meant
+        if record.ready and source is not InventorySource.STATIC:  # the static inventory is authoritative
             offer = _add_held_gpus(offer, kept.get(name, ()))
         ignored = (f"devices of driver {driver} are no GPUs that are known" for driver in strangers.get(name, ()))
         excluded = _explain_exclusion(record, platforms)
@@ -97,7 +97,7 @@ def build_inventory(
 
 
 def _explain_exclusion(record: NodeRecord, platforms: Collection[str]) -> str | None:
-    """Why a node takes no new pods of any ensemble."""
+    """Return why a node accepts no new pods of any ensemble, or None."""
     if not record.ready:
         return "NotReady"
     if record.cordoned:
@@ -111,11 +111,12 @@ def _explain_exclusion(record: NodeRecord, platforms: Collection[str]) -> str | 
 
 
 def _add_held_gpus(offer: GpuOffer, kept: Collection[Device]) -> GpuOffer:
-    """The offer with the GPUs that pods hold, as they say, where it has none of their names.
+    """Add the GPUs that our pods hold, according to their annotations, and that are missing from the offer.
 
-    Where a driver publishes another GPU under the name, theirs was replaced; labels that say otherwise of GPUs in use
-    are wrong. What is missing counts as taken: of anonymous GPUs others get no more than are left beside those. Of
-    published ones their claims tell which are taken.
+    If a driver publishes another GPU under the same name, the pod's GPU was replaced. Labels that contradict a GPU in
+    use
+    are ignored. Each added device-plugin GPU displaces a free one of its type; for DRA GPUs, the claims record the
+    usage.
     """
     there, ours = {device.name: device for device in offer.devices}, {device.name for device in kept}
     missing = {

@@ -1,4 +1,4 @@
-"""Which nodes a PersistentVolume can be used from: a disk of one node or one zone binds the pods that read it."""
+"""Decides on which nodes an ensemble's pods may run, by selectors, taints and volume affinity."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from ensemble_operator.inventory.node import Node, Taint
 from ensemble_runtime.config import DeviceKind
 
 Expression = tuple[str, str, tuple[str, ...]]
-"""Key, operator and values, as Kubernetes' node selectors have them."""
+"""The key, operator and values of a node selector requirement."""
 _HOSTNAME = "kubernetes.io/hostname"
 _SINGLE_NODE_MODES = {"ReadWriteOnce", "ReadWriteOncePod"}
 
 
 @dataclass(frozen=True, slots=True)
 class NodeAffinity:
-    """The nodes that a volume can be used from: those that meet all expressions of one of the terms."""
+    """The nodes from which a volume is accessible: those that match all expressions of any term."""
 
     volume: str
     terms: tuple[tuple[tuple[Expression, ...], tuple[Expression, ...]], ...]
-    """Expressions on labels, and on fields."""
+    """The `matchExpressions` and `matchFields` of each term."""
 
     def includes(self, name: str, labels: Mapping[str, str], *, to_come: bool = False) -> bool:
-        """Whether a node of this name and with these labels is among them.
+        """Return whether the volume is accessible from a node.
 
         Args:
-            name: The node's.
-            labels: Its own; of a node that is `to_come` those that are known, so that others may be as they have to.
-            to_come: Whether it is not there yet.
+            name: The node's name.
+            labels: The node's labels. For a planned node, labels that are unknown are assumed to match.
+            to_come: Whether the node is planned and does not exist yet.
         """
         fields = {"metadata.name": name}
         return any(
@@ -43,25 +43,25 @@ class NodeAffinity:
 
 
 def restrict_to_nodes(volume: str, nodes: Iterable[str]) -> NodeAffinity:
-    """The same of a volume that some nodes have and no other can get."""
+    """Return the affinity of a volume that only the given nodes can access."""
     return NodeAffinity(volume, (((), (("metadata.name", "In", tuple(nodes)),)),))
 
 
 @dataclass(frozen=True, slots=True)
 class VolumeRecord:
-    """A PersistentVolume that is bound to a claim and not to be had everywhere."""
+    """A bound PersistentVolume that restricts the nodes of the pods that mount it."""
 
     namespace: str
     claim: str
     name: str
     reach: NodeAffinity | None
-    """None: all nodes."""
+    """None if all nodes can access the volume."""
     one_node: bool
-    """Whether it can be attached to one node at a time."""
+    """Whether it can be attached to only one node at a time."""
 
 
 def parse_volume(body: Mapping[str, Any]) -> VolumeRecord | None:
-    """Read a PersistentVolume as the API server gives it; None where it binds no pod to a node."""
+    """Parse a PersistentVolume. Return None if it does not restrict any pod's node."""
     spec = body.get("spec") or {}
     claim, required = spec.get("claimRef"), (spec.get("nodeAffinity") or {}).get("required")
     one_node = bool(spec.get("accessModes")) and {*spec["accessModes"]} <= _SINGLE_NODE_MODES
@@ -81,7 +81,7 @@ def _parse_expressions(found: Iterable[Mapping[str, Any]] | None) -> tuple[Expre
 
 
 def _select_decidable(expressions: Iterable[Expression], labels: Mapping[str, str]) -> list[Expression]:
-    """Those that the labels can answer; a volume of one node is on none that is to come."""
+    """Return the expressions that the known labels can decide. A node-local volume never matches a planned node."""
     return [one for one in expressions if one[0] in labels or one[0] == _HOSTNAME]
 
 
@@ -107,41 +107,38 @@ def _matches_expression(value: str | None, operator: str, values: tuple[str, ...
             return False  # as in the scheduler: an unknown operator selects nothing
 
 
-# On which nodes an ensemble's pods may start.
-
-
 _BLOCKING_EFFECTS = ("NoSchedule", "NoExecute")
 
 
 @dataclass(frozen=True, slots=True)
 class NodeConstraints:
-    """What an ensemble asks of nodes and devices."""
+    """An ensemble's requirements for nodes and devices."""
 
     kinds: frozenset[DeviceKind] = frozenset({DeviceKind.GPU, DeviceKind.CPU})
     cores_per_device: int = 1
     tolerations: tuple[Toleration, ...] = ()
-    """Besides that of the taint nvidia.com/gpu, which our pods always tolerate."""
+    """In addition to the toleration of nvidia.com/gpu, which our pods always have."""
     node_selector: Mapping[str, str] = field(default_factory=dict)
     pinned: bool = False
-    """Only GPUs that can be asked for one by one: those with a UUID."""
+    """Whether only GPUs that can be claimed by UUID qualify."""
     spot: Spot = Spot.ALLOWED
     volumes: tuple[NodeAffinity, ...] = ()
-    """Of volumes that its pods mount and that are not to be had everywhere."""
+    """The node affinities of the volumes that its pods mount."""
     gpus: int | None = None
-    """So many more its namespace may have; None: as many as there are."""
+    """The namespace's remaining GPU quota, or None if it is unlimited."""
     millis: int | None = None
-    """The same of thousandths of a core."""
+    """The namespace's remaining CPU quota in millicores, or None if it is unlimited."""
 
     @property
     def key(self) -> Hashable:
-        """The same for the same terms."""
+        """A hashable value that is equal for equal constraints."""
         selector = tuple(sorted(self.node_selector.items()))
         asked = self.kinds, self.cores_per_device, self.tolerations, selector, self.pinned, self.spot
         return *asked, self.volumes, self.gpus, self.millis
 
 
 def explain_unschedulable(node: Node, terms: NodeConstraints) -> str | None:
-    """Why no new cell of the ensemble may start on a node; None where it may."""
+    """Return why the ensemble cannot start a pod on a node, or None if it can."""
     if node.excluded is not None:
         return node.excluded
     for label, value in terms.node_selector.items():
@@ -159,13 +156,13 @@ def explain_unschedulable(node: Node, terms: NodeConstraints) -> str | None:
 
 
 def must_leave(node: Node, terms: NodeConstraints, *, chosen: bool = False) -> bool:
-    """Whether what runs on a node has to leave it: the node is away or evicts, or is not selected any more.
+    """Return whether pods must leave a node because it is not ready, evicts them, or does not match the selector.
 
     Args:
         node: The node.
-        terms: What the ensemble asks for.
-        chosen: Whether the node was chosen by these terms: as with Kubernetes' own selectors, a label that it loses
-            later (feature discovery takes its labels away when it ends) moves nothing.
+        terms: The ensemble's constraints.
+        chosen: Whether the node was selected under these constraints. As in Kubernetes, losing a label later does not
+            move pods. GPU feature discovery, for example, removes its labels when it stops.
     """
     return (
         not node.ready

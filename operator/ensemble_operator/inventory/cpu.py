@@ -1,4 +1,4 @@
-"""CPU devices: sets of cores out of what a node has free."""
+"""Divides a node's free cores into CPU devices."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from ensemble_runtime.config import DeviceKind
 
 _MEMORY_GRANULARITY = 64 * 2**20
 _MAX_RESERVED_BYTES = 4 * 2**30
-"""Most that a node keeps for the processes around its cells; of small nodes it is a quarter."""
+"""The cap on the memory that a node reserves for processes other than cells. Small nodes reserve a quarter."""
 MILLIS = 1000
 GPU_MILLIS = 500
-"""Thousandths of a core beside each GPU of a pod without CPU devices, and for a pod with simulated ones alone."""
+"""Millicores per GPU in a pod without CPU devices, and for a pod that has only simulated devices."""
 GPU_EXCLUSIVE_MILLIS = 1000
-"""The same in a pod with CPU devices: its cores are its own, so they are whole."""
+"""Millicores per GPU in a pod with CPU devices, whose cores are exclusive and therefore whole."""
 
 
 def compute_memory_per_core(node: Node) -> int:
-    """Bytes that come with each core: a share of allocatable memory, so that it does not change with use.
+    """Return the memory that comes with each core. It is a share of allocatable memory, so it is independent of usage.
 
-    Something is left for what pods need besides their devices, or no node could give away its last core.
+    Some memory is reserved for pod overhead. Otherwise a node's last core could never be allocated.
     """
     cores = node.cpu_millis // MILLIS
     shared = node.memory_bytes - min(node.memory_bytes // 4, _MAX_RESERVED_BYTES)
@@ -30,12 +30,12 @@ def compute_memory_per_core(node: Node) -> int:
 
 
 def compute_pod_millis(cores: int, gpus: int) -> int:
-    """Thousandths of a core that are planned for a pod with so many cores and GPUs."""
+    """Return the millicores that are planned for a pod with this many cores and GPUs."""
     return MILLIS * cores + GPU_EXCLUSIVE_MILLIS * gpus if cores else GPU_MILLIS * max(1, gpus)
 
 
 def count_cores(device: Device) -> int:
-    """How many cores a CPU device has; 0 for any other device."""
+    """Return the number of cores of a CPU device, or 0 for other devices."""
     return int(device.type.removeprefix("cpu-")) if device.kind is DeviceKind.CPU else 0
 
 
@@ -48,15 +48,15 @@ def build_cpu_devices(
     held: Collection[str] = (),
     limit: int | None = None,
 ) -> tuple[Device, ...]:
-    """Devices cpu0, cpu1, ... of so many cores each; the pod that gets them finds out which cores those are.
+    """Build the devices cpu0, cpu1, ... of a node. The pod determines the actual cores at startup.
 
     Args:
         node: The node.
-        cores_per_device: Cores of each.
-        free_millis: Thousandths of a core that they may take together; by default what other pods leave.
-        free_bytes: Memory that they may take together; by default what other pods leave.
-        held: Names that are in use already; the devices get others.
-        limit: Most devices.
+        cores_per_device: The cores of each device.
+        free_millis: The millicores available for all devices. The default is what other pods leave.
+        free_bytes: The memory available for all devices. The default is what other pods leave.
+        held: Names that are in use, which the new devices avoid.
+        limit: The maximum number of devices.
     """
     memory = compute_memory_per_core(node) * cores_per_device
     millis = node.cpu_free_millis if free_millis is None else free_millis
@@ -68,7 +68,7 @@ def build_cpu_devices(
     kept = set(held)
     named = assign_slot_names("cpu", count + len(kept), kept, first=node.first_slot)
     kind, type_, source = DeviceKind.CPU, f"cpu-{cores_per_device}", _get_source(node)
-    # Where there are GPUs, a node is paid for their sake.
+    # The price of a GPU node is attributed to its GPUs.
     price = (node.price or 0.0) * MILLIS * cores_per_device / node.cpu_millis if not node.devices else 0.0
     return tuple(
         Device(name, node.name, kind, type_, memory, source=source, price=price, awaits=node.awaits)

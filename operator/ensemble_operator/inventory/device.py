@@ -1,4 +1,4 @@
-"""A device as the planner sees it, from whichever source."""
+"""The planner's view of a device, independent of its source."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from ensemble_runtime.config import DeviceKind
 
 @dataclass(frozen=True, slots=True)
 class Device:
-    """A GPU (or a share of one), a set of CPU cores, or a simulated device.
+    """A GPU or MIG instance, a set of CPU cores, or a simulated device.
 
-    `memory_bytes` is what members may use: reserves are already taken off. `type` is what profiles are keyed by;
-    devices of one type on one node are interchangeable.
+    `memory_bytes` is the memory available to members, after reserves. Profiles are keyed by `type`. Devices of one type
+    on one node are interchangeable.
     """
 
     name: str
@@ -26,8 +26,8 @@ class Device:
     driver: str | None = None
     """The DRA driver that publishes it, so that it can be claimed by its UUID."""
     device_class: str | None = field(default=None, compare=False)
-    """The DeviceClass that it is claimed from, where that is not the one of its driver's whole GPUs."""
+    """The DeviceClass to claim it from, if that differs from the class of the driver's whole GPUs."""
     price: float = 0.0
-    """Its share of what its node costs an hour, where that is stated."""
+    """Its share of the node's hourly price, if known."""
     awaits: tuple[tuple[str, str], ...] = ()
-    """Labels of the pool that its node is to come from; empty: the node is there."""
+    """The labels of the pool that will provide its node. It is empty if the node exists."""

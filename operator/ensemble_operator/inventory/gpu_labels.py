@@ -1,7 +1,7 @@
-"""GPUs of a node with NVIDIA's device plugin, from the labels of GPU feature discovery and the node's allocatable.
+"""Finds the GPUs of NVIDIA's device plugin from a node's allocatable resources and GPU feature discovery labels.
 
-The labels describe a node as if all its GPUs were alike, and the kubelet chooses among them, not a pod. So the
-devices are anonymous slots, and a plan that says `gpu0` means one GPU of that node.
+The labels describe all GPUs of a node as identical, and the kubelet chooses among them. The devices are therefore
+anonymous slots: `gpu0` in a plan means any one GPU of that node.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _GKE_STRATEGY = "cloud.google.com/gke-gpu-sharing-strategy"
 _MIB = 2**20
 _INFIX = "-MIG-"
 _DOT = re.compile(r"(?<=gb)(?=[a-z])")
-"""The profile 1g.10gb+me is called 1g.10gb.me as a resource, and 1g.10gbme in a label that names the product."""
+"""The MIG profile 1g.10gb+me is spelled 1g.10gb.me as a resource, and 1g.10gbme in a product label."""
 
 
 def offer_labelled_gpus(
@@ -31,17 +31,17 @@ def offer_labelled_gpus(
     reserve_bytes: int,
     broken: Collection[str] = (),
 ) -> GpuOffer:
-    """The GPUs that our ensembles may use of a node between them.
+    """Return the GPUs of a node that are available to all ensembles together.
 
     Args:
         node: The node.
-        taken: What pods that are not ours request of it.
-        held: Names of devices of the node that pods of ours hold; they come first.
-        reserve_bytes: Memory of each GPU that is not for members: contexts of CUDA, the driver.
-        broken: Names of devices that pods of ours hold and that are not among the allocatable ones any more.
+        taken: The requests of other pods on the node.
+        held: The names of the node's devices that our pods hold. They are listed first.
+        reserve_bytes: The memory of each GPU that is reserved for CUDA contexts and the driver.
+        broken: The names of devices that our pods hold and that are no longer allocatable.
 
     Returns:
-        As many devices as are allocatable and not taken; none of a resource whose GPUs are shared or unknown.
+        One device for each free allocatable GPU. Shared GPUs and GPUs of an unknown type are omitted.
     """
     devices: list[Device] = []
     notes: list[str] = []
@@ -64,26 +64,26 @@ def offer_labelled_gpus(
 
 
 def list_gpu_resources(node: NodeRecord) -> list[str]:
-    """The resources by which a device plugin offers GPUs of a node."""
+    """Return the extended resources through which a device plugin offers a node's GPUs."""
     return sorted(name for name, count in node.allocatable.items() if _is_gpu(name) and count > 0)
 
 
 def get_resource_name(device: Device) -> str:
-    """The resource that a pod asks for to get an anonymous GPU."""
+    """Return the extended resource that a pod requests for a device-plugin GPU."""
     return GPU if re.fullmatch(r"gpu\d+", device.name) else _MIG + _DOT.sub(".", device.type.rpartition(_INFIX)[2])
 
 
 def is_slot(name: str, resource: str) -> bool:
-    """Whether a device's name is that of an anonymous GPU which a resource offers."""
+    """Return whether a device name is a slot of the given extended resource."""
     return bool(_parse_slot_numbers([name], _get_slot_prefix(resource)))
 
 
 def assign_slot_names(
     prefix: str, count: int, held: Collection[str], broken: Collection[str] = (), *, first: int = 0
 ) -> list[str]:
-    """`count` names PREFIX0, PREFIX1, ...: those that are held first, then the lowest free ones from `first` on.
+    """Return `count` names PREFIX0, PREFIX1, ...: the held ones, then the lowest free ones from `first` on.
 
-    They are sorted by number. Those of broken devices are left out until the pod that has them is gone.
+    The result is sorted by number. The name of an unhealthy device is skipped until its pod is gone.
     """
     taken, gone, number = (
         set(_parse_slot_numbers(held, prefix)[:count]),
@@ -107,14 +107,14 @@ def _is_gpu(resource: str) -> bool:
 
 
 def _get_slot_prefix(resource: str) -> str:
-    """gpu0; mig-1g-5gb-0."""
+    """Return the prefix of slot names such as gpu0 and mig-1g-5gb-0."""
     if resource == GPU:
         return "gpu"
     return re.sub(r"[^a-z0-9]+", "-", resource.removeprefix("nvidia.com/").lower()) + "-"
 
 
 def _describe_sharing(node: NodeRecord, resource: str) -> str | None:
-    """Why a GPU behind the resource is not ours alone: then its memory is not either, and nothing can be packed."""
+    """Explain that the resource's GPUs are shared, which makes their free memory unknown, or return None."""
     strategy = node.labels.get(f"{resource}.sharing-strategy") or node.labels.get(_GKE_STRATEGY, "none")
     replicas = node.labels.get(f"{resource}.replicas", "1")
     product = node.labels.get(f"{resource}.product", "")
@@ -129,7 +129,7 @@ def _describe_sharing(node: NodeRecord, resource: str) -> str | None:
 
 
 def _parse_product(labels: Mapping[str, str], resource: str) -> tuple[str, int]:
-    """Product and bytes of one device; '' and 0 where no label tells."""
+    """Return the product name and memory of one device, or '' and 0 if the labels are missing."""
     product, mib = labels.get(f"{resource}.product", ""), labels.get(f"{resource}.memory", "")
     whole_gpu = labels.get(f"{GPU}.product", "")
     if not product and whole_gpu and resource.startswith(_MIG):  # older discovery names only the profile

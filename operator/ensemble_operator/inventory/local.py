@@ -1,4 +1,4 @@
-"""The devices of this machine, as the runtime finds them."""
+"""The devices of a local run: those of this machine, or simulated ones."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ _DEVICES = TypeAdapter(tuple[config.Device, ...])
 def discover_local_devices(
     cores_per_device: int, node: str = "local", tell: Callable[[str], None] | None = None
 ) -> tuple[Device, ...]:
-    """GPUs and CPU core sets of this machine.
+    """Return the GPUs and CPU devices of this machine.
 
     Args:
-        cores_per_device: Cores that make up one CPU device.
-        node: What the devices call this machine.
-        tell: Is given why a GPU is not among them.
+        cores_per_device: The number of cores in one CPU device.
+        node: The node name to give the devices.
+        tell: Receives a warning for each GPU that is skipped.
 
     Raises:
-        RuntimeCommandError: The runtime could not look.
+        RuntimeCommandError: Device discovery failed.
     """
     (found,) = run_runtime_command("devices", "--cores-per-device", str(cores_per_device), tell=tell)
     return tuple(
@@ -35,14 +35,11 @@ def discover_local_devices(
     )
 
 
-# The simulated devices of a manifest.
-
-
 MIB = 2**20
 
 
 def build_simulated_devices(stated: Iterable[SimulatedDevices], node: str = "local") -> tuple[Device, ...]:
-    """Devices sim0, sim1, ... in the order stated, all on one node."""
+    """Build the devices sim0, sim1, ... of a manifest, all on one node."""
     types = [entry for entry in stated for _ in range(entry.count)]
     return tuple(
         Device(f"sim{i}", node, DeviceKind.SIMULATED, entry.type, entry.memory_mib * MIB, source="manifest")

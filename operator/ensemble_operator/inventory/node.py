@@ -1,4 +1,4 @@
-"""A node as planning sees it."""
+"""Nodes and their resources, as read from Kubernetes and as used for planning."""
 
 from __future__ import annotations
 
@@ -13,9 +13,6 @@ from typing import Any
 
 from ensemble_operator.inventory.device import Device
 
-# Kubernetes' quantities, such as 250m, 1.5, 16Gi or 1e3, as whole numbers.
-
-
 _QUANTITY = re.compile(r"([+-]?[0-9.]+)(?:([eE][+-]?[0-9]+)|(n|u|m|k|Ki|Mi|Gi|Ti|Pi|Ei|M|G|T|P|E))?")
 _QUANTITY_SCALES = {
     **{suffix: Decimal(10) ** (3 * power) for power, suffix in zip(range(-3, 0), "num", strict=True)},
@@ -26,14 +23,14 @@ _QUANTITY_SCALES = {
 
 @lru_cache(maxsize=4096)
 def parse_quantity(text: str | int, *, per: int = 1) -> int:
-    """A quantity as a whole number, rounded up as Kubernetes does.
+    """Parse a Kubernetes quantity such as 250m, 16Gi or 1e3 into an integer, rounding up as Kubernetes does.
 
     Args:
-        text: The quantity; some serialisers write plain numbers as such.
-        per: Parts of one: 1000 gives the thousandths that CPUs are counted in.
+        text: The quantity. Some serializers write plain numbers without quotes.
+        per: The scale of the result. 1000 gives millicores.
 
     Raises:
-        ValueError: It is no quantity.
+        ValueError: The text is not a quantity.
     """
     match = _QUANTITY.fullmatch(str(text))
     if match is None:
@@ -42,24 +39,21 @@ def parse_quantity(text: str | int, *, per: int = 1) -> int:
     return math.ceil(Decimal(digits + (exponent or "")) * (_QUANTITY_SCALES[suffix] if suffix else 1) * per)
 
 
-# Normalises what sources say of a GPU: the name of its model, and the memory that members may use.
-
-
 _DRIVER_MEMORY_DIVISOR = 100
-"""The driver keeps up to a hundredth: 762 of the 81,920 MiB of an A100, 699 of the 143,771 of an H200."""
+"""The driver reserves up to 1%: 762 of 81,920 MiB on an A100, and 699 of 143,771 MiB on an H200."""
 
 
 def compute_usable_bytes(total: int, reserve: int) -> int:
-    """What members may use of a GPU with so much memory: all but the reserve, or the driver's share if that is more."""
+    """Return the GPU memory available to members, after the larger of the reserve and the driver's share."""
     return total - max(reserve, total // _DRIVER_MEMORY_DIVISOR)
 
 
 UNLIMITED_PODS = 2**30
-"""Pods of a node whose limit is unknown."""
+"""The pod capacity that is assumed if a node does not report one."""
 
 
 class InventorySource(StrEnum):
-    """Where the knowledge of a node's GPUs comes from."""
+    """The source of the information about a node's GPUs."""
 
     LABELS = "Labels"
     RESOURCE_SLICES = "ResourceSlices"
@@ -76,61 +70,57 @@ class Taint:
     effect: str
 
     def __str__(self) -> str:
-        """As kubectl writes it: ``key=value:Effect``."""
+        """Format the taint as kubectl does: ``key=value:Effect``."""
         return f"{self.key}={self.value}:{self.effect}" if self.value else f"{self.key}:{self.effect}"
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A node: what our ensembles may use of it between them."""
+    """A node, with the resources that are available to all ensembles together."""
 
     name: str
     ready: bool
     excluded: str | None = None
-    """Why nothing new may start here: NotReady, Cordoned, or OtherPlatform and what is behind it. Taints
-    are for each ensemble to tolerate: see `terms.refusal`."""
+    """The reason why no pod may start here: NotReady, Cordoned or OtherPlatform. Taints are checked per ensemble."""
     devices: tuple[Device, ...] = ()
-    """GPUs, those that our pods hold included."""
+    """The GPUs, including those that our pods hold."""
     cpu_millis: int = 0
-    """Allocatable, in thousandths of a core."""
+    """Allocatable CPU in millicores."""
     memory_bytes: int = 0
-    """Allocatable."""
+    """Allocatable memory."""
     cpu_free_millis: int = 0
-    """What is left of it after the requests of pods that are not ours."""
+    """Allocatable CPU minus the requests of other pods."""
     memory_free_bytes: int = 0
     taints: tuple[Taint, ...] = ()
     labels: Mapping[str, str] = field(default_factory=dict)
     source: InventorySource = InventorySource.NONE
     pods_free: int = UNLIMITED_PODS
-    """How many more pods its kubelet takes."""
+    """The number of additional pods that the kubelet accepts."""
     notes: tuple[str, ...] = ()
     """Messages about devices that are not offered."""
     price: float | None = None
-    """What it costs an hour, where that is stated."""
+    """The hourly price, if known."""
     spot: bool = False
     """Whether it is a spot node."""
     pool: str | None = None
-    """The pool that it is to come from; None: it is there."""
+    """The pool that will provide the node, or None if the node exists."""
     awaits: tuple[tuple[str, str], ...] = ()
-    """Of a node to come, the labels by which pods ask for it."""
+    """The labels by which pods select a planned node."""
     first_slot: int = 0
-    """The lowest number of its CPU devices (see `slots`)."""
+    """The lowest number of its CPU devices (see `pools`)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Inventory:
-    """What the cluster has."""
+    """The nodes of a cluster."""
 
     nodes: tuple[Node, ...]
-    """Sorted by name; after those that are there those that are to come."""
-
-
-# The record of a Kubernetes Node: equal as long as nothing relevant changes, whatever its heartbeats.
+    """Existing nodes sorted by name, followed by planned nodes."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeRecord:
-    """A Node, slim."""
+    """The relevant fields of a Kubernetes Node. Heartbeats do not change the record."""
 
     name: str
     ready: bool
@@ -138,11 +128,11 @@ class NodeRecord:
     taints: tuple[Taint, ...]
     labels: Mapping[str, str]
     allocatable: Mapping[str, int]
-    """CPU in thousandths of a core, all else whole: bytes, devices."""
+    """CPU is in millicores, and other resources are in bytes or devices."""
 
 
 def parse_node(node: Mapping[str, Any]) -> NodeRecord:
-    """Read a Node as the API server gives it."""
+    """Parse a Node object."""
     metadata, spec, status = node["metadata"], node.get("spec") or {}, node.get("status") or {}
     conditions = {c["type"]: c["status"] for c in status.get("conditions") or ()}
     return NodeRecord(
@@ -156,18 +146,15 @@ def parse_node(node: Mapping[str, Any]) -> NodeRecord:
 
 
 def parse_resource_list(resources: Mapping[str, str]) -> dict[str, int]:
-    """A resource list as numbers: CPU in thousandths of a core, all else whole."""
+    """Parse a resource list into integers, with CPU in millicores."""
     return {name: parse_quantity(value, per=1000 if name == "cpu" else 1) for name, value in resources.items()}
-
-
-# What one source offers of one node's GPUs.
 
 
 @dataclass(frozen=True, slots=True)
 class GpuOffer:
-    """GPUs of a node, and why others that are there are not among them."""
+    """The GPUs that one source offers on a node, with notes on those that it omits."""
 
     devices: tuple[Device, ...] = ()
     notes: tuple[str, ...] = ()
     barred: frozenset[str] = frozenset()
-    """Names of GPUs that their present holders lose as well: others use them, or their taints evict."""
+    """The names of GPUs that their current holders lose, because others use them or a taint evicts."""

@@ -1,4 +1,8 @@
-"""Nodes that an autoscaler is to add, and room on new ones for the pods that they were added for."""
+"""Node pools: the nodes that an autoscaler can add, and their shape as observed on existing nodes.
+
+The slots of a planned node have numbers that are unique in the cluster, and keep them when the node is created. A plan
+for a planned node is therefore still valid on the real node, and its pods are not replaced.
+"""
 
 from __future__ import annotations
 
@@ -20,26 +24,20 @@ from ensemble_operator.inventory.usage import PodUsage
 from ensemble_runtime.config import DeviceKind, Schema
 from ensemble_runtime.config.base import device_type
 
-# Numbers of slots: those of nodes to come tell which node that was to be, wherever their pod has landed.
-#
-# A slot keeps its name when its node comes, and no other slot of the cluster has the same: so a plan for a node to come
-# is the same plan on the node that came, and the pods that serve it stay.
-
-
 SLOTS_PER_NODE = 10_000
-"""More than any node has of one kind: the slots of the N-th node to come have numbers from N times this on."""
+"""The slots of the N-th planned node are numbered from N times this value, which exceeds any real device count."""
 
 _SLOT_NUMBER = re.compile(r"\d{1,9}$")
 
 
 def get_planned_node_number(name: str) -> int:
-    """Which node to come an anonymous slot belongs to; 0: none, its node was there."""
+    """Return the number of the planned node that a slot belongs to, or 0 if it was planned on an existing node."""
     found = _SLOT_NUMBER.search(name)
     return int(found[0]) // SLOTS_PER_NODE if found else 0
 
 
 def get_pod_group(device: Device) -> str:
-    """What the devices of one pod have in common: their node, or the node to come that they were planned on."""
+    """Return the key that the devices of one pod share: their node, or the planned node that they were assigned to."""
     if device.uuid is not None or device.kind is DeviceKind.SIMULATED:
         return device.node
     number = get_planned_node_number(device.name)
@@ -47,20 +45,20 @@ def get_pod_group(device: Device) -> str:
 
 
 _MAX_PLANNED_NODES = 16
-"""Most nodes of a pool that are offered at a time besides those that pods wait for: the next cycle offers more."""
+"""The maximum number of new nodes that a pool offers in one cycle, in addition to those with pending pods."""
 _MIB = 2**20
 
 
 def list_planned_nodes(
     pools: Sequence[StaticPool], nodes: Iterable[NodeRecord], pods: Iterable[PodUsage], reserve_bytes: int
 ) -> tuple[Node, ...]:
-    """The nodes that each pool can still get, and those that pods of ours wait for.
+    """Return the nodes that each pool can still add, and those that our pending pods wait for.
 
     Args:
-        pools: As stated; their order gives the nodes their numbers.
-        nodes: Those that are there.
-        pods: What pods take.
-        reserve_bytes: Memory of each GPU that is not for members.
+        pools: The configured pools. Their order determines the node numbers.
+        nodes: The existing nodes.
+        pods: The resource usage of pods.
+        reserve_bytes: The memory of each GPU that members may not use.
     """
     if not pools:
         return ()
@@ -75,7 +73,7 @@ def list_planned_nodes(
     for place, pool in enumerate(pools):
         waiting = sorted(awaited[pool.name] - {0})
         left = max(0, min(_MAX_PLANNED_NODES, pool.max_nodes - here[pool.name] - len(waiting)))
-        # Each pool has numbers of its own, so that none depends on how many nodes another one has.
+        # Each pool has its own sequence of numbers, which is independent of the size of other pools.
         free = (number for number in count(place + 1, len(pools)) if number not in numbers)
         found += [_build_planned_node(pool, number, reserve_bytes) for number in (*waiting, *islice(free, left))]
     return tuple(found)
@@ -84,9 +82,9 @@ def list_planned_nodes(
 def reserve_new_nodes(
     pools: Sequence[StaticPool], nodes: Iterable[NodeRecord], pods: Iterable[PodUsage]
 ) -> Iterator[PodUsage]:
-    """The requests of pods that wait for new nodes: these are reserved on the nodes that have come.
+    """Reserve capacity on newly created nodes for the pending pods that triggered the scale-up.
 
-    The scheduler has the last word, and tells it by binding them.
+    The reservation lasts until the Kubernetes scheduler binds the pods.
     """
     pods = tuple(pods)
     waiting = [(pod, pool) for pod in pods if not pod.node and (pool := _find_awaited_pool(pod, pools)) is not None]
@@ -100,29 +98,29 @@ def reserve_new_nodes(
             free[node].subtract(pod.requests)
     for pod, pool in sorted(waiting, key=lambda one: (one[0].namespace, one[0].name)):
         own = (name for name in sorted(open_) if pool.owns(open_[name].labels))
-        came = next((name for name in own if all(free[name][r] >= n for r, n in pod.requests.items())), None)
-        if came is not None:
-            free[came].subtract(pod.requests)
-            yield replace(pod, node=came, holds=None, broken=())
+        chosen = next((name for name in own if all(free[name][r] >= n for r, n in pod.requests.items())), None)
+        if chosen is not None:
+            free[chosen].subtract(pod.requests)
+            yield replace(pod, node=chosen, holds=None, broken=())
 
 
 def add_pool_gpu_labels(nodes: Sequence[NodeRecord], pools: Sequence[StaticPool]) -> Sequence[NodeRecord]:
-    """The nodes, with what is stated of their pool's GPUs where no label tells: clouds bring no feature discovery."""
-    told = f"{GPU}.product"
+    """Add the pool's GPU type to nodes that lack GPU feature discovery labels, as cloud nodes often do."""
+    product_label = f"{GPU}.product"
     stated = [(pool, pool.gpus) for pool in pools if pool.gpus is not None]
     if not stated:
         return nodes
     found = []
     for node in nodes:
-        bare = told not in node.labels and node.allocatable.get(GPU, 0) > 0
+        bare = product_label not in node.labels and node.allocatable.get(GPU, 0) > 0
         gpus = next((gpus for pool, gpus in stated if pool.owns(node.labels)), None) if bare else None
-        known = {told: gpus.type, f"{GPU}.memory": str(gpus.memory_mib)} if gpus is not None else {}
+        known = {product_label: gpus.type, f"{GPU}.memory": str(gpus.memory_mib)} if gpus is not None else {}
         found.append(replace(node, labels={**node.labels, **known}) if known else node)
     return found
 
 
 def add_pool_prices(nodes: Iterable[Node], pools: Sequence[StaticPool]) -> tuple[Node, ...]:
-    """Nodes that are there, with what is stated of the pools that they are of."""
+    """Add the price and spot status of their pools to existing nodes."""
     return tuple(_apply_pool_price(node, next((p for p in pools if p.owns(node.labels)), None)) for node in nodes)
 
 
@@ -140,17 +138,17 @@ def _find_awaited_pool(pod: PodUsage, pools: Iterable[StaticPool]) -> StaticPool
 
 
 def _make_planned_node_name(pool: str, number: int) -> str:
-    """No node that is there has a slash in its name."""
+    """Return a name with a slash, which no real node has."""
     return f"{pool}/{number}"
 
 
 def make_pool_wildcard(pool: str) -> str:
-    """What stands for all nodes to come of a pool."""
+    """Return the name that stands for all planned nodes of a pool."""
     return f"{pool}/*"
 
 
 def get_pool_name(node: str) -> str:
-    """The pool of a node to come; '' of one that is there."""
+    """Return the pool of a planned node, or '' for an existing node."""
     return node.rpartition("/")[0]
 
 
@@ -191,11 +189,8 @@ def _build_planned_gpus(
         yield Device(f"gpu{number}", node, DeviceKind.GPU, type_, memory, source=source, price=price, awaits=awaits)
 
 
-# What nodes of a pool have, as seen on earlier ones: it takes precedence over what is stated.
-
-
 class NodeShape(Schema):
-    """What pods can have of a node."""
+    """The resources of a pool's node that are available to pods."""
 
     gpus: StaticGpus | None = None
     cores: int
@@ -203,20 +198,20 @@ class NodeShape(Schema):
 
 
 NodeShapes = Mapping[str, NodeShape]
-"""By what tells a pool as it is stated: who states it otherwise means another."""
+"""Observed shapes, keyed by a hash of the pool's configuration. Editing a pool discards its observed shape."""
 _SHAPES = TypeAdapter(dict[str, NodeShape])
 
 
 def observe_node_shapes(
     pools: Sequence[StaticPool], nodes: Iterable[NodeRecord], pods: Iterable[PodUsage], before: NodeShapes
 ) -> NodeShapes:
-    """What is known of the pools by now.
+    """Update the shapes of the pools from their existing nodes.
 
     Args:
-        pools: As stated.
-        nodes: Those that are there.
-        pods: What pods take; daemons take their part of every node.
-        before: What was known.
+        pools: The configured pools.
+        nodes: The existing nodes.
+        pods: The resource usage of pods. DaemonSet pods reduce the capacity of every node.
+        before: The shapes observed so far.
     """
     if not pools:
         return {}
@@ -228,7 +223,7 @@ def observe_node_shapes(
     ready = [node for node in nodes if node.ready]
     for pool in pools:
         own = [_measure_node(node, daemons.get(node.name, {})) for node in ready if pool.owns(node.labels)]
-        # GPUs are told of later than their node, and not at all while their plugin starts anew.
+        # GPUs are reported later than their node, and not at all while the device plugin restarts.
         key = _make_pool_key(pool)
         expects = pool.gpus is not None or (key in found and found[key].gpus is not None)
         whole = [shape for shape in own if shape.cores > 0 and (shape.gpus is not None or not expects)]
@@ -238,19 +233,19 @@ def observe_node_shapes(
 
 
 def apply_node_shapes(pools: Iterable[StaticPool], shapes: NodeShapes) -> tuple[StaticPool, ...]:
-    """The pools with what is known of their nodes; without pools of which nothing is known."""
+    """Override the configured resources of pools with observed ones, and drop pools whose resources are unknown."""
     known = (pool.model_copy(update=dict(shapes.get(_make_pool_key(pool), ()))) for pool in pools)
     return tuple(pool for pool in known if pool.cores and pool.memory_mib)
 
 
 def dump_node_shapes(shapes: NodeShapes) -> str:
-    """As it is kept, for an operator that starts while a pool is empty."""
+    """Serialize the shapes, so that a restarted operator knows them while a pool is empty."""
     plain = {name: shape.model_dump(mode="json", by_alias=True, exclude_none=True) for name, shape in shapes.items()}
     return json.dumps(plain, sort_keys=True)
 
 
 def parse_node_shapes(text: str) -> NodeShapes:
-    """What was kept; nothing where that cannot be read."""
+    """Parse stored shapes. Malformed text gives an empty mapping."""
     try:
         return _SHAPES.validate_json(text)
     except ValidationError:

@@ -1,6 +1,6 @@
-"""Runs one-shot commands of the runtime, which know devices and models, as subprocesses.
+"""Runs one-shot commands of the runtime as subprocesses.
 
-The control plane imports neither torch nor NVML: it asks `python -m ensemble_runtime` and reads JSON lines.
+The control plane imports neither torch nor NVML. It runs `python -m ensemble_runtime` and reads JSON lines instead.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _ERROR_PREFIX = "ensemble-runtime: "
 
 
 class RuntimeCommandError(EnsembleError):
-    """A command of the runtime failed; carries the exit code that the runtime gave."""
+    """A runtime command failed. The error carries the runtime's exit code."""
 
     def __init__(self, message: str, exit_code: int) -> None:
         super().__init__(message)
@@ -30,26 +30,26 @@ class RuntimeCommandError(EnsembleError):
 def run_runtime_command(
     *arguments: str, document: object = None, tell: Callable[[str], None] | None = None
 ) -> Iterator[Any]:
-    """Run `python -m ensemble_runtime ARGUMENTS` and give each line of its output, parsed, as it comes.
+    """Run `python -m ensemble_runtime ARGUMENTS` and yield each parsed line of its output.
 
-    The process ends with the iteration, also when that is broken off.
+    The process is terminated when the iteration ends, even if it ends early.
 
     Args:
         arguments: The command and its options.
-        document: What the command is to read, in JSON; it goes through stdin, so that no file is left behind.
-        tell: Is given each warning of a command that has not failed.
+        document: The command's JSON input. It is passed through stdin, so that no file is left behind.
+        tell: Receives each warning of a command that succeeds.
 
     Raises:
-        RuntimeCommandError: The command failed; the message is its own.
+        RuntimeCommandError: The command failed, with this message.
     """
     command = [sys.executable, "-P", "-m", "ensemble_runtime", "--log-level", "WARNING", *arguments]
     if document is not None:
         command.append("/dev/stdin")
-    with tempfile.TemporaryFile("w+") as errors:  # a file: a pipe would fill up while only stdout is read
+    with tempfile.TemporaryFile("w+") as errors:  # a pipe would fill up while only stdout is read
         process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True)
         assert process.stdin is not None and process.stdout is not None
         try:
-            with suppress(BrokenPipeError), process.stdin:  # it ended without reading; its exit code tells why
+            with suppress(BrokenPipeError), process.stdin:  # it exited without reading, and its exit code says why
                 json.dump(document, process.stdin)
             for line in process.stdout:
                 yield json.loads(line)
@@ -71,14 +71,14 @@ def run_runtime_command(
 
 
 def _parse_warnings(errors: Iterable[str]) -> Iterator[str]:
-    """What a command has logged; between that a library may write what it likes."""
+    """Yield the messages that a command logged, skipping other output of libraries."""
     for line in errors:
         with suppress(ValueError, KeyError, TypeError):
             yield json.loads(line)["message"]
 
 
 def _extract_error(errors: str, code: int) -> str:
-    """What the command said of its failure: all that follows its prefix, else its last line."""
+    """Return the error message of a failed command, or else the last line of its stderr."""
     _, found, message = errors.rpartition(_ERROR_PREFIX)
     lines = errors.strip().splitlines()
     fallback = lines[-1] if lines else "no message"
@@ -86,8 +86,8 @@ def _extract_error(errors: str, code: int) -> str:
 
 
 def _describe_subject(document: object) -> str:
-    """What a command was about, where a signal ended it before it could say so."""
-    asked = document if isinstance(document, dict) else {}
-    members = asked.get("members") or ([asked["member"]] if "member" in asked else [])
-    names = [*(f"member '{member['name']}'" for member in members), *asked.get("files", ())]
+    """Name the members or files that a command was processing when a signal killed it."""
+    request = document if isinstance(document, dict) else {}
+    members = request.get("members") or ([request["member"]] if "member" in request else [])
+    names = [*(f"member '{member['name']}'" for member in members), *request.get("files", ())]
     return f"{' or '.join(map(str, names))}: " if names else ""

@@ -15,12 +15,10 @@ from ensemble_operator.inventory.usage import DeviceId
 from ensemble_runtime.config import DeviceKind, Schema
 from ensemble_runtime.config.base import device_type
 
-# The record of a DeviceTaintRule: taints that an administrator puts on published devices.
-
 
 @dataclass(frozen=True, slots=True)
 class TaintRule:
-    """A taint, and the devices that it is for."""
+    """A DeviceTaintRule: a taint that an administrator applies to published devices."""
 
     driver: str | None
     pool: str | None
@@ -28,13 +26,13 @@ class TaintRule:
     effect: str
 
     def covers(self, device: DeviceId) -> bool:
-        """Whether a device has the taint; what is not stated fits all."""
+        """Return whether the rule applies to a device. An unset field matches all devices."""
         wanted = (self.driver, self.pool, self.device)
         return all(want in (None, there) for want, there in zip(wanted, device, strict=True))
 
 
 def parse_taint_rule(body: Mapping[str, Any]) -> TaintRule | None:
-    """Read a DeviceTaintRule as the API server gives it; None where it is for no device: an empty selector fits all."""
+    """Parse a DeviceTaintRule. Return None if it has no selector; an empty selector matches all devices."""
     selector = body["spec"].get("deviceSelector")
     if selector is None:
         return None
@@ -48,17 +46,17 @@ _BLOCKING_EFFECTS = ("NoSchedule", "NoExecute")
 
 
 class DriverSchema(Schema):
-    """What a driver calls the attributes and the capacity that matter."""
+    """The names that a DRA driver uses for the attributes and the capacity of its GPUs."""
 
     device_class: str = ""
-    """The DeviceClass to claim from; empty: the one that is called as the driver is."""
+    """The DeviceClass to claim from. If it is empty, the class has the driver's name."""
     device_classes: dict[str, str] = Field({})
-    """The same by values of `kind`, for those that `device_class` leaves out."""
+    """The DeviceClass for each value of `kind` that `device_class` does not cover."""
     uuid: str = "uuid"
     product: str = "productName"
     kind: str = "type"
     gpu_kinds: frozenset[str] = frozenset({"gpu", "mig"})
-    """Values of `kind` that are GPUs for computing; a driver without that attribute has nothing else."""
+    """The values of `kind` that denote GPUs. All devices of a driver without this attribute are GPUs."""
     profile: str = "profile"
     memory: str = "memory"
 
@@ -75,32 +73,32 @@ class SliceDevice:
     name: str
     node: str
     attributes: Mapping[str, str]
-    """Without the driver's domain before the names."""
+    """The attributes, without the driver's domain in their names."""
     capacity: Mapping[str, int]
     taints: tuple[str, ...]
-    """Effects."""
+    """The effects of its taints."""
     broken: bool
-    """Its own driver has tainted it: pods should leave, though nothing evicts them."""
+    """Whether its own driver tainted it. Pods should leave, although they are not evicted."""
     counters: frozenset[str]
-    """Sets of counters that it shares with other devices: partitions of one GPU."""
+    """The counter sets that it shares with other partitions of the same GPU."""
     shareable: bool
 
 
 @dataclass(frozen=True, slots=True)
 class ResourceSlice:
-    """A ResourceSlice, slim."""
+    """The relevant fields of a ResourceSlice."""
 
     name: str
     driver: str
     pool: str
     generation: int
     count: int
-    """Slices of the complete pool."""
+    """The number of slices in the complete pool."""
     devices: tuple[SliceDevice, ...]
 
 
 def parse_slice(body: Mapping[str, Any]) -> ResourceSlice:
-    """Read a ResourceSlice as the API server gives it; devices that belong to no single node are left out."""
+    """Parse a ResourceSlice, omitting devices that do not belong to a single node."""
     spec = body["spec"]
     pool = spec["pool"]
     everywhere = spec.get("nodeName") or ""
@@ -123,18 +121,19 @@ def offer_published_gpus(
     drivers: Mapping[str, DriverSchema] = DRIVERS,
     rules: Collection[TaintRule] = (),
 ) -> dict[str, GpuOffer]:
-    """The GPUs that drivers publish, by node; nodes of which they publish none are absent.
+    """Return the GPUs that DRA drivers publish, by node. Nodes without any are absent.
 
-    Only the highest generation of a pool counts, and only when all its slices are there; till then the pool offers
-    what pods of ours hold in it, and no more.
+    Only the highest generation of a pool counts. Until all of its slices exist, the pool offers only the devices that
+    our
+    pods already hold.
 
     Args:
-        slices: All there are.
-        allocated: Devices that claims of others have.
-        held: By node, the names of devices that pods of ours hold.
-        reserve_bytes: Memory of each GPU that is not for members.
-        drivers: The drivers whose devices are GPUs; others are ignored.
-        rules: Taints that no slice tells of.
+        slices: All ResourceSlices.
+        allocated: The devices allocated to other claims.
+        held: The names of the devices that our pods hold, by node.
+        reserve_bytes: The memory of each GPU that members may not use.
+        drivers: The drivers whose devices are GPUs. Others are ignored.
+        rules: Device taints that do not appear in the slices.
     """
     pools: dict[tuple[str, str], list[ResourceSlice]] = {}
     for slice_ in slices:
@@ -144,10 +143,10 @@ def offer_published_gpus(
     notes: dict[str, list[str]] = {}
     barred: dict[str, set[str]] = {}
     for (driver, name), parts in sorted(pools.items()):
-        words, pool = drivers[driver], _assemble_pool(name, parts)
+        schema, pool = drivers[driver], _assemble_pool(name, parts)
         used = {device for d, p, device in allocated if (d, p) == (driver, name)}
         for published_ in pool.devices:
-            if not _is_gpu(published_, words):
+            if not _is_gpu(published_, schema):
                 continue
             more = tuple(rule.effect for rule in rules if rule.covers((driver, name, published_.name)))
             device = replace(published_, taints=published_.taints + more) if more else published_
@@ -155,11 +154,11 @@ def offer_published_gpus(
             ours = device.name in held.get(device.node, ())
             if device.name in used or device.broken or "NoExecute" in device.taints:
                 barred.setdefault(device.node, set()).add(device.name)
-            reason = _explain_exclusion(device, words, ours, pool, used, reserve_bytes)
+            reason = _explain_exclusion(device, schema, ours, pool, used, reserve_bytes)
             if reason is None and device.name in offered:
                 reason = f"{device.name}: two drivers publish a device of this name"
             if reason is None:
-                offered[device.name] = _to_gpu(device, driver, words, reserve_bytes)
+                offered[device.name] = _to_gpu(device, driver, schema, reserve_bytes)
             elif reason:
                 notes.setdefault(device.node, []).append(reason)
     return {
@@ -175,7 +174,7 @@ def offer_published_gpus(
 def find_unknown_drivers(
     slices: Iterable[ResourceSlice], drivers: Mapping[str, DriverSchema] = DRIVERS
 ) -> dict[str, frozenset[str]]:
-    """By node, the drivers that publish devices there and are not known as those of GPUs."""
+    """Return, by node, the drivers that publish devices and are not configured as GPU drivers."""
     found: dict[str, set[str]] = {}
     for slice_ in slices:
         for device in slice_.devices if slice_.driver not in drivers else ():
@@ -185,12 +184,12 @@ def find_unknown_drivers(
 
 @dataclass(frozen=True, slots=True)
 class _Pool:
-    """The slices of a pool, put together."""
+    """The merged slices of a pool."""
 
     devices: tuple[SliceDevice, ...]
-    """Sorted by name. Of an incomplete pool those of all generations, for the newest may not tell of them yet."""
+    """Sorted by name. An incomplete pool includes older generations, because the newest may lack devices."""
     missing: str
-    """What is not there yet; empty when the pool is complete."""
+    """A description of the missing slices. It is empty if the pool is complete."""
 
 
 def _assemble_pool(name: str, parts: Iterable[ResourceSlice]) -> _Pool:
@@ -204,10 +203,10 @@ def _assemble_pool(name: str, parts: Iterable[ResourceSlice]) -> _Pool:
 
 
 def _explain_exclusion(
-    device: SliceDevice, words: DriverSchema, ours: bool, pool: _Pool, used: Collection[str], reserve_bytes: int
+    device: SliceDevice, schema: DriverSchema, ours: bool, pool: _Pool, used: Collection[str], reserve_bytes: int
 ) -> str | None:
-    """Why a GPU is not offered; '' where there is nothing to tell, as when another's claim has it."""
-    name, partition = device.name, bool(device.attributes.get(words.profile) and device.counters)
+    """Return why a GPU is not offered, '' if that needs no message, or None if it is offered."""
+    name, partition = device.name, bool(device.attributes.get(schema.profile) and device.counters)
     if name in used:
         return ""
     if device.broken:
@@ -217,23 +216,23 @@ def _explain_exclusion(
     if device.shareable:
         return f"{name}: several claims may share it, so that its free memory cannot be known"
     if partition:
-        return ""  # made on demand out of a GPU that is offered as a whole
+        return ""  # created on demand from a GPU that is offered as a whole
     if any(other.name in used and other.counters & device.counters for other in pool.devices):
         return f"{name}: parts of it are allocated"
-    if not device.attributes.get(words.product) or not device.attributes.get(words.uuid):
-        return f"{name}: the driver states no {words.product} or no {words.uuid}"
-    if compute_usable_bytes(device.capacity.get(words.memory, 0), reserve_bytes) <= 0:
-        return f"{name}: the driver states no {words.memory} beyond the reserve of {reserve_bytes // _MIB} MiB"
+    if not device.attributes.get(schema.product) or not device.attributes.get(schema.uuid):
+        return f"{name}: the driver states no {schema.product} or no {schema.uuid}"
+    if compute_usable_bytes(device.capacity.get(schema.memory, 0), reserve_bytes) <= 0:
+        return f"{name}: the driver states no {schema.memory} beyond the reserve of {reserve_bytes // _MIB} MiB"
     return pool.missing if pool.missing and not ours else None
 
 
-def _is_gpu(device: SliceDevice, words: DriverSchema) -> bool:
-    kind = device.attributes.get(words.kind)
-    return kind is None or kind in words.gpu_kinds
+def _is_gpu(device: SliceDevice, schema: DriverSchema) -> bool:
+    kind = device.attributes.get(schema.kind)
+    return kind is None or kind in schema.gpu_kinds
 
 
-def _to_gpu(device: SliceDevice, driver: str, words: DriverSchema, reserve_bytes: int) -> Device:
-    product, profile = device.attributes[words.product], device.attributes.get(words.profile)
+def _to_gpu(device: SliceDevice, driver: str, schema: DriverSchema, reserve_bytes: int) -> Device:
+    product, profile = device.attributes[schema.product], device.attributes.get(schema.profile)
     if profile and profile not in product:
         product = f"{product}-MIG-{profile}"
     return Device(
@@ -241,11 +240,11 @@ def _to_gpu(device: SliceDevice, driver: str, words: DriverSchema, reserve_bytes
         node=device.node,
         kind=DeviceKind.GPU,
         type=device_type(product),
-        memory_bytes=compute_usable_bytes(device.capacity[words.memory], reserve_bytes),
-        uuid=device.attributes[words.uuid],
+        memory_bytes=compute_usable_bytes(device.capacity[schema.memory], reserve_bytes),
+        uuid=device.attributes[schema.uuid],
         source=InventorySource.RESOURCE_SLICES,
         driver=driver,
-        device_class=words.device_classes.get(device.attributes.get(words.kind, "")),
+        device_class=schema.device_classes.get(device.attributes.get(schema.kind, "")),
     )
 
 

@@ -1,4 +1,7 @@
-"""Nodes and GPUs that a person states in a ConfigMap: for installs that may not read nodes, or nodes without labels."""
+"""The static inventory: nodes and node pools that an administrator lists in a ConfigMap.
+
+It serves installations that may not read nodes, nodes without GPU labels, and pools that an autoscaler can grow.
+"""
 
 from __future__ import annotations
 
@@ -22,18 +25,13 @@ from ensemble_runtime.config import DeviceKind, Name, ObjectName, Schema
 from ensemble_runtime.config.base import device_type
 from ensemble_runtime.errors import ManifestError
 
-# GPUs in a static inventory.
-
 
 class StaticGpus(Schema):
-    """Equal GPUs of a node: those of a device plugin cannot be chosen."""
+    """The GPUs of a node. They must be identical, because a device plugin does not let pods choose."""
 
     type: DeviceType = Field(description="What profiles are keyed by, e.g. NVIDIA-A100-SXM4-40GB.")
     count: int = Field(ge=1, le=64, description="How many there are for ensembles and others.")
     memory_mib: int = Field(ge=1, le=2**24, description="Memory of each.")
-
-
-# Node pools in a static inventory: the nodes that an autoscaler can add, and how pods select them.
 
 
 _SPOT = frozenset(
@@ -48,12 +46,12 @@ _SPOT = frozenset(
 
 
 def is_spot(labels: Mapping[str, str]) -> bool:
-    """Whether a node's labels say that it may be taken away at short notice."""
+    """Return whether a node's labels mark it as a spot instance."""
     return not _SPOT.isdisjoint(labels.items())
 
 
 class PoolTaint(Schema):
-    """A taint that the pool's nodes come with."""
+    """A taint of the pool's nodes."""
 
     key: LabelKey = Field(description="Its key.")
     value: LabelValue = Field("", description="Its value.")
@@ -61,7 +59,7 @@ class PoolTaint(Schema):
 
 
 class StaticPool(Schema):
-    """Nodes that are not there yet, all alike."""
+    """A pool of identical nodes that an autoscaler can add."""
 
     name: Name = Field(description="What the pool is called in statuses.")
     labels: Annotated[dict[LabelKey, LabelValue], Field(min_length=1, max_length=32)] = Field(
@@ -76,19 +74,19 @@ class StaticPool(Schema):
     max_nodes: int = Field(ge=1, le=5000, description="Most nodes that the autoscaler gives the pool.")
 
     def owns(self, labels: Mapping[str, str]) -> bool:
-        """Whether a node with these labels is of the pool."""
+        """Return whether a node with these labels belongs to the pool."""
         return self.labels.items() <= labels.items()
 
 
 NODES_KEY = "nodes.yaml"
-"""Key of the ConfigMap's data."""
+"""The ConfigMap key of the nodes."""
 POOLS_KEY = "pools.yaml"
-"""The same of the pools whose nodes are to come."""
+"""The ConfigMap key of the pools."""
 _MIB = 2**20
 
 
 class StaticNode(Schema):
-    """A node as stated."""
+    """A node in the static inventory."""
 
     name: ObjectName = Field(description="The node's name: pods are pinned to it.")
     gpus: StaticGpus | None = Field(None, description="Its GPUs.")
@@ -106,17 +104,17 @@ class _Pools(Schema):
 
 @dataclass(frozen=True, slots=True)
 class StaticInventory:
-    """All nodes as stated, by name, and the pools that more can come from."""
+    """The configured nodes, by name, and the configured pools."""
 
     nodes: Mapping[str, StaticNode]
     pools: tuple[StaticPool, ...] = ()
 
 
 def parse_static_inventory(data: Mapping[str, str], source: str = "static inventory") -> StaticInventory:
-    """Read the ConfigMap's data: under `nodes.yaml` a YAML list of nodes, under `pools.yaml` one of pools; or both.
+    """Parse the ConfigMap's data: a YAML list of nodes in `nodes.yaml`, of pools in `pools.yaml`, or both.
 
     Raises:
-        ManifestError: One line a fault, each with the path and what was expected.
+        ManifestError: The data is invalid. Each line of the message has a path and the expected value.
     """
     if not data.keys() & {NODES_KEY, POOLS_KEY}:
         raise ManifestError(
@@ -150,7 +148,7 @@ def _parse_list(text: str, model: type[_ListModel], what: str, source: str) -> _
 def offer_static_gpus(
     node: StaticNode, taken: Mapping[str, int], held: Collection[str], reserve_bytes: int
 ) -> GpuOffer:
-    """The GPUs of a node as stated, less those that pods that are not ours request; arguments as in `labelled`."""
+    """Return a static node's GPUs that other pods do not request. See `offer_labelled_gpus` for the arguments."""
     if node.gpus is None:
         return GpuOffer()
     memory = node.gpus.memory_mib * _MIB
@@ -168,7 +166,7 @@ def offer_static_gpus(
 
 
 def assume_node_record(node: StaticNode) -> NodeRecord:
-    """What is taken for granted of a node that cannot be read: it is ready, and nothing keeps pods off it."""
+    """Return the record that is assumed for a node that cannot be read: ready and without taints."""
     allocatable = {"cpu": node.cores * 1000, "memory": node.memory_mib * _MIB}
     return NodeRecord(node.name, ready=True, cordoned=False, taints=(), labels={}, allocatable=allocatable)
 

@@ -1,4 +1,4 @@
-"""The record of a pod: what it takes of its node. It is small, as there may be ten thousand."""
+"""Compact records of the resources that pods and ResourceClaims use. A cluster may have ten thousand pods."""
 
 from __future__ import annotations
 
@@ -14,38 +14,38 @@ from ensemble_operator.inventory.node import parse_resource_list
 from ensemble_runtime.config import core_count
 
 DEVICES = "ensembles.dev/devices"
-"""Annotation of our pods: the devices that they hold."""
+"""The annotation that lists the devices that one of our pods holds."""
 MANAGER = "ensemble-operator"
 CONTAINER = "runtime"
-"""The container of our pods that does the work."""
+"""The name of the main container in our pods."""
 _POD_OVERHEAD_BYTES = 2**30
-"""What is planned for each pod besides its cores, at the least."""
+"""The minimum memory that is planned for each pod in addition to that of its cores."""
 
 MANAGED_BY = "app.kubernetes.io/managed-by"
 
 
 @dataclass(frozen=True, slots=True)
 class PodUsage:
-    """A pod that takes something."""
+    """The resources that a pod uses."""
 
     namespace: str
     name: str
     node: str
-    """Where it runs; empty while it waits for the scheduler."""
+    """The node that it is bound to. It is empty while the pod is unscheduled."""
     requests: Mapping[str, int]
-    """CPU in thousandths of a core, all else whole."""
+    """CPU is in millicores, and other resources are in bytes or devices."""
     holds: tuple[tuple[str, str], ...] | None = None
-    """(node, device) of each device that a pod of ours holds, scheduled or not; None: the pod is not ours."""
+    """The (node, device) pairs that our pod holds, even if unscheduled. It is None for other pods."""
     broken: tuple[tuple[str, str], ...] = ()
-    """Those of them that its node reports as unhealthy."""
+    """The held devices that the node reports as unhealthy."""
     beyond: Mapping[str, int] = field(default_factory=dict)
-    """CPU and memory that a pod of ours asks for beyond what is planned for its devices, e.g. for a mesh's proxy."""
+    """The CPU and memory that our pod requests beyond the plan, for example for a service mesh proxy."""
     daemon: bool = False
-    """Whether every node of its kind has one."""
+    """Whether a DaemonSet owns the pod."""
 
 
 def parse_pod_usage(pod: Mapping[str, Any]) -> PodUsage | None:
-    """What a pod takes; None where that is nothing: it has ended, or it is not ours and not scheduled yet."""
+    """Parse a pod's usage. Return None if it has finished, or if it is unscheduled and not ours."""
     metadata, spec = pod["metadata"], pod.get("spec") or {}
     if (pod.get("status") or {}).get("phase") in ("Succeeded", "Failed"):
         return None
@@ -61,35 +61,35 @@ def parse_pod_usage(pod: Mapping[str, Any]) -> PodUsage | None:
 
 
 def compute_injected_requests(pod: Mapping[str, Any]) -> tuple[int, int]:
-    """Thousandths of a core and bytes that a pod of ours asks for besides its own container: what admission added."""
+    """Return the millicores and bytes that admission added to one of our pods, for example for a sidecar."""
     spec = pod.get("spec") or {}
     total, own = _compute_pod_requests(spec), _get_runtime_requests(spec)
     return max(0, total.get("cpu", 0) - own["cpu"]), max(0, total.get("memory", 0) - own["memory"])
 
 
 def collect_held_devices(pods: Iterable[PodUsage]) -> dict[str, frozenset[str]]:
-    """The names of the sound devices that pods of ours hold, by node."""
+    """Return the names of the healthy devices that our pods hold, by node."""
     return _group_by_node(slot for pod in pods for slot in pod.holds or () if slot not in pod.broken)
 
 
 def collect_broken_devices(pods: Iterable[PodUsage]) -> dict[str, frozenset[str]]:
-    """The names of the broken devices that pods of ours hold, by node."""
+    """Return the names of the unhealthy devices that our pods hold, by node."""
     return _group_by_node(slot for pod in pods for slot in pod.broken)
 
 
 def _parse_held_devices(metadata: Mapping[str, Any], node: str) -> tuple[tuple[str, str], ...] | None:
-    """What a pod of ours holds; what was to come with a node is where the pod is."""
+    """Return the devices that our pod holds. Devices of a planned node move to the node that the pod is bound to."""
     if (metadata.get("labels") or {}).get(MANAGED_BY) != MANAGER:
         return None
     try:
         devices = json.loads((metadata.get("annotations") or {})[DEVICES])
         return tuple((node if node and d.get("awaits") else d["node"], d["name"]) for d in devices)
     except (KeyError, TypeError, ValueError, AttributeError):
-        return None  # not written by us, so it counts by what it requests
+        return None  # we did not write this annotation, so only the pod's requests count
 
 
 def _get_runtime_requests(spec: Mapping[str, Any]) -> Counter[str]:
-    """What the container asks for that does the work; of a pod without it, all that it asks for."""
+    """Return the requests of the main container, or those of the whole pod if it has none."""
     found = next((_parse_container_requests(c) for c in spec.get("containers") or () if c["name"] == CONTAINER), None)
     return Counter(_compute_pod_requests(spec)) if found is None else found
 
@@ -97,7 +97,7 @@ def _get_runtime_requests(spec: Mapping[str, Any]) -> Counter[str]:
 def _compute_excess_requests(
     metadata: Mapping[str, Any], spec: Mapping[str, Any], requests: Mapping[str, int]
 ) -> dict[str, int]:
-    """What is planned for a pod is the CPU for its devices, and the memory of its cores with something besides."""
+    """Return the CPU and memory that a pod requests beyond the amounts planned for its devices and overhead."""
     devices = json.loads((metadata.get("annotations") or {})[DEVICES])
     cores = sum(core_count(d.get("type", "cpu-1")) for d in devices if d.get("kind") == "CPU")
     millis = compute_pod_millis(cores, sum(d.get("kind") == "GPU" for d in devices))
@@ -114,28 +114,28 @@ def _group_by_node(slots: Iterable[tuple[str, str]]) -> dict[str, frozenset[str]
 
 
 def _find_unhealthy_slots(holds: Iterable[tuple[str, str]], status: Mapping[str, Any]) -> tuple[tuple[str, str], ...]:
-    """As many of a pod's anonymous devices as are unhealthy: which device has which name is unknown."""
+    """Return as many of a pod's slots as it has unhealthy devices. The kubelet does not say which ones they are."""
     found: list[tuple[str, str]] = []
     for container in status.get("containerStatuses") or ():
         for resource in container.get("allocatedResourcesStatus") or ():
             alike = [slot for slot in holds if is_slot(slot[1], resource["name"])]
-            sound = sum(device.get("health") != "Unhealthy" for device in resource.get("resources") or ())
-            found += alike[sound:]
+            healthy = sum(device.get("health") != "Unhealthy" for device in resource.get("resources") or ())
+            found += alike[healthy:]
     return tuple(found)
 
 
 def _compute_pod_requests(spec: Mapping[str, Any]) -> dict[str, int]:
-    """What the scheduler counts: sidecars add to all that runs beside them, other init containers run one by one."""
-    beside: Counter[str] = Counter()
+    """Compute a pod's effective requests as the scheduler does: sidecars add up, and init containers run in turn."""
+    sidecars: Counter[str] = Counter()
     peak: Counter[str] = Counter()
     for container in spec.get("initContainers") or ():
         own = _parse_container_requests(container)
         if container.get("restartPolicy") == "Always":
-            beside += own
-            peak |= beside
+            sidecars += own
+            peak |= sidecars
         else:
-            peak |= beside + own
-    together = sum((_parse_container_requests(container) for container in spec.get("containers") or ()), beside)
+            peak |= sidecars + own
+    together = sum((_parse_container_requests(container) for container in spec.get("containers") or ()), sidecars)
     whole_pod = parse_resource_list(((spec.get("resources") or {}).get("requests")) or {})
     total = dict(peak | together) | whole_pod
     return dict(Counter(total) + Counter(parse_resource_list(spec.get("overhead") or {})))
@@ -145,16 +145,13 @@ def _parse_container_requests(container: Mapping[str, Any]) -> Counter[str]:
     return Counter(parse_resource_list((container.get("resources") or {}).get("requests") or {}))
 
 
-# The record of a ResourceClaim: its allocated devices.
-
-
 DeviceId = tuple[str, str, str]
-"""Driver, pool and name of a published device."""
+"""The driver, pool and name of a published device."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClaimUsage:
-    """A claim that has devices."""
+    """An allocated ResourceClaim."""
 
     namespace: str
     name: str
@@ -163,7 +160,7 @@ class ClaimUsage:
 
 
 def parse_claim_usage(claim: Mapping[str, Any]) -> ClaimUsage | None:
-    """The devices of a ResourceClaim; None where it has none. Administrators' access reserves no device."""
+    """Parse a ResourceClaim. Return None if it reserves no device; admin access reserves none."""
     metadata = claim["metadata"]
     allocation = (claim.get("status") or {}).get("allocation") or {}
     results = (allocation.get("devices") or {}).get("results") or ()
@@ -175,5 +172,5 @@ def parse_claim_usage(claim: Mapping[str, Any]) -> ClaimUsage | None:
 
 
 def collect_foreign_devices(claims: Iterable[ClaimUsage]) -> frozenset[DeviceId]:
-    """The devices that claims of others have."""
+    """Return the devices that are allocated to claims other than ours."""
     return frozenset(device for claim in claims if not claim.ours for device in claim.devices)

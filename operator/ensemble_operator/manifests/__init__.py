@@ -1,1 +1,1 @@
-"""What to create: from an ensemble to the planner's question, and from its answer to runtime configurations."""
+"""Pure builders of planning problems, Kubernetes objects and runtime configurations."""

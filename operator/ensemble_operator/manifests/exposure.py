@@ -1,4 +1,4 @@
-"""How an ensemble is open to clients in a cluster: Secrets with its certificate and keys, and ports of its own."""
+"""Ports, TLS certificates, API keys and the shard token of an ensemble in a cluster."""
 
 from __future__ import annotations
 
@@ -9,18 +9,15 @@ from ensemble_operator.manifests.objects import Object, Owner, make_token_name
 from ensemble_runtime.config import ApiKeys, Serving, Tls
 from ensemble_runtime.errors import ManifestError
 
-# The token that the shards of an ensemble authenticate with.
-
-
 TOKEN_FOLDER = "/etc/ensemble-token"  # noqa: S105  # a path
 TOKEN_KEY = "token"  # noqa: S105  # the name of a key
 TOKEN_FILE = f"{TOKEN_FOLDER}/{TOKEN_KEY}"
 
 
 def build_token_secret(owner: Owner) -> Object:
-    """A Secret with a new token: to be created where there is none yet, and then left alone.
+    """Build the Secret with a new token that shards authenticate their head with.
 
-    The one builder whose result is not the same twice; pods that run would not know another token.
+    Every call generates another token. Create the Secret once and never update it: running pods keep the first token.
     """
     return {
         "apiVersion": "v1",
@@ -34,14 +31,13 @@ def build_token_secret(owner: Owner) -> Object:
 
 _TLS_FOLDER, _API_KEYS_FOLDER = "/etc/ensemble-tls", "/etc/ensemble-keys"
 GRPC_PORT = 8001
-"""As Triton has it."""
+"""Triton's default gRPC port."""
 _METRICS_PORTS = (8002, 8003, 8004)
-"""Where metrics are if clients need a certificate or a key, which Prometheus and the operator have not: the first that
-the manifest leaves free."""
+"""Candidates for the metrics port, which is separate if clients need TLS or an API key. The first free one is used."""
 
 
 def with_default_ports(serving: Serving) -> Serving:
-    """With those that clients and Prometheus expect in a cluster, where the manifest leaves them open."""
+    """Fill in the default gRPC and metrics ports where the manifest leaves them unset."""
     if serving.grpc_port is None and GRPC_PORT not in serving.ports.values():
         serving = serving.model_copy(update={"grpc_port": GRPC_PORT})
     if (serving.tls or serving.api_keys) and serving.metrics_port is None:
@@ -51,10 +47,10 @@ def with_default_ports(serving: Serving) -> Serving:
 
 
 def configure_head_serving(serving: Serving) -> Serving:
-    """The habits of the pod that clients reach: Secrets are folders there.
+    """Return the serving settings of a head pod, with Secret names replaced by their mount paths.
 
     Raises:
-        ManifestError: The manifest names no Secret.
+        ManifestError: TLS or API keys are configured without a Secret.
     """
     tls, keys = serving.tls, serving.api_keys
     if tls is not None:
@@ -67,13 +63,13 @@ def configure_head_serving(serving: Serving) -> Serving:
 
 
 def configure_shard_serving(serving: Serving) -> Serving:
-    """The habits of a runtime that no client reaches: neither certificate nor keys, and one port."""
+    """Return the serving settings of a shard, which has one port and neither TLS nor API keys."""
     closed: dict[str, object] = {"tls": None, "api_keys": None, "allowed_origins": (), "shared_memory": False}
     return serving.model_copy(update={**closed, "grpc_port": None, "metrics_port": None, "page_port": None})
 
 
 def mount_serving_secrets(spec: Object, serving: Serving) -> Object:
-    """The spec of a head's pod with the Secrets of the manifest's `serving`."""
+    """Mount the TLS and API key Secrets in the spec of a head pod."""
     stated = {
         "tls": (_TLS_FOLDER, serving.tls and serving.tls.secret_name),
         "api-keys": (_API_KEYS_FOLDER, serving.api_keys and serving.api_keys.secret_name),

@@ -1,4 +1,4 @@
-"""Which members of an ensemble can be computed as one: those of one architecture that are served alike. Pure."""
+"""Finds the members that can be fused: those with the same architecture and serving settings."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from ensemble_runtime.config.fusion import can_gain_from_fusion
 from ensemble_runtime.config.sizes import can_share_gpu_process
 
 _FUSION_DEVICE_KINDS = {DeviceKind.CPU, DeviceKind.GPU}
-"""Devices that folds are computed as one on."""
+"""Device kinds that support fused groups."""
 _MAX_TIMING_NOISE = 3
-"""So many times as long no moment makes a batch take."""
+"""Latencies that differ by more than this factor are a real difference, not measurement noise."""
 
 
 def can_be_fused(spec: EnsembleSpec, member: MemberSpec, kind: DeviceKind) -> bool:
-    """Whether a member may have others of its architecture beside it on a device: whether that has to be measured."""
+    """Return whether the member is a candidate for fusion on this device kind, so that fusion must be profiled."""
     if any(other.partition is not None for other in spec.members):
-        return False  # there, pairs of devices take the place of devices
+        return False  # partitioned ensembles are planned on device pairs
     if kind is DeviceKind.GPU and not _can_share_gpu_process(spec):
         return False
     alike = sum(
@@ -34,7 +34,7 @@ def can_be_fused(spec: EnsembleSpec, member: MemberSpec, kind: DeviceKind) -> bo
 
 
 def _can_share_gpu_process(spec: EnsembleSpec) -> bool:
-    """Whether members of a GPU have a process in common, in which rows cross once."""
+    """Return whether the members on one GPU run in one process, which uploads the inputs once."""
     fixed = all(tensor.fixed for tensor in (*spec.inputs, *spec.outputs))
     return fixed and spec.serving.hosting is not Hosting.ISOLATED and can_share_gpu_process(spec.members)
 
@@ -46,16 +46,16 @@ def add_missing_fusion_costs(
     missing: Iterable[ProfileRequest],
     measured: ProfileTable,
 ) -> tuple[ProfileRequest, ...]:
-    """What is missing, and of small members that may be folds what they cost as one, where nobody has measured that.
+    """Extend the missing profiles with the fusion costs that small fusion candidates still lack.
 
-    The first release did not, and of a member without others like it nobody does.
+    Profiles of the first release have no fusion costs, and neither do those of members that had no similar member.
 
     Args:
         spec: The ensemble.
-        digests: Model digest of each member.
-        devices: Those that the ensemble may use.
-        missing: Points that planning needs.
-        measured: Profiles as they were measured: what somebody wrote stays as it is.
+        digests: The model digest of each member.
+        devices: The devices that the ensemble may use.
+        missing: The profile points that planning needs.
+        measured: Measured profiles only. Profiles that users wrote are never extended.
     """
     wanted = {want.key: want for want in missing}
     types = {device.type: device.kind for device in devices}
@@ -77,13 +77,13 @@ def add_missing_fusion_costs(
 def find_fusion_groups(
     spec: EnsembleSpec, digests: Mapping[str, str], devices: Sequence[Device], profiles: ProfileTable
 ) -> tuple[tuple[str, ...], ...]:
-    """The members that the planner may have computed as one, in the manifest's order.
+    """Return the groups of members that the planner may fuse, in manifest order.
 
     Args:
         spec: The ensemble.
-        digests: Model digest of each member.
-        devices: Those that the ensemble may use.
-        profiles: They tell each member's architecture.
+        digests: The model digest of each member.
+        devices: The devices that the ensemble may use.
+        profiles: The profiles, which record each member's architecture.
     """
     cascade = spec.combination.cascade
     types = {device.type: device.kind for device in devices}
@@ -100,10 +100,11 @@ def find_fusion_groups(
 
 
 def equalize_latencies(members: Sequence[PlanMember], folds: Iterable[Sequence[str]]) -> tuple[PlanMember, ...]:
-    """The members, of which those of one fold take as long as each other, unless one has far more to compute.
+    """Give the members of each fusion group their median latency, unless one is much more expensive.
 
-    Their profiles differ by the moment at which each was measured; only forests may have more trees. Of members apart a
-    plan takes for each the batch size that happened to do well; as one they have one size, and would seem to be slower.
+    Their profiles differ only by noise, except for forests with more trees. Without this step the planner would pick
+    the
+    luckiest batch size of each unfused member, and the fused group, which has one batch size, would appear slower.
     """
     of_member = {name: [member for member in members if member.name in fold] for fold in folds for name in fold}
     return tuple(
@@ -123,7 +124,7 @@ def equalize_latencies(members: Sequence[PlanMember], folds: Iterable[Sequence[s
 
 
 def _use_median_latency(point: Point, type_: str, members: Sequence[PlanMember]) -> Point:
-    """A point with the seconds that are in the middle of all members' that take about as long."""
+    """Return the point with the median latency of the members that are about as fast."""
     profiles = (member.profiles[type_] for member in members if type_ in member.profiles)
     every = [known for profile in profiles if (known := profile.at(point.batch_size))]
     found = [
@@ -139,7 +140,7 @@ def _use_median_latency(point: Point, type_: str, members: Sequence[PlanMember])
 
 
 def split_groups_by_stage(folds: Sequence[Sequence[str]], combination: Combination) -> tuple[tuple[str, ...], ...]:
-    """Folds as far as a cascade asks their members together: its stages may follow from the plan that has them."""
+    """Split fusion groups along the cascade stages, which may have been derived from the same plan."""
     stages = combination.cascade.stages if combination.cascade is not None else ()
     staged = {name: stage for stage, names in enumerate(stages) for name in names}
     parts: dict[tuple[int, int | None], list[str]] = {}
@@ -151,11 +152,11 @@ def split_groups_by_stage(folds: Sequence[Sequence[str]], combination: Combinati
 
 def _allows_fusion(member: MemberSpec, kind: DeviceKind) -> bool:
     if kind is DeviceKind.GPU and member.prepare is not None:
-        return False  # what prepares its rows computes for all members there as it is
+        return False  # on a GPU, preprocessing is already shared between members
     return kind in _FUSION_DEVICE_KINDS and member.fuse and not member.shadow and kind in member.device_kinds
 
 
 def _get_fusion_key(member: MemberSpec) -> tuple[object, ...]:
-    """What members of a fold have to have in common."""
+    """Return the settings that all members of a fused group must share."""
     prepared_by = member.prepare.sha256 if member.prepare else None
     return member.model.format, member.precision, prepared_by, member.batch_sizes, member.device_kinds

@@ -1,4 +1,4 @@
-"""Whether the gateways of an ensemble read as much as a plan computes. Pure."""
+"""Checks whether an ensemble's gateways can sustain the throughput of its plan."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from ensemble_runtime.config.sizes import row_stride
 
 
 def count_required_gateways(spec: EnsembleSpec, rate: float) -> int:
-    """How many a rate in rows a second takes, with requests as the objective has them."""
+    """Return the number of gateways needed for a rate in rows/s, at the objective's request size."""
     return gateways_needed(rate, *_get_request_size(spec))
 
 
 def describe_gateway_bottleneck(spec: EnsembleSpec, rate: float, gateways: int | None = None) -> str | None:
-    """What to tell where the gateways read less than a rate; None: they do not limit it.
+    """Describe the bottleneck if the gateways cannot sustain a rate, or return None.
 
     Args:
         spec: The ensemble.
-        rate: Rows a second of one copy.
-        gateways: How many it has; by default as many as in a cluster.
+        rate: Rows per second of one replica.
+        gateways: The number of gateways per replica. The default is the number used in a cluster.
     """
     gateways, each = gateways or spec.serving.gateway_count, carried(*_get_request_size(spec))
     if gateways * each >= rate:
@@ -36,5 +36,5 @@ def describe_gateway_bottleneck(spec: EnsembleSpec, rate: float, gateways: int |
 
 
 def _get_request_size(spec: EnsembleSpec) -> tuple[int, int]:
-    """Bytes of a row, and rows of a request."""
+    """Return the bytes per row and the rows per request."""
     return sum(map(row_stride, spec.inputs)), spec.objective.request_rows

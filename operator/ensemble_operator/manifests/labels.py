@@ -1,4 +1,4 @@
-"""Labels and annotations: what selects the objects of an ensemble, and what a restarted operator reads from pods."""
+"""Labels that select an ensemble's objects, and annotations from which a restarted operator recovers its state."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ COPY = f"{GROUP}/copy"
 SHARD = f"{GROUP}/shard"
 ROLE = f"{GROUP}/role"
 CONFIG = f"{GROUP}/config"
-"""On a pod and on its ConfigMap: the hash in that name. A ConfigMap stays as long as a pod that bears its label."""
+"""The content hash, on a pod and on its ConfigMap. A ConfigMap is kept while a pod has its hash."""
 METRICS_PORT = f"{GROUP}/metrics-port"
-"""On a pod whose metrics have a port of their own."""
+"""Set on pods that serve metrics on a separate port."""
 CELLS = f"{GROUP}/cells"
 DEVICES = f"{GROUP}/devices"
 REACHED = f"{GROUP}/reached"
 ROW_BYTES = f"{GROUP}/row-bytes"
-"""On a pod that measures: most bytes of a row that it measures with."""
+"""Set on profiling pods: the maximum size of the rows that they profile with."""
 
 HEAD, REMOTE = "head", "shard"
 SERVING, PROFILER = "shard", "profiler"
@@ -37,7 +37,7 @@ Cell = tuple[Device, str, int]
 
 
 def build_common_labels(ensemble: str, component: str = SERVING) -> Labels:
-    """On everything that the operator makes for an ensemble."""
+    """Return the labels of every object that the operator creates for an ensemble."""
     return {
         "app.kubernetes.io/name": "ensemble-runtime",
         "app.kubernetes.io/instance": ensemble,
@@ -49,22 +49,22 @@ def build_common_labels(ensemble: str, component: str = SERVING) -> Labels:
 
 
 def select_heads(ensemble: str) -> Labels:
-    """Selects the pods that answer, one for each copy, of any revision."""
+    """Return the selector of the head pods of all replicas and revisions."""
     return {ENSEMBLE: ensemble, ROLE: HEAD}
 
 
 def label_metrics_port(port: int | None) -> Labels:
-    """On a pod: where its metrics are, if not where it answers."""
+    """Return the label with a pod's metrics port, if that differs from its HTTP port."""
     return {} if port is None else {METRICS_PORT: str(port)}
 
 
 def format_selector(labels: Mapping[str, str]) -> str:
-    """Labels as a selector is written, e.g. for `status.selector`."""
+    """Format labels as a selector string, for example for `status.selector`."""
     return ",".join(f"{key}={value}" for key, value in sorted(labels.items()))
 
 
 def annotate_devices(devices: Iterable[Device], cells: Iterable[Cell]) -> Labels:
-    """The annotations that say what a pod holds and runs."""
+    """Return the annotations that record a pod's devices and cells."""
     held = [
         {
             "name": d.name,
@@ -85,19 +85,19 @@ def annotate_devices(devices: Iterable[Device], cells: Iterable[Cell]) -> Labels
 
 
 def annotate_stage_ratios(reached: Iterable[float]) -> Labels:
-    """The annotation of a cascade's head that says which shares of the rows its plan counts on, stage by stage."""
+    """Return the annotation with the fraction of rows that the plan expects at each cascade stage."""
     shares = list(reached)
     return {REACHED: _dump_compact(shares)} if shares else {}
 
 
 def parse_row_bytes(annotations: Mapping[str, str]) -> int | None:
-    """The rows that a pod measures with; None where it does not say, as those of the first release."""
+    """Return the row size of a profiling pod, or None for pods of the first release."""
     said = annotations.get(ROW_BYTES, "")
     return int(said) if said.isdecimal() else None
 
 
 def parse_stage_ratios(annotations: Mapping[str, str]) -> tuple[float, ...]:
-    """What `annotate_stage_ratios` wrote; nothing where that is not what stands there."""
+    """Parse the annotation of `annotate_stage_ratios`. A missing or malformed one gives an empty tuple."""
     try:
         return tuple(float(share) for share in json.loads(annotations.get(REACHED, "[]")))
     except (ValueError, TypeError):
@@ -105,14 +105,14 @@ def parse_stage_ratios(annotations: Mapping[str, str]) -> tuple[float, ...]:
 
 
 def parse_devices(annotations: Mapping[str, str], node: str = "") -> tuple[Device, ...]:
-    """The devices that a pod of ours holds.
+    """Return the devices that one of our pods holds.
 
     Args:
-        annotations: The pod's.
-        node: Where it is; devices of a node that was to come are there then.
+        annotations: The pod's annotations.
+        node: The node that the pod is bound to. It replaces the planned node of devices from a node pool.
 
     Raises:
-        ValueError: The annotation is not as `annotate_devices` writes it.
+        ValueError: The annotation is malformed.
     """
     try:
         return tuple(
@@ -135,12 +135,12 @@ def parse_devices(annotations: Mapping[str, str], node: str = "") -> tuple[Devic
 
 
 def parse_cells(annotations: Mapping[str, str], node: str = "") -> tuple[Cell, ...]:
-    """The cells that a pod of ours runs, as `Plan.cells` has them; arguments as in `parse_devices`.
+    """Return the cells of one of our pods in the form of `Plan.cells`. See `parse_devices` for the arguments.
 
     Raises:
-        ValueError: The annotations are not as `annotate_devices` writes them.
+        ValueError: An annotation is malformed.
     """
-    # Of one pod, all on one node: names tell its devices apart.
+    # All devices of a pod are on one node, so their names are unique.
     devices = {d.name: d for d in parse_devices(annotations, node)}
     try:
         return tuple(

@@ -1,7 +1,7 @@
-"""How model files come into a pod: fetched before it serves, or mounted from PersistentVolumeClaims.
+"""Makes model files available in a pod, by downloading them or by mounting PersistentVolumeClaims.
 
-Each Secret is given to one init container alone, which fetches the files that need it into the pod's cache; the
-container that serves finds them there by their digests and never sees a credential.
+Each Secret is given to one init container, which downloads the files that need it into the pod's cache. The serving
+container finds them there by digest and never sees a credential.
 """
 
 from __future__ import annotations
@@ -14,27 +14,27 @@ from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_runtime.config import Member, ModelSource
 
 CACHE = "/var/cache/ensembles"
-"""Where the model cache is mounted."""
+"""The mount path of the model cache."""
 _CLAIMS = "/mnt/claims"
 _PVC = "pvc://"
 
 
 @dataclass(frozen=True, slots=True)
 class FetchStep:
-    """What one init container fetches."""
+    """The downloads of one init container."""
 
     file: str
-    """Name of its request in the ConfigMap."""
+    """The key of its request in the ConfigMap."""
     secret: str | None
     members: tuple[Member, ...]
 
     def document(self) -> dict[str, Any]:
-        """The request of `ensemble-runtime fetch`."""
+        """Return the request for `ensemble-runtime fetch`."""
         return {"members": [m.model_dump(mode="json", by_alias=True, exclude_defaults=True) for m in self.members]}
 
 
 def resolve_source_in_pod(source: ModelSource) -> ModelSource:
-    """The source as the pod sees it: claims are folders, and there is no Secret."""
+    """Return the source as the pod sees it, with claims replaced by mount paths and without a Secret."""
     uri = source.uri
     if uri.startswith(_PVC):
         uri = f"file://{_CLAIMS}/{uri.removeprefix(_PVC)}"
@@ -42,11 +42,11 @@ def resolve_source_in_pod(source: ModelSource) -> ModelSource:
 
 
 def plan_fetch_steps(members: Iterable[Member]) -> tuple[FetchStep, ...]:
-    """The init containers that bring these members' files, one for each Secret and one for what needs none.
+    """Group the members' downloads into init containers, one for each Secret and one for public files.
 
     Args:
-        members: With their sources as the user wrote them. One without a digest is left out: it could not be found in
-            the cache, so the container that serves has to fetch it anyhow.
+        members: Members with their sources as written in the manifest. A source without a digest is skipped: it could
+            not be looked up in the cache, so the serving container downloads it.
     """
     groups: dict[str | None, list[Member]] = {}
     for member in members:
@@ -59,24 +59,24 @@ def plan_fetch_steps(members: Iterable[Member]) -> tuple[FetchStep, ...]:
 
 
 def list_claims(sources: Iterable[ModelSource]) -> tuple[str, ...]:
-    """The PersistentVolumeClaims that hold some of the files."""
+    """Return the PersistentVolumeClaims that hold any of the files."""
     found = {s.uri.removeprefix(_PVC).partition("/")[0] for s in sources if s.uri.startswith(_PVC)}
     return tuple(sorted(found))
 
 
 def list_ensemble_claims(spec: EnsembleSpec) -> tuple[str, ...]:
-    """The PersistentVolumeClaims that the pods of an ensemble mount for their models."""
+    """Return the PersistentVolumeClaims that an ensemble's pods mount for their models."""
     return list_claims(list_sources(spec))
 
 
 def list_sources(spec: EnsembleSpec) -> list[ModelSource]:
-    """All model files of an ensemble."""
+    """Return all model files of an ensemble."""
     stacking = spec.combination.model
     return [source for member in spec.members for source in member.sources] + ([stacking] if stacking else [])
 
 
 def build_claim_volumes(claims: Iterable[str]) -> list[dict[str, Any]]:
-    """The claims as read-only volumes: so pods can share them, and the kubelet changes no file's owner."""
+    """Return the claims as read-only volumes, which pods can share and whose ownership the kubelet leaves alone."""
     return [
         {"name": f"claim-{i}", "persistentVolumeClaim": {"claimName": claim, "readOnly": True}}
         for i, claim in enumerate(claims)
@@ -84,7 +84,7 @@ def build_claim_volumes(claims: Iterable[str]) -> list[dict[str, Any]]:
 
 
 def build_claim_mounts(claims: Iterable[str]) -> list[dict[str, Any]]:
-    """Where they are mounted."""
+    """Return the volume mounts of the claims."""
     return [
         {"name": f"claim-{i}", "mountPath": f"{_CLAIMS}/{claim}", "readOnly": True} for i, claim in enumerate(claims)
     ]

@@ -1,4 +1,4 @@
-"""Builds the planner's problem from an ensemble, the devices and the profiles."""
+"""Builds the planner's problem from an ensemble, and applies planned cascade stages to its combination."""
 
 from __future__ import annotations
 
@@ -21,15 +21,12 @@ from ensemble_runtime.config.combination import default_stages, stage_count
 from ensemble_runtime.config.sizes import can_share_gpu_process
 from ensemble_runtime.errors import DeviceUnavailableError, ManifestError
 
-# The stages of a cascade between manifest, plan and runtime, with the share of the rows that reaches each.
-
-
 MIN_STAGE_RATIO = 0.001
-"""Of all rows: what a member is planned for that hardly any reaches."""
+"""The smallest fraction of rows that a member is planned for."""
 
 
 def get_member_loads(spec: EnsembleSpec) -> dict[str, float]:
-    """The share of the rows that comes to each member, where that is known; the others see all."""
+    """Return the fraction of rows that reaches each member, if known. Members that are absent receive all rows."""
     cascade = spec.combination.cascade
     if cascade is None or not cascade.stages or not cascade.reached:
         return {}
@@ -40,7 +37,7 @@ def get_member_loads(spec: EnsembleSpec) -> dict[str, float]:
 
 
 def build_open_stages(spec: EnsembleSpec) -> OpenStages | None:
-    """What the planner has to know in order to choose the stages; None where they are written or no share is known."""
+    """Return the planner's input for choosing the stages, or None if they are fixed or no stage ratio is known."""
     cascade = spec.combination.cascade
     if cascade is None or cascade.stages or not cascade.reached:
         return None
@@ -49,9 +46,9 @@ def build_open_stages(spec: EnsembleSpec) -> OpenStages | None:
 
 
 def apply_planned_stages(combination: Combination, weights: Mapping[str, float], plan: Plan) -> Combination:
-    """The combination with the stages of a plan, and the shares that it counts on, for the runtime.
+    """Return the combination for the runtime, with the plan's cascade stages and expected stage ratios.
 
-    Where the plan knows of no stages, the members are asked in the order of their costs.
+    If the plan has no stages, the members run in order of cost.
     """
     cascade = combination.cascade
     if cascade is None:
@@ -69,7 +66,7 @@ def apply_planned_stages(combination: Combination, weights: Mapping[str, float],
 
 
 def with_stage_ratios(spec: EnsembleSpec, reached: tuple[float, ...]) -> EnsembleSpec:
-    """The spec with shares that were seen in the place of those that it states; as it is where they do not fit it."""
+    """Replace the spec's stage ratios with observed ones, unless their number does not match the stages."""
     cascade = spec.combination.cascade
     if cascade is None or len(reached) != stage_count(cascade, len(spec.members)):
         return spec
@@ -78,10 +75,10 @@ def with_stage_ratios(spec: EnsembleSpec, reached: tuple[float, ...]) -> Ensembl
 
 
 def select_usable_devices(spec: EnsembleSpec, devices: Sequence[Device]) -> tuple[Device, ...]:
-    """The devices of this machine that the ensemble may use.
+    """Return the local devices that the ensemble may use.
 
     Raises:
-        DeviceUnavailableError: There is none, or none for some member, or more are needed than the ensemble permits.
+        DeviceUnavailableError: A member has no suitable device, or the members need more than `devices.max`.
     """
     kinds = spec.devices.effective_kinds
     found = tuple(device for device in devices if device.kind in kinds)
@@ -95,7 +92,7 @@ def select_usable_devices(spec: EnsembleSpec, devices: Sequence[Device]) -> tupl
 
 
 def _limit_devices(spec: EnsembleSpec, devices: Sequence[Device]) -> tuple[Device, ...]:
-    """Of more devices than `devices.max` the most capable: one for each member first, then whatever is best."""
+    """Keep the `devices.max` most capable devices, including at least one for each member."""
     most = spec.devices.max
     if most is None or len(devices) <= most:
         return tuple(devices)
@@ -110,13 +107,13 @@ def _limit_devices(spec: EnsembleSpec, devices: Sequence[Device]) -> tuple[Devic
 
 
 _KINDS_BY_SPEED = tuple(DeviceKind)
-"""By speed, the fastest first."""
+"""Device kinds, fastest first."""
 
 
 def list_required_profiles(
     spec: EnsembleSpec, digests: Mapping[str, str], devices: Sequence[Device]
 ) -> Iterator[ProfileRequest]:
-    """The profiles that planning needs: of every member on every type of device that it may run on."""
+    """Yield the profiles that planning needs: each member on each device type that it may use."""
     for member in spec.members:
         for device_type in _list_device_types(member, devices):
             yield ProfileRequest(digests[member.name], device_type, member.precision.value, member.batch_sizes)
@@ -125,7 +122,7 @@ def list_required_profiles(
 def list_required_pair_profiles(
     spec: EnsembleSpec, digests: Mapping[str, str], devices: Sequence[Device]
 ) -> Iterator[ProfileRequest]:
-    """The same of members with `partition` on every type of a pair of devices."""
+    """Yield the profiles of members with `partition` on each type of device pair."""
     for member in spec.members:
         for device_type in _list_pair_types(member, devices):
             digest, precision = digests[member.name], member.precision.value
@@ -141,18 +138,18 @@ def build_problem(
     pairs: bool = False,
     folds: bool = False,
 ) -> Problem:
-    """The planner's problem.
+    """Build the planner's problem.
 
     Args:
         spec: The ensemble.
-        digests: Model digest of each member.
-        devices: Those that the ensemble may use (see `select_usable_devices`).
-        profiles: All that is known; points of batch sizes that the member does not permit are left out.
-        pairs: Members with `partition` may stand on two devices, where a profile tells what that costs.
-        folds: Members of one architecture may be computed as one, where a profile tells the same.
+        digests: The model digest of each member.
+        devices: The devices that the ensemble may use (see `select_usable_devices`).
+        profiles: All known profiles. Batch sizes that a member does not allow are ignored.
+        pairs: Whether members with `partition` may use two devices, if they have a profile for the pair.
+        folds: Whether members with the same architecture may be fused, if their profiles have fusion costs.
 
     Raises:
-        ManifestError: A member has no profile on any device that it may run on.
+        ManifestError: A member has no profile on any device that it may use.
     """
     members: Sequence[PlanMember] = ()
     apart, loads = _find_isolated_device_types(spec, devices), get_member_loads(spec)
@@ -196,7 +193,7 @@ def _build_fused_groups(members: Sequence[PlanMember], names: Iterable[Sequence[
 
 
 def _find_isolated_device_types(spec: EnsembleSpec, devices: Sequence[Device]) -> set[str]:
-    """Types of devices on which each cell has a process of its own, and one batch in flight."""
+    """Return the device types on which each cell has its own process and one batch in flight."""
     if spec.serving.hosting is Hosting.ISOLATED or not all(x.fixed for x in (*spec.inputs, *spec.outputs)):
         return {device.type for device in devices}
     return {
@@ -209,7 +206,7 @@ def _list_device_types(member: MemberSpec, devices: Sequence[Device]) -> tuple[s
 
 
 def _list_pair_types(member: MemberSpec, devices: Sequence[Device]) -> tuple[str, ...]:
-    """Types of pairs of devices that a member may be partitioned over."""
+    """Return the types of device pairs that a member may be partitioned over."""
     return pair_types(_filter_devices(member, devices)) if member.partition is not None else ()
 
 

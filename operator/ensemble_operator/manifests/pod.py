@@ -1,4 +1,4 @@
-"""The pod of a shard: one for each node and copy, holding whole devices."""
+"""Builds pod specs, and the ResourceClaimTemplates of pods that claim specific GPUs."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ CONFIG_FOLDER = "/etc/ensemble"
 CONFIG_FILE = "config.json"
 TERMINATION_LOG = "/dev/termination-log"
 PRE_STOP_SECONDS = 5
-"""Seconds until endpoints are updated everywhere, so that a stopping pod gets no further requests."""
+"""The time for endpoint updates to propagate, after which a terminating pod gets no new requests."""
 _PRE_STOP_COMMAND = f"kill -s USR1 1; sleep {PRE_STOP_SECONDS}"
-"""Meanwhile each answer closes its connection, so that no client sends a request on one that is about to close."""
+"""The signal makes each response close its connection, so that clients do not reuse one that is about to close."""
 _SLACK_SECONDS = 5
 _STARTUP_PERIOD = 1
 GPU_TAINT = {"key": "nvidia.com/gpu", "operator": "Exists"}
@@ -47,22 +47,22 @@ def build_pod_spec(
     uses_gpus: bool,
     claim_template: str | None = None,
 ) -> Object:
-    """What serving and profiling pods have in common: where they run, under what, with which files.
+    """Build the part of the spec that serving and profiling pods share.
 
     Args:
-        node: The node that the plan names; None: the scheduler's choice.
-        awaits: Labels of the pool that the node is to come from: the scheduler chooses one, and autoscalers add it.
-        resources: Requests of the container.
-        image: Image of all containers.
-        command: Arguments of `ensemble-runtime`.
-        config_map: Mounted at CONFIG_FOLDER.
-        placement: The ensemble's.
-        settings: The installation's.
-        claims: PersistentVolumeClaims with models.
-        fetches: What init containers fetch.
-        secret: Secret whose keys are environment variables of the container, where it fetches by itself.
-        uses_gpus: Whether the container may see GPUs at all.
-        claim_template: ResourceClaimTemplate of the GPUs that are asked for one by one.
+        node: The node that the plan names, or None to let the scheduler choose.
+        awaits: Labels of the node pool. The scheduler picks one of its nodes, and an autoscaler adds it if needed.
+        resources: The container's resource requests.
+        image: The image of all containers.
+        command: The arguments of `ensemble-runtime`.
+        config_map: The ConfigMap to mount at CONFIG_FOLDER.
+        placement: The ensemble's placement settings.
+        settings: The installation's settings.
+        claims: PersistentVolumeClaims that hold models.
+        fetches: The downloads of the init containers.
+        secret: A Secret to expose as environment variables, if the container downloads models itself.
+        uses_gpus: Whether the container may see any GPU.
+        claim_template: The ResourceClaimTemplate for GPUs that are claimed by UUID.
     """
     user = settings.user
     own = _override_resources(resources.container(settings.rules), placement) | (
@@ -126,10 +126,10 @@ def build_pod_spec(
 
 
 def add_serving_settings(spec: Object, limits: Serving) -> Object:
-    """The spec with port, probes, and a grace period for requests in flight."""
+    """Add ports, probes and a termination grace period for requests in flight."""
     container, *others = spec["containers"]
     drain = math.ceil(limits.drain_ms / 1000)
-    startup = math.ceil(limits.startup_timeout_ms / 1000) + 2 * _SLACK_SECONDS  # the runtime's own limit comes first
+    startup = math.ceil(limits.startup_timeout_ms / 1000) + 2 * _SLACK_SECONDS  # the runtime's timeout fires first
     ports = {"http": PORT, "grpc": limits.grpc_port, "metrics": limits.metrics_port, "page": limits.page_port}
     scheme: Object = {} if limits.tls is None else {"scheme": "HTTPS"}
     container = container | {
@@ -150,7 +150,7 @@ def add_serving_settings(spec: Object, limits: Serving) -> Object:
 
 
 def add_shard_settings(spec: Object, ensemble: str, pod: str) -> Object:
-    """The spec with what a copy of several pods needs: a name in the network, and the token that they share."""
+    """Add the DNS name and the shared token that a replica with several pods needs."""
     container, *others = spec["containers"]
     mount = {"name": "token", "mountPath": TOKEN_FOLDER, "readOnly": True}
     token = {"secretName": make_token_name(ensemble), "defaultMode": 0o440}
@@ -195,16 +195,16 @@ def _build_container(
 
 
 def _override_resources(resources: Object, placement: Placement) -> Object:
-    """A container's resources with those that the ensemble states."""
+    """Override a container's resources with those in `placement.resources`."""
     stated = {"requests": placement.resources.requests, "limits": placement.resources.limits}
     return resources | {side: {**resources.get(side, {}), **given} for side, given in stated.items() if given}
 
 
 def _build_environment(*, uses_gpus: bool) -> list[Object]:
-    # No password file knows the user's number, and libraries ask for name and home.
+    # The user ID has no passwd entry, and libraries look up the user's name and home.
     environment = {"HOME": "/tmp", "USER": "ensembles"}  # noqa: S108  # in the container, a volume of its own
     if not uses_gpus:
-        # Where the NVIDIA runtime is the default one, it would show a pod without this all GPUs of the node.
+        # If the NVIDIA container runtime is the default, it would otherwise expose all GPUs of the node.
         environment["NVIDIA_VISIBLE_DEVICES"] = "void"
     return [{"name": name, "value": value} for name, value in environment.items()]
 
@@ -226,7 +226,7 @@ def _build_cache_volume(settings: PodSettings) -> Object:
 
 
 def _build_node_affinity(node: str) -> Object:
-    """By affinity rather than `nodeName`: the scheduler still decides, so that a pod waits where it does not fit."""
+    """Pin by affinity instead of `nodeName`, so that a pod that does not fit stays pending instead of failing."""
     term = {"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]}
     return {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}}
 
@@ -258,16 +258,13 @@ def _collect_placement_fields(placement: Placement, settings: PodSettings) -> Ob
     return {name: value for name, value in given.items() if value is not None}
 
 
-# The ResourceClaimTemplate of a pod for single GPUs, as ResourceSlices publish them.
-
-
 def build_claim_template(metadata: Object, devices: Sequence[Device], settings: PodSettings) -> Object:
-    """A ResourceClaimTemplate with one request for each device, by UUID; the claim comes and goes with its pod.
+    """Build a ResourceClaimTemplate with one request per device, by UUID. The claim lives as long as its pod.
 
     Args:
-        metadata: Its name is the pod's.
-        devices: GPUs that drivers publish, 32 at the most: what one claim can hold.
-        settings: Tells of the drivers.
+        metadata: The metadata, with the pod's name.
+        devices: GPUs published by DRA drivers. A claim holds at most 32.
+        settings: The settings that describe the drivers.
     """
     requests = [
         {"name": f"slot-{i}", "exactly": _build_device_request(device, settings)} for i, device in enumerate(devices)
@@ -283,7 +280,7 @@ def build_claim_template(metadata: Object, devices: Sequence[Device], settings: 
 def _build_device_request(device: Device, settings: PodSettings) -> Object:
     assert device.driver is not None
     words, driver = settings.drivers[device.driver], json.dumps(device.driver)
-    # Guarded: to read an attribute that a device lacks is an error, which ends the search for all devices.
+    # Reading an attribute that a device lacks is a CEL error, which would abort the allocation for all devices.
     attribute = f"device.attributes[{driver}].{words.uuid}"
     selects = f"device.driver == {driver} && has({attribute}) && {attribute} == {json.dumps(device.uuid)}"
     return {

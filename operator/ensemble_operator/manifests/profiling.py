@@ -1,4 +1,4 @@
-"""The pod that profiles one member on one type of device, and the termination message with its results."""
+"""Builds profiling pods, parses their results, and selects the ModelProfiles that match an ensemble's row size."""
 
 from __future__ import annotations
 
@@ -29,30 +29,28 @@ from ensemble_runtime.config import DeviceKind, Member, TensorSpec, core_count
 from ensemble_runtime.config.sizes import GPU_CELL_BYTES
 from ensemble_runtime.util.termination_message import unpack
 
-# Which ModelProfiles hold for the rows of an ensemble: a model costs more the larger they are. Pure.
-
 
 @dataclass(frozen=True, slots=True)
 class RowSize:
-    """The rows that an ensemble gives its models."""
+    """The size of the rows that an ensemble passes to its models."""
 
     row_bytes: int
     elsewhere: frozenset[str] = frozenset()
-    """Digests of models that an older ensemble gives rows of another size."""
+    """Digests of models that an older ensemble uses with another row size."""
 
 
 def is_measured(document: ModelProfile) -> bool:
-    """Whether an operator has measured it; otherwise somebody wrote it."""
+    """Return whether the operator measured the profile, as opposed to a user writing it."""
     return document.metadata.labels.get("app.kubernetes.io/managed-by") == labels.MANAGER
 
 
 def lacks_row_size(document: ModelProfile) -> bool:
-    """Whether it was measured with rows of a size that nobody noted."""
+    """Return whether the profile was measured without recording the row size."""
     return document.spec.row_bytes is None and is_measured(document)
 
 
 def select_profiles(documents: Iterable[ModelProfile], rows: RowSize) -> tuple[ModelProfile, ...]:
-    """The profiles that hold for such rows; of one point the last counts, so what is written for these is last."""
+    """Return the profiles that apply to this row size. Later ones take precedence, so user-written matches come last."""
     possible = [document for document in documents if document.spec.row_bytes in (None, rows.row_bytes)]
     stated = {_get_profile_key(document) for document in possible if document.spec.row_bytes is not None}
     holding = [
@@ -64,7 +62,7 @@ def select_profiles(documents: Iterable[ModelProfile], rows: RowSize) -> tuple[M
 
 
 def _is_assumed_to_match(document: ModelProfile, rows: RowSize, stated: Container[object]) -> bool:
-    """Whether what notes no size is taken for one of these rows."""
+    """Return whether a profile without a row size is assumed to apply to these rows."""
     return document.spec.model.sha256 not in rows.elsewhere and _get_profile_key(document) not in stated
 
 
@@ -77,7 +75,7 @@ REQUEST_FILE = "request.json"
 DEADLINE_SECONDS = 3600
 _SHARED_MEMORY_BYTES = 64 * MIB
 _MIN_MEMORY_BYTES = 512 * MIB
-"""Less is not enough to measure anything: a quota below that refuses the pod."""
+"""The minimum for profiling. A smaller quota rejects the pod."""
 
 
 def build_profiling_objects(
@@ -94,20 +92,20 @@ def build_profiling_objects(
     known: Sequence[Point] = (),
     deadline_seconds: int = DEADLINE_SECONDS,
 ) -> list[Object]:
-    """A ConfigMap with the request and the pod, under one name; and a claim where the GPU has a UUID.
+    """Build the profiling pod, the ConfigMap with its request and, for a GPU with a UUID, a claim template.
 
     Args:
-        ensemble: Owns them; its inputs and outputs are the member's.
-        uid: Of its object.
-        member: What to measure.
-        device: Where: the pod holds it for the time.
-        settings: The installation's.
-        second: Cores beside the device, of the same node: then what the two cost together is measured.
-        digest: The model's, if it is known; otherwise the measurement finds it out.
-        node_kind: Tells kinds of nodes apart on which one device type performs differently.
-        batch_sizes: Those that are missing; by default all that the member permits.
-        known: What was measured earlier: then only what it costs as a fold is measured, at the same batch sizes.
-        deadline_seconds: Then the pod is ended; what it has measured by then is kept.
+        ensemble: The owner of the objects, which also declares the member's inputs and outputs.
+        uid: The ensemble's UID.
+        member: The member to profile.
+        device: The device that the pod holds while it runs.
+        settings: The installation's settings.
+        second: A CPU device on the same node, to profile the member partitioned over both.
+        digest: The model's digest. If it is None, the pod computes it.
+        node_kind: Distinguishes kinds of nodes on which one device type performs differently.
+        batch_sizes: The batch sizes to profile. The default is all that the member allows.
+        known: Existing points. If given, only their fusion costs are measured.
+        deadline_seconds: The pod's time limit. Points measured before it expires are kept.
     """
     owner = Owner.of(ensemble, uid)
     type_ = device.type if second is None else pair_type(device.type, second.type)
@@ -162,9 +160,9 @@ def build_profiling_objects(
 
 
 def hash_profiling_inputs(spec: EnsembleSpec, member: MemberSpec) -> str:
-    """Hash of all else that a measurement can fail by: where the file is, its tensors, what the pod runs under.
+    """Hash the other inputs that can make profiling fail: the file's source, its tensors and the pod's settings.
 
-    Ensembles share a pod where it is the same; a mistake in one of them is not the others'.
+    Ensembles share a profiling pod only if this hash is equal, so that a mistake in one does not affect the others.
     """
     said = spec.model_dump(
         mode="json",
@@ -180,16 +178,16 @@ def hash_profiling_inputs(spec: EnsembleSpec, member: MemberSpec) -> str:
 
 
 _MODEL_FIELDS = {"inputs", "outputs", "classes", "rows_interact"}
-"""Of a member what its model is served with, and measured."""
+"""The member fields that affect how its model is served and profiled."""
 _NODE_SELECTION_FIELDS = {"node_selector", "tolerations", "device_pinning"}
-"""Of the placement what chooses among devices of one type."""
+"""The placement fields that only choose among devices of one type."""
 
 
 def parse_profiles(message: str) -> tuple[Profile, ...]:
-    """The profiles that a profiling pod's termination message holds, also one that was cut off in its course.
+    """Parse the profiles in a profiling pod's termination message, which may be incomplete.
 
     Raises:
-        ValueError: It holds none; the message is then the reason.
+        ValueError: The message contains no profile, and is the reason of the failure instead.
     """
     points: dict[tuple[str, str, str], dict[int, Point]] = {}
     architectures: dict[str, str] = {}
@@ -218,7 +216,7 @@ def _build_request(
     known: Sequence[Point],
 ) -> str:
     model = model_volumes.resolve_source_in_pod(member.model)
-    if not member.rows_interact:  # the digest of such a one is not its file's alone
+    if not member.rows_interact:  # otherwise the digest covers more than the file
         model = model.model_copy(update={"sha256": model.sha256 or digest})
     prepare = model_volumes.resolve_source_in_pod(member.prepare) if member.prepare else None
     said = {field: getattr(member, field) for field in _MODEL_FIELDS}
@@ -249,12 +247,12 @@ def _dump_tensor(tensor: TensorSpec) -> dict[str, Any]:
 def _dump_device_slot(device: Device) -> dict[str, Any]:
     slot = to_runtime_device(device)
     if device.kind is DeviceKind.CPU:
-        slot = slot.model_copy(update={"cores": (), "memory_bytes": 1})  # what it needs is what is to be found out
+        slot = slot.model_copy(update={"cores": (), "memory_bytes": 1})  # profiling determines the memory need
     return slot.model_dump(mode="json", by_alias=True, exclude_defaults=True)
 
 
 def _compute_device_resources(device: Device, rules: ResourceLimits) -> Resources:
-    """The device; with a CPU device all the memory that comes with it and is permitted, since the need is not known."""
+    """Request the device. A CPU device gets all of its memory that the quota allows, since the need is unknown."""
     if device.kind is DeviceKind.CPU:
         most = max(_MIN_MEMORY_BYTES, min(device.memory_bytes, rules.most.get(MEMORY, device.memory_bytes)))
         return Resources(1000 * core_count(device.type), most // MIB * MIB, _SHARED_MEMORY_BYTES, (), True)
@@ -263,7 +261,7 @@ def _compute_device_resources(device: Device, rules: ResourceLimits) -> Resource
 
 
 def _compute_pair_resources(device: Device, second: Device, rules: ResourceLimits) -> Resources:
-    """A pair; both get cores of their own, as in serving, a GPU one for what drives it."""
+    """Request a device pair with exclusive cores, as in serving. A GPU gets one core for its host thread."""
     cores = _compute_device_resources(second, rules)
     first = _compute_device_resources(device, rules)
     return Resources(

@@ -1,4 +1,4 @@
-"""One copy of an ensemble as objects: for each node a configuration and a pod."""
+"""Builds the objects of one replica: a ConfigMap and a pod for each of its nodes."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ STACKING = "stacking"
 
 
 def spans_nodes(plans: Iterable[Plan]) -> bool:
-    """Whether some copy has several shards: these need `shards_service` and a `token_secret`."""
+    """Return whether any replica has several pods, and so needs the shards' Service and token."""
     return any(len(split_plan_by_pod(plan)) > 1 for plan in plans)
 
 
@@ -62,14 +62,14 @@ def build_replica_objects(
     digests: Mapping[str, str],
     settings: PodSettings,
 ) -> list[Object]:
-    """What one copy needs: for each part a ConfigMap, a claim where GPUs are asked for one by one, and a pod."""
+    """Build the ConfigMap, the pod and, if GPUs are claimed by UUID, the claim template for each node of a replica."""
     owner, own = Owner.of(ensemble, uid), hash_pod_revision(ensemble.spec, digests)
     return _ReplicaBuilder(ensemble, owner, copy, plan, digests, settings, own, hash_replica(plan, own)).objects()
 
 
 @dataclass(frozen=True, slots=True)
 class _ReplicaBuilder:
-    """Builds the objects of one copy."""
+    """Builds the objects of one replica."""
 
     ensemble: InferenceEnsemble
     owner: Owner
@@ -85,19 +85,19 @@ class _ReplicaBuilder:
         service = make_shards_name(self.owner.name)
         others = [RemotePart(part, f"http://{self.pod_name(part)}.{service}:{PORT}") for part in rest]
         return [
-            *self.objects_of(head, build_head_config(self.ensemble, self.digests, self.plan, head, others)),
+            *self._build_pod_objects(head, build_head_config(self.ensemble, self.digests, self.plan, head, others)),
             *(
                 o
                 for s in rest
-                for o in self.objects_of(s, build_shard_config(self.ensemble, self.digests, self.plan, s))
+                for o in self._build_pod_objects(s, build_shard_config(self.ensemble, self.digests, self.plan, s))
             ),
         ]
 
     def pod_name(self, part: PodPlan) -> str:
         return make_pod_name(self.owner.name, self.hash, self.index, part.index)
 
-    def objects_of(self, part: PodPlan, config: RuntimeConfig) -> list[Object]:
-        """ConfigMap, claim and pod of one part."""
+    def _build_pod_objects(self, part: PodPlan, config: RuntimeConfig) -> list[Object]:
+        """Build the ConfigMap, the claim template and the pod for one node."""
         fetches = model_volumes.plan_fetch_steps(_list_members_to_fetch(self.ensemble, part, self.digests))
         data = {CONFIG_FILE: config.model_dump_json(by_alias=True, exclude_defaults=True)}
         data |= {fetch.file: json.dumps(fetch.document()) for fetch in fetches}
@@ -133,7 +133,7 @@ class _ReplicaBuilder:
         marks = {
             **given.labels,
             **plain,
-            **self._marks(part, hash_),
+            **self._build_labels(part, hash_),
             **labels.label_metrics_port(config.serving.metrics_port),
         }
         metadata = self.owner.metadata(name, marks, {**given.annotations, **notes})
@@ -144,7 +144,7 @@ class _ReplicaBuilder:
             {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec},
         ]
 
-    def _marks(self, part: PodPlan, config_hash: str) -> labels.Labels:
+    def _build_labels(self, part: PodPlan, config_hash: str) -> labels.Labels:
         return {
             labels.PLAN: self.plan.digest,
             labels.REVISION: self.revision,
@@ -160,13 +160,13 @@ _FILE_OPTIONS = ("--cache", CACHE, "--termination-message", TERMINATION_LOG)
 
 
 def _get_target_node(part: PodPlan) -> str | None:
-    """The node that the plan names; simulated devices are on none."""
+    """Return the node that the plan names, or None for simulated devices."""
     real = any(device.kind is not DeviceKind.SIMULATED for device in part.devices)
     return part.node if real else None
 
 
 def _list_members_to_fetch(ensemble: InferenceEnsemble, part: PodPlan, digests: Mapping[str, str]) -> list[Member]:
-    """The members whose files a pod loads: a simulated device needs none."""
+    """Return the members whose files a pod loads. Simulated devices load none."""
     loaded = {name for device, name, _ in part.cells if device.kind is not DeviceKind.SIMULATED}
     found = [to_runtime_member(m, digests[m.name]) for m in ensemble.spec.members if m.name in loaded]
     stacking = ensemble.spec.combination.model if part.head else None

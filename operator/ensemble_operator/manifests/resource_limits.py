@@ -1,4 +1,4 @@
-"""The constraints of a namespace's LimitRanges and ResourceQuotas on containers."""
+"""The constraints that a namespace's LimitRanges and ResourceQuotas put on containers."""
 
 from __future__ import annotations
 
@@ -11,28 +11,28 @@ from ensemble_operator.inventory.node import parse_resource_list
 
 CPU, MEMORY = "cpu", "memory"
 _LIMIT_TO_REQUEST_RATIO = 4
-"""So many times its request is the limit of what needs none of its own, where one has to be stated."""
+"""The ratio used when the namespace requires a limit that the container would not otherwise have."""
 
 
 @dataclass(frozen=True, slots=True)
 class ResourceLimits:
-    """The rules of one object, or of all objects of a namespace; CPU in thousandths of a core, memory in bytes."""
+    """The constraints of one object or of a whole namespace. CPU is in millicores and memory in bytes."""
 
     limited: frozenset[str] = frozenset()
-    """Resources for which a limit is demanded, or filled in whatever the request is."""
+    """Resources for which a limit is required or defaulted."""
     most: Mapping[str, int] = field(default_factory=dict)
-    """The most that a container may ask for, or that is left for one."""
+    """The maximum that a container may request, or the remaining quota."""
     ratio: Mapping[str, float] = field(default_factory=dict)
-    """The most that a limit may be of its request."""
+    """The maximum ratio of limit to request."""
 
     def limit(self, resource: str, request: int) -> int:
-        """A limit that leaves a container with this request enough room."""
-        roomy = request * min(_LIMIT_TO_REQUEST_RATIO, self.ratio.get(resource, _LIMIT_TO_REQUEST_RATIO))
-        return max(request, int(min(roomy, self.most.get(resource, roomy))))
+        """Return a limit that the namespace allows and that leaves headroom above the request."""
+        generous = request * min(_LIMIT_TO_REQUEST_RATIO, self.ratio.get(resource, _LIMIT_TO_REQUEST_RATIO))
+        return max(request, int(min(generous, self.most.get(resource, generous))))
 
 
 def merge_limits(rules: Iterable[ResourceLimits]) -> ResourceLimits:
-    """All rules at once."""
+    """Return the strictest combination of several constraints."""
     found = tuple(rules)
     most: dict[str, int] = {}
     ratio: dict[str, float] = {}
@@ -43,7 +43,7 @@ def merge_limits(rules: Iterable[ResourceLimits]) -> ResourceLimits:
 
 
 def parse_limit_range(body: Mapping[str, Any]) -> ResourceLimits:
-    """The rules of a LimitRange, as the API server gives it: what it states as a maximum is a default, too."""
+    """Parse a LimitRange. Its maximum also acts as a default limit."""
     found = []
     for item in body["spec"].get("limits") or ():
         if item.get("type") in ("Container", "Pod"):
@@ -54,7 +54,7 @@ def parse_limit_range(body: Mapping[str, Any]) -> ResourceLimits:
 
 
 def parse_quota(body: Mapping[str, Any]) -> ResourceLimits:
-    """The rules of a ResourceQuota; one for some pods only may leave ours out, so that it bounds none."""
+    """Parse a ResourceQuota. A scoped quota may not apply to our pods, so its amounts are ignored."""
     spec, status = body["spec"], body.get("status") or {}
     hard, used = spec.get("hard") or {}, status.get("used") or {}
     limited = frozenset(name.removeprefix("limits.") for name in hard if name.startswith("limits."))

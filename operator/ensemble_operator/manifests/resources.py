@@ -1,4 +1,4 @@
-"""Resource requests of a pod: whole devices, and main memory."""
+"""Splits a plan into pods, and computes each pod's resource requests."""
 
 from __future__ import annotations
 
@@ -19,8 +19,6 @@ from ensemble_operator.profiles.profile import Point
 from ensemble_runtime.config import DeviceKind, RuntimeConfig, core_count
 from ensemble_runtime.config.sizes import GPU_CELL_BYTES, shared_memory_bound
 
-# Divides the plan of a copy into the parts of its pods: one for every node.
-
 
 @dataclass(frozen=True, slots=True)
 class PodPlan:
@@ -29,22 +27,21 @@ class PodPlan:
     index: int
     node: str
     devices: tuple[Device, ...]
-    """With a cell each, or beside the device of a partitioned one; by name, numbers in them by value: the pod's slots
-    are in this order."""
+    """The devices that run a cell or part of a partitioned one, in natural sort order. Slots follow this order."""
     cells: tuple[Cell, ...]
 
     @property
     def head(self) -> bool:
-        """Whether it serves clients; the others are its shards."""
+        """Whether this pod serves clients. The other pods are its shards."""
         return self.index == 0
 
     def of(self, kind: DeviceKind) -> tuple[Device, ...]:
-        """Its devices of one kind."""
+        """Return the pod's devices of one kind."""
         return tuple(device for device in self.devices if device.kind is kind)
 
 
 def split_plan_by_pod(plan: Plan) -> tuple[PodPlan, ...]:
-    """The parts of a copy; the first, with the most cells (then by name of the node), is the head."""
+    """Split a replica's plan by node. The first part, which has the most cells, is the head."""
     by_home: dict[str, list[Cell]] = {}
     for cell in plan.cells:
         by_home.setdefault(get_pod_group(cell[0]), []).append(cell)
@@ -64,38 +61,38 @@ def _make_natural_sort_key(name: str) -> tuple[tuple[str, int], ...]:
 
 MIB = 2**20
 PROCESSES_BYTES = 512 * MIB
-"""Supervisor, gateway and combiner, and the libraries that cells on CPUs share with them."""
+"""The memory of the supervisor, the gateway, the combiner and the libraries that CPU cells share with them."""
 TORCH_BYTES = 512 * MIB
-"""What torch adds to those libraries."""
+"""The additional memory of torch."""
 SIMULATED_CELL_BYTES = 64 * MIB
 CONNECTION_BYTES = 64 * MIB
-"""Of a head, for each connection to another shard: the batches on their way."""
+"""The head's memory for the batches in flight on each connection to a shard."""
 NO_LIMITS = ResourceLimits()
 _BUFFERED_BODIES = 2
-"""Bodies that wait outside the arena, in largest ones."""
+"""The number of maximum-size request bodies that a gateway may buffer outside the arena."""
 
 
 @dataclass(frozen=True, slots=True)
 class Resources:
-    """Requests of a pod's one container."""
+    """The resource requests of a pod's container."""
 
     cpu_millis: int
     memory_bytes: int
     shared_memory_bytes: int
-    """Part of the memory."""
+    """The part of `memory_bytes` that is shared memory."""
     gpus: tuple[tuple[str, int], ...]
-    """Extended resource and count of anonymous GPUs."""
+    """The extended resource name and count of device-plugin GPUs."""
     exclusive: bool
-    """Whether the cores are the pod's own: requests are limits, in whole cores, so that the kubelet can pin them."""
+    """Whether CPU requests equal limits, in whole cores, so that the kubelet can pin them."""
     memory_limited: bool = True
-    """False where the need is not known yet."""
+    """False if the memory need is not known yet."""
 
     def without_gpus(self) -> Resources:
-        """The same for a container that only fetches."""
+        """Return the resources for an init container."""
         return replace(self, gpus=())
 
     def container(self, rules: ResourceLimits = NO_LIMITS) -> dict[str, Any]:
-        """As a container spells it in a namespace with such rules."""
+        """Return the container's `resources` field under the namespace's constraints."""
         memory = {"memory": format_memory(self.memory_bytes)}
         cpu = {"cpu": format_cpu(self.cpu_millis)}
         gpus = {name: str(count) for name, count in self.gpus}
@@ -113,13 +110,13 @@ class Resources:
 
 
 def compute_resources(part: PodPlan, plan: Plan, config: RuntimeConfig, *, torch: bool) -> Resources:
-    """The resource requests of a pod.
+    """Compute the resource requests of a pod.
 
     Args:
-        part: Its devices and cells.
-        plan: Whose profiles tell the cells' memory.
-        config: Of this pod; the arena follows from it.
-        torch: Whether the image has torch in it.
+        part: The pod's devices and cells.
+        plan: The plan, whose profiles give the memory of each cell.
+        config: The pod's configuration, which determines the size of the arena.
+        torch: Whether the image contains torch.
     """
     cores = sum(core_count(device.type) for device in part.of(DeviceKind.CPU))
     gpus = part.of(DeviceKind.GPU)
@@ -140,23 +137,23 @@ def compute_resources(part: PodPlan, plan: Plan, config: RuntimeConfig, *, torch
 
 
 def compute_extra_gateway_millis(gateways: int) -> int:
-    """Thousandths of a core for gateways beside the first, which has its part of what comes with the devices."""
+    """Return the millicores for all gateways but the first, whose CPU comes with the devices."""
     return MILLIS * (gateways - 1)
 
 
 def get_cell_bytes(cell: Cell, plan: Plan) -> int:
-    """What a cell takes of its device, as it was profiled at its batch size."""
+    """Return the device memory of a cell, as profiled at its batch size."""
     return _get_point(cell, plan).memory_bytes
 
 
 def get_incremental_bytes(cell: Cell, plan: Plan) -> int:
-    """The same beyond what the device's earlier cells take: they have made the context that this one shares."""
+    """Return the device memory of a cell without the context, if an earlier cell on the device has created it."""
     point, first = _get_point(cell, plan), next(other for other in plan.cells if other[0] == cell[0])
     return point.memory_bytes - (0 if cell == first else point.context_bytes)
 
 
 def get_second_device_bytes(cell: Cell, plan: Plan) -> int:
-    """What a partitioned cell takes of the cores beside its device; 0 for others."""
+    """Return the memory of a partitioned cell on its second device, or 0 for other cells."""
     return _get_point(cell, plan).second_bytes if plan.second(*cell[:2]) is not None else 0
 
 
@@ -164,12 +161,12 @@ def _get_point(cell: Cell, plan: Plan) -> Point:
     device, name, batch = cell
     member = next(member for member in plan.problem.members if member.name == name)
     point = member.profiles[device.type].at(batch)
-    assert point is not None  # a plan chooses among points that are known
+    assert point is not None  # plans use only profiled batch sizes
     return point
 
 
 def get_host_bytes(cell: Cell, plan: Plan) -> int:
-    """What a cell takes of the node's main memory; weights pass through it on their way to a GPU."""
+    """Return the host memory of a cell. The weights of a GPU cell pass through host memory."""
     match cell[0].kind:
         case DeviceKind.CPU:
             return get_cell_bytes(cell, plan) + get_second_device_bytes(cell, plan)
@@ -180,12 +177,12 @@ def get_host_bytes(cell: Cell, plan: Plan) -> int:
 
 
 def format_cpu(millis: int) -> str:
-    """Thousandths of a core as Kubernetes writes them: 2 or 500m."""
+    """Format millicores as a Kubernetes quantity, such as 2 or 500m."""
     return str(millis // 1000) if millis % 1000 == 0 else f"{millis}m"
 
 
 def format_memory(size: int) -> str:
-    """Whole MiB as Kubernetes writes them back: 6090Mi or 2Gi."""
+    """Format a multiple of one MiB in the canonical form of Kubernetes, such as 6090Mi or 2Gi."""
     mib = size // MIB
     return f"{mib // 1024}Gi" if mib % 1024 == 0 else f"{mib}Mi"
 

@@ -1,7 +1,11 @@
-"""Revisions: whether a pod is up to date follows from the spec and the plan, never from the rendered pod.
+"""Pod revisions, which decide whether a pod is up to date, and spec revisions, which are kept for rollbacks.
 
-So an upgrade of the operator that writes pods otherwise restarts none, and a change of the spec that no pod would
-notice (replicas, priority, which devices may be planned with) restarts none either.
+A pod revision is computed from the spec and the plan, never from the rendered pod. An operator upgrade that renders
+pods
+differently therefore restarts nothing, and neither does a change that no pod would notice, such as `replicas`.
+
+A spec revision covers all fields that replicas are planned and built from. Like those of a StatefulSet, it is stored in
+a ControllerRevision that is named after its content. The other fields always follow the current spec.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ from ensemble_operator.manifests.objects import Object, Owner, append_suffix, ha
 from ensemble_operator.planner.plan import Plan
 
 POD_TEMPLATE_VERSION = 1
-"""Raised by hand, and only when pods of an older operator must be replaced: it restarts every ensemble."""
+"""Increase this only if the pods of older operators must be replaced, because it restarts every ensemble."""
 
 _MEMBER_FIELDS = {"name", "model", "weight", "precision", "shadow", "partition"} | {
     *("inputs", "outputs", "predictions", "classes", "rows_interact", "prepare"),
@@ -38,15 +42,15 @@ _PLACEMENT_FIELDS = {
 
 
 def hash_pod_revision(spec: EnsembleSpec, digests: Mapping[str, str]) -> str:
-    """Hash of all in the spec that a pod is made of, 10 hexadecimal digits.
+    """Hash the spec fields that a pod is built from into 10 hexadecimal digits.
 
-    Fields with their default are left out, so that a field which a newer version adds changes nothing.
+    Fields with their default value are omitted, so that a field added by a later version does not change the hash.
 
     Args:
-        spec: The ensemble's.
-        digests: Model digest of each member: another file at the same address is another revision.
+        spec: The ensemble's spec.
+        digests: The model digest of each member. A new file at the same URI is a new revision.
     """
-    # Batch sizes, kinds and objective work through the plan alone.
+    # Batch sizes, device kinds and the objective affect pods only through the plan.
     fields = spec.model_dump(
         mode="json",
         by_alias=True,
@@ -60,7 +64,7 @@ def hash_pod_revision(spec: EnsembleSpec, digests: Mapping[str, str]) -> str:
             "placement": _PLACEMENT_FIELDS,
         },
     )
-    # How many rows come as far as each stage works through the plan alone, too.
+    # The same is true of a cascade's stage ratios.
     fields.get("combination", {}).get("cascade", {}).pop("reached", None)
     members = [
         member.model_dump(mode="json", by_alias=True, exclude_defaults=True, include=_MEMBER_FIELDS)
@@ -76,75 +80,68 @@ def hash_pod_revision(spec: EnsembleSpec, digests: Mapping[str, str]) -> str:
 
 
 def hash_replica(plan: Plan, revision: str) -> str:
-    """What tells one generation of a copy's pods from the next, 8 hexadecimal digits."""
+    """Hash a replica's plan and pod revision into the 8 hexadecimal digits in its pods' names."""
     return hash_json([plan.digest, revision], 8)
 
 
-# Editions: earlier specs of an ensemble, kept for a rollback.
-#
-# An edition is all in a spec that copies are made of and planned by. Each is kept in a ControllerRevision, as those of
-# StatefulSets are, under a name made from its content. What may change without it (how many copies, which priority, how
-# to roll out) always follows the spec as it is now.
-
-
 SPEC_REVISION_LABEL = f"{labels.GROUP}/edition"
-"""Label: the hash in the name."""
+"""The hash of the spec revision."""
 SERVED_ANNOTATION = f"{labels.GROUP}/served"
-"""Annotation: all copies were ready once."""
+"""Set once all replicas of the revision have been ready."""
 FORMAT_ANNOTATION = f"{labels.GROUP}/format"
-"""Annotation: the version that the data is written in; without it that of the first release, `v1alpha1`."""
+"""The format version of the data. It is `v1alpha1` if the annotation is absent."""
 FAILURE_ANNOTATION = f"{labels.GROUP}/failure"
-"""Annotation: why it was rolled back."""
+"""The reason why the revision was rolled back."""
 ON_GPUS_ANNOTATION = f"{labels.GROUP}/on-gpus"
-"""Annotation: members, with commas between, that run on GPUs together or ran there last, and in which copies."""
+"""Maps comma-separated members that run, or last ran, on GPUs to the replicas in which they do."""
 
 _UNVERSIONED_FIELDS = {"replicas", "suspend", "mode", "priority", "preemption", "rollout"}
 
 
 @dataclass(frozen=True, slots=True)
 class RolloutFailure:
-    """Why an edition was rolled back."""
+    """The reason why a spec revision was rolled back."""
 
     asked: str
-    """Hash of the spec at the rollback (see `hash_desired_spec`): a changed spec is tried again."""
+    """The `hash_desired_spec` at the time of the rollback. The rollout is retried when it changes."""
     message: str
 
 
 def dump_versioned_fields(spec: EnsembleSpec) -> Object:
-    """What of a spec makes an edition; fields with their default are left out."""
+    """Return the fields that make up a spec revision, without those that have their default value."""
     content: Object = spec.model_dump(mode="json", by_alias=True, exclude_defaults=True, exclude=_UNVERSIONED_FIELDS)
     return content
 
 
 def hash_spec_revision(spec: EnsembleSpec, digests: Mapping[str, str]) -> str:
-    """Hash of an edition, 10 hexadecimal digits.
+    """Hash a spec revision into 10 hexadecimal digits.
 
     Args:
-        spec: The ensemble's.
-        digests: Model digest of each member: another file at the same address is another edition.
+        spec: The ensemble's spec.
+        digests: The model digest of each member. A new file at the same URI is a new revision.
     """
     return hash_json([dump_versioned_fields(spec), dict(digests)], 10)
 
 
 def hash_desired_spec(spec: EnsembleSpec) -> str:
-    """Hash of all that a user asks for; not of `replicas`, which autoscalers write."""
+    """Hash the whole spec except `replicas`, which autoscalers write."""
     return hash_json(spec.model_dump(mode="json", by_alias=True, exclude_defaults=True, exclude={"replicas"}), 10)
 
 
 def restore_spec(content: Mapping[str, Any], present: EnsembleSpec) -> str:
-    """The spec of an edition, with what always follows the present one; as JSON.
+    """Return, as JSON, the spec of a stored revision with the unversioned fields of the current spec.
 
     Args:
-        content: As `dump_versioned_fields` gives it.
-        present: What is asked for now.
+        content: The result of `dump_versioned_fields`.
+        present: The current spec.
     """
-    standing = present.model_dump(mode="json", by_alias=True, exclude_defaults=True, include=_UNVERSIONED_FIELDS)
-    return json.dumps({**content, **standing}, sort_keys=True, separators=(",", ":"))
+    unversioned = present.model_dump(mode="json", by_alias=True, exclude_defaults=True, include=_UNVERSIONED_FIELDS)
+    return json.dumps({**content, **unversioned}, sort_keys=True, separators=(",", ":"))
 
 
-def make_revision_name(ensemble: str, edition: str) -> str:
-    """Name of the ControllerRevision that keeps an edition."""
-    return append_suffix(ensemble, f"-{edition}")
+def make_revision_name(ensemble: str, spec_hash: str) -> str:
+    """Return the name of the ControllerRevision that stores a spec revision."""
+    return append_suffix(ensemble, f"-{spec_hash}")
 
 
 def build_controller_revision(
@@ -157,19 +154,19 @@ def build_controller_revision(
     failure: RolloutFailure | None = None,
     accelerated: Mapping[int, frozenset[str]] = MappingProxyType({}),
 ) -> Object:
-    """The ControllerRevision that keeps an edition.
+    """Build the ControllerRevision that stores a spec revision.
 
     Args:
         owner: The ensemble.
         spec: Its spec.
-        digests: Model digest of each member.
-        ordinal: Later editions have higher ones.
-        served: Whether all its copies were ready once.
-        failure: Why it was given up.
-        accelerated: By copy, the members that run on GPUs, or ran there last.
+        digests: The model digest of each member.
+        ordinal: The sequence number of the revision.
+        served: Whether all replicas of the revision have been ready.
+        failure: The reason why it was rolled back.
+        accelerated: The members that run, or last ran, on GPUs, by replica.
     """
-    edition = hash_spec_revision(spec, digests)
-    marks = {labels.REVISION: hash_pod_revision(spec, digests), SPEC_REVISION_LABEL: edition}
+    spec_hash = hash_spec_revision(spec, digests)
+    marks = {labels.REVISION: hash_pod_revision(spec, digests), SPEC_REVISION_LABEL: spec_hash}
     notes = {FORMAT_ANNOTATION: "v1alpha1"} | ({SERVED_ANNOTATION: "true"} if served else {})
     if failure is not None:
         notes[FAILURE_ANNOTATION] = json.dumps({"asked": failure.asked, "message": failure.message})
@@ -181,7 +178,7 @@ def build_controller_revision(
         "apiVersion": "apps/v1",
         "kind": "ControllerRevision",
         "metadata": owner.metadata(
-            make_revision_name(owner.name, edition), labels.build_common_labels(owner.name) | marks, notes
+            make_revision_name(owner.name, spec_hash), labels.build_common_labels(owner.name) | marks, notes
         ),
         "revision": ordinal,
         "data": {"spec": dump_versioned_fields(spec), "digests": dict(digests)},
@@ -189,7 +186,7 @@ def build_controller_revision(
 
 
 def _group_replicas_by_members(accelerated: Mapping[int, frozenset[str]]) -> dict[str, list[int]]:
-    """Most copies are alike: so it stays small."""
+    """Invert the mapping. Most replicas are alike, so this keeps the annotation small."""
     found: dict[str, list[int]] = {}
     for copy, members in sorted(accelerated.items()):
         found.setdefault(",".join(sorted(members)), []).append(copy)

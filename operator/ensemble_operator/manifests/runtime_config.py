@@ -1,4 +1,4 @@
-"""From a plan to the configuration of the runtime that serves it."""
+"""Builds the RuntimeConfig that serves a plan."""
 
 from __future__ import annotations
 
@@ -34,23 +34,23 @@ from ensemble_runtime.config.serving import MAX_DURATION_MS
 
 PORT = 8000
 _TIMEOUT_FACTOR = 3
-"""A member counts as hung after so many times the plan's slowest batch, unless the manifest sets a timeout."""
+"""Unless the manifest sets a timeout, a member counts as hung after this multiple of the plan's slowest batch."""
 
 
 @dataclass(frozen=True, slots=True)
 class RemotePart:
-    """A remote part in its head's configuration."""
+    """A shard, as it appears in the configuration of its head."""
 
     part: PodPlan
     url: str
 
     @property
     def name(self) -> str:
-        """The name that the head's cells have in place of a device."""
+        """The name that the head's cells use in place of a device name."""
         return f"remote-{self.part.index}"
 
     def cells(self) -> list[config.Cell]:
-        """One for each of its members: at once it takes what all its cells of the member take together."""
+        """Return one cell for each member of the shard, with the sum of that member's batch sizes."""
         rows: dict[str, int] = {}
         for _, member, size in self.part.cells:
             rows[member] = rows.get(member, 0) + size
@@ -60,13 +60,13 @@ class RemotePart:
 def build_local_config(
     ensemble: InferenceEnsemble, digests: Mapping[str, str], plan: Plan, listen: Listen
 ) -> RuntimeConfig:
-    """The configuration of the one runtime that serves the whole plan on this machine.
+    """Build the configuration of a single runtime that serves the whole plan on this machine.
 
     Args:
-        ensemble: What is to be served.
-        digests: Model digest of each member: what was profiled is pinned, so that nothing else is served.
-        plan: Who runs where; devices without a cell are left out.
-        listen: The address to serve on.
+        ensemble: The ensemble to serve.
+        digests: The model digest of each member. It pins the file that was profiled.
+        plan: The plan. Devices without a cell are omitted.
+        listen: The address to listen on.
     """
     spec = ensemble.spec
     combination = _build_combination(ensemble, plan)
@@ -97,14 +97,14 @@ def build_head_config(
     part: PodPlan,
     others: Sequence[RemotePart] = (),
 ) -> RuntimeConfig:
-    """The configuration of the pod that serves; its devices are slots, which the runtime fills when it starts.
+    """Build the configuration of a head pod. Its devices are slots, which the runtime resolves at startup.
 
     Args:
-        ensemble: What is to be served.
-        digests: Model digest of each member.
-        plan: Whose cells the copy runs.
-        part: That of this pod.
-        others: The other shards of the copy.
+        ensemble: The ensemble to serve.
+        digests: The model digest of each member.
+        plan: The replica's plan.
+        part: This pod's part of the plan.
+        others: The replica's shards.
     """
     spec, combination = ensemble.spec, _build_combination(ensemble, plan)
     stacking = spec.combination.model
@@ -132,7 +132,7 @@ def build_head_config(
 def build_shard_config(
     ensemble: InferenceEnsemble, digests: Mapping[str, str], plan: Plan, part: PodPlan
 ) -> RuntimeConfig:
-    """The configuration of a pod that answers to its head: its own members, every one awaited; the head combines."""
+    """Build the configuration of a shard, which runs its own members and leaves quorum and combination to the head."""
     spec = ensemble.spec
     present = {name for _, name, _ in part.cells}
     members = [to_runtime_member(member, digests[member.name]) for member in spec.members if member.name in present]
@@ -159,7 +159,7 @@ def build_shard_config(
 
 
 def to_runtime_member(member: MemberSpec, digest: str) -> Member:
-    """A member as the runtime knows it, pinned to a digest; with `prepare` the manifest itself pins both files."""
+    """Convert a member for the runtime and pin its digest. With `prepare`, the manifest already pins both files."""
     return Member(
         name=member.name,
         model=member.model.model_copy(update={"sha256": member.model.sha256 or digest}),
@@ -177,7 +177,7 @@ def to_runtime_member(member: MemberSpec, digest: str) -> Member:
 
 
 def to_runtime_device(device: Device) -> config.Device:
-    """A device as the runtime knows it."""
+    """Convert a device for the runtime."""
     return config.Device(
         name=device.name,
         kind=device.kind,
@@ -195,7 +195,7 @@ def _build_combination(ensemble: InferenceEnsemble, plan: Plan) -> Combination:
 
 
 def _extend_member_timeout(serving: Serving, plan: Plan) -> Serving:
-    """What the manifest says; if not when a member hangs, then that its planned batches, at the least, are no hang."""
+    """Raise the default member timeout if a planned batch could exceed it."""
     profiles = {member.name: member.profiles for member in plan.problem.members}
     points = [profiles[member][device.type].at(size) for device, member, size in plan.cells]
     seconds = math.ceil(
@@ -207,7 +207,7 @@ def _extend_member_timeout(serving: Serving, plan: Plan) -> Serving:
 
 
 _ALL_ADDRESSES = Listen(host="::", port=PORT)
-"""At every address that a pod has, IPv4 or IPv6: which these are is not known before it runs."""
+"""All IPv4 and IPv6 addresses, because those of a pod are unknown until it runs."""
 
 
 def _resolve_member_in_pod(member: Member) -> Member:
@@ -216,13 +216,13 @@ def _resolve_member_in_pod(member: Member) -> Member:
 
 
 def _to_shard_member(member: Member, combined: Predictions) -> Member:
-    """A member whose shard knows nothing of the combination: `predictions` stay where they have to be converted."""
+    """Convert a member for a shard. It keeps `predictions` only if its outputs need converting."""
     differing = None if member.predictions is combined else member.predictions
     return member.model_copy(update={"shadow": False, "predictions": differing})
 
 
 def _build_cell(device: Device, member: str, size: int, plan: Plan) -> config.Cell:
-    """A cell, on two devices if its device is a pair and its member uses both."""
+    """Build a cell, with a second device if its member is partitioned over a pair."""
     second = plan.second(device, member)
     counted = second is not None or device.kind is DeviceKind.GPU
     return config.Cell(
@@ -239,17 +239,17 @@ def _build_slots(part: PodPlan, plan: Plan) -> tuple[config.Device, ...]:
 
 
 def _build_slot(device: Device, part: PodPlan, plan: Plan) -> config.Device:
-    """A device as a pod gets it: a core set with the memory that its cells were promised, a GPU with all of its own."""
+    """Build a device slot. A CPU slot gets the memory planned for its cells, and a GPU slot all of its own."""
     slot = to_runtime_device(device)
     if device.kind is DeviceKind.CPU:
-        promised = sum(get_cell_bytes(cell, plan) for cell in part.cells if cell[0].name == device.name)
-        promised += sum(get_second_device_bytes(cell, plan) for cell in part.cells if plan.second(*cell[:2]) == device)
-        return slot.model_copy(update={"cores": (), "memory_bytes": max(1, promised)})
+        planned = sum(get_cell_bytes(cell, plan) for cell in part.cells if cell[0].name == device.name)
+        planned += sum(get_second_device_bytes(cell, plan) for cell in part.cells if plan.second(*cell[:2]) == device)
+        return slot.model_copy(update={"cores": (), "memory_bytes": max(1, planned)})
     return slot
 
 
 def _add_simulated_latencies(device: config.Device, plan: Plan) -> config.Device:
-    """On a simulated device, what each of its members costs at every batch size that is known."""
+    """Add the latency of each member at each profiled batch size to a simulated device."""
     if device.kind is not DeviceKind.SIMULATED:
         return device
     present = {name for placed, name, _ in plan.cells if placed.name == device.name}
@@ -260,7 +260,7 @@ def _add_simulated_latencies(device: config.Device, plan: Plan) -> config.Device
         stage: {name: {p.batch_size: getattr(p, stage) for p in known} for name, known in points.items()}
         for stage in ("seconds", "upload_seconds", "download_seconds")
     }
-    # Copies that take no time are left out: a device without any runs one batch at a time.
+    # Transfers that take no time are omitted. A device without transfers runs one batch at a time.
     return device.model_copy(
         update={
             stage: stated

@@ -1,4 +1,4 @@
-"""The Services of an ensemble: the one that users know, and the one through which shards find each other."""
+"""Builds the Services, the NetworkPolicy and the PodDisruptionBudget of an ensemble."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from ensemble_runtime.config import Serving
 
 
 def build_service(owner: Owner, revision: str, serving: Serving) -> Object:
-    """The Service of an ensemble, under its own name: never made anew, so that its address stays.
+    """Build the client-facing Service. It is never recreated, so its address is stable.
 
     Args:
         owner: The ensemble.
-        revision: Its heads get the requests. Plans of one revision give the same answers, so that one plan can take
-            the place of another copy by copy; to switch from one revision to the next is to apply this anew.
-        serving: The ensemble's: whether it is encrypted, and the ports that it has besides.
+        revision: The pod revision that receives requests. All plans of one revision return the same predictions, so
+            they replace each other replica by replica. Applying the Service again switches between revisions.
+        serving: The ensemble's TLS settings and additional ports.
     """
     secure = serving.tls is not None
     ports: list[Object] = [_HTTP_PORT | ({"appProtocol": "https"} if secure else {})]
@@ -36,7 +36,7 @@ def build_service(owner: Owner, revision: str, serving: Serving) -> Object:
 
 
 def build_shards_service(owner: Owner) -> Object:
-    """The headless Service that gives each shard a name: ``<pod>.<ensemble>-shards``, also before it is ready."""
+    """Build the headless Service that resolves ``<pod>.<ensemble>-shards``, even before the pod is ready."""
     return {
         "apiVersion": "v1",
         "kind": "Service",
@@ -51,7 +51,7 @@ def build_shards_service(owner: Owner) -> Object:
 
 
 def make_endpoint_url(owner: Owner, serving: Serving) -> str:
-    """Where the ensemble answers within the cluster."""
+    """Return the ensemble's URL within the cluster."""
     return f"{'http' if serving.tls is None else 'https'}://{owner.name}.{owner.namespace}.svc:{PORT}"
 
 
@@ -60,15 +60,12 @@ _GRPC_PORT = {"name": "grpc", "targetPort": "grpc", "protocol": "TCP", "appProto
 _UI_PORT = {"name": "page", "targetPort": "page", "protocol": "TCP"}
 
 
-# The NetworkPolicy of shards: only their own heads may connect. A token authenticates these as well.
-
-
 HBONE_PORT = 15008
-"""Where an ambient mesh brings what is meant for any port of a pod."""
+"""The port on which an ambient service mesh delivers the traffic for all ports of a pod."""
 
 
 def build_shard_network_policy(owner: Owner) -> Object:
-    """A NetworkPolicy for the shards that are not heads; it counts where the cluster's network enforces such."""
+    """Build the NetworkPolicy that lets only an ensemble's heads connect to its shards."""
     ports = [{"protocol": "TCP", "port": port} for port in (PORT, HBONE_PORT)]
     peers = {"podSelector": {"matchLabels": labels.select_heads(owner.name)}}
     return {
@@ -83,16 +80,15 @@ def build_shard_network_policy(owner: Owner) -> Object:
     }
 
 
-# The PodDisruptionBudget of an ensemble with several copies: a drained node takes one copy at a time.
-
-
 def build_disruption_budget(owner: Owner, copies: int, pods: int = 0) -> Object | None:
-    """All pods but one have to stay; None for a single copy, which would keep its node from ever being drained.
+    """Build a PodDisruptionBudget that allows one pod to be evicted at a time.
+
+    A single replica gets none, because its node could never be drained.
 
     Args:
         owner: The ensemble.
-        copies: How many there are.
-        pods: Those of all copies, where some have several: a copy that loses any of them is down.
+        copies: The number of replicas.
+        pods: The total number of pods, if replicas have several. A replica that loses any of its pods is down.
     """
     if copies < 2:
         return None

@@ -1,1 +1,1 @@
-"""What members cost: seconds and bytes by (model digest, device type, precision, batch size)."""
+"""Latency and memory profiles by model digest, device type, precision and batch size."""

@@ -9,58 +9,58 @@ from ensemble_runtime.config import Partition
 
 @dataclass(frozen=True, slots=True, order=True)
 class Point:
-    """One batch size: seconds that a batch computes, and the peak bytes that the cell holds (model, working memory)."""
+    """The compute time and the peak memory (weights and working memory) of a cell at one batch size."""
 
     batch_size: int
     seconds: float
     memory_bytes: int
     second_bytes: int = 0
-    """Of a member on a pair of devices: what it holds on the second."""
+    """The memory on the second device, if the member is partitioned over a pair."""
     upload_seconds: float = 0.0
-    """Of a batch's way to the device, while which that can compute another; 0 also where `seconds` includes it."""
+    """The host-to-device transfer time, which overlaps with other batches. It is 0 if `seconds` includes it."""
     download_seconds: float = 0.0
-    """The same of the way back of its answers."""
+    """The device-to-host transfer time of the outputs."""
     context_bytes: int = 0
-    """Of `memory_bytes` what cells that share a process on the device hold once for all of them."""
+    """The part of `memory_bytes` that cells in the same process share."""
     further_seconds: float = 0.0
-    """What a batch takes of each further member of its architecture that is computed with it; 0: unknown."""
+    """The additional time for each further member in a fused group. It is 0 if unknown."""
 
     @property
     def device_seconds(self) -> float:
-        """What a batch takes of its device, which does each of the three for one batch at a time.
+        """The device time per batch: the longest of upload, compute and download.
 
-        A cell has three batches in flight, so that it is never its own time that limits it.
+        The three stages overlap, because a cell keeps three batches in flight.
         """
         return max(self.seconds, self.upload_seconds, self.download_seconds)
 
     @property
     def whole_seconds(self) -> float:
-        """From the beginning of a batch to its end."""
+        """The end-to-end latency of a batch."""
         return self.upload_seconds + self.seconds + self.download_seconds
 
     def one_by_one(self) -> Point:
-        """The same in a process of its own, where nothing is copied while others compute."""
+        """Return the point for a cell in its own process, where transfers do not overlap with compute."""
         return replace(self, seconds=self.whole_seconds, upload_seconds=0.0, download_seconds=0.0, context_bytes=0)
 
 
 @dataclass(frozen=True, slots=True)
 class Profile:
-    """Points by rising batch size, of one (model digest, device type, precision, partition)."""
+    """The points of one model digest, device type, precision and partition, by increasing batch size."""
 
     digest: str
     device_type: str
     precision: str
     points: tuple[Point, ...]
     partition: Partition | None = None
-    """Of a pair of devices: what the split was to be best at; None of a pair, written by hand: whatever it is."""
+    """The partition objective on a device pair. A user-written pair profile without one applies to any objective."""
     architecture: str | None = None
-    """What the model has in common with those that it can be computed with as one; None where it is unknown."""
+    """A hash that is equal for models that can be fused, or None if unknown."""
 
     @property
     def middle(self) -> Point:
-        """The point at which pairs are measured."""
+        """The point at which interference is measured."""
         return self.points[len(self.points) // 2]
 
     def at(self, batch_size: int) -> Point | None:
-        """The point measured at exactly this batch size."""
+        """Return the point at exactly this batch size, or None."""
         return next((p for p in self.points if p.batch_size == batch_size), None)

@@ -1,12 +1,12 @@
-"""Profiles kept on disk between runs: one JSON file for each (model digest, device type, precision, partition).
+"""Stores profiles on disk, one JSON file per model digest, device type, precision and partition.
 
-Beside its costs it holds the interference of the model with others on a device of the type.
+A file also holds the model's interference with other models on that device type.
 
-A GPU's type says what it is on any machine. `cpu-4` does not: four cores of one CPU are not four of another. So
-profiles of CPU devices are kept under the CPU's model as well: a home folder that two machines share mixes nothing up.
+A GPU type means the same on every machine, but `cpu-4` does not. CPU profiles are therefore also keyed by the CPU
+model, so that machines can share a home folder.
 
-Nor does a file tell what it costs where it takes rows of any size, as for texts and images: a store is for one size. A
-profile of a release that did not ask is taken for that of the first size that is asked for.
+The cost of a model with variable-size inputs depends on the row size, so each store is for one size. A profile from a
+release that did not record the size is assigned to the first size that is requested.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ from ensemble_runtime.config import BatchSize, Partition, Schema, Sha256
 from ensemble_runtime.config.base import legacy_device_types
 
 FORMAT_VERSION = 1
-"""Of a file of profiles; one without it is of the first release, which is the same."""
+"""The format version of a profile file. Files of the first release have no version and the same format."""
 
 logger = logging.getLogger(__name__)
 
 
 def get_default_root() -> Path:
-    """Where profiles are kept: $XDG_CACHE_HOME/ensembles/profiles, by default under ~/.cache."""
+    """Return the profile folder, $XDG_CACHE_HOME/ensembles/profiles, which is under ~/.cache by default."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "ensembles" / "profiles"
 
 
 def read_cpu_model(cpuinfo: Path = Path("/proc/cpuinfo")) -> str:
-    """What this machine's CPU is, e.g. 'AMD EPYC 7763 64-Core Processor (25-1-1)'; else the architecture.
+    """Return this machine's CPU model, such as 'AMD EPYC 7763 64-Core Processor (25-1-1)', or its architecture.
 
-    Family, model and stepping are added because virtual machines often call every CPU by the same name.
+    Family, model and stepping are included because virtual machines often report one name for all CPUs.
     """
     fields: dict[str, str] = {}
     with suppress(OSError):
@@ -57,7 +57,7 @@ def read_cpu_model(cpuinfo: Path = Path("/proc/cpuinfo")) -> str:
 
 
 class _Stored(Schema):
-    """What is written to disk. Fields that only a later release knows are kept."""
+    """The base of stored documents. Fields of later releases are preserved."""
 
     model_config = ConfigDict(extra="allow")
 
@@ -86,40 +86,40 @@ class _StoredProfile(_Stored):
 
 
 class ProfileStore:
-    """A folder of profiles. Safe for processes side by side: writers take turns, readers see whole files."""
+    """A folder of profiles that is safe for concurrent processes: writers lock, and readers see whole files."""
 
     def __init__(self, root: Path, host: str, row_bytes: int | None = None) -> None:
-        """Use a folder.
+        """Open a store.
 
         Args:
             root: The folder.
-            host: What CPU profiles are kept under (see `read_cpu_model`).
-            row_bytes: Most bytes of a row that members are asked to predict.
+            host: The key of CPU profiles (see `read_cpu_model`).
+            row_bytes: The maximum size of an input row.
         """
         self._root = root
         self._host = host
         self._size = "" if row_bytes is None else f".{row_bytes}B"
 
     def load(self, keys: Iterable[ProfileKey]) -> ProfileTable:
-        """The profiles that are there, of these keys."""
+        """Load the stored profiles for these keys."""
         found = [stored for key in keys if (stored := self._read(*key))]
         factors = {(s.device_type, s.digest, other): factor for s in found for other, factor in s.interference.items()}
         return ProfileTable(build_table(map(_to_profile, found)).profiles, factors)
 
     def save(self, profile: Profile, interference: Mapping[str, float] | None = None) -> None:
-        """Keep a profile; its points replace those of the same batch sizes, and its factors those of the same models.
+        """Merge a profile into the store. Its points and interference factors replace existing ones.
 
-        One without an architecture has its costs as a fold measured by whoever plans next with others like it.
+        If it has no architecture, its fusion costs are measured the next time that it is planned with similar members.
 
         Args:
-            profile: What the model costs.
-            interference: Digest of another model -> rate side by side over rate one after the other.
+            profile: The profile.
+            interference: Maps another model's digest to the ratio of concurrent to sequential throughput.
         """
         path = self._path(*get_key(profile))
         path.parent.mkdir(parents=True, exist_ok=True)
         with _lock(path.parent / ".lock"):
             before = self._read(*get_key(profile))
-            # What new points cost as a fold is unknown until that was measured, whatever is known of others.
+            # The fusion costs of new points are unknown until they are measured, even if older points have them.
             both = merge_profiles(_to_profile(before), profile) if before else profile
             whole = replace(both, architecture=profile.architecture)
             factors = {**(before.interference if before else {}), **(interference or {})}
@@ -135,7 +135,7 @@ class ProfileStore:
             precision=profile.precision,
             partition=profile.partition,
             architecture=profile.architecture,
-            host=self._host_of(profile.device_type),
+            host=self._get_host(profile.device_type),
             points=tuple(kept.get(point) or _to_stored_point(point) for point in profile.points),
             **unknown,
         )
@@ -145,7 +145,7 @@ class ProfileStore:
     ) -> _StoredProfile | None:
         names = (device_type, *legacy_device_types(device_type))
         paths = [self._path(digest, name, precision, partition) for name in names]
-        path = next((found for path in paths if (found := self._kept_at(path)) is not None), paths[0])
+        path = next((found for path in paths if (found := self._find_file(path)) is not None), paths[0])
         try:
             return _StoredProfile.model_validate_json(path.read_bytes()).model_copy(update={"device_type": device_type})
         except FileNotFoundError:
@@ -154,8 +154,8 @@ class ProfileStore:
             logger.warning("profile %s cannot be read and is measured anew: %s", path, str(error).splitlines()[0])
             return None
 
-    def _kept_at(self, path: Path) -> Path | None:
-        """Where a profile is: one that states no size is taken for this one's, if none was measured for any."""
+    def _find_file(self, path: Path) -> Path | None:
+        """Find a profile's file. A file without a row size is adopted unless one exists for any size."""
         if path.exists():
             return path
         whole = path.with_name(path.name.removesuffix(f"{self._size}.json"))
@@ -165,15 +165,15 @@ class ProfileStore:
         sized = re.compile(rf"{re.escape(whole.name)}\.\d+B\.json")
         if any(sized.fullmatch(other.name) for other in path.parent.iterdir()):
             return None
-        with suppress(OSError):  # a folder that is only read, or a disk without links, has it all the same
-            path.hardlink_to(plain)  # it is never written to, but replaced
+        with suppress(OSError):  # the file is still usable on a read-only or linkless file system
+            path.hardlink_to(plain)  # files are replaced, never modified in place
         return plain
 
-    def _host_of(self, device_type: str) -> str | None:
+    def _get_host(self, device_type: str) -> str | None:
         return self._host if any(part.startswith("cpu-") for part in device_type.split(":")) else None
 
     def _path(self, digest: str, device_type: str, precision: str, partition: Partition | None) -> Path:
-        host = self._host_of(device_type)
+        host = self._get_host(device_type)
         place = device_type if host is None else f"{device_type}@{host[:64]}"
         split = "" if partition is None else f".{partition.objective}-{partition.latency_ms or 0:g}"
         return self._root / digest / f"{quote(place, safe=' ()@')}.{precision}{split}{self._size}.json"
@@ -211,7 +211,7 @@ def _to_stored_point(point: Point) -> _StoredPoint:
 
 
 def replace_file(path: Path, text: str) -> None:
-    """Write a file so that a reader, or a crash, finds the old one or the new one."""
+    """Replace a file atomically."""
     with tempfile.NamedTemporaryFile("w", dir=path.parent, prefix=".new-", delete=False) as file:
         file.write(text)
     Path(file.name).replace(path)
@@ -219,7 +219,7 @@ def replace_file(path: Path, text: str) -> None:
 
 @contextmanager
 def _lock(path: Path) -> Iterator[None]:
-    """Wait for the other writers; the kernel ends the turn of one that dies."""
+    """Hold the writers' lock. The kernel releases it if the process dies."""
     with path.open("w") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         yield

@@ -15,14 +15,14 @@ from ensemble_runtime.config.base import legacy_device_types
 MIB = 2**20
 
 ProfileKey = tuple[str, str, str, Partition | None]
-"""Model digest, device type, precision; on a pair of devices also what the split is best at."""
+"""The model digest, device type, precision and, on a device pair, the partition objective."""
 InterferenceKey = tuple[str, str, str]
-"""Device type, digest, digest."""
+"""A device type and two model digests."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProfileRequest:
-    """Points that a plan needs of one (model digest, device type, precision, partition)."""
+    """The batch sizes that planning needs for one profile key."""
 
     digest: str
     device_type: str
@@ -30,11 +30,11 @@ class ProfileRequest:
     batch_sizes: tuple[int, ...]
     partition: Partition | None = None
     known: tuple[Point, ...] = ()
-    """What was measured earlier: of these points only the costs as a fold are wanted, where they lack."""
+    """Existing points, for which only missing fusion costs are requested."""
 
     @property
     def key(self) -> ProfileKey:
-        """Of the profile that has them."""
+        """The key of the profile."""
         return self.digest, self.device_type, self.precision, self.partition
 
 
@@ -44,10 +44,10 @@ class ProfileTable:
 
     profiles: Mapping[ProfileKey, Profile] = field(default_factory=dict)
     interference: Mapping[InterferenceKey, float] = field(default_factory=dict)
-    """Rate side by side over rate one after the other."""
+    """The ratio of concurrent to sequential throughput."""
 
     def get(self, digest: str, device_type: str, precision: str, partition: Partition | None = None) -> Profile | None:
-        """The profile of a model on a device type at a precision; of a split, one that states none holds for any."""
+        """Return a profile, or None. A pair profile without a partition objective applies to any objective."""
         for name in (device_type, *legacy_device_types(device_type)):
             kept = (digest, name, precision)
             if found := self.profiles.get((*kept, partition)) or self.profiles.get((*kept, None)):
@@ -55,16 +55,16 @@ class ProfileTable:
         return None
 
     def merge(self, other: ProfileTable) -> ProfileTable:
-        """Both tables in one; where both have a point, the other's counts."""
+        """Return the union of both tables. Points of `other` take precedence."""
         profiles = dict(self.profiles)
         for key, profile in other.profiles.items():
             profiles[key] = merge_profiles(profiles[key], profile) if key in profiles else profile
         return ProfileTable(profiles, {**self.interference, **other.interference})
 
     def missing(self, wants: Iterable[ProfileRequest]) -> tuple[ProfileRequest, ...]:
-        """What is wanted and not there, in the order given; each key once.
+        """Return the requested points that are absent, in order and once per key.
 
-        Of sizes beyond a batch that takes long only the least is wanted, where a member permits no smaller one.
+        Batch sizes above one that is already slow are skipped, except for the smallest size that a member allows.
         """
         missing: dict[ProfileKey, set[int]] = {}
         for want in wants:
@@ -78,7 +78,7 @@ class ProfileTable:
 
 
 def build_table(profiles: Iterable[Profile]) -> ProfileTable:
-    """A table of profiles; several of one key are joined, later points counting."""
+    """Build a table. Profiles with the same key are merged, and later points take precedence."""
     result = ProfileTable()
     for profile in profiles:
         result = result.merge(ProfileTable({get_key(profile): profile}))
@@ -86,22 +86,22 @@ def build_table(profiles: Iterable[Profile]) -> ProfileTable:
 
 
 def get_key(profile: Profile) -> ProfileKey:
-    """What a profile is of."""
+    """Return the key of a profile."""
     return profile.digest, profile.device_type, profile.precision, profile.partition
 
 
 def merge_profiles(old: Profile, new: Profile) -> Profile:
-    """The points of two profiles of one key, by rising batch size; where both have one, the new counts."""
+    """Merge two profiles with the same key. Points of `new` take precedence."""
     points = {point.batch_size: point for point in (*old.points, *new.points)}
     architecture = new.architecture or old.architecture
     return replace(old, points=tuple(sorted(points.values())), architecture=architecture)
 
 
 def parse_point(record: Mapping[str, Any]) -> Point:
-    """The point that a record of the runtime's commands `profile` and `partition` tells.
+    """Parse a point from the output of the runtime's `profile` and `partition` commands.
 
     Raises:
-        KeyError, TypeError, ValueError: It is none.
+        KeyError, TypeError, ValueError: The record is not a point.
     """
     return Point(
         int(record["batchSize"]),
@@ -116,7 +116,7 @@ def parse_point(record: Mapping[str, Any]) -> Point:
 
 
 def dump_known_point(point: Point) -> dict[str, float]:
-    """A point as the runtime's command `profile` takes it for known."""
+    """Serialize a point for the `known` field of the runtime's `profile` command."""
     of_gpu = {
         "uploadSeconds": point.upload_seconds,
         "downloadSeconds": point.download_seconds,
@@ -131,7 +131,7 @@ def dump_known_point(point: Point) -> dict[str, float]:
 
 
 def dump_manifest_point(point: Point) -> dict[str, float]:
-    """A point as a ModelProfile document states it."""
+    """Serialize a point for a ModelProfile."""
     optional = {
         "secondMemoryMib": point.second_bytes / MIB,
         "uploadSeconds": point.upload_seconds,
@@ -144,7 +144,7 @@ def dump_manifest_point(point: Point) -> dict[str, float]:
 
 
 def parse_model_profiles(documents: Iterable[ModelProfile]) -> ProfileTable:
-    """The table that ModelProfile documents state."""
+    """Build a table from ModelProfile documents."""
     result = ProfileTable()
     for document in documents:
         spec = document.spec
