@@ -26,9 +26,6 @@ from ensemble_runtime.shm.codes import (
 )
 from ensemble_runtime.shm.rings import view_packed_rows
 
-# Allocates rows of the arena.
-
-
 _STRIP_ROWS = 16
 
 Array = NDArray[np.generic]
@@ -240,9 +237,6 @@ class TensorViews:
             shape = tuple(self._arena.requests.output_shapes[lease.slot, member, index, : len(shape)].tolist())
         stride = self._arena.geometry.output_strides[index]
         return view_packed_rows(area, stride, spec.numpy, shape, lease.base, lease.base, lease.rows)
-
-
-# Explains incomplete answers and failed requests: which members are missing, and why.
 
 
 class OutcomeReader:

@@ -111,11 +111,6 @@ def queued_rows(arena: Arena, member: int) -> int:
     return sum(int(queue.peek(max(0, len(queue)))[:, ROW_COUNT].sum()) for queue in arena.queues[member])
 
 
-# Compares the predictions of members with the answers: of shadows for each request, of all others now and then.
-#
-# Both are in the arena until the request's rows are freed.
-
-
 class AgreementTracker:
     """Compares the first output of members with the ensemble's output before a request's rows are freed.
 
@@ -184,9 +179,6 @@ def _sum_distances(combined: Array, own: Array) -> float:
     """Return the sum over rows of the mean absolute difference."""
     distance = np.abs(combined.astype(np.float64) - own.astype(np.float64))
     return float(distance.reshape(len(combined), -1).mean(axis=1).sum())
-
-
-# Requests that belong to a trace: what cells and shards have to know of them, and what cells have noted.
 
 
 class RequestTracer:

@@ -133,9 +133,6 @@ def _unreported_ranges(arena: Arena, member: int, slot: int) -> list[tuple[int, 
     return [(slot, rows.start + first, last - first) for first, last in edges.reshape(-1, 2).tolist()]
 
 
-# Which processes are woken for new requests.
-
-
 class WorkerNotifier:
     """Wakes prediction processes for new requests."""
 
@@ -172,9 +169,6 @@ class WorkerNotifier:
             rung.update(wanted)
         for process in rung:
             ring(workers[process])
-
-
-# Requests, or some of their rows, that go to some of the members: stages of cascades, and what heads ask of shards.
 
 
 @dataclass(frozen=True, slots=True)

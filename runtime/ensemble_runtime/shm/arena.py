@@ -399,9 +399,6 @@ def _check_capacity(size: int, fd: int) -> None:
         raise SharedMemoryError(f"{needed}, {memory / 2**20:.0f} MiB of memory are available; lower serving.queueRows")
 
 
-# Rows whose shapes vary from request to request: those of one request lie packed at the beginning of its place.
-
-
 def batch_input_shapes(arena: Arena, batch: Entries) -> list[tuple[int, ...]]:
     """Return each input's shape, without the batch axis, for entries that share their shapes."""
     group = arena.requests.input_shapes[batch[0, SLOT]]

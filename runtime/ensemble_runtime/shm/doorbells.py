@@ -12,9 +12,6 @@ import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 
-# Semaphores in memory that processes share. They take no descriptor, however many processes ring each other.
-
-
 _SEMAPHORE_BYTES = 64
 """One cache line per semaphore."""
 

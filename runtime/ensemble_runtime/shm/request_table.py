@@ -102,9 +102,6 @@ class RequestTable:
         return list(zip(bases.tolist(), batch[:, FIRST_ROW].tolist(), batch[:, ROW_COUNT].tolist(), strict=True))
 
 
-# What the arena holds of requests that belong to a trace: their context for shards, and when cells had their rows.
-
-
 class TraceTable:
     """Trace contexts and batch timings. Empty unless tracing is enabled or the ensemble has shards."""
 

@@ -18,9 +18,6 @@ from ensemble_runtime.backends.base import Array
 from ensemble_runtime.engines.batch_adapter import Rows
 from ensemble_runtime.shm.codes import FIRST_ROW, ROW_COUNT, SLOT
 
-# Queue entries and reports: four 32-bit words each, whose columns `codes` names, and the rows that they stand for.
-
-
 Entries = NDArray[np.uint32]
 """Queue entries or reports, shape (k, 4); `codes` names the columns."""
 ENTRY = Struct("<IIII")
@@ -290,13 +287,6 @@ def _fence() -> None:
     """
     _lock.release()
     _lock.acquire()
-
-
-# The queue of a member's requests with a priority: the most urgent leave it first, wherever in the ring they stand.
-#
-# An entry that has left counts no rows, and the ring's head passes over it once it comes there. To take is to write the
-# entries into the in-flight log, and then to clear them here: a cell that dies between the two has taken them, and
-# `remove_priority_entries` finishes what it had begun.
 
 
 def peek_by_priority(ring: Ring, priorities: NDArray[np.uint32], limit: int) -> Entries:

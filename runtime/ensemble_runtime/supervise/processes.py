@@ -15,9 +15,6 @@ from ensemble_runtime.shm.arena import SERVICES, Arena, gateway_roles
 from ensemble_runtime.shm.codes import FAILED, LOADING, READY, WARMING
 from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_parent
 
-# The supervisor's child processes: their first steps, how they are killed, and what their exit codes mean.
-
-
 logger = logging.getLogger(__name__)
 
 COMBINER, FORK_SERVER = "combiner", "forge"  # released as metric labels

@@ -123,9 +123,6 @@ def cancel_orphaned_requests(arena: Arena, doorbells: Doorbells, gateway: int = 
         ring(doorbell)
 
 
-# The gateways among the supervisor's processes: they hear its signals together, and each may die alone.
-
-
 class GatewayGroup:
     """The gateway processes of a runtime. They are signalled together, but can die individually."""
 

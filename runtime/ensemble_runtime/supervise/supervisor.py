@@ -52,8 +52,6 @@ from ensemble_runtime.workers.prediction_process import run_prediction
 from ensemble_runtime.workers.remote.process import run_remote
 from ensemble_runtime.workers.remote.wire import read_authorization
 
-# What is made sure of before any process is started: the tokens, the model files.
-
 logger = logging.getLogger(__name__)
 GatewayMain = Callable[[Arena, Doorbells, Listeners, int], int]
 """Entry point of a gateway: serves on the sockets until SIGTERM, given its number, and returns an exit code."""

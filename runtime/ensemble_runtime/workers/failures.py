@@ -96,9 +96,6 @@ class FailureBackoff:
         return max(_MIN_BACKOFF, float(counters[BUSY_NANOSECONDS]) / 1e9 / max(1, int(counters[BATCHES])))
 
 
-# Reports on the batch of a fold in which something went wrong: what one member put out is no other's fault.
-
-
 def split_reports_by_member(arena: Arena, members: list[int], entries: Entries) -> tuple[Entries, dict[int, int]]:
     """Split a fused group's NOT_FINITE reports by member, so that one member's NaN does not fail the others.
 

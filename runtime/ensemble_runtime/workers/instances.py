@@ -114,9 +114,6 @@ def _reject_variable_shapes(rows: Rows, *, individually: bool = True) -> NonFini
     raise AssertionError("rows whose shapes vary have no adapter")
 
 
-# Batches of rows whose shapes vary from request to request, between the arena and a model.
-
-
 class VariableShapeAdapter:
     """Moves batches between the arena and a model when shapes vary between requests."""
 
@@ -154,11 +151,6 @@ class VariableShapeAdapter:
         for place, member in enumerate(self._members):
             misfits |= write_variable_rows(self._arena, member, batch, outputs[place * own : (place + 1) * own])
         return exclude_nan_inputs(find_non_finite_rows(outputs), inputs), misfits
-
-
-# The members of a GPU in one process, each with a thread that has its batches computed, and one that awaits them.
-#
-# While one member waits for its rows to cross, or for Python, the others compute.
 
 
 class GpuInstance:
@@ -220,9 +212,6 @@ class GpuInstance:
 
     def _notify(self, _: object) -> None:
         ring(self._doorbell)
-
-
-# A simulated device that copies some batches while it computes others.
 
 
 class _PendingBatch(NamedTuple):

@@ -29,9 +29,6 @@ from ensemble_runtime.workers.instances import AsyncInstance, GpuInstance, Simul
 from ensemble_runtime.workers.overlapping import OverlappingWorker, serve_overlapping
 from ensemble_runtime.workers.worker import Worker, wait_for_work
 
-# Makes the instance of a prediction process: loads the models of its cells and warms them up.
-
-
 logger = logging.getLogger(__name__)
 
 

@@ -48,8 +48,6 @@ from ensemble_runtime.workers.device_turns import DeviceLock, is_device_shared
 from ensemble_runtime.workers.failures import FailureBackoff, split_reports_by_member
 from ensemble_runtime.workers.instances import ModelInstance, VariableShapeAdapter
 
-# A cell's notes of when it had rows of requests whose spans are wanted; nobody writes any for others.
-
 logger = logging.getLogger(__name__)
 _SHORT_BATCH_SECONDS = 0.001
 """Batches below this duration are short: the process spins afterwards, and single requests skip the device lock."""

@@ -106,7 +106,7 @@ async def keep_down(client: Any, role: str) -> None:
         await client.until(lambda pid=pid: client.pid(role) != pid)
 
 
-async def health_of_the_dying(client: Any) -> None:
+async def health_during_crashes(client: Any) -> None:
     health = client.batcher.health()
     assert health.ready and health.reason == ""
     await keep_down(client, "alone")
@@ -124,7 +124,7 @@ async def health_of_the_dying(client: Any) -> None:
 
 
 def test_health_reports_missing_workers(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
-    run(ensemble(simulated), "health_of_the_dying")
+    run(ensemble(simulated), "health_during_crashes")
 
 
 async def without_a_member(client: Any) -> int:
@@ -186,7 +186,7 @@ def test_restarted_gateway_does_not_wait_for_running_batch(
     assert run(config, "killed_behind_a_slow_batch") == (True, 2, 0)
 
 
-async def ask_for_ever(client: Any) -> None:
+async def send_forever(client: Any) -> None:
     load = Load(client)
     await load.some_more()
     client.tell("under load")
@@ -194,7 +194,7 @@ async def ask_for_ever(client: Any) -> None:
 
 
 def test_no_process_outlives_killed_supervisor(start: Callable[..., Any], simulated: Callable[..., Any]) -> None:
-    running = start(ensemble(simulated), "ask_for_ever")
+    running = start(ensemble(simulated), "send_forever")
     assert running.hear() == "under load"
     assert len(running.processes()) == 6  # supervisor, gateway, combiner, three cells
     running.kill()
@@ -210,13 +210,13 @@ async def one_slow_request(client: Any) -> str:
     return "answered"
 
 
-@pytest.mark.parametrize("everybody", [False, True], ids=["supervisor", "whole group"])
+@pytest.mark.parametrize("whole_group", [False, True], ids=["supervisor", "whole group"])
 def test_sigterm_drains_in_flight_requests(
-    start: Callable[..., Any], simulated: Callable[..., Any], everybody: bool
+    start: Callable[..., Any], simulated: Callable[..., Any], whole_group: bool
 ) -> None:
     running = start(simulated(["a"], seconds=0.5), "one_slow_request")
     assert running.hear() == "sent"
-    if everybody:
+    if whole_group:
         os.killpg(running.process.pid, signal.SIGTERM)
     else:
         running.kill(signal.SIGTERM)

@@ -21,16 +21,16 @@ STACK_RAISES, STACK_NAN, STACK_HANGS = -5.0, -6.0, -7.0
 DIED = "died or hung on this request"
 
 
-def rows_in_mood(client: Any, mood: float | None, rows: int = 2) -> np.ndarray:
+def rows_with_fault(client: Any, mood: float | None, rows: int = 2) -> np.ndarray:
     values: np.ndarray = client.rows(rows) + np.arange(4, dtype="f4")
     if mood is not None:
         values[-1, 0] = mood
     return values
 
 
-async def ask_in_moods(client: Any, moods: list[float | None], expected: Callable[..., np.ndarray]) -> list[Any]:
+async def send_with_faults(client: Any, moods: list[float | None], expected: Callable[..., np.ndarray]) -> list[Any]:
     """Send requests with all these faults at once, so that they share batches; the normal ones must be correct."""
-    requests = [rows_in_mood(client, mood, rows=1 + i % 3) for i, mood in enumerate(moods)]
+    requests = [rows_with_fault(client, mood, rows=1 + i % 3) for i, mood in enumerate(moods)]
     answers = await asyncio.gather(*(client.ask(values) for values in requests))
     for mood, values, answer in zip(moods, requests, answers, strict=True):
         if mood is None:
@@ -43,68 +43,68 @@ def plain_mean(values: np.ndarray) -> np.ndarray:
     return values[:, :3] + 1.0  # of +0, +3 and +0
 
 
-async def moody_members(client: Any) -> None:
+async def faulty_members(client: Any) -> None:
     none, started = None, client.batcher._arena.batch_started
     for _ in range(3):
-        outcomes = await ask_in_moods(client, [none, RAISES, none, NAN, none, MISSHAPEN, none, none], plain_mean)
+        outcomes = await send_with_faults(client, [none, RAISES, none, NAN, none, MISSHAPEN, none, none], plain_mean)
         assert [outcome.verdict for outcome in outcomes] == [Verdict.MEMBER_FAILED] * 3
         assert [list(outcome.missing) for outcome in outcomes] == [["moody"]] * 3
         raised, nan, misshapen = (outcome.missing["moody"] for outcome in outcomes)
         assert raised.startswith("raised an error (")
         assert nan == "returned NaN or infinity"
         assert misshapen.startswith("returned a wrong shape (")
-    partial = await client.ask(rows_in_mood(client, RAISES), min_members=2)
+    partial = await client.ask(rows_with_fault(client, RAISES), min_members=2)
     assert partial.outcome.verdict is Verdict.PARTIAL
     assert set(partial.members) == {"spoiler", "steady"}
     np.testing.assert_allclose(partial.output, np.mean(list(partial.members.values()), axis=0), rtol=1e-6)
 
     # A hung member is killed, and the rest of its batch is retried.
-    (hung,) = await ask_in_moods(client, [none, none, HANGS, none, none], plain_mean)
+    (hung,) = await send_with_faults(client, [none, none, HANGS, none, none], plain_mean)
     assert hung.missing == {"moody": DIED}
     assert client.cells("moody")[0].restarts == 2
 
     # Killed during a batch, together with the fork server that would replace it.
-    poor = asyncio.create_task(client.ask(rows_in_mood(client, HANGS)))
+    poor = asyncio.create_task(client.ask(rows_with_fault(client, HANGS)))
     await client.until(lambda: started[0])
     pid, forge = client.kill("moody"), client.kill("forge")
     await client.back("moody", pid)
     await client.until(lambda: client.pid("forge") not in (0, forge) and started[0])
     os.kill(client.pid("moody"), signal.SIGKILL)
     assert (await poor).outcome.missing == {"moody": DIED}
-    assert not await ask_in_moods(client, [none] * 8, plain_mean)
+    assert not await send_with_faults(client, [none] * 8, plain_mean)
     await client.settled()
 
 
 def test_faulty_member_fails_only_triggering_requests(run: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
     members = {"moody": {"file": "moody"}, "spoiler": {"file": "spoiler"}, "steady": {"file": "steady"}}
-    run(on_cores(members, serving={"memberTimeoutMs": 1500}), "moody_members")
+    run(on_cores(members, serving={"memberTimeoutMs": 1500}), "faulty_members")
 
 
-async def moody_stack(client: Any) -> None:
+async def faulty_stack(client: Any) -> None:
     def stacked(values: np.ndarray) -> np.ndarray:
         return values[:, :3] - 3.0  # 2 * (x + 0) - (x + 3)
 
     none = None
-    outcomes = await ask_in_moods(client, [none, STACK_RAISES, none, STACK_NAN, none], stacked)
+    outcomes = await send_with_faults(client, [none, STACK_RAISES, none, STACK_NAN, none], stacked)
     assert all(outcome.missing["combination"].startswith("raised an error (") for outcome in outcomes)
     assert [outcome.verdict for outcome in outcomes] == [Verdict.MEMBER_FAILED] * 2
 
     # Stacking needs all members, even with a quorum.
-    failed = await client.ask(rows_in_mood(client, RAISES), min_members=1)
+    failed = await client.ask(rows_with_fault(client, RAISES), min_members=1)
     assert failed.outcome.verdict is Verdict.MEMBER_FAILED
 
     combiner = client.pid("combiner")
-    (hung,) = await asyncio.gather(client.ask(rows_in_mood(client, STACK_HANGS), timeout=1.0))
+    (hung,) = await asyncio.gather(client.ask(rows_with_fault(client, STACK_HANGS), timeout=1.0))
     assert hung.outcome.verdict is Verdict.TIMED_OUT
     await client.back("combiner", combiner)
-    assert not await ask_in_moods(client, [none] * 6, stacked)
+    assert not await send_with_faults(client, [none] * 6, stacked)
 
 
 def test_faulty_stacking_model_fails_only_triggering_requests(
     run: Callable[..., Any], on_cores: Callable[..., Any]
 ) -> None:
     members = {"moody": {"file": "moody"}, "spoiler": {"file": "spoiler"}}
-    run(on_cores(members, stacking="stacked", serving={"memberTimeoutMs": 2000}), "moody_stack")
+    run(on_cores(members, stacking="stacked", serving={"memberTimeoutMs": 2000}), "faulty_stack")
 
 
 def overwrite(file: Path, content: bytes) -> None:
@@ -112,7 +112,7 @@ def overwrite(file: Path, content: bytes) -> None:
 
 
 async def overwritten(client: Any, role: str, file: Path, right: bytes, other: bytes) -> None:
-    values = rows_in_mood(client, None)
+    values = rows_with_fault(client, None)
     before = await client.ask(values)
     overwrite(file, other)
     pid = client.kill(role)
@@ -189,8 +189,8 @@ async def any_length(client: Any) -> None:
 
 async def beside_a_shadow(client: Any) -> None:
     for rows in (1, 3, 8):
-        await client.ask(rows_in_mood(client, None, rows))
-    failed = await client.ask(rows_in_mood(client, RAISES, 2))
+        await client.ask(rows_with_fault(client, None, rows))
+    failed = await client.ask(rows_with_fault(client, RAISES, 2))
     assert failed.outcome.verdict is Verdict.MEMBER_FAILED
     await client.settled()
     (shadow,) = client.batcher.health().shadows
@@ -203,16 +203,16 @@ def test_shadow_is_compared_with_ensemble_output(run: Callable[..., Any], on_cor
     run(on_cores(members), "beside_a_shadow")
 
 
-async def now_and_then(client: Any) -> None:
+async def sampled_agreement(client: Any) -> None:
     for rows in (3, 8):  # the second comes too soon after the first
-        await client.ask(rows_in_mood(client, None, rows))
+        await client.ask(rows_with_fault(client, None, rows))
     await client.settled()
     found = {one.name: (one.rows, one.distance_sum) for one in client.batcher.health().members}
     assert found == {name: (3, pytest.approx(3 * 1.5, rel=1e-5)) for name in ("moody", "spoiler")}
 
 
 def test_members_are_compared_on_sampled_requests(run: Callable[..., Any], on_cores: Callable[..., Any]) -> None:
-    run(on_cores({name: {"file": name} for name in ("moody", "spoiler")}), "now_and_then")
+    run(on_cores({name: {"file": name} for name in ("moody", "spoiler")}), "sampled_agreement")
 
 
 async def segments_that_differ(client: Any) -> None:

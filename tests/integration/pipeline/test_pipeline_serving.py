@@ -149,7 +149,7 @@ def test_late_members_are_named_or_left_out(run: Callable[..., Any], simulated: 
     run(simulated(["fast", "slow"], seconds={"slow": 2}), "late_members")
 
 
-async def cancel_now_and_then(client: Any) -> int:
+async def cancel_some(client: Any) -> int:
     random = np.random.default_rng(2)
     cancelled = 0
 
@@ -177,7 +177,7 @@ async def cancel_now_and_then(client: Any) -> int:
 def test_cancelled_requests_free_their_rows(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
     cells = [("s0", "a", 3), ("s1", "a", 8), ("s1", "b", 64)]
     config = simulated(["a", "b"], cells, 0.0005, serving={"queueRows": 256})
-    assert run(config, "cancel_now_and_then") > 20
+    assert run(config, "cancel_some") > 20
 
 
 async def delayed_batches(client: Any) -> None:
@@ -215,7 +215,7 @@ def test_members_do_not_run_in_lockstep(run: Callable[..., Any], simulated: Call
     run(simulated(["a"], [("s0", "a", 64), ("s1", "a", 64)], 0.2), "two_at_once")
 
 
-async def one_in_a_hurry(client: Any) -> list[str]:
+async def one_priority_request(client: Any) -> list[str]:
     order: list[str] = []
 
     async def ask(name: str, priority: int) -> None:
@@ -229,7 +229,7 @@ async def one_in_a_hurry(client: Any) -> list[str]:
 
 
 def test_priority_requests_overtake_others(run: Callable[..., Any], simulated: Callable[..., Any]) -> None:
-    order = run(simulated(["a"], [("s0", "a", 1)], 0.03), "one_in_a_hurry")
+    order = run(simulated(["a"], [("s0", "a", 1)], 0.03), "one_priority_request")
     assert order.index("urgent") <= 2
 
 

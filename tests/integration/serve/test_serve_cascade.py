@@ -210,17 +210,17 @@ def test_thresholds_relax_under_load_before_rejecting(serve: Callable[..., Any],
     cascade["serving"] = {"queueRequests": 2}
     server = serve(cascade)
 
-    def told(_: int) -> set[Any]:
+    def document(_: int) -> set[Any]:
         client = server.client()
         found = {ask(client, ROWS).get_response().get("parameters", {}).get("agreement") for _ in range(20)}
         client.close()
         return found
 
     with ThreadPoolExecutor(8) as pool:
-        assert 0.6 in set().union(*pool.map(told, range(8)))
+        assert 0.6 in set().union(*pool.map(document, range(8)))
     (relaxed,) = server.metric("ensemble_cascade_relaxed_requests_total").values()
     assert relaxed > 0
-    assert told(0) == {None}
+    assert document(0) == {None}
 
 
 def test_quorum_responds_while_member_hangs(serve: Callable[..., Any], cascade: dict[str, Any]) -> None:
@@ -236,15 +236,15 @@ def test_quorum_responds_while_member_hangs(serve: Callable[..., Any], cascade: 
     os.kill(server.pid("m4@cpu"), signal.SIGSTOP)
     for part in (ROWS, ROWS, ROWS[:1], ROWS[:3]):
         answer = ask(client, part)
-        told = answer.get_response()["parameters"]
-        assert (told["partial"], told["members_used"]) == (True, "m0,m1,m2,m3")
-        assert told["members_missing"] == "m4: did not answer in time"
+        document = answer.get_response()["parameters"]
+        assert (document["partial"], document["members_used"]) == (True, "m0,m1,m2,m3")
+        assert document["members_missing"] == "m4: did not answer in time"
         np.testing.assert_allclose(answer.as_numpy("y"), expected[: len(part)], rtol=1e-4)
     os.kill(server.pid("m4@cpu"), signal.SIGCONT)
 
     def used() -> set[str]:
         answers = [ask(client, row[None]).get_response().get("parameters", {}) for row in ROWS]
-        return {told.get("members_used", "all") for told in answers}
+        return {document.get("members_used", "all") for document in answers}
 
     server.until(lambda: used() == {"m0,m1,m4", "m0,m1,m2,m4", "all"})
     client.close()

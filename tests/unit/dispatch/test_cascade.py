@@ -152,7 +152,7 @@ ENDS = [(Certainty.MARGIN, 1.0, 0.0), (Certainty.ENTROPY, 0.0, 9.0), (Certainty.
 """Thresholds at which hardly any row stops, and at which all do."""
 
 
-def how_sure(certainty: Certainty, said: NDArray[np.float32], weights: NDArray[np.float64]) -> NDArray[np.float64]:
+def certainty_of(certainty: Certainty, said: NDArray[np.float32], weights: NDArray[np.float64]) -> NDArray[np.float64]:
     """Return the mean of these members, in the quantity that the thresholds apply to."""
     mean = np.average(said, axis=0, weights=weights)
     if certainty is Certainty.ENTROPY:
@@ -187,7 +187,7 @@ def test_rows_exit_when_confidence_exceeds_threshold(
 
     asked = [[2], [2, 0, 3], [0, 1, 2, 3, 4]]
     means = [np.average(values[members], axis=0, weights=shares[members]) for members in asked]
-    sure = np.array([how_sure(certainty, values[members], shares[members]) for members in asked[:2]])
+    sure = np.array([certainty_of(certainty, values[members], shares[members]) for members in asked[:2]])
     bars = np.array(thresholds)[:, None] * (-1 if certainty is Certainty.ENTROPY else 1)
     known = (abs(sure - bars) > 1e-4).all(axis=0)  # the others depend on rounding
     last = np.where(sure[0] > bars[0], 0, np.where(sure[1] > bars[1], 1, 2))

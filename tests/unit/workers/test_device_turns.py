@@ -126,21 +126,21 @@ def test_waiter_takes_device_after_timeout_if_successor_is_stopped(placed: tuple
 
 def test_device_whose_holder_dies_is_free(placed: tuple[Arena, Doorbells], wait: Any) -> None:
     arena, _ = placed
-    told, tell = os.pipe()
+    reader, writer = os.pipe()
 
     def hold() -> None:
         fcntl.lockf(arena.fd, fcntl.LOCK_EX, 1, len(arena.config.members))
-        os.write(tell, b"x")
+        os.write(writer, b"x")
         os.kill(os.getpid(), 9)
 
     holder = get_context("fork").Process(target=hold)
     holder.start()
-    assert os.read(told, 1) == b"x"
+    assert os.read(reader, 1) == b"x"
     wait(A, 1)
     with turn(placed, A):
         pass
     holder.join()
-    for end in (told, tell):
+    for end in (reader, writer):
         os.close(end)
 
 

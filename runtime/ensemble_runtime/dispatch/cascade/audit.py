@@ -12,9 +12,6 @@ from ensemble_runtime.combine.rules.base import ALL_ROWS, Array
 from ensemble_runtime.dispatch.cascade.stages import CascadeStages
 from ensemble_runtime.dispatch.port import COMPLETE, Outcome, Pipeline
 
-# Tells from audited requests when fewer answers than promised have the whole ensemble's class, beyond chance.
-
-
 ALARM_THRESHOLD = math.log(1e5)
 """CUSUM alarm level: at most one false alarm in 100,000 audited requests."""
 

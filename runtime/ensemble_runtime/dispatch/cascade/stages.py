@@ -158,9 +158,6 @@ def to_ranges(rows: Rows) -> tuple[tuple[int, int], ...]:
     return (*found, (first, last - first + 1))
 
 
-# Cascades with a quorum: where members that were asked are missing, all others are asked at once.
-
-
 @dataclass(frozen=True, slots=True)
 class PartialSum:
     """The members' results so far for the undecided rows of a request."""

@@ -178,9 +178,6 @@ def _parse_headers(head: bytes) -> tuple[int, dict[bytes, bytes]]:
     return int(status), {name.strip().lower(): value.strip() for name, _, value in fields}
 
 
-# Reads and writes the arena's rows for the process of a remote.
-
-
 class RowAccess:
     """Reads input batches from the arena and writes the shard's outputs to it."""
 
@@ -231,9 +228,6 @@ class RowAccess:
         for place, member in enumerate(members):
             for o, values in enumerate(sums):
                 self._partial_rows[member][o][rows] = neutral if place else values
-
-
-# Encodes requests to a shard, and decodes its answers.
 
 
 @dataclass(frozen=True, slots=True)

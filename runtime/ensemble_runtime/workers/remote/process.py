@@ -66,8 +66,6 @@ from ensemble_runtime.workers.remote.wire import (
 )
 from ensemble_runtime.workers.worker import BatchTimeRecorder
 
-# How a connection to a remote takes work: like a cell, but the same entries for all members that are sent together.
-
 logger = logging.getLogger(__name__)
 _MIN_BACKOFF, _MAX_BACKOFF = 0.05, 1.0
 _OVERLOAD_RETRY_SECONDS = 0.02
