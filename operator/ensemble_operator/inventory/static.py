@@ -111,7 +111,7 @@ class StaticInventory:
 
 
 def parse_static_inventory(data: Mapping[str, str], source: str = "static inventory") -> StaticInventory:
-    """Parse the ConfigMap's data: a YAML list of nodes in `nodes.yaml`, of pools in `pools.yaml`, or both.
+    """Parse the YAML lists of nodes and pools in the ConfigMap.
 
     Raises:
         ManifestError: The data is invalid. Each line of the message has a path and the expected value.

@@ -50,7 +50,7 @@ def lacks_row_size(document: ModelProfile) -> bool:
 
 
 def select_profiles(documents: Iterable[ModelProfile], rows: RowSize) -> tuple[ModelProfile, ...]:
-    """Return the profiles that apply to this row size. Later ones take precedence, so user-written matches come last."""
+    """Return the profiles for this row size. Later ones take precedence, so user-written matches come last."""
     possible = [document for document in documents if document.spec.row_bytes in (None, rows.row_bytes)]
     stated = {_get_profile_key(document) for document in possible if document.spec.row_bytes is not None}
     holding = [

@@ -79,7 +79,7 @@ def _executor_factory(arena: Arena, adapters: Mapping[int, BatchAdapter]) -> Cal
     def create_executor(cell: int) -> BatchExecutor:
         model = adapters[cell].model
         if isinstance(model, GpuFusedModel):
-            return model.way(config.inputs, adapters[cell], config.cells[cell].batch_size, uploads)
+            return model.select_executor(config.inputs, adapters[cell], config.cells[cell].batch_size, uploads)
         member = config.members[arena.geometry.member_of[cell]]
         return select_executor(member, config.inputs, adapters[cell], config.cells[cell].batch_size, uploads)
 
@@ -95,7 +95,7 @@ def _load_cell(arena: Arena, cell: int, device: Device, models: Mapping[str, Fet
     if device.kind is DeviceKind.SIMULATED:
         return SimulatedFusedModel([model for model in loaded if isinstance(model, SimulatedModel)])
     from ensemble_runtime.engines.fusion.group import FusionGroup  # deferred: most ensembles fuse nothing
-    from ensemble_runtime.members.fusion import fuse_members, in_one_call
+    from ensemble_runtime.members.fusion import fuse_members, fusion_candidates
 
     members = [config.members[arena.geometry.member_of[each]] for each in cells]
     paths = [verified_path(models[member.name]) for member in members]
@@ -103,7 +103,7 @@ def _load_cell(arena: Arena, cell: int, device: Device, models: Mapping[str, Fet
     if device.kind is DeviceKind.GPU and arena.geometry.in_flight[cell] > 1 and members[0].prepare is None:
         from ensemble_runtime.engines.cuda.fused import GpuFusedModel
 
-        return GpuFusedModel(members, loaded, in_one_call(fold))
+        return GpuFusedModel(members, loaded, fusion_candidates(fold))
     return fuse_members(fold, config.cells[cell].batch_size, TuningCache(arena.tuning_caches[cell]))
 
 

@@ -202,13 +202,15 @@ def test_restarted_worker_reuses_autotuning_result(serve: Serve, config: dict[st
     server = serve({**config, "members": [member], "cells": [{"device": device, "member": "net", "batchSize": 8}]})
     rows = np.random.default_rng(0).normal(size=(5, 4)).astype(np.float32)
     before, pid = server.infer(rows), server.pid(f"net@{device}")
-    assert "in ONNX Runtime" in (tried := server.log.read_text())
+    assert "ms with 'torch.cpu.onnxruntime'" in (tried := server.log.read_text())
     assert pid is not None
     _kill(pid)
     server.until(lambda: server.pid(f"net@{device}") not in (None, pid))
     server.until(lambda: server.ready()[0])
     np.testing.assert_array_equal(server.infer(rows), before)
-    assert server.log.read_text().count("in ONNX Runtime") == tried.count("in ONNX Runtime")
+    assert server.log.read_text().count("ms with 'torch.cpu.onnxruntime'") == tried.count(
+        "ms with 'torch.cpu.onnxruntime'"
+    )
 
 
 def _kill(pid: int) -> None:
