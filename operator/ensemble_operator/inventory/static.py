@@ -118,7 +118,8 @@ def parse_static_inventory(data: Mapping[str, str], source: str = "static invent
     """
     if not data.keys() & {NODES_KEY, POOLS_KEY}:
         raise ManifestError(
-            f"{source}: no key '{NODES_KEY}' and no key '{POOLS_KEY}'; expected one to hold a YAML list of nodes, or of pools"
+            f"{source}: no key '{NODES_KEY}' and no key '{POOLS_KEY}'; "
+            "expected one to hold a YAML list of nodes, or of pools"
         )
     nodes = _parse_list(data[NODES_KEY], _Nodes, "nodes", source).nodes if NODES_KEY in data else ()
     pools = _parse_list(data[POOLS_KEY], _Pools, "pools", source).pools if POOLS_KEY in data else ()

@@ -1,7 +1,7 @@
 """Runs a command in a network, process and mount namespace of its own: nothing leaves the machine, nothing outlives it.
 
-`python tests/support/testbed/enclosure.py pytest tests/cluster` first builds what needs a network, then goes inside. Where
-the machine cannot do it, one line says why and the command runs outside: tests that need the machines then skip.
+`python tests/support/testbed/enclosure.py pytest tests/cluster` first builds what needs a network, then goes inside.
+Where the machine cannot do it, one line says why and the command runs outside, and node tests are skipped.
 """
 
 from __future__ import annotations
