@@ -22,7 +22,7 @@ if __name__ == "__main__":
 
 from support.testbed.packages import package, unpack
 
-MODULES = Path(__file__).parent.parent / "binaries"
+MODULES = Path(__file__).parents[2] / "cluster" / "binaries"
 SOURCES = Path(__file__).parents[2] / "cluster"
 MINIMUM_GO = (1, 26)
 CONTAINERD = ("containerd", "containerd-shim-runc-v2", "ctr")

@@ -18,7 +18,7 @@ from support.testbed.client import Manifest
 from support.testbed.controlplane import ControlPlane
 from support.testbed.processes import Program, wait_for
 
-STAGES = Path(__file__).parent.parent / "stages"
+STAGES = Path(__file__).parents[2] / "cluster" / "stages"
 MANAGED = "kwok.x-k8s.io/node"
 GIB = 2**30
 _SIDES = ("capacity", "allocatable")
