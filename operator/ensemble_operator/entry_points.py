@@ -1,4 +1,4 @@
-"""The installed commands. Each says what to install where a package that it needs is missing."""
+"""Console-script entry points. Each names the extra to install if a dependency is missing."""
 
 from __future__ import annotations
 

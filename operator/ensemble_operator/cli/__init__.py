@@ -1,1 +1,1 @@
-"""`ensemblectl`, the command line."""
+"""The `ensemblectl` command line."""

@@ -1,28 +1,28 @@
-"""What can go wrong in the command line alone; beside the runtime's errors, with exit codes of their own."""
+"""Errors that only the CLI raises, each with its own exit code."""
 
 from ensemble_runtime.errors import EnsembleError
 
 
 class DataError(EnsembleError):
-    """Rows to predict cannot be read, or are not what the ensemble takes."""
+    """The input data cannot be read, or does not match the ensemble's inputs."""
 
     exit_code = 65
 
 
 class ServerUnreachableError(EnsembleError):
-    """No server answers at the address, or it hangs up."""
+    """The connection to the server failed or was closed."""
 
     exit_code = 74
 
 
 class ServerRefusedError(EnsembleError):
-    """The server answered with an error, or with what is not the Open Inference Protocol."""
+    """The server returned an error, or a response that violates the Open Inference Protocol."""
 
     exit_code = 76
 
 
 class RuntimeEndedError(EnsembleError):
-    """The runtime ended by itself; carries its exit code. What it had to say is on stderr already."""
+    """The runtime process exited unexpectedly. Carries its exit code; its message is already on stderr."""
 
     def __init__(self, code: int) -> None:
         super().__init__(f"the runtime ended with exit code {code}; its message is above")
@@ -30,6 +30,6 @@ class RuntimeEndedError(EnsembleError):
 
 
 class ClusterConfigError(EnsembleError):
-    """No kubeconfig, or none that says how to reach a cluster."""
+    """No usable kubeconfig was found."""
 
     exit_code = 78

@@ -1,4 +1,4 @@
-"""The entry point of `kubectl ensemble`: the commands that look into a cluster."""
+"""Entry point of the `kubectl ensemble` plugin, which offers the cluster commands."""
 
 from __future__ import annotations
 

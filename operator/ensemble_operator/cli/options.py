@@ -1,4 +1,4 @@
-"""Arguments and options of commands, as far as several have them or they take some reading."""
+"""Arguments, options and value parsers of the commands. Imported for `--help`, so it must stay light."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ensemble_operator.cli.output import OutputFormat
 
 
 class Normalization(StrEnum):
-    """What the pixels were while a model was trained."""
+    """Pixel normalization that a model was trained with."""
 
     IMAGENET = "imagenet"
     INCEPTION = "inception"
@@ -31,21 +31,21 @@ MEAN_AND_STD = {
     Normalization.SHARES: ((0.0, 0.0, 0.0), (1.0, 1.0, 1.0)),
     Normalization.BYTES: ((0.0, 0.0, 0.0), (1 / 255, 1 / 255, 1 / 255)),
 }
-"""Of each colour, with pixels from 0 to 1."""
+"""Per-channel mean and standard deviation, for pixels in [0, 1]."""
 
 
 _MAX_IMAGE_SIZE = 8192
 
 
 class PartitionGoal(StrEnum):
-    """What a partition is to be best at: `config.PartitionObjective`, which is too heavy to import for `--help`."""
+    """Mirror of `config.PartitionObjective`, which is too slow to import for `--help`."""
 
     LATENCY = "Latency"
     MEMORY = "Memory"
 
 
 class PixelRange(StrEnum):
-    """What pixels become: `data.images.Pixels`."""
+    """Value range that image pixels are converted to."""
 
     BYTES = "0-255"
     SHARES = "0-1"
@@ -90,15 +90,15 @@ OutputOption = Annotated[
 
 
 def parse_device_changes(text: str) -> dict[str, int]:
-    """`devices=+2xA100,-1xT4` as numbers by type."""
-    found = [re.fullmatch(r"([+-]\d{1,4})x(\S+)", part) for part in text.removeprefix("devices=").split(",") if part]
-    if text and (not text.startswith("devices=") or not found or not all(found)):
+    """Parse `devices=+2xA100,-1xT4` into a count per device type."""
+    matches = [re.fullmatch(r"([+-]\d{1,4})x(\S+)", part) for part in text.removeprefix("devices=").split(",") if part]
+    if text and (not text.startswith("devices=") or not matches or not all(matches)):
         raise typer.BadParameter(f"got '{text}', expected e.g. devices=+2xA100,-1xT4", param_hint="--what-if")
-    return {match[2]: int(match[1]) for match in found if match}
+    return {match[2]: int(match[1]) for match in matches if match}
 
 
 def parse_image_size(text: str) -> int:
-    """Height and width of images; -1 where any will do."""
+    """Parse the height and width of images; `any` gives -1."""
     if text.lower() == "any":
         return -1
     if not re.fullmatch(r"\d{1,4}", text) or not 1 <= int(text) <= _MAX_IMAGE_SIZE:

@@ -1,4 +1,4 @@
-"""Data goes to stdout, as a table for people or as JSON or YAML for programs; all else goes to stderr."""
+"""Command output: results go to stdout as a table, JSON or YAML; messages and progress go to stderr."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ if TYPE_CHECKING:
 
 
 _PIPE_WIDTH = 10_000
-"""Programs read lines, and no lines of lines."""
+"""Large enough that lines written to a pipe never wrap."""
 _PIPE_CHART_WIDTH = 160
 
 _PADDING = 3
-"""Columns of the terminal between two of a table."""
+"""Terminal columns between two table columns."""
 _MIN_TEXT_WIDTH = 12
-"""Columns of the terminal in which words can still be read."""
+"""Narrowest column in which wrapped text is still readable."""
 
 
 class OutputFormat(StrEnum):
-    """How data is written."""
+    """Format of a command's result."""
 
     TABLE = "table"
     JSON = "json"
@@ -41,12 +41,12 @@ class OutputFormat(StrEnum):
 
 
 def emit(output: OutputFormat, document: Any, render: Callable[[], RenderableType]) -> None:
-    """Write data to stdout.
+    """Write a result to stdout.
 
     Args:
-        output: The form.
-        document: The data as plain values; in YAML a list becomes one document an item.
-        render: Makes the table; called only for it.
+        output: The format.
+        document: The result as plain values; in YAML each item of a list becomes a document.
+        render: Builds the table; called only for the table format.
     """
     if output is OutputFormat.JSON:
         sys.stdout.write(to_json(document, indent=2) + "\n")
@@ -61,7 +61,7 @@ def emit(output: OutputFormat, document: Any, render: Callable[[], RenderableTyp
 
 
 def to_json(document: Any, indent: int | None = None) -> str:
-    """Plain values as JSON, which has no NaN and no infinity: they are null."""
+    """Serialize plain values as JSON, with null in place of NaN and infinity."""
     try:
         return json.dumps(document, indent=indent, allow_nan=False)
     except ValueError:
@@ -83,13 +83,13 @@ def note(message: str) -> None:
 
 
 def note_if_no_tty(message: str) -> None:
-    """Say what begins, where no bar can show it since stderr is no terminal."""
+    """Print a status message if stderr is not a terminal and so cannot show a progress bar."""
     if not sys.stderr.isatty():
         note(message)
 
 
 def progress(*, quiet: bool = False) -> Progress:
-    """A bar on stderr that vanishes when its work is done; nothing if quiet, or where stderr is no terminal."""
+    """Return a transient progress bar on stderr; it is disabled if `quiet` or if stderr is not a terminal."""
     from rich.console import Console
     from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
@@ -99,7 +99,7 @@ def progress(*, quiet: bool = False) -> Progress:
 
 
 def titled_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[str]], *, left: int = 1) -> RenderableType:
-    """A table under a title: words in the first `left` columns, figures in the others; no head without names."""
+    """Return a table with a title. The first `left` columns are left-aligned; empty names hide the header."""
     from rich.console import Group
     from rich.text import Text
 
@@ -108,10 +108,10 @@ def titled_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[str
 
 @dataclass(frozen=True, slots=True)
 class _ResponsiveTable:
-    """A table as wide as its terminal lets it be.
+    """A table that adapts to the terminal width.
 
-    Where that is too narrow, heads and sentences go on in the next line, then names, but never figures and the first
-    column, by which a line is found; and where this is too narrow, too, each row is a list of its own.
+    As the terminal narrows, headers and sentences wrap first, then names. Numbers and the first column never wrap. If
+    the table still does not fit, each row is printed as a list.
     """
 
     columns: Sequence[str]
@@ -123,9 +123,9 @@ class _ResponsiveTable:
         names = [not any(" " in row[i] for row in self.rows) for i in range(len(self.columns))]
         if natural_width(table := self._table()) <= options.max_width:
             yield table
-        elif self._narrowest(whole := [a or b for a, b in zip(edges, names, strict=True)]) <= options.max_width:
-            yield self._table(whole)
-        elif self._narrowest(edges) <= options.max_width:
+        elif self._min_width(no_wrap := [a or b for a, b in zip(edges, names, strict=True)]) <= options.max_width:
+            yield self._table(no_wrap)
+        elif self._min_width(edges) <= options.max_width:
             yield self._table(edges)
         else:
             yield from self._lists()
@@ -135,34 +135,34 @@ class _ResponsiveTable:
 
         return Measurement(1, min(options.max_width, natural_width(self._table())))
 
-    def _table(self, whole: Sequence[bool] = ()) -> Table:
-        """`whole`: of each column, whether its cells have to stay in one line."""
+    def _table(self, no_wrap: Sequence[bool] = ()) -> Table:
+        """Build the table; `no_wrap` marks the columns whose cells must stay on one line."""
         from rich import box
         from rich.table import Table
 
         table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_header=any(self.columns))
         for i, column in enumerate(self.columns):
-            fixed = bool(whole) and whole[i]
-            name = self._head(i) if fixed else column
+            fixed = bool(no_wrap) and no_wrap[i]
+            name = self._wrap_header(i) if fixed else column
             table.add_column(name, justify="left" if i < self.left else "right", overflow="fold", no_wrap=fixed)
         for row in self.rows:
             table.add_row(*row)
         return table
 
-    def _head(self, column: int) -> str:
-        """The name of a column whose cells stay whole, on as many lines as it takes to be no wider than they are."""
+    def _wrap_header(self, column: int) -> str:
+        """Wrap the header of a non-wrapping column to the width of its cells."""
         name = self.columns[column]
         widest = max([len(row[column]) for row in self.rows] + [len(word) for word in name.split()], default=1)
         return fill(name, max(widest, 1), break_long_words=False, break_on_hyphens=False)
 
-    def _narrowest(self, whole: Sequence[bool]) -> int:
-        """Columns of the terminal that the table needs if only these stay whole."""
+    def _min_width(self, no_wrap: Sequence[bool]) -> int:
+        """Return the minimum table width if only the columns marked in `no_wrap` stay on one line."""
         from rich.cells import cell_len
 
         total = 0
         for i, column in enumerate(self.columns):
             widest = max([cell_len(row[i]) for row in self.rows] + [len(word) for word in column.split()], default=0)
-            total += _PADDING + (widest if whole[i] else min(widest, _MIN_TEXT_WIDTH))
+            total += _PADDING + (widest if no_wrap[i] else min(widest, _MIN_TEXT_WIDTH))
         return total
 
     def _lists(self) -> Iterator[RenderableType]:
@@ -173,27 +173,27 @@ class _ResponsiveTable:
             yield Text("\n".join(("", first, *lines)))
 
 
-def natural_width(shown: RenderableType) -> int:
-    """Columns of a terminal in which everything has a line to itself."""
+def natural_width(renderable: RenderableType) -> int:
+    """Return the width that a renderable needs without wrapping."""
     from rich.console import Console
 
-    return Console(width=_PIPE_WIDTH).measure(shown).maximum
+    return Console(width=_PIPE_WIDTH).measure(renderable).maximum
 
 
-def fits_stdout(shown: RenderableType) -> bool:
-    """Whether stdout is wide enough for it; of a pipe, whether people would still look at it."""
+def fits_stdout(renderable: RenderableType) -> bool:
+    """Return whether a renderable fits the terminal, or a readable width if stdout is a pipe."""
     console = _stdout_console()
-    return natural_width(shown) <= (console.width if console.is_terminal else _PIPE_CHART_WIDTH)
+    return natural_width(renderable) <= (console.width if console.is_terminal else _PIPE_CHART_WIDTH)
 
 
 def has_colour() -> bool:
-    """Whether colours can say something on stdout."""
+    """Return whether stdout shows colours."""
     console = _stdout_console()
     return console.is_terminal and console.color_system is not None and not console.no_color
 
 
 def format_number(value: float) -> str:
-    """A figure of three digits or more, grouped by thousands: 0.0123, 4.57, 12,345."""
+    """Format a number with at least three significant digits and thousands separators: 0.0123, 4.57, 12,345."""
     if value == 0 or abs(value) >= 100:
         return f"{value:,.0f}"
     return f"{value:.3g}"
@@ -210,10 +210,10 @@ def _stdout_console() -> Console:
 
 
 def check_html_path(file: Path | None) -> Path | None:
-    """A page's place, looked at before the work.
+    """Check an `--html` path before the command starts its work.
 
     Raises:
-        DataError: Nothing can be written there.
+        DataError: The path is not writable.
     """
     if file is not None:
         if not file.parent.is_dir():
@@ -224,10 +224,10 @@ def check_html_path(file: Path | None) -> Path | None:
 
 
 def save_html(file: Path, text: str) -> None:
-    """Write a page.
+    """Write an HTML report.
 
     Raises:
-        DataError: It cannot be written.
+        DataError: The file cannot be written.
     """
     try:
         file.write_text(text, encoding="utf-8")

@@ -28,7 +28,7 @@ Node = Mapping[str, Any]
 
 
 def render() -> str:
-    """The whole page."""
+    """Return the reference page as Markdown."""
     return "\n".join([_HEADER, *(line for crd in crds().values() for line in _resource_lines(crd))])
 
 
@@ -62,7 +62,7 @@ def _resource_lines(crd: Node) -> Iterator[str]:
 
 
 def _walk_fields(path: str, node: Node) -> Iterator[tuple[str, Node, bool]]:
-    """Every field below a node, parents first."""
+    """Yield the path, schema and required flag of every field below a node, parents first."""
     required = node.get("required", ())
     for name, child in node.get("properties", {}).items():
         yield f"{path}.{name}", child, name in required
@@ -70,7 +70,7 @@ def _walk_fields(path: str, node: Node) -> Iterator[tuple[str, Node, bool]]:
 
 
 def _walk_rules(path: str, node: Node) -> Iterator[tuple[str, str]]:
-    """What holds between fields, by where it is said."""
+    """Yield the path and message of every CEL validation rule at or below a node."""
     for rule in node.get("x-kubernetes-validations", ()):
         yield path, f"`{path}`: {_escape_cell(rule.get('message', rule['rule']))}"
     for name, child in node.get("properties", {}).items():

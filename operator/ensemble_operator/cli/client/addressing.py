@@ -1,4 +1,4 @@
-"""Which server a command speaks to."""
+"""Resolves a command's FILE|URL argument to a served model."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from ensemble_operator.cli.local.planning import read_manifest
 
 
 def resolve_server(address: str, port: int) -> ServedModel:
-    """The server at a URL; or, given a manifest, the one on this machine that serves it.
+    """Return the model at a URL or, for a manifest path, the model that localhost serves on `port`.
 
     Raises:
-        EnsembleError: The manifest is wrong, or no such ensemble is served there.
+        EnsembleError: The manifest is invalid, or the ensemble is not served there.
     """
     if "://" in address:
         return discover_model(address)

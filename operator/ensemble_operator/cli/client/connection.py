@@ -1,4 +1,8 @@
-"""One keep-alive HTTP/1.1 connection for inference: little Python a request, so that the load is the server's."""
+"""A minimal keep-alive HTTP/1.1 client for inference requests.
+
+General-purpose clients spend more CPU time per request than the server does on a small model, which would distort
+`bench` and slow down `predict`.
+"""
 
 from __future__ import annotations
 
@@ -15,33 +19,33 @@ _MAX_HEADER_BYTES = 65_536
 
 @dataclass(frozen=True, slots=True)
 class RawResponse:
-    """An answer as it came."""
+    """An undecoded HTTP response."""
 
     status: int
     body: bytes
     header_length: int | None
-    """Bytes of JSON before the binary tensors; None: all of it is JSON."""
+    """Size of the JSON header before the binary tensors; None if the whole body is JSON."""
     retry_after: float | None
     """Seconds."""
 
 
 class Connection(asyncio.Protocol):
-    """Sends one request at a time."""
+    """A connection that sends one request at a time."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
         self._transport: asyncio.Transport | None = None
         self._waiter: asyncio.Future[RawResponse] | None = None
-        self._head: RawResponse | None = None
-        self._body_at = 0
+        self._headers: RawResponse | None = None
+        self._body_start = 0
         self._end = 0
 
     async def request(self, data: bytes) -> RawResponse:
-        """Send a whole request and wait for its answer.
+        """Send a serialized request and wait for its response.
 
         Raises:
-            ServerUnreachableError: The connection broke.
-            ServerRefusedError: The answer is not HTTP with a Content-Length.
+            ServerUnreachableError: The connection was lost.
+            ServerRefusedError: The response is not HTTP with a Content-Length.
         """
         assert self._transport is not None
         if self._transport.is_closing():
@@ -67,21 +71,21 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Called by the event loop."""
         self._buffer += data
-        if self._head is None:
+        if self._headers is None:
             at = self._buffer.find(b"\r\n\r\n")
             if at < 0 and len(self._buffer) <= _MAX_HEADER_BYTES:
                 return
             try:
-                self._head, length = _parse_headers(bytes(self._buffer[: max(at, 0)]))
+                self._headers, length = _parse_headers(bytes(self._buffer[: max(at, 0)]))
             except (ValueError, LookupError):
                 self._fail(ServerRefusedError("the answer is not HTTP/1.1 with a Content-Length"))
                 self.close()
                 return
-            self._body_at, self._end = at + 4, at + 4 + length
+            self._body_start, self._end = at + 4, at + 4 + length
         if len(self._buffer) >= self._end:
-            head, body = self._head, bytes(self._buffer[self._body_at : self._end])
+            head, body = self._headers, bytes(self._buffer[self._body_start : self._end])
             del self._buffer[: self._end]
-            self._head = None
+            self._headers = None
             if self._waiter is not None and not self._waiter.done():
                 self._waiter.set_result(RawResponse(head.status, body, head.header_length, head.retry_after))
 
@@ -94,13 +98,13 @@ async def connect(base: str) -> Connection:
     """Open a connection to http://host:port or https://host:port.
 
     Raises:
-        ServerUnreachableError: There is no answer.
+        ServerUnreachableError: The connection failed.
     """
     parts = urlsplit(base)
-    secure = ssl.create_default_context() if parts.scheme == "https" else None
-    host, port = parts.hostname or "", parts.port or (443 if secure else 80)
+    tls = ssl.create_default_context() if parts.scheme == "https" else None
+    host, port = parts.hostname or "", parts.port or (443 if tls else 80)
     try:
-        _, connection = await asyncio.get_running_loop().create_connection(Connection, host, port, ssl=secure)
+        _, connection = await asyncio.get_running_loop().create_connection(Connection, host, port, ssl=tls)
     except OSError as error:
         raise ServerUnreachableError(f"no server answers at {base}: {error}") from error
     return connection
@@ -110,10 +114,10 @@ def _parse_headers(head: bytes) -> tuple[RawResponse, int]:
     status_line, *lines = head.decode("latin-1").split("\r\n")
     headers = {name.strip().lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
     header_length, retry_after = headers.get(HEADER_LENGTH.lower()), headers.get("retry-after")
-    reply = RawResponse(
+    response = RawResponse(
         int(status_line.split(" ")[1]),
         b"",
         None if header_length is None else int(header_length),
         None if retry_after is None else float(retry_after),
     )
-    return reply, int(headers["content-length"])
+    return response, int(headers["content-length"])

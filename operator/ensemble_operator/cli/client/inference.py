@@ -1,4 +1,4 @@
-"""Requests and answers of the Open Inference Protocol v2: numpy arrays to bytes and back."""
+"""Validates inputs, splits them into requests, and encodes and decodes Open Inference Protocol v2 messages."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     Arrays = Mapping[str, NDArray[Any]]
     Rows = slice | NDArray[Any]
-    "Places of rows, as an array is asked for them."
+    """Row selection of one request, as a numpy index."""
     import numpy as np
 
     Arrays = Mapping[str, NDArray[np.generic]]
@@ -28,50 +28,50 @@ if TYPE_CHECKING:
 
 
 _TARGET_SECONDS = 3.0
-"""What all requests at a time should take by the plan's rate: a tenth of the usual limit, since machines do more."""
+"""Predicted duration of all concurrent requests: a tenth of the default timeout, as a safety margin."""
 _MAX_REQUEST_BYTES = 2**24
 
 
-def split_rows(server: ServedModel, arrays: Arrays, rows: int, most: int, at_a_time: int) -> list[Rows]:
-    """The rows of each request.
+def split_rows(server: ServedModel, arrays: Arrays, rows: int, max_rows: int, concurrency: int) -> list[Rows]:
+    """Split the rows into requests that have a uniform shape and finish well within the timeout.
 
     Args:
-        server: Who predicts; its own limit and what its plan promised count.
-        arrays: Rows of every input; where images have sizes of their own, an array of arrays.
-        rows: How many there are.
-        most: Rows of a request that its user allows.
-        at_a_time: How many requests are on their way together.
+        server: The served model; its row limit and predicted throughput bound the request size.
+        arrays: The rows of each input; images of different sizes are an array of arrays.
+        rows: The number of rows.
+        max_rows: The user's limit of rows per request.
+        concurrency: The number of concurrent requests.
     """
     import numpy as np
 
-    promised = server.predicted_rows_per_second
-    in_time = most if promised is None else int(promised * _TARGET_SECONDS / at_a_time)
+    predicted_rate = server.predicted_rows_per_second
+    rows_in_time = max_rows if predicted_rate is None else int(predicted_rate * _TARGET_SECONDS / concurrency)
     groups = _group_by_shape(arrays, rows)
-    found: list[Rows] = []
-    for places in groups:
-        first = sum(_row_bytes(array[places[0]]) for array in arrays.values())
-        size = max(1, min(most, server.max_rows, in_time, _MAX_REQUEST_BYTES // max(first, 1)))
-        starts = range(0, len(places), size)
+    requests: list[Rows] = []
+    for indices in groups:
+        row_bytes = sum(_row_bytes(array[indices[0]]) for array in arrays.values())
+        size = max(1, min(max_rows, server.max_rows, rows_in_time, _MAX_REQUEST_BYTES // max(row_bytes, 1)))
+        starts = range(0, len(indices), size)
         if len(groups) == 1:
-            found += [slice(start, min(start + size, rows)) for start in starts]
+            requests += [slice(start, min(start + size, rows)) for start in starts]
         else:
-            found += [np.array(places[start : start + size]) for start in starts]
-    return found
+            requests += [np.array(indices[start : start + size]) for start in starts]
+    return requests
 
 
 def _group_by_shape(arrays: Arrays, rows: int) -> list[range | list[int]]:
-    """Places of rows that can share a request."""
+    """Group the row indices so that each group can share a request."""
     ragged = [array for array in arrays.values() if is_ragged(array)]
     if not ragged:
         return [range(rows)]
     groups: dict[tuple[tuple[int, ...], ...], list[int]] = {}
-    for place in range(rows):
-        groups.setdefault(tuple(array[place].shape for array in ragged), []).append(place)
+    for index in range(rows):
+        groups.setdefault(tuple(array[index].shape for array in ragged), []).append(index)
     return list(groups.values())
 
 
 def is_ragged(array: NDArray[Any]) -> bool:
-    """Whether its rows are arrays with shapes of their own; text is an array of objects, too."""
+    """Return whether an array's rows are arrays of individual shapes; text is an object array, too."""
     return array.dtype == object and array.ndim == 1 and len(array) > 0 and hasattr(array[0], "shape")
 
 
@@ -83,13 +83,13 @@ HEADER_LENGTH = "Inference-Header-Content-Length"
 
 
 def validate_inputs(server: ServedModel, arrays: Arrays) -> tuple[Arrays, int]:
-    """The arrays in the server's types, and how many rows they have.
+    """Return the arrays cast to the model's datatypes, and their row count.
 
     Raises:
-        DataError: An input is missing or unknown, or its shape, type or values are not the server's.
+        DataError: An input is missing or unknown, or has the wrong shape, datatype or value range.
     """
     known = {tensor.name for tensor in server.inputs}
-    if len(arrays) == len(known) == 1:  # a lone array needs no name
+    if len(arrays) == len(known) == 1:  # a single array needs no name
         arrays = dict(zip(known, arrays.values(), strict=True))
     if arrays.keys() != known:
         raise DataError(
@@ -115,19 +115,19 @@ def validate_inputs(server: ServedModel, arrays: Arrays) -> tuple[Arrays, int]:
 
 
 def _cast_ragged(tensor: TensorMetadata, array: NDArray[Any]) -> NDArray[Any]:
-    """Rows of shapes of their own, each in the server's type."""
+    """Validate and cast each row of a ragged array."""
     import numpy as np
 
     rows = np.empty(len(array), object)
-    for place, row in enumerate(array):
-        rows[place] = validate_inputs(ServedModel("", "", (tensor,), 1, None), {tensor.name: row[None]})[0][
+    for index, row in enumerate(array):
+        rows[index] = validate_inputs(ServedModel("", "", (tensor,), 1, None), {tensor.name: row[None]})[0][
             tensor.name
         ][0]
     return rows
 
 
 def _cast(tensor: TensorMetadata, array: NDArray[np.generic]) -> NDArray[np.generic]:
-    """The array in the server's type, with the same values; floats may lose digits, but not become infinite."""
+    """Cast an array to the input's datatype. Floats may lose precision, but no value may overflow."""
     import numpy as np
 
     if tensor.datatype is Datatype.BYTES:
@@ -140,17 +140,17 @@ def _cast(tensor: TensorMetadata, array: NDArray[np.generic]) -> NDArray[np.gene
         raise DataError(f"data '{tensor.name}': got {array.dtype}, expected {tensor.datatype.value} ({dtype})")
     with np.errstate(over="ignore"):
         cast: NDArray[Any] = np.ascontiguousarray(array, dtype)
-    lost = cast != array if integers else np.isfinite(array) & ~np.isfinite(cast)
-    if lost.any():
+    overflowed = cast != array if integers else np.isfinite(array) & ~np.isfinite(cast)
+    if overflowed.any():
         limits = np.iinfo(dtype) if integers else np.finfo(dtype)
-        row, value = np.argwhere(lost)[0][0], array[lost][0]
+        row, value = np.argwhere(overflowed)[0][0], array[overflowed][0]
         expected = f"{tensor.datatype.value} ({limits.min} to {limits.max})"
         raise DataError(f"data '{tensor.name}': got {value} in row {row}, expected {expected}")
     return cast
 
 
 def _encode_tensor(datatype: Datatype, array: NDArray[Any]) -> bytes:
-    """An array as a binary tensor has it."""
+    """Serialize an array as a binary tensor."""
     if datatype not in (Datatype.BYTES, Datatype.BF16):
         return array.tobytes()
     from ensemble_runtime.util.wire_elements import encode_texts, to_bf16
@@ -164,7 +164,7 @@ def _encode_tensor(datatype: Datatype, array: NDArray[Any]) -> bytes:
 
 
 def encode_request(server: ServedModel, arrays: Arrays, rows: Rows, parameters: Mapping[str, object]) -> bytes:
-    """An HTTP request for some rows of the inputs, as binary tensors."""
+    """Serialize an HTTP inference request for the selected rows, with binary tensors."""
     import numpy as np
 
     described, tensors = [], []
@@ -190,17 +190,17 @@ def encode_request(server: ServedModel, arrays: Arrays, rows: Rows, parameters: 
 
 @dataclass(frozen=True)
 class InferenceResult:
-    """The tensors of an answer by name, and its parameters, e.g. `partial`."""
+    """The output tensors of a response by name, and its parameters, such as `partial`."""
 
     outputs: Arrays
     parameters: Mapping[str, object]
 
 
 def decode_response(body: bytes, header_length: int | None) -> InferenceResult:
-    """Read an answer, binary, JSON or mixed.
+    """Decode a response with binary tensors, JSON tensors, or both.
 
     Raises:
-        ServerRefusedError: It is not what the protocol says.
+        ServerRefusedError: The body violates the protocol.
     """
     import numpy as np
 
@@ -223,7 +223,7 @@ def decode_response(body: bytes, header_length: int | None) -> InferenceResult:
 
 
 def _decode_tensor(datatype: Datatype, raw: bytes, shape: Sequence[int]) -> NDArray[Any]:
-    """A binary tensor as an array."""
+    """Deserialize a binary tensor."""
     import numpy as np
 
     if datatype not in (Datatype.BYTES, Datatype.BF16):

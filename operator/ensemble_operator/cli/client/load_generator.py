@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 _WARM_UP_RATIO = 0.2
 _MAX_DISTINCT_REQUESTS, _MAX_REQUEST_BYTES = 8, 32 * 2**20
-"""So many different ones are sent in turn, within so many bytes; from few strange rows no cascade suspects a drift."""
+"""Limits on the distinct requests that are sent in turn. So few rows do not trigger cascade drift detection."""
 _VARIABLE_DIMENSION = 16
 _TEXT_BYTES = 256
 _MAX_BACKOFF_SECONDS = 1.0
@@ -32,117 +32,117 @@ _GRACE_SECONDS = 60.0
 
 @dataclass(frozen=True)
 class Load:
-    """What is sent."""
+    """Parameters of a load test."""
 
     connections: int
-    """Each sends its next request when it has the answer to the last."""
+    """Each connection sends its next request after the previous response."""
     rows: int
-    """Rows of each request."""
+    """Rows per request."""
     seconds: float
-    """How long is measured; a fifth of it is sent before, unmeasured, to warm up."""
+    """Duration of the measurement; a warm-up of a fifth of this precedes it."""
 
 
 @dataclass(frozen=True)
 class LoadResult:
-    """The answers within the measured time."""
+    """Statistics of the responses within the measurement window."""
 
     load: Load
     requests: int
-    refused: int
-    """Answers 503, sent again after the pause that the server asked for."""
+    rejected: int
+    """Responses with status 429 or 503; the load continues after their `Retry-After` delay."""
     latencies: tuple[float, ...]
-    """Seconds of each answered request, rising."""
+    """Latency of each successful request in seconds, ascending."""
 
     @property
     def rows_per_second(self) -> float:
-        """Rows answered per second."""
+        """Throughput in rows per second."""
         return self.requests * self.load.rows / self.load.seconds
 
-    def percentile(self, share: float) -> float:
-        """Seconds within which this share of the requests was answered."""
-        return self.latencies[min(len(self.latencies) - 1, int(share * len(self.latencies)))]
+    def percentile(self, quantile: float) -> float:
+        """Return the latency in seconds at a quantile between 0 and 1."""
+        return self.latencies[min(len(self.latencies) - 1, int(quantile * len(self.latencies)))]
 
     def document(self) -> dict[str, Any]:
-        """Plain data: rates per second, latencies in milliseconds."""
+        """Return the result as plain data, with rates per second and latencies in milliseconds."""
         return {
             "connections": self.load.connections,
             "rowsPerRequest": self.load.rows,
             "seconds": self.load.seconds,
             "requests": self.requests,
-            "refused": self.refused,
+            "refused": self.rejected,
             "requestsPerSecond": self.requests / self.load.seconds,
             "rowsPerSecond": self.rows_per_second,
             "latencyMs": {
-                name: self.percentile(share) * 1000 for name, share in (("p50", 0.5), ("p95", 0.95), ("p99", 0.99))
+                name: self.percentile(quantile) * 1000 for name, quantile in (("p50", 0.5), ("p95", 0.95), ("p99", 0.99))
             },
         }
 
 
 @dataclass
 class _Recorder:
-    """Counts the answers that come while the pipeline is full.
+    """Records latencies in the steady state.
 
-    That is when the warm-up is over and as many answers came as requests are in flight; the rate before does not last.
+    The measurement window opens once the warm-up is over and there have been as many responses as connections.
     """
 
     load: Load
-    warm: float
-    """When the warm-up is over."""
+    warm_up_end: float
+    """End time of the warm-up."""
     begin: float = math.inf
-    answers: int = 0
-    refused: int = 0
+    responses: int = 0
+    rejected: int = 0
     latencies: list[float] = field(default_factory=list)
 
     @property
     def end(self) -> float:
         return self.begin + self.load.seconds
 
-    def answered(self, sent: float, now: float) -> None:
-        self.answers += 1
+    def record(self, sent: float, now: float) -> None:
+        self.responses += 1
         if self.begin < now <= self.end:
             self.latencies.append(now - sent)
-        elif self.begin == math.inf and now >= self.warm and self.answers >= self.load.connections:
+        elif self.begin == math.inf and now >= self.warm_up_end and self.responses >= self.load.connections:
             self.begin = now
 
 
-def generate_load(server: ServedModel, load: Load, tick: Callable[[float], None] = lambda _: None) -> LoadResult:
-    """Send requests of random rows until the time is over.
+def generate_load(server: ServedModel, load: Load, on_progress: Callable[[float], None] = lambda _: None) -> LoadResult:
+    """Send requests with random rows for the duration of the load test.
 
     Args:
-        server: Where to.
-        load: How much.
-        tick: Told now and then the share of the time that has passed, 0 to 1.
+        server: The served model.
+        load: The load parameters.
+        on_progress: Called periodically with the elapsed fraction of the time, from 0 to 1.
 
     Raises:
-        ServerRefusedError: The server answered with an error, or with nothing in all that time.
-        ServerUnreachableError: The connection broke.
+        ServerRefusedError: The server returned an error, or no response in time.
+        ServerUnreachableError: The connection was lost.
     """
     try:
-        return asyncio.run(_run(server, load, tick))
-    except ExceptionGroup as group:  # what one connection meets, the others meet too
+        return asyncio.run(_run(server, load, on_progress))
+    except ExceptionGroup as group:  # all connections usually fail in the same way
         raise group.exceptions[0] from None
     except TimeoutError:
         message = f"{server.base}: not enough answers within {_GRACE_SECONDS:g} s more than the time to measure"
         raise ServerRefusedError(message) from None
 
 
-async def _run(server: ServedModel, load: Load, tick: Callable[[float], None]) -> LoadResult:
+async def _run(server: ServedModel, load: Load, on_progress: Callable[[float], None]) -> LoadResult:
     requests = _build_requests(server, load.rows)
     start = time.perf_counter()
     expected = load.seconds * (1 + _WARM_UP_RATIO)
-    tally = _Recorder(load, start + load.seconds * _WARM_UP_RATIO)
+    recorder = _Recorder(load, start + load.seconds * _WARM_UP_RATIO)
     async with asyncio.timeout(expected + _GRACE_SECONDS), asyncio.TaskGroup() as group:
-        group.create_task(_report_progress(start, expected, tally, tick))
+        group.create_task(_report_progress(start, expected, recorder, on_progress))
         for connection in range(load.connections):
-            own = islice(cycle(requests), connection % len(requests), None)
-            group.create_task(_send(server, own, tally))
-    if not tally.latencies:
+            rotated = islice(cycle(requests), connection % len(requests), None)
+            group.create_task(_send(server, rotated, recorder))
+    if not recorder.latencies:
         raise ServerRefusedError(f"no answer within {load.seconds:g} s; measure for longer")
-    return LoadResult(load, len(tally.latencies), tally.refused, tuple(sorted(tally.latencies)))
+    return LoadResult(load, len(recorder.latencies), recorder.rejected, tuple(sorted(recorder.latencies)))
 
 
 def _build_requests(server: ServedModel, rows: int) -> list[bytes]:
-    """Several, for in a cascade it depends on the rows who is asked."""
+    """Build several distinct requests, because the members that a cascade runs depend on the rows."""
 
     def request(seed: int) -> bytes:
         return encode_request(server, random_rows(server, rows, seed), slice(None), {})
@@ -151,32 +151,32 @@ def _build_requests(server: ServedModel, rows: int) -> list[bytes]:
     return [first, *map(request, range(1, min(_MAX_DISTINCT_REQUESTS, _MAX_REQUEST_BYTES // len(first))))]
 
 
-async def _send(server: ServedModel, requests: Iterator[bytes], tally: _Recorder) -> None:
+async def _send(server: ServedModel, requests: Iterator[bytes], recorder: _Recorder) -> None:
     connection = await connect(server.base)
     try:
         for request in requests:
-            if (sent := time.perf_counter()) >= tally.end:
+            if (sent := time.perf_counter()) >= recorder.end:
                 break
-            reply = await connection.request(request)
-            if reply.status in RETRY_STATUSES:
-                tally.refused += 1
-                await asyncio.sleep(min(reply.retry_after or _TICK_SECONDS, _MAX_BACKOFF_SECONDS))
-            elif reply.status != 200:
-                raise ServerRefusedError(format_http_error(reply.status, reply.body))
+            response = await connection.request(request)
+            if response.status in RETRY_STATUSES:
+                recorder.rejected += 1
+                await asyncio.sleep(min(response.retry_after or _TICK_SECONDS, _MAX_BACKOFF_SECONDS))
+            elif response.status != 200:
+                raise ServerRefusedError(format_http_error(response.status, response.body))
             else:
-                tally.answered(sent, time.perf_counter())
+                recorder.record(sent, time.perf_counter())
     finally:
         connection.close()
 
 
-async def _report_progress(start: float, expected: float, tally: _Recorder, tick: Callable[[float], None]) -> None:
-    while (now := time.perf_counter()) < tally.end:
-        tick(min((now - start) / expected, 1.0))
+async def _report_progress(start: float, expected: float, recorder: _Recorder, on_progress: Callable[[float], None]) -> None:
+    while (now := time.perf_counter()) < recorder.end:
+        on_progress(min((now - start) / expected, 1.0))
         await asyncio.sleep(_TICK_SECONDS)
 
 
 def random_rows(server: ServedModel, rows: int, seed: int = 0) -> dict[str, NDArray[np.generic]]:
-    """Rows for every input, the same each time: fractions, words, or 0 and 1, which index anything."""
+    """Generate deterministic synthetic inputs: floats, words, or 0 and 1, which are valid as any index."""
     import numpy as np
 
     from ensemble_runtime.config.synthetic_texts import synthetic_texts
@@ -187,8 +187,8 @@ def random_rows(server: ServedModel, rows: int, seed: int = 0) -> dict[str, NDAr
         length = min(_VARIABLE_DIMENSION, tensor.max_length or _VARIABLE_DIMENSION)
         shape = (rows, *(length if dim == -1 else dim for dim in tensor.shape))
         if tensor.datatype is Datatype.BYTES:
-            most = min(_TEXT_BYTES, tensor.max_bytes or _TEXT_BYTES)
-            arrays[tensor.name] = synthetic_texts(shape, most, random, tensor.examples)
+            max_bytes = min(_TEXT_BYTES, tensor.max_bytes or _TEXT_BYTES)
+            arrays[tensor.name] = synthetic_texts(shape, max_bytes, random, tensor.examples)
             continue
         dtype = np.dtype(tensor.datatype.numpy)
         values = random.random(shape) if dtype.kind == "f" else random.integers(0, 2, shape)

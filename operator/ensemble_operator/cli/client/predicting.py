@@ -1,4 +1,4 @@
-"""Sends rows to a server and gathers the answers, in the order of the rows."""
+"""Sends rows to a server over several connections, and returns the outputs in row order."""
 
 from __future__ import annotations
 
@@ -37,42 +37,42 @@ def predict(
     *,
     rows_per_request: int,
     parameters: Mapping[str, object],
-    tick: Callable[[int, int], None] = lambda done, of: None,
+    on_progress: Callable[[int, int], None] = lambda done, total: None,
 ) -> InferenceResult:
-    """Predict all rows, over a few connections at once.
+    """Run inference on all rows.
 
     Args:
-        server: Who predicts.
-        arrays: Rows of every input, batch axis first.
-        rows_per_request: Most rows of a request; the server's own limit counts as well, and what it can do in time.
-        parameters: Of every request, e.g. ``return_members``.
-        tick: Told how many rows are done, of how many.
+        server: The served model.
+        arrays: The rows of each input, batch axis first.
+        rows_per_request: Maximum rows per request; the server's limit and predicted throughput may lower it.
+        parameters: Request parameters, such as ``return_members``.
+        on_progress: Called with the numbers of finished and total rows.
 
     Returns:
-        The outputs of all rows; the parameters say `partial` if any request's answer was.
+        The outputs of all rows; the parameters include `partial` if any response was partial.
 
     Raises:
-        DataError: The rows are not what the ensemble takes.
+        DataError: The rows do not match the model's inputs.
         ServerRefusedError: A request failed.
-        ServerUnreachableError: The connection broke.
+        ServerUnreachableError: The connection was lost.
     """
-    fitting, rows = validate_inputs(server, arrays)
-    parts = split_rows(server, fitting, rows, rows_per_request, _CONNECTIONS)
+    inputs, rows = validate_inputs(server, arrays)
+    parts = split_rows(server, inputs, rows, rows_per_request, _CONNECTIONS)
     try:
-        answers = asyncio.run(_gather(server, fitting, parts, parameters, lambda done: tick(done, rows)))
-    except ExceptionGroup as group:  # what one connection meets, the others meet too
+        results = asyncio.run(_send_all(server, inputs, parts, parameters, lambda done: on_progress(done, rows)))
+    except ExceptionGroup as group:  # all connections usually fail in the same way
         raise group.exceptions[0] from None
-    return _restore_order(_concatenate(answers), parts)
+    return _restore_order(_concatenate(results), parts)
 
 
-async def _gather(
+async def _send_all(
     server: ServedModel,
     arrays: Arrays,
     parts: list[Rows],
     parameters: Mapping[str, object],
-    tick: Callable[[int], None],
+    on_progress: Callable[[int], None],
 ) -> list[InferenceResult]:
-    answers: list[InferenceResult | None] = [None] * len(parts)
+    results: list[InferenceResult | None] = [None] * len(parts)
     waiting = iter(range(len(parts)))
     done = 0
 
@@ -81,43 +81,43 @@ async def _gather(
         connection = await connect(server.base)
         try:
             for i in waiting:
-                answers[i] = await _ask(connection, encode_request(server, arrays, parts[i], parameters))
+                results[i] = await _send_with_retries(connection, encode_request(server, arrays, parts[i], parameters))
                 done += _row_count(parts[i])
-                tick(done)
+                on_progress(done)
         finally:
             connection.close()
 
     async with asyncio.TaskGroup() as group:
         for _ in range(min(_CONNECTIONS, len(parts))):
             group.create_task(work())
-    return [answer for answer in answers if answer is not None]
+    return [result for result in results if result is not None]
 
 
-async def _ask(connection: Connection, request: bytes) -> InferenceResult:
+async def _send_with_retries(connection: Connection, request: bytes) -> InferenceResult:
     for _ in range(_MAX_ATTEMPTS):
-        reply = await connection.request(request)
-        if reply.status == 200:
-            return decode_response(reply.body, reply.header_length)
-        if reply.status not in RETRY_STATUSES:
+        response = await connection.request(request)
+        if response.status == 200:
+            return decode_response(response.body, response.header_length)
+        if response.status not in RETRY_STATUSES:
             break
-        await asyncio.sleep(min(reply.retry_after or _BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS))
-    raise ServerRefusedError(format_http_error(reply.status, reply.body))
+        await asyncio.sleep(min(response.retry_after or _BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS))
+    raise ServerRefusedError(format_http_error(response.status, response.body))
 
 
-def _concatenate(answers: list[InferenceResult]) -> InferenceResult:
+def _concatenate(results: list[InferenceResult]) -> InferenceResult:
     import numpy as np
 
-    if len({tuple(answer.outputs) for answer in answers}) != 1:
+    if len({tuple(result.outputs) for result in results}) != 1:
         raise ServerRefusedError("the answers have different outputs: some are partial; ask again, or for less")
     outputs = {}
-    for name in answers[0].outputs:
-        found = [answer.outputs[name] for answer in answers]
-        if len({array.shape[1:] for array in found}) > 1:
+    for name in results[0].outputs:
+        parts = [result.outputs[name] for result in results]
+        if len({array.shape[1:] for array in parts}) > 1:
             raise DataError(f"data: rows of different sizes have '{name}' of different sizes; predict them apart")
-        outputs[name] = np.concatenate(found)
+        outputs[name] = np.concatenate(parts)
     parameters: dict[str, Any] = {}
-    for answer in answers:
-        parameters.update(answer.parameters)
+    for result in results:
+        parameters.update(result.parameters)
     return InferenceResult(outputs, parameters)
 
 
@@ -125,11 +125,11 @@ def _row_count(rows: Rows) -> int:
     return rows.stop - rows.start if isinstance(rows, slice) else len(rows)
 
 
-def _restore_order(answer: InferenceResult, parts: Sequence[Rows]) -> InferenceResult:
-    """The answer in the order of the rows, where those of one size were asked for together."""
+def _restore_order(result: InferenceResult, parts: Sequence[Rows]) -> InferenceResult:
+    """Restore the original row order after requests were grouped by shape."""
     import numpy as np
 
     if isinstance(parts[0], slice):
-        return answer
+        return result
     order = np.argsort(np.concatenate([np.asarray(part) for part in parts]))
-    return InferenceResult({name: array[order] for name, array in answer.outputs.items()}, answer.parameters)
+    return InferenceResult({name: array[order] for name, array in result.outputs.items()}, result.parameters)

@@ -1,4 +1,4 @@
-"""A server of the Open Inference Protocol v2: where it is, what it serves, and whether it is ready."""
+"""Discovers the model on an Open Inference Protocol v2 server, and reads its metadata, readiness and statistics."""
 
 from __future__ import annotations
 
@@ -16,82 +16,82 @@ from ensemble_operator.cli.command_errors import DataError, ServerRefusedError, 
 from ensemble_runtime.config import Datatype
 
 API_KEY_VARIABLE = "ENSEMBLES_KEY"
-"""The environment variable with the key that servers ask for: options stand in the list of processes."""
+"""Environment variable that holds the API key; an option would be visible in the process list."""
 
 RETRY_STATUSES = frozenset((HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE))
-"""There was no room for a request; `Retry-After` says when to try again."""
+"""Backpressure statuses; the client retries after the delay in `Retry-After`."""
 
 _TIMEOUT_SECONDS = 10.0
 
 
 @dataclass(frozen=True)
 class TensorMetadata:
-    """An input or output as the server describes it, without the batch axis; -1 is variable."""
+    """A tensor as the server describes it. The shape omits the batch axis; -1 marks a variable dimension."""
 
     name: str
     datatype: Datatype
     shape: tuple[int, ...]
     max_length: int | None = None
-    """Upper bound of each variable dimension, if the server tells it."""
+    """Upper bound of each variable dimension, if reported."""
     max_bytes: int | None = None
-    """The same of a text."""
+    """Upper bound of a text element's size, if reported."""
     examples: tuple[str, ...] = ()
-    """Texts that it takes, if it takes no others."""
+    """Valid example texts, for an input that rejects arbitrary text."""
 
 
 @dataclass(frozen=True)
 class ServedModel:
-    """An ensemble that is being served."""
+    """The address and metadata of a served ensemble."""
 
     base: str
     """http://host:port"""
     model: str
     inputs: tuple[TensorMetadata, ...]
     max_rows: int
-    """Most rows of one request."""
+    """Maximum number of rows per request."""
     predicted_rows_per_second: float | None
-    """What its plan promised, if it tells."""
+    """The plan's predicted throughput, if reported."""
     predicted_members_per_row: float | None = None
-    """Of a cascade: how many its plan counts on."""
+    """The plan's expected number of members per row, for a cascade."""
     classes: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    """By output what the places of its last dimension stand for, if the server tells."""
+    """Class names along the last dimension of each output, if reported."""
 
     @property
     def infer_path(self) -> str:
-        """Where inference requests go."""
+        """The URL path of the inference endpoint."""
         return f"/v2/models/{quote(self.model)}/infer"
 
 
 def discover_model(url: str, model: str | None = None) -> ServedModel:
-    """Ask a server what it serves.
+    """Fetch the metadata of a served model.
 
     Args:
-        url: http://host:port, or with /v2/models/NAME behind it.
-        model: The ensemble; by default the one in the URL, or else the only one there.
+        url: http://host:port, optionally followed by /v2/models/NAME.
+        model: The model name; by default the one in the URL, or else the server's only model.
 
     Raises:
-        DataError: The URL is none.
-        ServerUnreachableError: There is no answer.
-        ServerRefusedError: It does not serve this, or does not speak the protocol.
+        DataError: The URL is invalid.
+        ServerUnreachableError: The connection failed.
+        ServerRefusedError: The server does not have the model, or does not implement the protocol.
     """
     base, named = _split_url(url)
     model = model or named or _only_model(base)
     path = f"/v2/models/{quote(model)}"
     metadata, settings = get_json(base, path), get_json(base, f"{path}/config")
     try:
-        facts = {name: value.get("string_value") for name, value in settings.get("parameters", {}).items()}
-        inputs = tuple(_parse_tensor(document, facts) for document in metadata["inputs"])
-        promises = (facts.get(f"predicted_{name}") for name in ("rows_per_second", "members_per_row"))
-        rate, members = (float(promise) if promise else None for promise in promises)
-        told = ((name.partition(".")[2], text) for name, text in facts.items() if name.startswith("classes."))
-        classes = {output: tuple(json.loads(text or "[]")) for output, text in told}
+        parameters = {name: value.get("string_value") for name, value in settings.get("parameters", {}).items()}
+        inputs = tuple(_parse_tensor(document, parameters) for document in metadata["inputs"])
+        predictions = (parameters.get(f"predicted_{name}") for name in ("rows_per_second", "members_per_row"))
+        rate, members = (float(prediction) if prediction else None for prediction in predictions)
+        class_lists = ((name.partition(".")[2], text) for name, text in parameters.items() if name.startswith("classes."))
+        classes = {output: tuple(json.loads(text or "[]")) for output, text in class_lists}
         return ServedModel(base, model, inputs, int(settings["max_batch_size"]), rate, members, classes)
     except (LookupError, TypeError, ValueError, AttributeError) as error:
         raise ServerRefusedError(f"{base}{path}: the answer is not a model's metadata ({error!r})") from error
 
 
 def cascade_counts(server: ServedModel) -> tuple[int, int]:
-    """Of a cascade, since its start: the rows that came, and how often a member was asked for one; else zeros."""
+    """Return a cascade's total rows and total member evaluations since start-up; zeros without a cascade."""
     path = f"/v2/models/{quote(server.model)}/stats"
     status, body = _get(server.base, path)
     try:
@@ -99,23 +99,23 @@ def cascade_counts(server: ServedModel) -> tuple[int, int]:
         rows = [int(stage["inference_count"]) for stage in stages]
         return max(rows, default=0), sum(n * len(stage["members"]) for n, stage in zip(rows, stages, strict=True))
     except (LookupError, TypeError, ValueError, AttributeError):
-        return 0, 0  # another server, which may have other statistics
+        return 0, 0  # other servers may report different statistics
 
 
-def _parse_tensor(document: Mapping[str, Any], facts: Mapping[str, str | None]) -> TensorMetadata:
+def _parse_tensor(document: Mapping[str, Any], parameters: Mapping[str, str | None]) -> TensorMetadata:
     name, shape = document["name"], tuple(document["shape"][1:])
-    bounds = (facts.get(f"{bound}.{name}") for bound in ("max_length", "max_bytes"))
-    longest, most = (int(bound) if bound else None for bound in bounds)
-    examples = tuple(json.loads(facts.get(f"examples.{name}") or "[]"))
-    return TensorMetadata(name, Datatype(document["datatype"]), shape, longest, most, examples)
+    bounds = (parameters.get(f"{bound}.{name}") for bound in ("max_length", "max_bytes"))
+    max_length, max_bytes = (int(bound) if bound else None for bound in bounds)
+    examples = tuple(json.loads(parameters.get(f"examples.{name}") or "[]"))
+    return TensorMetadata(name, Datatype(document["datatype"]), shape, max_length, max_bytes, examples)
 
 
 def get_json(base: str, path: str) -> Any:
     """GET a JSON document.
 
     Raises:
-        ServerUnreachableError: There is no answer.
-        ServerRefusedError: The status is not 200, or the body no JSON.
+        ServerUnreachableError: The connection failed.
+        ServerRefusedError: The status is not 200, or the body is not JSON.
     """
     status, body = _get(base, path)
     if status != 200:
@@ -127,10 +127,10 @@ def get_json(base: str, path: str) -> Any:
 
 
 def auth_headers() -> dict[str, str]:
-    """The header with the key of the environment, if there is one.
+    """Return the Authorization header for the API key in the environment, if one is set.
 
     Raises:
-        DataError: It can be no key.
+        DataError: The key contains invalid characters.
     """
     key = os.environ.get(API_KEY_VARIABLE, "").strip()
     if not (key.isascii() and key.isprintable()) or " " in key:
@@ -139,7 +139,7 @@ def auth_headers() -> dict[str, str]:
 
 
 def is_ready(base: str, *, own: bool = False) -> bool:
-    """Whether a server answers there and says that it is ready; `own`: one that this process started, by any name."""
+    """Return whether the server is ready; `own` skips TLS verification, for a server that this process started."""
     context = ssl._create_unverified_context() if own else None  # noqa: S323  # whoever has our port can be us alone
     try:
         return _get(base, "/v2/health/ready", context)[0] == 200
@@ -148,14 +148,14 @@ def is_ready(base: str, *, own: bool = False) -> bool:
 
 
 def format_http_error(status: int, body: bytes) -> str:
-    """What a refusal says, and what to do where it is about a key."""
+    """Format an error response, with a hint about the API key for status 401."""
     return f"{status} {_error_message(body)}" + (
         f"; set {API_KEY_VARIABLE} to it" if status == HTTPStatus.UNAUTHORIZED else ""
     )
 
 
 def _error_message(body: bytes) -> str:
-    """What an answer says of its failure."""
+    """Extract the error message from a response body."""
     try:
         return str(json.loads(body)["error"])
     except (ValueError, LookupError, TypeError):
@@ -164,10 +164,10 @@ def _error_message(body: bytes) -> str:
 
 def _split_url(url: str) -> tuple[str, str | None]:
     parts = urlsplit(url)
-    steps = [step for step in parts.path.split("/") if step]
-    if parts.scheme not in ("http", "https") or not parts.netloc or not (not steps or steps[:2] == ["v2", "models"]):
+    segments = [segment for segment in parts.path.split("/") if segment]
+    if parts.scheme not in ("http", "https") or not parts.netloc or not (not segments or segments[:2] == ["v2", "models"]):
         raise DataError(f"got '{url}', expected http://HOST:PORT or http://HOST:PORT/v2/models/NAME")
-    return f"{parts.scheme}://{parts.netloc}", steps[2] if len(steps) > 2 else None
+    return f"{parts.scheme}://{parts.netloc}", segments[2] if len(segments) > 2 else None
 
 
 def _only_model(base: str) -> str:

@@ -1,4 +1,4 @@
-"""The command line's client of the Kubernetes API, with the user's own rights."""
+"""Kubernetes API client of the CLI; it uses the user's own credentials."""
 
 from __future__ import annotations
 
@@ -23,64 +23,64 @@ _TIMEOUT_SECONDS = 20.0
 
 @dataclass(frozen=True)
 class Cluster:
-    """A cluster, and the namespace that is meant where none is named."""
+    """A cluster connection and its default namespace."""
 
     client: ApiClient
     namespace: str
 
     def ensembles(self, name: str | None = None) -> list[KubeObject]:
-        """The ensembles of the namespace, or the one of this name.
+        """List the ensembles of the namespace, or only the named one.
 
         Raises:
-            EnsembleError: There is none of that name, the cluster cannot be reached, or it refuses.
+            EnsembleError: The ensemble does not exist, or the API request failed.
         """
         path = f"{_API_PREFIX}/namespaces/{self.namespace}/inferenceensembles"
-        return list(self._items(path)) if name is None else [self._get(f"{path}/{name}")]
+        return list(self._list(path)) if name is None else [self._get(f"{path}/{name}")]
 
-    def restart(self, name: str, moment: str) -> None:
-        """Ask for new pods of an ensemble.
+    def restart(self, name: str, timestamp: str) -> None:
+        """Trigger a rollout of an ensemble by setting `spec.restartedAt`.
 
         Raises:
-            EnsembleError: There is none of that name, the cluster cannot be reached, or it refuses.
+            EnsembleError: The ensemble does not exist, or the API request failed.
         """
         path = f"{_API_PREFIX}/namespaces/{self.namespace}/inferenceensembles/{name}"
-        self._ask("PATCH", path, {"fieldManager": "ensemblectl-restart"}, {"spec": {"restartedAt": moment}})
+        self._request("PATCH", path, {"fieldManager": "ensemblectl-restart"}, {"spec": {"restartedAt": timestamp}})
 
     def profiles(self) -> list[KubeObject]:
-        """The ModelProfiles of the namespace."""
-        return list(self._items(f"{_API_PREFIX}/namespaces/{self.namespace}/modelprofiles"))
+        """List the ModelProfiles of the namespace."""
+        return list(self._list(f"{_API_PREFIX}/namespaces/{self.namespace}/modelprofiles"))
 
     def nodes(self) -> list[KubeObject]:
-        """All nodes."""
-        return list(self._items("/api/v1/nodes"))
+        """List all nodes."""
+        return list(self._list("/api/v1/nodes"))
 
-    def pods(self, labels: str = "", *, everywhere: bool = False) -> list[KubeObject]:
-        """Pods of the namespace, or of all, that bear these labels."""
-        scope = "" if everywhere else f"/namespaces/{self.namespace}"
-        return list(self._items(f"/api/v1{scope}/pods", labels))
+    def pods(self, selector: str = "", *, all_namespaces: bool = False) -> list[KubeObject]:
+        """List the pods that match a label selector, in the namespace or in all namespaces."""
+        scope = "" if all_namespaces else f"/namespaces/{self.namespace}"
+        return list(self._list(f"/api/v1{scope}/pods", selector))
 
     def slices(self) -> list[KubeObject]:
-        """All ResourceSlices; none where the cluster does not know of them."""
-        return list(self._items("/apis/resource.k8s.io/v1/resourceslices", optional=True))
+        """List all ResourceSlices; the list is empty if the cluster does not serve that API."""
+        return list(self._list("/apis/resource.k8s.io/v1/resourceslices", optional=True))
 
     def claims(self) -> list[KubeObject]:
-        """All ResourceClaims; none where the cluster does not know of them."""
-        return list(self._items("/apis/resource.k8s.io/v1/resourceclaims", optional=True))
+        """List all ResourceClaims; the list is empty if the cluster does not serve that API."""
+        return list(self._list("/apis/resource.k8s.io/v1/resourceclaims", optional=True))
 
-    def _items(self, path: str, labels: str = "", *, optional: bool = False) -> Iterator[KubeObject]:
-        query = {"limit": str(_PAGE_SIZE)} | ({"labelSelector": labels} if labels else {})
+    def _list(self, path: str, selector: str = "", *, optional: bool = False) -> Iterator[KubeObject]:
+        query = {"limit": str(_PAGE_SIZE)} | ({"labelSelector": selector} if selector else {})
         while True:
             page = self._get(path, query, optional=optional)
             yield from page.get("items") or ()
-            more = (page.get("metadata") or {}).get("continue")
-            if not more:
+            token = (page.get("metadata") or {}).get("continue")
+            if not token:
                 return
-            query["continue"] = more
+            query["continue"] = token
 
     def _get(self, path: str, query: Mapping[str, str] | None = None, *, optional: bool = False) -> Any:
-        return self._ask("GET", path, query, optional=optional)
+        return self._request("GET", path, query, optional=optional)
 
-    def _ask(
+    def _request(
         self,
         method: str,
         path: str,
@@ -102,8 +102,8 @@ class Cluster:
             response = self.client.call_api(*request, _request_timeout=_TIMEOUT_SECONDS)
             content = response.read()
         except (HTTPError, ApiException, OSError) as error:
-            where = self.client.configuration.host
-            raise ServerUnreachableError(f"{where}: {getattr(error, 'reason', None) or error}") from error
+            host = self.client.configuration.host
+            raise ServerUnreachableError(f"{host}: {getattr(error, 'reason', None) or error}") from error
         if response.status == 404 and optional:
             return {}
         if response.status != 200:
@@ -112,14 +112,14 @@ class Cluster:
 
 
 def connect(context: str | None, namespace: str | None) -> Cluster:
-    """The cluster of a kubeconfig's context; inside a pod, the pod's own.
+    """Connect with a kubeconfig context, or with the in-cluster configuration if there is no kubeconfig.
 
     Args:
-        context: Default: the current one.
-        namespace: Default: that of the context.
+        context: Defaults to the current context.
+        namespace: Defaults to the context's namespace.
 
     Raises:
-        ClusterConfigError: There is no such context, or no kubeconfig.
+        ClusterConfigError: The context or the kubeconfig does not exist.
     """
     configuration = Configuration()
     try:

@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 
 
 def run_bench(address: str, port: int, *, connections: int, rows: int, seconds: float, output: OutputFormat) -> None:
-    """Put load on a server and print what came back.
+    """Run a load test against a server, and print throughput and latency.
 
     Raises:
-        EnsembleError: The server cannot be reached, or answered with an error.
+        EnsembleError: The server is unreachable or returned an error.
     """
     server = resolve_server(address, port)
     if rows > server.max_rows:
@@ -29,34 +29,34 @@ def run_bench(address: str, port: int, *, connections: int, rows: int, seconds: 
         result = generate_load(
             server, Load(connections, rows, seconds), lambda share: bar.update(task, completed=share)
         )
-    promise = server.predicted_rows_per_second
-    came, asked = (now - then for now, then in zip(cascade_counts(server), before, strict=True))
-    document = result.document() | ({"predictedRowsPerSecond": promise} if promise else {})
-    told = _result_rows(result, promise)
-    if came > 0:
-        document["membersPerRow"] = asked / came
-        told.append(
-            ["members asked for a row", _format_members_per_row(asked / came, server.predicted_members_per_row)]
+    predicted_rate = server.predicted_rows_per_second
+    cascade_rows, member_rows = (now - earlier for now, earlier in zip(cascade_counts(server), before, strict=True))
+    document = result.document() | ({"predictedRowsPerSecond": predicted_rate} if predicted_rate else {})
+    figures = _result_rows(result, predicted_rate)
+    if cascade_rows > 0:
+        document["membersPerRow"] = member_rows / cascade_rows
+        figures.append(
+            ["members asked for a row", _format_members_per_row(member_rows / cascade_rows, server.predicted_members_per_row)]
         )
-    emit(output, document, lambda: _render(server.model, told, promise, connections * rows))
+    emit(output, document, lambda: _render(server.model, figures, predicted_rate, connections * rows))
 
 
 def _format_members_per_row(members: float, expected: float | None) -> str:
     return f"{members:.2f}" + (f", the plan counts on {expected:.2f}" if expected else "")
 
 
-def _render(model: str, figures: list[list[str]], promise: float | None, in_flight: int) -> RenderableType:
+def _render(model: str, figures: list[list[str]], predicted_rate: float | None, in_flight: int) -> RenderableType:
     from rich.console import Group
 
     table = titled_table(f"Load on '{model}'", ["", ""], figures)
-    told = (
+    caveat = (
         f"The prediction is for members whose batches are always full; here {in_flight} row(s) were in flight. "
         "Compare it with a run with more --rows."
     )
-    return Group(table, told) if promise else table
+    return Group(table, caveat) if predicted_rate else table
 
 
-def _result_rows(result: LoadResult, promise: float | None) -> list[list[str]]:
+def _result_rows(result: LoadResult, predicted_rate: float | None) -> list[list[str]]:
     document = result.document()
     rows = [
         ["requests/s", format_number(document["requestsPerSecond"])],
@@ -64,10 +64,10 @@ def _result_rows(result: LoadResult, promise: float | None) -> list[list[str]]:
         *([name + " latency", f"{format_number(ms)} ms"] for name, ms in document["latencyMs"].items()),
         ["requests", format_number(result.requests)],
     ]
-    if result.refused:
-        rows.append(["refused (503), sent again", format_number(result.refused)])
-    if promise:
+    if result.rejected:
+        rows.append(["refused (503), sent again", format_number(result.rejected)])
+    if predicted_rate:
         rows.append(
-            ["of the plan's prediction", f"{result.rows_per_second / promise:.0%} of {format_number(promise)} rows/s"]
+            ["of the plan's prediction", f"{result.rows_per_second / predicted_rate:.0%} of {format_number(predicted_rate)} rows/s"]
         )
     return rows

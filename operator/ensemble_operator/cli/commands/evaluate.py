@@ -1,4 +1,4 @@
-"""Serves an ensemble for a moment, sends it held-out rows, and has the answers evaluated."""
+"""`ensemblectl evaluate`: serves an ensemble temporarily and evaluates its members on held-out data."""
 
 from __future__ import annotations
 
@@ -44,69 +44,69 @@ def run_evaluation(
     data: Path,
     *,
     labels: str | None,
-    reading: DataOptions,
+    options: DataOptions,
     html: Path | None,
     write: bool,
     agreement: float | None,
     output: OutputFormat,
 ) -> None:
-    """Evaluate an ensemble on the rows of a file, and print what its members are worth.
+    """Evaluate an ensemble on the rows of a file, and print each member's contribution.
 
-    With `agreement`, or where the manifest asks for one, find the stages and thresholds of a cascade.
+    If `agreement` is given, or the manifest sets one, also tune the stages and thresholds of a cascade.
 
     Raises:
-        EnsembleError: Something is wrong or missing, or the rows do not fit.
+        EnsembleError: The manifest, a model or a device is invalid or missing, or the data does not match the inputs.
     """
     ensemble = read_manifest(file, to_evaluate=True).ensemble
-    wanted = _requested_cascade(ensemble.spec, agreement)
-    held = read_held_out(ensemble, data, labels, reading)
+    requested = _requested_cascade(ensemble.spec, agreement)
+    held_out = read_held_out(ensemble, data, labels, options)
     prepared = prepare_planning(file, profiles, to_evaluate=True)
-    whole = prepared.ensemble.model_copy(update={"spec": _without_cascade(prepared.ensemble.spec)})
-    prepared = replace(prepared, ensemble=whole)
+    uncascaded = prepared.ensemble.model_copy(update={"spec": _without_cascade(prepared.ensemble.spec)})
+    prepared = replace(prepared, ensemble=uncascaded)
     measured = load_measured_plan(prepared)
     plan = measured.plan if measured else find_best_plans(prepared.problem)[0]
     fetch_missing(members_to_load(prepared.ensemble, prepared.digests, plan))
     with serve_privately(prepared, plan) as server:
-        answer = _predict_with_members(server, held)
-    found = _evaluate(prepared.ensemble.spec, plan, answer, held, wanted)
-    emit(output, found, lambda: render_evaluation(found))
+        result = _predict_with_members(server, held_out)
+    report = _evaluate(prepared.ensemble.spec, plan, result, held_out, requested)
+    emit(output, report, lambda: render_evaluation(report))
     if html is not None:
         from ensemble_operator.cli.reports.evaluation import render_evaluation_html
 
-        save_html(html, render_evaluation_html(ensemble.metadata.name, found))
+        save_html(html, render_evaluation_html(ensemble.metadata.name, report))
     if write:
         from ensemble_operator.cli.cascade_writing import write_cascade
         from ensemble_operator.cli.weight_writing import write_weights
 
-        weighted = labels is not None and write_weights(file, found)
-        if wanted is not None:
-            if weighted:  # thresholds belong to weights
+        weighted = labels is not None and write_weights(file, report)
+        if requested is not None:
+            if weighted:  # thresholds depend on the weights
                 spec = read_manifest(file, to_evaluate=True).ensemble.spec
-                found = _evaluate(_without_cascade(spec), plan, answer, held, wanted)
-            write_cascade(file, found, wanted)
+                report = _evaluate(_without_cascade(spec), plan, result, held_out, requested)
+            write_cascade(file, report, requested)
 
 
 def _requested_cascade(spec: EnsembleSpec, agreement: float | None) -> Cascade | None:
-    """The cascade whose thresholds are to be found.
+    """Return the cascade whose thresholds must be tuned, if any.
 
     Raises:
-        DataError: These members cannot be asked in stages.
+        DataError: The ensemble does not support this cascade.
     """
     cascade = spec.combination.cascade
     if agreement is not None:
         cascade = (cascade or Cascade()).model_copy(update={"agreement": agreement})
     if cascade is None or not _has_thresholds(cascade):
         return None
-    if refused := _cascade_error(spec, cascade):
-        raise DataError(f"--agreement: {refused}")
-    eased = cascade.under_load.agreement if cascade.under_load else 0
-    if cascade.agreement is not None and cascade.agreement <= eased:
-        raise DataError(f"--agreement: got {cascade.agreement:g}, expected more than underLoad.agreement, {eased:g}")
+    if error := _cascade_error(spec, cascade):
+        raise DataError(f"--agreement: {error}")
+    under_load = cascade.under_load.agreement if cascade.under_load else 0
+    if cascade.agreement is not None and cascade.agreement <= under_load:
+        raise DataError(f"--agreement: got {cascade.agreement:g}, expected more than underLoad.agreement, {under_load:g}")
     return cascade
 
 
 def _cascade_error(spec: EnsembleSpec, cascade: Cascade | None) -> str | None:
-    """Why a manifest may not have this cascade."""
+    """Return the first validation error that this cascade would cause in the spec."""
     combination = spec.combination.model_copy(update={"cascade": cascade})
     faults = check_cascade(combination, spec.outputs, spec.members, evaluated=False)
     return next((message for _, message in faults), None)
@@ -117,10 +117,10 @@ def _without_cascade(spec: EnsembleSpec) -> EnsembleSpec:
 
 
 def has_tunable_cascade(file: Path) -> bool:
-    """Whether a manifest names a cascade whose thresholds are to be found.
+    """Return whether the manifest declares a cascade with thresholds to tune.
 
     Raises:
-        ManifestError: The file cannot be read, or something is wrong in it.
+        ManifestError: The manifest is unreadable or invalid.
     """
     return _has_thresholds(read_manifest(file, to_evaluate=True).ensemble.spec.combination.cascade)
 
@@ -129,35 +129,35 @@ def _has_thresholds(cascade: Cascade | None) -> bool:
     return cascade is not None and (cascade.agreement is not None or cascade.under_load is not None)
 
 
-def _predict_with_members(server: ServedModel, held: HeldOutSet) -> InferenceResult:
+def _predict_with_members(server: ServedModel, held_out: HeldOutSet) -> InferenceResult:
     with progress() as bar:
         task = bar.add_task("predicting", detail="")
-        answer = predict(
+        result = predict(
             server,
-            held.arrays,
+            held_out.arrays,
             rows_per_request=_ROWS_PER_REQUEST,
             parameters={"return_members": True},
-            tick=lambda done, of: bar.update(task, completed=done, total=of, detail=f"{done} of {of} rows"),
+            on_progress=lambda done, total: bar.update(task, completed=done, total=total, detail=f"{done} of {total} rows"),
         )
-    if missing := answer.parameters.get("members_missing"):
+    if missing := result.parameters.get("members_missing"):
         raise DataError(f"some answers are partial, so that nothing can be compared; missing: {missing}")
-    return answer
+    return result
 
 
 def _evaluate(
-    spec: EnsembleSpec, plan: Plan, answer: InferenceResult, held: HeldOutSet, wanted: Cascade | None
+    spec: EnsembleSpec, plan: Plan, result: InferenceResult, held_out: HeldOutSet, requested: Cascade | None
 ) -> dict[str, Any]:
     import numpy as np
 
     output = evaluated_output(spec)
     combination = spec.combination.of(output, spec.outputs)
     members = [member for member in spec.members if not member.shadow]
-    answers = answer.outputs[output.name]
-    arrays = {"answers": answers, "members": np.stack([answer.outputs[f"{output.name}@{m.name}"] for m in members])}
-    if (truth := held.truth(spec, answers.shape)) is not None:
-        arrays["truth"] = match_member_spelling(truth, arrays["members"]) if output.text else truth
+    predictions = result.outputs[output.name]
+    arrays = {"answers": predictions, "members": np.stack([result.outputs[f"{output.name}@{m.name}"] for m in members])}
+    if (targets := held_out.targets(spec, predictions.shape)) is not None:
+        arrays["truth"] = match_member_spelling(targets, arrays["members"]) if output.text else targets
         if has_class_scores(spec, output):
-            check_zero_based(truth, answers)
+            check_zero_based(targets, predictions)
     if output.text:
         output, arrays = encode_text_output(output, arrays)
     costs = plan.seconds_per_row
@@ -168,20 +168,20 @@ def _evaluate(
             {"name": m.name, "weight": m.weight, "seconds": costs[m.name]} | _batch_costs(plan, m.name) for m in members
         ],
     }
-    if wanted is not None:
-        eased = wanted.under_load.agreement if wanted.under_load else None
-        request |= {"agreement": wanted.agreement or eased, "eased": eased}
+    if requested is not None:
+        under_load = requested.under_load.agreement if requested.under_load else None
+        request |= {"agreement": requested.agreement or under_load, "eased": under_load}
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "arrays.npz"
         np.savez(file, allow_pickle=False, **arrays)
-        (found,) = run_runtime_command("evaluate", document=request | {"arrays": str(file)})
-    if "cascade" in found and (refused := _cascade_error(spec, Cascade(same_answer=SameAnswer.ALWAYS))):
-        found["cascade"]["refused"] = refused
-    return {"output": output.name, **found}
+        (report,) = run_runtime_command("evaluate", document=request | {"arrays": str(file)})
+    if "cascade" in report and (error := _cascade_error(spec, Cascade(same_answer=SameAnswer.ALWAYS))):
+        report["cascade"]["refused"] = error
+    return {"output": output.name, **report}
 
 
 def _batch_costs(plan: Plan, member: str) -> dict[str, Any]:
-    """The largest batch that is planned for a member, and what one of a single row takes there."""
+    """Return a member's largest planned batch size, and its time for a single-row batch on that device."""
     cells = [(size, device.type) for device, name, size in plan.cells if name == member]
     size, device_type = max(cells)
     known = next(m for m in plan.problem.members if m.name == member)

@@ -1,4 +1,4 @@
-"""`ensemblectl explain`: the plan that an ensemble of a cluster runs, with its reasons, and why what waits waits."""
+"""`ensemblectl explain`: the plan that a deployed ensemble runs, and the reasons why it is pending or unhealthy."""
 
 from __future__ import annotations
 
@@ -38,33 +38,33 @@ if TYPE_CHECKING:
 Cells = dict[tuple[str, str, str], int]
 _URI_ANNOTATION = "ensembles.dev/uri"
 _HEALTHY_STATUS = {"Degraded": "False", "Progressing": "False", "Suspended": "False", "Contested": "False"}
-"""What these conditions are when nothing is to be explained; others are then True."""
+"""Status of these conditions in a healthy ensemble; all other conditions are then True."""
 _SUMMARY_CONDITIONS = ("UpToDate", "Reconciling", "Stalled")
-"""Conditions that say again what the others do."""
+"""Conditions that only summarize the others."""
 
 
 def show_explanation(cluster: Cluster, name: str, output: OutputFormat) -> None:
-    """Print why an ensemble is not as wished, if so, and the plan of each of its copies with its reasons.
+    """Print an ensemble's problems, if any, and the explained plan of each replica.
 
     Raises:
-        EnsembleError: There is none of that name, or the cluster cannot be asked.
+        EnsembleError: The ensemble does not exist, or the API request failed.
     """
     (body,) = cluster.ensembles(name)
     reasons = [*_describe_problems(body)]
     plans: dict[int, Plan] = {}
     pods = cluster.pods(f"{labels.ENSEMBLE}={name},app.kubernetes.io/component={labels.SERVING}")
-    for copy, (devices, cells, reached) in sorted(_read_replicas(pods).items()):
+    for replica, (devices, cells, reached) in sorted(_read_replicas(pods).items()):
         try:
-            plans[copy] = reconstruct_plan(_build_problem(cluster, body, devices, reached), cells)
+            plans[replica] = reconstruct_plan(_build_problem(cluster, body, devices, reached), cells)
         except EnsembleError as error:
-            reasons.append(f"copy {copy} cannot be explained: {error}")
+            reasons.append(f"copy {replica} cannot be explained: {error}")
     if not pods and (body.get("status") or {}).get("matrix"):
         plans[0] = reconstruct_plan(*_read_status_matrix(cluster, body))
     if not plans and not reasons:
         reasons.append("it has no pods")
     remedies = [*dict.fromkeys(REMEDIES[c["reason"]] for c in _unhealthy_conditions(body) if c["reason"] in REMEDIES)]
-    copies = [{"copy": c, **explanation_document(p)} for c, p in plans.items()]
-    document = {"name": name, "reasons": reasons, "copies": copies, "toDo": remedies}
+    replicas = [{"copy": c, **explanation_document(p)} for c, p in plans.items()]
+    document = {"name": name, "reasons": reasons, "copies": replicas, "toDo": remedies}
     emit(output, document, lambda: _render(body, reasons, plans, remedies))
 
 
@@ -72,12 +72,12 @@ def _describe_problems(body: KubeObject) -> Iterator[str]:
     if is_stale(body):
         yield "the operator has not seen this spec yet"
     for condition in _unhealthy_conditions(body):
-        said = unadvised(condition["reason"], condition.get("message", ""))
-        yield f"{condition['type']} is {condition['status']}, {condition['reason']}: {said}"
+        message = unadvised(condition["reason"], condition.get("message", ""))
+        yield f"{condition['type']} is {condition['status']}, {condition['reason']}: {message}"
 
 
 def _unhealthy_conditions(body: KubeObject) -> list[Mapping[str, str]]:
-    """The conditions that are not as wished."""
+    """Return the conditions that indicate a problem."""
     conditions = (body.get("status") or {}).get("conditions") or ()
     return [
         c
@@ -87,28 +87,28 @@ def _unhealthy_conditions(body: KubeObject) -> list[Mapping[str, str]]:
 
 
 def _read_replicas(pods: list[KubeObject]) -> dict[int, tuple[tuple[Device, ...], Cells, tuple[float, ...]]]:
-    """By copy, the devices that its pods hold, the cells that they run, and the shares of a cascade's rows.
+    """Return each replica's devices, cells and cascade stage ratios, as recorded on its pods.
 
-    Of the newest plan where there are two.
+    If a replica has pods of two plans, the newer plan is used.
     """
-    sets: dict[int, dict[str, list[tuple[Mapping[str, Any], str]]]] = defaultdict(lambda: defaultdict(list))
+    by_replica: dict[int, dict[str, list[tuple[Mapping[str, Any], str]]]] = defaultdict(lambda: defaultdict(list))
     for pod in sorted(pods, key=lambda pod: str(pod["metadata"]["creationTimestamp"])):
         metadata = pod["metadata"]
         if "deletionTimestamp" not in metadata and labels.COPY in metadata["labels"]:
-            told = metadata["annotations"], pod["spec"].get("nodeName") or ""
-            sets[int(metadata["labels"][labels.COPY])][metadata["labels"][labels.PLAN]].append(told)
-    found = {}
-    for copy, plans in sets.items():
-        of_plan = list(plans.values())[-1]
-        devices = {(d.node, d.name): d for told in of_plan for d in labels.parse_devices(*told)}
-        cells = {(d.node, d.name, m): size for told in of_plan for d, m, size in labels.parse_cells(*told)}
-        reached = max(labels.parse_stage_ratios(notes) for notes, _ in of_plan)  # only the head has them
-        found[copy] = (tuple(devices.values()), cells, reached)
-    return found
+            placement = metadata["annotations"], pod["spec"].get("nodeName") or ""
+            by_replica[int(metadata["labels"][labels.COPY])][metadata["labels"][labels.PLAN]].append(placement)
+    replicas = {}
+    for replica, plans in by_replica.items():
+        placements = list(plans.values())[-1]
+        devices = {(d.node, d.name): d for placement in placements for d in labels.parse_devices(*placement)}
+        cells = {(d.node, d.name, m): size for placement in placements for d, m, size in labels.parse_cells(*placement)}
+        reached = max(labels.parse_stage_ratios(annotations) for annotations, _ in placements)  # only the leader pod records them
+        replicas[replica] = (tuple(devices.values()), cells, reached)
+    return replicas
 
 
 def reconstruct_plan(problem: Problem, cells: Cells) -> Plan:
-    """The plan that cells are. Cores without any are the second device of a member with `partition`."""
+    """Rebuild a plan from its cells. A CPU device without cells is the second device of a partitioned member."""
     paired = with_pairs(problem, frozenset(member.name for member in problem.members if member.pairs))
     busy = {place[:2] for place in cells}
     idle = paired is not None and not any((d.node, d.name) in busy for d in paired.companions.values())
@@ -116,8 +116,8 @@ def reconstruct_plan(problem: Problem, cells: Cells) -> Plan:
 
 
 def _read_status_matrix(cluster: Cluster, body: KubeObject) -> tuple[Problem, Cells]:
-    """What the status says is planned, where no pod says it: mode PlanOnly."""
-    nodes = {node.name: node for node in read_inventory(cluster, cluster.pods(everywhere=True)).nodes}
+    """Read the plan from `status.matrix`, for mode PlanOnly, which creates no pods."""
+    nodes = {node.name: node for node in read_inventory(cluster, cluster.pods(all_namespaces=True)).nodes}
     devices, cells = [], Cells()
     for row in body["status"]["matrix"]:
         node, cores = nodes.get(row["node"]), re.fullmatch(r"cpu-(\d+)", row["type"])
@@ -140,8 +140,8 @@ def _build_problem(
     profiles = list(_list_profiles(cluster))
     by_uri = {uri: profile.spec.model.sha256 for profile, uri in profiles if uri}
     digests = {m.name: d for m in spec.members if (d := m.digest or by_uri.get(m.model.uri)) is not None}
-    if lacking := [m.name for m in spec.members if m.name not in digests]:
-        raise ManifestError(f"no profile tells the digest of {', '.join(lacking)}")
+    if missing := [m.name for m in spec.members if m.name not in digests]:
+        raise ManifestError(f"no profile tells the digest of {', '.join(missing)}")
     known = parse_model_profiles(select_profiles((profile for profile, _ in profiles), RowSize(spec.row_bytes)))
     return build_problem(spec, digests, devices, known, pairs=True, folds=True)
 
@@ -160,7 +160,7 @@ def _list_profiles(cluster: Cluster) -> Iterator[tuple[ModelProfile, str | None]
         try:
             profile = ModelProfile.model_validate_json(json.dumps({k: v for k, v in body.items() if k != "status"}))
         except ValidationError:
-            continue  # the operator passes it over too, and says so in its log
+            continue  # the operator also skips it, and logs that
         yield profile, (body["metadata"].get("annotations") or {}).get(_URI_ANNOTATION)
 
 
@@ -170,8 +170,8 @@ def _render(body: KubeObject, reasons: list[str], plans: Mapping[int, Plan], rem
 
     name = body["metadata"]["name"]
     parts: list[RenderableType] = [Text(reason) for reason in reasons]
-    for copy, plan in plans.items():
-        title = f"Copy {copy} of {name}, plan {plan.digest}" if len(plans) > 1 else f"Plan {plan.digest} of {name}"
+    for replica, plan in plans.items():
+        title = f"Copy {replica} of {name}, plan {plan.digest}" if len(plans) > 1 else f"Plan {plan.digest} of {name}"
         parts += [
             "",
             Text(title, style="bold"),

@@ -1,4 +1,4 @@
-"""`ensemblectl export`: the runtime exports, which has torch."""
+"""`ensemblectl export`: runs the export in a runtime subprocess, which imports torch."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from ensemble_runtime.errors import ManifestError
 
 
 def export_repositories(repositories: Sequence[str], to: Path) -> None:
-    """Export each repository into a folder of its name.
+    """Export each repository into a subfolder named after it.
 
     Raises:
-        EnsembleError: One cannot be exported, or two have one name.
+        EnsembleError: An export failed, or two repositories have the same name.
     """
     names = [repository.removeprefix("hf://").rstrip("/") for repository in repositories]
     folders = [to / Path(name.partition("@")[0]).name for name in names]

@@ -1,4 +1,4 @@
-"""`ensemblectl init`."""
+"""`ensemblectl init`: finds model files, derives their names and URIs, and prints a manifest."""
 
 from __future__ import annotations
 
@@ -38,29 +38,29 @@ from ensemble_runtime.errors import ManifestError, ModelInvalidError, ModelUnava
 
 
 _MODEL_SUFFIXES = (".onnx", ".pt2", ".pt", ".pth", ".ts", ".jit", ".torchscript")
-"""Of the files of a folder, these may be models; a file that is named itself may be called anything."""
+"""Suffixes of the files that are picked up from a folder; an explicitly named file may have any suffix."""
 
 _WEIGHTS_ONLY_HINT = "weights without a graph; `ensemblectl export` makes a model of them"
 _GENERIC_FOLDER = re.compile(
     r"(models?|weights|checkpoints?|ckpts?|exports?|exported|onnx|folds?|build|dist|out|outputs?|artifacts|tmp|src|data)"
 )
-"""Folders that say nothing of what their models are for."""
+"""Folder names that do not describe the models in them."""
 
 
-def find_model_files(typed: Iterable[Path]) -> tuple[tuple[Path, ...], frozenset[Path]]:
-    """The files that are meant, in the order in which a person counts them, and those of them that folders gave.
+def find_model_files(arguments: Iterable[Path]) -> tuple[tuple[Path, ...], frozenset[Path]]:
+    """Expand paths into model files in natural order, and also return the subset that was found in folders.
 
     Args:
-        typed: Files, folders and globs; a file beside which it keeps its weights brings those with it.
+        arguments: Files, folders and globs. External weight files of a listed model are skipped.
 
     Raises:
-        ModelUnavailableError: One is not there, or a folder has no models.
+        ModelUnavailableError: A path does not exist, or a folder contains no models.
     """
     named: dict[Path, None] = {}
-    found: dict[Path, None] = {}
-    for path in typed:
+    from_folders: dict[Path, None] = {}
+    for path in arguments:
         if path.is_dir():
-            found |= dict.fromkeys(_models_in_folder(path))
+            from_folders |= dict.fromkeys(_models_in_folder(path))
         elif path.exists():
             named[path] = None
         else:
@@ -69,20 +69,20 @@ def find_model_files(typed: Iterable[Path]) -> tuple[tuple[Path, ...], frozenset
                 raise ModelUnavailableError(f"{path}: No such file or folder")
             named |= dict.fromkeys(match for match in matches if match.is_file())
     output = _redirected_stdout()
-    every = [path for path in {**named, **found} if not _is_external_data(path, named) and path.resolve() != output]
-    return tuple(sorted(every, key=_natural_key)), frozenset(found.keys() - named.keys())
+    files = [path for path in {**named, **from_folders} if not _is_external_data(path, named) and path.resolve() != output]
+    return tuple(sorted(files, key=_natural_key)), frozenset(from_folders.keys() - named.keys())
 
 
-def split_paths_and_uris(typed: Iterable[str]) -> tuple[tuple[Path, ...], Mapping[Path, str]]:
-    """The paths among what was typed, and the addresses; these by a path that tells as much of the model as they do."""
-    paths, found = [], {}
-    for text in typed:
+def split_paths_and_uris(arguments: Iterable[str]) -> tuple[tuple[Path, ...], Mapping[Path, str]]:
+    """Split arguments into local paths and URIs; each URI is keyed by a pseudo-path for deriving names."""
+    paths, uris = [], {}
+    for text in arguments:
         address = urlsplit(text)
         if "://" in text:
-            found[Path("/", address.hostname or "", unquote(address.path).strip("/"))] = text
+            uris[Path("/", address.hostname or "", unquote(address.path).strip("/"))] = text
         else:
             paths.append(Path(text))
-    return tuple(paths), found
+    return tuple(paths), uris
 
 
 def _models_in_folder(folder: Path) -> Iterator[Path]:
@@ -95,23 +95,23 @@ def _models_in_folder(folder: Path) -> Iterator[Path]:
 
 
 def _is_external_data(path: Path, named: Iterable[Path]) -> bool:
-    """Whether a file is what another one keeps its weights in, e.g. ``x.onnx.data`` beside ``x.onnx``."""
+    """Return whether a file holds another file's weights, as ``x.onnx.data`` does for ``x.onnx``."""
     return any(path.parent == other.parent and re.match(rf"{re.escape(other.name)}[._]", path.name) for other in named)
 
 
 def _natural_key(path: Path) -> list[tuple[int, str]]:
-    """Sorts fold2 before fold10."""
+    """Return a sort key that puts fold2 before fold10."""
     return [(int(part), "") if part.isdigit() else (-1, part) for part in re.split(r"(\d+)", str(path)) if part]
 
 
 def derive_member_names(files: Sequence[Path]) -> tuple[str, ...]:
-    """A short name for each file: its own, or what tells it from the others where some are called alike."""
+    """Derive a unique short name for each file from its stem, adding folders or suffixes if stems collide."""
     steps = [(*path.absolute().parent.parts[1:], path.name.partition(".")[0] or path.stem) for path in files]
     parents = [each[:-1] for each in steps]
     if len(files) > 1 and len({each[-1] for each in steps}) == 1 and len(set(parents)) == len(files):
-        while len({each[-1] for each in steps}) == 1:  # fold0/model.onnx, fold1/model.onnx: their folders
+        while len({each[-1] for each in steps}) == 1:  # fold0/model.onnx, fold1/model.onnx: use the folders
             steps = [each[:-1] for each in steps]
-    if len(files) == 1 and steps[0][-1].lower() == "model":  # as exporters call them all
+    if len(files) == 1 and steps[0][-1].lower() == "model":  # the default name of most exporters
         steps = [_strip_generic_folders(steps[0])]
     candidates = (
         [each[-1] for each in steps],
@@ -127,16 +127,16 @@ def derive_member_names(files: Sequence[Path]) -> tuple[str, ...]:
 
 
 def _strip_generic_folders(steps: tuple[str, ...]) -> tuple[str, ...]:
-    """A path up to the last name in it that says something of the model."""
+    """Remove trailing generic names, such as `models` or `onnx`, from a path."""
     end = next((i for i in range(len(steps), 0, -1) if not _GENERIC_FOLDER.fullmatch(steps[i - 1].lower())), len(steps))
     return steps[:end]
 
 
 def derive_ensemble_name(files: Sequence[Path]) -> str:
-    """What the ensemble is for, told from the nearest folder around its files that has a name of its own."""
-    around = Path(os.path.commonpath([path.absolute().parent for path in files]))
-    telling = (part for part in reversed(around.parts[1:]) if not _GENERIC_FOLDER.fullmatch(part.lower()))
-    return re.sub(r"^[^a-z]+", "", _slug(next(telling, ""), "ensemble")) or "ensemble"
+    """Derive the ensemble name from the nearest common folder that has a non-generic name."""
+    common = Path(os.path.commonpath([path.absolute().parent for path in files]))
+    specific = (part for part in reversed(common.parts[1:]) if not _GENERIC_FOLDER.fullmatch(part.lower()))
+    return re.sub(r"^[^a-z]+", "", _slug(next(specific, ""), "ensemble")) or "ensemble"
 
 
 def _slug(text: str, fallback: str) -> str:
@@ -144,13 +144,13 @@ def _slug(text: str, fallback: str) -> str:
 
 
 def manifest_folder() -> Path:
-    """Where the manifest will lie: where standard output is being written to, or else here."""
+    """Return the manifest's folder: that of the file that stdout is redirected to, or the working directory."""
     output = _redirected_stdout()
     return output.parent if output else Path.cwd()
 
 
 def _redirected_stdout() -> Path | None:
-    """The manifest that standard output goes to, as in ``ensemblectl init models > somewhere/ensemble.yaml``."""
+    """Return the YAML file that stdout is redirected to, as in ``ensemblectl init models > x/ensemble.yaml``."""
     try:
         path = Path("/proc/self/fd/1").readlink()
     except OSError:
@@ -159,7 +159,7 @@ def _redirected_stdout() -> Path | None:
 
 
 def file_uri(file: Path, folder: Path) -> str:
-    """The address of a file as a person writes it in a manifest of this folder."""
+    """Return the URI of a file for a manifest in `folder`; it is relative unless the file is far away."""
     relative = os.path.relpath(file.absolute(), folder)
     if relative.startswith("../../../"):
         return "file://" + quote(str(file.absolute()))
@@ -168,16 +168,16 @@ def file_uri(file: Path, folder: Path) -> str:
 
 @dataclass(frozen=True)
 class ImageOptions:
-    """What an ensemble takes that takes images as they are."""
+    """Options of an ensemble whose input is raw images."""
 
     size: int
-    """Height and width; -1: any."""
+    """Height and width; -1 accepts any size."""
     normalize: Normalization | None
-    """What all models were trained with; by default what the publisher of each tells."""
+    """Normalization for all models; by default each model's published one."""
 
 
 def write_manifest(
-    typed: Sequence[str],
+    arguments: Sequence[str],
     *,
     name: str | None,
     rule: Rule,
@@ -185,68 +185,68 @@ def write_manifest(
     images: ImageOptions | None = None,
     text: bool = False,
 ) -> None:
-    """Print the manifest of the ensemble that some model files can be.
+    """Print a manifest for an ensemble of the given model files.
 
     Args:
-        typed: Files, folders and globs, and addresses as in a manifest.
-        name: Of the ensemble; by default its folder's.
-        rule: How the members' predictions become one.
-        shapes: Of inputs whose files do not tell them, without the batch axis.
-        images: That the ensemble is to take, if it is to take any: then the graphs that prepare them for each model are
-            written beside the manifest.
-        text: Whether the ensemble is to take text, which each model's own tokenizer reads.
+        arguments: Files, folders, globs and URIs.
+        name: The ensemble name; by default derived from the folder.
+        rule: The combination rule.
+        shapes: Input shapes without the batch axis, for files that do not declare them.
+        images: If given, the ensemble accepts raw images, and the preprocessing graphs are written next to the
+            manifest.
+        text: Whether the ensemble accepts text, which each model's own tokenizer encodes.
 
     Raises:
-        EnsembleError: A file is no model, or the models cannot be one ensemble.
+        EnsembleError: A file is not a model, or the models are incompatible.
     """
     if name is not None:
         _check_name(name)
-    paths, remote = split_paths_and_uris(typed)
-    files, found = find_model_files(paths)
+    paths, remote = split_paths_and_uris(arguments)
+    files, from_folders = find_model_files(paths)
     files = (*(path for path in files if not is_image_graph(path)), *remote)
     if len(files) > MAX_MEMBERS:
         raise ManifestError(f"{len(files)} files, an ensemble has at most {MAX_MEMBERS} members")
-    models = list(_inspect_models({path: remote.get(path, str(path)) for path in files}, found, shapes, text))
+    models = list(_inspect_models({path: remote.get(path, str(path)) for path in files}, from_folders, shapes, text))
     if not models:
         raise ModelInvalidError("none of these files can be a member")
-    folder, alike = manifest_folder(), [model for _, model, _ in models]
-    if images is None and len({model.images for model in alike if model.images}) > 1:
+    folder, inspected = manifest_folder(), [model for _, model, _ in models]
+    if images is None and len({model.images for model in inspected if model.images}) > 1:
         note("the models were trained with images that were prepared in different ways; --image any does it for each")
     graphs: tuple[ImageGraph, ...] = ()
     if images:
-        agreement, graphs = infer_image_signature(alike, images.size, images.normalize)
+        signature, graphs = infer_image_signature(inspected, images.size, images.normalize)
     else:
-        agreement = infer_text_signature(alike, shapes) if text else infer_signature(alike)
-    prepared = [(file_uri(folder / graph.file, folder), graph_digest(graph), ModelFormat.ONNX) for graph in graphs]
-    prepared += [_tokenizer_source(model.tokenizer, folder) for model in alike if text and model.tokenizer]
+        signature = infer_text_signature(inspected, shapes) if text else infer_signature(inspected)
+    preprocessors = [(file_uri(folder / graph.file, folder), graph_digest(graph), ModelFormat.ONNX) for graph in graphs]
+    preprocessors += [_tokenizer_source(model.tokenizer, folder) for model in inspected if text and model.tokenizer]
     names = derive_member_names([path for path, _, _ in models])
     members = [
         MemberEntry(
             member, remote.get(path) or file_uri(path, folder), model.signature.format, digest, overrides, prepare
         )
         for member, (path, model, digest), overrides, prepare in zip_longest(
-            names, models, agreement.overrides, prepared
+            names, models, signature.overrides, preprocessors
         )
     ]
-    folds = _count_same_architecture([model.architecture for model in alike])
-    written = render_manifest(
-        name or derive_ensemble_name([path for path, _, _ in models]), agreement, members, rule, folds
+    folds = _count_same_architecture([model.architecture for model in inspected])
+    manifest = render_manifest(
+        name or derive_ensemble_name([path for path, _, _ in models]), signature, members, rule, folds
     )
-    # What the rule cannot do with these outputs is told.
-    load_manifest(written, folder=str(folder), source="the manifest")
+    # Validation reports a rule that does not support these outputs.
+    load_manifest(manifest, folder=str(folder), source="the manifest")
     write_graphs(graphs, folder)
-    sys.stdout.write(written)
+    sys.stdout.write(manifest)
 
 
-def _tokenizer_source(found: TokenizerInfo, folder: Path) -> tuple[str, str, ModelFormat]:
-    """What a manifest of this folder says of a tokenizer."""
-    address = urlsplit(found.uri)
-    here = file_uri(Path(unquote(address.path)), folder) if address.scheme == "file" else found.uri
-    return here, found.sha256, ModelFormat.TOKENIZER
+def _tokenizer_source(tokenizer: TokenizerInfo, folder: Path) -> tuple[str, str, ModelFormat]:
+    """Return the URI, digest and format of a tokenizer for a manifest in `folder`."""
+    address = urlsplit(tokenizer.uri)
+    location = file_uri(Path(unquote(address.path)), folder) if address.scheme == "file" else tokenizer.uri
+    return location, tokenizer.sha256, ModelFormat.TOKENIZER
 
 
 def _count_same_architecture(architectures: Sequence[str | None]) -> list[int]:
-    """How many members are folds of one model, for each model that there are folds of, most first."""
+    """Return the sizes of the groups of members that share an architecture, largest first."""
     return [count for _, count in Counter(filter(None, architectures)).most_common() if count > 1]
 
 
@@ -260,10 +260,10 @@ def _check_name(name: str) -> None:
 
 
 def parse_rule(text: str) -> Rule:
-    """A combination rule by its name, in any case.
+    """Look up a combination rule by its case-insensitive name.
 
     Raises:
-        ManifestError: There is none of this name, or it needs more than files.
+        ManifestError: The rule is unknown, or needs a model of its own.
     """
     rules = {rule.value.lower(): rule for rule in Rule if rule is not Rule.STACKING}
     if text.lower() == "stacking":
@@ -274,9 +274,9 @@ def parse_rule(text: str) -> Rule:
 
 
 def _inspect_models(
-    files: Mapping[Path, str], found: frozenset[Path], shapes: Mapping[str, Sequence[int]], text: bool
+    files: Mapping[Path, str], from_folders: frozenset[Path], shapes: Mapping[str, Sequence[int]], text: bool
 ) -> Iterator[tuple[Path, InspectedModel, str]]:
-    """Each file with what is known of it, and its digest; what a folder has besides models is left out, and told."""
+    """Yield each file with its description and digest. Non-models found in a folder are reported and skipped."""
     remote = [
         Member(name=f"model-{i}", model=ModelSource(uri=file, format=ModelFormat.ONNX))
         for i, file in enumerate(files.values())
@@ -296,7 +296,7 @@ def _inspect_models(
         ):
             bar.update(task, advance=1, detail=path.name)
             described = DescribedModel.model_validate(record)
-            if described.refused is not None and path in found:
+            if described.refused is not None and path in from_folders:
                 note(f"left out: {path}: {described.refused}")
                 continue
             yield path, require_runnable(described), described.sha256 or ""

@@ -1,4 +1,4 @@
-"""`ensemblectl inventory`: what a cluster has for ensembles, and who holds it."""
+"""`ensemblectl inventory`: the devices of a cluster and the ensembles that hold them."""
 
 from __future__ import annotations
 
@@ -30,18 +30,18 @@ Holders = dict[tuple[str, str], str]
 
 
 def show_inventory(cluster: Cluster, output: OutputFormat) -> None:
-    """Print every node with its devices, who holds them, and why others are not offered.
+    """Print each node with its devices, their holders, and the reasons why devices are unavailable.
 
     Raises:
-        EnsembleError: The cluster cannot be asked, or does not let this user read nodes.
+        EnsembleError: The API request failed, or the user lacks permission to list nodes.
     """
-    pods = cluster.pods(everywhere=True)
-    found, holders = read_inventory(cluster, pods), _find_holders(pods)
-    emit(output, [_node_document(node, holders) for node in found.nodes], lambda: _render(found, holders))
+    pods = cluster.pods(all_namespaces=True)
+    snapshot, holders = read_inventory(cluster, pods), _find_holders(pods)
+    emit(output, [_node_document(node, holders) for node in snapshot.nodes], lambda: _render(snapshot, holders))
 
 
 def read_inventory(cluster: Cluster, pods: Iterable[KubeObject]) -> Inventory:
-    """What the cluster has, as the operator sees it but for a static inventory."""
+    """Build the inventory as the operator does, ignoring any static inventory."""
     uses = [use for pod in pods if (use := parse_pod_usage(pod)) is not None]
     claims = [taken for claim in cluster.claims() if (taken := parse_claim_usage(claim)) is not None]
     nodes = [parse_node(node) for node in cluster.nodes()]
@@ -53,16 +53,16 @@ def read_inventory(cluster: Cluster, pods: Iterable[KubeObject]) -> Inventory:
 
 
 def _gpus_in_use(pods: Iterable[KubeObject], broken: Mapping[str, Collection[str]]) -> dict[str, list[Device]]:
-    """By node, the sound GPUs that ready pods of ensembles hold, whatever their nodes tell of them now."""
-    found: dict[str, list[Device]] = {}
+    """Return, per node, the healthy GPUs that ready ensemble pods hold, even if the node stopped reporting them."""
+    gpus: dict[str, list[Device]] = {}
     for pod in pods:
         conditions = (pod.get("status") or {}).get("conditions") or ()
         if not any((c["type"], c["status"]) == ("Ready", "True") for c in conditions):
             continue
         for device in parse_devices(pod["metadata"].get("annotations") or {}):
             if device.kind is DeviceKind.GPU and device.name not in broken.get(device.node, ()):
-                found.setdefault(device.node, []).append(device)
-    return found
+                gpus.setdefault(device.node, []).append(device)
+    return gpus
 
 
 def _find_holders(pods: Iterable[KubeObject]) -> Holders:
@@ -100,25 +100,25 @@ def _device_document(device: Device, holders: Holders) -> dict[str, Any]:
 
 
 def _count_cpu_devices(node: Node, holders: Holders) -> Counter[str]:
-    """How many CPU devices of the node each ensemble holds."""
+    """Count the node's CPU devices per holding ensemble."""
     gpus = {device.name for device in node.devices}
     return Counter(holder for (name, device), holder in holders.items() if name == node.name and device not in gpus)
 
 
-def _render(found: Inventory, holders: Holders) -> RenderableType:
+def _render(snapshot: Inventory, holders: Holders) -> RenderableType:
     from rich.console import Group
 
     columns = ["node", "state", "from", "type", "held by", "devices", "free", "MiB each", "cores", "MiB"]
-    rows = [row for node in found.nodes for row in _node_rows(node, holders)]
-    notes = [f"{node.name}: {note}" for node in found.nodes for note in node.notes]
-    total = sum(len(node.devices) for node in found.nodes)
-    held = sum((d.node, d.name) in holders for node in found.nodes for d in node.devices)
-    title = f"{len(found.nodes)} nodes, {total} GPUs, {total - held} of them free for ensembles"
+    rows = [row for node in snapshot.nodes for row in _node_rows(node, holders)]
+    notes = [f"{node.name}: {note}" for node in snapshot.nodes for note in node.notes]
+    total = sum(len(node.devices) for node in snapshot.nodes)
+    held = sum((d.node, d.name) in holders for node in snapshot.nodes for d in node.devices)
+    title = f"{len(snapshot.nodes)} nodes, {total} GPUs, {total - held} of them free for ensembles"
     return Group(titled_table(title, columns, rows, left=5), *notes)
 
 
 def _node_rows(node: Node, holders: Holders) -> list[list[str]]:
-    """A line for each type of device of a node, or one without."""
+    """Return one table row per device type of a node, or a single row if it has no devices."""
     taints = [str(taint) for taint in node.taints]
     state = ", ".join([node.excluded or "Ready", *taints])
     size = [f"{node.cpu_free_millis / 1000:g}", f"{node.memory_free_bytes // _MIB:,}"]

@@ -29,71 +29,71 @@ from ensemble_runtime.errors import DeviceUnavailableError, ManifestError, Model
 
 @dataclass(frozen=True)
 class PartitionOptions:
-    """What to partition."""
+    """The model, devices and objective of a partitioning run."""
 
     file: Path
     partition: Partition
     devices: tuple[str, str]
-    """Names of two devices of this machine, or ``gpu`` and ``cpu`` for the first and the next of the kind."""
+    """Two local device names; ``gpu`` and ``cpu`` select the next unused device of that kind."""
     simulated: str | None
-    """Costs of a GPU that is not there, as ``speedup=8,latencyUs=15``."""
+    """Cost model of a simulated GPU, such as ``speedup=8,latencyUs=15``."""
     rows: int
     shapes: Mapping[str, tuple[int, ...]]
 
 
-def show_partition(question: PartitionOptions, *, html: Path | None, output: OutputFormat) -> None:
-    """Measure a model on two devices, find who computes what, and print the schedule.
+def show_partition(options: PartitionOptions, *, html: Path | None, output: OutputFormat) -> None:
+    """Profile a model on two devices, assign its operators to them, and print the schedule.
 
     Raises:
-        EnsembleError: The model or a device cannot be used, or no schedule is as quick as it is to be.
+        EnsembleError: The model or a device is unusable, or no schedule meets the latency target.
     """
-    request = _build_request(question)
+    request = _build_request(options)
     note_if_no_tty("measuring operators, then looking for a schedule")
-    found: dict[str, Any] = {}
+    report: dict[str, Any] = {}
     with progress() as bar:
         task = bar.add_task("partitioning", total=None, detail="measuring operators")
         for record in run_runtime_command("partition", document=request):
             if "measured" not in record:
-                found = record
+                report = record
                 continue
-            whole = record["measured"] == record["of"]
+            is_done = record["measured"] == record["of"]
             bar.update(task, completed=record["measured"], total=record["of"] + 1)
-            bar.update(task, detail="looking for a schedule, and trying it" if whole else "measuring operators")
+            bar.update(task, detail="looking for a schedule, and trying it" if is_done else "measuring operators")
     if html is not None:
-        save_html(html, render_partition_html(question.file.name, found))
-    emit(output, found, lambda: _render(question.file.name, found))
+        save_html(html, render_partition_html(options.file.name, report))
+    emit(output, report, lambda: _render(options.file.name, report))
 
 
-def _build_request(question: PartitionOptions) -> dict[str, Any]:
-    if not question.file.is_file():
-        raise ModelUnavailableError(f"{question.file}: no such file")
-    source = ModelSource(uri=question.file.resolve().as_uri(), format=ModelFormat.ONNX)
-    member = Member(name="model", model=source, partition=question.partition)
+def _build_request(options: PartitionOptions) -> dict[str, Any]:
+    if not options.file.is_file():
+        raise ModelUnavailableError(f"{options.file}: no such file")
+    source = ModelSource(uri=options.file.resolve().as_uri(), format=ModelFormat.ONNX)
+    member = Member(name="model", model=source, partition=options.partition)
     devices = [
-        device.model_dump(mode="json", by_alias=True) for device in map(to_runtime_device, _select_devices(question))
+        device.model_dump(mode="json", by_alias=True) for device in map(to_runtime_device, _select_devices(options))
     ]
     return {
         "member": member.model_dump(mode="json", by_alias=True),
-        "batchSizes": [question.rows],
-        "shapes": question.shapes,
+        "batchSizes": [options.rows],
+        "shapes": options.shapes,
         "devices": devices,
-        "simulated": None if question.simulated is None else _parse_simulated_costs(question.simulated),
+        "simulated": None if options.simulated is None else _parse_simulated_costs(options.simulated),
     }
 
 
-def _select_devices(question: PartitionOptions) -> tuple[Device, Device]:
-    here = discover_local_devices(1)
-    if question.simulated is not None:
+def _select_devices(options: PartitionOptions) -> tuple[Device, Device]:
+    available = discover_local_devices(1)
+    if options.simulated is not None:
         memory = 16 * 2**30
         return Device("gpu", "local", DeviceKind.SIMULATED, "simulated-gpu", memory), _find_device(
-            here, question.devices[1], ()
+            available, options.devices[1], ()
         )
-    first = _find_device(here, question.devices[0], ())
-    return first, _find_device(here, question.devices[1], (first.name,))
+    first = _find_device(available, options.devices[0], ())
+    return first, _find_device(available, options.devices[1], (first.name,))
 
 
 def _find_device(devices: Sequence[Device], name: str, taken: Sequence[str]) -> Device:
-    """The device of a name, or the first of a kind that is not taken."""
+    """Return the device with this name, or the first unused device of this kind."""
     for device in devices:
         if device.name == name or (device.kind.value.lower() == name and device.name not in taken):
             return device
@@ -104,8 +104,8 @@ def _find_device(devices: Sequence[Device], name: str, taken: Sequence[str]) -> 
 
 
 def _parse_simulated_costs(text: str) -> dict[str, Any]:
-    """`speedup=8,LSTM=2,latencyUs=15` as a document; names of operators are speed-ups of their own."""
-    found: dict[str, Any] = {}
+    """Parse `speedup=8,LSTM=2,latencyUs=15`; an operator type as key sets that operator's speed-up."""
+    costs: dict[str, Any] = {}
     for part in filter(None, text.split(",")):
         name, equals, value = part.partition("=")
         try:
@@ -115,62 +115,62 @@ def _parse_simulated_costs(text: str) -> dict[str, Any]:
         if not equals or number < 0:
             raise ManifestError(f"--simulated-gpu: got '{part}', expected e.g. speedup=8,LSTM=3,latencyUs=15")
         if name in ("speedup", "launchUs", "latencyUs", "gibPerSecond"):
-            found[name] = number
+            costs[name] = number
         else:
-            found.setdefault("speedups", {})[name] = number
-    return found
+            costs.setdefault("speedups", {})[name] = number
+    return costs
 
 
-def _render(name: str, found: Mapping[str, Any]) -> Any:
+def _render(name: str, report: Mapping[str, Any]) -> Any:
     from rich.console import Group
     from rich.text import Text
 
-    devices = [f"{device['name']} ({device['type']})" for device in found["devices"]]
+    devices = [f"{device['name']} ({device['type']})" for device in report["devices"]]
     rows = [
         _schedule_row(f"all on {device}", base)
-        for device, base in zip(devices, found["baselines"], strict=True)
+        for device, base in zip(devices, report["baselines"], strict=True)
         if base is not None
     ]
-    rows.append(_schedule_row("chosen", found["choice"]))
-    told = _describe_speedups(found)
-    if "gap" in found:
-        told.append(format_gap(found["gap"]))
+    rows.append(_schedule_row("chosen", report["choice"]))
+    remarks = _describe_speedups(report)
+    if "gap" in report:
+        remarks.append(format_gap(report["gap"]))
     columns = ["schedule", "time steps a chunk", "ms", f"MiB on {devices[0]}", f"MiB on {devices[1]}"]
     curve = [
-        [format_number(point["makespanMs"]), format_number(point["scarceBytes"] / MIB)] for point in found["curve"]
+        [format_number(point["makespanMs"]), format_number(point["scarceBytes"] / MIB)] for point in report["curve"]
     ]
     parts = [
-        titled_table(f"{name}, {found['objective']}, {found['batchSize']} row(s)", columns, rows, left=2),
-        Text("; ".join(told)),
+        titled_table(f"{name}, {report['objective']}, {report['batchSize']} row(s)", columns, rows, left=2),
+        Text("; ".join(remarks)),
         Text(),
-        render_gantt(found),
+        render_gantt(report),
         titled_table(f"Memory on {devices[0]} against latency", ["ms", "MiB"], curve, left=0),
     ]
-    if found["simulated"]:
+    if report["simulated"]:
         parts.append(Text(f"{devices[0]} is simulated: its costs were stated, not measured."))
     return Group(*parts)
 
 
-def _describe_speedups(found: Mapping[str, Any]) -> list[str]:
-    """What was found against the quicker device alone, where one has room for all of it and computes it."""
-    best = min((base["makespanMs"] for base in found["baselines"] if base is not None), default=None)
-    first, second = (device["type"] for device in found["devices"])
-    most = 2 if first == second else math.inf  # operators timed one by one may take longer than together
+def _describe_speedups(report: Mapping[str, Any]) -> list[str]:
+    """Compare the schedule with the faster single device, if either can run the whole model."""
+    best = min((base["makespanMs"] for base in report["baselines"] if base is not None), default=None)
+    first, second = (device["type"] for device in report["devices"])
+    max_speedup = 2 if first == second else math.inf  # operators timed in isolation can be slower
 
-    def faster(milliseconds: float) -> str:
-        return "" if best is None else f"{min(most, best / milliseconds):.2f}x"
+    def speedup(milliseconds: float) -> str:
+        return "" if best is None else f"{min(max_speedup, best / milliseconds):.2f}x"
 
-    def times(milliseconds: float) -> str:
-        return "" if best is None else f", {faster(milliseconds)}"
+    def suffix(milliseconds: float) -> str:
+        return "" if best is None else f", {speedup(milliseconds)}"
 
-    told = ["neither device takes all of it"]
+    remarks = ["neither device takes all of it"]
     if best is not None:
-        told = [f"{faster(found['choice']['makespanMs'])} of the quicker device alone"]
-    if "measuredMs" in found:
-        told.append(f"run as chosen: {format_number(found['measuredMs'])} ms{times(found['measuredMs'])}")
-    if "threadsMs" in found:
-        told.append(f"whole, by threads on both: {format_number(found['threadsMs'])} ms{times(found['threadsMs'])}")
-    return told
+        remarks = [f"{speedup(report['choice']['makespanMs'])} of the quicker device alone"]
+    if "measuredMs" in report:
+        remarks.append(f"run as chosen: {format_number(report['measuredMs'])} ms{suffix(report['measuredMs'])}")
+    if "threadsMs" in report:
+        remarks.append(f"whole, by threads on both: {format_number(report['threadsMs'])} ms{suffix(report['threadsMs'])}")
+    return remarks
 
 
 def _schedule_row(title: str, point: Mapping[str, Any]) -> list[str]:
@@ -180,16 +180,16 @@ def _schedule_row(title: str, point: Mapping[str, Any]) -> list[str]:
 
 
 def parse_shapes(texts: Sequence[str]) -> dict[str, tuple[int, ...]]:
-    """`x=1,64,256` as sizes by input.
+    """Parse values such as `x=1,64,256` into a shape per input.
 
     Raises:
-        ManifestError: A text is not of this form.
+        ManifestError: A value is malformed.
     """
-    found = {}
+    shapes = {}
     for text in texts:
         name, _, sizes = text.partition("=")
         try:
-            found[name] = tuple(int(size) for size in sizes.split(",") if size)
+            shapes[name] = tuple(int(size) for size in sizes.split(",") if size)
         except ValueError:
             raise ManifestError(f"--shape: got '{text}', expected e.g. x=1,64,256") from None
-    return found
+    return shapes

@@ -38,42 +38,42 @@ def show_plan(
     page: Path | None,
     output: OutputFormat,
 ) -> None:
-    """Plan a manifest, and print the plan with its reasons; one that was measured and kept counts before others.
+    """Plan a manifest and print the plan with its explanation. A cached measured plan takes precedence.
 
     Args:
         file: The manifest.
-        profiles: Files of ModelProfiles besides.
-        measure: Try the best few plans live, print the fastest, and keep it for the next time.
-        seconds: How long to search at the most.
-        change: Devices to add to those that are there, or to take away, by type.
-        page: Where to write an HTML page besides.
-        output: How.
+        profiles: Additional ModelProfile files.
+        measure: Benchmark the best few plans, then print and cache the fastest.
+        seconds: Time limit of the search.
+        change: Number of devices to add or remove, per device type.
+        page: Path of an additional HTML report.
+        output: The output format.
 
     Raises:
-        EnsembleError: Something is wrong or missing, or does not fit.
+        EnsembleError: The manifest, a model or a device is invalid or missing, or the members do not fit.
     """
     prepared = prepare_planning(file, profiles)
     rate: float | None
     if measure:
-        shown, rate = _measure_plans(
+        plan, rate = _measure_plans(
             prepared, find_best_plans(prepared.problem, _TRIAL_COUNT, anytime=True, seconds=seconds), output
         )
     else:
-        shown, rate = _show_best_plan(prepared, change, seconds, output)
+        plan, rate = _show_best_plan(prepared, change, seconds, output)
     if page is not None:
-        write_plan_html(shown, page, rate, change)
+        write_plan_html(plan, page, rate, change)
 
 
 def _show_best_plan(
     prepared: PlanningInput, change: Mapping[str, int], seconds: float, output: OutputFormat
 ) -> tuple[Plan, float | None]:
-    """Print the plan that `up` would serve, or that of other devices; gives it with the rate that was measured."""
+    """Print the plan that `up` would serve, or a what-if plan, and return it with its measured rate."""
     from ensemble_operator.cli.local.measured_plans import load_measured_plan
 
-    found = None if change else load_measured_plan(prepared)
-    if found is not None:
-        _print_plan(prepared, found.plan, output, found.rate)
-        return found.plan, found.rate
+    cached = None if change else load_measured_plan(prepared)
+    if cached is not None:
+        _print_plan(prepared, cached.plan, output, cached.rate)
+        return cached.plan, cached.rate
     problem = what_if(prepared.problem, change) if change else prepared.problem
     (best,) = find_best_plans(problem, anytime=True, seconds=seconds)
     _print_plan(prepared, best, output)
@@ -81,22 +81,22 @@ def _show_best_plan(
 
 
 def _print_plan(prepared: PlanningInput, plan: Plan, output: OutputFormat, measured: float | None = None) -> None:
-    """Print a plan with its reasons, which take a while to find for a large one; Ctrl-C leaves them out."""
-    narrow = describe_gateway_limit(prepared, plan)
-    more = ({} if measured is None else {"measuredRate": measured}) | ({"wayIn": narrow} if narrow else {})
+    """Print a plan with its explanation. Explaining a large plan is slow, so Ctrl-C prints the plan alone."""
+    gateway_limit = describe_gateway_limit(prepared, plan)
+    extra = ({} if measured is None else {"measuredRate": measured}) | ({"wayIn": gateway_limit} if gateway_limit else {})
     try:
         if output is OutputFormat.TABLE:
-            table = render_explanation(plan, measured, narrow)
+            table = render_explanation(plan, measured, gateway_limit)
             emit(output, None, lambda: table)
         else:
-            emit(output, explanation_document(plan) | more, lambda: "")
+            emit(output, explanation_document(plan) | extra, lambda: "")
     except KeyboardInterrupt:
-        emit(output, plan.document() | more, lambda: render_plan(plan, measured))
+        emit(output, plan.document() | extra, lambda: render_plan(plan, measured))
         raise
 
 
 def _measure_plans(prepared: PlanningInput, plans: Sequence[Plan], output: OutputFormat) -> tuple[Plan, float]:
-    """Try plans live, print how they did, and keep the fastest; gives it with its measured rate."""
+    """Benchmark plans, print the results, cache the fastest, and return it with its measured rate."""
     from ensemble_operator.cli.local.measured_plans import MeasuredPlan, save_measured_plan
     from ensemble_operator.cli.local.serving import run_trials
 

@@ -31,69 +31,69 @@ def show_predictions(
     port: int,
     data: Path,
     *,
-    reading: DataOptions,
+    options: DataOptions,
     rows_per_request: int,
     parameters: Mapping[str, object],
     save: Path | None,
     output: OutputFormat,
 ) -> None:
-    """Predict the rows of a file, and print or save the outputs.
+    """Run inference on the rows of a file, and print or save the outputs.
 
     Raises:
-        EnsembleError: The rows cannot be read, or the server cannot be reached or refused.
+        EnsembleError: The data cannot be read, or the server is unreachable or returned an error.
     """
     content, server = read_raw(data), resolve_server(address, port)
-    found = parse_rows(content, reading.spelling, text_columns_for(server.inputs))
-    arrays, names = to_inputs(found, server, reading)
+    parsed = parse_rows(content, options.text_format, text_columns_for(server.inputs))
+    arrays, names = to_inputs(parsed, server, options)
     with progress() as bar:
         task = bar.add_task("predicting", detail="")
-        answer = predict(
+        result = predict(
             server,
             arrays,
             rows_per_request=rows_per_request,
             parameters=parameters,
-            tick=lambda done, of: bar.update(task, completed=done, total=of, detail=f"{done} of {of} rows"),
+            on_progress=lambda done, total: bar.update(task, completed=done, total=total, detail=f"{done} of {total} rows"),
         )
-    if answer.parameters.get("partial"):
-        note(f"partial answers; members missing: {answer.parameters.get('members_missing', 'not told')}")
+    if result.parameters.get("partial"):
+        note(f"partial answers; members missing: {result.parameters.get('members_missing', 'not told')}")
     if save is not None:
-        save_answer(save, answer.outputs, names)
-        note(f"wrote {', '.join(answer.outputs)} to {save}")
+        save_answer(save, result.outputs, names)
+        note(f"wrote {', '.join(result.outputs)} to {save}")
     else:
-        emit(output, _document(answer), lambda: _render(answer, names, server.classes))
+        emit(output, _document(result), lambda: _render(result, names, server.classes))
 
 
-def _document(answer: InferenceResult) -> dict[str, Any]:
+def _document(result: InferenceResult) -> dict[str, Any]:
     return {
-        "outputs": {name: array.tolist() for name, array in answer.outputs.items()},
-        "parameters": dict(answer.parameters),
+        "outputs": {name: array.tolist() for name, array in result.outputs.items()},
+        "parameters": dict(result.parameters),
     }
 
 
-def _render(answer: InferenceResult, names: Sequence[str], classes: Mapping[str, Sequence[str]]) -> RenderableType:
+def _render(result: InferenceResult, names: Sequence[str], classes: Mapping[str, Sequence[str]]) -> RenderableType:
     from rich.console import Group
 
-    total = len(next(iter(answer.outputs.values())))
+    total = len(next(iter(result.outputs.values())))
     rows = [
         [
             names[i] if names else str(i),
-            *(_format_row(array[i], classes.get(name, ())) for name, array in answer.outputs.items()),
+            *(_format_row(array[i], classes.get(name, ())) for name, array in result.outputs.items()),
         ]
         for i in range(min(total, _MAX_ROWS))
     ]
-    table = titled_table(f"{total} rows", ["row", *answer.outputs], rows)
+    table = titled_table(f"{total} rows", ["row", *result.outputs], rows)
     return table if total <= _MAX_ROWS else Group(table, f"and {total - _MAX_ROWS} more rows; -o json gives them all")
 
 
 def _format_row(row: NDArray[np.generic], classes: Sequence[str]) -> str:
-    """The first few values of one row's output, as short figures; of many classes the highest, by their names."""
+    """Format the first values of an output row, or the top classes by name if there are many classes."""
     import numpy as np
 
     if row.shape == (len(classes),) and len(classes) > _MAX_VALUES:
         highest = np.argsort(row)[::-1][:_TOP_CLASSES]
-        return ", ".join(f"{_format_value(classes[place])} {format_number(float(row[place]))}" for place in highest)
-    shown = [_format_value(value) for value in row.reshape(-1)[:_MAX_VALUES].tolist()]
-    return " ".join(shown) + (" ..." if row.size > _MAX_VALUES else "")
+        return ", ".join(f"{_format_value(classes[index])} {format_number(float(row[index]))}" for index in highest)
+    values = [_format_value(value) for value in row.reshape(-1)[:_MAX_VALUES].tolist()]
+    return " ".join(values) + (" ..." if row.size > _MAX_VALUES else "")
 
 
 def _format_value(value: float | str) -> str:

@@ -18,47 +18,47 @@ from ensemble_operator.profiles.table import MIB, InterferenceKey, dump_manifest
 
 
 def show_profiles(file: Path, profiles: Sequence[Path], *, refresh: bool, pairs: bool, output: OutputFormat) -> None:
-    """Measure what is missing, and print all that is known of the members on the devices here.
+    """Measure missing profiles, and print the members' profiles for the local devices.
 
     Args:
         file: The manifest.
-        profiles: Files of ModelProfiles besides.
-        refresh: Measure again what was measured before.
-        pairs: Also measure the interference of members that the plan co-locates.
-        output: Table, JSON or YAML.
+        profiles: Additional ModelProfile files.
+        refresh: Ignore cached profiles and measure again.
+        pairs: Also measure the interference between members that the plan co-locates.
+        output: The output format.
 
     Raises:
-        EnsembleError: Something is wrong or missing, or a member cannot be measured.
+        EnsembleError: The manifest, a model or a device is invalid or missing, or profiling failed.
     """
     prepared = prepare_planning(file, profiles, refresh=refresh)
     if pairs:
         prepared = with_interference(prepared)
     known = list(_known_profiles(prepared))
-    as_folds = any(point.further_seconds for _, profile in known for point in profile.points)
+    has_fused_costs = any(point.further_seconds for _, profile in known for point in profile.points)
     rows = [
-        _point_row(name, profile.device_type, point, as_folds) for name, profile in known for point in profile.points
+        _point_row(name, profile.device_type, point, has_fused_costs) for name, profile in known for point in profile.points
     ]
     columns = ["member", "device type", "batch size", "ms a batch", "rows/s", "MiB"]
-    columns += ["ms a further fold"] if as_folds else []
+    columns += ["ms a further fold"] if has_fused_costs else []
     factors = prepared.profiles.interference
 
     def tables() -> RenderableType:
         costs = titled_table(f"What the members of '{prepared.ensemble.metadata.name}' cost", columns, rows, left=2)
-        together = [_pair_row(prepared, key, factor) for key, factor in factors.items()]
+        pair_rows = [_pair_row(prepared, key, factor) for key, factor in factors.items()]
         title = "Rate side by side over rate one after the other"
         return (
-            Group(costs, titled_table(title, ["member", "beside", "device type", "factor"], together, left=3))
-            if together
+            Group(costs, titled_table(title, ["member", "beside", "device type", "factor"], pair_rows, left=3))
+            if pair_rows
             else costs
         )
 
     emit(output, [_document(name, profile, factors, prepared.row_bytes) for name, profile in known], tables)
 
 
-def _point_row(member: str, device_type: str, point: Point, as_folds: bool) -> list[str]:
+def _point_row(member: str, device_type: str, point: Point, has_fused_costs: bool) -> list[str]:
     figures = (point.whole_seconds * 1000, point.batch_size / point.device_seconds, point.memory_bytes / MIB)
     further = format_number(point.further_seconds * 1000) if point.further_seconds else ""
-    return [member, device_type, str(point.batch_size), *map(format_number, figures), *([further] if as_folds else [])]
+    return [member, device_type, str(point.batch_size), *map(format_number, figures), *([further] if has_fused_costs else [])]
 
 
 def _pair_row(prepared: PlanningInput, key: InterferenceKey, factor: float) -> list[str]:
@@ -77,14 +77,14 @@ def _known_profiles(prepared: PlanningInput) -> Iterator[tuple[str, Profile]]:
 
 
 def _document(name: str, profile: Profile, factors: Mapping[InterferenceKey, float], row_bytes: int) -> dict[str, Any]:
-    """A ModelProfile. One of CPU cores says which CPU they were of, for it holds for no other."""
+    """Build a ModelProfile document. A CPU profile is annotated with the CPU model, as it is valid for no other."""
     metadata: dict[str, Any] = {
         "name": f"{name}-{profile.device_type}-{profile.precision}".lower().replace(".", "-").replace(":", "-")[:63]
     }
     if "cpu-" in profile.device_type:
         metadata["annotations"] = {"ensembles.dev/cpu": read_cpu_model()}
-    split = profile.partition
-    beside = {
+    partition = profile.partition
+    interference = {
         other: factor
         for (device_type, one, other), factor in factors.items()
         if (device_type, one) == (profile.device_type, profile.digest)
@@ -98,9 +98,9 @@ def _document(name: str, profile: Profile, factors: Mapping[InterferenceKey, flo
             **({"architecture": profile.architecture} if profile.architecture else {}),
             "deviceType": profile.device_type,
             "precision": profile.precision,
-            **({} if split is None else {"partition": split.model_dump(mode="json", by_alias=True, exclude_none=True)}),
+            **({} if partition is None else {"partition": partition.model_dump(mode="json", by_alias=True, exclude_none=True)}),
             "rowBytes": row_bytes,
             "points": [dump_manifest_point(point) for point in profile.points],
-            **({"interference": [{"sha256": o, "factor": f} for o, f in beside.items()]} if beside else {}),
+            **({"interference": [{"sha256": o, "factor": f} for o, f in interference.items()]} if interference else {}),
         },
     }

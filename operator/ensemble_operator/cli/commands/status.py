@@ -1,4 +1,4 @@
-"""`ensemblectl status`: what became of the ensembles of a cluster."""
+"""`ensemblectl status`: the status of the ensembles in a cluster."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ _NONE = "-"
 
 
 def show_status(cluster: Cluster, name: str | None, output: OutputFormat) -> None:
-    """Print the status of one ensemble in full, or of all of the namespace in a line each.
+    """Print the full status of one ensemble, or one line for each ensemble in the namespace.
 
     Raises:
-        EnsembleError: There is none of that name, or the cluster cannot be asked.
+        EnsembleError: The ensemble does not exist, or the API request failed.
     """
-    found = cluster.ensembles(name)
-    documents = [_document(body) for body in found]
+    ensembles = cluster.ensembles(name)
+    documents = [_document(body) for body in ensembles]
     if name is not None:
-        emit(output, documents[0], lambda: _render_details(found[0]))
+        emit(output, documents[0], lambda: _render_details(ensembles[0]))
     else:
-        emit(output, documents, lambda: _render_list(found, cluster.namespace))
+        emit(output, documents, lambda: _render_list(ensembles, cluster.namespace))
 
 
 def find_condition(body: KubeObject, kind: str) -> Mapping[str, Any]:
-    """A condition of an ensemble; empty where it has none of this type."""
+    """Return the condition of the given type, or an empty mapping."""
     conditions = (body.get("status") or {}).get("conditions") or ()
     return next((c for c in conditions if c["type"] == kind), {})
 
 
 def is_stale(body: KubeObject) -> bool:
-    """Whether the status speaks of an older spec, or there is none yet."""
+    """Return whether the status is missing or describes an older generation."""
     return bool((body.get("status") or {}).get("observedGeneration") != body["metadata"].get("generation"))
 
 
@@ -49,18 +49,18 @@ def _document(body: KubeObject) -> dict[str, Any]:
     }
 
 
-def _render_list(found: list[KubeObject], namespace: str) -> RenderableType:
+def _render_list(ensembles: list[KubeObject], namespace: str) -> RenderableType:
     columns = ["name", "ready", "reason", "members", "copies", "devices", "nodes", "rows/s", "observed"]
-    rows = [_summary_row(body, body.get("status") or {}) for body in found]
+    rows = [_summary_row(body, body.get("status") or {}) for body in ensembles]
     return titled_table(f"Ensembles of namespace {namespace}", columns, rows, left=3)
 
 
 def _summary_row(body: KubeObject, status: Mapping[str, Any]) -> list[str]:
     ready = "stale" if is_stale(body) else find_condition(body, "Ready").get("status", "Unknown")
-    copies = f"{status.get('readyReplicas', 0)}/{body['spec'].get('replicas', 1)}"
-    plain = [str(status.get(field, _NONE)) for field in ("members", "devices", "nodes")]
+    replicas = f"{status.get('readyReplicas', 0)}/{body['spec'].get('replicas', 1)}"
+    counts = [str(status.get(field, _NONE)) for field in ("members", "devices", "nodes")]
     reason = status.get("reason") or ""
-    return [body["metadata"]["name"], ready, reason, plain[0], copies, *plain[1:], *_format_rates(status)]
+    return [body["metadata"]["name"], ready, reason, counts[0], replicas, *counts[1:], *_format_rates(status)]
 
 
 def _format_rates(status: Mapping[str, Any]) -> list[str]:
@@ -96,9 +96,9 @@ def _header_lines(body: KubeObject, status: Mapping[str, Any]) -> Iterator[str]:
         yield f"bottleneck: {status['bottleneck']}"
     for url in status.get("endpoints") or ():
         yield f"endpoint: {url}"
-    if seen := status.get("inventory"):
-        sources = ", ".join(seen.get("sources") or ()) or "no source"
-        yield f"could choose from {seen.get('devices', 0)} devices, {seen.get('free', 0)} of them free ({sources})"
+    if inventory := status.get("inventory"):
+        sources = ", ".join(inventory.get("sources") or ()) or "no source"
+        yield f"could choose from {inventory.get('devices', 0)} devices, {inventory.get('free', 0)} of them free ({sources})"
 
 
 def _matrix_rows(status: Mapping[str, Any]) -> list[list[str]]:

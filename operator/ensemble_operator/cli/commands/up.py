@@ -23,15 +23,15 @@ from ensemble_operator.cli.reports.plan import find_best_plans, render_plan
 from ensemble_runtime.config import Datatype, Listen, RuntimeConfig, Serving
 
 _EXAMPLE_LENGTH = 4
-"""Of a variable dimension in the request that is shown."""
+"""Size of variable dimensions in the example request."""
 _MAX_EXAMPLE_VALUES = 256
 
 
 def serve(file: Path, host: str, port: int, profiles: Sequence[Path], *, verbose: bool, output: OutputFormat) -> int:
-    """Serve a manifest until Ctrl-C, SIGTERM or the runtime's end; returns the exit code.
+    """Serve a manifest until Ctrl-C, SIGTERM or the runtime's exit, and return the exit code.
 
     Raises:
-        EnsembleError: Something is wrong or missing, and nothing was started; or the runtime could not start.
+        EnsembleError: The manifest, a model or a device is invalid or missing, or the runtime failed to start.
     """
     require_free_port(host, port)
     with raise_on_sigterm():
@@ -56,12 +56,12 @@ def serve(file: Path, host: str, port: int, profiles: Sequence[Path], *, verbose
 
 
 def ready_message(config: RuntimeConfig, url: str) -> str:
-    """What to do with a server that is ready."""
-    place = f"{url}, also for a browser" if config.serving.page else url
-    keyed = f", with a client's key in {API_KEY_VARIABLE}" if config.serving.api_keys else ""
+    """Return the message that announces a ready server, with example commands."""
+    location = f"{url}, also for a browser" if config.serving.page else url
+    key_hint = f", with a client's key in {API_KEY_VARIABLE}" if config.serving.api_keys else ""
     lines = [
         "",
-        f"'{config.name}' is ready at {place} (Ctrl-C stops it). In another terminal{keyed}:",
+        f"'{config.name}' is ready at {location} (Ctrl-C stops it). In another terminal{key_hint}:",
         f"  ensemblectl bench {url}",
         f"  ensemblectl predict {url} --data ROWS.{'csv' if any(x.text for x in config.inputs) else 'npy'}",
     ]
@@ -73,12 +73,12 @@ def ready_message(config: RuntimeConfig, url: str) -> str:
 
 
 def _curl_options(serving: Serving) -> str:
-    trusted = "" if serving.tls is None else f"--cacert {shlex.quote(str(serving.tls.certificate_file))} "
-    return trusted + (f'-H "Authorization: Bearer ${API_KEY_VARIABLE}" ' if serving.api_keys else "")
+    ca_option = "" if serving.tls is None else f"--cacert {shlex.quote(str(serving.tls.certificate_file))} "
+    return ca_option + (f'-H "Authorization: Bearer ${API_KEY_VARIABLE}" ' if serving.api_keys else "")
 
 
 def _example_request(config: RuntimeConfig) -> str | None:
-    """A request in JSON; None where it is too long for a terminal."""
+    """Return a JSON request with one row of zeros, or None if it is too long for a terminal."""
     import json
     import math
 

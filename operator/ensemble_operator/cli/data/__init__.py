@@ -1,1 +1,1 @@
-"""Rows from the files that people have, and answers into files of the same kinds; every command reads data here."""
+"""Reads input data and labels from files, and writes outputs in the same formats."""

@@ -1,4 +1,4 @@
-"""Rows in JSON, in the forms that programs write: lists, pandas' own, and bodies of requests."""
+"""Reads rows from data files, image folders and standard input, and writes outputs in the same formats."""
 
 from __future__ import annotations
 
@@ -34,34 +34,34 @@ if TYPE_CHECKING:
 
 
 _WRAPPER_KEYS = ("instances", "dataframe_records", "dataframe_split")
-"""What TensorFlow Serving and MLflow put around rows."""
+"""Keys under which TensorFlow Serving and MLflow requests hold their rows."""
 
 
-def read_json(text: str, source: str, kept: TextColumns = no_text_columns) -> dict[str, NDArray[Any]]:
-    """Arrays by input or column of a JSON document; a lone array has the name ``""``.
+def read_json(text: str, source: str, is_text: TextColumns = no_text_columns) -> dict[str, NDArray[Any]]:
+    """Parse a JSON document into arrays by input or column name; a single unnamed array has the name ``""``.
 
     Raises:
-        DataError: It is no JSON, or holds no rows in any of the known forms.
+        DataError: The text is not JSON, or has none of the supported layouts.
     """
-    return _extract_arrays(_parse_json(text, source), source, kept)
+    return _extract_arrays(_parse_json(text, source), source, is_text)
 
 
-def read_json_lines(text: str, source: str, kept: TextColumns = no_text_columns) -> dict[str, NDArray[Any]]:
-    """The same of JSON Lines: a row a line.
+def read_json_lines(text: str, source: str, is_text: TextColumns = no_text_columns) -> dict[str, NDArray[Any]]:
+    """Parse JSON Lines, one row per line.
 
     Raises:
-        DataError: As `read_json`; the message names the line.
+        DataError: As for `read_json`; the message names the line.
     """
     lines = [(i, line) for i, line in enumerate(text.splitlines(), 1) if line.strip()]
     if not lines:
         raise DataError(f"{source}: empty; expected a row a line")
-    return _extract_arrays([_parse_json(line, f"{source}: line {i}") for i, line in lines], source, kept)
+    return _extract_arrays([_parse_json(line, f"{source}: line {i}") for i, line in lines], source, is_text)
 
 
-def _extract_arrays(value: Any, source: str, kept: TextColumns) -> dict[str, NDArray[Any]]:
-    """The arrays of a document, which may begin like one of the known forms and go on otherwise."""
+def _extract_arrays(value: Any, source: str, is_text: TextColumns) -> dict[str, NDArray[Any]]:
+    """Convert a parsed document into arrays, reporting a malformed layout as a `DataError`."""
     try:
-        return _from_any_layout(value, source, kept)
+        return _from_any_layout(value, source, is_text)
     except (AttributeError, LookupError, TypeError, ValueError, RecursionError) as error:
         raise DataError(f"{source}: rows in none of the known forms: {error}") from error
 
@@ -75,34 +75,34 @@ def _parse_json(text: str, source: str) -> Any:
         raise DataError(f"{source}: nested too deep") from error
 
 
-def _from_any_layout(value: Any, source: str, kept: TextColumns) -> dict[str, NDArray[Any]]:
+def _from_any_layout(value: Any, source: str, is_text: TextColumns) -> dict[str, NDArray[Any]]:
     if isinstance(value, list) and value and all(isinstance(row, dict) for row in value):
-        return _from_records(value, source, kept)
+        return _from_records(value, source, is_text)
     if isinstance(value, list):
-        return {"": _to_array(value, source, kept(""))}
+        return {"": _to_array(value, source, is_text(""))}
     if not isinstance(value, dict) or not value:
         raise DataError(f"{source}: expected a list of rows, or a mapping from inputs or columns to lists")
     for name in _WRAPPER_KEYS:
         if value.keys() <= {name, "signature_name", "params"} and name in value:
-            return _from_any_layout(value[name], source, kept)
+            return _from_any_layout(value[name], source, is_text)
     inputs = value.get("inputs")
     if isinstance(inputs, list) and inputs and all(isinstance(x, dict) for x in inputs):
-        return {str(tensor.get("name")): _from_request_tensor(tensor, source, kept) for tensor in inputs}
+        return {str(tensor.get("name")): _from_request_tensor(tensor, source, is_text) for tensor in inputs}
     if isinstance(value.get("data"), list) and (isinstance(value.get("columns"), list) or "schema" in value):
-        return _from_split(value, source, kept)
+        return _from_split(value, source, is_text)
     if all(isinstance(column, dict) for column in value.values()):
-        return _from_nested(value, source, kept)
-    return {str(name): _to_array(rows, f"{source}: '{name}'", kept(str(name))) for name, rows in value.items()}
+        return _from_nested(value, source, is_text)
+    return {str(name): _to_array(rows, f"{source}: '{name}'", is_text(str(name))) for name, rows in value.items()}
 
 
-def _from_records(rows: Sequence[Mapping[str, Any]], source: str, kept: TextColumns) -> dict[str, NDArray[Any]]:
-    """A column each; what a row lacks is missing."""
+def _from_records(rows: Sequence[Mapping[str, Any]], source: str, is_text: TextColumns) -> dict[str, NDArray[Any]]:
+    """Convert a list of records into columns; an absent key is a missing value."""
     names = dict.fromkeys(name for row in rows for name in row)
-    return {name: _to_array([row.get(name) for row in rows], f"{source}: '{name}'", kept(name)) for name in names}
+    return {name: _to_array([row.get(name) for row in rows], f"{source}: '{name}'", is_text(name)) for name in names}
 
 
-def _from_request_tensor(tensor: Mapping[str, Any], source: str, kept: TextColumns) -> NDArray[Any]:
-    """An input as the Open Inference Protocol has it, in the body of a request."""
+def _from_request_tensor(tensor: Mapping[str, Any], source: str, is_text: TextColumns) -> NDArray[Any]:
+    """Convert an input tensor of an Open Inference Protocol request."""
     import numpy as np
 
     name = tensor.get("name")
@@ -118,40 +118,40 @@ def _from_request_tensor(tensor: Mapping[str, Any], source: str, kept: TextColum
         raise DataError(f"{source}: input '{name}' of the request: {error!r}") from error
 
 
-def _from_split(value: Mapping[str, Any], source: str, kept: TextColumns) -> dict[str, NDArray[Any]]:
-    """The orients `split` and `table` of pandas."""
+def _from_split(value: Mapping[str, Any], source: str, is_text: TextColumns) -> dict[str, NDArray[Any]]:
+    """Convert the pandas orients `split` and `table`."""
     rows, names = value["data"], value.get("columns")
     if names is None:
         records = all(isinstance(row, dict) for row in rows)
-        return _from_records(rows, source, kept) if records else {"": _to_array(rows, source, kept(""))}
+        return _from_records(rows, source, is_text) if records else {"": _to_array(rows, source, is_text(""))}
     if any(not isinstance(row, list) or len(row) != len(names) for row in rows):
         raise DataError(f"{source}: a row of `data` has not the {len(names)} values that `columns` names")
     return {
-        str(name): _to_array([row[i] for row in rows], f"{source}: '{name}'", kept(str(name)))
+        str(name): _to_array([row[i] for row in rows], f"{source}: '{name}'", is_text(str(name)))
         for i, name in enumerate(names)
     }
 
 
-def _from_nested(value: Mapping[str, Mapping[str, Any]], source: str, kept: TextColumns) -> dict[str, NDArray[Any]]:
-    """The orients `columns` (the default) and `index` of pandas, told apart by which of the keys count rows."""
+def _from_nested(value: Mapping[str, Mapping[str, Any]], source: str, is_text: TextColumns) -> dict[str, NDArray[Any]]:
+    """Convert the pandas orients `columns` (the default) and `index`; the numeric keys identify the rows."""
     inner = {key for column in value.values() for key in column}
     outer_counts, inner_counts = (all(key.isdecimal() for key in keys) for keys in (value.keys(), inner))
     if outer_counts == inner_counts:
         raise DataError(f"{source}: its rows and its columns look alike; save it with orient='records'")
     if outer_counts:
-        return _from_records(list(value.values()), source, kept)
+        return _from_records(list(value.values()), source, is_text)
     rows = list(next(iter(value.values())))
     return {
-        name: _to_array([column.get(row) for row in rows], f"{source}: '{name}'", kept(name))
+        name: _to_array([column.get(row) for row in rows], f"{source}: '{name}'", is_text(name))
         for name, column in value.items()
     }
 
 
 def _to_array(values: Any, source: str, text: bool = False) -> NDArray[Any]:
-    """Nested lists as an array; null is NaN. With `text` as they are written.
+    """Convert nested lists into an array, with NaN for null; with `text`, keep the values as strings.
 
     Raises:
-        DataError: They have rows of different lengths, or objects in them.
+        DataError: The lists are ragged or contain objects.
     """
     import numpy as np
 
@@ -171,11 +171,11 @@ def _to_array(values: Any, source: str, text: bool = False) -> NDArray[Any]:
 # Parquet files, by way of pyarrow.
 
 
-def read_parquet(raw: bytes, source: str, kept: TextColumns = no_text_columns) -> dict[str, NDArray[Any]]:
-    """The columns of a file by name; lists are the further axes of an array, null is NaN.
+def read_parquet(raw: bytes, source: str, is_text: TextColumns = no_text_columns) -> dict[str, NDArray[Any]]:
+    """Read the columns of a Parquet file by name; lists become further axes, and null becomes NaN.
 
     Raises:
-        DataError: pyarrow is not installed, or it is no Parquet.
+        DataError: pyarrow is not installed, or the file is not Parquet.
     """
     arrow, parquet = _import_pyarrow()
     try:
@@ -183,9 +183,9 @@ def read_parquet(raw: bytes, source: str, kept: TextColumns = no_text_columns) -
     except (arrow.ArrowException, OSError) as error:
         raise DataError(f"{source}: not Parquet: {error}") from error
     return {
-        name: _from_arrow_column(column, f"{source}: '{name}'", arrow, kept(name))
+        name: _from_arrow_column(column, f"{source}: '{name}'", arrow, is_text(name))
         for name, column in zip(table.column_names, table.columns, strict=True)
-        if not name.startswith("__index_level_")  # pandas' own
+        if not name.startswith("__index_level_")  # the pandas index
     }
 
 
@@ -198,7 +198,7 @@ def _from_arrow_column(column: Any, source: str, arrow: Any, text: bool) -> NDAr
 
 
 def write_parquet(path: str, names: Sequence[str], arrays: Mapping[str, NDArray[Any]]) -> None:
-    """Write a column an output, lists where a row has several values; `names` label the rows, if there are any.
+    """Write one column per output, as lists if a row has several values; `names` optionally label the rows.
 
     Raises:
         DataError: pyarrow is not installed.
@@ -211,7 +211,7 @@ def write_parquet(path: str, names: Sequence[str], arrays: Mapping[str, NDArray[
 
 
 def _to_lists(values: NDArray[Any]) -> list[Any]:
-    """Rows as lists; those of one axis keep their datatype."""
+    """Convert rows into lists; one-dimensional rows keep their dtype."""
     rows: list[Any] = list(values) if values.ndim == 2 else values.tolist()
     return rows
 
@@ -255,7 +255,7 @@ _UNSUPPORTED = {
 
 @dataclass(frozen=True)
 class TextFormat:
-    """What only the user can say of a text file."""
+    """The user's overrides for parsing a text file."""
 
     encoding: str | None = None
     decimal: str | None = None
@@ -263,49 +263,49 @@ class TextFormat:
 
 @dataclass(frozen=True)
 class RawFile:
-    """What a file holds, before anybody knows what it is for."""
+    """The unparsed content of a data file."""
 
     file: Path
     source: str
-    """Its name in messages."""
+    """The file's name in messages."""
     raw: bytes = b""
-    """Nothing of a folder."""
+    """Empty for a folder."""
 
 
 def read_rows(
-    file: Path, spelling: TextFormat = TextFormat(), kept: TextColumns = no_text_columns
+    file: Path, text_format: TextFormat = TextFormat(), is_text: TextColumns = no_text_columns
 ) -> Arrays | ImageFolder:
-    """The rows of a file; see `read_raw` and `parse_rows`."""
-    return parse_rows(read_raw(file), spelling, kept)
+    """Read and parse a data file; see `read_raw` and `parse_rows`."""
+    return parse_rows(read_raw(file), text_format, is_text)
 
 
 def read_raw(file: Path) -> RawFile:
-    """Read a file, a folder of images, or ``-`` for standard input, whose kind is told from its content.
+    """Read a file, or standard input for ``-``. A folder is not read until it is parsed.
 
     Raises:
-        DataError: It cannot be read, or is nothing that holds rows.
+        DataError: The file is unreadable or has an unsupported format.
     """
     source = "standard input" if file == STDIN else str(file)
     if file.is_dir():
         return RawFile(file, source)
-    if (foreign := _UNSUPPORTED.get(file.suffix.lower())) is not None:
-        raise DataError(f"{source}: {foreign}")
+    if (reason := _UNSUPPORTED.get(file.suffix.lower())) is not None:
+        raise DataError(f"{source}: {reason}")
     try:
         return RawFile(file, source, sys.stdin.buffer.read() if file == STDIN else file.read_bytes())
     except OSError as error:
         raise DataError(f"{source}: {error.strerror or error}") from error
 
 
-def parse_rows(content: RawFile, spelling: TextFormat, kept: TextColumns) -> Arrays | ImageFolder:
-    """Arrays by input or by column, a lone array under the name ``""``.
+def parse_rows(content: RawFile, text_format: TextFormat, is_text: TextColumns) -> Arrays | ImageFolder:
+    """Parse a file into arrays by input or column name; a single unnamed array has the name ``""``.
 
     Args:
-        content: Of a file.
-        spelling: How a text file is written, where that is open.
-        kept: Which columns stay as they are written, and are not read as numbers.
+        content: The file. Without a known suffix, the format is detected from the content.
+        text_format: The user's overrides for text files.
+        is_text: Selects the columns to keep as text.
 
     Raises:
-        DataError: What it says is ambiguous; the message names what decides.
+        DataError: The content is malformed or ambiguous; the message says how to resolve the ambiguity.
     """
     file, source, raw = content.file, content.source, content.raw
     if file.is_dir():
@@ -315,26 +315,26 @@ def parse_rows(content: RawFile, spelling: TextFormat, kept: TextColumns) -> Arr
         case "npy" | "npz":
             return _read_numpy(raw, source, kind)
         case "parquet":
-            return read_parquet(raw, source, kept)
-    text = decode_text(raw, source, spelling.encoding)
+            return read_parquet(raw, source, is_text)
+    text = decode_text(raw, source, text_format.encoding)
     if kind == "table" or (kind is None and not text.lstrip().startswith(("{", "["))):
-        return read_table(text, source, spelling.decimal, kept)
-    return (read_json_lines if _is_json_lines(text, kind) else read_json)(text, source, kept)
+        return read_table(text, source, text_format.decimal, is_text)
+    return (read_json_lines if _is_json_lines(text, kind) else read_json)(text, source, is_text)
 
 
 def _detect_binary_format(raw: bytes) -> str | None:
-    """What binary data is, by the mark that it begins with."""
-    marks = {b"\x93NUMPY": "npy", b"PK\x03\x04": "npz", b"PAR1": "parquet"}
-    return next((kind for mark, kind in marks.items() if raw.startswith(mark)), None)
+    """Detect a binary format by its magic bytes."""
+    magic = {b"\x93NUMPY": "npy", b"PK\x03\x04": "npz", b"PAR1": "parquet"}
+    return next((kind for prefix, kind in magic.items() if raw.startswith(prefix)), None)
 
 
 def _is_json_lines(text: str, kind: str | None) -> bool:
-    """Whether JSON has a row a line, told from it: exporters mix the names up."""
+    """Detect JSON Lines from the content, because exporters mix up .json and .jsonl."""
     lines = [line.strip() for line in text.splitlines() if line.strip()]
     if not lines or lines[0].startswith("[{"):
         return False
-    whole = lines[0][0] + lines[0][-1] in ("{}", "[]")
-    return whole and (kind == "lines" or (len(lines) > 1 and lines[1][0] == lines[0][0]))
+    is_complete = lines[0][0] + lines[0][-1] in ("{}", "[]")
+    return is_complete and (kind == "lines" or (len(lines) > 1 and lines[1][0] == lines[0][0]))
 
 
 def _read_numpy(raw: bytes, source: str, kind: str) -> Arrays:
@@ -344,7 +344,7 @@ def _read_numpy(raw: bytes, source: str, kind: str) -> Arrays:
         loaded = np.load(BytesIO(raw), allow_pickle=False)
         return {"": loaded} if isinstance(loaded, np.ndarray) else {name: loaded[name] for name in loaded.files}
     except (OSError, ValueError, EOFError, BadZipFile) as error:
-        if "Object arrays" in str(error):  # a column of pandas
+        if "Object arrays" in str(error):  # typically a pandas string column
             raise DataError(f"{source}: holds Python's objects; save text as text: array.astype(str)") from error
         raise DataError(f"{source}: not {kind} with numbers in it: {error}") from error
 
@@ -353,15 +353,15 @@ def _read_numpy(raw: bytes, source: str, kind: str) -> Arrays:
 
 
 def save_outputs(file: Path, arrays: Arrays, names: Sequence[str] = ()) -> None:
-    """Write outputs by the file's suffix: .csv, .tsv, .parquet, .json, .jsonl, .npy, and else .npz.
+    """Write outputs in the format of the file's suffix: .csv, .tsv, .parquet, .json, .jsonl, .npy, or else .npz.
 
     Args:
-        file: Where to.
-        arrays: Outputs, rows first.
-        names: Of the rows, if they have any: of the images that they were.
+        file: The destination.
+        arrays: The outputs, batch axis first.
+        names: Optional row names, such as image file names.
 
     Raises:
-        DataError: The file cannot be written, or its kind holds less than this.
+        DataError: The file cannot be written, or its format cannot hold all outputs.
     """
     import numpy as np
 
@@ -393,7 +393,7 @@ def _to_records(arrays: Arrays, names: Sequence[str]) -> Iterator[dict[str, Any]
 
 
 def _write_table(file: Path, arrays: Arrays, names: Sequence[str], delimiter: str) -> None:
-    """A column a value, called `y`, or `y_0`, `y_1` ... where a row has several."""
+    """Write one column per value, named `y`, or `y_0`, `y_1` ... if a row has several."""
     header: list[str] = ["file"] if names else []
     columns: list[Sequence[str]] = [names] if names else []
     for name, values in arrays.items():

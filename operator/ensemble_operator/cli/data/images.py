@@ -1,4 +1,4 @@
-"""A folder of images as rows."""
+"""Loads a folder of images as input rows."""
 
 from __future__ import annotations
 
@@ -30,65 +30,65 @@ _MEAN, _STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 
 @dataclass(frozen=True)
 class ImageFolder:
-    """Images that are read once it is known what the ensemble takes."""
+    """Image files that are decoded once the ensemble's input is known."""
 
     folder: Path
     files: tuple[Path, ...]
 
     @property
     def names(self) -> list[str]:
-        """Of the files, in the order of the rows."""
+        """The relative file names, in row order."""
         return [str(file.relative_to(self.folder)) for file in self.files]
 
     def rows(self, server: ServedModel, pixels: Pixels | None, *, resize: bool) -> dict[str, NDArray[Any]]:
-        """The images as the server's one input.
+        """Decode the images into the model's only input.
 
         Args:
-            server: Who takes them.
-            pixels: How they become numbers; whole numbers need no word of it.
-            resize: Scale them to the size that the server takes.
+            server: The served model.
+            pixels: The value range; required for a float input.
+            resize: Whether to resize images that do not match the input's shape.
 
         Raises:
-            DataError: The server takes no images, or one is broken or of another size; or it is open what numbers mean.
+            DataError: The input is not an image, a file is corrupt or has the wrong size, or `pixels` is missing.
         """
         import numpy as np
 
         if len(server.inputs) != 1:
             raise DataError(f"{self.folder}: images are one input, '{server.model}' takes {len(server.inputs)}")
         (tensor,) = server.inputs
-        fractions = np.dtype(tensor.datatype.numpy).kind == "f"
-        if pixels is None and fractions:
+        is_float = np.dtype(tensor.datatype.numpy).kind == "f"
+        if pixels is None and is_float:
             raise DataError(
                 f"{self.folder}: '{tensor.name}' takes fractions; say what pixels are to be: --pixels 0-1, "
                 "--pixels 0-255 or --pixels imagenet (0 to 1, normalised by ImageNet's mean)"
             )
-        if not fractions and pixels not in (None, Pixels.BYTES):
+        if not is_float and pixels not in (None, Pixels.BYTES):
             raise DataError(f"{self.folder}: '{tensor.name}' takes {tensor.datatype.value}; leave out --pixels")
-        layout = replace(_infer_layout(tensor, self.folder), longest=tensor.max_length)
-        made = [layout.array(_load_image(file, layout, resize=resize), pixels or Pixels.BYTES) for file in self.files]
-        if len({array.shape for array in made}) == 1:
-            return {tensor.name: np.stack(made)}
-        rows = np.empty(len(made), object)
-        for place, array in enumerate(made):
-            rows[place] = array
+        layout = replace(_infer_layout(tensor, self.folder), max_side=tensor.max_length)
+        arrays = [layout.array(_load_image(file, layout, resize=resize), pixels or Pixels.BYTES) for file in self.files]
+        if len({array.shape for array in arrays}) == 1:
+            return {tensor.name: np.stack(arrays)}
+        rows = np.empty(len(arrays), object)
+        for index, array in enumerate(arrays):
+            rows[index] = array
         return {tensor.name: rows}
 
 
 def list_images(folder: Path) -> ImageFolder:
-    """The images of a folder and of those in it, counted as a person counts them.
+    """List the images in a folder and its subfolders, in natural order.
 
     Raises:
-        DataError: Pillow is not installed, or there are none.
+        DataError: Pillow is not installed, or the folder has no images.
     """
-    known = _import_pillow().registered_extensions()
-    found = [
+    extensions = _import_pillow().registered_extensions()
+    files = [
         path
         for path in folder.rglob("*")
-        if path.suffix.lower() in known and not any(part.startswith(".") for part in path.relative_to(folder).parts)
+        if path.suffix.lower() in extensions and not any(part.startswith(".") for part in path.relative_to(folder).parts)
     ]
-    if not found:
+    if not files:
         raise DataError(f"{folder}: no images in it")
-    return ImageFolder(folder, tuple(sorted(found, key=_natural_key)))
+    return ImageFolder(folder, tuple(sorted(files, key=_natural_key)))
 
 
 def _natural_key(path: Path) -> list[tuple[int, str]]:
@@ -105,14 +105,14 @@ def _import_pillow() -> Any:
 
 @dataclass(frozen=True)
 class _Layout:
-    """Where height, width and colours are in a row."""
+    """The colour mode, size and axis order of an image input."""
 
     mode: str
     height: int
     width: int
     arrange: Callable[[Any], Any]
-    longest: int | None = None
-    """Most pixels of a side that is variable."""
+    max_side: int | None = None
+    """Maximum size of a variable side, in pixels."""
 
     def array(self, image: Any, pixels: Pixels) -> NDArray[Any]:
         import numpy as np
@@ -121,16 +121,16 @@ class _Layout:
         if pixels is not Pixels.BYTES:
             values = values.astype(np.float32) / 255
         if pixels is Pixels.IMAGENET:
-            mean, deviation = (np.array(x, np.float32) for x in (_MEAN, _STD))
+            mean, std = (np.array(x, np.float32) for x in (_MEAN, _STD))
             if self.mode != "RGB":
                 raise DataError("--pixels imagenet: expected an ensemble that takes 3 colours")
-            values = (values - mean) / deviation
+            values = (values - mean) / std
         arranged: NDArray[Any] = self.arrange(values)
         return arranged
 
 
 def _infer_layout(tensor: TensorMetadata, folder: Path) -> _Layout:
-    """How a row of this input is an image."""
+    """Infer the image layout from an input's shape."""
     match tensor.shape:
         case (3, height, width):
             return _Layout("RGB", height, width, lambda x: x.transpose(2, 0, 1))
@@ -148,7 +148,7 @@ def _infer_layout(tensor: TensorMetadata, folder: Path) -> _Layout:
 
 
 def _load_image(file: Path, layout: _Layout, *, resize: bool) -> Any:
-    """An image the right way up, in the colours and the size of a layout."""
+    """Load an image, apply its EXIF orientation, and convert it to the layout's mode and size."""
     pillow = _import_pillow()
     from PIL import ImageOps
 
@@ -160,7 +160,7 @@ def _load_image(file: Path, layout: _Layout, *, resize: bool) -> Any:
     except (OSError, ValueError, SyntaxError, pillow.DecompressionBombError) as error:
         raise DataError(f"{file}: {error}") from error
     width, height = image.size
-    if all(wanted in (-1, found) for wanted, found in ((layout.width, width), (layout.height, height))):
+    if all(wanted in (-1, actual) for wanted, actual in ((layout.width, width), (layout.height, height))):
         return _limit_size(image, layout, file, resize=resize)
     if not resize:
         size = " x ".join("any" if x == -1 else str(x) for x in (layout.width, layout.height))
@@ -170,16 +170,16 @@ def _load_image(file: Path, layout: _Layout, *, resize: bool) -> Any:
 
 
 def _limit_size(image: Any, layout: _Layout, file: Path, *, resize: bool) -> Any:
-    """An image of any size, made smaller in its own form where it is larger than the ensemble takes."""
+    """Shrink an image that exceeds `maxLength`, keeping its aspect ratio."""
     variable = [side for side, wanted in zip(image.size, (layout.width, layout.height), strict=True) if wanted == -1]
-    if layout.longest is None or max(variable, default=0) <= layout.longest:
+    if layout.max_side is None or max(variable, default=0) <= layout.max_side:
         return image
     width, height = image.size
     if not resize:
         raise DataError(
-            f"{file}: {width} x {height} pixels, expected at most {layout.longest} a side; give --resize, or raise the "
+            f"{file}: {width} x {height} pixels, expected at most {layout.max_side} a side; give --resize, or raise the "
             "input's `maxLength`"
         )
     small = image.copy()
-    small.thumbnail((layout.longest, layout.longest), _import_pillow().Resampling.BICUBIC)
+    small.thumbnail((layout.max_side, layout.max_side), _import_pillow().Resampling.BICUBIC)
     return small

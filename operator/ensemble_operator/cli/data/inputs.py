@@ -1,4 +1,4 @@
-"""What a command that takes data asks for: rows as the inputs of an ensemble, whatever they came in."""
+"""Maps parsed data, such as table columns or images, to the inputs of an ensemble."""
 
 from __future__ import annotations
 
@@ -29,18 +29,18 @@ _MAX_LISTED = 8
 
 
 def map_columns(server: ServedModel, arrays: Arrays, chosen: Sequence[str] = ()) -> Arrays:
-    """The arrays by the server's inputs, where columns of a table have to be put together for them.
+    """Map arrays to the model's inputs, stacking table columns where necessary.
 
-    An input is the array of its name, or the columns ``NAME_0``, ``NAME_1`` ..., or, if there is one input alone, all
-    columns of numbers in their order, if they are as many as it takes.
+    An input is the array with its name, or the columns ``NAME_0``, ``NAME_1`` ... A model's only input can also be all
+    numeric columns in order, if their number matches.
 
     Args:
-        server: Who takes them.
-        arrays: As they were read.
-        chosen: The columns that count, in this order; by default all.
+        server: The served model.
+        arrays: The parsed arrays or columns.
+        chosen: The columns to use, in order; by default all.
 
     Raises:
-        DataError: It is open which columns an input is made of.
+        DataError: The mapping is ambiguous or impossible.
     """
     if missing := [name for name in chosen if name not in arrays]:
         raise DataError(f"--columns: there is no '{missing[0]}'; the data has {_format_names(arrays)}")
@@ -58,15 +58,15 @@ def map_columns(server: ServedModel, arrays: Arrays, chosen: Sequence[str] = ())
         )
     (tensor,) = server.inputs
     if tensor.datatype is Datatype.BYTES:
-        taken = select_text_columns(tensor, columns, chosen)
-        _report_unused(columns.keys() - set(taken))
+        selected = select_text_columns(tensor, columns, chosen)
+        _report_unused(columns.keys() - set(selected))
     else:
-        taken = _numeric_columns(tensor, columns, chosen)
-    return {tensor.name: _stack_columns(tensor, taken, columns)}
+        selected = _numeric_columns(tensor, columns, chosen)
+    return {tensor.name: _stack_columns(tensor, selected, columns)}
 
 
 def _match_name_case(server: ServedModel, columns: Arrays) -> Arrays:
-    """The columns under the server's names of its inputs, where only the letters' case is another."""
+    """Rename columns that differ from an input name only in case."""
     names = {tensor.name.lower(): tensor.name for tensor in server.inputs}
     lower = [name.lower() for name in columns]
     return {
@@ -76,22 +76,22 @@ def _match_name_case(server: ServedModel, columns: Arrays) -> Arrays:
 
 
 def _assemble_input(tensor: TensorMetadata, names: Sequence[str], columns: Arrays) -> NDArray[Any]:
-    """The array of the input's name as it is, though an axis of length 1 may be missing; or columns side by side."""
+    """Return the array named after the input, adding a missing size-1 axis, or stack its columns."""
     array = columns[names[0]]
-    alone = list(names) == [tensor.name] and (array.ndim != 1 or tensor.shape != (1,))
-    return array if alone else _stack_columns(tensor, names, columns)
+    is_whole_input = list(names) == [tensor.name] and (array.ndim != 1 or tensor.shape != (1,))
+    return array if is_whole_input else _stack_columns(tensor, names, columns)
 
 
 def _numbered_columns(name: str, columns: Arrays) -> list[str]:
-    """`x_0`, `x_1` ... in the order of their numbers; nothing if one is missing."""
+    """Return the columns `x_0`, `x_1` ... in numeric order; the list is empty if the numbering has a gap."""
     pattern = re.compile(rf"{re.escape(name)}[_.\[ ]?(\d+)\]?", re.IGNORECASE)
-    found = {int(match[1]): column for column in columns if (match := pattern.fullmatch(column))}
-    first = min(found, default=0)
-    return [found[i] for i in sorted(found)] if found and sorted(found) == [*range(first, first + len(found))] else []
+    by_index = {int(match[1]): column for column in columns if (match := pattern.fullmatch(column))}
+    first = min(by_index, default=0)
+    return [by_index[i] for i in sorted(by_index)] if by_index and sorted(by_index) == [*range(first, first + len(by_index))] else []
 
 
 def _numeric_columns(tensor: TensorMetadata, columns: Arrays, chosen: Sequence[str]) -> list[str]:
-    """All columns of numbers, which must be as many as the input takes."""
+    """Return the numeric columns, whose number must match the input's size."""
     names = list(chosen) or [name for name, array in columns.items() if not _is_text(name, array)]
     size = math.prod(tensor.shape) if -1 not in tensor.shape else len(names) if len(tensor.shape) == 1 else -1
     if len(names) != size:
@@ -105,24 +105,24 @@ def _numeric_columns(tensor: TensorMetadata, columns: Arrays, chosen: Sequence[s
 
 
 def _is_text(name: str, column: NDArray[Any]) -> bool:
-    """Whether a column holds text.
+    """Return whether a column holds text.
 
     Raises:
-        DataError: Some of it is numbers: without it others would take its place.
+        DataError: The column mixes numbers and text; skipping it would shift the other columns.
     """
     if column.dtype.kind in "biuf":
         return False
-    odd = _first_non_numeric_row(column)
-    if odd is not None and any(str(value) and parse_number(str(value), ".") is not None for value in column):
+    row = _first_non_numeric_row(column)
+    if row is not None and any(str(value) and parse_number(str(value), ".") is not None for value in column):
         raise DataError(
-            f"data: column '{name}' holds numbers, and '{str(column[odd])[:40]}' in row {odd}; correct it, or say "
+            f"data: column '{name}' holds numbers, and '{str(column[row])[:40]}' in row {row}; correct it, or say "
             "which columns count: --columns A,B"
         )
     return True
 
 
 def _first_non_numeric_row(column: NDArray[Any]) -> int | None:
-    """The first row of a column of text that holds no number."""
+    """Return the index of the first value in a text column that is not a number."""
     return next((row for row, value in enumerate(column) if parse_number(str(value), ".") is None), None)
 
 
@@ -136,7 +136,7 @@ def _stack_columns(tensor: TensorMetadata, names: Sequence[str], columns: Arrays
 
 
 def _convert_column(tensor: TensorMetadata, name: str, column: NDArray[Any]) -> NDArray[Any]:
-    """A column of numbers; whole ones that were written as fractions, as 5.0, are whole for an input of such."""
+    """Check a column's type; for an integer input, convert integral floats such as 5.0."""
     import numpy as np
 
     if tensor.datatype is Datatype.BYTES:
@@ -153,9 +153,9 @@ def _convert_column(tensor: TensorMetadata, name: str, column: NDArray[Any]) -> 
     return column
 
 
-def _report_unused(left: set[str]) -> None:
-    if left:
-        note(f"columns left out: {_format_names(sorted(left))}")
+def _report_unused(unused: set[str]) -> None:
+    if unused:
+        note(f"columns left out: {_format_names(sorted(unused))}")
 
 
 def _format_names(names: Mapping[str, Any] | Sequence[str] | set[str]) -> str:
@@ -167,21 +167,21 @@ def _format_names(names: Mapping[str, Any] | Sequence[str] | set[str]) -> str:
 
 @dataclass(frozen=True)
 class DataOptions:
-    """What only the user can say of the data, where it is open."""
+    """The user's options for interpreting a data file."""
 
     columns: tuple[str, ...] = ()
-    """Those of a table that count, in their order."""
-    spelling: TextFormat = field(default_factory=TextFormat)
+    """The table columns to use, in order."""
+    text_format: TextFormat = field(default_factory=TextFormat)
     pixels: Pixels | None = None
     resize: bool = False
 
 
-def to_inputs(found: Arrays | ImageFolder, server: ServedModel, reading: DataOptions) -> tuple[Arrays, list[str]]:
-    """What was read as the server's inputs, and the rows' names, if they have any.
+def to_inputs(parsed: Arrays | ImageFolder, server: ServedModel, options: DataOptions) -> tuple[Arrays, list[str]]:
+    """Convert parsed data into the model's inputs, and return them with the row names, if any.
 
     Raises:
-        DataError: It does not fit, or it is open how.
+        DataError: The data does not match the inputs, or the mapping is ambiguous.
     """
-    if isinstance(found, ImageFolder):
-        return found.rows(server, reading.pixels, resize=reading.resize), found.names
-    return map_columns(server, found, reading.columns), []
+    if isinstance(parsed, ImageFolder):
+        return parsed.rows(server, options.pixels, resize=options.resize), parsed.names
+    return map_columns(server, parsed, options.columns), []

@@ -1,4 +1,4 @@
-"""What is right for each row: from a column or a file of labels to classes by their number, or to numbers."""
+"""Reads held-out data and its labels, and validates both before any model is fetched or served."""
 
 from __future__ import annotations
 
@@ -30,26 +30,26 @@ if TYPE_CHECKING:
 _MAX_LISTED = 8
 
 
-def split_labels(found: Arrays | ImageFolder, labels: str, spelling: TextFormat) -> tuple[Arrays | ImageFolder, Array]:
-    """The rows without their labels, and these: a column of the data, or a file with one.
+def split_labels(parsed: Arrays | ImageFolder, labels: str, text_format: TextFormat) -> tuple[Arrays | ImageFolder, Array]:
+    """Return the data without its labels, and the labels; `labels` names a column or a file.
 
     Raises:
-        DataError: There is neither, or the file does not say what belongs to which row.
+        DataError: There is no such column or file, or the labels cannot be matched to the rows.
     """
-    if not isinstance(found, ImageFolder):
-        known = [name for name in found if name == labels] or [n for n in found if _normalize(n) == _normalize(labels)]
+    if not isinstance(parsed, ImageFolder):
+        known = [name for name in parsed if name == labels] or [n for n in parsed if _normalize(n) == _normalize(labels)]
         if len(known) == 1:
-            return {name: array for name, array in found.items() if name != known[0]}, found[known[0]]
+            return {name: array for name, array in parsed.items() if name != known[0]}, parsed[known[0]]
     if not Path(labels).is_file():
         has = (
-            "images have no columns" if isinstance(found, ImageFolder) else f"the data has {_format_names(list(found))}"
+            "images have no columns" if isinstance(parsed, ImageFolder) else f"the data has {_format_names(list(parsed))}"
         )
         raise DataError(f"--labels: '{labels}' is neither a column nor a file; {has}")
-    read = read_rows(Path(labels), spelling)
+    read = read_rows(Path(labels), text_format)
     if isinstance(read, ImageFolder):
         raise DataError(f"--labels: {labels} is a folder; expected a file with a label for each row")
-    if isinstance(found, ImageFolder) and len(read) == 2:
-        return found, _labels_by_file_name(found.names, list(read.values()), labels)
+    if isinstance(parsed, ImageFolder) and len(read) == 2:
+        return parsed, _labels_by_file_name(parsed.names, list(read.values()), labels)
     if len(read) != 1:
         raise DataError(
             f"--labels: {labels} has {_format_names(list(read))}; expected one column, with a label for each row; remove the "
@@ -57,46 +57,46 @@ def split_labels(found: Arrays | ImageFolder, labels: str, spelling: TextFormat)
         )
     ((name, column),) = read.items()
     rows = (
-        len(found.names)
-        if isinstance(found, ImageFolder)
-        else max((len(x) for x in found.values() if x.ndim), default=0)
+        len(parsed.names)
+        if isinstance(parsed, ImageFolder)
+        else max((len(x) for x in parsed.values() if x.ndim), default=0)
     )
     if name and len(column) == rows - 1:
         raise DataError(
             f"--labels: {labels} has {len(column):,} labels for {rows:,} rows; its first line, '{name}', counts as the "
             "column's name. If it is a label, put a line with a name above it"
         )
-    return found, column
+    return parsed, column
 
 
 def _labels_by_file_name(names: Sequence[str], columns: Sequence[Array], source: str) -> Array:
-    """Labels of images, from a table of their names beside the labels, in whatever order."""
+    """Look up image labels in a two-column table of file names and labels, in either column order."""
     import numpy as np
 
     for files, labels in (columns, columns[::-1]):
-        told = dict(zip(map(str, files.tolist()), labels.tolist(), strict=True))
-        if all(name in told or Path(name).name in told for name in names):
-            return np.array([told[name] if name in told else told[Path(name).name] for name in names])
-    lacking = next(name for name in names if not any(name in map(str, column.tolist()) for column in columns))
-    raise DataError(f"--labels: {source} does not say what '{lacking}' is")
+        by_file = dict(zip(map(str, files.tolist()), labels.tolist(), strict=True))
+        if all(name in by_file or Path(name).name in by_file for name in names):
+            return np.array([by_file[name] if name in by_file else by_file[Path(name).name] for name in names])
+    unlabelled = next(name for name in names if not any(name in map(str, column.tolist()) for column in columns))
+    raise DataError(f"--labels: {source} does not say what '{unlabelled}' is")
 
 
-def labelled_rows(labels: Array, rows: int, gaps: Collection[str]) -> Array:
-    """Of which rows it is known what is right.
+def labelled_rows(labels: Array, rows: int, missing: Collection[str]) -> Array:
+    """Return a mask of the rows that have a label.
 
     Args:
-        labels: Of each row.
-        rows: How many there are.
-        gaps: Texts that say nothing, in lower case.
+        labels: One label per row.
+        rows: The number of data rows.
+        missing: Lower-case texts that denote a missing label.
 
     Raises:
-        DataError: There are not as many labels as rows, or no row has one.
+        DataError: The numbers of labels and rows differ, or no row has a label.
     """
     import numpy as np
 
     if len(labels) != rows:
         raise DataError(f"--labels: got {len(labels):,} labels for {rows:,} rows")
-    known = ~np.array([_is_missing(label, gaps) for label in labels.ravel().tolist()]).reshape(rows, -1).any(axis=1)
+    known = ~np.array([_is_missing(label, missing) for label in labels.ravel().tolist()]).reshape(rows, -1).any(axis=1)
     if not known.any():
         raise DataError("--labels: no row has one")
     if not known.all():
@@ -104,22 +104,22 @@ def labelled_rows(labels: Array, rows: int, gaps: Collection[str]) -> Array:
     return np.asarray(known)
 
 
-def _is_missing(label: object, gaps: Collection[str]) -> bool:
-    """Whether nothing is said, as by NaN."""
-    return label.strip().lower() in gaps if isinstance(label, str) else label is None or label != label
+def _is_missing(label: object, missing: Collection[str]) -> bool:
+    """Return whether a label is None, NaN, or a text that denotes a missing value."""
+    return label.strip().lower() in missing if isinstance(label, str) else label is None or label != label
 
 
 def to_targets(labels: Array, output: TensorSpec, shape: tuple[int, ...], *, scored: bool) -> Array:
-    """Labels as what an output is compared with: classes by their number, text, or numbers.
+    """Convert labels into the targets that an output is scored against: class indices, text or numbers.
 
     Args:
-        labels: As they were written.
-        output: What they are right for.
-        shape: Of the answers.
-        scored: Whether the output has scores of classes, along its last axis.
+        labels: The labels as read.
+        output: The evaluated output.
+        shape: The shape of the predictions.
+        scored: Whether the output holds class scores along its last axis.
 
     Raises:
-        DataError: One is nothing that the output could put out.
+        DataError: A label is not a possible value of the output.
     """
     if output.text:
         return to_text_targets(labels, shape)
@@ -129,24 +129,24 @@ def to_targets(labels: Array, output: TensorSpec, shape: tuple[int, ...], *, sco
 
 
 def to_class_indices(labels: Array, output: TensorSpec) -> Array:
-    """Labels as places among an output's classes: their names, their numbers, or a column a class.
+    """Convert class names, class numbers or one-hot rows into class indices.
 
     Raises:
-        DataError: One is no class of the output, or missing; the message says what would make it one.
+        DataError: A label is missing or is not a class of the output.
     """
     import numpy as np
 
     count = output.shape[-1]
     if labels.ndim == 2 and count > 1 and labels.shape[1] == count and np.isin(labels, (0, 1)).all():
         return np.asarray(labels.argmax(axis=1))
-    names = {name: place for place, name in enumerate(output.classes)}
-    names |= {_normalize(name): place for name, place in names.items() if _normalize(name) not in names}
+    names = {name: index for index, name in enumerate(output.classes)}
+    names |= {_normalize(name): index for name, index in names.items() if _normalize(name) not in names}
     texts = [_label_text(label) for label in labels.ravel().tolist()]
-    places = [names.get(text, names.get(_normalize(text))) for text in texts]
-    if names and None not in places:
-        return np.array(places).reshape(labels.shape)
+    indices = [names.get(text, names.get(_normalize(text))) for text in texts]
+    if names and None not in indices:
+        return np.array(indices).reshape(labels.shape)
     if labels.dtype.kind not in "biuf":
-        row = places.index(None) if names else 0
+        row = indices.index(None) if names else 0
         if not texts[row]:
             raise DataError(f"--labels: row {row} has none")
         known = (
@@ -156,7 +156,7 @@ def to_class_indices(labels: Array, output: TensorSpec) -> Array:
             "the order in which the models put them out"
         )
         raise DataError(f"--labels: '{' '.join(texts[row].split())[:40]}' in row {row}: {known}")
-    most = max(count, 2)  # a lone probability is that of the second of two
+    most = max(count, 2)  # a single probability is that of the positive class
     if labels.min() == 1 and labels.max() == most and (labels == np.trunc(labels)).all():
         note(f"labels are numbers from 1 to {most}: 1 is taken for the first class")
         labels = labels - 1
@@ -171,15 +171,15 @@ def to_class_indices(labels: Array, output: TensorSpec) -> Array:
     return labels.astype(np.int64)
 
 
-def check_zero_based(truth: Array, answers: Array) -> None:
-    """Look whether labels count from 1: where none is of the last class, only the answers tell.
+def check_zero_based(targets: Array, predictions: Array) -> None:
+    """Detect one-based labels from the predictions, which is necessary if the last class never occurs.
 
     Raises:
-        DataError: They fit far better so.
+        DataError: The predictions match far better with every label decremented.
     """
-    said = answers.argmax(axis=-1)
-    as_written, shifted = float((said == truth).mean()), float((said == truth - 1).mean())
-    if answers.shape[-1] > 1 and truth.min() > 0 and shifted > 0.5 > 2 * as_written:
+    predicted = predictions.argmax(axis=-1)
+    as_written, shifted = float((predicted == targets).mean()), float((predicted == targets - 1).mean())
+    if predictions.shape[-1] > 1 and targets.min() > 0 and shifted > 0.5 > 2 * as_written:
         raise DataError(
             f"--labels: {as_written:.0%} of the answers are right, and {shifted:.0%} if 1 is the first class; "
             "subtract 1 from each label"
@@ -187,10 +187,10 @@ def check_zero_based(truth: Array, answers: Array) -> None:
 
 
 def _reshape_labels(labels: Array, shape: tuple[int, ...]) -> Array:
-    """Labels in the shape that says what belongs to which answer, e.g. those of a column of one.
+    """Reshape labels, such as a single column, to the shape of the predictions.
 
     Raises:
-        DataError: They are not so many.
+        DataError: The sizes differ.
     """
     if labels.size != math.prod(shape):
         raise DataError(f"--labels: got shape {list(labels.shape)}, the answers have {list(shape)}")
@@ -198,10 +198,10 @@ def _reshape_labels(labels: Array, shape: tuple[int, ...]) -> Array:
 
 
 def to_numeric_targets(labels: Array, shape: tuple[int, ...], output: TensorSpec) -> Array:
-    """Labels as numbers of the answers' shape.
+    """Convert labels into floats with the shape of the predictions.
 
     Raises:
-        DataError: They are no numbers, or not of that shape.
+        DataError: A label is missing or not numeric, or the sizes differ.
     """
     import numpy as np
 
@@ -214,10 +214,10 @@ def to_numeric_targets(labels: Array, shape: tuple[int, ...], output: TensorSpec
 
 
 def to_text_targets(labels: Array, shape: tuple[int, ...]) -> Array:
-    """Labels as text of the answers' shape.
+    """Convert labels into strings with the shape of the predictions.
 
     Raises:
-        DataError: They are not so many.
+        DataError: The sizes differ.
     """
     import numpy as np
 
@@ -225,36 +225,36 @@ def to_text_targets(labels: Array, shape: tuple[int, ...]) -> Array:
     return np.array([_label_text(label) for label in found.ravel().tolist()], np.str_).reshape(shape)
 
 
-def match_member_spelling(truth: Array, members: Array) -> Array:
-    """Labels of text as the members write them, whatever their case and encoding."""
+def match_member_spelling(targets: Array, members: Array) -> Array:
+    """Respell text labels to match the members' outputs in case and Unicode normalization."""
     import numpy as np
 
-    said = set(members.ravel().tolist())
-    spelt = {_normalize(text): text for text in sorted(said)}
-    found = [text if text in said else spelt.get(_normalize(text), text) for text in truth.ravel().tolist()]
-    if never := sorted(set(found) - said):
-        note(f"labels that no member ever gives: {_format_names(never)}")
-    return np.array(found, np.str_).reshape(truth.shape)
+    produced = set(members.ravel().tolist())
+    spellings = {_normalize(text): text for text in sorted(produced)}
+    respelled = [text if text in produced else spellings.get(_normalize(text), text) for text in targets.ravel().tolist()]
+    if unseen := sorted(set(respelled) - produced):
+        note(f"labels that no member ever gives: {_format_names(unseen)}")
+    return np.array(respelled, np.str_).reshape(targets.shape)
 
 
 def encode_text_output(output: TensorSpec, arrays: Arrays) -> tuple[TensorSpec, dict[str, Array]]:
-    """An output of text, and what was said there, as one of whole numbers: the places of the texts in the alphabet."""
+    """Encode a text output and its arrays as integers: each text's index in sorted order."""
     import numpy as np
 
-    _, places = np.unique(np.concatenate([array.ravel() for array in arrays.values()]), return_inverse=True)
+    _, indices = np.unique(np.concatenate([array.ravel() for array in arrays.values()]), return_inverse=True)
     ends = np.cumsum([array.size for array in arrays.values()])[:-1]
-    parts = zip(arrays.items(), np.split(places.ravel(), ends), strict=True)
+    parts = zip(arrays.items(), np.split(indices.ravel(), ends), strict=True)
     numbers_ = {name: part.astype(np.int64).reshape(array.shape) for (name, array), part in parts}
     return output.model_copy(update={"datatype": Datatype.INT64, "max_bytes": None}), numbers_
 
 
 def _label_text(label: object) -> str:
-    """As a person writes it: 3 also where a column with a gap made 3.0 of it."""
+    """Format a label; 3.0 becomes 3, because a column with missing values is parsed as floats."""
     return str(int(label)) if isinstance(label, float) and label.is_integer() else str(label).strip()
 
 
 def _normalize(name: str) -> str:
-    """Without case, and in one encoding: a Mac writes accents apart from their letters."""
+    """Case-fold and NFKC-normalize a name; macOS stores accents as combining characters."""
     return unicodedata.normalize("NFKC", name).strip().casefold()
 
 
@@ -268,75 +268,75 @@ def _format_names(names: Sequence[str]) -> str:
 
 
 _MAX_OUTPUT_BYTES = 4 * 2**30
-"""Of what members put out: it is held in memory twice."""
+"""Limit on the total size of the members' outputs, which are held in memory twice."""
 
 
 @dataclass(frozen=True)
 class HeldOutSet:
-    """Rows that no member was trained on."""
+    """Evaluation data that no member was trained on."""
 
     arrays: Mapping[str, Array]
-    """By input."""
+    """The rows, by input name."""
     labels: Array | None
-    """What is right for each row, as it was written; or, where `known`, as answers are compared with it."""
-    known: bool
+    """The targets if `is_converted`, otherwise the labels as read."""
+    is_converted: bool
 
-    def truth(self, spec: EnsembleSpec, shape: tuple[int, ...]) -> Array | None:
-        """What is right, for answers of this shape.
+    def targets(self, spec: EnsembleSpec, shape: tuple[int, ...]) -> Array | None:
+        """Return the targets for predictions of this shape.
 
         Raises:
-            DataError: A label is none that the output could put out.
+            DataError: A label is not a possible value of the output.
         """
-        if self.labels is None or self.known:
+        if self.labels is None or self.is_converted:
             return self.labels
         return to_targets(
             self.labels, evaluated_output(spec), shape, scored=has_class_scores(spec, evaluated_output(spec))
         )
 
 
-def read_held_out(ensemble: InferenceEnsemble, data: Path, labels: str | None, reading: DataOptions) -> HeldOutSet:
-    """The rows of a file as an ensemble takes them.
+def read_held_out(ensemble: InferenceEnsemble, data: Path, labels: str | None, options: DataOptions) -> HeldOutSet:
+    """Read a data file as the ensemble's inputs, with its labels.
 
     Raises:
-        DataError: They cannot be read, do not fit, or are too many, or a label is none.
+        DataError: The data is unreadable, does not match the inputs or is too large, or a label is invalid.
     """
     spec = ensemble.spec
-    found, written = read_rows(data, reading.spelling, text_columns_for(spec.inputs, but=labels)), None
+    parsed, raw_labels = read_rows(data, options.text_format, text_columns_for(spec.inputs, exclude=labels)), None
     if labels is not None:
-        found, written = split_labels(found, labels, reading.spelling)
+        parsed, raw_labels = split_labels(parsed, labels, options.text_format)
     server = _expected_server(ensemble)
-    arrays, rows = validate_inputs(server, to_inputs(found, server, reading)[0])
+    arrays, rows = validate_inputs(server, to_inputs(parsed, server, options)[0])
     _check_size(spec, rows)
-    if written is None:
+    if raw_labels is None:
         return HeldOutSet(arrays, None, known=True)
     output = evaluated_output(spec)
-    known = labelled_rows(written, rows, _missing_label_values(output))
+    known = labelled_rows(raw_labels, rows, _missing_label_values(output))
     arrays = {name: array[known] for name, array in arrays.items()}
     if not output.fixed:
-        return HeldOutSet(arrays, written[known], known=False)
-    written = written.copy()
-    written[~known] = written[known][0]  # so that messages count the rows as the file does
-    truth = to_targets(written, output, (rows, *output.shape), scored=has_class_scores(spec, output))
-    return HeldOutSet(arrays, truth[known], known=True)
+        return HeldOutSet(arrays, raw_labels[known], known=False)
+    raw_labels = raw_labels.copy()
+    raw_labels[~known] = raw_labels[known][0]  # keep the file's row numbers in error messages
+    targets = to_targets(raw_labels, output, (rows, *output.shape), scored=has_class_scores(spec, output))
+    return HeldOutSet(arrays, targets[known], known=True)
 
 
 def _missing_label_values(output: TensorSpec) -> Collection[str]:
-    """What a table says where a label is missing: `none` may be the name of a class."""
+    """Return the texts that denote a missing label, except class names such as `none`."""
     return {""} if output.text else MISSING_VALUES - {name.lower() for name in output.classes}
 
 
 def evaluated_output(spec: EnsembleSpec) -> TensorSpec:
-    """The output that says the most: scores of classes, where there are any."""
+    """Return the output to evaluate: the first with class scores, or else the first."""
     return next((output for output in spec.outputs if has_class_scores(spec, output)), spec.outputs[0])
 
 
 def has_class_scores(spec: EnsembleSpec, output: TensorSpec) -> bool:
-    """Whether an output has scores of classes."""
+    """Return whether an output holds class scores."""
     return spec.combination.of(output, spec.outputs).predictions is not Predictions.VALUES
 
 
 def _expected_server(ensemble: InferenceEnsemble) -> ServedModel:
-    """What the ensemble will take once it is served."""
+    """Return the metadata that the ensemble will report once it is served."""
     inputs = (
         TensorMetadata(x.name, x.datatype, x.shape, x.max_length, x.max_bytes, tuple(x.examples))
         for x in ensemble.spec.inputs

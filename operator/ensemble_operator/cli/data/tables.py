@@ -1,4 +1,4 @@
-"""Delimited text with a header, as spreadsheets and programs save it, to a column a name."""
+"""Parses CSV and TSV files, detecting the encoding, delimiter, header, decimal mark and column types."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 # Decodes text files of any common encoding.
 
 
-_BOMS = (  # that of UTF-32 begins like that of UTF-16
+_BOMS = (  # the UTF-32 BOM starts with the UTF-16 one
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF32_LE, "utf-32-le"),
     (codecs.BOM_UTF32_BE, "utf-32-be"),
@@ -39,15 +39,15 @@ _CODE_FENCE = re.compile(r"\s*```\w*\s*\n(.*)\n\s*```\s*", re.DOTALL)
 
 
 def decode_text(raw: bytes, source: str, encoding: str | None = None) -> str:
-    """The text of a file: by its byte-order mark, else UTF-16 where every other byte is 0, else UTF-8.
+    """Decode a file by its BOM, else as UTF-16 if every other byte is zero, else as UTF-8.
 
     Args:
-        raw: The file.
-        source: Its name in messages.
-        encoding: What it is in, where the user says so.
+        raw: The file's content.
+        source: The file's name in messages.
+        encoding: The encoding given by the user, if any.
 
     Raises:
-        DataError: It is in a code page that only the user can name, or not in the one that was named.
+        DataError: The encoding is unknown, or the content is not valid in it.
     """
     for mark, name in _BOMS:
         if raw.startswith(mark):
@@ -64,10 +64,10 @@ def decode_text(raw: bytes, source: str, encoding: str | None = None) -> str:
         raise DataError(
             f"{source}: line {line} is not in UTF-8; name its code page, e.g. --encoding cp1252 for Windows in the West"
         ) from error
-    fenced = _CODE_FENCE.fullmatch(text)  # copied from a chat or a page
+    fenced = _CODE_FENCE.fullmatch(text)  # pasted from a Markdown code block
     return unicodedata.normalize(
         "NFC", fenced[1] if fenced else text
-    )  # macOS writes accents as characters of their own
+    )  # macOS stores accents as combining characters
 
 
 def _guess_encoding(raw: bytes) -> str:
@@ -83,7 +83,7 @@ def _guess_encoding(raw: bytes) -> str:
 
 
 MISSING_VALUES = frozenset({"", "na", "n/a", "#n/a", "nan", "-nan", "null", "none", "<na>"})
-"""Cells that hold no value, in lower case."""
+"""Lower-case cell texts that denote a missing value."""
 
 _GROUP_SEPARATORS = "\u00a0\u2007\u2009\u202f'\u2019 "
 _MINUS = "\u2212"
@@ -92,7 +92,7 @@ _BOOLEANS = {"true": True, "false": False}
 
 
 def _number_pattern(decimal: str, other: str) -> re.Pattern[str]:
-    """A number with this decimal mark; thousands may be grouped by the other one, a blank or an apostrophe."""
+    """Match a number with this decimal mark; the other mark, a space or an apostrophe may group thousands."""
     grouped = rf"[1-9]\d{{0,2}}(?:([{other}{_GROUP_SEPARATORS}])\d{{3}})(?:\3\d{{3}})*"
     return re.compile(rf"(?=[+-]?[.,]?\d)([+-]?)({grouped}|\d*)(?:[{decimal}](\d*))?(?:[eE]([+-]?\d+))?")
 
@@ -102,46 +102,46 @@ _NUMBER_PATTERNS = {".": _number_pattern(".", ","), ",": _number_pattern(",", ".
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """A cell with its place in the file."""
+    """A cell's text and line number."""
 
     text: str
     line: int
 
 
 def detect_decimal_mark(cells: Iterable[Cell], source: str, *, points_may_group: bool) -> str:
-    """Which of point and comma divides the whole from the fraction in a file.
+    """Detect whether a file uses a point or a comma as its decimal mark.
 
     Args:
-        cells: All of the file's.
+        cells: The file's cells.
         source: The file's name in messages.
-        points_may_group: The file is separated as where the comma is decimal, so that 1.234 may be a thousand.
+        points_may_group: The delimiter suggests a decimal-comma locale, in which 1.234 may mean 1234.
 
     Raises:
-        DataError: The cells contradict each other, or leave it open.
+        DataError: The cells are contradictory or ambiguous.
     """
-    sure: dict[str, Cell] = {}
-    open_: dict[str, Cell] = {}
+    certain: dict[str, Cell] = {}
+    ambiguous: dict[str, Cell] = {}
     for cell in cells:
         point, comma = "." in cell.text, "," in cell.text
-        # Another cell with the mark that is sure says nothing new, unless the other mark is there as well.
-        if (point or comma) and not (point and "." in sure and not comma) and not (comma and "," in sure and not point):
+        # Skip cells that contain only a mark that is already established.
+        if (point or comma) and not (point and "." in certain and not comma) and not (comma and "," in certain and not point):
             marks = [
-                mark for mark, figure in _NUMBER_PATTERNS.items() if figure.fullmatch(cell.text.replace(_MINUS, "-"))
+                mark for mark, pattern in _NUMBER_PATTERNS.items() if pattern.fullmatch(cell.text.replace(_MINUS, "-"))
             ]
             if len(marks) == 1:
-                sure.setdefault(marks[0], cell)
+                certain.setdefault(marks[0], cell)
             elif marks:
-                open_.setdefault("," if "," in cell.text else ".", cell)
-    if len(sure) == 2:
-        one, other = sorted(sure.values(), key=lambda cell: cell.line)
+                ambiguous.setdefault("," if "," in cell.text else ".", cell)
+    if len(certain) == 2:
+        one, other = sorted(certain.values(), key=lambda cell: cell.line)
         raise DataError(
             f"{source}: '{one.text}' in line {one.line} and '{other.text}' in line {other.line} have different decimal "
             "marks; write them alike, or say which mark counts: --decimal , or --decimal ."
         )
-    if sure:
-        return next(iter(sure))
-    if "," in open_ or (open_ and points_may_group):
-        cell = next(iter(open_.values()))
+    if certain:
+        return next(iter(certain))
+    if "," in ambiguous or (ambiguous and points_may_group):
+        cell = next(iter(ambiguous.values()))
         raise DataError(
             f"{source}: '{cell.text}' in line {cell.line} may be a fraction or a thousand; "
             "say which mark is the decimal one: --decimal , or --decimal ."
@@ -150,24 +150,24 @@ def detect_decimal_mark(cells: Iterable[Cell], source: str, *, points_may_group:
 
 
 def parse_column(cells: Sequence[Cell], decimal: str) -> NDArray[Any]:
-    """Cells as whole numbers, fractions (NaN where a value is missing), truth values, or else text."""
+    """Parse cells as integers, floats (NaN for missing values), booleans, or else text."""
     import numpy as np
 
     texts = [cell.text for cell in cells]
     if decimal == "." and (plain := _parse_plain_numbers(texts)) is not None:
         return plain
-    truths = [_BOOLEANS.get(text.lower()) for text in texts]
-    if None not in truths:
-        return np.array(truths, np.bool_)
+    booleans = [_BOOLEANS.get(text.lower()) for text in texts]
+    if None not in booleans:
+        return np.array(booleans, np.bool_)
     numbers = [parse_number(text, decimal) for text in texts]
     if None in numbers:
         return np.array(texts, np.str_)
-    whole = all(isinstance(value, int) and -(2**63) <= value < 2**63 for value in numbers)
-    return np.array(numbers, np.int64 if whole else np.float64)
+    all_integers = all(isinstance(value, int) and -(2**63) <= value < 2**63 for value in numbers)
+    return np.array(numbers, np.int64 if all_integers else np.float64)
 
 
 def _parse_plain_numbers(texts: Sequence[str]) -> NDArray[Any] | None:
-    """The numbers of a column in which every cell is one as programs write them: most are, and quick to read."""
+    """Parse a column of plain ASCII numbers with numpy; this fast path covers most files."""
     import numpy as np
 
     marks = set("".join(texts)) - set("+-0123456789")
@@ -180,18 +180,18 @@ def _parse_plain_numbers(texts: Sequence[str]) -> NDArray[Any] | None:
 
 
 def parse_number(text: str, decimal: str) -> int | float | None:
-    """What a cell says with a decimal mark: NaN where it says nothing, None where it is no number."""
+    """Parse a cell as a number; return NaN for a missing value and None for any other text."""
     if not text.isascii():
-        text = unicodedata.normalize("NFKC", text).replace(_MINUS, "-")  # digits of full width
+        text = unicodedata.normalize("NFKC", text).replace(_MINUS, "-")  # full-width digits
     if text.lower() in MISSING_VALUES:
         return float("nan")
     if _INFINITE.fullmatch(text):
         return float(text)
-    found = _NUMBER_PATTERNS[decimal].fullmatch(text)
-    if found is None:
+    match = _NUMBER_PATTERNS[decimal].fullmatch(text)
+    if match is None:
         return None
-    sign, whole, _, fraction, exponent = found.groups()
-    digits = sign + (re.sub(r"\D", "", whole) or "0")
+    sign, integer, _, fraction, exponent = match.groups()
+    digits = sign + (re.sub(r"\D", "", integer) or "0")
     if fraction is None and exponent is None:
         return int(digits)
     return float(f"{digits}.{fraction or '0'}e{exponent or '0'}")
@@ -201,47 +201,47 @@ def parse_number(text: str, decimal: str) -> int | float | None:
 
 
 TextColumns = Callable[[str], bool]
-"""Whether the column or input of a name stays as it was written."""
+"""Predicate on a column or input name: whether to keep its values as text, so that `007` stays `007`."""
 
 _MAX_LISTED = 8
 
 
 def no_text_columns(_: str) -> bool:
-    """Where no input is text."""
+    """Keep no column as text."""
     return False
 
 
-def text_columns_for(inputs: Sequence[TensorMetadata | TensorSpec], but: str | None = None) -> TextColumns:
-    """What inputs of text are made of: where there are others, only columns that are called so.
+def text_columns_for(inputs: Sequence[TensorMetadata | TensorSpec], exclude: str | None = None) -> TextColumns:
+    """Select the columns that feed text inputs: all of them if every input is text, otherwise by name.
 
     Args:
-        inputs: Of the ensemble.
-        but: The column with what is right for each row.
+        inputs: The ensemble's inputs.
+        exclude: The label column.
     """
     texts = [tensor.name for tensor in inputs if tensor.datatype is Datatype.BYTES]
     if not texts:
         return no_text_columns
     named = re.compile(rf"({'|'.join(map(re.escape, texts))})([_.\[ ]?\d+\]?)?", re.IGNORECASE)
-    alone = len(texts) == len(inputs)
+    only_text = len(texts) == len(inputs)
 
-    def kept(name: str) -> bool:
-        return (but is None or name.lower() != but.lower()) and (alone or named.fullmatch(name) is not None)
+    def is_text(name: str) -> bool:
+        return (exclude is None or name.lower() != exclude.lower()) and (only_text or named.fullmatch(name) is not None)
 
-    return kept
+    return is_text
 
 
 def to_text_array(values: Sequence[Any]) -> Array:
-    """Values of JSON or of a table as text, of any length; what is missing is empty.
+    """Convert JSON or table values into an object array of strings; missing values become empty strings.
 
     Raises:
-        ValueError: They are lists of different lengths.
+        ValueError: The nested lists are ragged.
     """
     import numpy as np
 
     def shape(inner: Any) -> tuple[int, ...]:
         return (len(inner), *(shape(inner[0]) if inner else ())) if isinstance(inner, list) else ()
 
-    texts = np.empty(shape(list(values)), object)  # numpy's own texts would all take the room of the longest
+    texts = np.empty(shape(list(values)), object)  # a fixed-width dtype would pad to the longest text
     texts[...] = list(values)
     flat = [_to_text(value) for value in texts.ravel()]
     texts.ravel()[:] = flat
@@ -255,10 +255,10 @@ def _to_text(value: Any) -> str:
 
 
 def select_text_columns(tensor: TensorMetadata, columns: Mapping[str, Array], chosen: Sequence[str]) -> list[str]:
-    """The columns that a lone input of text is made of: those that hold more than numbers.
+    """Select the columns for a single text input: `chosen`, or else the non-numeric ones.
 
     Raises:
-        DataError: They are not as many as it takes.
+        DataError: Their number does not match the input's shape.
     """
     size = math.prod(tensor.shape)
     names = list(chosen) or [name for name, column in columns.items() if not _is_numeric(column)]
@@ -281,35 +281,35 @@ def _is_numeric(column: Array) -> bool:
 
 _DELIMITERS = ",;\t|"
 _NO_DELIMITER = "\x1f"
-"""Divides the lines of a file with one column: no text has it."""
+"""Delimiter for single-column files; it does not occur in text."""
 _SNIFF_LINES = 100
 _TOTAL = re.compile(r"(grand )?(sub)?totals?:?|sum:?", re.IGNORECASE)
 _Row = list[Cell]
 
 
 def read_table(
-    text: str, source: str, decimal: str | None = None, kept: TextColumns = no_text_columns
+    text: str, source: str, decimal: str | None = None, is_text: TextColumns = no_text_columns
 ) -> dict[str, NDArray[Any]]:
-    """The columns of a table by name.
+    """Parse a table into its columns by name.
 
     Args:
-        text: The file's.
-        source: Its name in messages.
-        decimal: The decimal mark, where the user says so.
-        kept: Which columns stay as they are written.
+        text: The file's content.
+        source: The file's name in messages.
+        decimal: The decimal mark given by the user, if any.
+        is_text: Selects the columns to keep as text.
 
     Raises:
-        DataError: No table with a header, or one that can be read in two ways; the message says what decides.
+        DataError: The table is malformed or ambiguous; the message says how to resolve the ambiguity.
     """
-    stated = re.match(r'"?sep=(.)"?\r?\n', text)  # for Excel, which takes it away again
-    delimiter = stated[1] if stated else _detect_delimiter(text, source)
+    hint = re.match(r'"?sep=(.)"?\r?\n', text)  # Excel's delimiter hint
+    delimiter = hint[1] if hint else _detect_delimiter(text, source)
     rows = _split_rows(text, delimiter, source)
-    if stated:
+    if hint:
         rows = rows[1:]
     names, rows = _split_header(rows, source)
-    texts = [name is not None and kept(name) for name in names]
-    figures = (cell for row in rows for cell, text in zip(row, texts, strict=True) if not text)
-    mark = decimal or detect_decimal_mark(figures, source, points_may_group=delimiter != ",")
+    texts = [name is not None and is_text(name) for name in names]
+    numeric_cells = (cell for row in rows for cell, text in zip(row, texts, strict=True) if not text)
+    mark = decimal or detect_decimal_mark(numeric_cells, source, points_may_group=delimiter != ",")
     if not rows:
         raise DataError(f"{source}: a header and no rows")
     if any(_TOTAL.fullmatch(cell.text) for cell in rows[-1]):
@@ -322,14 +322,14 @@ def read_table(
 
 
 def _detect_delimiter(text: str, source: str) -> str:
-    """What cuts the lines into the same number of cells, the names of the columns before all."""
+    """Return the delimiter that splits the header, and the most lines into equally many cells."""
     head = "\n".join([line for line in text.splitlines() if line.strip()][:_SNIFF_LINES])
-    fitting: dict[str, int] = {}
+    scores: dict[str, int] = {}
     for delimiter in _DELIMITERS:
         rows = list(csv.reader(io.StringIO(head), delimiter=delimiter))
         if any(len(row) > 1 for row in rows) and _splits_header(rows):
-            fitting[delimiter] = max(Counter(len(row) for row in rows if len(row) > 1).values())
-    winners = [delimiter for delimiter, lines in fitting.items() if lines == max(fitting.values())]
+            scores[delimiter] = max(Counter(len(row) for row in rows if len(row) > 1).values())
+    winners = [delimiter for delimiter, lines in scores.items() if lines == max(scores.values())]
     if len(winners) > 1:
         raise DataError(
             f"{source}: {' and '.join(map(repr, winners))} both divide its lines into columns; "
@@ -339,18 +339,18 @@ def _detect_delimiter(text: str, source: str) -> str:
 
 
 def _splits_header(rows: list[list[str]]) -> bool:
-    """Whether names are cut as well: below a header of one column, 1,5 is one number and not two."""
+    """Return whether the delimiter also splits the header: below a one-column header, 1,5 is one number."""
     first = next(i for i, row in enumerate(rows) if len(row) > 1)
     return first == 0 or any(not _is_number(cell) for cell in rows[first])
 
 
 def _is_number(cell: str) -> bool:
-    """With either decimal mark."""
+    """Return whether a cell is a number with either decimal mark."""
     return any(parse_number(cell.strip(), mark) is not None for mark in ".,")
 
 
 def _split_rows(text: str, delimiter: str, source: str) -> list[_Row]:
-    """The rows that hold anything, their cells without blanks around them."""
+    """Return the non-empty rows, with whitespace stripped from their cells."""
     reader = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True)
     rows = []
     try:
@@ -364,7 +364,7 @@ def _split_rows(text: str, delimiter: str, source: str) -> list[_Row]:
 
 
 def _split_header(rows: list[_Row], source: str) -> tuple[list[str | None], list[_Row]]:
-    """Names of the columns (None of one to leave out), and the rows below them, all of one width."""
+    """Return the column names (None for a column to drop) and the data rows, cut to the same width."""
     widths = Counter(_width(row) for row in rows[:_SNIFF_LINES])
     if not rows:
         raise DataError(f"{source}: empty; expected a line with names of columns, and rows below it")
@@ -393,10 +393,10 @@ def _split_header(rows: list[_Row], source: str) -> tuple[list[str | None], list
 
 
 def _width(row: _Row) -> int:
-    """Cells up to the last that holds anything."""
+    """Count a row's cells up to the last non-empty one."""
     return max((i + 1 for i, cell in enumerate(row) if cell.text), default=0)
 
 
 def _is_index_sequence(texts: list[str]) -> bool:
-    """Whether columns are called 0, 1, 2 ... or 1, 2, 3 ..."""
+    """Return whether the column names are 0, 1, 2 ... or 1, 2, 3 ..."""
     return any(texts == [str(i + start) for i in range(len(texts))] for start in (0, 1))

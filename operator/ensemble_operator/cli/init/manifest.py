@@ -1,4 +1,4 @@
-"""Writes a manifest as a person would: short, with a remark where a choice was made. Pure."""
+"""Renders a concise manifest, with comments where `init` had to guess. Pure."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ensemble_runtime.config import ModelFormat, Precision, Predictions, Rule, T
 
 _PLAIN = re.compile(r"[A-Za-z_][A-Za-z0-9_./-]*")
 _RESERVED_WORDS = frozenset({"yes", "no", "on", "off", "true", "false", "null"})
-"""What some readers of YAML take for something else than text."""
+"""Words that some YAML parsers read as booleans or null."""
 
 
 _WIDTH = 100
@@ -21,7 +21,7 @@ _WIDTH = 100
 
 @dataclass(frozen=True)
 class MemberEntry:
-    """What is written of a member."""
+    """The manifest fields of one member."""
 
     name: str
     uri: str
@@ -29,13 +29,13 @@ class MemberEntry:
     sha256: str
     overrides: MemberOverrides
     prepare: tuple[str, str, ModelFormat] | None = None
-    """Address, digest and format of what prepares its inputs."""
+    """URI, digest and format of the member's preprocessor."""
 
 
 def render_manifest(
-    name: str, agreement: EnsembleSignature, members: Sequence[MemberEntry], rule: Rule, folds: Sequence[int] = ()
+    name: str, signature: EnsembleSignature, members: Sequence[MemberEntry], rule: Rule, folds: Sequence[int] = ()
 ) -> str:
-    """The manifest as YAML, ready to be served; so many of the members each are folds of one model."""
+    """Return the manifest as YAML; `folds` holds the sizes of the groups that share an architecture."""
     lines = [
         f"apiVersion: {API_VERSION}",
         "kind: InferenceEnsemble",
@@ -43,12 +43,12 @@ def render_manifest(
         f"  name: {_format_string(name)}",
         "spec:",
         "  inputs:",
-        *map(_tensor_line, agreement.inputs),
+        *map(_tensor_line, signature.inputs),
         "  outputs:",
-        *map(_tensor_line, agreement.outputs),
+        *map(_tensor_line, signature.outputs),
         _with_comment("  members:", _architecture_comment(folds, len(members))),
         *(line for member in members for line in _member_lines(member)),
-        *_combination_lines(agreement, rule),
+        *_combination_lines(signature, rule),
     ]
     return "\n".join(lines) + "\n"
 
@@ -57,9 +57,9 @@ def _architecture_comment(counts: Sequence[int], members: int) -> str:
     if not counts:
         return ""
     *others, last = map(str, counts)
-    many = f"{', '.join(others)} and {last}" if others else last
-    whole = "" if sum(counts) == members else f" of {members}"
-    return f"{many}{whole} are folds of one model{' each' if others else ''}"
+    listed = f"{', '.join(others)} and {last}" if others else last
+    total = "" if sum(counts) == members else f" of {members}"
+    return f"{listed}{total} are folds of one model{' each' if others else ''}"
 
 
 def _tensor_line(tensor: EnsembleTensor) -> str:
@@ -76,7 +76,7 @@ def _tensor_line(tensor: EnsembleTensor) -> str:
         fields.append(f"rule: {tensor.rule.value}")
     if tensor.classes:
         fields.append(f"classes: {_format_list(tensor.classes)}")
-    return _with_comment(f"    - {{{', '.join(fields)}}}", tensor.remark)
+    return _with_comment(f"    - {{{', '.join(fields)}}}", tensor.comment)
 
 
 def _member_lines(member: MemberEntry) -> Iterator[str]:
@@ -106,31 +106,31 @@ def _member_lines(member: MemberEntry) -> Iterator[str]:
         )
 
 
-def _combination_lines(agreement: EnsembleSignature, rule: Rule) -> Iterator[str]:
-    """Nothing where the defaults say it all."""
-    if rule is Rule.MEAN and agreement.predictions is Predictions.PROBABILITIES:
+def _combination_lines(signature: EnsembleSignature, rule: Rule) -> Iterator[str]:
+    """Yield the `combination` section, unless all its fields have their defaults."""
+    if rule is Rule.MEAN and signature.predictions is Predictions.PROBABILITIES:
         return
     yield "  combination:"
     if rule is not Rule.MEAN:
         yield f"    rule: {rule.value}"
-    if agreement.predictions is not Predictions.PROBABILITIES:
-        yield _with_comment(f"    predictions: {agreement.predictions.value}", agreement.remark)
+    if signature.predictions is not Predictions.PROBABILITIES:
+        yield _with_comment(f"    predictions: {signature.predictions.value}", signature.comment)
 
 
 def _format_digest(digest: str) -> str:
-    """A digest may look like a number, as 12...34 or 12...e34 do."""
+    """Quote a digest that YAML could read as a number, such as 12...34 or 12...e34."""
     return digest if set(digest) & set("abcdf") else json.dumps(digest)
 
 
 def _format_mapping(names: Mapping[str, str]) -> str:
-    return f"{{{', '.join(f'{_format_string(ours)}: {_format_string(theirs)}' for ours, theirs in names.items())}}}"
+    return f"{{{', '.join(f'{_format_string(name)}: {_format_string(member_name)}' for name, member_name in names.items())}}}"
 
 
 def _format_list(names: Sequence[str]) -> str:
-    """On one line, or on lines of their own where they are many: ImageNet has a thousand classes."""
-    whole = ", ".join(map(_format_string, names))
-    if len(whole) <= _WIDTH:
-        return f"[{whole}]"
+    """Format a flow sequence, wrapped if it is long: ImageNet has a thousand classes."""
+    joined = ", ".join(map(_format_string, names))
+    if len(joined) <= _WIDTH:
+        return f"[{joined}]"
     lines = [""]
     for name in map(_format_string, names):
         if lines[-1] and len(lines[-1]) + len(name) > _WIDTH:
@@ -139,13 +139,13 @@ def _format_list(names: Sequence[str]) -> str:
     return "\n          ".join(["[", *map(str.rstrip, lines)]) + "]"
 
 
-def _with_comment(line: str, remark: str) -> str:
-    return f"{line}  # {remark}" if remark else line
+def _with_comment(line: str, comment: str) -> str:
+    return f"{line}  # {comment}" if comment else line
 
 
 def _format_string(text: str) -> str:
-    """Text in YAML, in quotes where it could be read as something else."""
+    """Format a YAML string, quoted if it could be read as another type."""
     if _PLAIN.fullmatch(text) and text.lower() not in _RESERVED_WORDS:
         return text
-    marks = (c if c.isprintable() else f"\\U{ord(c):08x}" for c in text.replace("\\", "\\\\").replace('"', '\\"'))
-    return f'"{"".join(marks)}"'
+    characters = (c if c.isprintable() else f"\\U{ord(c):08x}" for c in text.replace("\\", "\\\\").replace('"', '\\"'))
+    return f'"{"".join(characters)}"'

@@ -1,4 +1,4 @@
-"""Writes the ONNX graph that makes a member's input of an image: `members[].prepare`."""
+"""Server-side preprocessing for `init --image` and `init --text`: ONNX image graphs and tokenizers."""
 
 from __future__ import annotations
 
@@ -24,28 +24,28 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class _Subgraph:
-    """A part of a graph."""
+    """ONNX nodes and initializers that compute `scaled` from `colours`."""
 
     nodes: Sequence[Any]
     constants: Mapping[str, NDArray[Any]]
 
 
-def _resize(height: int, width: int, *, scaled: str = "scaled", **how: Any) -> _Subgraph:
-    """All of an image, squeezed where it has another form."""
+def _resize(height: int, width: int, *, scaled: str = "scaled", **attributes: Any) -> _Subgraph:
+    """Resize the whole image without preserving its aspect ratio."""
     import numpy as np
     from onnx import helper
 
     nodes = [
-        # The whole size: ONNX Runtime moves transpositions past a Resize, and not rightly past one with `axes`.
+        # Pass the full size: ONNX Runtime moves a Transpose incorrectly past a Resize that has `axes`.
         helper.make_node("Shape", ["colours"], ["rows"], start=0, end=1),
         helper.make_node("Concat", ["rows", "plane"], ["size"], axis=0),
-        helper.make_node("Resize", ["colours", "", "", "size"], [scaled], **{"mode": "linear", "antialias": 1, **how}),
+        helper.make_node("Resize", ["colours", "", "", "size"], [scaled], **{"mode": "linear", "antialias": 1, **attributes}),
     ]
     return _Subgraph(nodes, {"plane": np.array([3, height, width], np.int64)})
 
 
 def _rescale_preprocessing(images: ImagePreprocessing, height: int, width: int) -> ImagePreprocessing:
-    """The same for a model that was exported for another size: it sees as much of each image."""
+    """Adapt published preprocessing to another input size, keeping the crop ratio."""
     if images.shortest is None:
         return images.model_copy(update={"height": height, "width": width})
     shortest = images.shortest * min(height, width) // min(images.height, images.width)
@@ -53,15 +53,15 @@ def _rescale_preprocessing(images: ImagePreprocessing, height: int, width: int) 
 
 
 def _resize_as_published(images: ImagePreprocessing) -> _Subgraph:
-    """What a publisher's own code does, up to single steps of 256: it rounds to such, as this does."""
+    """Resize as the publisher's code does, including its rounding to 8-bit values."""
     import numpy as np
     from onnx import helper
 
-    how = {"mode": "cubic", "cubic_coeff_a": -0.5} if images.cubic else {"mode": "linear"}
+    attributes = {"mode": "cubic", "cubic_coeff_a": -0.5} if images.cubic else {"mode": "linear"}
     if images.shortest is None:
-        scaling = _resize(images.height, images.width, scaled="smooth", **how)
+        scaling = _resize(images.height, images.width, scaled="smooth", **attributes)
     else:
-        scaling = _resize_and_center_crop(images, images.shortest, how)
+        scaling = _resize_and_center_crop(images, images.shortest, attributes)
     nodes = [
         helper.make_node("Round", ["smooth"], ["whole"]),
         helper.make_node("Clip", ["whole", "black", "white"], ["scaled"]),
@@ -70,8 +70,8 @@ def _resize_as_published(images: ImagePreprocessing) -> _Subgraph:
     return _Subgraph([*scaling.nodes, *nodes], {**scaling.constants, **ends})
 
 
-def _resize_and_center_crop(images: ImagePreprocessing, shortest: int, how: Mapping[str, Any]) -> _Subgraph:
-    """The shorter side is scaled to a length, the other with it; then the middle is cut out."""
+def _resize_and_center_crop(images: ImagePreprocessing, shortest: int, attributes: Mapping[str, Any]) -> _Subgraph:
+    """Resize the shorter side to `shortest`, keeping the aspect ratio, and crop the centre."""
     import numpy as np
     from onnx import TensorProto, helper
 
@@ -90,7 +90,7 @@ def _resize_and_center_crop(images: ImagePreprocessing, shortest: int, how: Mapp
         helper.make_node("Mul", ["given", "shortest"], ["product"]),
         helper.make_node("Div", ["product", "shorter"], ["sides"]),
         helper.make_node("Concat", ["rows", "sides"], ["size"], axis=0),
-        helper.make_node("Resize", ["colours", "", "", "size"], ["all"], antialias=1, **how),
+        helper.make_node("Resize", ["colours", "", "", "size"], ["all"], antialias=1, **attributes),
         helper.make_node("Sub", ["sides", "kept"], ["margins"]),
         *half,
         helper.make_node("Add", ["begin", "kept"], ["end"]),
@@ -110,28 +110,28 @@ _GRAPH_FILE_NAME = re.compile(r"prepare-image-\d+x\d+-[a-z0-9-]+\.onnx")
 
 @dataclass(frozen=True)
 class ImageGraph:
-    """Scales images to a size, normalises them, and puts the colours where a model expects them."""
+    """An ONNX graph that resizes, normalizes and transposes images for one model."""
 
     height: int
     width: int
     trained_with: Normalization | ImagePreprocessing
-    """What the pixels were; or all that the model's publisher did, which is then done here."""
+    """A normalization, or the complete published preprocessing."""
     channels_last: bool
 
     @property
     def file(self) -> str:
-        """Its name, which says all of it."""
-        last = "-channels-last" if self.channels_last else ""
-        return f"prepare-image-{self.height}x{self.width}-{_preprocessing_slug(self.trained_with)}{last}.onnx"
+        """The file name, which encodes all parameters."""
+        channels_last = "-channels-last" if self.channels_last else ""
+        return f"prepare-image-{self.height}x{self.width}-{_preprocessing_slug(self.trained_with)}{channels_last}.onnx"
 
     def content(self) -> bytes:
-        """The file: always the same bytes."""
+        """Serialize the graph deterministically."""
         import numpy as np
         from onnx import TensorProto, helper, numpy_helper
 
-        told = self.trained_with
-        mean, deviation = (np.array(values, np.float32) for values in _mean_and_std(told))
-        scaling = _resize(self.height, self.width) if isinstance(told, Normalization) else _resize_as_published(told)
+        preprocessing = self.trained_with
+        mean, deviation = (np.array(values, np.float32) for values in _mean_and_std(preprocessing))
+        scaling = _resize(self.height, self.width) if isinstance(preprocessing, Normalization) else _resize_as_published(preprocessing)
         constants = {
             **scaling.constants,
             "mean": (255 * mean).reshape(3, 1, 1),
@@ -168,7 +168,7 @@ def _mean_and_std(trained_with: Normalization | ImagePreprocessing) -> tuple[Cha
 
 
 def _preprocessing_slug(trained_with: Normalization | ImagePreprocessing) -> str:
-    """What the pixels were in a word, or as figures where there is none; and how a publisher scales and cuts."""
+    """Describe the resizing, cropping and normalization for use in a file name."""
     if isinstance(trained_with, Normalization):
         return trained_with
     numbers = _mean_and_std(trained_with)
@@ -183,85 +183,86 @@ def _preprocessing_slug(trained_with: Normalization | ImagePreprocessing) -> str
 
 
 def is_image_graph(path: Path) -> bool:
-    """Whether a file among models is one that was written here, and no member."""
+    """Return whether a file is a generated preprocessing graph rather than a member."""
     return _GRAPH_FILE_NAME.fullmatch(path.name) is not None
 
 
 def infer_image_signature(
     models: Sequence[InspectedModel], size: int, normalize: Normalization | None
 ) -> tuple[EnsembleSignature, tuple[ImageGraph, ...]]:
-    """What models have in common that all take images, and the graph that makes each do so.
+    """Infer the signature of an image ensemble, and the preprocessing graph of each model.
 
     Args:
-        models: What they take themselves.
-        size: Height and width of the images; -1: any.
-        normalize: What all were trained with; by default what each one's publisher tells.
+        models: The members.
+        size: Height and width of the input images; -1 accepts any size.
+        normalize: Normalization for all models; by default each model's published one.
 
     Raises:
-        ModelInvalidError: One takes no colour images, or does not tell which; or they cannot be one ensemble.
+        ModelInvalidError: A model does not accept RGB images, its preprocessing is unknown, or the models are
+            incompatible.
     """
-    behind = [_with_image_input(model, size, normalize) for model in models]
-    agreement = infer_signature([model for model, _ in behind])
-    remark = "any size up to maxLength" if size == -1 else "with shape [-1, -1, 3] images of any size"
-    image = replace(agreement.inputs[0], remark=f"RGB from 0 to 255; {remark}")
+    wrapped = [_with_image_input(model, size, normalize) for model in models]
+    inferred = infer_signature([model for model, _ in wrapped])
+    comment = "any size up to maxLength" if size == -1 else "with shape [-1, -1, 3] images of any size"
+    image = replace(inferred.inputs[0], comment=f"RGB from 0 to 255; {comment}")
     overrides = tuple(
-        replace(o, precision=infer_precision(m)) for o, m in zip(agreement.overrides, models, strict=True)
+        replace(o, precision=infer_precision(m)) for o, m in zip(inferred.overrides, models, strict=True)
     )
-    return replace(agreement, inputs=(image,), overrides=overrides), tuple(graph for _, graph in behind)
+    return replace(inferred, inputs=(image,), overrides=overrides), tuple(graph for _, graph in wrapped)
 
 
 def _with_image_input(
     model: InspectedModel, size: int, normalize: Normalization | None
 ) -> tuple[InspectedModel, ImageGraph]:
-    """A model as one that takes square images of a size, and the graph that makes it so.
+    """Return the model with a raw image as its input, and the graph that preprocesses that image.
 
     Raises:
-        ModelInvalidError: It takes no colour images, or it is open what they were while it was trained.
+        ModelInvalidError: The model does not accept RGB images, or its preprocessing is unknown.
     """
     shapes = [tensor.shape or () for tensor in model.inputs]
     row = shapes[0][1:] if len(shapes) == 1 else ()
-    fractions = str(model.inputs[0].datatype or Datatype.FP32).startswith("FP")
-    if len(row) != 3 or 3 not in (row[0], row[2]) or not fractions:
+    is_float = str(model.inputs[0].datatype or Datatype.FP32).startswith("FP")
+    if len(row) != 3 or 3 not in (row[0], row[2]) or not is_float:
         found = ", ".join(f"'{x.name}' {x.datatype or ''} {list((x.shape or ())[1:])}" for x in model.inputs)
         raise ModelInvalidError(
             f"{model.file}: --image is for models of colour images, which take fractions of shape [3, height, width] "
             f"or [height, width, 3]; this one takes {found}"
         )
-    last = row[0] != 3
+    channels_last = row[0] != 3
     image = TensorSignature(name="image", datatype=Datatype.UINT8, shape=(-1, size, size, 3))
     signature = model.signature.model_copy(update={"inputs": (image,)})
     sample = model.sample.model_copy(update={"inputs": (image.shape,), "max_length": None})
-    graph = _choose_graph(model, row[:2] if last else row[1:], size, normalize, last)
+    graph = _choose_graph(model, row[:2] if channels_last else row[1:], size, normalize, channels_last)
     return replace(model, signature=signature, sample=sample), graph
 
 
 def _choose_graph(
-    model: InspectedModel, taken: Sequence[int], size: int, normalize: Normalization | None, last: bool
+    model: InspectedModel, model_size: Sequence[int], size: int, normalize: Normalization | None, channels_last: bool
 ) -> ImageGraph:
-    told = model.images
-    if normalize is None and told is None:
+    preprocessing = model.images
+    if normalize is None and preprocessing is None:
         raise ModelInvalidError(
             f"{model.file}: no preprocessor_config.json beside it tells what images it was trained with; say it with "
             "--normalize"
         )
-    if normalize is None and told is not None:
+    if normalize is None and preprocessing is not None:
         height, width = (
-            usual if overrides == -1 else overrides
-            for overrides, usual in zip(taken, (told.height, told.width), strict=True)
+            published if overrides == -1 else overrides
+            for overrides, published in zip(model_size, (preprocessing.height, preprocessing.width), strict=True)
         )
-        return ImageGraph(height, width, _rescale_preprocessing(told, height, width), last)
-    if size == -1 and -1 in taken:
+        return ImageGraph(height, width, _rescale_preprocessing(preprocessing, height, width), channels_last)
+    if size == -1 and -1 in model_size:
         raise ModelInvalidError(f"{model.file}: takes images of any size itself; say which it is to get: --image N")
-    height, width = (size if overrides == -1 else overrides for overrides in taken)
+    height, width = (size if overrides == -1 else overrides for overrides in model_size)
     assert normalize is not None
-    return ImageGraph(height, width, normalize, last)
+    return ImageGraph(height, width, normalize, channels_last)
 
 
 def write_graphs(graphs: Iterable[ImageGraph], folder: Path) -> None:
-    """Write those that are not there yet; nothing is overwritten.
+    """Write the graphs that do not exist yet; never overwrite a file.
 
     Raises:
-        ModelUnavailableError: Another file has the name of one, or the folder cannot be written to.
+        ModelUnavailableError: A different file has the same name, or the folder is not writable.
     """
     for graph in dict.fromkeys(graphs):
         path, content = folder / graph.file, graph.content()
@@ -277,7 +278,7 @@ def write_graphs(graphs: Iterable[ImageGraph], folder: Path) -> None:
 
 
 def graph_digest(graph: ImageGraph) -> str:
-    """SHA-256 of its file."""
+    """Return the SHA-256 digest of the graph's file."""
     return hashlib.sha256(graph.content()).hexdigest()
 
 
@@ -292,34 +293,34 @@ _TEXT_COMMENTS: dict[tuple[int, ...], str] = {
 
 
 def infer_text_signature(models: Sequence[InspectedModel], shapes: Mapping[str, Sequence[int]]) -> EnsembleSignature:
-    """What models have in common that all take text, each behind its tokenizer.
+    """Infer the signature of a text ensemble with server-side tokenization.
 
     Args:
         models: The members.
-        shapes: As their user states them; that of `text` says whether a row is one text or two.
+        shapes: Shapes given by the user; the shape of `text` selects single texts or pairs.
 
     Raises:
-        ManifestError: It says neither.
-        ModelInvalidError: One takes no tokens, has no tokenizer beside it, or they cannot be one ensemble.
+        ManifestError: The shape of `text` is neither [1] nor [2].
+        ModelInvalidError: A model has no token inputs or no tokenizer, or the models are incompatible.
     """
-    agreement = infer_signature([_with_text_input(model) for model in models])
+    inferred = infer_signature([_with_text_input(model) for model in models])
     longest = min((model.sample.max_length for model in models if model.sample.max_length), default=None)
     shape = tuple(shapes.get("text", (2 if any(model.pairs for model in models) else 1,)))
     if shape not in _TEXT_COMMENTS:
         got = ",".join(map(str, shape))
         raise ManifestError(f"--shape: got text={got}, expected text=1, or text=2 for pairs of texts")
-    text = replace(agreement.inputs[0], shape=shape, max_length=longest, remark=_TEXT_COMMENTS[shape])
+    text = replace(inferred.inputs[0], shape=shape, max_length=longest, comment=_TEXT_COMMENTS[shape])
     overrides = tuple(
-        replace(o, precision=infer_precision(m)) for o, m in zip(agreement.overrides, models, strict=True)
+        replace(o, precision=infer_precision(m)) for o, m in zip(inferred.overrides, models, strict=True)
     )
-    return replace(agreement, inputs=(text,), overrides=overrides)
+    return replace(inferred, inputs=(text,), overrides=overrides)
 
 
 def _with_text_input(model: InspectedModel) -> InspectedModel:
-    """A model as one that takes a text.
+    """Return the model with text as its input.
 
     Raises:
-        ModelInvalidError: It takes no tokens, has no tokenizer, or answers tokens and not texts.
+        ModelInvalidError: The model has no token inputs, no tokenizer, or only per-token outputs.
     """
     if any(not _is_token_input(tensor) for tensor in model.inputs):
         found = ", ".join(f"'{x.name}' {x.datatype or ''} {list((x.shape or ())[1:])}" for x in model.inputs)
@@ -344,12 +345,12 @@ def _with_text_input(model: InspectedModel) -> InspectedModel:
 
 
 def _is_token_input(tensor: TensorSignature) -> bool:
-    whole = tensor.datatype in (Datatype.INT32, Datatype.INT64)
-    return whole and (tensor.shape or ())[1:] == (-1,)
+    is_integer = tensor.datatype in (Datatype.INT32, Datatype.INT64)
+    return is_integer and (tensor.shape or ())[1:] == (-1,)
 
 
 def _mask_per_token_output(output: SampleOutput) -> SampleOutput:
-    """An output, or what it is where it has an answer a token."""
+    """Mark a per-token output as unusable; return other outputs unchanged."""
     if output.shape is None or -1 not in output.shape[1:]:
         return output
     return output.model_copy(update={"datatype": None, "shape": None, "kind": "an answer a token"})

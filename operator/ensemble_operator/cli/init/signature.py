@@ -1,4 +1,4 @@
-"""What model files have in common: the inputs, outputs and predictions of the ensemble that they can be. Pure."""
+"""Infers an ensemble's inputs, outputs and prediction type from the signatures of its models. Pure."""
 
 from __future__ import annotations
 
@@ -25,24 +25,24 @@ from ensemble_runtime.errors import ModelInvalidError
 
 @dataclass(frozen=True)
 class InspectedModel:
-    """A file that can be run, and what came of it."""
+    """A runnable model file with its signature and the result of a sample run."""
 
     file: str
-    """As it was typed."""
+    """The path or URI as given on the command line."""
     signature: Signature
     sample: Sample
     architecture: str | None = None
-    """What it has in common with files that differ in weights alone."""
+    """Fingerprint shared by files that differ only in their weights."""
     images: ImagePreprocessing | None = None
-    """What it was trained with, where its publisher tells."""
+    """The published image preprocessing, if any."""
     tokenizer: TokenizerInfo | None = None
-    """What lies beside a model of tokens."""
+    """The tokenizer found next to the model, if any."""
     pairs: bool = False
-    """Whether it was trained with two texts a row, where its publisher tells."""
+    """Whether the published configuration indicates text pairs as input."""
 
     @property
     def inputs(self) -> list[TensorSignature]:
-        """With the shapes that were taken."""
+        """The inputs with the shapes used in the sample run."""
         pairs = zip(self.signature.inputs, self.sample.inputs, strict=True)
         return [tensor.model_copy(update={"shape": shape}) for tensor, shape in pairs]
 
@@ -55,7 +55,7 @@ class EnsembleTensor:
     datatype: Datatype
     shape: tuple[int, ...]
     max_length: int | None = None
-    remark: str = ""
+    comment: str = ""
     rule: Rule | None = None
     classes: tuple[str, ...] = ()
     examples: tuple[str, ...] = ()
@@ -63,7 +63,7 @@ class EnsembleTensor:
 
 @dataclass(frozen=True)
 class MemberOverrides:
-    """What one member has otherwise than the ensemble."""
+    """Fields in which a member differs from the ensemble."""
 
     inputs: Mapping[str, str] = field(default_factory=dict)
     outputs: Mapping[str, str] = field(default_factory=dict)
@@ -74,21 +74,21 @@ class MemberOverrides:
 
 @dataclass(frozen=True)
 class EnsembleSignature:
-    """What the manifest is to say of all members, and of each."""
+    """The common signature of all members, and each member's overrides."""
 
     inputs: tuple[EnsembleTensor, ...]
     outputs: tuple[EnsembleTensor, ...]
     predictions: Predictions
-    remark: str
-    """Why these predictions, where that was a choice."""
+    comment: str
+    """Manifest comment that explains `predictions` if it was a guess."""
     overrides: tuple[MemberOverrides, ...]
 
 
 def require_runnable(described: DescribedModel) -> InspectedModel:
-    """A described file as one that can be a member.
+    """Convert a model description into an `InspectedModel`.
 
     Raises:
-        ModelInvalidError: It cannot.
+        ModelInvalidError: The file cannot be a member.
     """
     if described.refused is not None or described.signature is None or described.sample is None:
         raise ModelInvalidError(f"{described.file}: {described.refused}")
@@ -109,74 +109,74 @@ def require_runnable(described: DescribedModel) -> InspectedModel:
 ClassNames = tuple[str, ...]
 
 
-def merge_class_orders(theirs: Sequence[ClassNames]) -> tuple[ClassNames, list[ClassNames]]:
-    """The classes of an ensemble, and of each model its own where these are others, or in another order.
+def merge_class_orders(per_model: Sequence[ClassNames]) -> tuple[ClassNames, list[ClassNames]]:
+    """Return the ensemble's class list, and each model's own list if it differs.
 
-    The order is that of most models among those with the most classes; what only others have comes behind.
-
-    Args:
-        theirs: Of each model, in its order; nothing where its file does not tell.
-    """
-    nothing: list[ClassNames] = [()] * len(theirs)
-    if not all(theirs):
-        return (), nothing
-    theirs = _unify_case(theirs)
-    most = max(map(len, theirs))
-    first = Counter(names for names in theirs if len(names) == most).most_common(1)[0][0]
-    classes = tuple(dict.fromkeys([*first, *(name for names in theirs for name in names)]))
-    own = [names if names != classes else () for names in theirs]
-    if not any(own) and classes == tuple(map(str, range(len(classes)))):
-        return (), nothing  # numbers that count the places say nothing new
-    return classes, own
-
-
-def reconcile_class_names(theirs: Sequence[ClassNames], columns: Sequence[int]) -> tuple[Sequence[ClassNames], str]:
-    """The classes of models in one spelling, and what was assumed for it.
-
-    One that tells none, though it has as many, is taken to have them in the order of most. Where two have the same
-    number of classes and none in common, these are the same under other names, or no ensemble: then places count alone.
+    The order is the most common one among the models with the most classes; remaining classes are appended.
 
     Args:
-        theirs: Of each model, in its order; nothing where neither its file nor its publisher tells.
-        columns: How many scores each puts out.
+        per_model: Each model's class names in output order; empty if the file does not declare them.
     """
-    theirs = _unify_case(theirs)
-    told = [names for names in theirs if names]
-    if not told:
-        return theirs, ""
-    usual = Counter(told).most_common(1)[0][0]
-    spelled = [usual if _are_same_classes(names, usual) else names for names in theirs]
-    if any(len(names) == len(usual) and not {*names} & {*usual} for names in spelled):
-        return [()] * len(theirs), "files differ in what they call the classes; taken as they stand"
-    if all(names or count == len(usual) for names, count in zip(spelled, columns, strict=True)) and not all(spelled):
-        return [names or usual for names in spelled], "not all files tell their classes; taken to have this order"
+    empty: list[ClassNames] = [()] * len(per_model)
+    if not all(per_model):
+        return (), empty
+    per_model = _unify_case(per_model)
+    most = max(map(len, per_model))
+    first = Counter(names for names in per_model if len(names) == most).most_common(1)[0][0]
+    classes = tuple(dict.fromkeys([*first, *(name for names in per_model for name in names)]))
+    differing = [names if names != classes else () for names in per_model]
+    if not any(differing) and classes == tuple(map(str, range(len(classes)))):
+        return (), empty  # names that equal the indices add nothing
+    return classes, differing
+
+
+def reconcile_class_names(per_model: Sequence[ClassNames], columns: Sequence[int]) -> tuple[Sequence[ClassNames], str]:
+    """Return the models' class names in one spelling, and a comment on any assumption made.
+
+    A model without names but with the right number of scores is assumed to use the most common order. If two models
+    have equally many classes and no name in common, names are dropped and classes are matched by index.
+
+    Args:
+        per_model: Each model's class names in output order; empty if unknown.
+        columns: Each model's number of scores.
+    """
+    per_model = _unify_case(per_model)
+    declared = [names for names in per_model if names]
+    if not declared:
+        return per_model, ""
+    majority = Counter(declared).most_common(1)[0][0]
+    spelled = [majority if _are_same_classes(names, majority) else names for names in per_model]
+    if any(len(names) == len(majority) and not {*names} & {*majority} for names in spelled):
+        return [()] * len(per_model), "files differ in what they call the classes; taken as they stand"
+    if all(names or count == len(majority) for names, count in zip(spelled, columns, strict=True)) and not all(spelled):
+        return [names or majority for names in spelled], "not all files tell their classes; taken to have this order"
     return spelled, ""
 
 
-def _are_same_classes(names: ClassNames, usual: ClassNames) -> bool:
-    """Whether they differ only in synonyms behind a comma, as names of ImageNet's classes do."""
-    first = [[name.partition(",")[0].strip().casefold() for name in each] for each in (names, usual)]
+def _are_same_classes(names: ClassNames, majority: ClassNames) -> bool:
+    """Return whether two lists differ only in case or in synonyms after a comma, as in ImageNet labels."""
+    first = [[name.partition(",")[0].strip().casefold() for name in each] for each in (names, majority)]
     return first[0] == first[1]
 
 
-def _unify_case(theirs: Sequence[ClassNames]) -> Sequence[ClassNames]:
-    """The names as the first model spells them that has them: NEGATIVE and negative are one class."""
-    if any(len({name.casefold() for name in names}) < len(names) for names in theirs):
-        return theirs  # for one of them, case tells classes apart
+def _unify_case(per_model: Sequence[ClassNames]) -> Sequence[ClassNames]:
+    """Use the first spelling of each class name, so that NEGATIVE and negative are the same class."""
+    if any(len({name.casefold() for name in names}) < len(names) for names in per_model):
+        return per_model  # a model has classes that differ only in case
     spelling: dict[str, str] = {}
-    return [tuple(spelling.setdefault(name.casefold(), name) for name in names) for names in theirs]
+    return [tuple(spelling.setdefault(name.casefold(), name) for name in names) for names in per_model]
 
 
 # Which outputs of a model are its predictions, and of which kind they are. Pure.
 
 
 _VALUE_NAMES = re.compile(r"variable|value|regress|predict(ed|ion)|embed|feature|box|mask|depth", re.IGNORECASE)
-"""Outputs called so are no scores of classes, though they may have as many numbers."""
+"""Output names that indicate plain values, even if the shape resembles class scores."""
 _SCORE_NAMES = re.compile(r"logit|prob|score", re.IGNORECASE)
 
 
 def _select_outputs(model: InspectedModel) -> list[int]:
-    """The places of the outputs that are predictions: class probabilities or scores before labels and features."""
+    """Return the indices of the outputs to combine, preferring class scores to labels and features."""
     outputs = model.sample.outputs
     usable = [i for i, x in enumerate(outputs) if x.datatype is not None and x.shape is not None]
     if not usable:
@@ -189,87 +189,87 @@ def _select_outputs(model: InspectedModel) -> list[int]:
         raise ModelInvalidError(
             f"{model.file}: puts out no fractions, and a mean of others says little; export it with its probabilities"
         )
-    for wanted in (
+    for candidates in (
         [i for i in numbers if outputs[i].distributions],
         [i for i in numbers if _SCORE_NAMES.search(outputs[i].name or "")],
         [] if any(outputs[i].name for i in numbers) else numbers[:1],
     ):
-        if len(wanted) == 1:
-            return [*wanted, *_box_outputs(outputs, wanted[0])]
+        if len(candidates) == 1:
+            return [*candidates, *_box_outputs(outputs, candidates[0])]
     return numbers
 
 
 def _box_outputs(outputs: Sequence[SampleOutput], scores: int) -> list[int]:
-    """The places of what a detector says beside the scores of each thing that it finds: where that is."""
-    things = (outputs[scores].shape or ())[1:-1]
-    if not things or outputs[scores].distributions:
+    """Return the indices of a detector's bounding-box outputs that match its scores output."""
+    detections = (outputs[scores].shape or ())[1:-1]
+    if not detections or outputs[scores].distributions:
         return []
-    return [i for i, x in enumerate(outputs) if "box" in (x.name or "") and (x.shape or ())[1:-1] == things]
+    return [i for i, x in enumerate(outputs) if "box" in (x.name or "") and (x.shape or ())[1:-1] == detections]
 
 
 def _label_outputs(models: Sequence[InspectedModel], chosen: Sequence[Sequence[int]]) -> list[tuple[int, ...]]:
-    """The place of the class label that each model puts out beside its scores; nothing where one has none, or more."""
+    """Return the index of each model's class-label output; the list is empty unless each has exactly one."""
     found = [
-        tuple(i for i, output in enumerate(model.sample.outputs) if i not in places and _is_label(output))
-        for model, places in zip(models, chosen, strict=True)
+        tuple(i for i, output in enumerate(model.sample.outputs) if i not in indices and _is_label(output))
+        for model, indices in zip(models, chosen, strict=True)
     ]
-    alone = all(len(places) == 1 for places in (*found, *chosen))
-    return found if alone else []
+    is_unique = all(len(indices) == 1 for indices in (*found, *chosen))
+    return found if is_unique else []
 
 
 def _is_label(output: SampleOutput) -> bool:
-    """Whether an output is one class a row, by number or name."""
+    """Return whether an output is one class index or name per row."""
     named = output.datatype in (Datatype.INT32, Datatype.INT64, Datatype.BYTES)
     return named and output.shape is not None and output.shape[1:] in ((), (1,))
 
 
 def _prediction_kind(output: SampleOutput) -> Predictions:
-    """What an output is, by its numbers and its name."""
+    """Classify an output as probabilities, logits or values, from its sample values and its name."""
     if output.distributions:
         return Predictions.PROBABILITIES
-    shares = output.lowest is not None and output.highest is not None and 0 <= output.lowest <= output.highest <= 1
+    in_unit_range = output.lowest is not None and output.highest is not None and 0 <= output.lowest <= output.highest <= 1
     classes = bool(output.classes) or (output.shape is not None and len(output.shape) == 2 and output.shape[1] > 1)
     return (
         Predictions.LOGITS
-        if classes and not shares and not _VALUE_NAMES.search(output.name or "")
+        if classes and not in_unit_range and not _VALUE_NAMES.search(output.name or "")
         else Predictions.VALUES
     )
 
 
 def infer_signature(models: Sequence[InspectedModel]) -> EnsembleSignature:
-    """Find what models have in common.
+    """Infer the common signature of the models.
 
     Raises:
-        ModelInvalidError: They cannot be one ensemble; the message names a file that differs, and in what.
+        ModelInvalidError: The models are incompatible; the message names a file and the difference.
     """
     inputs, input_names = _infer_inputs(models)
     chosen = [_select_outputs(model) for model in models]
-    kinds = [_prediction_kind(model.sample.outputs[places[0]]) for model, places in zip(models, chosen, strict=True)]
-    models, classes, own_classes, assumed = _align_classes(models, [places[0] for places in chosen])
+    kinds = [_prediction_kind(model.sample.outputs[indices[0]]) for model, indices in zip(models, chosen, strict=True)]
+    models, classes, own_classes, assumed = _align_classes(models, [indices[0] for indices in chosen])
     labels = [] if Predictions.VALUES in kinds else _label_outputs(models, chosen)
     outputs, output_names = _infer_outputs(
-        models, [[*places, *more] for places, more in zip(chosen, labels or [()] * len(models), strict=True)]
+        models, [[*indices, *more] for indices, more in zip(chosen, labels or [()] * len(models), strict=True)]
     )
     outputs = (
-        replace(outputs[0], classes=classes, remark="; ".join(filter(None, (outputs[0].remark, assumed)))),
+        replace(outputs[0], classes=classes, comment="; ".join(filter(None, (outputs[0].comment, assumed)))),
         *outputs[1:],
     )
-    if labels or all(_is_label(model.sample.outputs[places[0]]) for model, places in zip(models, chosen, strict=True)):
+    if labels or all(_is_label(model.sample.outputs[indices[0]]) for model, indices in zip(models, chosen, strict=True)):
         outputs = (*outputs[:-1], replace(outputs[-1], rule=Rule.HARD_VOTE))
-    predictions, remark = _infer_predictions(models, outputs[0], kinds)
+    predictions, comment = _infer_predictions(models, outputs[0], kinds)
     overrides = tuple(
         MemberOverrides(
             inputs=names,
             outputs=others,
             predictions=kind if kind is not predictions and predictions is Predictions.PROBABILITIES else None,
             precision=infer_precision(model),
-            classes=theirs,
+            classes=member_classes,
         )
-        for model, names, others, kind, theirs in zip(
+        for model, names, others, kind, member_classes in zip(
             models, input_names, output_names, kinds, own_classes, strict=True
         )
     )
-    return EnsembleSignature(inputs, outputs, predictions, remark, overrides)
+    return EnsembleSignature(inputs, outputs, predictions, comment, overrides)
 
 
 def _infer_inputs(models: Sequence[InspectedModel]) -> tuple[tuple[EnsembleTensor, ...], list[dict[str, str]]]:
@@ -277,23 +277,23 @@ def _infer_inputs(models: Sequence[InspectedModel]) -> tuple[tuple[EnsembleTenso
         _require_shared_vocabulary(models)
     _require_equal(models, [len(model.inputs) for model in models], "takes", lambda count: f"{count} inputs")
     names = _most_common(tuple(str(x.name) for x in model.inputs) for model in models)
-    placed = [_match_inputs(model, names) for model in models]
+    input_indices = [_match_inputs(model, names) for model in models]
     tensors = []
     for i, name in enumerate(names):
-        column = [model.inputs[places[i]] for model, places in zip(models, placed, strict=True)]
+        column = [model.inputs[indices[i]] for model, indices in zip(models, input_indices, strict=True)]
         tensors.append(_merge_tensors(models, column, name, "takes", _name_mismatch_comment(models, column, names)))
     maps = [
-        _name_mapping([tensor.name for tensor in tensors], [x.name for x in model.inputs], places)
-        for model, places in zip(models, placed, strict=True)
+        _name_mapping([tensor.name for tensor in tensors], [x.name for x in model.inputs], indices)
+        for model, indices in zip(models, input_indices, strict=True)
     ]
     return tuple(tensors), maps
 
 
 def _require_shared_vocabulary(models: Sequence[InspectedModel]) -> None:
-    """Refuse language models that cannot share tokens.
+    """Reject language models that cannot share token inputs.
 
     Raises:
-        ModelInvalidError: The same tokens mean something else to each, or not all take as much of them.
+        ModelInvalidError: The vocabularies or the numbers of inputs differ.
     """
     advice = "with --text they take text, which each one's own tokenizer reads"
     if len({model.tokenizer.vocabulary for model in models if model.tokenizer}) > 1:
@@ -309,7 +309,7 @@ def _require_shared_vocabulary(models: Sequence[InspectedModel]) -> None:
 def _name_mismatch_comment(
     models: Sequence[InspectedModel], column: Sequence[TensorSignature], names: Sequence[str]
 ) -> str:
-    """Tells of an input that a model calls otherwise than the ensemble, though it has the names of the others."""
+    """Return a warning if a model's input was matched by elimination rather than by name."""
     for model, tensor in zip(models, column, strict=True):
         if tensor.name not in names and {x.name for x in model.inputs} & {*names}:
             return f"{model.file} has '{tensor.name}' in its place: see whether that means the same"
@@ -317,78 +317,78 @@ def _name_mismatch_comment(
 
 
 def _match_inputs(model: InspectedModel, names: Sequence[str]) -> list[int]:
-    """The places of a model's inputs in the order of the ensemble's: by name; by position where no name is known."""
-    theirs = [str(x.name) for x in model.inputs]
-    if not set(theirs) & set(names):
+    """Return a model's input indices in the ensemble's order: by name, or by position if no name matches."""
+    member_names = [str(x.name) for x in model.inputs]
+    if not set(member_names) & set(names):
         return list(range(len(names)))
-    missing, left = [n for n in names if n not in theirs], [i for i, n in enumerate(theirs) if n not in names]
+    missing, unmatched = [n for n in names if n not in member_names], [i for i, n in enumerate(member_names) if n not in names]
     if len(missing) > 1:
-        raise ModelInvalidError(f"{model.file} takes {', '.join(theirs)}; the others take {', '.join(names)}")
-    return [theirs.index(name) if name in theirs else left[0] for name in names]
+        raise ModelInvalidError(f"{model.file} takes {', '.join(member_names)}; the others take {', '.join(names)}")
+    return [member_names.index(name) if name in member_names else unmatched[0] for name in names]
 
 
 def _align_classes(
-    models: Sequence[InspectedModel], places: Sequence[int]
+    models: Sequence[InspectedModel], indices: Sequence[int]
 ) -> tuple[Sequence[InspectedModel], tuple[str, ...], list[tuple[str, ...]], str]:
-    """The models as if each had all classes, what these are, each model's own where they are others, and a remark."""
-    found = [model.sample.outputs[place] for model, place in zip(models, places, strict=True)]
-    theirs, assumed = reconcile_class_names([x.classes for x in found], [(x.shape or (0,))[-1] for x in found])
-    classes, overrides = merge_class_orders(theirs)
-    remark = assumed if classes or not any(theirs) else ""
+    """Return the models widened to all classes, the class list, each model's own list, and a comment."""
+    found = [model.sample.outputs[index] for model, index in zip(models, indices, strict=True)]
+    per_model, assumed = reconcile_class_names([x.classes for x in found], [(x.shape or (0,))[-1] for x in found])
+    classes, overrides = merge_class_orders(per_model)
+    comment = assumed if classes or not any(per_model) else ""
     if not any(overrides):
-        return models, classes, overrides, remark
-    widened = [_with_class_count(model, place, len(classes)) for model, place in zip(models, places, strict=True)]
-    return widened, classes, overrides, remark
+        return models, classes, overrides, comment
+    widened = [_with_class_count(model, index, len(classes)) for model, index in zip(models, indices, strict=True)]
+    return widened, classes, overrides, comment
 
 
-def _with_class_count(model: InspectedModel, place: int, classes: int) -> InspectedModel:
+def _with_class_count(model: InspectedModel, index: int, classes: int) -> InspectedModel:
     outputs = list(model.sample.outputs)
-    outputs[place] = outputs[place].model_copy(update={"shape": (*(outputs[place].shape or ())[:-1], classes)})
+    outputs[index] = outputs[index].model_copy(update={"shape": (*(outputs[index].shape or ())[:-1], classes)})
     return replace(model, sample=model.sample.model_copy(update={"outputs": tuple(outputs)}))
 
 
 def _infer_outputs(
     models: Sequence[InspectedModel], chosen: Sequence[Sequence[int]]
 ) -> tuple[tuple[EnsembleTensor, ...], list[dict[str, str]]]:
-    _require_equal(models, [len(places) for places in chosen], "puts out", lambda count: f"{count} predictions")
+    _require_equal(models, [len(indices) for indices in chosen], "puts out", lambda count: f"{count} predictions")
     named = [
-        tuple(str(model.sample.outputs[p].name or "") for p in places)
-        for model, places in zip(models, chosen, strict=True)
+        tuple(str(model.sample.outputs[p].name or "") for p in indices)
+        for model, indices in zip(models, chosen, strict=True)
     ]
     known = [names for names in named if all(names)]
     names = _most_common(known) if known else ()
     tensors, maps = [], []
     for i in range(len(chosen[0])):
-        column = [model.sample.outputs[places[i]] for model, places in zip(models, chosen, strict=True)]
+        column = [model.sample.outputs[indices[i]] for model, indices in zip(models, chosen, strict=True)]
         name = names[i] if names else _default_output_name(column, i)
-        left_out = _unused_outputs_comment(models, chosen)
-        tensors.append(_merge_tensors(models, column, name, "puts out", left_out if i == 0 else ""))
-    for model, places in zip(models, chosen, strict=True):
-        maps.append(_name_mapping([tensor.name for tensor in tensors], [x.name for x in model.sample.outputs], places))
+        unused = _unused_outputs_comment(models, chosen)
+        tensors.append(_merge_tensors(models, column, name, "puts out", unused if i == 0 else ""))
+    for model, indices in zip(models, chosen, strict=True):
+        maps.append(_name_mapping([tensor.name for tensor in tensors], [x.name for x in model.sample.outputs], indices))
     return tuple(tensors), maps
 
 
-def _name_mapping(ours: Sequence[str], theirs: Sequence[str | None], places: Sequence[int]) -> dict[str, str]:
-    """What a member has to say of its tensors, so that each of ours is found at its place among theirs.
+def _name_mapping(ensemble_names: Sequence[str], member_names: Sequence[str | None], indices: Sequence[int]) -> dict[str, str]:
+    """Return the mapping from the ensemble's tensor names to a member's, for `members[].inputs` or `outputs`.
 
-    Nothing where names decide alone; nor where no name is shared and the order is the same, or begins so in a tuple.
+    The mapping is empty if the runtime can match the tensors by name or by position.
     """
-    by_order = not set(ours) & set(theirs) and (len(places) == len(theirs) or not any(theirs))
-    if by_order and list(places) == list(range(len(places))):
+    by_order = not set(ensemble_names) & set(member_names) and (len(indices) == len(member_names) or not any(member_names))
+    if by_order and list(indices) == list(range(len(indices))):
         return {}
-    return {name: theirs[i] or str(i) for name, i in zip(ours, places, strict=True) if name != theirs[i]}
+    return {name: member_names[i] or str(i) for name, i in zip(ensemble_names, indices, strict=True) if name != member_names[i]}
 
 
 def _unused_outputs_comment(models: Sequence[InspectedModel], chosen: Sequence[Sequence[int]]) -> str:
-    """What the first model puts out besides."""
+    """Return a comment that lists the first model's unused outputs."""
     outputs = models[0].sample.outputs
     others = [x.name or f"output {i}" for i, x in enumerate(outputs) if i not in chosen[0]]
     return f"the models also put out {', '.join(others[:5])}, left out here" if others else ""
 
 
-def _default_output_name(column: Sequence[SampleOutput], place: int) -> str:
-    if place:
-        return f"output_{place}"
+def _default_output_name(column: Sequence[SampleOutput], index: int) -> str:
+    if index:
+        return f"output_{index}"
     kinds = {_prediction_kind(output) for output in column}
     return {Predictions.PROBABILITIES: "probabilities", Predictions.LOGITS: "logits"}.get(
         next(iter(kinds)) if len(kinds) == 1 else Predictions.PROBABILITIES, "output"
@@ -396,20 +396,20 @@ def _default_output_name(column: Sequence[SampleOutput], place: int) -> str:
 
 
 def _merge_tensors(
-    models: Sequence[InspectedModel], column: Sequence[TensorSignature], name: str, verb: str, remark: str = ""
+    models: Sequence[InspectedModel], column: Sequence[TensorSignature], name: str, verb: str, comment: str = ""
 ) -> EnsembleTensor:
-    """One input or output of all models.
+    """Merge the corresponding input or output of all models.
 
     Raises:
-        ModelInvalidError: They have different sizes or types there, or no batch axis.
+        ModelInvalidError: The shapes or datatypes are incompatible, or there is no batch axis.
     """
     rows = []
     for model, tensor in zip(models, column, strict=True):
         if not tensor.shape:
             raise ModelInvalidError(f"{model.file}: '{tensor.name}' has no batch axis; every row needs its own")
         rows.append(tensor.shape[1:])
-    as_given = [row for model, row in zip(models, rows, strict=True) if verb == "takes" and not _can_reshape(model)]
-    shape = _common_shape(rows, as_given)
+    exact = [row for model, row in zip(models, rows, strict=True) if verb == "takes" and not _can_reshape(model)]
+    shape = _common_shape(rows, exact)
     if shape is None:
         _require_equal(models, rows, verb, lambda row: f"'{name}' of shape {list(row)}")
         raise AssertionError("shapes that are alike have one in common")
@@ -418,13 +418,13 @@ def _merge_tensors(
     longest = None
     if -1 in shape:
         longest = min(filter(None, (_max_length(model.sample, verb) for model in models)), default=None)
-        remark = "; ".join(filter(None, (remark, "-1: any length up to maxLength, the same for all rows of a request")))
+        comment = "; ".join(filter(None, (comment, "-1: any length up to maxLength, the same for all rows of a request")))
     examples = next((tensor.examples for tensor in column if tensor.examples), ())
-    return EnsembleTensor(_sanitize_name(name), _most_common(datatypes), shape, longest, remark, examples=examples)
+    return EnsembleTensor(_sanitize_name(name), _most_common(datatypes), shape, longest, comment, examples=examples)
 
 
 def _max_length(sample: Sample, verb: str) -> int | None:
-    """What a manifest allows; of answers to sound nothing is known, and `up` finds it."""
+    """Return the `maxLength` of a tensor. For audio models the output length is unknown until `up` measures it."""
     if sample.samples is None:
         return sample.max_length
     return sample.samples if verb == "takes" else None
@@ -435,37 +435,37 @@ def _datatype_family(datatype: Datatype) -> str:
 
 
 def _can_reshape(model: InspectedModel) -> bool:
-    """Whether the runtime adds and drops axes of length 1 for a model: only an ONNX file states its shapes."""
+    """Return whether the runtime adds and drops size-1 axes for a model, which needs declared shapes."""
     return model.signature.format is ModelFormat.ONNX
 
 
-def _common_shape(rows: Sequence[tuple[int, ...]], as_given: Sequence[tuple[int, ...]]) -> tuple[int, ...] | None:
-    """The shape that all can take: what is fixed in one is fixed in all.
+def _common_shape(rows: Sequence[tuple[int, ...]], exact: Sequence[tuple[int, ...]]) -> tuple[int, ...] | None:
+    """Return a shape that all models accept; a dimension that is fixed in one model is fixed in the result.
 
-    Axes of length 1 may differ, but not among the rows that are taken as they are given.
+    Size-1 axes may differ, except among the shapes in `exact`, which the runtime cannot reshape.
     """
     plain = [tuple(size for size in row if size != 1) for row in rows]
-    if len({len(row) for row in plain}) > 1 or len({tuple(size == 1 for size in row) for row in as_given}) > 1:
+    if len({len(row) for row in plain}) > 1 or len({tuple(size == 1 for size in row) for row in exact}) > 1:
         return None
     fixed = [{size for size in sizes if size != -1} for sizes in zip(*plain, strict=True)]
     if any(len(sizes) > 1 for sizes in fixed):
         return None
     sizes = iter([next(iter(sizes), -1) for sizes in fixed])
-    return tuple(1 if size == 1 else next(sizes) for size in _most_common(as_given or rows))
+    return tuple(1 if size == 1 else next(sizes) for size in _most_common(exact or rows))
 
 
 def _sanitize_name(name: str) -> str:
-    """A model's name for a tensor as one that a manifest takes."""
+    """Convert a model's tensor name into one that is valid in a manifest."""
     return re.sub(r"[^A-Za-z0-9_.:/-]+", "_", name)[:128] or "tensor"
 
 
 def _infer_predictions(
     models: Sequence[InspectedModel], output: EnsembleTensor, kinds: Sequence[Predictions]
 ) -> tuple[Predictions, str]:
-    """What the ensemble's predictions are, and why where that is a choice.
+    """Return the ensemble's prediction type, and a comment if it is a guess.
 
     Raises:
-        ModelInvalidError: Some are probabilities of classes, and others neither that nor scores.
+        ModelInvalidError: Some models return probabilities and others plain values.
     """
     if Predictions.PROBABILITIES in kinds:
         plain = [kind is Predictions.VALUES for kind in kinds]
@@ -480,7 +480,7 @@ def _infer_predictions(
 
 
 def infer_precision(model: InspectedModel) -> Precision:
-    """ONNX Runtime computes in the type that the graph takes and gives."""
+    """Return FP16 for a model whose runtime takes its precision from FP16 inputs or outputs."""
     types = {tensor.datatype for tensor in (*model.signature.inputs, *(model.signature.outputs or ()))}
     half = model.signature.format is ModelFormat.ONNX and Datatype.FP16 in types
     return Precision.FP16 if half else Precision.FP32
@@ -490,20 +490,20 @@ _Value = TypeVar("_Value", bound=Hashable)
 
 
 def _most_common(values: Iterable[_Value]) -> _Value:
-    """The first of those that most have."""
+    """Return the most common value; the first one wins a tie."""
     return Counter(values).most_common(1)[0][0]
 
 
 def _require_equal(
-    models: Sequence[InspectedModel], values: Sequence[_Value], verb: str, say: Callable[[_Value], str]
+    models: Sequence[InspectedModel], values: Sequence[_Value], verb: str, describe: Callable[[_Value], str]
 ) -> None:
-    """Refuse models that differ in something, naming the first that has it otherwise than most.
+    """Require a property to be equal in all models.
 
     Raises:
-        ModelInvalidError: One does.
+        ModelInvalidError: The message names the first model that differs from the majority.
     """
-    usual = _most_common(values)
+    majority = _most_common(values)
     for model, value in zip(models, values, strict=True):
-        if value != usual:
-            other = models[list(values).index(usual)].file
-            raise ModelInvalidError(f"no ensemble: {model.file} {verb} {say(value)}, {other} {say(usual)}")
+        if value != majority:
+            other = models[list(values).index(majority)].file
+            raise ModelInvalidError(f"no ensemble: {model.file} {verb} {describe(value)}, {other} {describe(majority)}")

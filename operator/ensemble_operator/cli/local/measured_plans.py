@@ -1,7 +1,7 @@
-"""The plans that `plan --measure` found to be the fastest, kept beside the profiles for when the same is asked again.
+"""Caches the fastest plan that `plan --measure` found, next to the profiles.
 
-A plan is kept under a hash of all that it depends on: members, their digests and profiles, what is served and how, and
-the devices. Whatever changes of these, the next plan is made by prediction, as if nothing had been measured.
+The cache key hashes everything that the plan depends on: members, digests, profiles, serving settings and devices. A
+field added in a later release is hashed only if it differs from its default, so upgrades keep cached plans valid.
 """
 
 from __future__ import annotations
@@ -56,36 +56,36 @@ _FIRST_RELEASE_FIELDS = {
     },
     "TensorSpec": {"name", "datatype", "shape", "max_length"},
 }
-"""The fields of the first release, by class: they count whatever they hold. Never changed."""
+"""Fields of the first release by class name; they are hashed even at their defaults. Never change this."""
 
 
-def stable_hash(facts: object) -> str:
-    """SHA-256 of models, data classes, and collections and plain values of these."""
-    return hashlib.sha256(to_json(_to_plain(facts))).hexdigest()
+def stable_hash(value: object) -> str:
+    """Return the SHA-256 digest of pydantic models, dataclasses, collections and plain values."""
+    return hashlib.sha256(to_json(_to_plain(value))).hexdigest()
 
 
-def _to_plain(value: Any, written: Any = MISSING) -> object:
-    """Plain data; `written` is the value as its model writes it, e.g. 30 as 30.0 where a field is a float."""
+def _to_plain(value: Any, serialized: Any = MISSING) -> object:
+    """Convert a value to plain data; `serialized` is its model's form of it, such as 30.0 for 30 in a float field."""
     if isinstance(value, BaseModel):
-        written = value.model_dump(mode="json") if written is MISSING else written
-        return {name: _to_plain(getattr(value, name), written[name]) for name in _hashed_fields(value)}
+        serialized = value.model_dump(mode="json") if serialized is MISSING else serialized
+        return {name: _to_plain(getattr(value, name), serialized[name]) for name in _hashed_fields(value)}
     if is_dataclass(value) and not isinstance(value, type):
         return {name: _to_plain(getattr(value, name)) for name in _hashed_fields(value)}
     if isinstance(value, Mapping):
-        return {key: _to_plain(inner, MISSING if written is MISSING else written[key]) for key, inner in value.items()}
+        return {key: _to_plain(inner, MISSING if serialized is MISSING else serialized[key]) for key, inner in value.items()}
     if isinstance(value, (list, tuple)):
-        return [_to_plain(inner, MISSING if written is MISSING else written[i]) for i, inner in enumerate(value)]
-    return value if written is MISSING else written
+        return [_to_plain(inner, MISSING if serialized is MISSING else serialized[i]) for i, inner in enumerate(value)]
+    return value if serialized is MISSING else serialized
 
 
 def _hashed_fields(value: Any) -> list[str]:
-    """The fields that count."""
+    """Return the names of the fields that enter the hash."""
     first = _FIRST_RELEASE_FIELDS.get(type(value).__name__, set())
     return [name for name, default in _field_defaults(value) if name in first or getattr(value, name) != default]
 
 
 def _field_defaults(value: Any) -> Iterator[tuple[str, object]]:
-    """Every field with its default."""
+    """Yield each field's name and default."""
     if isinstance(value, BaseModel):
         for name, field in type(value).model_fields.items():
             default = field.get_default(call_default_factory=True, validated_data={})
@@ -100,12 +100,12 @@ def _dataclass_default(field: Field[Any]) -> object:
 
 _SPEC_FIELDS = ("members", "inputs", "outputs", "combination", "objective", "serving")
 FORMAT_VERSION = 1
-"""Of a file that holds a plan; one without it is of the first release, which is the same."""
+"""Version of the cache file; files of the first release omit it and have the same format."""
 
 
 @dataclass(frozen=True)
 class MeasuredPlan:
-    """A plan, and what it was seen to reach."""
+    """A plan and its measured throughput."""
 
     plan: Plan
     rate: float
@@ -122,21 +122,21 @@ class _Cell(Schema):
 
 
 class _StoredPlans(Schema):
-    """The file; what a later release adds to it is passed over."""
+    """The cache file; fields added by later releases are ignored."""
 
     model_config = ConfigDict(extra="ignore")
 
     format_version: int = FORMAT_VERSION
     rate: float
     split: tuple[str, ...] | None
-    """Members that use both devices of a pair; None where no pair is a device."""
+    """Members that are partitioned across a device pair; None if the plan has no pairs."""
     folds: tuple[tuple[str, ...], ...] = ()
-    """Members that were computed as one."""
+    """The fused groups."""
     cells: tuple[_Cell, ...]
 
 
 def save_measured_plan(prepared: PlanningInput, measured: MeasuredPlan) -> bool:
-    """Note a plan as the one to serve; returns whether it was: only where the fastest is what the manifest asks for."""
+    """Cache a plan, and return whether it was cached; only the Throughput objective uses the cache."""
     plan = measured.plan
     if plan.problem.objective.goal is not Goal.THROUGHPUT:
         return False
@@ -154,29 +154,29 @@ def save_measured_plan(prepared: PlanningInput, measured: MeasuredPlan) -> bool:
 
 
 def load_measured_plan(prepared: PlanningInput) -> MeasuredPlan | None:
-    """The plan that was the fastest when `--measure` asked the same, which is told on stderr; None if it never did."""
+    """Return the cached plan for this input, if any, and report its use on stderr."""
     from ensemble_operator.planner.folds import with_folds
     from ensemble_operator.planner.given import given_plan
     from ensemble_operator.planner.pairs import with_pairs
 
     path = _plan_path(prepared)
     try:
-        noted = _StoredPlans.model_validate_json(path.read_bytes())
-        problem = with_folds(prepared.problem, noted.folds)
-        if noted.split is not None:
-            problem = with_pairs(problem, frozenset(noted.split)) or problem
-        cells = {(cell.node, cell.device, cell.member): cell.batch_size for cell in noted.cells}
-        found = MeasuredPlan(given_plan(problem, cells), noted.rate)
+        stored = _StoredPlans.model_validate_json(path.read_bytes())
+        problem = with_folds(prepared.problem, stored.folds)
+        if stored.split is not None:
+            problem = with_pairs(problem, frozenset(stored.split)) or problem
+        cells = {(cell.node, cell.device, cell.member): cell.batch_size for cell in stored.cells}
+        measured = MeasuredPlan(given_plan(problem, cells), stored.rate)
     except FileNotFoundError:
         return None
     except (OSError, ValidationError, EnsembleError) as error:
         note(f"the plan that was measured earlier cannot be used ({path}): {str(error).splitlines()[0]}")
         return None
     note(
-        f"plan {found.plan.digest}, which `ensemblectl plan --measure` found to be the fastest: "
-        f"{format_number(found.rate)} rows/s measured"
+        f"plan {measured.plan.digest}, which `ensemblectl plan --measure` found to be the fastest: "
+        f"{format_number(measured.rate)} rows/s measured"
     )
-    return found
+    return measured
 
 
 def _plan_path(prepared: PlanningInput) -> Path:
@@ -184,7 +184,7 @@ def _plan_path(prepared: PlanningInput) -> Path:
 
 
 def _cache_key(prepared: PlanningInput) -> list[Any]:
-    """All that a plan, and what it reaches, depends on."""
+    """Return everything that a plan and its throughput depend on."""
     problem = prepared.problem
     return [
         {name: getattr(prepared.ensemble.spec, name) for name in _SPEC_FIELDS},
@@ -200,7 +200,7 @@ def _cache_key(prepared: PlanningInput) -> list[Any]:
 
 
 def _unfused_profiles(profiles: Mapping[str, Profile]) -> Iterator[tuple[str, Profile]]:
-    """Without what folds cost: that is measured later, too, and what was the fastest before need not be lost by it."""
+    """Yield profiles without their fused costs, so that measuring those later keeps the cached plan valid."""
     for type_, profile in profiles.items():
         points = tuple(replace(point, further_seconds=0.0) for point in profile.points)
         yield type_, replace(profile, points=points, architecture=None)

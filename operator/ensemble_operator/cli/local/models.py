@@ -1,7 +1,7 @@
-"""Checks before planning that members do what their manifest says.
+"""Fetches member models, probes their length limits, and checks them against the manifest, in runtime subprocesses.
 
-Who measures a member has it checked. A profile that was kept tells nothing of that: the manifest may have been edited
-since. So what was found to fit is noted beside the profiles, and what is not noted is tried by the runtime.
+Profiling also checks a member, but a cached profile proves nothing, because the manifest may have changed since.
+Successful checks and probed lengths are therefore cached separately, next to the profiles.
 """
 
 from __future__ import annotations
@@ -35,22 +35,21 @@ _MB = 1e6
 
 
 def fetch_digests(members: Sequence[Member]) -> dict[str, str]:
-    """Fetch the members' models; returns the digest of each, by the member's name.
+    """Fetch the members' models, and return their digests by member name.
 
     Raises:
-        RuntimeCommandError: One cannot be fetched.
+        RuntimeCommandError: A model cannot be fetched.
     """
     return _fetch(members)
 
 
 def fetch_missing(members: Iterable[Member]) -> None:
-    """Fetch what of the members' pinned models is neither in the cache nor on this machine's disks.
+    """Download the pinned remote models that are not in the cache.
 
-    Loading a model would fetch it as well, but without showing progress. What is there is not even read here:
-    it is checked when it is loaded.
+    Loading a model would also download it, but without a progress bar. Cached files are verified on load, not here.
 
     Raises:
-        RuntimeCommandError: One cannot be fetched.
+        RuntimeCommandError: A model cannot be fetched.
     """
     remote = [m for m in members if m.model.sha256 and any(not s.uri.startswith("file://") for s in m.sources)]
     if remote:
@@ -58,7 +57,7 @@ def fetch_missing(members: Iterable[Member]) -> None:
 
 
 def members_to_load(ensemble: InferenceEnsemble, digests: Mapping[str, str], plan: Plan) -> list[Member]:
-    """The members whose models a plan's real devices will load, and the one that combines them."""
+    """Return the members that the plan places on physical devices, and the stacking model, if any."""
     real = {name for device, name, _ in plan.cells if device.kind is not DeviceKind.SIMULATED}
     stacking = ensemble.spec.combination.model
     combining = [Member(name="combination", model=stacking)] if stacking else []
@@ -66,7 +65,7 @@ def members_to_load(ensemble: InferenceEnsemble, digests: Mapping[str, str], pla
 
 
 def _fetch(members: Sequence[Member], *options: str) -> dict[str, str]:
-    plain = set(Member.model_fields)  # without what concerns only the planner
+    plain = set(Member.model_fields)  # omit the planner-only fields
     request = {"members": [m.model_dump(mode="json", by_alias=True, include=plain) for m in members]}
     digests: dict[str, str] = {}
     with progress() as bar:
@@ -88,16 +87,16 @@ def _format_progress(record: dict[str, Any]) -> str:
 
 
 def apply_length_limits(spec: EnsembleSpec, digests: Mapping[str, str], devices: Sequence[Device]) -> EnsembleSpec:
-    """The ensemble with inputs no longer than all its members take. What was found is kept beside the profiles.
+    """Limit variable-length inputs to the length that all members accept, such as BERT's 512 positions.
 
     Args:
-        spec: What the manifest says.
-        digests: Of the members' models, by name.
-        devices: Real ones.
+        spec: The ensemble.
+        digests: Model digests by member name.
+        devices: The physical devices.
 
     Raises:
         RuntimeCommandError: A model cannot be loaded.
-        ModelInvalidError: One takes no rows as long as the manifest says.
+        ModelInvalidError: An explicit `maxLength` exceeds a member's limit.
     """
     if all(tensor.fixed for tensor in spec.inputs):
         return spec
@@ -115,54 +114,54 @@ def apply_length_limits(spec: EnsembleSpec, digests: Mapping[str, str], devices:
                 _save_lengths(files[record["member"]], record)
         if all(_read_lengths(file) is not None for file in files.values()):
             break
-    known = {name: found for name, file in files.items() if (found := _read_lengths(file)) is not None}
+    known = {name: probed for name, file in files.items() if (probed := _read_lengths(file)) is not None}
     if not known:
         return spec
     member = min(known, key=lambda name: int(known[name]["maxLength"]))
-    longest = int(known[member]["maxLength"])
-    inputs = tuple(_with_input_limit(i, tensor, member, longest) for i, tensor in enumerate(spec.inputs))
+    limit = int(known[member]["maxLength"])
+    inputs = tuple(_with_input_limit(i, tensor, member, limit) for i, tensor in enumerate(spec.inputs))
     outputs = tuple(_with_output_length(tensor, known.values()) for tensor in spec.outputs)
     return spec.model_copy(update={"inputs": inputs, "outputs": outputs})
 
 
 def _with_output_length(spec: TensorSpec, known: Iterable[Mapping[str, Any]]) -> TensorSpec:
-    """An output with room for what the longest rows give, unless the manifest says how much that is."""
-    lengths = [found["outputs"][spec.name] for found in known if spec.name in (found["outputs"] or ())]
+    """Size an output's `maxLength` for the longest input, unless the manifest sets it."""
+    lengths = [probed["outputs"][spec.name] for probed in known if spec.name in (probed["outputs"] or ())]
     if not lengths or "max_length" in spec.model_fields_set:
         return spec
     return spec.model_copy(update={"max_length": max(1, *lengths)})
 
 
-def _with_input_limit(index: int, spec: TensorSpec, member: str, longest: int) -> TensorSpec:
-    if spec.fixed or spec.max_length <= longest:
+def _with_input_limit(index: int, spec: TensorSpec, member: str, limit: int) -> TensorSpec:
+    if spec.fixed or spec.max_length <= limit:
         return spec
     if "max_length" in spec.model_fields_set:
         raise ModelInvalidError(
-            f"inputs[{index}].maxLength: got {spec.max_length}, but member '{member}' takes at most {longest}; "
-            f"set maxLength: {longest}"
+            f"inputs[{index}].maxLength: got {spec.max_length}, but member '{member}' takes at most {limit}; "
+            f"set maxLength: {limit}"
         )
-    note(f"'{spec.name}' has at most {longest} elements: member '{member}' takes no more (maxLength: {longest})")
-    return spec.model_copy(update={"max_length": longest})
+    note(f"'{spec.name}' has at most {limit} elements: member '{member}' takes no more (maxLength: {limit})")
+    return spec.model_copy(update={"max_length": limit})
 
 
 def _lengths_path(spec: EnsembleSpec, member: MemberSpec, digest: str) -> Path:
     plain = to_runtime_member(member, digest)
-    said = plain.model_dump(mode="json", exclude={"name", "weight", "shadow", "model"}, exclude_defaults=True)
+    fields = plain.model_dump(mode="json", exclude={"name", "weight", "shadow", "model"}, exclude_defaults=True)
     tensors = [[_dump(tensor) for tensor in tensors] for tensors in (spec.inputs, spec.outputs)]
-    key = json.dumps([digest, member.model.format.value, said, tensors], sort_keys=True)
+    key = json.dumps([digest, member.model.format.value, fields, tensors], sort_keys=True)
     return get_default_root().parent / "lengths" / hashlib.sha256(key.encode()).hexdigest()
 
 
 def _read_lengths(file: Path) -> dict[str, Any] | None:
     try:
-        found: dict[str, Any] = json.loads(file.read_text())
+        probed: dict[str, Any] = json.loads(file.read_text())
     except (OSError, ValueError):
         return None
-    return found
+    return probed
 
 
 def _save_lengths(file: Path, record: Mapping[str, Any]) -> None:
-    with suppress(OSError):  # then it is found again the next time
+    with suppress(OSError):  # the lengths are probed again next time
         file.parent.mkdir(parents=True, exist_ok=True)
         replace_file(file, json.dumps({name: record[name] for name in ("maxLength", "outputs")}))
 
@@ -172,27 +171,27 @@ def _dump(document: Schema) -> dict[str, Any]:
 
 
 _IRRELEVANT_FIELDS = {"name", "weight", "shadow", "partition"}
-"""What a member may change without being another one to its model."""
+"""Member fields that do not affect the result of a check."""
 
 
 def check_members(
     spec: EnsembleSpec, digests: Mapping[str, str], devices: Sequence[Device], measured: Collection[str]
 ) -> None:
-    """Check the members that real devices may serve, unless they are known to fit.
+    """Check the members that physical devices may serve against the manifest, unless a check is cached.
 
     Args:
-        spec: What the manifest says.
-        digests: Of the members' models, by name.
-        devices: Real ones.
-        measured: Digests of models that were measured for this manifest just now.
+        spec: The ensemble.
+        digests: Model digests by member name.
+        devices: The physical devices.
+        measured: Digests of the models that were just profiled, and so checked, for this manifest.
 
     Raises:
-        RuntimeCommandError: A model contradicts the manifest.
+        RuntimeCommandError: A model does not match the manifest.
     """
-    notes = {member.name: _member_marker(spec, member, digests[member.name]) for member in spec.members}
-    alone = [digest for digest in measured if list(digests.values()).count(digest) == 1]
-    _touch_markers(notes[name] for name, digest in digests.items() if digest in alone)
-    unknown = [member for member in spec.members if not notes[member.name].exists()]
+    markers = {member.name: _member_marker(spec, member, digests[member.name]) for member in spec.members}
+    unshared = [digest for digest in measured if list(digests.values()).count(digest) == 1]
+    _touch_markers(markers[name] for name, digest in digests.items() if digest in unshared)
+    unknown = [member for member in spec.members if not markers[member.name].exists()]
     with progress(quiet=not unknown) as bar:
         task = bar.add_task("checking", total=len(unknown), detail="")
         for device, size, members in _group_by_device(unknown, devices):
@@ -206,12 +205,12 @@ def check_members(
             for record in run_runtime_command("check", document=request):
                 bar.update(task, advance=1, detail=record["member"])
                 if record["checked"]:
-                    _touch_markers([notes[record["member"]]])
+                    _touch_markers([markers[record["member"]]])
     _check_stacking(spec, devices)
 
 
 def _check_stacking(spec: EnsembleSpec, devices: Sequence[Device]) -> None:
-    """The same of the model that combines the members."""
+    """Check the stacking model, if there is one."""
     source = spec.combination.model
     device = next((device for device in devices if device.kind is DeviceKind.CPU), None)
     if source is None or device is None:
@@ -225,44 +224,44 @@ def _check_stacking(spec: EnsembleSpec, devices: Sequence[Device]) -> None:
     }
     local = Path(unquote(source.uri.removeprefix("file://")))
     status = local.stat() if source.sha256 is None and local.is_file() else None
-    note = _marker_path(
+    marker = _marker_path(
         [request["members"], request["inputs"], request["outputs"], status and (status.st_mtime_ns, status.st_size)]
     )
-    if not note.exists() and all(record["checked"] for record in run_runtime_command("check", document=request)):
-        _touch_markers([note])
+    if not marker.exists() and all(record["checked"] for record in run_runtime_command("check", document=request)):
+        _touch_markers([marker])
 
 
 def _group_by_device(
     members: Sequence[MemberSpec], devices: Sequence[Device]
 ) -> list[tuple[Device, int, list[MemberSpec]]]:
-    """The members by the first device that may run them and the least batch that they may have."""
-    places: dict[tuple[str, int], tuple[Device, int, list[MemberSpec]]] = {}
+    """Group the members by their first eligible device and their smallest batch size."""
+    groups: dict[tuple[str, int], tuple[Device, int, list[MemberSpec]]] = {}
     for member in members:
         device = next((device for device in devices if device.kind in member.device_kinds), None)
         if device is not None:
             size = min(member.batch_sizes)
-            places.setdefault((device.name, size), (device, size, []))[2].append(member)
-    return list(places.values())
+            groups.setdefault((device.name, size), (device, size, []))[2].append(member)
+    return list(groups.values())
 
 
 def _member_marker(spec: EnsembleSpec, member: MemberSpec, digest: str) -> Path:
-    """The file that is there if a model was found to do what these parts of a manifest say."""
-    said = to_runtime_member(member, digest).model_dump(mode="json", exclude=_IRRELEVANT_FIELDS, exclude_defaults=True)
-    said["model"] = {"sha256": digest, "format": member.model.format.value, "pickle": member.model.allow_pickle}
+    """Return the path of the marker file that records a successful check of this member and signature."""
+    fields = to_runtime_member(member, digest).model_dump(mode="json", exclude=_IRRELEVANT_FIELDS, exclude_defaults=True)
+    fields["model"] = {"sha256": digest, "format": member.model.format.value, "pickle": member.model.allow_pickle}
     tensors = [[_dump_any(tensor) for tensor in tensors] for tensors in (spec.inputs, spec.outputs)]
-    return _marker_path([said, tensors])
+    return _marker_path([fields, tensors])
 
 
-def _marker_path(facts: Sequence[Any]) -> Path:
-    key = json.dumps(facts, sort_keys=True)
+def _marker_path(key_parts: Sequence[Any]) -> Path:
+    key = json.dumps(key_parts, sort_keys=True)
     return get_default_root().parent / "checked" / hashlib.sha256(key.encode()).hexdigest()
 
 
-def _touch_markers(notes: Iterable[Path]) -> None:
-    for note in notes:
-        with suppress(OSError):  # then it is checked again the next time
-            note.parent.mkdir(parents=True, exist_ok=True)
-            note.touch()
+def _touch_markers(markers: Iterable[Path]) -> None:
+    for marker in markers:
+        with suppress(OSError):  # the member is checked again next time
+            marker.parent.mkdir(parents=True, exist_ok=True)
+            marker.touch()
 
 
 def _dump_any(document: Any) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Measures missing profiles by way of the runtime, and stores each point at once."""
+"""Collects the planner's input on this machine (manifest, digests, devices, profiles), and runs the planner."""
 
 from __future__ import annotations
 
@@ -51,13 +51,13 @@ def measure_profiles(
     missing: Sequence[ProfileRequest],
     store: ProfileStore,
 ) -> ProfileTable:
-    """Measure all that is missing, each type of device on the first of its type.
+    """Measure the missing profiles on the first device of each type, and cache each point immediately.
 
     Raises:
-        RuntimeCommandError: A model could not be loaded or run. One that is too large for a device, or that cannot be
-            split, is only left out there; one of which just its costs as a fold are missing is planned without them.
+        RuntimeCommandError: A model failed to load or run. It is not an error if a model is too large for a device,
+            cannot be partitioned, or lacks only its fused costs; the planner then omits that option.
     """
-    found: dict[tuple[ProfileRequest, int], Profile] = {}
+    measured: dict[tuple[ProfileRequest, int], Profile] = {}
     names = dict.fromkeys(_member_for(want, spec, digests).name for want in missing)
     with progress() as bar:
         total = sum(len(want.batch_sizes) + sum(not p.further_seconds for p in want.known) for want in missing)
@@ -68,21 +68,21 @@ def measure_profiles(
             try:
                 for profile in _profile_member(spec, member, devices, want):
                     store.save(profile)
-                    found[want, profile.points[0].batch_size] = profile
-                    if len(found) == 1:  # not before it is seen that a model does what the manifest says
+                    measured[want, profile.points[0].batch_size] = profile
+                    if len(measured) == 1:  # only once a model is known to match the manifest
                         note_if_no_tty(f"profiling {', '.join(names)}")
-                    bar.update(task, completed=len(found))
+                    bar.update(task, completed=len(measured))
             except RuntimeCommandError as error:
-                # What cannot be split is whole on its devices: there it is seen whether the model is broken.
-                spared = {OutOfMemoryError.exit_code, *([ModelInvalidError.exit_code] if want.partition else [])}
-                if error.exit_code not in spared and want.batch_sizes:
+                # A model that cannot be partitioned is also profiled whole, which reveals whether it is broken.
+                tolerated = {OutOfMemoryError.exit_code, *([ModelInvalidError.exit_code] if want.partition else [])}
+                if error.exit_code not in tolerated and want.batch_sizes:
                     raise
                 note(f"{error}; the planner does without it")
-    return build_table(found.values())
+    return build_table(measured.values())
 
 
 def _member_for(want: ProfileRequest, spec: EnsembleSpec, digests: Mapping[str, str]) -> MemberSpec:
-    """A member that needs it: of two members of one file one may be whole, or split for something else."""
+    """Return a member that needs this profile; members that share a file may differ in their partitioning."""
     return next(
         member
         for member in spec.members
@@ -98,10 +98,10 @@ def measure_interference(
     plan: Plan,
     store: ProfileStore,
 ) -> ProfileTable:
-    """Measure the interference of members that a plan co-locates on real devices, where it is unknown.
+    """Measure the unknown interference between members that a plan co-locates on physical devices.
 
     Raises:
-        RuntimeCommandError: A model could not be loaded or run.
+        RuntimeCommandError: A model failed to load or run.
     """
     factors: dict[InterferenceKey, float] = {}
     members = {member.name: member for member in spec.members}
@@ -132,15 +132,15 @@ def measure_interference(
 
 
 def _colocated_pairs(plan: Plan) -> Iterator[tuple[Device, tuple[str, str], dict[str, int]]]:
-    """Each pair of members that shares a device of a type, once, with the middle batch size of each there."""
+    """Yield each co-located pair of members once per device type, with their median batch sizes."""
     seen: set[tuple[str, str, str]] = set()
     folds = {name: fold for fold in plan.problem.folded for name in fold}
     for device, row in zip(plan.problem.devices, plan.matrix, strict=True):
-        there = [member for member, batch in zip(plan.problem.members, row, strict=True) if batch]
-        sizes = {member.name: member.profiles[device.type].middle.batch_size for member in there}
+        placed = [member for member, batch in zip(plan.problem.members, row, strict=True) if batch]
+        sizes = {member.name: member.profiles[device.type].middle.batch_size for member in placed}
         for pair in combinations(sorted(sizes), 2):
-            as_one = pair[1] in folds.get(pair[0], ())
-            if device.kind is not DeviceKind.SIMULATED and (device.type, *pair) not in seen and not as_one:
+            is_fused = pair[1] in folds.get(pair[0], ())
+            if device.kind is not DeviceKind.SIMULATED and (device.type, *pair) not in seen and not is_fused:
                 seen.add((device.type, *pair))
                 yield device, pair, {name: sizes[name] for name in pair}
 
@@ -148,7 +148,7 @@ def _colocated_pairs(plan: Plan) -> Iterator[tuple[Device, tuple[str, str], dict
 def _profile_member(
     spec: EnsembleSpec, member: MemberSpec, devices: Sequence[Device], want: ProfileRequest
 ) -> Iterator[Profile]:
-    """Profiles of one point each, as the runtime measures them: of one batch size the last counts."""
+    """Yield single-point profiles as they are measured; a later point replaces one of the same batch size."""
     device = next((d for d in devices if d.type == want.device_type), None)
     if device is None:
         yield from _profile_partitioned(spec, member, pair_of(devices, want.device_type), want)
@@ -172,7 +172,7 @@ def _profile_member(
 def _profile_partitioned(
     spec: EnsembleSpec, member: MemberSpec, pair: tuple[Device, Device], want: ProfileRequest
 ) -> Iterator[Profile]:
-    """The same of a member that a pair of devices shares."""
+    """Yield single-point profiles of a member that is partitioned across two devices."""
     request = {
         "member": _dump(to_runtime_member(member, want.digest)),
         "inputs": [_dump(tensor) for tensor in spec.inputs],
@@ -196,38 +196,38 @@ _PHYSICAL_KINDS = (DeviceKind.GPU, DeviceKind.CPU)
 
 @dataclass(frozen=True)
 class PlanningInput:
-    """A manifest on these devices, with all costs known."""
+    """An ensemble with its devices and complete profiles."""
 
     ensemble: InferenceEnsemble
     digests: dict[str, str]
-    """Of each member; see `Member.digest`."""
+    """Digests by member name; see `Member.digest`."""
     devices: tuple[Device, ...]
-    """Those that the ensemble may use."""
+    """The devices that the ensemble may use."""
     profiles: ProfileTable
     row_bytes: int
-    """Most bytes of a row by the manifest; the members may take less."""
+    """Maximum row size according to the manifest, before the members' length limits are applied."""
 
     @property
     def problem(self) -> Problem:
-        """The planner's problem."""
+        """The allocation problem for the planner."""
         return build_problem(self.ensemble.spec, self.digests, self.devices, self.profiles, pairs=True, folds=True)
 
 
 def prepare_planning(
     file: Path, profile_files: Sequence[Path], *, refresh: bool = False, to_evaluate: bool = False
 ) -> PlanningInput:
-    """Read a manifest, find digests and devices, and measure what is not known yet.
+    """Read a manifest, resolve digests and devices, and measure the missing profiles.
 
-    What is written in the manifest or in profile files counts before what was measured earlier.
+    Profiles in the manifest or in `profile_files` take precedence over cached ones.
 
     Args:
         file: The manifest.
-        profile_files: Files of ModelProfiles besides.
-        refresh: Measure again what was measured before.
+        profile_files: Additional ModelProfile files.
+        refresh: Ignore cached profiles and measure again.
         to_evaluate: See `load_manifest`.
 
     Raises:
-        EnsembleError: The manifest is wrong, a model or a device is missing, or measuring failed.
+        EnsembleError: The manifest is invalid, a model or a device is missing, or profiling failed.
     """
     manifest = read_manifest(file, to_evaluate=to_evaluate)
     spec = manifest.ensemble.spec
@@ -236,27 +236,27 @@ def prepare_planning(
     stated = parse_model_profiles(document for document in documents if document.spec.row_bytes in (None, row_bytes))
     devices = select_usable_devices(spec, _list_devices(manifest))
     spec, digests = _resolve_digests(spec)
-    real = [device for device in devices if device.kind in _PHYSICAL_KINDS]
-    spec = apply_length_limits(spec, digests, real)
+    physical = [device for device in devices if device.kind in _PHYSICAL_KINDS]
+    spec = apply_length_limits(spec, digests, physical)
     store = _profile_store(spec)
-    needed = (*list_required_profiles(spec, digests, real), *list_required_pair_profiles(spec, digests, real))
-    # Of a split, what is written may hold for any objective: then what was measured for this one does not count.
-    open_ = (want for want in needed if want.partition is None or stated.missing([want]))
-    kept = ProfileTable() if refresh else store.load(want.key for want in open_)
-    missing = kept.merge(stated).missing(needed)
+    needed = (*list_required_profiles(spec, digests, physical), *list_required_pair_profiles(spec, digests, physical))
+    # A declared partition profile may apply to any objective; it then overrides the cached one.
+    undeclared = (want for want in needed if want.partition is None or stated.missing([want]))
+    cached = ProfileTable() if refresh else store.load(want.key for want in undeclared)
+    missing = cached.merge(stated).missing(needed)
     unknown = {want.digest for want in missing}
     fetch_missing(to_runtime_member(m, digests[m.name]) for m in spec.members if digests[m.name] in unknown)
-    unwritten = ProfileTable({key: profile for key, profile in kept.profiles.items() if not stated.get(*key)})
+    cached_only = ProfileTable({key: profile for key, profile in cached.profiles.items() if not stated.get(*key)})
     measured = measure_profiles(
-        spec, digests, devices, add_missing_fusion_costs(spec, digests, real, missing, unwritten), store
+        spec, digests, devices, add_missing_fusion_costs(spec, digests, physical, missing, cached_only), store
     )
-    check_members(spec, digests, real, unknown & {digest for digest, *_ in measured.profiles})
+    check_members(spec, digests, physical, unknown & {digest for digest, *_ in measured.profiles})
     ensemble = manifest.ensemble.model_copy(update={"spec": spec})
-    return PlanningInput(ensemble, digests, devices, kept.merge(measured).merge(stated), row_bytes)
+    return PlanningInput(ensemble, digests, devices, cached.merge(measured).merge(stated), row_bytes)
 
 
 def with_interference(prepared: PlanningInput) -> PlanningInput:
-    """The same with the interference measured of members that the plan co-locates."""
+    """Add the measured interference between the members that the plan co-locates."""
     spec, digests, profiles = prepared.ensemble.spec, prepared.digests, prepared.profiles
     store = _profile_store(spec)
     measured = measure_interference(spec, digests, profiles, make_plan(prepared.problem), store)
@@ -264,15 +264,15 @@ def with_interference(prepared: PlanningInput) -> PlanningInput:
 
 
 def _profile_store(spec: EnsembleSpec) -> ProfileStore:
-    """What was measured of members with rows of this size."""
+    """Return the profile cache for this CPU model and row size."""
     return ProfileStore(get_default_root(), read_cpu_model(), spec.row_bytes)
 
 
 def read_manifest(file: Path, *, to_evaluate: bool = False) -> Manifest:
-    """Read and check a manifest.
+    """Read and validate a manifest.
 
     Raises:
-        ManifestError: The file cannot be read, or something is wrong in it.
+        ManifestError: The file is unreadable or invalid.
     """
     return load_manifest(_read_text(file), folder=str(file.resolve().parent), source=str(file), to_evaluate=to_evaluate)
 
@@ -284,8 +284,8 @@ def _read_profiles(file: Path) -> tuple[ModelProfile, ...]:
 def _read_text(file: Path) -> str:
     try:
         raw = file.read_bytes()
-        marked = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # as PowerShell's `>` writes it
-        return raw.decode("utf-16" if marked else "utf-8")
+        has_bom = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # PowerShell's `>` writes UTF-16
+        return raw.decode("utf-16" if has_bom else "utf-8")
     except OSError as error:
         raise ManifestError(f"{file}: {error.strerror}") from error
     except UnicodeDecodeError as error:
@@ -301,14 +301,15 @@ def _list_devices(manifest: Manifest) -> tuple[Device, ...]:
 
 
 def _resolve_digests(spec: EnsembleSpec) -> tuple[EnsembleSpec, dict[str, str]]:
-    """What each member's profiles are kept under; models without a digest are fetched to find theirs.
+    """Return the spec and each member's profile digest, fetching unpinned models to hash them.
 
-    Where more than the file counts its own digest is pinned: it could not be told from what the profiles are under.
+    If the profile digest covers more than the file, the file's own digest is pinned in the spec, because it cannot be
+    recovered from the profile digest.
     """
     unpinned = [member for member in spec.members if member.digest is None]
-    found = fetch_digests(unpinned) if unpinned else {}
-    members = tuple(_pin_digest(m, found[m.name]) if m.name in found and m.rows_interact else m for m in spec.members)
-    return spec.model_copy(update={"members": members}), {m.name: m.digest or found[m.name] for m in members}
+    fetched = fetch_digests(unpinned) if unpinned else {}
+    members = tuple(_pin_digest(m, fetched[m.name]) if m.name in fetched and m.rows_interact else m for m in spec.members)
+    return spec.model_copy(update={"members": members}), {m.name: m.digest or fetched[m.name] for m in members}
 
 
 def _pin_digest(member: MemberSpec, sha256: str) -> MemberSpec:

@@ -1,4 +1,4 @@
-"""A runtime as a child process of the command line."""
+"""Serves a plan on this machine: configures and supervises the runtime process, and benchmarks candidate plans."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ _GRACE_SECONDS = 10.0
 
 
 class RuntimeProcess:
-    """`python -m ensemble_runtime serve`, as long as the context lasts.
+    """Context manager that runs `python -m ensemble_runtime serve`.
 
-    It is asked to stop when this process dies, however it dies. It has a process group of its own, so that Ctrl-C in
-    the terminal reaches the command line alone, which then stops it in order.
+    The child receives SIGTERM when this process dies for any reason. It has its own process group, so that Ctrl-C
+    reaches only the CLI, which then shuts it down gracefully.
     """
 
     def __init__(self, config: RuntimeConfig, *, log_level: str = "WARNING") -> None:
-        """Start serving a configuration, whose port must not be 0; it is not ready yet."""
+        """Start the runtime without waiting for readiness; the configured port must not be 0."""
         self._config = config
         host = config.listen.host
         scheme = "http" if config.serving.tls is None else "https"
@@ -57,22 +57,22 @@ class RuntimeProcess:
             preexec_fn=partial(die_with_parent, os.getpid(), signal.SIGTERM),
         )
         assert self._process.stdin is not None
-        with suppress(BrokenPipeError), self._process.stdin:  # it ended without reading; its exit code tells why
+        with suppress(BrokenPipeError), self._process.stdin:  # it exited early; the exit code gives the cause
             self._process.stdin.write(config.model_dump_json(by_alias=True).encode())
 
     def __enter__(self) -> Self:
-        """Keep it running."""
+        """Return the running process."""
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Stop it in order, or by force when the drain takes too long."""
+        """Stop the runtime."""
         self.stop()
 
     def wait_until_ready(self, *, quiet: bool = False) -> None:
-        """Wait until every member has a worker, showing how many cells are up unless quiet.
+        """Wait until every member has a worker, showing the number of ready cells unless `quiet`.
 
         Raises:
-            RuntimeEndedError: It ended instead.
+            RuntimeEndedError: The runtime exited first.
         """
         total = len(self._config.cells)
         with progress(quiet=quiet) as bar:
@@ -84,16 +84,16 @@ class RuntimeProcess:
                 time.sleep(_POLL_SECONDS)
 
     def wait(self) -> None:
-        """Wait until it ends by itself.
+        """Wait for the runtime to exit.
 
         Raises:
-            RuntimeEndedError: It failed.
+            RuntimeEndedError: The exit code is not 0.
         """
         if code := self._process.wait():
             raise RuntimeEndedError(code)
 
     def stop(self) -> None:
-        """Ask it to stop, and wait for it; after the drain time and some grace, or on Ctrl-C, it is killed."""
+        """Send SIGTERM and wait; kill the runtime after the drain time plus a grace period, or on Ctrl-C."""
         if self._process.poll() is None:
             self._process.terminate()
             try:
@@ -108,10 +108,10 @@ class RuntimeProcess:
 
 
 def require_free_port(host: str, port: int) -> None:
-    """Refuse a port on which another server answers: it could be taken for ours.
+    """Reject a port that is in use, since the other server could be mistaken for the runtime.
 
     Raises:
-        PortTakenError: The address is in use, or is not one of this machine's.
+        PortTakenError: The address is in use or is not local.
     """
     try:
         socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET).close()
@@ -121,7 +121,7 @@ def require_free_port(host: str, port: int) -> None:
 
 @contextmanager
 def raise_on_sigterm() -> Iterator[None]:
-    """Within the context SIGTERM ends the main thread's work as an exception does, so that it tidies up."""
+    """Turn SIGTERM into a `Terminated` exception in the main thread, so that cleanup code runs."""
     before = signal.signal(signal.SIGTERM, _raise_terminated)
     try:
         yield
@@ -130,7 +130,7 @@ def raise_on_sigterm() -> Iterator[None]:
 
 
 class Terminated(BaseException):
-    """SIGTERM came."""
+    """The process received SIGTERM."""
 
 
 def _raise_terminated(*_: Any) -> None:
@@ -141,7 +141,7 @@ def _count_ready_cells(url: str) -> int:
     try:
         model = get_json(url, "/v2/models/stats")["model_stats"][0]
         return sum(cell["state"] == "Ready" for cell in model["cells"])
-    except (ServerUnreachableError, ServerRefusedError, LookupError, TypeError):  # it may ask for a key
+    except (ServerUnreachableError, ServerRefusedError, LookupError, TypeError):  # it may require an API key
         return 0
 
 
@@ -149,11 +149,11 @@ def _count_ready_cells(url: str) -> int:
 
 
 _MAX_SHARED_MEMORY_BYTES = 2**30
-"""Of shared memory, that several gateways may take unasked."""
+"""Limit on the total shared memory when the number of gateways is chosen automatically."""
 
 
 def local_runtime_config(prepared: PlanningInput, plan: Plan, listen: Listen) -> RuntimeConfig:
-    """What `ensemblectl` serves; where the manifest does not say how many gateways, the plan does."""
+    """Build the runtime configuration; unless the manifest sets `gateways`, derive it from the plan."""
     config = build_local_config(prepared.ensemble, prepared.digests, plan, listen)
     needed = count_required_gateways(prepared.ensemble.spec, plan.rate)
     if needed == 1 or config.serving.gateways is not None:
@@ -165,13 +165,13 @@ def local_runtime_config(prepared: PlanningInput, plan: Plan, listen: Listen) ->
 
 
 def describe_gateway_limit(prepared: PlanningInput, plan: Plan) -> str | None:
-    """What to tell of a plan that computes more than those gateways read; None: they do not limit it."""
+    """Return a message if the gateways limit the plan's throughput, otherwise None."""
     gateways = local_runtime_config(prepared, plan, Listen()).serving.gateway_count
     return describe_gateway_bottleneck(prepared.ensemble.spec, plan.rate, gateways)
 
 
 def _spare_cores(plan: Plan) -> int:
-    """Cores of this machine beside those of the plan's workers and of the combiner."""
+    """Count the local cores that neither the plan's workers nor the combiner use."""
     cores = sum(device.kind is DeviceKind.CPU for device in discover_local_devices(1))
     return cores - sum(core_count(d.type) if d.kind is DeviceKind.CPU else 1 for d in plan.devices) - 1
 
@@ -187,19 +187,19 @@ _TRIAL_CONNECTIONS = (4, 64)
 
 @dataclass(frozen=True)
 class PlanTrial:
-    """A plan, and what it reached, live on this machine."""
+    """A plan and its throughput as measured on this machine."""
 
     plan: Plan
     rate: float
-    """Rows per second; 0 if it failed."""
+    """Rows per second; 0 if the trial failed."""
     failure: str | None = None
 
 
 def run_trials(prepared: PlanningInput, plans: Sequence[Plan]) -> list[PlanTrial]:
-    """Try plans one after the other; one that fails does not keep the others from being tried.
+    """Benchmark the plans in turn, continuing after a failed trial.
 
     Raises:
-        EnsembleError: All failed: what the first one met, a runtime that could not start or that answered with errors.
+        EnsembleError: All trials failed; this is the first one's error.
     """
     needed = {m.name: m for plan in plans for m in members_to_load(prepared.ensemble, prepared.digests, plan)}
     fetch_missing(needed.values())
@@ -229,12 +229,12 @@ def _measure_rate(prepared: PlanningInput, plan: Plan) -> float:
 
 @contextmanager
 def serve_privately(prepared: PlanningInput, plan: Plan, *, quiet: bool = False) -> Iterator[ServedModel]:
-    """Serve a plan for this process alone, also where the ensemble is being served already.
+    """Serve a plan on a free loopback port, so that it can run next to a server of the same ensemble.
 
     Args:
-        prepared: The manifest.
-        plan: Who runs where.
-        quiet: Show no progress.
+        prepared: The ensemble and its digests.
+        plan: The plan to serve.
+        quiet: Hide the progress bar.
     """
     config = local_runtime_config(prepared, plan, Listen(host=_HOST, port=find_free_port(_HOST)))
     config = config.model_copy(update={"serving": configure_shard_serving(config.serving)})
@@ -244,7 +244,7 @@ def serve_privately(prepared: PlanningInput, plan: Plan, *, quiet: bool = False)
 
 
 def saturating_load(server: ServedModel, plan: Plan, seconds: float) -> Load:
-    """A load that leaves no worker idle: twice as many rows in flight as the fullest column takes at once."""
+    """Return a load that keeps all workers busy: twice the largest total batch size of any member in flight."""
     batches = [batch for row in plan.matrix for batch in row]
     rows = min(max(batches), server.max_rows, _MAX_TRIAL_ROWS)
     at_once = max(map(sum, zip(*plan.matrix, strict=True)))
@@ -253,7 +253,7 @@ def saturating_load(server: ServedModel, plan: Plan, seconds: float) -> Load:
 
 
 def find_free_port(host: str) -> int:
-    """A port that is free at this moment."""
+    """Return a port that is currently free."""
     with socket.socket() as probe:
         probe.bind((host, 0))
         return int(probe.getsockname()[1])

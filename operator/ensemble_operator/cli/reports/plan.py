@@ -1,4 +1,4 @@
-"""Plans with a progress bar, and shows plans as tables."""
+"""Renders plans and their explanations as terminal tables, plain data and HTML."""
 
 from __future__ import annotations
 
@@ -26,31 +26,31 @@ if TYPE_CHECKING:
 def find_best_plans(
     problem: Problem, count: int = 1, *, anytime: bool = False, seconds: float = math.inf
 ) -> list[Plan]:
-    """The best few different plans, best first.
+    """Return the best distinct plans, best first, showing a progress bar.
 
     Args:
-        problem: The planner's question.
-        count: How many at the most.
-        anytime: Ctrl-C ends the search with the best so far, rather than everything.
-        seconds: After so many the search ends with the best so far, too.
+        problem: The allocation problem.
+        count: The maximum number of plans.
+        anytime: Whether the first Ctrl-C ends the search with the best plans so far instead of aborting.
+        seconds: Time limit, after which the best plans so far are returned.
 
     Raises:
-        OutOfMemoryError: The members do not fit into the devices.
+        OutOfMemoryError: The members do not fit on the devices.
     """
     from ensemble_operator.planner.solve import candidates
 
-    until = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     with progress() as bar, defer_first_interrupt() if anytime else nullcontext(_never) as interrupted:
         task = bar.add_task("planning", detail="")
 
-        def tell(at: Progress) -> None:
+        def report(at: Progress) -> None:
             detail = f"{format_number(at.rate)} rows/s, at most {format_number(at.bound)} possible"
             bar.update(task, completed=at.evaluated, total=at.of, detail=detail)
 
         def stop() -> bool:
-            return interrupted() or time.monotonic() >= until
+            return interrupted() or time.monotonic() >= deadline
 
-        return candidates(problem, count, stop=stop, progress=tell)
+        return candidates(problem, count, stop=stop, progress=report)
 
 
 def _never() -> bool:
@@ -59,29 +59,29 @@ def _never() -> bool:
 
 @contextmanager
 def defer_first_interrupt() -> Iterator[Callable[[], bool]]:
-    """Within the context, the first Ctrl-C is only noted; gives the question whether it came. The second interrupts."""
-    came = False
+    """Yield a function that reports whether Ctrl-C was pressed; only the second Ctrl-C raises."""
+    interrupted = False
 
-    def note_it(*_: Any) -> None:
-        nonlocal came
-        if came:
+    def handle(*_: Any) -> None:
+        nonlocal interrupted
+        if interrupted:
             raise KeyboardInterrupt
-        came = True
+        interrupted = True
         note("stopping the search; the best plan so far counts")
 
-    before = signal.signal(signal.SIGINT, note_it)
+    before = signal.signal(signal.SIGINT, handle)
     try:
-        yield lambda: came
+        yield lambda: interrupted
     finally:
         signal.signal(signal.SIGINT, before)
 
 
 def render_plan(plan: Plan, measured: float | None = None) -> RenderableType:
-    """The allocation matrix, and what it promises.
+    """Render the allocation matrix and the plan's predictions.
 
     Args:
         plan: The plan.
-        measured: Rows per second that it was seen to reach.
+        measured: Its measured throughput in rows per second.
     """
     from rich.console import Group
 
@@ -111,7 +111,7 @@ def _summary_lines(plan: Plan, measured: float | None) -> Iterator[tuple[str, st
 
 
 def _render_allocation(plan: Plan) -> RenderableType:
-    """The matrix: a heat map on a coloured terminal, figures elsewhere, and a line a worker where it is too wide."""
+    """Render the matrix as a heat map on a colour terminal, else as a table, or per worker if too wide."""
     from rich.text import Text
 
     from ensemble_operator.planner.render import terminal
@@ -124,7 +124,7 @@ def _render_allocation(plan: Plan) -> RenderableType:
 
 
 def _matrix_table(plan: Plan) -> RenderableType:
-    """Devices x members: batch size, and the share of the device's time."""
+    """Render the batch size and share of device time for each device and member."""
     names = [member.name for member in plan.problem.members]
     rows = [
         [
@@ -138,7 +138,7 @@ def _matrix_table(plan: Plan) -> RenderableType:
 
 
 def _cells_table(plan: Plan) -> RenderableType:
-    """One line a worker, where the matrix would be too wide."""
+    """Render one row per worker."""
     rows = [
         [device.name + (" *" if device.name == plan.bottleneck else ""), member.name, str(batch), f"{share:.0%}"]
         for device, batches, shares in zip(plan.problem.devices, plan.matrix, plan.shares, strict=True)
@@ -153,99 +153,99 @@ def _cells_table(plan: Plan) -> RenderableType:
 
 _MAX_LINES = 24
 _REPLAN_SECONDS = 5.0
-"""Of planning again with one more device of each type, at the most."""
+"""Time limit for replanning, with one more device of each type or without the cascade."""
 
 
 def explanation_document(plan: Plan) -> dict[str, Any]:
-    """The plan and its reasons as plain data; times are shares, rates rows per second."""
+    """Return the plan and its explanation as plain data; times are fractions, rates are rows per second."""
     from pydantic.alias_generators import to_camel
 
     from ensemble_operator.planner.explain import explain
 
-    reasons, gained = explain(plan), _cascade_saving(plan)
+    explanation, cascade_saving = explain(plan), _cascade_saving(plan)
     return plan.document() | {
-        **({} if gained is None else {"cascade": gained.document()}),
+        **({} if cascade_saving is None else {"cascade": cascade_saving.document()}),
         "explanation": {
-            "bottleneck": reasons.bottleneck,
+            "bottleneck": explanation.bottleneck,
             **{
                 name: [{to_camel(key): value for key, value in dataclasses.asdict(item).items()} for item in items]
-                for name, items in (("devices", reasons.devices), ("cells", reasons.cells))
+                for name, items in (("devices", explanation.devices), ("cells", explanation.cells))
             },
         },
     }
 
 
-def render_explanation(plan: Plan, measured: float | None = None, way_in: str | None = None) -> RenderableType:
-    """The plan, what each device is used for, why each worker is where it is, and what one more device would bring.
+def render_explanation(plan: Plan, measured: float | None = None, gateway_limit: str | None = None) -> RenderableType:
+    """Render the plan, device utilization, the reason for each placement, and the gain of one more device.
 
-    `way_in`: what is to be said where the gateways are the bottleneck.
+    `gateway_limit` is the message to show if the gateways are the bottleneck.
     """
     from rich.console import Group
 
     from ensemble_operator.planner.explain import explain
 
-    reasons = explain(plan, cells=_MAX_LINES)
+    explanation = explain(plan, cells=_MAX_LINES)
     return Group(
         render_plan(plan, measured),
-        *([f"{'way in:':<12} {way_in}"] if way_in else []),
+        *([f"{'way in:':<12} {gateway_limit}"] if gateway_limit else []),
         *_saving_lines(_cascade_saving(plan)),
         "",
-        *_reason_tables(reasons, len(plan.cells)),
+        *_reason_tables(explanation, len(plan.cells)),
         *_extra_device_lines(_plan_extra_devices(plan)),
     )
 
 
 def write_plan_html(plan: Plan, file: Path, measured: float | None, change: Mapping[str, int]) -> None:
-    """Write one HTML page with all of that, and the throughput against the number of devices."""
+    """Write the explained plan as an HTML report, with a chart of throughput against device count."""
     from ensemble_operator.planner.explain import curve, explain, one_more
     from ensemble_operator.planner.render import html
 
     with progress() as bar:
         bar.add_task("explaining", total=None, detail="planning again with more and with fewer devices")
-        gained = _cascade_saving(plan)
+        cascade_saving = _cascade_saving(plan)
         points = curve(plan.problem)
-        page = html(plan, explain(plan), one_more(plan), points, measured=measured, change=change, saving=gained)
+        page = html(plan, explain(plan), one_more(plan), points, measured=measured, change=change, saving=cascade_saving)
     save_html(file, page)
 
 
 def _cascade_saving(plan: Plan) -> Saving | None:
     from ensemble_operator.planner.saving import saving
 
-    until = time.monotonic() + _REPLAN_SECONDS
-    return saving(plan, stop=lambda: time.monotonic() > until)
+    deadline = time.monotonic() + _REPLAN_SECONDS
+    return saving(plan, stop=lambda: time.monotonic() > deadline)
 
 
 def _saving_lines(saving: Saving | None) -> Iterator[str]:
-    """What the cascade gains over none, in line with the plan's other figures."""
+    """Yield the cascade's gain over running all members, aligned with the plan's summary."""
     if saving is not None:
         yield f"{'':<12} {saving.told}"
 
 
-def _reason_tables(reasons: Explanation, workers: int) -> Iterator[RenderableType]:
+def _reason_tables(explanation: Explanation, workers: int) -> Iterator[RenderableType]:
     from ensemble_operator.planner.page_parts import natural
 
-    ordered = sorted(reasons.devices, key=lambda device: natural(device.name))
+    ordered = sorted(explanation.devices, key=lambda device: natural(device.name))
     devices = [[d.name, d.type, f"{d.time:.0%}", f"{d.memory_mib:,} of {d.of_mib:,}"] for d in ordered[:_MAX_LINES]]
     yield titled_table("Devices", ["device", "type", "busy", "MiB"], devices, left=2)
-    yield from _omitted_lines(len(reasons.devices), "devices")
-    by_device = sorted(reasons.cells, key=lambda cell: natural(cell.device))
+    yield from _omitted_lines(len(explanation.devices), "devices")
+    by_device = sorted(explanation.cells, key=lambda cell: natural(cell.device))
     cells = [[c.device, c.member, c.reason, str(c.batch_size), format_number(c.rate)] for c in by_device]
     yield titled_table("Why", ["device", "member", "reason", "batch size", "rows/s"], cells, left=3)
     yield from _omitted_lines(workers, "workers")
 
 
-def _omitted_lines(count: int, what: str) -> Iterator[str]:
+def _omitted_lines(count: int, noun: str) -> Iterator[str]:
     if count > _MAX_LINES:
-        yield f"and {count - _MAX_LINES} more {what}; -o json gives them all\n"
+        yield f"and {count - _MAX_LINES} more {noun}; -o json gives them all\n"
 
 
 def _plan_extra_devices(plan: Plan) -> Sequence[OneMore]:
     from ensemble_operator.planner.explain import one_more
 
-    until = time.monotonic() + _REPLAN_SECONDS
+    deadline = time.monotonic() + _REPLAN_SECONDS
     with progress() as bar:
         bar.add_task("explaining", total=None, detail="planning again with one more device")
-        return one_more(plan, stop=lambda: time.monotonic() > until)
+        return one_more(plan, stop=lambda: time.monotonic() > deadline)
 
 
 def _extra_device_lines(outcomes: Sequence[OneMore]) -> Iterator[str]:
