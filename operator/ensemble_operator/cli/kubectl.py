@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import typer
 
-from ensemble_operator.cli.cluster.app import add_cluster_commands
-from ensemble_operator.cli.main import run
+from ensemble_operator.cli.main import add_cluster_commands, run
 
 app = typer.Typer(
     no_args_is_help=True,

@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ensemble_operator.cli.cluster.app import add_cluster_commands
 from ensemble_operator.cli.options import (
     AddressArgument,
     ColumnsOption,
+    ContextOption,
     DecimalOption,
     EncodingOption,
     ManifestArgument,
+    NamespaceOption,
     Normalization,
     OutputOption,
     PartitionGoal,
@@ -27,182 +28,13 @@ from ensemble_operator.cli.options import (
     ResizeOption,
     parse_device_changes,
     parse_image_size,
+    parse_shapes,
 )
 from ensemble_operator.cli.output import OutputFormat, check_html_path, note
 from ensemble_runtime.errors import EnsembleError
 
 if TYPE_CHECKING:
     from ensemble_operator.cli.data.inputs import DataOptions
-
-
-# Commands that take data: `predict`, `evaluate` and `bench`.
-
-
-def add_data_commands(app: typer.Typer) -> None:
-    """Add these commands to an application."""
-    for command in (predict, evaluate, bench):
-        app.command()(command)
-
-
-def predict(
-    address: AddressArgument,
-    data: Annotated[
-        Path,
-        typer.Option(
-            help="Rows: .npy, .npz, .csv, .tsv, .parquet, .json, .jsonl, a folder of images, or - for standard input."
-        ),
-    ],
-    port: PortOption = 8000,
-    rows: Annotated[int, typer.Option(min=1, max=65_536, help="Most rows of one request.")] = 256,
-    members: Annotated[bool, typer.Option("--members", help="Also what each member put out.")] = False,
-    disagreement: Annotated[bool, typer.Option("--disagreement", help="Also how much the members disagree.")] = False,
-    save: Annotated[
-        Path | None,
-        typer.Option(
-            help="Write the outputs to a file instead of stdout: .npz, .npy, .csv, .tsv, .parquet, .json, .jsonl."
-        ),
-    ] = None,
-    columns: ColumnsOption = "",
-    decimal: DecimalOption = None,
-    encoding: EncodingOption = None,
-    pixels: PixelsOption = None,
-    resize: ResizeOption = False,
-    output: OutputOption = OutputFormat.TABLE,
-) -> None:
-    """Predict the rows of a file with an ensemble that is being served.
-
-    [bold]Examples[/]
-
-        ensemblectl predict ensemble.yaml --data images.npy
-
-        ensemblectl predict http://127.0.0.1:8000 --data patients.csv --columns age,weight,height --save answers.csv
-
-        ensemblectl predict http://127.0.0.1:8000 --data photos/ --pixels 0-1 --resize -o json
-
-        ensemblectl predict http://127.0.0.1:8000 --data rows.npz --members --save outputs.npz
-    """
-    from ensemble_operator.cli.commands.predict import show_predictions
-
-    reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
-    wanted = {name: True for name, flag in (("return_members", members), ("disagreement", disagreement)) if flag}
-    show_predictions(
-        address, port, data, reading=reading, rows_per_request=rows, parameters=wanted, save=save, output=output
-    )
-
-
-def evaluate(
-    file: ManifestArgument,
-    data: Annotated[
-        Path, typer.Option(help="Held-out rows, in any form that `predict` takes; no model was trained on them.")
-    ],
-    labels: Annotated[
-        str | None,
-        typer.Option(
-            metavar="COLUMN|FILE",
-            help="What is right for each row: a column of the data, or a file with one. Without it members are "
-            "compared with the whole ensemble.",
-        ),
-    ] = None,
-    profiles: ProfilesOption = None,
-    html: Annotated[
-        Path | None,
-        typer.Option(callback=check_html_path, help="Also write the evaluation as one HTML page with charts."),
-    ] = None,
-    agreement: Annotated[
-        float | None,
-        typer.Option(
-            min=0.51,
-            max=0.9999,
-            help="Find a cascade of which this share of answers has the whole ensemble's class, e.g. 0.995; by default "
-            "what the manifest's `combination.cascade` asks for.",
-        ),
-    ] = None,
-    write: Annotated[
-        bool,
-        typer.Option(
-            "--write", help="Put into the manifest the cascade, and weights, if they do better beyond chance."
-        ),
-    ] = False,
-    columns: ColumnsOption = "",
-    decimal: DecimalOption = None,
-    encoding: EncodingOption = None,
-    pixels: PixelsOption = None,
-    resize: ResizeOption = False,
-    output: OutputOption = OutputFormat.TABLE,
-) -> None:
-    """Show what each member is worth: how right it is, and the ensemble without it.
-
-    Serves the ensemble for a moment, sends the rows, and compares. Also finds the members that give the most for their
-    cost, by the plan's device time, and with labels the weights that do best on rows that they were not chosen by.
-
-    [bold]Examples[/]
-
-        ensemblectl evaluate ensemble.yaml --data patients.csv --labels diagnosis
-
-        ensemblectl evaluate ensemble.yaml --data images.npy --labels classes.npy --html worth.html
-
-        ensemblectl evaluate ensemble.yaml --data rows.npz --labels y --write
-
-        ensemblectl evaluate ensemble.yaml --data rows.npz --agreement 0.995 --write
-    """
-    from ensemble_operator.cli.commands.evaluate import has_tunable_cascade, run_evaluation
-
-    if write and labels is None and agreement is None and not has_tunable_cascade(file):
-        raise typer.BadParameter(
-            "weights are found by labels, a cascade by an agreement; say which: --labels or --agreement",
-            param_hint="--write",
-        )
-    reading = _data_options(columns, decimal, encoding, pixels, resize=resize)
-    run_evaluation(
-        file,
-        profiles or [],
-        data,
-        labels=labels,
-        reading=reading,
-        html=html,
-        write=write,
-        agreement=agreement,
-        output=output,
-    )
-
-
-def bench(
-    address: AddressArgument,
-    port: PortOption = 8000,
-    connections: Annotated[int, typer.Option("--connections", "-c", min=1, max=4096, help="Requests in flight.")] = 16,
-    rows: Annotated[int, typer.Option("--rows", "-r", min=1, max=65_536, help="Rows of each request.")] = 1,
-    seconds: Annotated[float, typer.Option("--seconds", "-s", min=0.1, max=3600, help="How long to measure.")] = 5.0,
-    output: OutputOption = OutputFormat.TABLE,
-) -> None:
-    """Put load on an ensemble that is being served, and report throughput and latency.
-
-    Each connection sends its next request when it has the answer to the last. A fifth of the time is added before, to
-    warm up. Rows are random. The load comes from this process, which takes time from a server on the same machine: hold
-    the figures against others of the same machine, connections and rows.
-
-    [bold]Examples[/]
-
-        ensemblectl bench http://127.0.0.1:8000
-
-        ensemblectl bench http://127.0.0.1:8000 -c 8 -r 64 -s 10 -o json
-    """
-    from ensemble_operator.cli.commands.bench import run_bench
-
-    run_bench(address, port, connections=connections, rows=rows, seconds=seconds, output=output)
-
-
-def _data_options(
-    columns: str, decimal: str | None, encoding: str | None, pixels: PixelRange | None, *, resize: bool
-) -> DataOptions:
-    """What the options say of the data."""
-    from ensemble_operator.cli.data.files import TextFormat
-    from ensemble_operator.cli.data.images import Pixels
-    from ensemble_operator.cli.data.inputs import DataOptions
-
-    if decimal not in (None, ".", ","):
-        raise typer.BadParameter(f"got '{decimal}', expected . or ,", param_hint="--decimal")
-    chosen = tuple(name.strip() for name in columns.split(",") if name.strip())
-    return DataOptions(chosen, TextFormat(encoding, decimal), Pixels(pixels.value) if pixels else None, resize)
 
 
 app = typer.Typer(
@@ -223,8 +55,8 @@ app = typer.Typer(
 )
 
 
-def _print_version(wanted: bool) -> None:
-    if wanted:
+def _print_version(requested: bool) -> None:
+    if requested:
         sys.stdout.write(f"{version('ensemblectl')}\n")
         raise typer.Exit
 
@@ -307,7 +139,6 @@ def init(
         ensemblectl init rerankers/ --text --shape text=2 > ensemble.yaml
     """
     from ensemble_operator.cli.commands.init import ImageOptions, parse_rule, write_manifest
-    from ensemble_operator.cli.commands.partition import parse_shapes
 
     if image is None and normalize is not None:
         raise typer.BadParameter(
@@ -503,7 +334,7 @@ def partition(
 
         ensemblectl partition model.onnx --devices gpu,cpu --shape x=1,64,256 --html partition.html
     """
-    from ensemble_operator.cli.commands.partition import PartitionOptions, parse_shapes, show_partition
+    from ensemble_operator.cli.commands.partition import PartitionOptions, show_partition
     from ensemble_runtime.config import Partition, PartitionObjective
 
     if objective is PartitionGoal.MEMORY and latency_ms is None:
@@ -511,12 +342,244 @@ def partition(
     names = devices.split(",")
     if len(names) != 2:
         raise typer.BadParameter(f"got '{devices}', expected two, e.g. gpu,cpu", param_hint="--devices")
-    wanted = Partition(objective=PartitionObjective[objective.name], latency_ms=latency_ms)
-    question = PartitionOptions(file, wanted, (names[0], names[1]), simulated_gpu, rows, parse_shapes(shape or []))
-    show_partition(question, html=html, output=output)
+    target = Partition(objective=PartitionObjective[objective.name], latency_ms=latency_ms)
+    options = PartitionOptions(file, target, (names[0], names[1]), simulated_gpu, rows, parse_shapes(shape or []))
+    show_partition(options, html=html, output=output)
 
 
-add_data_commands(app)
+@app.command()
+def predict(
+    address: AddressArgument,
+    data: Annotated[
+        Path,
+        typer.Option(
+            help="Rows: .npy, .npz, .csv, .tsv, .parquet, .json, .jsonl, a folder of images, or - for standard input."
+        ),
+    ],
+    port: PortOption = 8000,
+    rows: Annotated[int, typer.Option(min=1, max=65_536, help="Most rows of one request.")] = 256,
+    members: Annotated[bool, typer.Option("--members", help="Also what each member put out.")] = False,
+    disagreement: Annotated[bool, typer.Option("--disagreement", help="Also how much the members disagree.")] = False,
+    save: Annotated[
+        Path | None,
+        typer.Option(
+            help="Write the outputs to a file instead of stdout: .npz, .npy, .csv, .tsv, .parquet, .json, .jsonl."
+        ),
+    ] = None,
+    columns: ColumnsOption = "",
+    decimal: DecimalOption = None,
+    encoding: EncodingOption = None,
+    pixels: PixelsOption = None,
+    resize: ResizeOption = False,
+    output: OutputOption = OutputFormat.TABLE,
+) -> None:
+    """Predict the rows of a file with an ensemble that is being served.
+
+    [bold]Examples[/]
+
+        ensemblectl predict ensemble.yaml --data images.npy
+
+        ensemblectl predict http://127.0.0.1:8000 --data patients.csv --columns age,weight,height --save answers.csv
+
+        ensemblectl predict http://127.0.0.1:8000 --data photos/ --pixels 0-1 --resize -o json
+
+        ensemblectl predict http://127.0.0.1:8000 --data rows.npz --members --save outputs.npz
+    """
+    from ensemble_operator.cli.commands.predict import show_predictions
+
+    options = _data_options(columns, decimal, encoding, pixels, resize=resize)
+    parameters = {name: True for name, flag in (("return_members", members), ("disagreement", disagreement)) if flag}
+    show_predictions(
+        address, port, data, options=options, rows_per_request=rows, parameters=parameters, save=save, output=output
+    )
+
+
+@app.command()
+def evaluate(
+    file: ManifestArgument,
+    data: Annotated[
+        Path, typer.Option(help="Held-out rows, in any form that `predict` takes; no model was trained on them.")
+    ],
+    labels: Annotated[
+        str | None,
+        typer.Option(
+            metavar="COLUMN|FILE",
+            help="What is right for each row: a column of the data, or a file with one. Without it members are "
+            "compared with the whole ensemble.",
+        ),
+    ] = None,
+    profiles: ProfilesOption = None,
+    html: Annotated[
+        Path | None,
+        typer.Option(callback=check_html_path, help="Also write the evaluation as one HTML page with charts."),
+    ] = None,
+    agreement: Annotated[
+        float | None,
+        typer.Option(
+            min=0.51,
+            max=0.9999,
+            help="Find a cascade of which this share of answers has the whole ensemble's class, e.g. 0.995; by default "
+            "what the manifest's `combination.cascade` asks for.",
+        ),
+    ] = None,
+    write: Annotated[
+        bool,
+        typer.Option(
+            "--write", help="Put into the manifest the cascade, and weights, if they do better beyond chance."
+        ),
+    ] = False,
+    columns: ColumnsOption = "",
+    decimal: DecimalOption = None,
+    encoding: EncodingOption = None,
+    pixels: PixelsOption = None,
+    resize: ResizeOption = False,
+    output: OutputOption = OutputFormat.TABLE,
+) -> None:
+    """Show what each member is worth: how right it is, and the ensemble without it.
+
+    Serves the ensemble for a moment, sends the rows, and compares. Also finds the members that give the most for their
+    cost, by the plan's device time, and with labels the weights that do best on rows that they were not chosen by.
+
+    [bold]Examples[/]
+
+        ensemblectl evaluate ensemble.yaml --data patients.csv --labels diagnosis
+
+        ensemblectl evaluate ensemble.yaml --data images.npy --labels classes.npy --html worth.html
+
+        ensemblectl evaluate ensemble.yaml --data rows.npz --labels y --write
+
+        ensemblectl evaluate ensemble.yaml --data rows.npz --agreement 0.995 --write
+    """
+    from ensemble_operator.cli.commands.evaluate import has_tunable_cascade, run_evaluation
+
+    if write and labels is None and agreement is None and not has_tunable_cascade(file):
+        raise typer.BadParameter(
+            "weights are found by labels, a cascade by an agreement; say which: --labels or --agreement",
+            param_hint="--write",
+        )
+    options = _data_options(columns, decimal, encoding, pixels, resize=resize)
+    run_evaluation(
+        file,
+        profiles or [],
+        data,
+        labels=labels,
+        options=options,
+        html=html,
+        write=write,
+        agreement=agreement,
+        output=output,
+    )
+
+
+@app.command()
+def bench(
+    address: AddressArgument,
+    port: PortOption = 8000,
+    connections: Annotated[int, typer.Option("--connections", "-c", min=1, max=4096, help="Requests in flight.")] = 16,
+    rows: Annotated[int, typer.Option("--rows", "-r", min=1, max=65_536, help="Rows of each request.")] = 1,
+    seconds: Annotated[float, typer.Option("--seconds", "-s", min=0.1, max=3600, help="How long to measure.")] = 5.0,
+    output: OutputOption = OutputFormat.TABLE,
+) -> None:
+    """Put load on an ensemble that is being served, and report throughput and latency.
+
+    Each connection sends its next request when it has the answer to the last. A fifth of the time is added before, to
+    warm up. Rows are random. The load comes from this process, which takes time from a server on the same machine: hold
+    the figures against others of the same machine, connections and rows.
+
+    [bold]Examples[/]
+
+        ensemblectl bench http://127.0.0.1:8000
+
+        ensemblectl bench http://127.0.0.1:8000 -c 8 -r 64 -s 10 -o json
+    """
+    from ensemble_operator.cli.commands.bench import run_bench
+
+    run_bench(address, port, connections=connections, rows=rows, seconds=seconds, output=output)
+
+
+def _data_options(
+    columns: str, decimal: str | None, encoding: str | None, pixels: PixelRange | None, *, resize: bool
+) -> DataOptions:
+    """What the options say of the data."""
+    from ensemble_operator.cli.data.files import TextFormat
+    from ensemble_operator.cli.data.inputs import DataOptions
+
+    if decimal not in (None, ".", ","):
+        raise typer.BadParameter(f"got '{decimal}', expected . or ,", param_hint="--decimal")
+    chosen = tuple(name.strip() for name in columns.split(",") if name.strip())
+    return DataOptions(chosen, TextFormat(encoding, decimal), pixels, resize)
+
+
+def status(
+    name: Annotated[str | None, typer.Argument(metavar="[NAME]", help="An ensemble; without it all.")] = None,
+    namespace: NamespaceOption = None,
+    context: ContextOption = None,
+    output: OutputOption = OutputFormat.TABLE,
+) -> None:
+    """Show how ensembles of a cluster fare: conditions, devices, predicted and observed rate, last failure.
+
+    [bold]Examples[/]
+
+        ensemblectl status
+
+        ensemblectl status digits -n vision -o json
+    """
+    from ensemble_operator.cli.cluster.client import connect
+    from ensemble_operator.cli.commands.status import show_status
+
+    show_status(connect(context, namespace), name, output)
+
+
+def inventory(context: ContextOption = None, output: OutputOption = OutputFormat.TABLE) -> None:
+    """Show what a cluster has for ensembles: devices of every node, who holds them, and what is not offered, and why.
+
+    Needs leave to read nodes and the pods of all namespaces. A static inventory is not looked at.
+    """
+    from ensemble_operator.cli.cluster.client import connect
+    from ensemble_operator.cli.commands.inventory import show_inventory
+
+    show_inventory(connect(context, None), output)
+
+
+def explain(
+    name: Annotated[str, typer.Argument(metavar="NAME", help="An ensemble.")],
+    namespace: NamespaceOption = None,
+    context: ContextOption = None,
+    output: OutputOption = OutputFormat.TABLE,
+) -> None:
+    """Show the plan that an ensemble of a cluster runs, with its reasons, and why what waits is waiting."""
+    from ensemble_operator.cli.cluster.client import connect
+    from ensemble_operator.cli.commands.explain import show_explanation
+
+    show_explanation(connect(context, namespace), name, output)
+
+
+def restart(
+    name: Annotated[str, typer.Argument(metavar="NAME", help="An ensemble.")],
+    namespace: NamespaceOption = None,
+    context: ContextOption = None,
+) -> None:
+    """Make all pods of an ensemble anew, as `kubectl rollout restart` does: the new beside the old where there is room.
+
+    [bold]Example[/]
+
+        ensemblectl restart digits && kubectl wait ie/digits --for=condition=UpToDate --timeout=10m
+    """
+    from datetime import UTC, datetime
+
+    from ensemble_operator.cli.cluster.client import connect
+
+    cluster = connect(context, namespace)
+    cluster.restart(name, datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"))
+    typer.echo(f"{name} restarts", err=True)
+
+
+def add_cluster_commands(app: typer.Typer) -> None:
+    """Make these commands commands of an application."""
+    for command in (status, inventory, explain, restart):
+        app.command()(command)
+
+
 add_cluster_commands(app)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated
@@ -10,6 +11,7 @@ from typing import Annotated
 import typer
 
 from ensemble_operator.cli.output import OutputFormat
+from ensemble_runtime.errors import ManifestError
 
 # What models of images are trained with. Light, since `--help` lists it.
 
@@ -87,6 +89,10 @@ PortOption = Annotated[int, typer.Option("--port", min=1, max=65_535, help="Port
 OutputOption = Annotated[
     OutputFormat, typer.Option("--output", "-o", help="A table for people, JSON or YAML for programs.")
 ]
+NamespaceOption = Annotated[
+    str | None, typer.Option("--namespace", "-n", help="Namespace; by default that of the kubeconfig's context.")
+]
+ContextOption = Annotated[str | None, typer.Option(help="Context of the kubeconfig; by default the current one.")]
 
 
 def parse_device_changes(text: str) -> dict[str, int]:
@@ -104,3 +110,19 @@ def parse_image_size(text: str) -> int:
     if not re.fullmatch(r"\d{1,4}", text) or not 1 <= int(text) <= _MAX_IMAGE_SIZE:
         raise typer.BadParameter(f"got '{text}', expected 1 to {_MAX_IMAGE_SIZE}, or any", param_hint="--image")
     return int(text)
+
+
+def parse_shapes(texts: Sequence[str]) -> dict[str, tuple[int, ...]]:
+    """Parse values such as `x=1,64,256` into a shape per input.
+
+    Raises:
+        ManifestError: A value is malformed.
+    """
+    shapes = {}
+    for text in texts:
+        name, _, sizes = text.partition("=")
+        try:
+            shapes[name] = tuple(int(size) for size in sizes.split(",") if size)
+        except ValueError:
+            raise ManifestError(f"--shape: got '{text}', expected e.g. x=1,64,256") from None
+    return shapes

@@ -23,9 +23,10 @@ from PIL import Image
 from ensemble_operator.cli.client.server import ServedModel, TensorMetadata
 from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.data.files import TextFormat, read_rows, save_outputs
-from ensemble_operator.cli.data.images import ImageFolder, Pixels, list_images
+from ensemble_operator.cli.data.images import ImageFolder, list_images
 from ensemble_operator.cli.data.inputs import map_columns
 from ensemble_operator.cli.data.tables import decode_text, read_table
+from ensemble_operator.cli.options import PixelRange
 from ensemble_runtime.config import Datatype
 
 FRAME = pd.DataFrame({"age": [31, 45], "weight": [70.5, None], "city": ["Köln", "Bern"]})
@@ -260,9 +261,9 @@ def photos(tmp_path: Path) -> ImageFolder:
 def test_images_become_rows_as_the_ensemble_takes_them(photos: ImageFolder) -> None:
     whole = photos.rows(server(vector("x", 2, 3, 3, datatype=Datatype.UINT8)), None, resize=False)["x"]
     assert whole.shape == (3, 2, 3, 3) and whole[:, 0, 0].tolist() == [[0, 0, 255], [2, 0, 255], [1, 0, 255]]
-    fractions = photos.rows(server(vector("x", 3, 4, 4)), Pixels.SHARES, resize=True)["x"]
+    fractions = photos.rows(server(vector("x", 3, 4, 4)), PixelRange.SHARES, resize=True)["x"]
     assert fractions.shape == (3, 3, 4, 4) and fractions[1, 2].max() == 1
-    normal = photos.rows(server(vector("x", 3, -1, -1)), Pixels.IMAGENET, resize=False)["x"]
+    normal = photos.rows(server(vector("x", 3, -1, -1)), PixelRange.IMAGENET, resize=False)["x"]
     np.testing.assert_allclose(normal[0, :, 0, 0], [-0.485 / 0.229, -0.456 / 0.224, (1 - 0.406) / 0.225], rtol=1e-5)
 
 

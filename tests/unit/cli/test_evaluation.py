@@ -12,13 +12,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.cascade_writing import staged_text, write_cascade
 from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.commands.evaluate import run_evaluation
+from ensemble_operator.cli.commands.evaluate import run_evaluation, write_cascade, write_weights
 from ensemble_operator.cli.data.inputs import DataOptions
+from ensemble_operator.cli.manifest_editor import set_cascade, set_weights
 from ensemble_operator.cli.output import OutputFormat
 from ensemble_operator.cli.reports.evaluation import _conclusions, has_better_weights, render_evaluation_html
-from ensemble_operator.cli.weight_writing import weighted_text, write_weights
 from ensemble_runtime.config import Cascade
 
 MANIFEST = """\
@@ -45,10 +44,10 @@ def weights_of(text: str) -> tuple[dict[str, float], str]:
 
 
 def test_only_weights_and_the_rule_change_in_a_manifest() -> None:
-    text = weighted_text(MANIFEST, {"a": 3, "b": 0, "c": 1}, "WeightedMean", 1200)
+    text = set_weights(MANIFEST, {"a": 3, "b": 0, "c": 1}, "WeightedMean", 1200)
     assert weights_of(text) == ({"a": 3, "b": 0, "c": 1}, "WeightedMean")
     assert "- name: a  # the old one\n      weight: 3  # from 1,200 held-out rows\n" in text
-    again = weighted_text(text, {"a": 1, "b": 1, "c": 2}, "SoftVote", 99)
+    again = set_weights(text, {"a": 1, "b": 1, "c": 2}, "SoftVote", 99)
     assert weights_of(again) == ({"a": 1, "b": 1, "c": 2}, "SoftVote")
     assert "weight: 1  # from 99 held-out rows\n" in again and "1,200" not in again
     kept = [line for line in MANIFEST.splitlines() if "weight" not in line and "name: c" not in line]
@@ -66,14 +65,14 @@ def test_weights_go_into_a_manifest_however_it_is_written(flow: bool, indented: 
     if rule:
         document["spec"]["combination"] = yaml.safe_load(rule)
     text = yaml.safe_dump(document, default_flow_style=flow, indent=6 if indented else 2, sort_keys=False)
-    written = weighted_text(text.replace("\n", newline), {"a": 3, "b": 1, "c": 2}, "SoftVote", 50)
+    written = set_weights(text.replace("\n", newline), {"a": 3, "b": 1, "c": 2}, "SoftVote", 50)
     assert weights_of(written) == ({"a": 3, "b": 1, "c": 2}, "SoftVote")
     assert written.count("\r\n") == (written.count("\n") if newline == "\r\n" else 0)
 
 
 def test_weights_go_into_json() -> None:
     text = json.dumps(yaml.safe_load(MANIFEST), indent=2)
-    written = weighted_text(text, {"a": 3, "b": 1, "c": 2}, "SoftVote", 50)
+    written = set_weights(text, {"a": 3, "b": 1, "c": 2}, "SoftVote", 50)
     json.loads(written)
     assert weights_of(written) == ({"a": 3, "b": 1, "c": 2}, "SoftVote")
 
@@ -100,8 +99,8 @@ def test_a_cascade_goes_into_a_manifest_however_it_is_written(
     if combination:
         document["spec"]["combination"] = yaml.safe_load(combination)
     text = yaml.safe_dump(document, default_flow_style=flow, indent=6 if indented else 2, sort_keys=False)
-    written = staged_text(text.replace("\n", newline), CASCADE, 1200)
-    again = staged_text(written, CASCADE.model_copy(update={"thresholds": (0.5,)}), 99)
+    written = set_cascade(text.replace("\n", newline), CASCADE, 1200)
+    again = set_cascade(written, CASCADE.model_copy(update={"thresholds": (0.5,)}), 99)
     for changed, threshold, rows in ((written, 0.625, "1,200"), (again, 0.5, "99")):
         cascade = {"agreement": 0.99, "stages": [["b"], ["a", "c"]], "thresholds": [threshold]}
         spec = document["spec"]
@@ -127,7 +126,7 @@ def test_what_an_author_says_of_a_cascade_stays() -> None:
     )
     asked = CASCADE.model_copy(update={"audit": 0.05})
     for newline in ("\n", "\r\n"):
-        written = staged_text(staged_text(text.replace("\n", newline), asked, 1200), asked, 99)
+        written = set_cascade(set_cascade(text.replace("\n", newline), asked, 1200), asked, 99)
         assert written.removeprefix(MANIFEST.replace("\n", newline)).split(newline) == [
             "  combination: &ours",
             "    cascade:  # since May, from 99 held-out rows",
@@ -146,23 +145,23 @@ def test_what_an_author_says_of_a_cascade_stays() -> None:
 @pytest.mark.parametrize("said", ["", " ~", " null  # nothing yet", " {}"])
 def test_a_combination_that_says_nothing_gets_what_was_found(said: str) -> None:
     text = f"{MANIFEST}  combination:{said}\n"
-    assert weights_of(weighted_text(text, {"a": 3, "b": 0, "c": 1}, "SoftVote", 60))[1] == "SoftVote"
-    assert "cascade" in yaml.safe_load(staged_text(text, CASCADE, 1200))["spec"]["combination"]
+    assert weights_of(set_weights(text, {"a": 3, "b": 0, "c": 1}, "SoftVote", 60))[1] == "SoftVote"
+    assert "cascade" in yaml.safe_load(set_cascade(text, CASCADE, 1200))["spec"]["combination"]
 
 
 def test_same_answer_gives_way_to_an_agreement() -> None:
     text = MANIFEST + "  combination:\n    cascade:\n      sameAnswer: Always\n"
-    written = yaml.safe_load(staged_text(text, CASCADE, 1200))["spec"]["combination"]["cascade"]
+    written = yaml.safe_load(set_cascade(text, CASCADE, 1200))["spec"]["combination"]["cascade"]
     assert written == {"agreement": 0.99, "stages": [["b"], ["a", "c"]], "thresholds": [0.625]}
 
 
 def test_a_cascade_goes_into_a_line_and_into_json() -> None:
     text = MANIFEST + "  combination: {rule: SoftVote, cascade: {agreement: 0.99}}\n"
-    line = staged_text(text, CASCADE, 1200).splitlines()[-1]
+    line = set_cascade(text, CASCADE, 1200).splitlines()[-1]
     cascade = "cascade: {agreement: 0.99, stages: [[b], [a, c]], thresholds: [0.625]}"
     assert line == f"  combination: {{rule: SoftVote, {cascade}}}  # from 1,200 held-out rows"
     as_json = json.dumps(yaml.safe_load(text), indent=2)
-    assert json.loads(staged_text(as_json, CASCADE, 5))["spec"]["combination"]["cascade"]["thresholds"] == [0.625]
+    assert json.loads(set_cascade(as_json, CASCADE, 5))["spec"]["combination"]["cascade"]["thresholds"] == [0.625]
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from ensemble_operator.cli.local.measured_plans import MeasuredPlan, load_measured_plan, save_measured_plan
-from ensemble_operator.cli.local.planning import PlanningInput, prepare_planning, read_manifest
-from ensemble_operator.cli.reports.plan import find_best_plans
+from ensemble_operator.cli.local.planning import PlanningInput, find_best_plans, prepare_planning
+from ensemble_operator.cli.manifest_file import read_manifest
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.profiles.profile import Point, Profile
 from ensemble_operator.profiles.table import build_table

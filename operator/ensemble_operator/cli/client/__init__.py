@@ -1,1 +1,1 @@
-"""The client package."""
+"""Client of the Open Inference Protocol v2: discovery, inference and load generation."""

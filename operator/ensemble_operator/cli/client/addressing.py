@@ -6,7 +6,7 @@ from pathlib import Path
 
 from ensemble_operator.cli.client.server import ServedModel, discover_model
 from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.local.planning import read_manifest
+from ensemble_operator.cli.manifest_file import read_manifest
 
 
 def resolve_server(address: str, port: int) -> ServedModel:

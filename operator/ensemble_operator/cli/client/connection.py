@@ -11,7 +11,7 @@ import ssl
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
-from ensemble_operator.cli.client.inference import HEADER_LENGTH
+from ensemble_operator.cli.client.server import HEADER_LENGTH
 from ensemble_operator.cli.command_errors import ServerRefusedError, ServerUnreachableError
 
 _MAX_HEADER_BYTES = 65_536

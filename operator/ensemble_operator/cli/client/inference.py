@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
-from ensemble_operator.cli.client.server import ServedModel, TensorMetadata, auth_headers
+from ensemble_operator.cli.client.server import HEADER_LENGTH, ServedModel, TensorMetadata, auth_headers
 from ensemble_operator.cli.command_errors import DataError, ServerRefusedError
 from ensemble_runtime.config import Datatype
 
@@ -77,9 +77,6 @@ def is_ragged(array: NDArray[Any]) -> bool:
 
 def _row_bytes(row: Any) -> int:
     return int(getattr(row, "nbytes", 0))
-
-
-HEADER_LENGTH = "Inference-Header-Content-Length"
 
 
 def validate_inputs(server: ServedModel, arrays: Arrays) -> tuple[Arrays, int]:

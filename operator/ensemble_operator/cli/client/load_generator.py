@@ -73,7 +73,8 @@ class LoadResult:
             "requestsPerSecond": self.requests / self.load.seconds,
             "rowsPerSecond": self.rows_per_second,
             "latencyMs": {
-                name: self.percentile(quantile) * 1000 for name, quantile in (("p50", 0.5), ("p95", 0.95), ("p99", 0.99))
+                name: self.percentile(quantile) * 1000
+                for name, quantile in (("p50", 0.5), ("p95", 0.95), ("p99", 0.99))
             },
         }
 
@@ -169,7 +170,9 @@ async def _send(server: ServedModel, requests: Iterator[bytes], recorder: _Recor
         connection.close()
 
 
-async def _report_progress(start: float, expected: float, recorder: _Recorder, on_progress: Callable[[float], None]) -> None:
+async def _report_progress(
+    start: float, expected: float, recorder: _Recorder, on_progress: Callable[[float], None]
+) -> None:
     while (now := time.perf_counter()) < recorder.end:
         on_progress(min((now - start) / expected, 1.0))
         await asyncio.sleep(_TICK_SECONDS)

@@ -21,6 +21,8 @@ API_KEY_VARIABLE = "ENSEMBLES_KEY"
 RETRY_STATUSES = frozenset((HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE))
 """Backpressure statuses; the client retries after the delay in `Retry-After`."""
 
+HEADER_LENGTH = "Inference-Header-Content-Length"
+
 _TIMEOUT_SECONDS = 10.0
 
 
@@ -83,7 +85,9 @@ def discover_model(url: str, model: str | None = None) -> ServedModel:
         inputs = tuple(_parse_tensor(document, parameters) for document in metadata["inputs"])
         predictions = (parameters.get(f"predicted_{name}") for name in ("rows_per_second", "members_per_row"))
         rate, members = (float(prediction) if prediction else None for prediction in predictions)
-        class_lists = ((name.partition(".")[2], text) for name, text in parameters.items() if name.startswith("classes."))
+        class_lists = (
+            (name.partition(".")[2], text) for name, text in parameters.items() if name.startswith("classes.")
+        )
         classes = {output: tuple(json.loads(text or "[]")) for output, text in class_lists}
         return ServedModel(base, model, inputs, int(settings["max_batch_size"]), rate, members, classes)
     except (LookupError, TypeError, ValueError, AttributeError) as error:
@@ -165,7 +169,11 @@ def _error_message(body: bytes) -> str:
 def _split_url(url: str) -> tuple[str, str | None]:
     parts = urlsplit(url)
     segments = [segment for segment in parts.path.split("/") if segment]
-    if parts.scheme not in ("http", "https") or not parts.netloc or not (not segments or segments[:2] == ["v2", "models"]):
+    if (
+        parts.scheme not in ("http", "https")
+        or not parts.netloc
+        or not (not segments or segments[:2] == ["v2", "models"])
+    ):
         raise DataError(f"got '{url}', expected http://HOST:PORT or http://HOST:PORT/v2/models/NAME")
     return f"{parts.scheme}://{parts.netloc}", segments[2] if len(segments) > 2 else None
 

@@ -1,1 +1,1 @@
-"""The cluster package."""
+"""Access to the Kubernetes API for the cluster commands."""

@@ -36,7 +36,10 @@ def run_bench(address: str, port: int, *, connections: int, rows: int, seconds: 
     if cascade_rows > 0:
         document["membersPerRow"] = member_rows / cascade_rows
         figures.append(
-            ["members asked for a row", _format_members_per_row(member_rows / cascade_rows, server.predicted_members_per_row)]
+            [
+                "members asked for a row",
+                _format_members_per_row(member_rows / cascade_rows, server.predicted_members_per_row),
+            ]
         )
     emit(output, document, lambda: _render(server.model, figures, predicted_rate, connections * rows))
 
@@ -68,6 +71,9 @@ def _result_rows(result: LoadResult, predicted_rate: float | None) -> list[list[
         rows.append(["refused (503), sent again", format_number(result.rejected)])
     if predicted_rate:
         rows.append(
-            ["of the plan's prediction", f"{result.rows_per_second / predicted_rate:.0%} of {format_number(predicted_rate)} rows/s"]
+            [
+                "of the plan's prediction",
+                f"{result.rows_per_second / predicted_rate:.0%} of {format_number(predicted_rate)} rows/s",
+            ]
         )
     return rows

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import math
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec
+from ensemble_operator.api.manifest import load_manifest
 from ensemble_operator.cli.client.inference import InferenceResult
 from ensemble_operator.cli.client.predicting import predict
 from ensemble_operator.cli.client.server import ServedModel
@@ -25,15 +27,17 @@ from ensemble_operator.cli.data.labels import (
 )
 from ensemble_operator.cli.local.measured_plans import load_measured_plan
 from ensemble_operator.cli.local.models import fetch_missing, members_to_load
-from ensemble_operator.cli.local.planning import prepare_planning, read_manifest
+from ensemble_operator.cli.local.planning import find_best_plans, prepare_planning
 from ensemble_operator.cli.local.serving import serve_privately
-from ensemble_operator.cli.output import OutputFormat, emit, progress, save_html
-from ensemble_operator.cli.reports.evaluation import render_evaluation
-from ensemble_operator.cli.reports.plan import find_best_plans
+from ensemble_operator.cli.manifest_editor import set_cascade, set_weights, to_flow_yaml
+from ensemble_operator.cli.manifest_file import read_manifest, read_text, replace_content
+from ensemble_operator.cli.output import OutputFormat, emit, note, progress, save_html
+from ensemble_operator.cli.reports.evaluation import has_better_weights, render_evaluation, render_evaluation_html
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_operator.planner.plan import Plan
-from ensemble_runtime.config import Cascade, SameAnswer
+from ensemble_runtime.config import Cascade, Certainty, SameAnswer
 from ensemble_runtime.config.combination import check_cascade
+from ensemble_runtime.errors import ManifestError
 
 _ROWS_PER_REQUEST = 256
 
@@ -71,13 +75,8 @@ def run_evaluation(
     report = _evaluate(prepared.ensemble.spec, plan, result, held_out, requested)
     emit(output, report, lambda: render_evaluation(report))
     if html is not None:
-        from ensemble_operator.cli.reports.evaluation import render_evaluation_html
-
         save_html(html, render_evaluation_html(ensemble.metadata.name, report))
     if write:
-        from ensemble_operator.cli.cascade_writing import write_cascade
-        from ensemble_operator.cli.weight_writing import write_weights
-
         weighted = labels is not None and write_weights(file, report)
         if requested is not None:
             if weighted:  # thresholds depend on the weights
@@ -101,7 +100,9 @@ def _requested_cascade(spec: EnsembleSpec, agreement: float | None) -> Cascade |
         raise DataError(f"--agreement: {error}")
     under_load = cascade.under_load.agreement if cascade.under_load else 0
     if cascade.agreement is not None and cascade.agreement <= under_load:
-        raise DataError(f"--agreement: got {cascade.agreement:g}, expected more than underLoad.agreement, {under_load:g}")
+        raise DataError(
+            f"--agreement: got {cascade.agreement:g}, expected more than underLoad.agreement, {under_load:g}"
+        )
     return cascade
 
 
@@ -137,7 +138,9 @@ def _predict_with_members(server: ServedModel, held_out: HeldOutSet) -> Inferenc
             held_out.arrays,
             rows_per_request=_ROWS_PER_REQUEST,
             parameters={"return_members": True},
-            on_progress=lambda done, total: bar.update(task, completed=done, total=total, detail=f"{done} of {total} rows"),
+            on_progress=lambda done, total: bar.update(
+                task, completed=done, total=total, detail=f"{done} of {total} rows"
+            ),
         )
     if missing := result.parameters.get("members_missing"):
         raise DataError(f"some answers are partial, so that nothing can be compared; missing: {missing}")
@@ -188,3 +191,73 @@ def _batch_costs(plan: Plan, member: str) -> dict[str, Any]:
     profile = known.profiles.get(device_type) or known.pairs.get(device_type)
     point = profile.at(1) if profile else None
     return {} if point is None else {"batchSeconds": point.device_seconds, "batchSize": size}
+
+
+def write_weights(file: Path, report: Mapping[str, Any]) -> bool:
+    """Write the fitted weights into the manifest if they are significantly better, and return whether they are.
+
+    Raises:
+        DataError: The manifest cannot be edited or written; it is unchanged.
+    """
+    if not has_better_weights(report):
+        note(f"{file} stays as it is: no weights do better beyond chance")
+        return False
+    fitted = report["weights"]
+    divisor = math.gcd(*fitted["members"].values())
+    weights = {name: count // divisor for name, count in fitted["members"].items()}
+    old, encoding = read_text(file)
+    text = set_weights(old, weights, fitted["rule"], report["rows"])
+    spec = _parse_edited(text, file)
+    if spec is None or any(m.weight != weights.get(m.name, m.weight) for m in spec.members):
+        listed = ", ".join(f"{name} {weight}" for name, weight in weights.items())
+        raise DataError(f"{file}: written in a way that cannot be edited; set the weights yourself: {listed}")
+    replace_content(file, text.encode(encoding))
+    note(f"wrote the weights to {file}")
+    return True
+
+
+def write_cascade(file: Path, report: Mapping[str, Any], requested: Cascade) -> None:
+    """Write the requested cascade into the manifest, with the stages and thresholds from the evaluation report.
+
+    Raises:
+        DataError: No cascade could be tuned, or the manifest cannot be edited or written; it is unchanged.
+    """
+    tuned = report.get("wanted")
+    if tuned is None:
+        raise DataError("a cascade takes two members or more; the manifest stays as it is")
+    if "rowsNeeded" in tuned:
+        raise DataError(
+            f"{report['rows']:,} rows are too few to promise an agreement of {tuned['agreement']:g}; "
+            f"send at least {tuned['rowsNeeded']:,}, or ask for less"
+        )
+    cascade = _with_tuned_fields(requested, tuned)
+    old, encoding = read_text(file)
+    text = set_cascade(old, cascade, report["rows"])
+    spec = _parse_edited(text, file)
+    written = spec.combination.cascade if spec else None
+    if written is None or written.model_dump() != cascade.model_dump():
+        fields = to_flow_yaml(cascade.model_dump(mode="json", by_alias=True, exclude_defaults=True))
+        raise DataError(f"{file}: written in a way that cannot be edited; set the cascade yourself: {fields}")
+    replace_content(file, text.encode(encoding))
+    note(f"wrote the cascade to {file}")
+
+
+def _with_tuned_fields(requested: Cascade, tuned: Mapping[str, Any]) -> Cascade:
+    changes: dict[str, Any] = {
+        "stages": tuple(map(tuple, tuned["stages"])),
+        "thresholds_of": Certainty(tuned["thresholdsOf"]),
+    }
+    if requested.agreement is not None:
+        changes |= {"same_answer": None, "thresholds": tuple(tuned["thresholds"])}
+        changes["reached"] = tuple(round(ratio, 4) for ratio in tuned["reached"])
+    if requested.under_load is not None:
+        changes["under_load"] = requested.under_load.model_copy(update={"thresholds": tuple(tuned["underLoad"])})
+    return requested.model_copy(update=changes)
+
+
+def _parse_edited(text: str, file: Path) -> EnsembleSpec | None:
+    """Return the spec of an edited manifest, or None if the edit broke it, for example by replacing an anchor."""
+    try:
+        return load_manifest(text, folder=str(file.resolve().parent), to_evaluate=True).ensemble.spec
+    except ManifestError:
+        return None

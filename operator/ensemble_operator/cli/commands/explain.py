@@ -102,7 +102,9 @@ def _read_replicas(pods: list[KubeObject]) -> dict[int, tuple[tuple[Device, ...]
         placements = list(plans.values())[-1]
         devices = {(d.node, d.name): d for placement in placements for d in labels.parse_devices(*placement)}
         cells = {(d.node, d.name, m): size for placement in placements for d, m, size in labels.parse_cells(*placement)}
-        reached = max(labels.parse_stage_ratios(annotations) for annotations, _ in placements)  # only the leader pod records them
+        reached = max(
+            labels.parse_stage_ratios(annotations) for annotations, _ in placements
+        )  # only the leader pod records them
         replicas[replica] = (tuple(devices.values()), cells, reached)
     return replicas
 

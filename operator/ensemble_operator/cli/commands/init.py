@@ -69,7 +69,9 @@ def find_model_files(arguments: Iterable[Path]) -> tuple[tuple[Path, ...], froze
                 raise ModelUnavailableError(f"{path}: No such file or folder")
             named |= dict.fromkeys(match for match in matches if match.is_file())
     output = _redirected_stdout()
-    files = [path for path in {**named, **from_folders} if not _is_external_data(path, named) and path.resolve() != output]
+    files = [
+        path for path in {**named, **from_folders} if not _is_external_data(path, named) and path.resolve() != output
+    ]
     return tuple(sorted(files, key=_natural_key)), frozenset(from_folders.keys() - named.keys())
 
 

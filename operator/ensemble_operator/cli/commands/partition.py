@@ -169,7 +169,9 @@ def _describe_speedups(report: Mapping[str, Any]) -> list[str]:
     if "measuredMs" in report:
         remarks.append(f"run as chosen: {format_number(report['measuredMs'])} ms{suffix(report['measuredMs'])}")
     if "threadsMs" in report:
-        remarks.append(f"whole, by threads on both: {format_number(report['threadsMs'])} ms{suffix(report['threadsMs'])}")
+        remarks.append(
+            f"whole, by threads on both: {format_number(report['threadsMs'])} ms{suffix(report['threadsMs'])}"
+        )
     return remarks
 
 
@@ -177,19 +179,3 @@ def _schedule_row(title: str, point: Mapping[str, Any]) -> list[str]:
     steps = {None: "not opened", 0: "whole directions"}.get(point["timeSteps"], str(point["timeSteps"]))
     sizes = (point["makespanMs"], point["scarceBytes"] / MIB, point["otherBytes"] / MIB)
     return [title, steps, *map(format_number, sizes)]
-
-
-def parse_shapes(texts: Sequence[str]) -> dict[str, tuple[int, ...]]:
-    """Parse values such as `x=1,64,256` into a shape per input.
-
-    Raises:
-        ManifestError: A value is malformed.
-    """
-    shapes = {}
-    for text in texts:
-        name, _, sizes = text.partition("=")
-        try:
-            shapes[name] = tuple(int(size) for size in sizes.split(",") if size)
-        except ValueError:
-            raise ManifestError(f"--shape: got '{text}', expected e.g. x=1,64,256") from None
-    return shapes

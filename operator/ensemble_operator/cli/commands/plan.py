@@ -6,16 +6,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ensemble_operator.cli.local.planning import PlanningInput, prepare_planning
+from ensemble_operator.cli.local.planning import PlanningInput, find_best_plans, prepare_planning
 from ensemble_operator.cli.local.serving import describe_gateway_limit
 from ensemble_operator.cli.output import OutputFormat, emit, format_number, note, titled_table
-from ensemble_operator.cli.reports.plan import (
-    explanation_document,
-    find_best_plans,
-    render_explanation,
-    render_plan,
-    write_plan_html,
-)
+from ensemble_operator.cli.reports.plan import explanation_document, render_explanation, render_plan, write_plan_html
 from ensemble_operator.planner.explain import what_if
 
 if TYPE_CHECKING:
@@ -83,7 +77,9 @@ def _show_best_plan(
 def _print_plan(prepared: PlanningInput, plan: Plan, output: OutputFormat, measured: float | None = None) -> None:
     """Print a plan with its explanation. Explaining a large plan is slow, so Ctrl-C prints the plan alone."""
     gateway_limit = describe_gateway_limit(prepared, plan)
-    extra = ({} if measured is None else {"measuredRate": measured}) | ({"wayIn": gateway_limit} if gateway_limit else {})
+    extra = ({} if measured is None else {"measuredRate": measured}) | (
+        {"wayIn": gateway_limit} if gateway_limit else {}
+    )
     try:
         if output is OutputFormat.TABLE:
             table = render_explanation(plan, measured, gateway_limit)

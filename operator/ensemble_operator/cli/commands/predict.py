@@ -52,7 +52,9 @@ def show_predictions(
             arrays,
             rows_per_request=rows_per_request,
             parameters=parameters,
-            on_progress=lambda done, total: bar.update(task, completed=done, total=total, detail=f"{done} of {total} rows"),
+            on_progress=lambda done, total: bar.update(
+                task, completed=done, total=total, detail=f"{done} of {total} rows"
+            ),
         )
     if result.parameters.get("partial"):
         note(f"partial answers; members missing: {result.parameters.get('members_missing', 'not told')}")

@@ -36,7 +36,9 @@ def show_profiles(file: Path, profiles: Sequence[Path], *, refresh: bool, pairs:
     known = list(_known_profiles(prepared))
     has_fused_costs = any(point.further_seconds for _, profile in known for point in profile.points)
     rows = [
-        _point_row(name, profile.device_type, point, has_fused_costs) for name, profile in known for point in profile.points
+        _point_row(name, profile.device_type, point, has_fused_costs)
+        for name, profile in known
+        for point in profile.points
     ]
     columns = ["member", "device type", "batch size", "ms a batch", "rows/s", "MiB"]
     columns += ["ms a further fold"] if has_fused_costs else []
@@ -58,7 +60,13 @@ def show_profiles(file: Path, profiles: Sequence[Path], *, refresh: bool, pairs:
 def _point_row(member: str, device_type: str, point: Point, has_fused_costs: bool) -> list[str]:
     figures = (point.whole_seconds * 1000, point.batch_size / point.device_seconds, point.memory_bytes / MIB)
     further = format_number(point.further_seconds * 1000) if point.further_seconds else ""
-    return [member, device_type, str(point.batch_size), *map(format_number, figures), *([further] if has_fused_costs else [])]
+    return [
+        member,
+        device_type,
+        str(point.batch_size),
+        *map(format_number, figures),
+        *([further] if has_fused_costs else []),
+    ]
 
 
 def _pair_row(prepared: PlanningInput, key: InterferenceKey, factor: float) -> list[str]:
@@ -98,7 +106,11 @@ def _document(name: str, profile: Profile, factors: Mapping[InterferenceKey, flo
             **({"architecture": profile.architecture} if profile.architecture else {}),
             "deviceType": profile.device_type,
             "precision": profile.precision,
-            **({} if partition is None else {"partition": partition.model_dump(mode="json", by_alias=True, exclude_none=True)}),
+            **(
+                {}
+                if partition is None
+                else {"partition": partition.model_dump(mode="json", by_alias=True, exclude_none=True)}
+            ),
             "rowBytes": row_bytes,
             "points": [dump_manifest_point(point) for point in profile.points],
             **({"interference": [{"sha256": o, "factor": f} for o, f in interference.items()]} if interference else {}),

@@ -10,7 +10,7 @@ from typing import Any
 from ensemble_operator.cli.client.server import API_KEY_VARIABLE
 from ensemble_operator.cli.local.measured_plans import load_measured_plan
 from ensemble_operator.cli.local.models import fetch_missing, members_to_load
-from ensemble_operator.cli.local.planning import prepare_planning
+from ensemble_operator.cli.local.planning import find_best_plans, prepare_planning
 from ensemble_operator.cli.local.serving import (
     RuntimeProcess,
     Terminated,
@@ -19,7 +19,7 @@ from ensemble_operator.cli.local.serving import (
     require_free_port,
 )
 from ensemble_operator.cli.output import OutputFormat, emit, note
-from ensemble_operator.cli.reports.plan import find_best_plans, render_plan
+from ensemble_operator.cli.reports.plan import render_plan
 from ensemble_runtime.config import Datatype, Listen, RuntimeConfig, Serving
 
 _EXAMPLE_LENGTH = 4

@@ -6,26 +6,15 @@ import math
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ensemble_operator.cli.client.server import ServedModel, TensorMetadata
 from ensemble_operator.cli.command_errors import DataError
+from ensemble_operator.cli.options import MEAN_AND_STD, Normalization, PixelRange
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
-
-
-class Pixels(StrEnum):
-    """How images become numbers."""
-
-    BYTES = "0-255"
-    SHARES = "0-1"
-    IMAGENET = "imagenet"
-
-
-_MEAN, _STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 
 
 @dataclass(frozen=True)
@@ -40,7 +29,7 @@ class ImageFolder:
         """The relative file names, in row order."""
         return [str(file.relative_to(self.folder)) for file in self.files]
 
-    def rows(self, server: ServedModel, pixels: Pixels | None, *, resize: bool) -> dict[str, NDArray[Any]]:
+    def rows(self, server: ServedModel, pixels: PixelRange | None, *, resize: bool) -> dict[str, NDArray[Any]]:
         """Decode the images into the model's only input.
 
         Args:
@@ -62,10 +51,12 @@ class ImageFolder:
                 f"{self.folder}: '{tensor.name}' takes fractions; say what pixels are to be: --pixels 0-1, "
                 "--pixels 0-255 or --pixels imagenet (0 to 1, normalised by ImageNet's mean)"
             )
-        if not is_float and pixels not in (None, Pixels.BYTES):
+        if not is_float and pixels not in (None, PixelRange.BYTES):
             raise DataError(f"{self.folder}: '{tensor.name}' takes {tensor.datatype.value}; leave out --pixels")
         layout = replace(_infer_layout(tensor, self.folder), max_side=tensor.max_length)
-        arrays = [layout.array(_load_image(file, layout, resize=resize), pixels or Pixels.BYTES) for file in self.files]
+        arrays = [
+            layout.array(_load_image(file, layout, resize=resize), pixels or PixelRange.BYTES) for file in self.files
+        ]
         if len({array.shape for array in arrays}) == 1:
             return {tensor.name: np.stack(arrays)}
         rows = np.empty(len(arrays), object)
@@ -84,7 +75,8 @@ def list_images(folder: Path) -> ImageFolder:
     files = [
         path
         for path in folder.rglob("*")
-        if path.suffix.lower() in extensions and not any(part.startswith(".") for part in path.relative_to(folder).parts)
+        if path.suffix.lower() in extensions
+        and not any(part.startswith(".") for part in path.relative_to(folder).parts)
     ]
     if not files:
         raise DataError(f"{folder}: no images in it")
@@ -114,14 +106,14 @@ class _Layout:
     max_side: int | None = None
     """Maximum size of a variable side, in pixels."""
 
-    def array(self, image: Any, pixels: Pixels) -> NDArray[Any]:
+    def array(self, image: Any, pixels: PixelRange) -> NDArray[Any]:
         import numpy as np
 
         values: NDArray[Any] = np.asarray(image)
-        if pixels is not Pixels.BYTES:
+        if pixels is not PixelRange.BYTES:
             values = values.astype(np.float32) / 255
-        if pixels is Pixels.IMAGENET:
-            mean, std = (np.array(x, np.float32) for x in (_MEAN, _STD))
+        if pixels is PixelRange.IMAGENET:
+            mean, std = (np.array(x, np.float32) for x in MEAN_AND_STD[Normalization.IMAGENET])
             if self.mode != "RGB":
                 raise DataError("--pixels imagenet: expected an ensemble that takes 3 colours")
             values = (values - mean) / std

@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any
 from ensemble_operator.cli.client.server import ServedModel, TensorMetadata
 from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.data.files import TextFormat
-from ensemble_operator.cli.data.images import ImageFolder, Pixels
+from ensemble_operator.cli.data.images import ImageFolder
 from ensemble_operator.cli.data.tables import parse_number, select_text_columns
+from ensemble_operator.cli.options import PixelRange
 from ensemble_operator.cli.output import note
 from ensemble_runtime.config import Datatype
 
@@ -87,7 +88,11 @@ def _numbered_columns(name: str, columns: Arrays) -> list[str]:
     pattern = re.compile(rf"{re.escape(name)}[_.\[ ]?(\d+)\]?", re.IGNORECASE)
     by_index = {int(match[1]): column for column in columns if (match := pattern.fullmatch(column))}
     first = min(by_index, default=0)
-    return [by_index[i] for i in sorted(by_index)] if by_index and sorted(by_index) == [*range(first, first + len(by_index))] else []
+    return (
+        [by_index[i] for i in sorted(by_index)]
+        if by_index and sorted(by_index) == [*range(first, first + len(by_index))]
+        else []
+    )
 
 
 def _numeric_columns(tensor: TensorMetadata, columns: Arrays, chosen: Sequence[str]) -> list[str]:
@@ -172,7 +177,7 @@ class DataOptions:
     columns: tuple[str, ...] = ()
     """The table columns to use, in order."""
     text_format: TextFormat = field(default_factory=TextFormat)
-    pixels: Pixels | None = None
+    pixels: PixelRange | None = None
     resize: bool = False
 
 

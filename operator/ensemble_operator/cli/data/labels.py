@@ -30,19 +30,25 @@ if TYPE_CHECKING:
 _MAX_LISTED = 8
 
 
-def split_labels(parsed: Arrays | ImageFolder, labels: str, text_format: TextFormat) -> tuple[Arrays | ImageFolder, Array]:
+def split_labels(
+    parsed: Arrays | ImageFolder, labels: str, text_format: TextFormat
+) -> tuple[Arrays | ImageFolder, Array]:
     """Return the data without its labels, and the labels; `labels` names a column or a file.
 
     Raises:
         DataError: There is no such column or file, or the labels cannot be matched to the rows.
     """
     if not isinstance(parsed, ImageFolder):
-        known = [name for name in parsed if name == labels] or [n for n in parsed if _normalize(n) == _normalize(labels)]
+        known = [name for name in parsed if name == labels] or [
+            n for n in parsed if _normalize(n) == _normalize(labels)
+        ]
         if len(known) == 1:
             return {name: array for name, array in parsed.items() if name != known[0]}, parsed[known[0]]
     if not Path(labels).is_file():
         has = (
-            "images have no columns" if isinstance(parsed, ImageFolder) else f"the data has {_format_names(list(parsed))}"
+            "images have no columns"
+            if isinstance(parsed, ImageFolder)
+            else f"the data has {_format_names(list(parsed))}"
         )
         raise DataError(f"--labels: '{labels}' is neither a column nor a file; {has}")
     read = read_rows(Path(labels), text_format)
@@ -231,7 +237,9 @@ def match_member_spelling(targets: Array, members: Array) -> Array:
 
     produced = set(members.ravel().tolist())
     spellings = {_normalize(text): text for text in sorted(produced)}
-    respelled = [text if text in produced else spellings.get(_normalize(text), text) for text in targets.ravel().tolist()]
+    respelled = [
+        text if text in produced else spellings.get(_normalize(text), text) for text in targets.ravel().tolist()
+    ]
     if unseen := sorted(set(respelled) - produced):
         note(f"labels that no member ever gives: {_format_names(unseen)}")
     return np.array(respelled, np.str_).reshape(targets.shape)

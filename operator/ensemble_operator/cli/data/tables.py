@@ -65,9 +65,7 @@ def decode_text(raw: bytes, source: str, encoding: str | None = None) -> str:
             f"{source}: line {line} is not in UTF-8; name its code page, e.g. --encoding cp1252 for Windows in the West"
         ) from error
     fenced = _CODE_FENCE.fullmatch(text)  # pasted from a Markdown code block
-    return unicodedata.normalize(
-        "NFC", fenced[1] if fenced else text
-    )  # macOS stores accents as combining characters
+    return unicodedata.normalize("NFC", fenced[1] if fenced else text)  # macOS stores accents as combining characters
 
 
 def _guess_encoding(raw: bytes) -> str:
@@ -124,7 +122,11 @@ def detect_decimal_mark(cells: Iterable[Cell], source: str, *, points_may_group:
     for cell in cells:
         point, comma = "." in cell.text, "," in cell.text
         # Skip cells that contain only a mark that is already established.
-        if (point or comma) and not (point and "." in certain and not comma) and not (comma and "," in certain and not point):
+        if (
+            (point or comma)
+            and not (point and "." in certain and not comma)
+            and not (comma and "," in certain and not point)
+        ):
             marks = [
                 mark for mark, pattern in _NUMBER_PATTERNS.items() if pattern.fullmatch(cell.text.replace(_MINUS, "-"))
             ]

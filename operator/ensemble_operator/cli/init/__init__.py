@@ -1,1 +1,1 @@
-"""The init package."""
+"""Builds a manifest from model descriptions for `ensemblectl init`."""

@@ -39,7 +39,9 @@ def _resize(height: int, width: int, *, scaled: str = "scaled", **attributes: An
         # Pass the full size: ONNX Runtime moves a Transpose incorrectly past a Resize that has `axes`.
         helper.make_node("Shape", ["colours"], ["rows"], start=0, end=1),
         helper.make_node("Concat", ["rows", "plane"], ["size"], axis=0),
-        helper.make_node("Resize", ["colours", "", "", "size"], [scaled], **{"mode": "linear", "antialias": 1, **attributes}),
+        helper.make_node(
+            "Resize", ["colours", "", "", "size"], [scaled], **{"mode": "linear", "antialias": 1, **attributes}
+        ),
     ]
     return _Subgraph(nodes, {"plane": np.array([3, height, width], np.int64)})
 
@@ -131,7 +133,11 @@ class ImageGraph:
 
         preprocessing = self.trained_with
         mean, deviation = (np.array(values, np.float32) for values in _mean_and_std(preprocessing))
-        scaling = _resize(self.height, self.width) if isinstance(preprocessing, Normalization) else _resize_as_published(preprocessing)
+        scaling = (
+            _resize(self.height, self.width)
+            if isinstance(preprocessing, Normalization)
+            else _resize_as_published(preprocessing)
+        )
         constants = {
             **scaling.constants,
             "mean": (255 * mean).reshape(3, 1, 1),
@@ -205,9 +211,7 @@ def infer_image_signature(
     inferred = infer_signature([model for model, _ in wrapped])
     comment = "any size up to maxLength" if size == -1 else "with shape [-1, -1, 3] images of any size"
     image = replace(inferred.inputs[0], comment=f"RGB from 0 to 255; {comment}")
-    overrides = tuple(
-        replace(o, precision=infer_precision(m)) for o, m in zip(inferred.overrides, models, strict=True)
-    )
+    overrides = tuple(replace(o, precision=infer_precision(m)) for o, m in zip(inferred.overrides, models, strict=True))
     return replace(inferred, inputs=(image,), overrides=overrides), tuple(graph for _, graph in wrapped)
 
 
@@ -310,9 +314,7 @@ def infer_text_signature(models: Sequence[InspectedModel], shapes: Mapping[str, 
         got = ",".join(map(str, shape))
         raise ManifestError(f"--shape: got text={got}, expected text=1, or text=2 for pairs of texts")
     text = replace(inferred.inputs[0], shape=shape, max_length=longest, comment=_TEXT_COMMENTS[shape])
-    overrides = tuple(
-        replace(o, precision=infer_precision(m)) for o, m in zip(inferred.overrides, models, strict=True)
-    )
+    overrides = tuple(replace(o, precision=infer_precision(m)) for o, m in zip(inferred.overrides, models, strict=True))
     return replace(inferred, inputs=(text,), overrides=overrides)
 
 

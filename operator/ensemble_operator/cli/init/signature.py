@@ -227,7 +227,9 @@ def _prediction_kind(output: SampleOutput) -> Predictions:
     """Classify an output as probabilities, logits or values, from its sample values and its name."""
     if output.distributions:
         return Predictions.PROBABILITIES
-    in_unit_range = output.lowest is not None and output.highest is not None and 0 <= output.lowest <= output.highest <= 1
+    in_unit_range = (
+        output.lowest is not None and output.highest is not None and 0 <= output.lowest <= output.highest <= 1
+    )
     classes = bool(output.classes) or (output.shape is not None and len(output.shape) == 2 and output.shape[1] > 1)
     return (
         Predictions.LOGITS
@@ -254,7 +256,9 @@ def infer_signature(models: Sequence[InspectedModel]) -> EnsembleSignature:
         replace(outputs[0], classes=classes, comment="; ".join(filter(None, (outputs[0].comment, assumed)))),
         *outputs[1:],
     )
-    if labels or all(_is_label(model.sample.outputs[indices[0]]) for model, indices in zip(models, chosen, strict=True)):
+    if labels or all(
+        _is_label(model.sample.outputs[indices[0]]) for model, indices in zip(models, chosen, strict=True)
+    ):
         outputs = (*outputs[:-1], replace(outputs[-1], rule=Rule.HARD_VOTE))
     predictions, comment = _infer_predictions(models, outputs[0], kinds)
     overrides = tuple(
@@ -321,7 +325,10 @@ def _match_inputs(model: InspectedModel, names: Sequence[str]) -> list[int]:
     member_names = [str(x.name) for x in model.inputs]
     if not set(member_names) & set(names):
         return list(range(len(names)))
-    missing, unmatched = [n for n in names if n not in member_names], [i for i, n in enumerate(member_names) if n not in names]
+    missing, unmatched = (
+        [n for n in names if n not in member_names],
+        [i for i, n in enumerate(member_names) if n not in names],
+    )
     if len(missing) > 1:
         raise ModelInvalidError(f"{model.file} takes {', '.join(member_names)}; the others take {', '.join(names)}")
     return [member_names.index(name) if name in member_names else unmatched[0] for name in names]
@@ -368,15 +375,23 @@ def _infer_outputs(
     return tuple(tensors), maps
 
 
-def _name_mapping(ensemble_names: Sequence[str], member_names: Sequence[str | None], indices: Sequence[int]) -> dict[str, str]:
+def _name_mapping(
+    ensemble_names: Sequence[str], member_names: Sequence[str | None], indices: Sequence[int]
+) -> dict[str, str]:
     """Return the mapping from the ensemble's tensor names to a member's, for `members[].inputs` or `outputs`.
 
     The mapping is empty if the runtime can match the tensors by name or by position.
     """
-    by_order = not set(ensemble_names) & set(member_names) and (len(indices) == len(member_names) or not any(member_names))
+    by_order = not set(ensemble_names) & set(member_names) and (
+        len(indices) == len(member_names) or not any(member_names)
+    )
     if by_order and list(indices) == list(range(len(indices))):
         return {}
-    return {name: member_names[i] or str(i) for name, i in zip(ensemble_names, indices, strict=True) if name != member_names[i]}
+    return {
+        name: member_names[i] or str(i)
+        for name, i in zip(ensemble_names, indices, strict=True)
+        if name != member_names[i]
+    }
 
 
 def _unused_outputs_comment(models: Sequence[InspectedModel], chosen: Sequence[Sequence[int]]) -> str:
@@ -418,7 +433,9 @@ def _merge_tensors(
     longest = None
     if -1 in shape:
         longest = min(filter(None, (_max_length(model.sample, verb) for model in models)), default=None)
-        comment = "; ".join(filter(None, (comment, "-1: any length up to maxLength, the same for all rows of a request")))
+        comment = "; ".join(
+            filter(None, (comment, "-1: any length up to maxLength, the same for all rows of a request"))
+        )
     examples = next((tensor.examples for tensor in column if tensor.examples), ())
     return EnsembleTensor(_sanitize_name(name), _most_common(datatypes), shape, longest, comment, examples=examples)
 

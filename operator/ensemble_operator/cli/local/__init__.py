@@ -1,1 +1,1 @@
-"""The local package."""
+"""Fetching, profiling, planning and serving on the local machine."""

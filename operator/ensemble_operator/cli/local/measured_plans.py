@@ -72,7 +72,9 @@ def _to_plain(value: Any, serialized: Any = MISSING) -> object:
     if is_dataclass(value) and not isinstance(value, type):
         return {name: _to_plain(getattr(value, name)) for name in _hashed_fields(value)}
     if isinstance(value, Mapping):
-        return {key: _to_plain(inner, MISSING if serialized is MISSING else serialized[key]) for key, inner in value.items()}
+        return {
+            key: _to_plain(inner, MISSING if serialized is MISSING else serialized[key]) for key, inner in value.items()
+        }
     if isinstance(value, (list, tuple)):
         return [_to_plain(inner, MISSING if serialized is MISSING else serialized[i]) for i, inner in enumerate(value)]
     return value if serialized is MISSING else serialized

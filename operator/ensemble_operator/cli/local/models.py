@@ -246,7 +246,9 @@ def _group_by_device(
 
 def _member_marker(spec: EnsembleSpec, member: MemberSpec, digest: str) -> Path:
     """Return the path of the marker file that records a successful check of this member and signature."""
-    fields = to_runtime_member(member, digest).model_dump(mode="json", exclude=_IRRELEVANT_FIELDS, exclude_defaults=True)
+    fields = to_runtime_member(member, digest).model_dump(
+        mode="json", exclude=_IRRELEVANT_FIELDS, exclude_defaults=True
+    )
     fields["model"] = {"sha256": digest, "format": member.model.format.value, "pickle": member.model.allow_pickle}
     tensors = [[_dump_any(tensor) for tensor in tensors] for tensors in (spec.inputs, spec.outputs)]
     return _marker_path([fields, tensors])

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-import codecs
-from collections.abc import Iterator, Mapping, Sequence
+import math
+import signal
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from itertools import combinations
 from pathlib import Path
 from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble, MemberSpec
-from ensemble_operator.api.manifest import Manifest, load_manifest, load_profiles
-from ensemble_operator.api.profile import ModelProfile
+from ensemble_operator.api.manifest import Manifest
 from ensemble_operator.cli.local.models import apply_length_limits, check_members, fetch_digests, fetch_missing
-from ensemble_operator.cli.output import note, note_if_no_tty, progress
+from ensemble_operator.cli.manifest_file import read_manifest, read_profiles
+from ensemble_operator.cli.output import format_number, note, note_if_no_tty, progress
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.local import build_simulated_devices, discover_local_devices
 from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
@@ -25,10 +28,11 @@ from ensemble_operator.manifests.planning_problem import (
     select_usable_devices,
 )
 from ensemble_operator.manifests.runtime_config import to_runtime_device, to_runtime_member
+from ensemble_operator.planner.campaign import Progress
 from ensemble_operator.planner.pairs import pair_of
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import Problem
-from ensemble_operator.planner.solve import make_plan
+from ensemble_operator.planner.solve import candidates, make_plan
 from ensemble_operator.profiles.profile import Profile
 from ensemble_operator.profiles.store import ProfileStore, get_default_root, read_cpu_model
 from ensemble_operator.profiles.table import (
@@ -41,7 +45,7 @@ from ensemble_operator.profiles.table import (
     parse_point,
 )
 from ensemble_runtime.config import DeviceKind, Schema
-from ensemble_runtime.errors import ManifestError, ModelInvalidError, OutOfMemoryError
+from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
 
 
 def measure_profiles(
@@ -232,7 +236,7 @@ def prepare_planning(
     manifest = read_manifest(file, to_evaluate=to_evaluate)
     spec = manifest.ensemble.spec
     row_bytes = spec.row_bytes
-    documents = (*manifest.profiles, *(p for path in profile_files for p in _read_profiles(path)))
+    documents = (*manifest.profiles, *(p for path in profile_files for p in read_profiles(path)))
     stated = parse_model_profiles(document for document in documents if document.spec.row_bytes in (None, row_bytes))
     devices = select_usable_devices(spec, _list_devices(manifest))
     spec, digests = _resolve_digests(spec)
@@ -268,30 +272,6 @@ def _profile_store(spec: EnsembleSpec) -> ProfileStore:
     return ProfileStore(get_default_root(), read_cpu_model(), spec.row_bytes)
 
 
-def read_manifest(file: Path, *, to_evaluate: bool = False) -> Manifest:
-    """Read and validate a manifest.
-
-    Raises:
-        ManifestError: The file is unreadable or invalid.
-    """
-    return load_manifest(_read_text(file), folder=str(file.resolve().parent), source=str(file), to_evaluate=to_evaluate)
-
-
-def _read_profiles(file: Path) -> tuple[ModelProfile, ...]:
-    return load_profiles(_read_text(file), source=str(file))
-
-
-def _read_text(file: Path) -> str:
-    try:
-        raw = file.read_bytes()
-        has_bom = raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # PowerShell's `>` writes UTF-16
-        return raw.decode("utf-16" if has_bom else "utf-8")
-    except OSError as error:
-        raise ManifestError(f"{file}: {error.strerror}") from error
-    except UnicodeDecodeError as error:
-        raise ManifestError(f"{file}: not a text file in UTF-8 (byte {error.start})") from error
-
-
 def _list_devices(manifest: Manifest) -> tuple[Device, ...]:
     choice = manifest.ensemble.spec.devices
     kinds = set(_PHYSICAL_KINDS) & set(choice.effective_kinds)
@@ -308,9 +288,62 @@ def _resolve_digests(spec: EnsembleSpec) -> tuple[EnsembleSpec, dict[str, str]]:
     """
     unpinned = [member for member in spec.members if member.digest is None]
     fetched = fetch_digests(unpinned) if unpinned else {}
-    members = tuple(_pin_digest(m, fetched[m.name]) if m.name in fetched and m.rows_interact else m for m in spec.members)
+    members = tuple(
+        _pin_digest(m, fetched[m.name]) if m.name in fetched and m.rows_interact else m for m in spec.members
+    )
     return spec.model_copy(update={"members": members}), {m.name: m.digest or fetched[m.name] for m in members}
 
 
 def _pin_digest(member: MemberSpec, sha256: str) -> MemberSpec:
     return member.model_copy(update={"model": member.model.model_copy(update={"sha256": sha256})})
+
+
+def find_best_plans(
+    problem: Problem, count: int = 1, *, anytime: bool = False, seconds: float = math.inf
+) -> list[Plan]:
+    """Return the best distinct plans, best first, showing a progress bar.
+
+    Args:
+        problem: The allocation problem.
+        count: The maximum number of plans.
+        anytime: Whether the first Ctrl-C ends the search with the best plans so far instead of aborting.
+        seconds: Time limit, after which the best plans so far are returned.
+
+    Raises:
+        OutOfMemoryError: The members do not fit on the devices.
+    """
+    deadline = time.monotonic() + seconds
+    with progress() as bar, defer_first_interrupt() if anytime else nullcontext(_never) as interrupted:
+        task = bar.add_task("planning", detail="")
+
+        def report(at: Progress) -> None:
+            detail = f"{format_number(at.rate)} rows/s, at most {format_number(at.bound)} possible"
+            bar.update(task, completed=at.evaluated, total=at.of, detail=detail)
+
+        def stop() -> bool:
+            return interrupted() or time.monotonic() >= deadline
+
+        return candidates(problem, count, stop=stop, progress=report)
+
+
+def _never() -> bool:
+    return False
+
+
+@contextmanager
+def defer_first_interrupt() -> Iterator[Callable[[], bool]]:
+    """Yield a function that reports whether Ctrl-C was pressed; only the second Ctrl-C raises."""
+    interrupted = False
+
+    def handle(*_: Any) -> None:
+        nonlocal interrupted
+        if interrupted:
+            raise KeyboardInterrupt
+        interrupted = True
+        note("stopping the search; the best plan so far counts")
+
+    before = signal.signal(signal.SIGINT, handle)
+    try:
+        yield lambda: interrupted
+    finally:
+        signal.signal(signal.SIGINT, before)

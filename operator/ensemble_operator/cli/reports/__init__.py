@@ -1,1 +1,1 @@
-"""The reports package."""
+"""Terminal and HTML reports of plans, partitions and evaluations."""

@@ -116,7 +116,11 @@ def _members_table(report: Mapping[str, Any]) -> RenderableType:
     columns += (["calibration error"] if calibrated else []) + ["µs a row"]
     rows = []
     for entry in ({"name": "ensemble"} | report["ensemble"], *report["members"]):
-        row = [entry["name"], _format_score(report, entry["score"]), _format_leave_one_out(report, entry.get("without"))]
+        row = [
+            entry["name"],
+            _format_score(report, entry["score"]),
+            _format_leave_one_out(report, entry.get("without")),
+        ]
         if calibrated:
             row.append(f"{entry['calibrationError']:.1%}" if "calibrationError" in entry else "")
         rows.append([*row, format_number(entry["secondsPerRow"] * 1e6)])
@@ -133,7 +137,8 @@ def _frontier_table(report: Mapping[str, Any]) -> RenderableType:
     shown: Sequence[Mapping[str, Any]] = report["frontier"][-_MAX_SUBSETS:]
     whole = report["ensemble"]["secondsPerRow"] or 1.0
     rows = [
-        [" + ".join(s["members"]), _format_score(report, s["score"]), f"{s['secondsPerRow'] / whole:.0%}"] for s in shown
+        [" + ".join(s["members"]), _format_score(report, s["score"]), f"{s['secondsPerRow'] / whole:.0%}"]
+        for s in shown
     ]
     return titled_table(
         "The best for their cost",

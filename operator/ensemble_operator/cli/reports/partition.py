@@ -100,7 +100,9 @@ def render_partition_html(name: str, report: Mapping[str, Any]) -> str:
     """Render a schedule as HTML."""
     devices = [f"{device['name']} ({device['type']})" for device in report["devices"]]
     schedules = [
-        (f"all on {device}", base) for device, base in zip(devices, report["baselines"], strict=True) if base is not None
+        (f"all on {device}", base)
+        for device, base in zip(devices, report["baselines"], strict=True)
+        if base is not None
     ]
     lines = [
         (escape(title), f"{point['makespanMs']:.3f}", *_format_memory(point))

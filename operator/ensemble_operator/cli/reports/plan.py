@@ -3,77 +3,19 @@
 from __future__ import annotations
 
 import dataclasses
-import math
-import signal
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ensemble_operator.cli.output import fits_stdout, format_number, has_colour, note, progress, save_html, titled_table
+from ensemble_operator.cli.output import fits_stdout, format_number, has_colour, progress, save_html, titled_table
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
-    from ensemble_operator.planner.campaign import Progress
     from ensemble_operator.planner.explain import Explanation, OneMore
     from ensemble_operator.planner.plan import Plan
-    from ensemble_operator.planner.problem import Problem
     from ensemble_operator.planner.saving import Saving
-
-
-def find_best_plans(
-    problem: Problem, count: int = 1, *, anytime: bool = False, seconds: float = math.inf
-) -> list[Plan]:
-    """Return the best distinct plans, best first, showing a progress bar.
-
-    Args:
-        problem: The allocation problem.
-        count: The maximum number of plans.
-        anytime: Whether the first Ctrl-C ends the search with the best plans so far instead of aborting.
-        seconds: Time limit, after which the best plans so far are returned.
-
-    Raises:
-        OutOfMemoryError: The members do not fit on the devices.
-    """
-    from ensemble_operator.planner.solve import candidates
-
-    deadline = time.monotonic() + seconds
-    with progress() as bar, defer_first_interrupt() if anytime else nullcontext(_never) as interrupted:
-        task = bar.add_task("planning", detail="")
-
-        def report(at: Progress) -> None:
-            detail = f"{format_number(at.rate)} rows/s, at most {format_number(at.bound)} possible"
-            bar.update(task, completed=at.evaluated, total=at.of, detail=detail)
-
-        def stop() -> bool:
-            return interrupted() or time.monotonic() >= deadline
-
-        return candidates(problem, count, stop=stop, progress=report)
-
-
-def _never() -> bool:
-    return False
-
-
-@contextmanager
-def defer_first_interrupt() -> Iterator[Callable[[], bool]]:
-    """Yield a function that reports whether Ctrl-C was pressed; only the second Ctrl-C raises."""
-    interrupted = False
-
-    def handle(*_: Any) -> None:
-        nonlocal interrupted
-        if interrupted:
-            raise KeyboardInterrupt
-        interrupted = True
-        note("stopping the search; the best plan so far counts")
-
-    before = signal.signal(signal.SIGINT, handle)
-    try:
-        yield lambda: interrupted
-    finally:
-        signal.signal(signal.SIGINT, before)
 
 
 def render_plan(plan: Plan, measured: float | None = None) -> RenderableType:
@@ -204,7 +146,9 @@ def write_plan_html(plan: Plan, file: Path, measured: float | None, change: Mapp
         bar.add_task("explaining", total=None, detail="planning again with more and with fewer devices")
         cascade_saving = _cascade_saving(plan)
         points = curve(plan.problem)
-        page = html(plan, explain(plan), one_more(plan), points, measured=measured, change=change, saving=cascade_saving)
+        page = html(
+            plan, explain(plan), one_more(plan), points, measured=measured, change=change, saving=cascade_saving
+        )
     save_html(file, page)
 
 
