@@ -1,4 +1,7 @@
-"""The entry point of `ensemblectl`: every command with its help. What they do is imported only when they are called."""
+"""Entry point of `ensemblectl`: declares every command and its options.
+
+Each command imports its implementation when it runs, so that `--help` and start-up stay fast.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +70,7 @@ def global_options(
         bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version, and exit.")
     ] = False,
 ) -> None:
-    """What holds for all commands."""
+    """Handle the options that all commands share."""
 
 
 @app.command()
@@ -113,12 +116,11 @@ def init(
         ),
     ] = False,
 ) -> None:
-    """Write the manifest of the ensemble that some model files can be.
+    """Generate an ensemble manifest from model files.
 
-    Reads what the files take and put out, finds what they have in common, and runs a few rows where they leave
-    something open. The manifest goes to stdout; only with --image files are written, the graphs that prepare images,
-    beside the manifest and over no other file. Files that cannot be one ensemble are refused, with the one that
-    differs.
+    Reads each model's inputs and outputs, runs a few synthetic rows where the signature is incomplete, and prints the
+    manifest to stdout. With --image it also writes preprocessing graphs next to the manifest, and never overwrites a
+    file. If the models are incompatible, the error names the file that differs.
 
     [bold]Examples[/]
 
@@ -158,9 +160,9 @@ def export(
     ],
     to: Annotated[Path, typer.Option(metavar="FOLDER", help="Each model gets a folder of its own in it.")] = Path(),
 ) -> None:
-    """Export models of text and classifiers of images from Hugging Face to ONNX, with what `init` reads beside them.
+    """Export Hugging Face text models and image classifiers to ONNX, with the metadata that `init` reads.
 
-    Takes a minute or so for each. No code of a repository is run, and no weights are unpickled.
+    Takes about a minute per model. Repository code is never run, and weights are never unpickled.
 
     [bold]Examples[/]
 
@@ -190,9 +192,8 @@ def up(
 ) -> None:
     """Serve an ensemble on this machine until Ctrl-C.
 
-    Checks the manifest, fetches the models, measures what is not known of their cost, plans, starts the runtime, and
-    says when it is ready and how to send a request. What `plan --measure` found to be the fastest is served as it was
-    measured.
+    Validates the manifest, fetches the models, measures missing profiles, plans, and starts the runtime. Prints example
+    requests once the server is ready. Uses the plan that `plan --measure` cached, if there is one.
 
     [bold]Examples[/]
 
@@ -228,14 +229,13 @@ def plan(
     ] = None,
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
-    """Show which device would run which member at which batch size, and how fast that is.
+    """Show the placement of members on devices, their batch sizes, and the predicted throughput.
 
-    The same input gives the same plan, however long that takes; --seconds or Ctrl-C end the search with the best plan
-    so far. Simulated devices (`spec.devices.simulated`) need neither models nor hardware: their costs stand in
-    ModelProfile documents.
+    Planning is deterministic; --seconds or Ctrl-C end the search early with the best plan so far. Simulated devices
+    (`spec.devices.simulated`) need neither models nor hardware: their costs come from ModelProfile documents.
 
-    With --measure and objective Throughput, the fastest is kept under ~/.cache/ensembles (or $XDG_CACHE_HOME), and is
-    what `plan` shows and `up` serves until the manifest, a model, a profile or a device changes.
+    With --measure and objective Throughput, the fastest plan is cached under ~/.cache/ensembles (or $XDG_CACHE_HOME).
+    `plan` and `up` use it until the manifest, a model, a profile or a device changes.
 
     [bold]Examples[/]
 
@@ -270,10 +270,10 @@ def profile(
     ] = False,
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
-    """Measure what each member costs on each type of device here, at each batch size.
+    """Measure each member's latency and memory for every local device type and batch size.
 
-    Results are kept under ~/.cache/ensembles (or $XDG_CACHE_HOME) and used by `plan` and `up`. JSON and YAML give
-    ModelProfile documents, which can be edited, put into a manifest or given to --profiles.
+    Results are cached under ~/.cache/ensembles (or $XDG_CACHE_HOME) and used by `plan` and `up`. JSON and YAML output
+    consists of ModelProfile documents, which you can edit, add to a manifest or pass to --profiles.
 
     [bold]Examples[/]
 
@@ -321,10 +321,10 @@ def partition(
     ] = None,
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
-    """Show how two devices would share one recurrent ONNX model, operator by operator.
+    """Show how one recurrent ONNX model would be partitioned across two devices.
 
-    Measures every operator on both, opens recurrent layers into chunks of time steps that overlap, and schedules them.
-    Either device alone is shown beside it, with the curve of memory on the first device against latency.
+    Profiles every operator on both devices, splits recurrent layers into pipelined chunks of time steps, and schedules
+    them. Also shows each single-device baseline, and the trade-off between latency and memory on the first device.
 
     [bold]Examples[/]
 
@@ -373,7 +373,7 @@ def predict(
     resize: ResizeOption = False,
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
-    """Predict the rows of a file with an ensemble that is being served.
+    """Send the rows of a file to a running ensemble, and print or save the outputs.
 
     [bold]Examples[/]
 
@@ -435,10 +435,10 @@ def evaluate(
     resize: ResizeOption = False,
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
-    """Show what each member is worth: how right it is, and the ensemble without it.
+    """Score each member, and the ensemble without it, on held-out data.
 
-    Serves the ensemble for a moment, sends the rows, and compares. Also finds the members that give the most for their
-    cost, by the plan's device time, and with labels the weights that do best on rows that they were not chosen by.
+    Serves the ensemble temporarily and sends it the rows. Also finds the subsets with the best score for their planned
+    device time and, with labels, fits member weights and scores them on rows that were not used for fitting.
 
     [bold]Examples[/]
 
@@ -480,11 +480,11 @@ def bench(
     seconds: Annotated[float, typer.Option("--seconds", "-s", min=0.1, max=3600, help="How long to measure.")] = 5.0,
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
-    """Put load on an ensemble that is being served, and report throughput and latency.
+    """Run a load test against a running ensemble, and report throughput and latency.
 
-    Each connection sends its next request when it has the answer to the last. A fifth of the time is added before, to
-    warm up. Rows are random. The load comes from this process, which takes time from a server on the same machine: hold
-    the figures against others of the same machine, connections and rows.
+    Each connection sends its next request, with random rows, after the previous response. A warm-up of a fifth of the
+    duration comes first. The load generator competes for CPU with a server on the same machine, so compare only results
+    with the same machine, connections and rows.
 
     [bold]Examples[/]
 
@@ -500,7 +500,7 @@ def bench(
 def _data_options(
     columns: str, decimal: str | None, encoding: str | None, pixels: PixelRange | None, *, resize: bool
 ) -> DataOptions:
-    """What the options say of the data."""
+    """Validate and collect the options that describe a data file."""
     from ensemble_operator.cli.data.files import TextFormat
     from ensemble_operator.cli.data.inputs import DataOptions
 
@@ -516,7 +516,7 @@ def status(
     context: ContextOption = None,
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
-    """Show how ensembles of a cluster fare: conditions, devices, predicted and observed rate, last failure.
+    """Show the status of ensembles in a cluster: conditions, devices, predicted and observed rate, last failure.
 
     [bold]Examples[/]
 
@@ -531,9 +531,9 @@ def status(
 
 
 def inventory(context: ContextOption = None, output: OutputOption = OutputFormat.TABLE) -> None:
-    """Show what a cluster has for ensembles: devices of every node, who holds them, and what is not offered, and why.
+    """Show the devices of every node, the ensembles that hold them, and why any are unavailable.
 
-    Needs leave to read nodes and the pods of all namespaces. A static inventory is not looked at.
+    Requires permission to list nodes, and pods in all namespaces. A static inventory is ignored.
     """
     from ensemble_operator.cli.cluster.client import connect
     from ensemble_operator.cli.commands.inventory import show_inventory
@@ -547,7 +547,7 @@ def explain(
     context: ContextOption = None,
     output: OutputOption = OutputFormat.TABLE,
 ) -> None:
-    """Show the plan that an ensemble of a cluster runs, with its reasons, and why what waits is waiting."""
+    """Explain the plan of a deployed ensemble, and why it is pending or unhealthy."""
     from ensemble_operator.cli.cluster.client import connect
     from ensemble_operator.cli.commands.explain import show_explanation
 
@@ -559,7 +559,7 @@ def restart(
     namespace: NamespaceOption = None,
     context: ContextOption = None,
 ) -> None:
-    """Make all pods of an ensemble anew, as `kubectl rollout restart` does: the new beside the old where there is room.
+    """Recreate the pods of an ensemble, like `kubectl rollout restart`; new pods start first if capacity allows.
 
     [bold]Example[/]
 
@@ -575,7 +575,7 @@ def restart(
 
 
 def add_cluster_commands(app: typer.Typer) -> None:
-    """Make these commands commands of an application."""
+    """Register the cluster commands, which `ensemblectl` and `kubectl ensemble` share."""
     for command in (status, inventory, explain, restart):
         app.command()(command)
 
@@ -584,7 +584,7 @@ add_cluster_commands(app)
 
 
 def run(application: typer.Typer, name: str) -> None:
-    """Run an application; failures are told in one line and an exit code."""
+    """Run an application, turning an `EnsembleError` into a message and an exit code."""
     try:
         application()
     except EnsembleError as error:

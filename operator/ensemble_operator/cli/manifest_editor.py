@@ -120,7 +120,7 @@ class _Editor:
     def apply(self) -> str:
         """Return the edited text."""
         text = self._text
-        for start, end, written in reversed(sorted(self._edits, key=lambda edit: edit[:2])):
+        for start, end, written in sorted(self._edits, key=lambda edit: edit[:2])[::-1]:
             text = text[:start] + written + text[end:]
         return text
 

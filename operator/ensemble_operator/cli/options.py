@@ -13,7 +13,7 @@ import typer
 from ensemble_operator.cli.output import OutputFormat
 from ensemble_runtime.errors import ManifestError
 
-# What models of images are trained with. Light, since `--help` lists it.
+_MAX_IMAGE_SIZE = 8192
 
 
 class Normalization(StrEnum):
@@ -34,9 +34,6 @@ MEAN_AND_STD = {
     Normalization.BYTES: ((0.0, 0.0, 0.0), (1 / 255, 1 / 255, 1 / 255)),
 }
 """Per-channel mean and standard deviation, for pixels in [0, 1]."""
-
-
-_MAX_IMAGE_SIZE = 8192
 
 
 class PartitionGoal(StrEnum):

@@ -6,7 +6,7 @@ import json
 import math
 import os
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
@@ -26,6 +26,7 @@ _PIPE_WIDTH = 10_000
 """Large enough that lines written to a pipe never wrap."""
 _PIPE_CHART_WIDTH = 160
 
+_MAX_NAMES = 8
 _PADDING = 3
 """Terminal columns between two table columns."""
 _MIN_TEXT_WIDTH = 12
@@ -199,14 +200,18 @@ def format_number(value: float) -> str:
     return f"{value:.3g}"
 
 
+def format_names(names: Iterable[str]) -> str:
+    """Join the first few names, and count the rest."""
+    listed = list(names)
+    rest = len(listed) - _MAX_NAMES
+    return ", ".join(listed[:_MAX_NAMES]) + (f" and {rest} more" if rest > 0 else "")
+
+
 def _stdout_console() -> Console:
     from rich.console import Console
 
     console = Console(highlight=False)
     return console if console.is_terminal else Console(highlight=False, width=_PIPE_WIDTH)
-
-
-# HTML pages that commands write beside what they print.
 
 
 def check_html_path(file: Path | None) -> Path | None:

@@ -1,4 +1,4 @@
-"""`ensemblectl evaluate` on a table with labels: real models, served for a moment."""
+"""`ensemblectl evaluate` end to end, with real models and a labelled CSV file."""
 
 from __future__ import annotations
 
@@ -18,19 +18,23 @@ SPECIES = ("Setosa", "Versicolor", "Virginica")
 
 
 def write_member(path: Path, weights: np.ndarray) -> None:
-    """Puts out probabilities: softmax(x @ weights)."""
+    """Write a model that returns softmax(x @ weights)."""
     nodes = [helper.make_node("MatMul", ["x", "w"], ["z"]), helper.make_node("Softmax", ["z"], ["y"], axis=-1)]
     x, y = (helper.make_tensor_value_info(n, TensorProto.FLOAT, ["rows", size]) for n, size in (("x", 4), ("y", 3)))
     graph = helper.make_graph(nodes, "member", [x], [y], [numpy_helper.from_array(weights.astype(np.float32), "w")])
     onnx.save(helper.make_model(graph, opset_imports=[helper.make_opsetid("", 17)], ir_version=8), path)
 
 
-def test_a_table_with_labels_tells_what_members_are_worth_and_writes_their_weights(tmp_path: Path) -> None:
+def test_evaluate_scores_members_and_writes_weights_and_cascade(tmp_path: Path) -> None:
     random = np.random.default_rng(0)
-    right = random.normal(size=(4, 3)) * 3
+    true_weights = random.normal(size=(4, 3)) * 3
     rows = random.normal(size=(600, 4)).astype(np.float32)
-    truth = (rows @ right).argmax(axis=1)
-    for name, weights in (("good", right), ("poor", -right), ("fair", right + random.normal(size=(4, 3)))):
+    truth = (rows @ true_weights).argmax(axis=1)
+    for name, weights in (
+        ("good", true_weights),
+        ("poor", -true_weights),
+        ("fair", true_weights + random.normal(size=(4, 3))),
+    ):
         write_member(tmp_path / f"{name}.onnx", weights)
     serving_already = socket.create_server(("127.0.0.1", 0))
     spec = {
@@ -58,14 +62,14 @@ def test_a_table_with_labels_tells_what_members_are_worth_and_writes_their_weigh
 
     serving_already.close()
     assert done.returncode == 0, done.stderr
-    found = json.loads(done.stdout)
-    score = {member["name"]: member["score"] for member in found["members"]}
-    assert found["rows"] == 600 and score["good"] > 0.99 > score["fair"] > 0.6 > 0.1 > score["poor"]
-    assert found["ensemble"]["secondsPerRow"] > 0 and found["frontier"][-1]["members"] == ["good"]
+    report = json.loads(done.stdout)
+    score = {member["name"]: member["score"] for member in report["members"]}
+    assert report["rows"] == 600 and score["good"] > 0.99 > score["fair"] > 0.6 > 0.1 > score["poor"]
+    assert report["ensemble"]["secondsPerRow"] > 0 and report["frontier"][-1]["members"] == ["good"]
     written = yaml.safe_load((tmp_path / "iris.yaml").read_text())["spec"]
     assert written["combination"]["rule"] == "WeightedMean"
     weights = {m["name"]: m["weight"] for m in written["members"]}
     cascade = written["combination"]["cascade"]
-    # The stages belong to the weights that were found with them: who has most of these is asked first.
+    # The stages are tuned for the fitted weights, so the member with the largest weight runs first.
     assert weights["good"] > 0 and "good" in cascade["stages"][0] and cascade["agreement"] == 0.98
     assert "Setosa" not in (tmp_path / "worth.html").read_text() and "good" in (tmp_path / "worth.html").read_text()

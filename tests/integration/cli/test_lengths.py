@@ -1,4 +1,4 @@
-"""Models bound the length of their rows, and the manifest is held to it."""
+"""Probing the models' length limits and applying them to the manifest."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ POSITIONS = 48
 
 @pytest.fixture
 def text(tmp_path: Path) -> Path:
-    """A text model with a vector for each of so many positions, as BERT has 512."""
+    """A text model with a fixed number of position embeddings, like BERT's 512."""
     random = np.random.default_rng(0)
     tables = {"words": (9, 8), "positions": (POSITIONS, 8), "head": (8, 3)}
     weights = [numpy_helper.from_array(random.normal(size=s).astype("f4"), name) for name, s in tables.items()]
@@ -40,13 +40,13 @@ def text(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def checked(folder: Path, more: str = ""):
+def limited_spec(folder: Path, extra_fields: str = ""):
     manifest = f"""
 apiVersion: ensembles.dev/v1alpha1
 kind: InferenceEnsemble
 metadata: {{name: text}}
 spec:
-  inputs: [{{name: ids, datatype: INT64, shape: [-1]{more}}}]
+  inputs: [{{name: ids, datatype: INT64, shape: [-1]{extra_fields}}}]
   outputs: [{{name: y, datatype: FP32, shape: [3]}}]
   members: [{{name: bert, model: {{uri: "file://./m.onnx", format: ONNX}}}}]
   combination: {{predictions: Logits}}
@@ -56,19 +56,19 @@ spec:
     return apply_length_limits(spec, digests, discover_local_devices(1)[:1])
 
 
-def test_the_model_bounds_the_length_and_the_manifest_is_held_to_it(text, capsys, monkeypatch):
+def test_model_limit_sets_max_length_and_rejects_a_larger_one(text, capsys, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(text / "cache"))
-    assert checked(text).inputs[0].max_length == POSITIONS
+    assert limited_spec(text).inputs[0].max_length == POSITIONS
     assert f"member 'bert' takes no more (maxLength: {POSITIONS})" in capsys.readouterr().err
     with pytest.raises(ModelInvalidError, match=rf"inputs\[0\]\.maxLength: got 64, .*; set maxLength: {POSITIONS}"):
-        checked(text, ", maxLength: 64")
+        limited_spec(text, ", maxLength: 64")
     monkeypatch.setattr(
         "ensemble_operator.cli.local.models.run_runtime_command", None
-    )  # what is known is not looked at again
-    assert checked(text).inputs[0].max_length == POSITIONS
+    )  # the cached limit needs no subprocess
+    assert limited_spec(text).inputs[0].max_length == POSITIONS
 
 
-def test_sound_takes_no_short_rows_and_gives_fewer_frames(tmp_path, monkeypatch):
+def test_audio_output_length_follows_from_input_length(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     nodes = [
         helper.make_node("Unsqueeze", ["sound", "one"], ["x"]),

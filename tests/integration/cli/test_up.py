@@ -1,4 +1,4 @@
-"""`ensemblectl up` as people and scripts meet it: real processes, sockets and signals, on simulated devices."""
+"""`ensemblectl up` with real processes, sockets and signals, mostly on simulated devices."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ import pytest
 import yaml
 from onnx import TensorProto, helper
 
-from ensemble_operator.cli.local import serving as plan_trials
+from ensemble_operator.cli.local import serving as local_serving
 from ensemble_operator.cli.local.planning import prepare_planning
 from ensemble_operator.planner.given import given_plan
 from ensemble_runtime.errors import EnsembleError
@@ -40,7 +40,7 @@ SECONDS_TO_START = 60
 SECONDS_TO_STOP = 30
 
 RELEASED = Path(__file__).parent / "released_answers.tsv"
-"""What answers had in the released versions: where from, key, and type if it has one; `[]` is any item, `*` any key."""
+"""JSON keys of released versions: source, key and optional type. `[]` matches any item, `*` any key."""
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
 
@@ -67,7 +67,7 @@ def write_manifest(
     costs: Mapping[int, float] = {1: 0.002, 8: 0.002},
     serving: Mapping[str, object] = {},
 ) -> Path:
-    """A manifest of members that take x (rows, 4) and put out y (rows, 4); simulated ones cost what is said."""
+    """Write a manifest with input x and output y of shape (rows, 4); simulated members get the given costs."""
     spec = {
         "members": members,
         "inputs": [{"name": "x", "datatype": "FP32", "shape": [4]}],
@@ -98,7 +98,7 @@ def manifest(tmp_path: Path) -> Path:
 
 
 def keys(document: Any, path: str = "") -> Iterator[tuple[str, str]]:
-    """Every key of a document with the type of its value."""
+    """Yield every key path of a document with the type of its value."""
     if isinstance(document, list):
         for item in document:
             yield from keys(item, f"{path}[]")
@@ -110,22 +110,22 @@ def keys(document: Any, path: str = "") -> Iterator[tuple[str, str]]:
 
 
 class Served:
-    """`ensemblectl up`, and all processes that it started."""
+    """A running `ensemblectl up` and its child processes."""
 
-    def __init__(self, process: subprocess.Popen[str], port: int, said: str) -> None:
+    def __init__(self, process: subprocess.Popen[str], port: int, stderr: str) -> None:
         self.process = process
         self.port = port
-        self.said = said
-        """On stderr, until it was ready."""
+        self.stderr = stderr
+        """The output on stderr up to the ready message."""
         self.url = f"http://127.0.0.1:{port}"
-        self.family = psutil.Process(process.pid).children(recursive=True)
+        self.children = psutil.Process(process.pid).children(recursive=True)
 
-    def signalled(self, number: int) -> int:
+    def send_signal_and_wait(self, number: int) -> int:
         self.process.send_signal(number)
         return self.process.wait(SECONDS_TO_STOP)
 
-    def left(self) -> list[psutil.Process]:
-        return psutil.wait_procs(self.family, timeout=SECONDS_TO_STOP)[1]
+    def survivors(self) -> list[psutil.Process]:
+        return psutil.wait_procs(self.children, timeout=SECONDS_TO_STOP)[1]
 
 
 Up = Callable[..., AbstractContextManager[Served]]
@@ -164,24 +164,22 @@ def up(environment: dict[str, str]) -> Up:
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 0)])
-def test_it_serves_until_told_to_stop_and_leaves_nothing(up: Up, manifest: Path, number: int, code: int) -> None:
+def test_signal_stops_server_and_all_child_processes(up: Up, manifest: Path, number: int, code: int) -> None:
     with up(manifest) as served:
-        assert len(served.family) >= 4  # supervisor, gateway, combiner, prediction
-        assert served.signalled(number) == code
-        assert served.left() == []
+        assert len(served.children) >= 4  # supervisor, gateway, combiner, prediction
+        assert served.send_signal_and_wait(number) == code
+        assert served.survivors() == []
         with socket.socket() as probe:
             assert probe.connect_ex(("127.0.0.1", served.port)) != 0
 
 
-def test_the_runtime_stops_when_the_command_line_is_killed(up: Up, manifest: Path) -> None:
+def test_runtime_stops_when_cli_is_killed(up: Up, manifest: Path) -> None:
     with up(manifest) as served:
-        assert served.signalled(signal.SIGKILL) == -signal.SIGKILL
-        assert served.left() == []
+        assert served.send_signal_and_wait(signal.SIGKILL) == -signal.SIGKILL
+        assert served.survivors() == []
 
 
-def test_what_is_served_can_be_used_by_the_other_commands(
-    up: Up, ensemblectl: Run, manifest: Path, tmp_path: Path
-) -> None:
+def test_predict_and_bench_work_against_up(up: Up, ensemblectl: Run, manifest: Path, tmp_path: Path) -> None:
     x = np.arange(40, dtype=np.float32).reshape(10, 4)
     np.save(tmp_path / "x.npy", x)
     with up(manifest, "-o", "json") as served:
@@ -201,36 +199,36 @@ def test_what_is_served_can_be_used_by_the_other_commands(
         bench = json.loads(ensemblectl("bench", served.url, "-c", 2, "-r", 4, "-s", 0.5, "-o", "json").stdout)
         assert bench["requests"] > 0
         assert bench["rowsPerSecond"] == pytest.approx(bench["requestsPerSecond"] * 4)
-        assert served.signalled(signal.SIGTERM) == 0
+        assert served.send_signal_and_wait(signal.SIGTERM) == 0
         assert served.process.stdout is not None
         ready = json.loads(served.process.stdout.read())
         assert ready["url"] == served.url
         assert ready["plan"]["members"] == ["a", "b"]
 
 
-def test_a_server_with_a_certificate_and_keys_is_used_by_who_has_one(
+def test_tls_server_with_api_keys_accepts_only_a_valid_key(
     up: Up, ensemblectl: Run, environment: dict[str, str], manifest: Path, tmp_path: Path
 ) -> None:
-    made, _ = certificate(tmp_path / "tls", "server", "IP:127.0.0.1")
+    certificate_file, _ = certificate(tmp_path / "tls", "server", "IP:127.0.0.1")
     (tmp_path / "keys.txt").write_text("alice=correct-horse-battery\n")
     serving = {"tls": {"certificateFile": "tls/tls.crt", "keyFile": "tls/tls.key"}, "apiKeys": {"file": "keys.txt"}}
     documents = list(yaml.safe_load_all(manifest.read_text()))
     documents[0]["spec"]["serving"] |= serving
     manifest.write_text(yaml.safe_dump_all(documents))
     np.save(tmp_path / "x.npy", np.zeros((2, 4), np.float32))
-    environment["SSL_CERT_FILE"] = str(made)
+    environment["SSL_CERT_FILE"] = str(certificate_file)
     with up(manifest) as served:
         url = served.url.replace("http:", "https:")
-        assert f"ready at {url}" in served.said and "ENSEMBLES_KEY" in served.said
-        refused = ensemblectl("predict", url, "--data", tmp_path / "x.npy")
-        assert refused.returncode == 76 and "set ENSEMBLES_KEY" in refused.stderr
+        assert f"ready at {url}" in served.stderr and "ENSEMBLES_KEY" in served.stderr
+        rejected = ensemblectl("predict", url, "--data", tmp_path / "x.npy")
+        assert rejected.returncode == 76 and "set ENSEMBLES_KEY" in rejected.stderr
         environment["ENSEMBLES_KEY"] = "correct-horse-battery"
         for address in ((url,), (manifest, "--port", served.port)):
-            answer = ensemblectl("predict", *address, "--data", tmp_path / "x.npy", "-o", "json")
-            assert answer.returncode == 0, answer.stderr
-        curl = next(line.strip() for line in served.said.splitlines() if line.strip().startswith("curl"))
-        said = subprocess.run(curl, shell=True, env=environment, capture_output=True, text=True, check=True)
-        assert json.loads(said.stdout)["outputs"], said
+            response = ensemblectl("predict", *address, "--data", tmp_path / "x.npy", "-o", "json")
+            assert response.returncode == 0, response.stderr
+        curl = next(line.strip() for line in served.stderr.splitlines() if line.strip().startswith("curl"))
+        stderr = subprocess.run(curl, shell=True, env=environment, capture_output=True, text=True, check=True)
+        assert json.loads(stderr.stdout)["outputs"], stderr
 
 
 @pytest.mark.parametrize(
@@ -243,39 +241,39 @@ def test_a_server_with_a_certificate_and_keys_is_used_by_who_has_one(
         ({"metricsPort": 9, "grpcPort": 9}, "serving.metricsPort: got 9, expected another port than that of grpcPort"),
     ],
 )
-def test_what_it_cannot_be_closed_with_is_told_at_once(
-    ensemblectl: Run, manifest: Path, serving: dict[str, Any], told: str
+def test_invalid_security_settings_fail_at_startup(
+    ensemblectl: Run, manifest: Path, serving: dict[str, Any], message: str
 ) -> None:
     documents = list(yaml.safe_load_all(manifest.read_text()))
     documents[0]["spec"]["serving"] |= serving
     manifest.write_text(yaml.safe_dump_all(documents))
     done = ensemblectl("up", manifest, "--port", free_ports(1)[0])
-    assert done.returncode == 65 and told in done.stderr, done.stderr
+    assert done.returncode == 65 and message in done.stderr, done.stderr
 
 
-def fetched(url: str, body: bytes | None = None) -> bytes:
-    with urllib.request.urlopen(urllib.request.Request(url, body), timeout=30) as answer:
-        content: bytes = answer.read()
+def fetch_url(url: str, body: bytes | None = None) -> bytes:
+    with urllib.request.urlopen(urllib.request.Request(url, body), timeout=30) as response:
+        content: bytes = response.read()
     return content
 
 
 def missing(found: Mapping[str, Mapping[str, str]]) -> list[str]:
-    """What was released of these places, and is not there or of another type.
+    """Return the released keys that are absent or have changed type.
 
     Args:
-        found: Place -> key -> type.
+        found: Types by source and key.
     """
-    told = []
-    for place, key, kind in (line.split("\t") for line in RELEASED.read_text().splitlines()):
+    message = []
+    for source, key, kind in (line.split("\t") for line in RELEASED.read_text().splitlines()):
         pattern = re.escape(key).replace(r"\*", "[^.]+")
-        types = {have for name, have in found.get(place, {}).items() if re.fullmatch(pattern, name)}
-        if place in found and (not types or (kind and not types & {kind, "int" if kind == "float" else kind})):
-            told.append(f"{place}: {key} {kind}, found {types or 'nothing'}")
-    return told
+        types = {have for name, have in found.get(source, {}).items() if re.fullmatch(pattern, name)}
+        if source in found and (not types or (kind and not types & {kind, "int" if kind == "float" else kind})):
+            message.append(f"{source}: {key} {kind}, found {types or 'nothing'}")
+    return message
 
 
-def test_every_released_key_is_there(up: Up, ensemblectl: Run, manifest: Path, tmp_path: Path) -> None:
-    places = {line.partition("\t")[0] for line in RELEASED.read_text().splitlines()}
+def test_json_outputs_keep_released_keys(up: Up, ensemblectl: Run, manifest: Path, tmp_path: Path) -> None:
+    sources = {line.partition("\t")[0] for line in RELEASED.read_text().splitlines()}
     rows = tmp_path / "x.npy"
     np.save(rows, np.zeros((2, 4), np.float32))
     tensor = {"name": "x", "datatype": "FP32", "shape": [1, 4], "data": [0, 0, 0, 0]}
@@ -284,32 +282,30 @@ def test_every_released_key_is_there(up: Up, ensemblectl: Run, manifest: Path, t
     with up(manifest, "-o", "json") as served:
         commands = {"predict": ["--data", rows], "bench": ["-s", 0.3]}
         for name, options in commands.items():
-            answer = ensemblectl(name, served.url, *options, "-o", "json")
-            found[f"ensemblectl {name}"] = dict(keys(json.loads(answer.stdout)))
+            response = ensemblectl(name, served.url, *options, "-o", "json")
+            found[f"ensemblectl {name}"] = dict(keys(json.loads(response.stdout)))
         found["ensemblectl plan"] = dict(keys(json.loads(ensemblectl("plan", manifest, "-o", "json").stdout)))
-        for place in {place for place in places if place.startswith("/v2")}:
-            url = served.url + place.replace("surface", "demo")
-            found[place] = dict(keys(json.loads(fetched(url, posted.get(place.rpartition("/")[2])))))
-        metrics = fetched(f"{served.url}/metrics").decode()
+        for source in {source for source in sources if source.startswith("/v2")}:
+            url = served.url + source.replace("surface", "demo")
+            found[source] = dict(keys(json.loads(fetch_url(url, posted.get(source.rpartition("/")[2])))))
+        metrics = fetch_url(f"{served.url}/metrics").decode()
         found["/metrics"] = dict(re.findall(r"^# TYPE (\w+) (\w+)$", metrics, re.MULTILINE))
         served.process.terminate()
         found["ensemblectl up"] = dict(keys(json.loads(served.process.communicate()[0])))
-    assert found.keys() | {"ensemblectl partition"} == places
+    assert found.keys() | {"ensemblectl partition"} == sources
     assert not missing(found)
 
 
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="a partition needs two cores")
-def test_every_released_key_of_a_partition_is_there(
-    ensemblectl: Run, recurrent_models: ModuleType, tmp_path: Path
-) -> None:
+def test_partition_output_keeps_released_keys(ensemblectl: Run, recurrent_models: ModuleType, tmp_path: Path) -> None:
     onnx.save(recurrent_models.stacked("LSTM", 64, 2, 16), tmp_path / "stack.onnx")
-    options = ("--objective", "memory", "--latency-ms", 10_000, "-o", "json")  # all leaves the first device
-    answer = ensemblectl("partition", tmp_path / "stack.onnx", *options)
-    assert answer.returncode == 0, answer.stderr
-    assert not missing({"ensemblectl partition": dict(keys(json.loads(answer.stdout)))})
+    options = ("--objective", "memory", "--latency-ms", 10_000, "-o", "json")  # offloads everything
+    response = ensemblectl("partition", tmp_path / "stack.onnx", *options)
+    assert response.returncode == 0, response.stderr
+    assert not missing({"ensemblectl partition": dict(keys(json.loads(response.stdout)))})
 
 
-def test_a_port_that_is_taken_is_refused_before_anything_starts(ensemblectl: Run, manifest: Path) -> None:
+def test_port_in_use_fails_before_startup(ensemblectl: Run, manifest: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         done = ensemblectl("up", manifest, "--port", taken.getsockname()[1])
     assert done.returncode == 72
@@ -317,7 +313,7 @@ def test_a_port_that_is_taken_is_refused_before_anything_starts(ensemblectl: Run
     assert "choose another --port" in done.stderr
 
 
-def test_plans_are_tried_live_and_the_fastest_is_served(ensemblectl: Run, up: Up, tmp_path: Path) -> None:
+def test_measured_plan_is_cached_and_served(ensemblectl: Run, up: Up, tmp_path: Path) -> None:
     members: list[dict[str, object]] = [
         {"name": "a", "model": {"uri": "https://nowhere/m", "format": "ONNX", "sha256": "a" * 64}, "batchSizes": [8]}
     ]
@@ -332,30 +328,30 @@ def test_plans_are_tried_live_and_the_fastest_is_served(ensemblectl: Run, up: Up
     again = ensemblectl("plan", manifest, "-o", "json")
     assert json.loads(again.stdout)["measuredRate"] == plan["measuredRate"]
     with up(manifest, "-o", "json") as served:
-        assert "plan --measure" in served.said
-        assert served.signalled(signal.SIGTERM) == 0
+        assert "plan --measure" in served.stderr
+        assert served.send_signal_and_wait(signal.SIGTERM) == 0
         assert served.process.stdout is not None
         ready = json.loads(served.process.stdout.read())
     assert (ready["plan"]["digest"], ready["measuredRate"]) == (plan["digest"], plan["measuredRate"])
 
 
 @pytest.fixture
-def briefly(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Plans are tried for less long."""
-    monkeypatch.setattr(plan_trials, "_TRIAL_SECONDS", 0.5)
+def short_trials(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the plan trials."""
+    monkeypatch.setattr(local_serving, "_TRIAL_SECONDS", 0.5)
 
 
-def trials(manifest: Path, *sizes: int) -> list[plan_trials.PlanTrial]:
-    """Tries plans of one member on one device, at these batch sizes."""
+def trials(manifest: Path, *sizes: int) -> list[local_serving.PlanTrial]:
+    """Run trials of one member on one device at these batch sizes."""
     prepared = prepare_planning(manifest, [])
     plans = [given_plan(prepared.problem, {("local", "sim0", "a"): size}) for size in sizes]
-    return plan_trials.run_trials(prepared, plans)
+    return local_serving.run_trials(prepared, plans)
 
 
-def test_a_plan_that_fails_does_not_keep_the_others_from_being_tried(
-    briefly: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+def test_failed_trial_does_not_stop_other_trials(
+    short_trials: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """A batch of 8 takes longer than a member is given, which only shows when it is served."""
+    """A batch of 8 exceeds the member timeout, which only shows when the plan is served."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     members: list[dict[str, object]] = [
         {"name": "a", "model": {"uri": "https://nowhere/m", "format": "ONNX", "sha256": "a" * 64}}
@@ -372,7 +368,7 @@ def test_a_plan_that_fails_does_not_keep_the_others_from_being_tried(
 
 
 def write_model(path: Path) -> str:
-    """An ONNX model that doubles its input; returns its digest."""
+    """Write an ONNX model that doubles its input, and return its digest."""
     x, y = (helper.make_tensor_value_info(name, TensorProto.FLOAT, ["n", 4]) for name in "xy")
     graph = helper.make_graph([helper.make_node("Add", ["x", "x"], ["y"])], "double", [x], [y])
     model = helper.make_model(graph, opset_imports=[helper.make_opsetid("", 17)], ir_version=9)
@@ -380,7 +376,7 @@ def write_model(path: Path) -> str:
     return sha256(path.read_bytes()).hexdigest()
 
 
-def test_a_real_model_is_measured_once_and_served(ensemblectl: Run, up: Up, tmp_path: Path) -> None:
+def test_real_model_is_profiled_once_and_served(ensemblectl: Run, up: Up, tmp_path: Path) -> None:
     digest = write_model(tmp_path / "double.onnx")
     member: dict[str, object] = {"name": "double", "model": {"uri": "file://./double.onnx", "format": "ONNX"}}
     member["batchSizes"] = [1, 4]
@@ -396,17 +392,17 @@ def test_a_real_model_is_measured_once_and_served(ensemblectl: Run, up: Up, tmp_
 
     (tmp_path / "x.json").write_text("[[1, 2, 3, 4]]")
     with up(manifest) as served:
-        answer = ensemblectl("predict", served.url, "--data", tmp_path / "x.json", "-o", "json")
-        assert json.loads(answer.stdout)["outputs"]["y"] == [[2, 4, 6, 8]]
+        response = ensemblectl("predict", served.url, "--data", tmp_path / "x.json", "-o", "json")
+        assert json.loads(response.stdout)["outputs"]["y"] == [[2, 4, 6, 8]]
 
 
 class Store(SimpleHTTPRequestHandler):
-    """A folder over HTTP, which counts what it is asked for."""
+    """An HTTP file server that records the requested paths."""
 
-    asked: ClassVar[list[str]] = []
+    requested: ClassVar[list[str]] = []
 
     def do_GET(self) -> None:
-        self.asked.append(self.path)
+        self.requested.append(self.path)
         super().do_GET()
 
     def log_message(self, *_: object) -> None: ...
@@ -414,7 +410,7 @@ class Store(SimpleHTTPRequestHandler):
 
 @pytest.fixture
 def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    monkeypatch.setattr(Store, "asked", [])
+    monkeypatch.setattr(Store, "requested", [])
     with ThreadingHTTPServer(("127.0.0.1", 0), partial(Store, directory=tmp_path)) as server:
         thread = threading.Thread(target=server.serve_forever)
         thread.start()
@@ -424,7 +420,7 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 
 def on_a_terminal(environment: dict[str, str], *arguments: str) -> tuple[int, str]:
-    """Run `ensemblectl` with a terminal for stderr; returns the exit code, and what was shown there."""
+    """Run `ensemblectl` with a pseudo-terminal as stderr, and return the exit code and terminal output."""
     terminal, stderr = pty.openpty()
     command = [sys.executable, "-m", "ensemble_operator.cli.main", *arguments]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=stderr, env=environment)
@@ -438,7 +434,7 @@ def on_a_terminal(environment: dict[str, str], *arguments: str) -> tuple[int, st
 
 
 @pytest.mark.parametrize("pinned", [True, False], ids=["pinned", "unpinned"])
-def test_a_download_is_shown_on_a_terminal_and_happens_once(
+def test_download_shows_progress_and_happens_once(
     environment: dict[str, str], store: str, tmp_path: Path, pinned: bool
 ) -> None:
     digest = write_model(tmp_path / "double.onnx")
@@ -448,10 +444,10 @@ def test_a_download_is_shown_on_a_terminal_and_happens_once(
     code, shown = on_a_terminal(environment, "plan", str(manifest), "-o", "json")
     assert code == 0, shown
     assert "fetching" in shown and "double" in shown
-    assert Store.asked == ["/double.onnx"]
+    assert Store.requested == ["/double.onnx"]
 
 
-def test_pairs_that_the_plan_puts_together_are_measured_once(ensemblectl: Run, tmp_path: Path) -> None:
+def test_interference_of_colocated_members_is_measured_once(ensemblectl: Run, tmp_path: Path) -> None:
     write_model(tmp_path / "double.onnx")
     model = {"uri": "file://./double.onnx", "format": "ONNX"}
     members: list[dict[str, object]] = [
@@ -466,7 +462,7 @@ def test_pairs_that_the_plan_puts_together_are_measured_once(ensemblectl: Run, t
     assert ensemblectl("profile", manifest, "-o", "json").stdout == profiled.stdout
 
 
-def test_a_model_that_is_missing_ends_it_with_the_runtimes_words(ensemblectl: Run, tmp_path: Path) -> None:
+def test_missing_model_exits_with_runtime_error(ensemblectl: Run, tmp_path: Path) -> None:
     member: dict[str, object] = {"name": "m", "model": {"uri": "file://./none.onnx", "format": "ONNX"}}
     manifest = write_manifest(tmp_path / "real.yaml", simulated=False, members=[member])
     done = ensemblectl("plan", manifest)
@@ -475,7 +471,7 @@ def test_a_model_that_is_missing_ends_it_with_the_runtimes_words(ensemblectl: Ru
     assert "Traceback" not in done.stderr
 
 
-def test_a_model_that_is_another_ends_it_before_it_is_loaded(ensemblectl: Run, tmp_path: Path) -> None:
+def test_digest_mismatch_exits_before_loading(ensemblectl: Run, tmp_path: Path) -> None:
     digest = write_model(tmp_path / "double.onnx")
     pinned = {"uri": "file://./double.onnx", "format": "ONNX", "sha256": "0" * 64}
     manifest = write_manifest(tmp_path / "real.yaml", simulated=False, members=[{"name": "m", "model": pinned}])

@@ -1,20 +1,24 @@
-"""A manifest that needs no hardware, the command line as a process, and a small server of the protocol."""
+"""Fixtures: a manifest for simulated devices, a CLI runner, and a fake inference server."""
 
 from __future__ import annotations
 
 import json
-import os
+import socket
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from io import StringIO
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+
+from ensemble_operator.cli.main import main
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
 
@@ -56,29 +60,45 @@ def manifest(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def ensemblectl(tmp_path: Path) -> Run:
-    """Runs `ensemblectl` with a cache of its own."""
+def ensemblectl(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
+    """Run `ensemblectl` with an empty cache, in this process to save the start-up time."""
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setenv("COLUMNS", "200")
 
     def run(*arguments: object) -> subprocess.CompletedProcess[str]:
-        command = [sys.executable, "-m", "ensemble_operator.cli.main", *map(str, arguments)]
-        environment = {**os.environ, "XDG_CACHE_HOME": str(tmp_path / "cache"), "COLUMNS": "200"}
-        return subprocess.run(command, capture_output=True, text=True, env=environment, timeout=100)
+        monkeypatch.setattr(sys, "argv", ["ensemblectl", *map(str, arguments)])
+        monkeypatch.setattr(sys, "excepthook", sys.excepthook)  # typer replaces it
+        with (
+            redirect_stdout(StringIO()) as stdout,
+            redirect_stderr(StringIO()) as stderr,
+            pytest.raises(SystemExit) as exited,
+        ):
+            main()
+        return subprocess.CompletedProcess(sys.argv, exited.value.code, stdout.getvalue(), stderr.getvalue())
 
     return run
 
 
+@pytest.fixture
+def closed_url() -> Iterator[str]:
+    """The URL of a port that is reserved for the test and rejects connections."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield f"http://127.0.0.1:{reserved.getsockname()[1]}"
+
+
 @dataclass
 class FakeServer:
-    """Serves 'sum': x (rows, 4) FP32 to y (rows, 1), its sum. Refuses with 503 as often as told, first."""
+    """Serves the model 'sum', which returns the row sums of x (rows, 4). The first `rejections` requests get 503."""
 
     url: str = ""
-    refusals: int = 0
+    rejections: int = 0
     fail_with: tuple[int, bytes] | None = None
     rows_seen: list[int] = field(default_factory=list)
-    """Of each request."""
+    """The row count of each request."""
     tensors_seen: set[bytes] = field(default_factory=set)
     parameters_seen: list[dict[str, Any]] = field(default_factory=list)
-    json_answers: bool = False
+    json_responses: bool = False
 
 
 @pytest.fixture
@@ -100,16 +120,16 @@ def fake() -> Iterator[FakeServer]:
                 "/v2/models/sum/config": {"max_batch_size": 64, "parameters": {}},
             }
             found = documents.get(self.path)
-            self.answer(200 if found else 404, json.dumps(found or {"error": "no such model"}).encode())
+            self.respond(200 if found else 404, json.dumps(found or {"error": "no such model"}).encode())
 
         def do_POST(self) -> None:
             body = self.rfile.read(int(self.headers["Content-Length"]))
-            if state.refusals > 0:
-                state.refusals -= 1
-                self.answer(503, b'{"error": "full"}', {"Retry-After": "0.01"})
+            if state.rejections > 0:
+                state.rejections -= 1
+                self.respond(503, b'{"error": "full"}', {"Retry-After": "0.01"})
                 return
             if state.fail_with is not None:
-                self.answer(*state.fail_with)
+                self.respond(*state.fail_with)
                 return
             at = int(self.headers["Inference-Header-Content-Length"])
             request = json.loads(body[:at])
@@ -119,14 +139,14 @@ def fake() -> Iterator[FakeServer]:
             state.parameters_seen.append(request["parameters"])
             y = x.sum(axis=1, keepdims=True)
             described: dict[str, Any] = {"name": "y", "datatype": "FP32", "shape": list(y.shape)}
-            if state.json_answers:
-                self.answer(200, json.dumps({"outputs": [described | {"data": y.ravel().tolist()}]}).encode())
+            if state.json_responses:
+                self.respond(200, json.dumps({"outputs": [described | {"data": y.ravel().tolist()}]}).encode())
                 return
             described["parameters"] = {"binary_data_size": y.nbytes}
             header = json.dumps({"outputs": [described]}).encode()
-            self.answer(200, header + y.tobytes(), {"Inference-Header-Content-Length": str(len(header))})
+            self.respond(200, header + y.tobytes(), {"Inference-Header-Content-Length": str(len(header))})
 
-        def answer(self, status: int, body: bytes, headers: dict[str, str] | None = None) -> None:
+        def respond(self, status: int, body: bytes, headers: dict[str, str] | None = None) -> None:
             self.send_response(status)
             for name, value in {"Content-Length": str(len(body)), **(headers or {})}.items():
                 self.send_header(name, value)
@@ -137,7 +157,7 @@ def fake() -> Iterator[FakeServer]:
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         state.url = f"http://127.0.0.1:{server.server_port}"
-        thread = threading.Thread(target=server.serve_forever)
+        thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
         thread.start()
         yield state
         server.shutdown()

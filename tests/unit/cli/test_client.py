@@ -1,4 +1,4 @@
-"""The client of the protocol: tensors there and back, load, and what it makes of failures."""
+"""The inference client: tensor encoding, request splitting, load generation and error handling."""
 
 from __future__ import annotations
 
@@ -14,9 +14,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ensemble_operator.cli.client.connection import connect
-from ensemble_operator.cli.client.inference import decode_response, encode_request, split_rows, validate_inputs
+from ensemble_operator.cli.client.inference import decode_response, encode_request, predict, split_rows, validate_inputs
 from ensemble_operator.cli.client.load_generator import Load, generate_load, random_rows
-from ensemble_operator.cli.client.predicting import predict
 from ensemble_operator.cli.client.server import ServedModel, TensorMetadata, discover_model, is_ready
 from ensemble_operator.cli.command_errors import DataError, ServerRefusedError, ServerUnreachableError
 from ensemble_operator.cli.data.files import read_rows
@@ -24,15 +23,15 @@ from ensemble_runtime.config import Datatype
 
 
 class Fake(Protocol):
-    """The fixture of this folder."""
+    """The `fake` fixture of conftest.py."""
 
     url: str
-    refusals: int
+    rejections: int
     fail_with: tuple[int, bytes] | None
     rows_seen: list[int]
     tensors_seen: set[bytes]
     parameters_seen: list[dict[str, Any]]
-    json_answers: bool
+    json_responses: bool
 
 
 def server(*tensors: TensorMetadata) -> ServedModel:
@@ -42,7 +41,7 @@ def server(*tensors: TensorMetadata) -> ServedModel:
 X = TensorMetadata("x", Datatype.FP32, (4,))
 
 
-def test_a_server_is_asked_what_it_serves(fake: Fake) -> None:
+def test_discovery_reads_model_metadata(fake: Fake) -> None:
     for url in (fake.url, f"{fake.url}/", f"{fake.url}/v2/models/sum"):
         assert discover_model(url) == ServedModel(fake.url, "sum", (X,), 64, None)
     assert is_ready(fake.url)
@@ -50,21 +49,21 @@ def test_a_server_is_asked_what_it_serves(fake: Fake) -> None:
         discover_model(f"{fake.url}/v2/models/other")
 
 
-def test_rows_come_back_in_order_whatever_the_size_of_requests(fake: Fake) -> None:
+def test_outputs_keep_row_order_across_requests(fake: Fake) -> None:
     x = np.arange(4 * 150, dtype=np.float32).reshape(150, 4)
-    answer = predict(discover_model(fake.url), {"x": x}, rows_per_request=7, parameters={"return_members": True})
-    assert answer.outputs["y"].tolist() == x.sum(axis=1, keepdims=True).tolist()
+    response = predict(discover_model(fake.url), {"x": x}, rows_per_request=7, parameters={"return_members": True})
+    assert response.outputs["y"].tolist() == x.sum(axis=1, keepdims=True).tolist()
     assert sum(fake.rows_seen) == 150
     assert max(fake.rows_seen) == 7
     assert fake.parameters_seen[0]["return_members"] is True
 
 
-def test_the_servers_limit_of_rows_counts(fake: Fake) -> None:
+def test_requests_respect_server_row_limit(fake: Fake) -> None:
     predict(discover_model(fake.url), {"x": np.ones((100, 4), np.float32)}, rows_per_request=1000, parameters={})
     assert sorted(fake.rows_seen) == [36, 64]
 
 
-def test_a_slow_ensemble_gets_few_rows_at_a_time(fake: Fake) -> None:
+def test_slow_model_or_large_rows_get_small_requests(fake: Fake) -> None:
     slow = replace(discover_model(fake.url), predicted_rows_per_second=8.0)
     predict(slow, {"x": np.ones((20, 4), np.float32)}, rows_per_request=256, parameters={})
     assert max(fake.rows_seen) / 8 < 1
@@ -72,29 +71,29 @@ def test_a_slow_ensemble_gets_few_rows_at_a_time(fake: Fake) -> None:
     assert split_rows(server(X), {"x": np.zeros((2, 3000, 2000, 3), np.uint8)}, 2, 256, 4) == large
 
 
-def test_rows_of_different_sizes_are_asked_for_by_size_and_answered_in_their_order(fake: Fake) -> None:
+def test_ragged_rows_are_grouped_by_shape_and_reordered(fake: Fake) -> None:
     rows = np.empty(5, object)
     for place, size in enumerate((2, 3, 2, 1, 3)):
         rows[place] = np.full(size, 10**place, np.float32)
     any_size = replace(discover_model(fake.url), inputs=(TensorMetadata("x", Datatype.FP32, (-1,)),))
-    answer = predict(any_size, {"x": rows}, rows_per_request=256, parameters={})
-    assert answer.outputs["y"].tolist() == [[2], [30], [200], [1000], [30000]]
+    response = predict(any_size, {"x": rows}, rows_per_request=256, parameters={})
+    assert response.outputs["y"].tolist() == [[2], [30], [200], [1000], [30000]]
     assert sorted(fake.rows_seen) == [1, 2, 2]
 
 
-def test_answers_in_json_are_read_too(fake: Fake) -> None:
-    fake.json_answers = True
-    answer = predict(discover_model(fake.url), {"x": np.ones((3, 4))}, rows_per_request=2, parameters={})
-    assert answer.outputs["y"].tolist() == [[4], [4], [4]]
+def test_json_response_is_decoded(fake: Fake) -> None:
+    fake.json_responses = True
+    response = predict(discover_model(fake.url), {"x": np.ones((3, 4))}, rows_per_request=2, parameters={})
+    assert response.outputs["y"].tolist() == [[4], [4], [4]]
 
 
-def test_a_full_server_is_asked_again(fake: Fake) -> None:
-    fake.refusals = 5
-    answer = predict(discover_model(fake.url), {"x": np.ones((3, 4))}, rows_per_request=1, parameters={})
-    assert answer.outputs["y"].tolist() == [[4], [4], [4]]
+def test_status_503_is_retried(fake: Fake) -> None:
+    fake.rejections = 5
+    response = predict(discover_model(fake.url), {"x": np.ones((3, 4))}, rows_per_request=1, parameters={})
+    assert response.outputs["y"].tolist() == [[4], [4], [4]]
 
 
-def test_a_failure_is_told_in_the_servers_words(fake: Fake) -> None:
+def test_server_error_message_is_reported(fake: Fake) -> None:
     fake.fail_with = (500, b'{"error": "member cnn failed"}')
     with pytest.raises(ServerRefusedError, match="500 member cnn failed"):
         predict(discover_model(fake.url), {"x": np.ones((3, 4))}, rows_per_request=1, parameters={})
@@ -103,42 +102,42 @@ def test_a_failure_is_told_in_the_servers_words(fake: Fake) -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"[]", b"{}", b'{"outputs": [{"name": "y"}]}', b"\xff"])
-def test_an_answer_that_is_none_is_refused(fake: Fake, body: bytes) -> None:
+def test_malformed_response_is_rejected(fake: Fake, body: bytes) -> None:
     fake.fail_with = (200, body)
     with pytest.raises(ServerRefusedError, match="not of the Open Inference Protocol"):
         predict(discover_model(fake.url), {"x": np.ones((1, 4))}, rows_per_request=1, parameters={})
 
 
-def test_load_is_counted_within_the_measured_time(fake: Fake) -> None:
-    fake.refusals = 1
+def test_load_test_counts_only_the_measurement_window(fake: Fake) -> None:
+    fake.rejections = 1
     result = generate_load(discover_model(fake.url), Load(connections=2, rows=3, seconds=0.5))
     assert 0 < result.requests <= len(fake.rows_seen)
     assert set(fake.rows_seen) == {3}
-    assert len(fake.tensors_seen) == min(8, len(fake.rows_seen))  # of one alone a cascade would say nothing
-    assert result.refused == 1
+    assert len(fake.tensors_seen) == min(8, len(fake.rows_seen))  # a cascade needs varied rows
+    assert result.rejected == 1
     assert result.rows_per_second == result.requests * 3 / 0.5
     document = result.document()
     assert 0 < document["latencyMs"]["p50"] <= document["latencyMs"]["p95"] <= document["latencyMs"]["p99"]
     assert json.loads(json.dumps(document)) == document
 
 
-def test_a_missing_server_is_reported() -> None:
+def test_unreachable_server_is_reported(closed_url: str) -> None:
     with pytest.raises(ServerUnreachableError, match="no server answers at http://127"):
-        discover_model("http://127.0.0.1:9")
-    assert not is_ready("http://127.0.0.1:9")
+        discover_model(closed_url)
+    assert not is_ready(closed_url)
 
 
-def run_against(answer: bytes) -> Exception:
-    """What a request meets whose answer is these bytes, after which the server hangs up."""
+def run_against(response: bytes) -> Exception:
+    """Return the error of a request to a server that sends these bytes and closes the connection."""
 
-    async def speak(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
-        writer.write(answer)
+        writer.write(response)
         await writer.drain()
         writer.close()
 
     async def run() -> Exception:
-        listener = await asyncio.start_server(speak, "127.0.0.1", 0)
+        listener = await asyncio.start_server(respond, "127.0.0.1", 0)
         async with listener:
             connection = await connect(f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}")
             with pytest.raises(Exception) as caught:
@@ -150,13 +149,13 @@ def run_against(answer: bytes) -> Exception:
 
 
 @pytest.mark.parametrize("answer", [b"", b"HTTP/1.1 200 OK\r\n", b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nabc"])
-def test_a_server_that_hangs_up_is_an_error(answer: bytes) -> None:
-    assert isinstance(run_against(answer), ServerUnreachableError)
+def test_closed_connection_raises_unreachable(response: bytes) -> None:
+    assert isinstance(run_against(response), ServerUnreachableError)
 
 
 @pytest.mark.parametrize("answer", [b"SSH-2.0\r\n\r\n", b"HTTP/1.1 200 OK\r\n\r\nabc", b"x" * 70_000])
-def test_what_is_not_http_is_an_error(answer: bytes) -> None:
-    assert isinstance(run_against(answer), ServerRefusedError)
+def test_non_http_response_is_rejected(response: bytes) -> None:
+    assert isinstance(run_against(response), ServerRefusedError)
 
 
 datatypes = st.sampled_from([datatype for datatype in Datatype if datatype not in (Datatype.BYTES, Datatype.BF16)])
@@ -164,7 +163,7 @@ datatypes = st.sampled_from([datatype for datatype in Datatype if datatype not i
 
 @settings(deadline=None)
 @given(datatypes, st.lists(st.integers(1, 4), max_size=3), st.integers(1, 5), st.randoms(use_true_random=False))
-def test_any_tensor_goes_there_and_back(datatype: Datatype, shape: list[int], rows: int, random: Any) -> None:
+def test_any_numeric_tensor_round_trips(datatype: Datatype, shape: list[int], rows: int, random: Any) -> None:
     count = rows * int(np.prod(shape)) * datatype.itemsize
     raw = bytes(random.randrange(2 if datatype is Datatype.BOOL else 256) for _ in range(count))
     array = np.frombuffer(raw, datatype.numpy).reshape(rows, *shape)
@@ -173,8 +172,8 @@ def test_any_tensor_goes_there_and_back(datatype: Datatype, shape: list[int], ro
     fields = dict(line.split(": ") for line in head.decode().split("\r\n")[1:])
     at = int(fields["Inference-Header-Content-Length"])
     assert int(fields["Content-Length"]) == len(body)
-    answer = json.dumps({"outputs": json.loads(body[:at])["inputs"]}).encode()
-    decoded = decode_response(answer + body[at:], len(answer)).outputs["x"]
+    response = json.dumps({"outputs": json.loads(body[:at])["inputs"]}).encode()
+    decoded = decode_response(response + body[at:], len(response)).outputs["x"]
     assert decoded.dtype == array.dtype
     assert decoded.tobytes() == array.tobytes()
     assert decoded.shape == array.shape
@@ -185,14 +184,14 @@ texts = st.text(st.characters(codec="utf-8", exclude_characters="\0"), max_size=
 
 @settings(deadline=None)
 @given(st.lists(st.tuples(texts, texts), min_size=1, max_size=5), st.integers(0, 0xFF7F))
-def test_text_and_bf16_go_there_and_back(rows: list[tuple[str, str]], half: int) -> None:
+def test_text_and_bf16_round_trip(rows: list[tuple[str, str]], half: int) -> None:
     tensors = (TensorMetadata("x", Datatype.BYTES, (2,)), TensorMetadata("n", Datatype.BF16, ()))
     number = np.array([half << 16], np.uint32).view(np.float32)
     given = {"x": np.array(rows, object), "n": np.repeat(number, len(rows))}
     body = encode_request(server(*tensors), given, slice(None), {}).partition(b"\r\n\r\n")[2]
     head, tail = json.JSONDecoder().raw_decode(body.decode("latin-1"))
-    answer = json.dumps({"outputs": head["inputs"]}).encode()
-    decoded = decode_response(answer + body[tail:], len(answer)).outputs
+    response = json.dumps({"outputs": head["inputs"]}).encode()
+    decoded = decode_response(response + body[tail:], len(response)).outputs
     assert decoded["x"].tolist() == [list(row) for row in rows]
     np.testing.assert_array_equal(decoded["n"], given["n"])
 
@@ -209,19 +208,19 @@ def test_text_and_bf16_go_there_and_back(rows: list[tuple[str, str]], half: int)
         ({}, r"data: got nothing, expected"),
     ],
 )
-def test_rows_that_do_not_fit_are_named(arrays: dict[str, Any], message: str) -> None:
+def test_mismatched_input_error_names_the_problem(arrays: dict[str, Any], message: str) -> None:
     with pytest.raises(DataError, match=message):
         validate_inputs(server(X), arrays)
 
 
-def test_a_lone_array_needs_no_name() -> None:
+def test_single_array_needs_no_name() -> None:
     arrays, rows = validate_inputs(server(X), {"": np.ones((2, 4), np.int64)})
     assert rows == 2
     assert arrays["x"].dtype == np.dtype(np.float32)
 
 
 @pytest.mark.parametrize("datatype", [d for d in Datatype if np.dtype(d.numpy).kind in "iu"])
-def test_integers_of_any_type_are_taken_up_to_the_limits_of_the_servers(datatype: Datatype, tmp_path: Path) -> None:
+def test_integers_are_cast_up_to_datatype_limits(datatype: Datatype, tmp_path: Path) -> None:
     limits = np.iinfo(datatype.numpy)
     for end in (int(limits.min), int(limits.max)):
         (tmp_path / "ids.json").write_text(json.dumps([[end]]))
@@ -241,18 +240,18 @@ def test_integers_of_any_type_are_taken_up_to_the_limits_of_the_servers(datatype
         (Datatype.UINT8, np.array([[1.0]]), r"data 'ids': got float64, expected UINT8 \(uint8\)"),
     ],
 )
-def test_values_that_would_become_others_are_named(datatype: Datatype, array: Any, message: str) -> None:
+def test_lossy_cast_is_rejected(datatype: Datatype, array: Any, message: str) -> None:
     with pytest.raises(DataError, match=message):
         validate_inputs(server(TensorMetadata("ids", datatype, (1,))), {"ids": array})
 
 
 @pytest.mark.parametrize(("longest", "length"), [(None, 16), (5, 5), (1024, 16)])
-def test_random_rows_keep_to_the_longest_that_the_server_takes(longest: int | None, length: int) -> None:
+def test_random_rows_respect_max_length(longest: int | None, length: int) -> None:
     rows = random_rows(server(TensorMetadata("ids", Datatype.INT64, (-1, 3), longest)), 2)
     assert rows["ids"].shape == (2, length, 3)
 
 
-def test_two_inputs_need_as_many_rows() -> None:
+def test_inputs_need_equal_row_counts() -> None:
     pair = server(X, TensorMetadata("ids", Datatype.INT64, (-1,)))
     validate_inputs(pair, {"x": np.ones((2, 4)), "ids": np.ones((2, 7), int)})
     with pytest.raises(DataError, match=r"got \[2, 3\] rows"):
@@ -261,7 +260,7 @@ def test_two_inputs_need_as_many_rows() -> None:
         validate_inputs(pair, {"x": np.ones((2, 4)), "ids": np.ones((2, 7))})
 
 
-def test_rows_are_read_from_all_three_kinds_of_file(tmp_path: Path) -> None:
+def test_rows_are_read_from_npy_npz_and_json(tmp_path: Path) -> None:
     x = np.ones((2, 4), np.float32)
     np.save(tmp_path / "a.npy", x)
     np.savez(tmp_path / "a.npz", x=x)
@@ -282,7 +281,7 @@ def test_rows_are_read_from_all_three_kinds_of_file(tmp_path: Path) -> None:
         ("a.csv", b"1,2"),
     ],
 )
-def test_files_that_hold_no_rows_are_refused(tmp_path: Path, name: str, content: bytes) -> None:
+def test_malformed_files_are_rejected(tmp_path: Path, name: str, content: bytes) -> None:
     (tmp_path / name).write_bytes(content)
     with pytest.raises(DataError, match=name):
         read_rows(tmp_path / name)

@@ -1,4 +1,4 @@
-"""The command line as a process: data on stdout, words on stderr, exit codes that tell what is wrong."""
+"""The CLI's contract: results on stdout, messages on stderr, and an exit code for each kind of failure."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ import pytest
 import yaml
 
 from ensemble_operator.api.manifest import load_profiles
-from ensemble_operator.cli.commands import plan as plan_report
+from ensemble_operator.cli.commands import plan as plan_command
+from ensemble_operator.cli.local.serving import find_free_port
 from ensemble_operator.cli.output import OutputFormat
 
 Run = Callable[..., subprocess.CompletedProcess[str]]
@@ -30,7 +31,7 @@ def test_plan_as_json_is_one_document(ensemblectl: Run, manifest: Path) -> None:
     assert plan["gain"] == pytest.approx(3.2)
 
 
-def test_plan_as_yaml_says_the_same(ensemblectl: Run, manifest: Path) -> None:
+def test_plan_yaml_equals_json(ensemblectl: Run, manifest: Path) -> None:
     as_yaml, as_json = (ensemblectl("plan", manifest, "-o", form).stdout for form in ("yaml", "json"))
     assert yaml.safe_load(as_yaml) == json.loads(as_json)
 
@@ -42,11 +43,13 @@ def test_plan_as_a_table_names_devices_members_and_gain(ensemblectl: Run, manife
         assert word in table
 
 
-def test_the_same_manifest_gives_the_same_bytes(ensemblectl: Run, manifest: Path) -> None:
-    assert ensemblectl("plan", manifest, "-o", "json").stdout == ensemblectl("plan", manifest, "-o", "json").stdout
+def test_plan_is_deterministic_across_processes(ensemblectl: Run, manifest: Path) -> None:
+    command = [sys.executable, "-m", "ensemble_operator.cli.main", "plan", manifest, "-o", "json"]
+    other = subprocess.run(command, capture_output=True, text=True, check=True, timeout=100)
+    assert ensemblectl("plan", manifest, "-o", "json").stdout == other.stdout
 
 
-def test_plan_as_a_table_gives_reasons(ensemblectl: Run, manifest: Path) -> None:
+def test_plan_table_explains_placements(ensemblectl: Run, manifest: Path) -> None:
     table = ensemblectl("plan", manifest).stdout
     assert "600 of 1,000" in table
     assert "without it the rate falls by 25.0%" in table
@@ -61,16 +64,18 @@ def test_plan_as_a_table_gives_reasons(ensemblectl: Run, manifest: Path) -> None
         ("serving: {gateways: 1}\n  objective: {requestRows: 64}", False),
     ],
 )
-def test_plan_says_when_the_way_in_is_the_bottleneck(ensemblectl: Run, manifest: Path, says: str, narrow: bool) -> None:
-    quick = re.sub(r"seconds: [0-9.]+", "seconds: 0.0001", manifest.read_text())
-    manifest.write_text(quick.replace("  devices:", f"  {says}\n  devices:"))
+def test_plan_commands_gateway_bottleneck(ensemblectl: Run, manifest: Path, setting: str, is_limited: bool) -> None:
+    fast = re.sub(r"seconds: [0-9.]+", "seconds: 0.0001", manifest.read_text())
+    manifest.write_text(fast.replace("  devices:", f"  {setting}\n  devices:"))
     done = ensemblectl("plan", manifest, "-o", "json")
     assert (done.returncode, done.stderr) == (0, "")
-    assert ("1 gateway can read about 30,000 rows/s; 6 would do" in json.loads(done.stdout).get("wayIn", "")) is narrow
-    assert ("way in: " in ensemblectl("plan", manifest).stdout) is narrow
+    assert (
+        "1 gateway can read about 30,000 rows/s; 6 would do" in json.loads(done.stdout).get("wayIn", "")
+    ) is is_limited
+    assert ("way in: " in ensemblectl("plan", manifest).stdout) is is_limited
 
 
-def test_what_if_answers_for_devices_that_are_not_there(ensemblectl: Run, manifest: Path) -> None:
+def test_what_if_plans_for_hypothetical_devices(ensemblectl: Run, manifest: Path) -> None:
     plan = json.loads(ensemblectl("plan", manifest, "--what-if", "devices=+2xA100", "-o", "json").stdout)
     assert len(plan["devices"]) == 6
     assert plan["rate"] == pytest.approx(960)
@@ -79,7 +84,7 @@ def test_what_if_answers_for_devices_that_are_not_there(ensemblectl: Run, manife
     assert "T4" in none.stderr
 
 
-def test_a_page_holds_the_plan_and_needs_nothing_else(ensemblectl: Run, manifest: Path, tmp_path: Path) -> None:
+def test_plan_html_is_self_contained(ensemblectl: Run, manifest: Path, tmp_path: Path) -> None:
     done = ensemblectl("plan", manifest, "--html", tmp_path / "plan.html", "-o", "json")
     page = (tmp_path / "plan.html").read_text()
     assert json.loads(done.stdout)["digest"] in page
@@ -88,7 +93,7 @@ def test_a_page_holds_the_plan_and_needs_nothing_else(ensemblectl: Run, manifest
     assert ensemblectl("plan", manifest, "--html", tmp_path / "no" / "plan.html").returncode == 65
 
 
-def test_profiles_as_yaml_can_be_given_back(ensemblectl: Run, manifest: Path, tmp_path: Path) -> None:
+def test_profile_yaml_is_accepted_by_profiles_option(ensemblectl: Run, manifest: Path, tmp_path: Path) -> None:
     text = ensemblectl("profile", manifest, "-o", "yaml").stdout
     assert [profile.spec.model.sha256[0] for profile in load_profiles(text)] == ["a", "b"]
     (tmp_path / "profiles.yaml").write_text(text)
@@ -98,15 +103,15 @@ def test_profiles_as_yaml_can_be_given_back(ensemblectl: Run, manifest: Path, tm
     assert planned.stdout == ensemblectl("plan", manifest, "-o", "json").stdout
 
 
-def test_profiles_as_a_table_have_a_line_a_point(ensemblectl: Run, manifest: Path) -> None:
+def test_profile_table_has_one_row_per_point(ensemblectl: Run, manifest: Path) -> None:
     lines = [line.split() for line in ensemblectl("profile", manifest).stdout.splitlines()]
     assert ["big", "A100", "8", "40", "200", "600"] in lines
 
 
-def test_a_wrong_manifest_gets_one_line_a_fault_and_starts_nothing(ensemblectl: Run, manifest: Path) -> None:
+def test_invalid_manifest_prints_one_line_per_error(ensemblectl: Run, manifest: Path) -> None:
     manifest.write_text(manifest.read_text().replace("ONNX", "Onyx").replace("name: small, model", "name: big, model"))
-    for command in ("plan", "profile", "up"):
-        done = ensemblectl(command, manifest)
+    for command in (["plan"], ["profile"], ["up", "--port", find_free_port("127.0.0.1")]):
+        done = ensemblectl(*command, manifest)
         assert done.returncode == 65
         assert done.stdout == ""
         first, second = done.stderr.splitlines()
@@ -114,14 +119,14 @@ def test_a_wrong_manifest_gets_one_line_a_fault_and_starts_nothing(ensemblectl: 
         assert second.startswith(f"{manifest}:7: spec.members[1].model.format: got 'Onyx', expected one of")
 
 
-def test_a_member_without_profile_is_named(ensemblectl: Run, manifest: Path) -> None:
+def test_missing_profile_error_names_the_member(ensemblectl: Run, manifest: Path) -> None:
     manifest.write_text("---".join(manifest.read_text().split("---")[:2]))
     done = ensemblectl("plan", manifest)
     assert done.returncode == 65
     assert "spec.members[1]: no profile of 'small'" in done.stderr
 
 
-def test_members_that_do_not_fit_say_by_how_much(ensemblectl: Run, manifest: Path) -> None:
+def test_out_of_memory_error_states_the_shortfall(ensemblectl: Run, manifest: Path) -> None:
     manifest.write_text(manifest.read_text().replace("memoryMib: 1000", "memoryMib: 450"))
     done = ensemblectl("plan", manifest)
     assert done.returncode == 70
@@ -135,41 +140,41 @@ def test_members_that_do_not_fit_say_by_how_much(ensemblectl: Run, manifest: Pat
         (["plan"], 2, "Missing argument"),
         (["plan", "x.yaml", "-o", "xml"], 2, "xml"),
         (["dance"], 2, "dance"),
-        (["bench", "http://127.0.0.1:9", "--connections", "0"], 2, "connections"),
+        (["bench", "{url}", "--connections", "0"], 2, "connections"),
         (["plan", "x.yaml", "--what-if", "devices=2xA100"], 2, "expected e.g. devices=+2xA100"),
         (["plan", "x.yaml", "--what-if", "+2xA100"], 2, "expected e.g. devices=+2xA100"),
         (["plan", "x.yaml", "--what-if", "devices=+1xA", "--measure"], 2, "cannot be measured"),
         (["plan", "none.yaml"], 65, "none.yaml: No such file"),
         (["plan", "/"], 65, "/: Is a directory"),
-        (["bench", "http://127.0.0.1:9"], 74, "no server answers at http://127.0.0.1:9"),
+        (["bench", "{url}"], 74, "no server answers at {url}"),
         (["bench", "127.0.0.1:8000"], 65, "expected http://HOST:PORT or the file of a manifest"),
         (["bench", "ftp://host"], 65, "expected http://HOST:PORT"),
-        (["predict", "http://127.0.0.1:9", "--data", "none.npy"], 65, "none.npy: No such file"),
-        (["predict", "http://127.0.0.1:9", "--data", "rows.xlsx"], 65, "save its sheet as CSV"),
+        (["predict", "{url}", "--data", "none.npy"], 65, "none.npy: No such file"),
+        (["predict", "{url}", "--data", "rows.xlsx"], 65, "save its sheet as CSV"),
     ],
 )
-def test_what_went_wrong_is_told_in_words_and_by_exit_code(
-    ensemblectl: Run, arguments: list[str], code: int, words: str
+def test_failure_prints_message_and_sets_exit_code(
+    ensemblectl: Run, closed_url: str, arguments: list[str], code: int, message: str
 ) -> None:
-    done = ensemblectl(*arguments)
+    done = ensemblectl(*(argument.format(url=closed_url) for argument in arguments))
     assert done.returncode == code
     assert done.stdout == ""
-    assert words in done.stderr
+    assert message.format(url=closed_url) in done.stderr
     assert "Traceback" not in done.stderr
 
 
 @pytest.mark.parametrize("command", ["up", "plan", "profile", "predict", "bench"])
-def test_help_teaches_by_example(ensemblectl: Run, command: str) -> None:
+def test_command_help_has_examples(ensemblectl: Run, command: str) -> None:
     done = ensemblectl(command, "--help")
     assert done.returncode == 0
     assert "Examples" in done.stdout
     assert f"ensemblectl {command} " in done.stdout
 
 
-def test_help_needs_none_of_the_heavy_libraries() -> None:
+def test_main_imports_no_heavy_library() -> None:
     code = (
         "import sys, ensemble_operator.cli.main\n"
-        "heavy = {'torch', 'scipy', 'numpy', 'pydantic', 'yaml', 'rich', 'kopf', 'kubernetes'}\n"
+        "heavy = {'torch', 'scipy', 'numpy', 'pydantic', 'yaml', 'ruamel.yaml', 'rich', 'kopf', 'kubernetes'}\n"
         "print(sorted(heavy & set(sys.modules)))"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
@@ -189,21 +194,21 @@ def test_planning_never_imports_torch(manifest: Path, tmp_path: Path) -> None:
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, cwd=tmp_path).returncode == 0
 
 
-def test_a_page_that_cannot_be_written_is_told_before_the_work(ensemblectl: Run, tmp_path: Path) -> None:
+def test_unwritable_html_path_fails_early(ensemblectl: Run, tmp_path: Path) -> None:
     for command in ("plan", "partition"):
         done = ensemblectl(command, tmp_path / "absent", "--html", tmp_path / "no" / "page.html")
         assert done.returncode == 65 and f"there is no folder {tmp_path / 'no'}" in done.stderr
 
 
-def test_a_plan_stays_when_its_reasons_are_broken_off(
+def test_plan_is_printed_if_explanation_is_interrupted(
     manifest: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(plan_report, "explanation_document", interrupted)
-    monkeypatch.setattr(plan_report, "render_explanation", interrupted)
+    monkeypatch.setattr(plan_command, "explanation_document", interrupted)
+    monkeypatch.setattr(plan_command, "render_explanation", interrupted)
     for output in (OutputFormat.TABLE, OutputFormat.JSON):
         with pytest.raises(KeyboardInterrupt):
-            plan_report.show_plan(manifest, [], measure=False, seconds=10, change={}, page=None, output=output)
+            plan_command.show_plan(manifest, [], measure=False, seconds=10, change={}, page=None, output=output)
         assert "big" in capsys.readouterr().out

@@ -1,4 +1,4 @@
-"""Rows from the files that people have: the same numbers from every spelling, or a refusal, never others."""
+"""Data files in any supported dialect parse to the same values, or are rejected."""
 
 from __future__ import annotations
 
@@ -40,15 +40,15 @@ def vector(name: str, *shape: int, datatype: Datatype = Datatype.FP32) -> Tensor
     return TensorMetadata(name, datatype, shape)
 
 
-def spelled(value: float, decimal: str, group: str) -> str:
-    """A number as a spreadsheet of some country shows it."""
+def format_locale(value: float, decimal: str, group: str) -> str:
+    """Format a number with a locale's decimal mark and thousands separator."""
     text = f"{value:,}" if group else str(value)
     return text.translate({ord(","): group, ord("."): decimal})
 
 
-figures = st.integers(-(10**9), 10**9) | st.integers(-(10**9), 10**9).map(lambda n: n / 100)
+numbers = st.integers(-(10**9), 10**9) | st.integers(-(10**9), 10**9).map(lambda n: n / 100)
 tables = st.integers(1, 4).flatmap(
-    lambda width: st.lists(st.lists(figures, min_size=width, max_size=width), min_size=1, max_size=6)
+    lambda width: st.lists(st.lists(numbers, min_size=width, max_size=width), min_size=1, max_size=6)
 )
 
 
@@ -60,32 +60,32 @@ tables = st.integers(1, 4).flatmap(
     newline=st.sampled_from(["\n", "\r\n", "\r"]),
     stated=st.booleans(),
 )
-def test_any_spelling_of_a_table_gives_its_numbers_or_is_refused(
+def test_any_csv_dialect_parses_correctly_or_is_rejected(
     rows: list[list[float]], decimal_group: tuple[str, str], delimiter: str, encoding: str, newline: str, stated: bool
 ) -> None:
     assume(stated or delimiter != "," or decimal_group[1] != ".")  # where commas separate, a point is decimal
     written = io.StringIO()
     writer = csv.writer(written, delimiter=delimiter, lineterminator=newline)
     writer.writerow([f"größe {i}" for i in range(len(rows[0]))])
-    writer.writerows([[spelled(value, *decimal_group) for value in row] for row in rows])
+    writer.writerows([[format_locale(value, *decimal_group) for value in row] for row in rows])
     text = decode_text(written.getvalue().encode(encoding), "rows.csv")
     try:
         columns = read_table(text, "rows.csv", decimal_group[0] if stated else None)
-    except DataError as refusal:
-        assert "--decimal" in str(refusal) or "sep=" in str(refusal)
-        assert not (stated and "--decimal" in str(refusal))
+    except DataError as error:
+        assert "--decimal" in str(error) or "sep=" in str(error)
+        assert not (stated and "--decimal" in str(error))
         return
     assert list(columns) == [f"größe {i}" for i in range(len(rows[0]))]
     np.testing.assert_array_equal(np.stack(list(columns.values()), axis=1), np.array(rows, float))
 
 
 @given(text=st.text(alphabet='0123456789.,;\t"\n-eE ab|', max_size=60) | st.text(max_size=40))
-def test_any_text_is_a_table_or_refused(text: str) -> None:
+def test_arbitrary_text_parses_or_raises_data_error(text: str) -> None:
     try:
         columns = read_table(text, "rows.csv")
-    except DataError as refusal:
-        assert str(refusal).startswith("rows.csv: ")
-        assert "\n" not in str(refusal).removeprefix("rows.csv: ").strip()
+    except DataError as error:
+        assert str(error).startswith("rows.csv: ")
+        assert "\n" not in str(error).removeprefix("rows.csv: ").strip()
     else:
         assert len({len(column) for column in columns.values()}) <= 1
 
@@ -100,32 +100,32 @@ def test_any_text_is_a_table_or_refused(text: str) -> None:
         max_leaves=8,
     )
 )
-def test_any_document_is_arrays_or_refused(value: Any, tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_arbitrary_json_parses_or_raises_data_error(value: Any, tmp_path_factory: pytest.TempPathFactory) -> None:
     file = tmp_path_factory.getbasetemp() / "any.json"
     file.write_text(json.dumps(value))
     try:
         found = read_rows(file)
-    except DataError as refusal:
-        assert str(refusal).startswith(str(file))
+    except DataError as error:
+        assert str(error).startswith(str(file))
     else:
         assert all(isinstance(array, np.ndarray) and array.dtype != object for array in found.values())
 
 
 @pytest.mark.parametrize("orient", ["records", "split", "columns", "table", "index"])
-def test_what_pandas_writes_as_json_is_read(tmp_path: Path, orient: Any) -> None:
+def test_pandas_json_orients_are_read(tmp_path: Path, orient: Any) -> None:
     FRAME.to_json(tmp_path / "rows.json", orient=orient)
     check(read_rows(tmp_path / "rows.json"))
 
 
 @pytest.mark.parametrize("name", ["rows.jsonl", "rows.csv", "rows.tsv", "rows.parquet", "rows"])
-def test_what_pandas_writes_otherwise_is_read(tmp_path: Path, name: str) -> None:
+def test_pandas_file_formats_are_read(tmp_path: Path, name: str) -> None:
     file = tmp_path / name
     match file.suffix:
         case ".jsonl":
             FRAME.to_json(file, orient="records", lines=True)
         case ".parquet":
             FRAME.to_parquet(file)
-        case suffix:  # with its index, which is no column
+        case suffix:  # includes the index, which must be dropped
             FRAME.to_csv(file, sep="\t" if suffix == ".tsv" else ",")
     check(read_rows(file))
 
@@ -137,7 +137,7 @@ def check(found: Any) -> None:
     assert "index" in found or len(found) == 3  # orient `table` names it
 
 
-def test_the_body_of_a_request_is_read(tmp_path: Path) -> None:
+def test_inference_request_body_is_read(tmp_path: Path) -> None:
     body = {"inputs": [{"name": "x", "datatype": "FP32", "shape": [2, 2], "data": [1, 2, 3, None]}]}
     (tmp_path / "body.json").write_text(json.dumps(body))
     found = read_rows(tmp_path / "body.json")
@@ -147,7 +147,7 @@ def test_the_body_of_a_request_is_read(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "text"),
     [
-        ("a.json", '{"p": 1, "q": 2.5}\n{"p": 3, "q": 4}'),  # lines under another name
+        ("a.json", '{"p": 1, "q": 2.5}\n{"p": 3, "q": 4}'),  # JSON Lines with a .json suffix
         ("a.jsonl", '{"p": 1, "q": 2.5}\r{"p": 3, "q": 4}\r'),
         ("a.jsonl", '[\n  {"p": 1, "q": 2.5},\n  {"p": 3, "q": 4}\n]'),
         ("a.jsonl", '[{"p": 1, "q": 2.5}, {"p": 3, "q": 4}]'),
@@ -157,7 +157,7 @@ def test_the_body_of_a_request_is_read(tmp_path: Path) -> None:
         ("a.csv", "p,q\n１,２．５\n3,4\n"),
     ],
 )
-def test_the_same_rows_otherwise_spelled_are_the_same(tmp_path: Path, name: str, text: str) -> None:
+def test_format_variants_parse_to_the_same_rows(tmp_path: Path, name: str, text: str) -> None:
     (tmp_path / name).write_text(text, newline="")
     found = read_rows(tmp_path / name)
     assert isinstance(found, dict)
@@ -188,14 +188,16 @@ def test_one_line_of_json_lines_is_one_row(tmp_path: Path) -> None:
         ("a.json", b'{"0": {"1": 2}}', "save it with orient='records'"),
     ],
 )
-def test_what_is_open_or_broken_is_refused_in_one_line(tmp_path: Path, name: str, content: bytes, words: str) -> None:
+def test_ambiguous_or_malformed_file_gives_one_line_error(
+    tmp_path: Path, name: str, content: bytes, message: str
+) -> None:
     (tmp_path / name).write_bytes(content)
-    with pytest.raises(DataError) as refusal:
+    with pytest.raises(DataError) as error:
         read_rows(tmp_path / name)
-    assert words in str(refusal.value) and "\n" not in str(refusal.value)
+    assert message in str(error.value) and "\n" not in str(error.value)
 
 
-def test_what_the_user_says_of_a_file_counts(tmp_path: Path) -> None:
+def test_encoding_and_decimal_options_are_applied(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_bytes("größe;b\n1.234;2\n".encode("cp1252"))
     assert read_rows(tmp_path / "a.csv", TextFormat("cp1252", ","))["größe"].tolist() == [1234]
     assert read_rows(tmp_path / "a.csv", TextFormat("cp1252", "."))["größe"].tolist() == [1.234]
@@ -213,7 +215,7 @@ def test_columns_become_inputs() -> None:
     ]
 
 
-def test_a_column_with_one_dirty_cell_makes_no_room_for_others() -> None:
+def test_column_with_one_invalid_cell_is_rejected_not_skipped() -> None:
     columns = {"p": np.array(["1.5", "#DIV/0!"]), "q": np.array([3.0, 4.0]), "smoker": np.array([True, False])}
     with pytest.raises(
         DataError, match=r"column 'p' holds numbers, and '#DIV/0!' in row 1; correct it, or .*--columns"
@@ -222,7 +224,7 @@ def test_a_column_with_one_dirty_cell_makes_no_room_for_others() -> None:
     assert map_columns(server(vector("x", 2)), columns, ["q", "smoker"])["x"].tolist() == [[3, 1], [4, 0]]
 
 
-def test_names_of_columns_are_the_inputs_in_any_case() -> None:
+def test_column_names_match_inputs_case_insensitively() -> None:
     found = map_columns(
         server(vector("Age", 1), vector("x", 2)), {"X_1": np.array([2]), "X_0": np.array([1]), "AGE": np.array([3])}
     )
@@ -239,11 +241,11 @@ def test_names_of_columns_are_the_inputs_in_any_case() -> None:
         (vector("x", 2, datatype=Datatype.INT32), [], "column 'q' lacks a value in row 1"),
     ],
 )
-def test_columns_that_do_not_fit_are_named(tensor: TensorMetadata, chosen: list[str], words: str) -> None:
+def test_column_mismatch_error_names_the_columns(tensor: TensorMetadata, chosen: list[str], message: str) -> None:
     columns = {"id": np.array(["a", "b"]), "p": np.array([1, 2]), "q": np.array([3.0, np.nan])}
-    with pytest.raises(DataError) as refusal:
+    with pytest.raises(DataError) as error:
         map_columns(server(tensor), columns, chosen)
-    assert words in str(refusal.value)
+    assert message in str(error.value)
 
 
 @pytest.fixture
@@ -258,16 +260,16 @@ def photos(tmp_path: Path) -> ImageFolder:
     return found
 
 
-def test_images_become_rows_as_the_ensemble_takes_them(photos: ImageFolder) -> None:
+def test_images_are_converted_to_input_layout_and_range(photos: ImageFolder) -> None:
     whole = photos.rows(server(vector("x", 2, 3, 3, datatype=Datatype.UINT8)), None, resize=False)["x"]
     assert whole.shape == (3, 2, 3, 3) and whole[:, 0, 0].tolist() == [[0, 0, 255], [2, 0, 255], [1, 0, 255]]
-    fractions = photos.rows(server(vector("x", 3, 4, 4)), PixelRange.SHARES, resize=True)["x"]
-    assert fractions.shape == (3, 3, 4, 4) and fractions[1, 2].max() == 1
+    floats = photos.rows(server(vector("x", 3, 4, 4)), PixelRange.SHARES, resize=True)["x"]
+    assert floats.shape == (3, 3, 4, 4) and floats[1, 2].max() == 1
     normal = photos.rows(server(vector("x", 3, -1, -1)), PixelRange.IMAGENET, resize=False)["x"]
     np.testing.assert_allclose(normal[0, :, 0, 0], [-0.485 / 0.229, -0.456 / 0.224, (1 - 0.406) / 0.225], rtol=1e-5)
 
 
-def test_images_of_different_sizes_stay_apart_and_too_large_ones_keep_their_form(photos: ImageFolder) -> None:
+def test_variable_size_images_stay_ragged_and_keep_aspect_ratio(photos: ImageFolder) -> None:
     Image.new("RGB", (40, 20)).save(photos.folder / "2.png")
     any_size = replace(vector("x", -1, -1, 3, datatype=Datatype.UINT8), max_length=10)
     assert [row.shape for row in photos.rows(server(any_size), None, resize=True)["x"]] == [
@@ -287,36 +289,38 @@ def test_images_of_different_sizes_stay_apart_and_too_large_ones_keep_their_form
         (vector("x", 7, datatype=Datatype.UINT8), "'x' of shape [7] takes no images"),
     ],
 )
-def test_nothing_is_guessed_of_images(photos: ImageFolder, tensor: TensorMetadata, words: str) -> None:
-    with pytest.raises(DataError) as refusal:
+def test_images_that_do_not_match_the_input_are_rejected(
+    photos: ImageFolder, tensor: TensorMetadata, message: str
+) -> None:
+    with pytest.raises(DataError) as error:
         photos.rows(server(tensor), None, resize=False)
-    assert words in str(refusal.value)
+    assert message in str(error.value)
 
 
 @pytest.mark.parametrize("name", ["a.csv", "a.tsv", "a.parquet", "a.json", "a.jsonl", "a.npz"])
-def test_what_is_saved_is_read_again(tmp_path: Path, name: str) -> None:
-    answer = {"p": np.array([[0.1, 0.9], [1 / 3, 2 / 3]], np.float32), "label": np.array([1, 0])}
-    save_outputs(tmp_path / name, answer)
+def test_saved_outputs_round_trip(tmp_path: Path, name: str) -> None:
+    outputs = {"p": np.array([[0.1, 0.9], [1 / 3, 2 / 3]], np.float32), "label": np.array([1, 0])}
+    save_outputs(tmp_path / name, outputs)
     found = map_columns(server(vector("p", 2), vector("label", 1)), read_rows(tmp_path / name))
-    np.testing.assert_array_equal(found["p"].astype(np.float32), answer["p"])
+    np.testing.assert_array_equal(found["p"].astype(np.float32), outputs["p"])
     assert found["label"].ravel().tolist() == [1, 0]
 
 
-def test_what_is_no_number_is_null_in_json(tmp_path: Path) -> None:
-    answer = {"p": np.array([[0.5, np.nan], [np.inf, 1.0]])}
+def test_non_finite_values_are_saved_as_json_null(tmp_path: Path) -> None:
+    outputs = {"p": np.array([[0.5, np.nan], [np.inf, 1.0]])}
     for name in ("a.json", "a.jsonl"):
-        save_outputs(tmp_path / name, answer)
+        save_outputs(tmp_path / name, outputs)
         assert "NaN" not in (tmp_path / name).read_text() and "Infinity" not in (tmp_path / name).read_text()
     assert json.loads((tmp_path / "a.json").read_text()) == {"p": [[0.5, None], [None, 1.0]]}
 
 
-def test_a_row_of_an_image_is_saved_with_its_file(tmp_path: Path) -> None:
+def test_saved_image_rows_include_file_names(tmp_path: Path) -> None:
     save_outputs(tmp_path / "a.csv", {"p": np.array([[0.5, 0.5]])}, ["cat.png"])
     assert (tmp_path / "a.csv").read_text() == "file,p_0,p_1\ncat.png,0.5,0.5\n"
 
 
 @pytest.mark.parametrize("form", ["csv", "npy", "json"])
-def test_rows_come_from_standard_input_and_go_into_a_table(fake: Any, tmp_path: Path, form: str) -> None:
+def test_predict_reads_stdin_and_saves_csv(fake: Any, tmp_path: Path, form: str) -> None:
     rows = np.arange(8, dtype=np.float32).reshape(2, 4)
     written = io.BytesIO()
     match form:

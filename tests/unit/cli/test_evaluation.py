@@ -1,7 +1,8 @@
-"""`ensemblectl evaluate`: what is told, and a manifest that stays its author's."""
+"""`ensemblectl evaluate`: its reports, and manifest edits that preserve the user's formatting."""
 
 from __future__ import annotations
 
+import errno
 import json
 from pathlib import Path
 from typing import Any
@@ -43,7 +44,7 @@ def weights_of(text: str) -> tuple[dict[str, float], str]:
     return {m["name"]: m.get("weight", 1) for m in spec["members"]}, spec["combination"]["rule"]
 
 
-def test_only_weights_and_the_rule_change_in_a_manifest() -> None:
+def test_weight_edit_changes_only_weights_and_rule() -> None:
     text = set_weights(MANIFEST, {"a": 3, "b": 0, "c": 1}, "WeightedMean", 1200)
     assert weights_of(text) == ({"a": 3, "b": 0, "c": 1}, "WeightedMean")
     assert "- name: a  # the old one\n      weight: 3  # from 1,200 held-out rows\n" in text
@@ -60,7 +61,7 @@ def test_only_weights_and_the_rule_change_in_a_manifest() -> None:
     st.sampled_from(["\n", "\r\n"]),
     st.sampled_from(["", "{}", "rule: Mean", "trim: 0.1"]),
 )
-def test_weights_go_into_a_manifest_however_it_is_written(flow: bool, indented: bool, newline: str, rule: str) -> None:
+def test_weights_are_written_in_any_yaml_style(flow: bool, indented: bool, newline: str, rule: str) -> None:
     document = yaml.safe_load(MANIFEST)
     if rule:
         document["spec"]["combination"] = yaml.safe_load(rule)
@@ -70,7 +71,7 @@ def test_weights_go_into_a_manifest_however_it_is_written(flow: bool, indented: 
     assert written.count("\r\n") == (written.count("\n") if newline == "\r\n" else 0)
 
 
-def test_weights_go_into_json() -> None:
+def test_weights_are_written_to_json_manifest() -> None:
     text = json.dumps(yaml.safe_load(MANIFEST), indent=2)
     written = set_weights(text, {"a": 3, "b": 1, "c": 2}, "SoftVote", 50)
     json.loads(written)
@@ -80,8 +81,8 @@ def test_weights_go_into_json() -> None:
 CASCADE = Cascade(agreement=0.99, stages=(("b",), ("a", "c")), thresholds=(0.625,))
 OUTPUTS = [{"name": "y", "datatype": "FP32", "shape": [3]}]
 UNDER_LOAD = {"agreement": 0.99, "underLoad": {"agreement": 0.95}}
-WANTED = {"agreement": 0.99, "stages": [["b"], ["a", "c"]], "thresholds": [0.625], "thresholdsOf": "Margin"}
-"""What an evaluation has found for it."""
+TUNED = {"agreement": 0.99, "stages": [["b"], ["a", "c"]], "thresholds": [0.625], "thresholdsOf": "Margin"}
+"""The tuned cascade in an evaluation report."""
 
 
 @given(
@@ -92,9 +93,7 @@ WANTED = {"agreement": 0.99, "stages": [["b"], ["a", "c"]], "thresholds": [0.625
         ["", "{}", "rule: Mean", "{rule: Mean, cascade: {sameAnswer: Always}}", "cascade: {agreement: 0.9}"]
     ),
 )
-def test_a_cascade_goes_into_a_manifest_however_it_is_written(
-    flow: bool, indented: bool, newline: str, combination: str
-) -> None:
+def test_cascade_is_written_in_any_yaml_style(flow: bool, indented: bool, newline: str, combination: str) -> None:
     document = yaml.safe_load(MANIFEST)
     if combination:
         document["spec"]["combination"] = yaml.safe_load(combination)
@@ -110,7 +109,7 @@ def test_a_cascade_goes_into_a_manifest_however_it_is_written(
         assert changed.count("\r\n") == (changed.count("\n") if newline == "\r\n" else 0)
 
 
-def test_what_an_author_says_of_a_cascade_stays() -> None:
+def test_cascade_edit_keeps_comments_and_other_fields() -> None:
     text = MANIFEST + (
         "  combination: &ours\n"
         "    cascade:  # since May\n"
@@ -143,19 +142,19 @@ def test_what_an_author_says_of_a_cascade_stays() -> None:
 
 
 @pytest.mark.parametrize("said", ["", " ~", " null  # nothing yet", " {}"])
-def test_a_combination_that_says_nothing_gets_what_was_found(said: str) -> None:
-    text = f"{MANIFEST}  combination:{said}\n"
+def test_empty_combination_is_filled_in(value: str) -> None:
+    text = f"{MANIFEST}  combination:{value}\n"
     assert weights_of(set_weights(text, {"a": 3, "b": 0, "c": 1}, "SoftVote", 60))[1] == "SoftVote"
     assert "cascade" in yaml.safe_load(set_cascade(text, CASCADE, 1200))["spec"]["combination"]
 
 
-def test_same_answer_gives_way_to_an_agreement() -> None:
+def test_agreement_replaces_same_answer() -> None:
     text = MANIFEST + "  combination:\n    cascade:\n      sameAnswer: Always\n"
     written = yaml.safe_load(set_cascade(text, CASCADE, 1200))["spec"]["combination"]["cascade"]
     assert written == {"agreement": 0.99, "stages": [["b"], ["a", "c"]], "thresholds": [0.625]}
 
 
-def test_a_cascade_goes_into_a_line_and_into_json() -> None:
+def test_cascade_is_written_to_flow_mapping_and_json() -> None:
     text = MANIFEST + "  combination: {rule: SoftVote, cascade: {agreement: 0.99}}\n"
     line = set_cascade(text, CASCADE, 1200).splitlines()[-1]
     cascade = "cascade: {agreement: 0.99, stages: [[b], [a, c]], thresholds: [0.625]}"
@@ -172,58 +171,56 @@ def test_a_cascade_goes_into_a_line_and_into_json() -> None:
         ({"combination": {"cascade": UNDER_LOAD}}, r"got 0.9, expected more than underLoad.agreement, 0.95"),
     ],
 )
-def test_an_agreement_that_cannot_be_is_refused_before_rows_are_read(
-    changes: dict[str, Any], cause: str, tmp_path: Path
-) -> None:
+def test_invalid_agreement_is_rejected_before_reading_data(changes: dict[str, Any], cause: str, tmp_path: Path) -> None:
     manifest = yaml.safe_load(MANIFEST)
     (tmp_path / "m.yaml").write_text(yaml.safe_dump(manifest | {"spec": manifest["spec"] | changes}))
     options: dict[str, Any] = {"labels": None, "html": None, "write": True, "output": OutputFormat.TABLE}
     with pytest.raises(DataError, match=cause):
-        run_evaluation(tmp_path / "m.yaml", (), tmp_path / "none.csv", agreement=0.9, reading=DataOptions(), **options)
+        run_evaluation(tmp_path / "m.yaml", (), tmp_path / "none.csv", agreement=0.9, options=DataOptions(), **options)
 
 
-def test_thresholds_that_cannot_be_promised_are_not_written(tmp_path: Path) -> None:
+def test_cascade_is_not_written_with_too_few_rows_or_members(tmp_path: Path) -> None:
     file = tmp_path / "m.yaml"
     file.write_text(MANIFEST)
     with pytest.raises(DataError, match=r"500 rows are too few .* send at least 798, or ask for less"):
-        write_cascade(file, found(wanted={"agreement": 0.995, "rowsNeeded": 798}), CASCADE)
+        write_cascade(file, report(wanted={"agreement": 0.995, "rowsNeeded": 798}), CASCADE)
     with pytest.raises(DataError, match="a cascade takes two members or more"):
-        write_cascade(file, found(), CASCADE)
+        write_cascade(file, report(), CASCADE)
     assert file.read_text() == MANIFEST
 
 
-def test_what_thresholds_are_of_is_written_where_it_is_not_the_margin(tmp_path: Path) -> None:
+def test_thresholds_of_is_written_and_updated(tmp_path: Path) -> None:
     file = tmp_path / "m.yaml"
     file.write_text(MANIFEST)
     whole = {"agreement": 0.99, "stages": [["b"], ["a", "c"]], "reached": [1, 0.2], "thresholds": [0.625]}
     for certainty, written in (("Entropy", {"thresholdsOf": "Entropy"}), ("Margin", {"thresholdsOf": "Margin"})):
-        wanted = WANTED | {"reached": [1.0, 0.2], "thresholdsOf": certainty}
-        write_cascade(file, found(wanted=wanted), CASCADE)
+        wanted = TUNED | {"reached": [1.0, 0.2], "thresholdsOf": certainty}
+        write_cascade(file, report(wanted=wanted), CASCADE)
         assert yaml.safe_load(file.read_text())["spec"]["combination"]["cascade"] == whole | written
 
 
-def test_weights_go_into_a_manifest_that_waits_for_its_thresholds(tmp_path: Path) -> None:
+def test_weights_are_written_before_cascade_has_thresholds(tmp_path: Path) -> None:
     file = tmp_path / "m.yaml"
     file.write_text(MANIFEST + "  combination: {rule: SoftVote, cascade: {agreement: 0.99}}\n")
-    write_weights(file, found())
-    write_cascade(file, found(wanted=WANTED | {"reached": [1.0, 0.2]}), CASCADE)
+    write_weights(file, report())
+    write_cascade(file, report(wanted=TUNED | {"reached": [1.0, 0.2]}), CASCADE)
     written = load_manifest(file.read_text(), folder=str(tmp_path)).ensemble.spec
     assert [member.weight for member in written.members] == [2, 1, 1]
     assert written.combination.cascade is not None and written.combination.cascade.thresholds == (0.625,)
 
 
-def test_weights_behind_an_alias_are_told_instead(tmp_path: Path) -> None:
+def test_aliased_weights_raise_and_leave_file_unchanged(tmp_path: Path) -> None:
     file = tmp_path / "m.yaml"
     text = MANIFEST.replace("weight: 2.5", "weight: &w 2.5").replace("{name: c,", "{name: c, weight: *w,")
     file.write_text(text)
     weights = {"rule": "SoftVote", "members": {"a": 4, "b": 2, "c": 2}, "score": 0.95, "withinChance": False}
     with pytest.raises(DataError, match="cannot be edited; set the weights yourself: a 2, b 1, c 1"):
-        write_weights(file, found(weights=weights))
+        write_weights(file, report(weights=weights))
     assert file.read_text() == text
 
 
-def found(**changes: Any) -> dict[str, Any]:
-    """An evaluation in which b is of no use."""
+def report(**changes: Any) -> dict[str, Any]:
+    """Return an evaluation report in which member b adds nothing."""
     whole = {"score": 0.9, "secondsPerRow": 3e-3, "calibrationError": 0.1, "calibration": [[0.9, 0.8, 1.0]]}
     member = {"score": 0.88, "secondsPerRow": 1e-3, "without": {"score": 0.91, "withinChance": True}}
     return {
@@ -240,44 +237,77 @@ def found(**changes: Any) -> dict[str, Any]:
     } | changes
 
 
-def test_what_follows_from_the_figures_is_said() -> None:
-    told = " ".join(_conclusions(found()))
-    assert "agree on 90.0% of the rows" in told and "a: as right, within chance, and 67% cheaper" in told
-    assert "a row would need 1.4 of 2 members and 50% of the device time" in told
-    assert "Weights a 4, b 2 with rule SoftVote: 95.0%" in told
-    wanted = WANTED | {"stages": [["b"], ["a"]], "membersPerRow": 1.2}
-    kept, plain = (" ".join(_conclusions(found(wanted=wanted | {"keepsAccuracy": keeps}))) for keeps in (True, False))
+def test_conclusions_summarize_the_evaluation() -> None:
+    text = " ".join(_conclusions(report()))
+    assert "agree on 90.0% of the rows" in text and "a: as right, within chance, and 67% cheaper" in text
+    assert "a row would need 1.4 of 2 members and 50% of the device time" in text
+    assert "Weights a 4, b 2 with rule SoftVote: 95.0%" in text
+    wanted = TUNED | {"stages": [["b"], ["a"]], "membersPerRow": 1.2}
+    kept, plain = (" ".join(_conclusions(report(wanted=wanted | {"keepsAccuracy": keeps}))) for keeps in (True, False))
     assert "agreement of 0.99, and no more wrong answers than chance explains, a row needs 1.2 of 2 members" in kept
     assert "agreement of 0.99 a row needs 1.2 of 2 members: b, then a, by thresholds of the margin" in plain
 
 
 @pytest.mark.parametrize(("score", "chance", "measure"), [(0.95, True, "accuracy"), (0.8, False, "accuracy")])
-def test_weights_that_are_no_better_change_no_manifest(
+def test_insignificant_weights_are_not_written(
     score: float, chance: bool, measure: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     weights = {"rule": "SoftVote", "members": {"a": 1, "b": 2}, "score": score, "withinChance": chance}
-    evaluated = found(weights=weights, measure=measure)
+    evaluated = report(weights=weights, measure=measure)
     assert not has_better_weights(evaluated)
     (tmp_path / "m.yaml").write_text(MANIFEST)
     write_weights(tmp_path / "m.yaml", evaluated)
     assert (tmp_path / "m.yaml").read_text() == MANIFEST and "stays as it is" in capsys.readouterr().err
 
 
-def test_weights_are_written_in_lowest_terms_and_in_the_files_encoding(tmp_path: Path) -> None:
+def test_weights_are_reduced_and_file_keeps_encoding_and_mode(tmp_path: Path) -> None:
     file = tmp_path / "m.yaml"
     file.write_text(MANIFEST, encoding="utf-16")
     file.chmod(0o640)
-    write_weights(file, found())
+    write_weights(file, report())
     assert weights_of(file.read_text(encoding="utf-16")) == ({"a": 2, "b": 1, "c": 1}, "SoftVote")
     assert file.stat().st_mode & 0o777 == 0o640 and [p.name for p in tmp_path.iterdir()] == ["m.yaml"]
 
 
-def test_names_stay_text_on_the_page_which_needs_nothing_from_elsewhere() -> None:
-    html = render_evaluation_html("<script>alert(1)</script>", found())
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_edit_keeps_bom_quotes_and_other_documents(tmp_path: Path, encoding: str) -> None:
+    before = (
+        "\ufeff# Shared with the vision team.\n---\n"
+        + MANIFEST
+        + "  combination:\n       rule:  'Mean'  # why\n---\n# end"
+    )
+    file = tmp_path / "m.yaml"
+    file.write_bytes(before.replace("\n", "\r\n").encode(encoding))
+    write_weights(file, report(weights=report()["weights"] | {"members": {"b": 7, "c": 1}}))
+    after = before.replace("2.5", "7  # from 500 held-out rows").replace("'Mean'", "'SoftVote'")
+    after = after.replace("name: c,", "name: c, weight: 1,")
+    assert file.read_bytes() == after.replace("\n", "\r\n").encode(encoding)
+
+
+def test_member_names_that_resemble_other_types_are_quoted() -> None:
+    text = set_cascade(MANIFEST, CASCADE.model_copy(update={"stages": (("no",), ("1", "on"))}), 1200)
+    assert yaml.safe_load(text)["spec"]["combination"]["cascade"]["stages"] == [["no"], ["1", "on"]]
+
+
+def test_failed_write_leaves_manifest_and_folder_unchanged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fill_disk(path: Path, content: bytes) -> None:
+        path.write_text("truncated")
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    file = tmp_path / "m.yaml"
+    file.write_text(MANIFEST)
+    monkeypatch.setattr(Path, "write_bytes", fill_disk)
+    with pytest.raises(DataError, match="No space left"):
+        write_weights(file, report())
+    assert file.read_text() == MANIFEST and list(tmp_path.iterdir()) == [file]
+
+
+def test_evaluation_html_escapes_names_and_is_self_contained() -> None:
+    html = render_evaluation_html("<script>alert(1)</script>", report())
     cascade = {"agreement": 0.995, "secondsPerRow": 1e-3, "score": 0.9}
     sets = [{"members": ["a"], "secondsPerRow": 1e-3 * i, "score": 0.8 + i / 20, "withinChance": True} for i in (1, 2)]
-    assert 'class="cascade"' in render_evaluation_html("plain", found(frontier=sets, cascades=[cascade]))
+    assert 'class="cascade"' in render_evaluation_html("plain", report(frontier=sets, cascades=[cascade]))
     assert "<script" not in html and "&lt;b&gt;" in html and "http" not in html
     assert render_evaluation_html(
-        "plain", found(frontier=[], weights=None) | {"ensemble": {"score": 0.9, "secondsPerRow": 0}}
+        "plain", report(frontier=[], weights=None) | {"ensemble": {"score": 0.9, "secondsPerRow": 0}}
     )

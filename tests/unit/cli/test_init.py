@@ -1,4 +1,4 @@
-"""`ensemblectl init`: what files have in common, what they are called, and the text that says so."""
+"""`ensemblectl init`: signature inference, naming, and manifest rendering."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def model(file: str, *outputs: SampleOutput, longest: int | None = None, **input
     return InspectedModel(file, signature, Sample(inputs=tuple(shapes.values()), outputs=outputs, max_length=longest))
 
 
-def test_folds_with_probabilities_need_no_word_of_it() -> None:
+def test_probability_outputs_need_no_overrides() -> None:
     found = infer_signature([model("a", output("y", 3, sums=True)), model("b", output("y", 3, sums=True))])
     assert found.inputs == (EnsembleTensor("x", Datatype.FP32, (4,)),)
     assert found.outputs == (EnsembleTensor("y", Datatype.FP32, (3,)),)
@@ -78,38 +78,38 @@ def test_folds_with_probabilities_need_no_word_of_it() -> None:
         (output("y", 3), Predictions.LOGITS),
         (output("y"), Predictions.VALUES),
         (output("y", 1), Predictions.VALUES),
-        (output("y", 3, lowest=0.2, highest=0.9), Predictions.VALUES),  # each label by itself
+        (output("y", 3, lowest=0.2, highest=0.9), Predictions.VALUES),  # multi-label scores
         (output("variable", 3), Predictions.VALUES),
         (output("masks", 3, 8, 8), Predictions.VALUES),
     ],
 )
-def test_what_numbers_mean_is_told_from_them(answer: SampleOutput, predictions: Predictions) -> None:
-    assert infer_signature([model("a", answer)]).predictions is predictions
+def test_prediction_type_is_inferred_from_sample(scores_output: SampleOutput, predictions: Predictions) -> None:
+    assert infer_signature([model("a", scores_output)]).predictions is predictions
 
 
-def test_scores_of_named_classes_are_logits_also_where_each_token_has_them() -> None:
+def test_per_token_scores_with_class_names_are_logits() -> None:
     names = output("scores", -1, 3).model_copy(update={"classes": ("O", "PERSON", "PLACE")})
     found = infer_signature([model("a", names, longest=512, tokens=(-1,))])
     assert (found.predictions, found.outputs[0].classes) == (Predictions.LOGITS, ("O", "PERSON", "PLACE"))
 
 
-def test_a_fold_without_softmax_among_others_says_so_itself() -> None:
+def test_logits_member_among_probabilities_gets_an_override() -> None:
     found = infer_signature([model("a", output("y", 3, sums=True)), model("b", output("y", 3))])
     assert found.predictions is Predictions.PROBABILITIES
     assert [overrides.predictions for overrides in found.overrides] == [None, Predictions.LOGITS]
 
 
-def test_an_input_that_is_called_otherwise_among_others_that_match_is_marked_as_a_guess() -> None:
+def test_input_matched_by_elimination_gets_a_comment() -> None:
     y = output("y", 3, sums=True)
     found = infer_signature([model("a", y, ids=(8,), mask=(8,)), model("b", y, ids=(8,), types=(8,))])
     assert found.overrides[1].inputs == {"mask": "types"}
-    assert [tensor.remark for tensor in found.inputs] == [
+    assert [tensor.comment for tensor in found.inputs] == [
         "",
         "b has 'types' in its place: see whether that means the same",
     ]
 
 
-def test_axes_of_length_1_differ_only_where_the_runtime_drops_them() -> None:
+def test_size_1_axes_may_differ_only_for_reshapable_formats() -> None:
     y = output("y", 3, sums=True)
     flat, deep = model("flat", y, x=(4,)), model("deep", y, x=(1, 4))
     assert infer_signature([flat, deep]).inputs[0].shape == (4,)
@@ -121,7 +121,7 @@ def test_axes_of_length_1_differ_only_where_the_runtime_drops_them() -> None:
         )
 
 
-def test_a_label_beside_probabilities_is_an_output_that_is_voted_on() -> None:
+def test_label_output_uses_hard_vote() -> None:
     found = infer_signature([model("forest", LABEL, output("probabilities", 3, sums=True))])
     assert [(tensor.name, tensor.rule) for tensor in found.outputs] == [
         ("probabilities", None),
@@ -130,24 +130,24 @@ def test_a_label_beside_probabilities_is_an_output_that_is_voted_on() -> None:
     others = LABEL.model_copy(update={"name": "output_label"}), output("output_probability", 3, sums=True)
     found = infer_signature([model("forest", LABEL, output("probabilities", 3, sums=True)), model("trees", *others)])
     assert found.overrides[1].outputs == {"probabilities": "output_probability", "label": "output_label"}
-    found = infer_signature([model("forest", LABEL), model("trees", others[0])])  # nothing but votes
+    found = infer_signature([model("forest", LABEL), model("trees", others[0])])  # labels only
     assert (found.outputs[0].rule, found.predictions) == (Rule.HARD_VOTE, Predictions.VALUES)
     named = LABEL.model_copy(update={"datatype": Datatype.BYTES})
     found = infer_signature([model("forest", named, output("probabilities", 3, sums=True))])
     assert [tensor.datatype for tensor in found.outputs] == [Datatype.FP32, Datatype.BYTES]
     unknown = LABEL.model_copy(update={"datatype": None, "kind": "a map"})
     found = infer_signature([model("forest", unknown, output("probabilities", 3, sums=True))])
-    assert "label" in found.outputs[0].remark and len(found.outputs) == 1
+    assert "label" in found.outputs[0].comment and len(found.outputs) == 1
 
 
-def test_sound_is_longer_than_the_answers_to_it() -> None:
-    heard = model("wav2vec2", output("logits", -1, 32), x=(-1,), longest=1024)
-    heard = replace(heard, sample=heard.sample.model_copy(update={"samples": 160_000}))
-    found = infer_signature([heard])
+def test_audio_max_length_applies_only_to_the_input() -> None:
+    audio = model("wav2vec2", output("logits", -1, 32), x=(-1,), longest=1024)
+    audio = replace(audio, sample=audio.sample.model_copy(update={"samples": 160_000}))
+    found = infer_signature([audio])
     assert [tensor.max_length for tensor in (*found.inputs, *found.outputs)] == [160_000, None]
 
 
-def test_a_detector_also_says_where_what_it_scores_is() -> None:
+def test_detector_keeps_its_box_output() -> None:
     features, boxes = output("last_hidden_state", 100, 256), output("pred_boxes", 100, 4, lowest=0, highest=1)
     found = infer_signature([model("detr", output("logits", 100, 92), boxes, features)])
     assert [tensor.name for tensor in found.outputs] == ["logits", "pred_boxes"]
@@ -158,7 +158,7 @@ def classed(file: str, *classes: str) -> InspectedModel:
     return model(file, output("p", len(classes), sums=True).model_copy(update={"classes": classes}))
 
 
-def test_folds_that_saw_other_classes_are_one_ensemble() -> None:
+def test_different_class_sets_are_merged() -> None:
     found = infer_signature(
         [classed("a", "cat", "dog"), classed("b", "bird", "cat", "dog"), classed("c", "bird", "cat", "dog")]
     )
@@ -168,47 +168,47 @@ def test_folds_that_saw_other_classes_are_one_ensemble() -> None:
     assert (found.outputs[0].classes, found.overrides[1].classes) == (("0", "1", "2"), ("0", "2"))
 
 
-def test_classes_that_only_count_are_not_written() -> None:
+def test_class_names_equal_to_indices_are_omitted() -> None:
     assert infer_signature([classed("a", "0", "1")]).outputs[0].classes == ()
     with pytest.raises(ModelInvalidError, match=r"puts out 'p' of shape \[3\]"):
         infer_signature([classed("a", "cat", "dog"), model("b", output("p", 3, sums=True))])
 
 
-def test_classes_are_one_where_only_their_spelling_differs_or_some_do_not_tell_them() -> None:
+def test_class_names_are_reconciled_across_spellings_and_gaps() -> None:
     nets = [classed("a", "cat, Felis catus", "dog"), classed("b", "Cat", "Dog"), model("c", output("p", 2, sums=True))]
     found = infer_signature(nets)
     assert (found.outputs[0].shape, found.outputs[0].classes) == ((2,), ("cat, Felis catus", "dog"))
     assert [overrides.classes for overrides in found.overrides] == [(), (), ()]
-    assert "not all files tell their classes" in found.outputs[0].remark
+    assert "not all files tell their classes" in found.outputs[0].comment
     found = infer_signature([classed("a", "NEGATIVE", "POSITIVE"), classed("b", "bad", "good")])
     assert (found.outputs[0].shape, found.outputs[0].classes) == ((2,), ())
-    assert "differ in what they call the classes" in found.outputs[0].remark
+    assert "differ in what they call the classes" in found.outputs[0].comment
 
 
 @given(st.lists(st.lists(st.sampled_from("abcdef"), min_size=1, unique=True).map(tuple), min_size=1, max_size=5))
-def test_every_class_has_one_place_and_who_has_the_order_says_nothing(theirs: list[tuple[str, ...]]) -> None:
-    classes, overrides = merge_class_orders(theirs)
-    assert sorted(classes) == sorted({name for names in theirs for name in names})
-    assert [said or classes for said in overrides] == theirs
+def test_merged_classes_are_unique_and_overrides_restore_each_order(other: list[tuple[str, ...]]) -> None:
+    classes, overrides = merge_class_orders(other)
+    assert sorted(classes) == sorted({name for names in other for name in names})
+    assert [expected or classes for expected in overrides] == other
 
 
-def test_names_of_their_own_are_mapped_where_a_name_would_mislead() -> None:
+def test_differing_tensor_names_are_mapped() -> None:
     probabilities = output("p", 3, sums=True)
     ours = model("a", probabilities, ids=(7,), mask=(7,))
-    theirs = model("c", output("q", 3, sums=True), output("features", 8), attention=(7,), ids=(7,))
-    found = infer_signature([ours, ours, theirs])
+    other = model("c", output("q", 3, sums=True), output("features", 8), attention=(7,), ids=(7,))
+    found = infer_signature([ours, ours, other])
     assert [tensor.name for tensor in found.inputs] == ["ids", "mask"]
     assert found.overrides[2] == MemberOverrides(inputs={"mask": "attention"}, outputs={"p": "q"})
     assert found.overrides[0] == MemberOverrides()
 
 
-def test_a_size_that_is_fixed_in_one_is_fixed_in_all_and_the_shortest_bound_counts() -> None:
-    answer = output("y", 3, sums=True)
-    assert infer_signature([model("a", answer, x=(-1,), longest=512), model("b", answer, x=(16,))]).inputs[0].shape == (
-        16,
-    )
+def test_fixed_dimension_and_smallest_max_length_win() -> None:
+    scores_output = output("y", 3, sums=True)
+    assert infer_signature(
+        [model("a", scores_output, x=(-1,), longest=512), model("b", scores_output, x=(16,))]
+    ).inputs[0].shape == (16,)
     found = infer_signature(
-        [model("a", answer, x=(-1,), longest=512), model("b", answer, x=(-1,), longest=128)]
+        [model("a", scores_output, x=(-1,), longest=512), model("b", scores_output, x=(-1,), longest=128)]
     ).inputs[0]
     assert (found.shape, found.max_length) == ((-1,), 128)
 
@@ -226,31 +226,27 @@ def test_a_size_that_is_fixed_in_one_is_fixed_in_all_and_the_shortest_bound_coun
     ],
 )
 @pytest.mark.parametrize("place", [0, 1, 2])
-def test_the_file_that_differs_from_most_is_named_wherever_it_stands(
-    odd: InspectedModel, words: str, place: int
-) -> None:
+def test_error_names_the_outlier_at_any_position(outlier: InspectedModel, message: str, place: int) -> None:
     models = [model("a", output("y", 3, sums=True)), model("b", output("y", 3, sums=True))]
-    models.insert(place, odd)
-    with pytest.raises(ModelInvalidError) as refusal:
+    models.insert(place, outlier)
+    with pytest.raises(ModelInvalidError) as error:
         infer_signature(models)
-    assert str(refusal.value) == f"no ensemble: {words}"
+    assert str(error.value) == f"no ensemble: {message}"
 
 
-def test_a_tensor_without_a_batch_axis_is_refused() -> None:
+def test_tensor_without_batch_axis_is_rejected() -> None:
     rate = TensorSignature(name="sr", datatype=Datatype.INT64, shape=())
     found = model("vad.onnx", output("y", 1))
-    odd = InspectedModel(
+    outlier = InspectedModel(
         "vad.onnx",
         found.signature.model_copy(update={"inputs": (rate,)}),
         Sample(inputs=((),), outputs=(output("y", 1),)),
     )
     with pytest.raises(ModelInvalidError, match=r"vad\.onnx: 'sr' has no batch axis"):
-        infer_signature([odd])
+        infer_signature([outlier])
 
 
-def test_files_folders_and_globs_are_models_but_not_what_lies_beside_them(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_model_search_skips_hidden_and_external_data_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for name in ("fold10.onnx", "fold2.onnx", "fold2.onnx.data", "notes.txt", ".old/fold1.onnx", "more/a.pt2"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
@@ -276,18 +272,18 @@ def test_files_folders_and_globs_are_models_but_not_what_lies_beside_them(
         (["/models/model.onnx"], ("model",)),
     ],
 )
-def test_members_are_called_by_what_tells_them_apart(files: list[str], names: tuple[str, ...]) -> None:
+def test_member_names_are_derived_from_paths(files: list[str], names: tuple[str, ...]) -> None:
     assert derive_member_names([Path(file) for file in files]) == names
 
 
-def test_the_ensemble_is_called_by_the_folder_that_says_what_it_is_for() -> None:
+def test_ensemble_name_skips_generic_folders() -> None:
     assert (
         derive_ensemble_name([Path("/home/me/Iris 2/models/a.onnx"), Path("/home/me/Iris 2/models/b.onnx")]) == "iris-2"
     )
     assert derive_ensemble_name([Path("/models/a.onnx")]) == "ensemble"
 
 
-def test_addresses_are_what_a_person_would_type() -> None:
+def test_file_uri_is_relative_for_nearby_files() -> None:
     assert file_uri(Path("/srv/models/a.onnx"), Path("/srv")) == "file://./models/a.onnx"
     assert file_uri(Path("/srv/models/a b.onnx"), Path("/srv/manifests")) == "file://../models/a%20b.onnx"
     assert file_uri(Path("/mnt/a.onnx"), Path("/srv/manifests/here")) == "file:///mnt/a.onnx"
@@ -300,7 +296,7 @@ tensors = st.builds(
     datatype=st.sampled_from(Datatype),
     shape=st.lists(st.integers(2, 99) | st.just(-1), min_size=1, max_size=4).map(tuple),
     max_length=st.none() | st.integers(1, 2048),
-    remark=st.sampled_from(["", "a choice: 'this', not {that} # or"]),
+    comment=st.sampled_from(["", "a choice: 'this', not {that} # or"]),
 ).filter(lambda tensor: tensor.name != "~")
 
 
@@ -311,12 +307,12 @@ tensors = st.builds(
     name=st.from_regex(r"\A[a-z]([-a-z0-9]{0,8}[a-z0-9])?\Z"),
     digest=st.sampled_from(["0" * 64, "1" * 30 + "e" + "2" * 33, "ab" * 32]),
 )
-def test_any_agreement_comes_back_from_its_text(
+def test_any_signature_round_trips_through_manifest(
     inputs: list[EnsembleTensor], outputs: list[EnsembleTensor], predictions: Predictions, name: str, digest: str
 ) -> None:
-    agreement = EnsembleSignature(tuple(inputs), tuple(outputs), predictions, "why", (MemberOverrides(),))
+    signature = EnsembleSignature(tuple(inputs), tuple(outputs), predictions, "why", (MemberOverrides(),))
     member = MemberEntry(name, "file://./a%20b.onnx", ModelFormat.ONNX, digest, MemberOverrides())
-    found = load_manifest(render_manifest(name, agreement, [member], Rule.MEAN), folder="/models").ensemble
+    found = load_manifest(render_manifest(name, signature, [member], Rule.MEAN), folder="/models").ensemble
     assert (found.metadata.name, found.spec.members[0].name) == (name, name)
     assert found.spec.members[0].model.uri == "file:///models/a b.onnx"
     assert found.spec.combination.predictions is predictions
@@ -325,14 +321,14 @@ def test_any_agreement_comes_back_from_its_text(
         assert spec.max_length == (tensor.max_length or 1024)
 
 
-def test_a_thousand_classes_stand_on_lines_that_a_person_can_read() -> None:
+def test_long_class_list_is_wrapped() -> None:
     names = tuple(f"tench {i}, Tinca tinca" for i in range(1000))
-    scores = EnsembleTensor("p", Datatype.FP32, (1000,), classes=names, remark="why")
-    agreement = EnsembleSignature(
+    scores = EnsembleTensor("p", Datatype.FP32, (1000,), classes=names, comment="why")
+    signature = EnsembleSignature(
         (EnsembleTensor("x", Datatype.FP32, (4,)),), (scores,), Predictions.PROBABILITIES, "", (MemberOverrides(),)
     )
     text = render_manifest(
-        "m", agreement, [MemberEntry("m", "file://./m.onnx", ModelFormat.ONNX, "a" * 64, MemberOverrides())], Rule.MEAN
+        "m", signature, [MemberEntry("m", "file://./m.onnx", ModelFormat.ONNX, "a" * 64, MemberOverrides())], Rule.MEAN
     )
     assert max(map(len, text.splitlines())) <= 120
     assert load_manifest(text, folder="/models").ensemble.spec.outputs[0].classes == names
@@ -341,14 +337,14 @@ def test_a_thousand_classes_stand_on_lines_that_a_person_can_read() -> None:
 @given(
     st.lists(st.text(min_size=1, max_size=5) | st.sampled_from(["no", "1", "1e3", "a: b, c"]), min_size=2, unique=True)
 )
-def test_classes_of_any_names_come_back_from_their_text(names: list[str]) -> None:
+def test_any_class_names_round_trip_through_manifest(names: list[str]) -> None:
     overrides = MemberOverrides(classes=tuple(names[::-1]))
     scores = EnsembleTensor("p", Datatype.FP32, (len(names),), classes=tuple(names))
     label = EnsembleTensor("label", Datatype.INT64, (), rule=Rule.HARD_VOTE)
     x = EnsembleTensor("x", Datatype.FP32, (4,))
-    agreement = EnsembleSignature((x,), (scores, label), Predictions.PROBABILITIES, "", (overrides,))
+    signature = EnsembleSignature((x,), (scores, label), Predictions.PROBABILITIES, "", (overrides,))
     member = MemberEntry("m", "file://./m.onnx", ModelFormat.ONNX, "a" * 64, overrides)
-    spec = load_manifest(render_manifest("e", agreement, [member], Rule.MEAN), folder="/models").ensemble.spec
+    spec = load_manifest(render_manifest("e", signature, [member], Rule.MEAN), folder="/models").ensemble.spec
     assert (spec.outputs[0].classes, spec.members[0].classes) == (tuple(names), overrides.classes)
     assert spec.outputs[1].rule is Rule.HARD_VOTE
 
@@ -367,7 +363,7 @@ def write_fold(path: Path, seed: int, features: int = 4, activation: str = "Soft
     return path
 
 
-def test_a_folder_becomes_a_manifest_beside_it_and_what_is_no_model_is_told(ensemblectl: Run, tmp_path: Path) -> None:
+def test_init_on_folder_writes_manifest_and_reports_skipped_files(ensemblectl: Run, tmp_path: Path) -> None:
     for i in (0, 2, 10):
         write_fold(tmp_path / "iris" / f"fold{i}.onnx", i, activation="Identity")
     (tmp_path / "iris" / "weights.pt").write_bytes(b"\x80\x04pickled")
@@ -392,14 +388,16 @@ def test_a_folder_becomes_a_manifest_beside_it_and_what_is_no_model_is_told(ense
         (["Identity"] * 2 + ["Softmax"] * 3 + ["Tanh"], "3 and 2 of 6 are folds of one model each"),
     ],
 )
-def test_folds_are_told_model_by_model(ensemblectl: Run, tmp_path: Path, activations: list[str], said: str) -> None:
+def test_comment_counts_members_per_architecture(
+    ensemblectl: Run, tmp_path: Path, activations: list[str], expected: str
+) -> None:
     files = [write_fold(tmp_path / f"{i}.onnx", i, activation=each) for i, each in enumerate(activations)]
     done = ensemblectl("init", *files)
-    assert f"\n  members:  # {said}\n" in done.stdout, done.stderr
+    assert f"\n  members:  # {expected}\n" in done.stdout, done.stderr
 
 
-def test_models_are_taken_from_where_they_are_published(ensemblectl: Run, tmp_path: Path) -> None:
-    """Beside files of one's own; the manifest names their address and pins what was there."""
+def test_remote_models_are_fetched_and_pinned(ensemblectl: Run, tmp_path: Path) -> None:
+    """Remote models can be mixed with local files; the manifest keeps their URIs."""
     for i in range(2):
         write_fold(tmp_path / "published" / f"fold{i}.onnx", i)
     overrides = write_fold(tmp_path / "own.onnx", 2)
@@ -423,7 +421,7 @@ class Quiet(SimpleHTTPRequestHandler):
         pass
 
 
-def test_what_is_published_is_called_by_its_address() -> None:
+def test_remote_model_names_are_derived_from_uris() -> None:
     paths, found = split_paths_and_uris(
         ["a.onnx", "hf://someone/bert-tiny/onnx/model.onnx", "hf://someone/bert-mini/onnx/model.onnx"]
     )
@@ -442,33 +440,33 @@ def test_what_is_published_is_called_by_its_address() -> None:
         (["a.onnx", "--rule", "average"], 65, "--rule: got 'average', expected one of Mean,"),
     ],
 )
-def test_what_cannot_be_an_ensemble_is_refused_in_one_line(
-    ensemblectl: Run, tmp_path: Path, arguments: list[Any], code: int, words: str
+def test_invalid_init_arguments_give_one_line_error(
+    ensemblectl: Run, tmp_path: Path, arguments: list[Any], code: int, message: str
 ) -> None:
     write_fold(tmp_path / "a.onnx", 0)
     write_fold(tmp_path / "b.onnx", 0, features=5)
     (tmp_path / "notes.txt").write_text("notes")
     done = ensemblectl("init", *(tmp_path / a if "." in a else a for a in arguments))
     assert (done.returncode, done.stdout) == (code, "")
-    assert words in done.stderr and done.stderr.count("\n") == 1
+    assert message in done.stderr and done.stderr.count("\n") == 1
 
 
 @given(st.data())
-def test_every_member_gets_each_input_under_whatever_name_and_place_it_has_it(data: st.DataObject) -> None:
-    """Each input has a size of its own, which tells whether the runtime finds it by what the manifest says."""
+def test_runtime_matches_inputs_for_any_names_and_order(data: st.DataObject) -> None:
+    """Each input has a unique size, which reveals a wrong match."""
     names = data.draw(st.lists(st.sampled_from(["ids", "mask", "a[0]", "b[0]", "x y", "é"]), min_size=1, unique=True))
     sizes = dict(zip(names, range(2, 9), strict=False))
     models = [model("first", output("y", 3, sums=True), **{name: (sizes[name],) for name in names})]
     for number in range(2):
         overrides = dict(sizes)
-        if data.draw(st.booleans()):  # one is called otherwise
+        if data.draw(st.booleans()):  # rename one input
             overrides = {name + "?" if name == names[-1] else name: size for name, size in overrides.items()}
         order = data.draw(st.permutations(list(overrides)))
         models.append(model(str(number), output("y", 3, sums=True), **{name: (overrides[name],) for name in order}))
     try:
         found = infer_signature(models)
     except ModelInvalidError:
-        return  # an order that no name tells
+        return  # the names do not determine an order
     specs = [TensorSpec(name=x.name, datatype=x.datatype, shape=x.shape) for x in found.inputs]
     for one, own_names in zip(models, found.overrides, strict=True):
         places = match_tensors("inputs", [tensor.name for tensor in one.signature.inputs], specs, own_names.inputs)

@@ -1,4 +1,4 @@
-"""`ensemblectl init --image`: models of different resolutions behind graphs that prepare images."""
+"""`ensemblectl init --image`: preprocessing graphs for models with different resolutions."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Run = Callable[..., subprocess.CompletedProcess[str]]
 
 
 def write_net(path: Path, *row: int | str) -> Path:
-    """The softmax over the mean of each colour."""
+    """Write a model that returns the softmax of the per-channel means."""
     axes = [1, 2] if row[-1] == 3 else [2, 3]
     graph = helper.make_graph(
         [
@@ -40,10 +40,10 @@ def write_net(path: Path, *row: int | str) -> Path:
     return path
 
 
-def test_models_of_different_resolutions_become_one_ensemble_and_no_file_is_overwritten(
+def test_image_graphs_are_written_per_resolution_without_overwriting(
     ensemblectl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.chdir(tmp_path)  # where the manifest is to lie
+    monkeypatch.chdir(tmp_path)  # graphs are written to the working directory
     folder = tmp_path / "nets"
     folder.mkdir()
     write_net(folder / "a.onnx", 3, 8, 8)
@@ -62,17 +62,17 @@ def test_models_of_different_resolutions_become_one_ensemble_and_no_file_is_over
         "prepare-image-8x8-imagenet.onnx",
     ]
     for path in set(graphs):
-        (folder / path.name).write_bytes(path.read_bytes())  # among the models, they are none
+        (folder / path.name).write_bytes(path.read_bytes())  # graphs in the model folder are not members
     assert ensemblectl(*command).stdout == done.stdout
 
     graphs[0].write_bytes(b"mine")
-    refused = ensemblectl(*command)
-    assert (refused.returncode, refused.stdout) == (66, "")
-    assert "another file has this name, and is kept" in refused.stderr
+    rejected = ensemblectl(*command)
+    assert (rejected.returncode, rejected.stdout) == (66, "")
+    assert "another file has this name, and is kept" in rejected.stderr
     assert graphs[0].read_bytes() == b"mine"
 
 
-def test_what_a_member_costs_behind_a_graph_is_kept_under_both_digests_and_what_does_not_fit_is_refused(
+def test_preprocessed_member_is_profiled_by_combined_digest_and_checked(
     ensemblectl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -89,17 +89,15 @@ def test_what_a_member_costs_behind_a_graph_is_kept_under_both_digests_and_what_
 
     document["spec"]["inputs"][0]["shape"] = [4, 4]
     manifest.write_text(yaml.safe_dump(document))
-    refused = ensemblectl("plan", manifest)
-    assert refused.returncode == 68
+    rejected = ensemblectl("plan", manifest)
+    assert rejected.returncode == 68
     assert (
         "member 'a': `prepare`: input 'image' has shape [-1, -1, 3], the manifest's 'image' has [4, 4]"
-        in refused.stderr
+        in rejected.stderr
     )
 
 
-def test_only_models_of_colour_images_are_put_behind_a_graph(
-    ensemblectl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_image_option_requires_rgb_models(ensemblectl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     done = ensemblectl("init", write_net(tmp_path / "a.onnx", 1, 8, 8), "--image", "8", "--normalize", "0-1")
     assert done.returncode == 68
@@ -112,7 +110,7 @@ def test_only_models_of_colour_images_are_put_behind_a_graph(
 
 @pytest.mark.parametrize("normalize", Normalization)
 @pytest.mark.parametrize("last", [False, True])
-def test_a_graph_scales_normalises_and_turns_images(normalize: Normalization, last: bool) -> None:
+def test_graph_resizes_normalizes_and_transposes(normalize: Normalization, last: bool) -> None:
     session = onnxruntime.InferenceSession(ImageGraph(4, 6, normalize, last).content())
     images = np.random.default_rng(0).integers(0, 256, (2, 4, 6, 3)).astype(np.uint8)
     mean, deviation = MEAN_AND_STD[normalize]
@@ -123,14 +121,14 @@ def test_a_graph_scales_normalises_and_turns_images(normalize: Normalization, la
         return found if last else found.transpose(0, 2, 3, 1)
 
     np.testing.assert_allclose(pixels(images), expected, rtol=1e-4, atol=1e-4)
-    doubled = images.repeat(2, axis=1).repeat(2, axis=2)  # halved again, each pixel is mostly itself
+    doubled = images.repeat(2, axis=1).repeat(2, axis=2)  # downscaling approximately restores the pixels
     assert np.corrcoef(pixels(doubled).ravel(), expected.ravel())[0, 1] > 0.9
 
 
 VIT = {"size": 12, "resample": 2, "image_mean": [0.5, 0.5, 0.5], "image_std": [0.5, 0.5, 0.5]}
 
 
-def test_each_model_gets_images_as_its_publisher_prepared_them_and_answers_by_names(
+def test_published_preprocessing_and_class_names_are_used(
     ensemblectl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -168,7 +166,7 @@ def test_each_model_gets_images_as_its_publisher_prepared_them_and_answers_by_na
         ImagePreprocessing(height=20, width=30, mean=(0, 0, 0), deviation=(1, 1, 1)),
     ],
 )
-def test_a_graph_does_to_images_what_pillow_does(images: ImagePreprocessing, size: tuple[int, int]) -> None:
+def test_graph_matches_pillow(images: ImagePreprocessing, size: tuple[int, int]) -> None:
     noise = np.random.default_rng(0).integers(0, 256, (6, 5, 3)).astype(np.uint8)
     image = Image.fromarray(noise).resize(size, Image.Resampling.BICUBIC)
     kind = Image.Resampling.BICUBIC if images.cubic else Image.Resampling.BILINEAR

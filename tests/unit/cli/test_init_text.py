@@ -1,4 +1,4 @@
-"""`ensemblectl init` of language models: each behind its tokenizer, with the classes that its config.json names."""
+"""`ensemblectl init --text`: per-model tokenizers, and class names from config.json."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from support.language_models import write_repository
 Run = Callable[..., subprocess.CompletedProcess[str]]
 
 
-def test_models_with_tokenizers_and_classes_of_their_own_become_one_ensemble_of_text(
+def test_text_ensemble_uses_each_models_tokenizer_and_classes(
     ensemblectl: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -45,43 +45,43 @@ def test_models_with_tokenizers_and_classes_of_their_own_become_one_ensemble_of_
         ({}, ("--shape", "text=2"), 2),
     ],
 )
-def test_a_row_is_a_pair_of_texts_where_publisher_or_user_says_so(
-    ensemblectl: Run, tmp_path: Path, config: dict[str, object], typed: tuple[str, ...], texts: int
+def test_text_pairs_follow_config_or_shape_option(
+    ensemblectl: Run, tmp_path: Path, config: dict[str, object], options: tuple[str, ...], texts: int
 ) -> None:
     folder = write_repository(tmp_path / "a", {"good": (0, 4), "bad": (4, 0)})
     (folder / "config.json").write_text(json.dumps(config))
-    done = ensemblectl("init", folder, "--text", *typed)
+    done = ensemblectl("init", folder, "--text", *options)
     assert done.returncode == 0, done.stderr
     assert load_manifest(done.stdout, folder=str(tmp_path)).ensemble.spec.inputs[0].shape == (texts,)
 
 
-def test_a_row_is_never_three_texts(ensemblectl: Run, tmp_path: Path) -> None:
+def test_three_texts_per_row_are_rejected(ensemblectl: Run, tmp_path: Path) -> None:
     folder = write_repository(tmp_path / "a", {"good": (0, 4), "bad": (4, 0)})
-    refused = ensemblectl("init", folder, "--text", "--shape", "text=3")
-    assert (refused.returncode, refused.stdout) == (65, "") and "text=2 for pairs" in refused.stderr
+    rejected = ensemblectl("init", folder, "--text", "--shape", "text=3")
+    assert (rejected.returncode, rejected.stdout) == (65, "") and "text=2 for pairs" in rejected.stderr
 
 
-def test_models_that_cannot_share_tokens_are_told_to_take_text(ensemblectl: Run, tmp_path: Path) -> None:
+def test_incompatible_tokens_error_suggests_text_option(ensemblectl: Run, tmp_path: Path) -> None:
     for name, words in (("a", ("good", "bad")), ("b", ("bad", "good")), ("typed", ("good", "bad"))):
         write_repository(tmp_path / name, dict.fromkeys(words, (0, 4)), types=name == "typed")
-    for other, told in (
+    for other, message in (
         ("b", "the same tokens stand for other words in each of these models; with --text"),
         ("typed", "model.onnx input_ids, attention_mask, token_type_ids; with --text"),
     ):
-        refused = ensemblectl("init", tmp_path / "a", tmp_path / other)
-        assert (refused.returncode, refused.stdout) == (68, "") and told in refused.stderr
+        rejected = ensemblectl("init", tmp_path / "a", tmp_path / other)
+        assert (rejected.returncode, rejected.stdout) == (68, "") and message in rejected.stderr
     alone = ensemblectl("init", tmp_path / "a").stdout
     assert "input_ids" in alone and "tokenizer.json" not in alone
 
 
-def test_what_can_take_no_text_says_why(ensemblectl: Run, tmp_path: Path) -> None:
+def test_missing_tokenizer_is_reported(ensemblectl: Run, tmp_path: Path) -> None:
     folder = write_repository(tmp_path / "a", {"good": (0, 4), "bad": (4, 0)})
     (folder / "tokenizer.json").unlink()
-    refused = ensemblectl("init", folder, "--text")
-    assert (refused.returncode, refused.stdout) == (68, "")
-    assert "no tokenizer.json beside it" in refused.stderr
+    rejected = ensemblectl("init", folder, "--text")
+    assert (rejected.returncode, rejected.stdout) == (68, "")
+    assert "no tokenizer.json beside it" in rejected.stderr
 
 
-def test_classes_whose_names_differ_in_case_are_the_same_unless_case_tells_some_apart() -> None:
+def test_class_names_ignore_case_unless_it_distinguishes_classes() -> None:
     assert merge_class_orders([("NO", "YES"), ("yes", "no")]) == (("NO", "YES"), [(), ("YES", "NO")])
     assert merge_class_orders([("a", "A"), ("A", "a")]) == (("a", "A"), [(), ("A", "a")])

@@ -1,4 +1,4 @@
-"""`ensemblectl evaluate --labels`: what is right for each row, as people have it."""
+"""Reading and validating the labels of `ensemblectl evaluate --labels`."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ NAMED = PLAIN.model_copy(update={"classes": ("Setosa", "Versicolor", "Virginica"
         ([10.0, 30.0, 20.0], PLAIN.model_copy(update={"classes": ("10", "20", "30")})),
     ],
 )
-def test_labels_are_understood_as_people_write_them(labels: list[Any], output: TensorSpec) -> None:
+def test_label_encodings_convert_to_class_indices(labels: list[Any], output: TensorSpec) -> None:
     assert to_class_indices(np.array(labels), output).tolist() == [0, 2, 1]
 
 
@@ -61,36 +61,36 @@ def test_labels_are_understood_as_people_write_them(labels: list[Any], output: T
         (["Setosa", ""], NAMED, "row 1 has none"),
     ],
 )
-def test_a_label_that_is_none_is_named_with_its_row(labels: list[Any], output: TensorSpec, cause: str) -> None:
+def test_invalid_label_error_names_its_row(labels: list[Any], output: TensorSpec, cause: str) -> None:
     with pytest.raises(DataError, match=cause.replace("(", r"\(")):
         to_class_indices(np.array(labels), output)
 
 
-def test_labels_that_count_from_1_are_noticed_by_the_answers() -> None:
-    answers = np.eye(4)[[0, 1, 2, 0, 1]]
+def test_one_based_labels_are_detected_from_predictions() -> None:
+    predictions = np.eye(4)[[0, 1, 2, 0, 1]]
     with pytest.raises(DataError, match="0% of the answers are right, and 100% if 1 is the first class; subtract 1"):
-        check_zero_based(np.array([1, 2, 3, 1, 2]), answers)
-    check_zero_based(np.array([1, 1, 2, 2, 1]), answers)  # wrong as members are, too
-    check_zero_based(np.array([0, 1, 2, 0, 1]), answers)
+        check_zero_based(np.array([1, 2, 3, 1, 2]), predictions)
+    check_zero_based(np.array([1, 1, 2, 2, 1]), predictions)  # ordinary prediction errors
+    check_zero_based(np.array([0, 1, 2, 0, 1]), predictions)
 
 
-def test_labels_of_text_are_spelt_as_members_do(capsys: pytest.CaptureFixture[str]) -> None:
+def test_text_labels_are_respelled_to_match_members(capsys: pytest.CaptureFixture[str]) -> None:
     members = np.array([["Uhu", "Möwe"], ["Uhu", "uhu"]])
-    truth = np.array(["UHU ", "uhu", unicodedata.normalize("NFD", "möwe")])
-    assert match_member_spelling(truth, members).tolist() == ["uhu", "uhu", "Möwe"] and not capsys.readouterr().err
+    targets = np.array(["UHU ", "uhu", unicodedata.normalize("NFD", "möwe")])
+    assert match_member_spelling(targets, members).tolist() == ["uhu", "uhu", "Möwe"] and not capsys.readouterr().err
     assert match_member_spelling(np.array(["Elster"]), members).tolist() == ["Elster"]
     assert "labels that no member ever gives: Elster" in capsys.readouterr().err
 
 
-def test_a_class_is_known_however_its_letters_are_encoded() -> None:
+def test_class_names_match_across_unicode_forms() -> None:
     output = NAMED.model_copy(update={"classes": ("Möwe", "Uhu", "Bussard")})
-    apart = unicodedata.normalize("NFD", "MÖWE")  # as a Mac writes it
-    assert to_class_indices(np.array([apart, "\uff35hu", "Bussard\u00a0"]), output).tolist() == [0, 1, 2]
+    decomposed = unicodedata.normalize("NFD", "MÖWE")  # decomposed, as on macOS
+    assert to_class_indices(np.array([decomposed, "\uff35hu", "Bussard\u00a0"]), output).tolist() == [0, 1, 2]
     with pytest.raises(DataError, match="'Uhu second line' in row 1"):
         to_class_indices(np.array(["Uhu", "Uhu\nsecond line"]), output)
 
 
-def test_labels_come_from_a_column_or_from_a_file_beside_the_rows(tmp_path: Path) -> None:
+def test_labels_are_read_from_column_or_file(tmp_path: Path) -> None:
     data = {"a": np.arange(2), "Species": np.array([1, 0])}
     rows, labels = split_labels(data, "species", TextFormat())
     assert isinstance(rows, dict) and list(rows) == ["a"] and labels.tolist() == [1, 0]
@@ -100,7 +100,7 @@ def test_labels_come_from_a_column_or_from_a_file_beside_the_rows(tmp_path: Path
         split_labels(data, "kind", TextFormat())
 
 
-def test_labels_without_a_name_above_them_are_not_one_too_few(tmp_path: Path) -> None:
+def test_label_file_without_header_gets_a_hint(tmp_path: Path) -> None:
     (tmp_path / "y.txt").write_text("cat\ndog\ncat\n")
     with pytest.raises(DataError, match="2 labels for 3 rows; its first line, 'cat', counts as the column's name"):
         split_labels({"a": np.arange(3)}, str(tmp_path / "y.txt"), TextFormat())
@@ -114,26 +114,26 @@ def test_labels_without_a_name_above_them_are_not_one_too_few(tmp_path: Path) ->
         ([0, np.nan, 2, np.nan, 1], PLAIN),
     ],
 )
-def test_rows_without_a_label_are_left_out(
+def test_unlabelled_rows_are_dropped(
     column: list[Any], output: TensorSpec, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     held = held_out(tmp_path, column, output)
-    assert held.truth(ensemble(output).spec, (3, 3)).tolist() == [0, 2, 1]
+    assert held.targets(ensemble(output).spec, (3, 3)).tolist() == [0, 2, 1]
     assert held.arrays["x"].ravel().tolist() == [0, 2, 4]
     assert "2 of 5 rows have no label, and are left out" in capsys.readouterr().err
 
 
-def test_a_wrong_label_is_counted_as_the_file_does(tmp_path: Path) -> None:
+def test_invalid_label_error_uses_file_row_numbers(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="'Rosa' in row 2"):
         held_out(tmp_path, ["Setosa", "", "Rosa"], NAMED)
     with pytest.raises(DataError, match="no row has one"):
         held_out(tmp_path, ["", "NA"], NAMED)
 
 
-def test_none_may_be_a_class(tmp_path: Path) -> None:
+def test_class_named_none_is_not_a_missing_label(tmp_path: Path) -> None:
     output = NAMED.model_copy(update={"classes": ("None", "Mild", "Severe")})
     held = held_out(tmp_path, ["None", "Mild", "NA"], output)
-    assert held.truth(ensemble(output).spec, (2, 3)).tolist() == [0, 1]
+    assert held.targets(ensemble(output).spec, (2, 3)).tolist() == [0, 1]
 
 
 def ensemble(output: TensorSpec) -> InferenceEnsemble:
@@ -151,13 +151,13 @@ def ensemble(output: TensorSpec) -> InferenceEnsemble:
 
 
 def held_out(folder: Path, column: list[Any], output: TensorSpec) -> HeldOutSet:
-    """Rows 0, 1, 2 ... with these labels in a column beside them."""
+    """Read rows 0, 1, 2 ... with these labels as a held-out set."""
     rows = [{"x": i, "label": None if label != label else label} for i, label in enumerate(column)]
     (folder / "rows.json").write_text(json.dumps(rows))
     return read_held_out(ensemble(output), folder / "rows.json", "Label", DataOptions())
 
 
-def test_labels_of_images_are_found_by_their_names(tmp_path: Path) -> None:
+def test_image_labels_are_matched_by_file_name(tmp_path: Path) -> None:
     images = ImageFolder(tmp_path, (tmp_path / "b.png", tmp_path / "a.png"))
     (tmp_path / "y.csv").write_text("file,label\na.png,cat\nb.png,dog\n")
     assert split_labels(images, str(tmp_path / "y.csv"), TextFormat())[1].tolist() == ["dog", "cat"]
@@ -166,13 +166,13 @@ def test_labels_of_images_are_found_by_their_names(tmp_path: Path) -> None:
         split_labels(images, str(tmp_path / "y.csv"), TextFormat())
 
 
-def test_classes_in_a_column_of_one_are_those_of_the_answers() -> None:
+def test_single_column_labels_are_reshaped() -> None:
     assert _reshape_labels(to_class_indices(np.array([[0], [2]]), PLAIN), (2,)).tolist() == [0, 2]
     with pytest.raises(DataError, match=r"got shape \[2, 2\], the answers have \[2\]"):
         _reshape_labels(to_class_indices(np.array([[0, 2], [1, 1]]), PLAIN), (2,))
 
 
-def test_numbers_take_the_shape_of_the_answers() -> None:
+def test_numeric_labels_are_reshaped_and_validated() -> None:
     output = TensorSpec(name="price", datatype=Datatype.FP32, shape=(1,))
     assert to_numeric_targets(np.array([1, 2]), (2, 1), output).tolist() == [[1.0], [2.0]]
     for labels, cause in ((["x", "y"], "got text"), ([1.0, np.nan], "row 1 has none"), ([1, 2, 3], "got shape")):

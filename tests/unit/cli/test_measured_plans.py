@@ -1,4 +1,4 @@
-"""What `plan --measure` found to be the fastest is what the same manifest gets from then on, and no other."""
+"""The plan cache of `plan --measure`: hits for the same input, misses after any change."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def prepared(manifest: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     return prepare_planning(manifest, [])
 
 
-def test_the_fastest_is_kept_also_against_the_prediction(
+def test_measured_plan_overrides_predicted_best(
     prepared: PlanningInput, manifest: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert load_measured_plan(prepared) is None
@@ -46,15 +46,13 @@ def test_the_fastest_is_kept_also_against_the_prediction(
     ],
     ids=["profile", "model", "devices", "input", "serving"],
 )
-def test_whatever_it_depends_on_changes_it_is_planned_anew(
-    prepared: PlanningInput, manifest: Path, was: str, becomes: str
-) -> None:
+def test_changed_input_invalidates_measured_plan(prepared: PlanningInput, manifest: Path, old: str, new: str) -> None:
     assert save_measured_plan(prepared, MeasuredPlan(find_best_plans(prepared.problem)[0], 1.0))
-    manifest.write_text(manifest.read_text().replace(was, becomes).replace("}, devices: {", "}\n  devices: {"))
+    manifest.write_text(manifest.read_text().replace(old, new).replace("}, devices: {", "}\n  devices: {"))
     assert load_measured_plan(prepare_planning(manifest, [])) is None
 
 
-def test_members_on_two_devices_stay_there(prepared: PlanningInput, manifest: Path) -> None:
+def test_partitioned_plan_round_trips(prepared: PlanningInput, manifest: Path) -> None:
     manifest.write_text(
         manifest.read_text().replace("name: small, model", "name: small, partition: {objective: Latency}, model", 1)
     )
@@ -65,26 +63,26 @@ def test_members_on_two_devices_stay_there(prepared: PlanningInput, manifest: Pa
         Device("cpu0", "local", DeviceKind.CPU, "cpu-1", 1000 << 20, cores=(0,)),
     )
     on_both = Profile("b" * 64, "A100:cpu-1", "FP32", (Point(1, 0.01, 50 << 20, 100 << 20),), split)
-    able = replace(
+    partitionable = replace(
         prepared, ensemble=ensemble, devices=devices, profiles=prepared.profiles.merge(build_table([on_both]))
     )
-    (plan,) = find_best_plans(able.problem)
+    (plan,) = find_best_plans(partitionable.problem)
     assert plan.problem.split == {"small"}
-    assert save_measured_plan(able, MeasuredPlan(plan, 1.0))
-    found = load_measured_plan(able)
+    assert save_measured_plan(partitionable, MeasuredPlan(plan, 1.0))
+    found = load_measured_plan(partitionable)
     assert found is not None and found.plan.digest == plan.digest
     assert found.plan.problem == plan.problem
 
 
-def test_where_the_fastest_is_not_what_is_asked_for_it_is_not_kept(prepared: PlanningInput, manifest: Path) -> None:
+def test_plan_is_not_cached_for_latency_objective(prepared: PlanningInput, manifest: Path) -> None:
     objective = "  objective: {goal: Latency, rate: 10}\n  devices:"
     manifest.write_text(manifest.read_text().replace("  devices:", objective))
-    asked = prepare_planning(manifest, [])
-    assert not save_measured_plan(asked, MeasuredPlan(find_best_plans(asked.problem)[0], 1.0))
-    assert load_measured_plan(asked) is None
+    latency_input = prepare_planning(manifest, [])
+    assert not save_measured_plan(latency_input, MeasuredPlan(find_best_plans(latency_input.problem)[0], 1.0))
+    assert load_measured_plan(latency_input) is None
 
 
-def test_what_cannot_be_read_is_passed_over_with_a_word(
+def test_corrupt_cache_file_is_reported_and_ignored(
     prepared: PlanningInput, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert save_measured_plan(prepared, MeasuredPlan(find_best_plans(prepared.problem)[0], 1.0))
@@ -94,7 +92,7 @@ def test_what_cannot_be_read_is_passed_over_with_a_word(
     assert str(file) in capsys.readouterr().err
 
 
-def test_what_cannot_be_written_is_told(
+def test_unwritable_cache_is_reported(
     prepared: PlanningInput, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "cache").write_text("")

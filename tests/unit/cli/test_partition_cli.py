@@ -21,12 +21,12 @@ pytestmark = pytest.mark.measures
 Run = Callable[..., subprocess.CompletedProcess[str]]
 
 SIMULATED = ("--simulated-gpu", "speedup=4,launchUs=0,latencyUs=1", "--devices", "gpu,cpu")
-"""Plans with one core, which every machine has."""
+"""Needs only one core."""
 
 
 @pytest.fixture
 def model(tmp_path: Path) -> Path:
-    """Two layers of LSTM over 16 steps of 8 features; the number of rows is open."""
+    """A two-layer LSTM over 16 steps of 8 features, with a dynamic batch size."""
     random = np.random.default_rng(0)
 
     def weights(layer: int, *shape: int) -> onnx.TensorProto:
@@ -55,35 +55,35 @@ def model(tmp_path: Path) -> Path:
     return path
 
 
-def test_json_tells_the_schedule_the_baselines_and_the_curve(ensemblectl: Run, model: Path, tmp_path: Path) -> None:
-    picture = tmp_path / "page.html"
-    done = ensemblectl("partition", model, *SIMULATED, "--shape", "x=16,1,8", "-o", "json", "--html", picture)
+def test_json_has_schedule_baselines_and_curve(ensemblectl: Run, model: Path, tmp_path: Path) -> None:
+    html_path = tmp_path / "page.html"
+    done = ensemblectl("partition", model, *SIMULATED, "--shape", "x=16,1,8", "-o", "json", "--html", html_path)
     assert done.returncode == 0
-    assert done.stderr == f"measuring operators, then looking for a schedule\nwrote {picture}\n"
-    found = json.loads(done.stdout)
-    assert found["simulated"] is True
-    assert [device["kind"] for device in found["devices"]] == ["Simulated", "CPU"]
-    assert set(found["placement"]["device"].values()) <= {0, 1}
-    alone = [base["makespanMs"] for base in found["baselines"]]
-    assert found["choice"]["makespanMs"] <= min(alone)
-    sizes = [point["scarceBytes"] for point in found["curve"]]
+    assert done.stderr == f"measuring operators, then looking for a schedule\nwrote {html_path}\n"
+    report = json.loads(done.stdout)
+    assert report["simulated"] is True
+    assert [device["kind"] for device in report["devices"]] == ["Simulated", "CPU"]
+    assert set(report["placement"]["device"].values()) <= {0, 1}
+    alone = [base["makespanMs"] for base in report["baselines"]]
+    assert report["choice"]["makespanMs"] <= min(alone)
+    sizes = [point["scarceBytes"] for point in report["curve"]]
     assert sizes == sorted(sizes, reverse=True)
     assert sizes[-1] == 0
-    html = picture.read_text()
-    assert html.count("<rect") == len(found["bars"])
+    html = html_path.read_text()
+    assert html.count("<rect") == len(report["bars"])
     assert not re.search(r"<script|https?://|src=", html)
 
 
-def test_memory_moves_everything_off_when_there_is_time(ensemblectl: Run, model: Path) -> None:
+def test_memory_objective_offloads_everything_under_loose_latency(ensemblectl: Run, model: Path) -> None:
     options = ("--shape", "x=16,1,8", "--objective", "memory", "--latency-ms", 10_000, "-o", "yaml")
     done = ensemblectl("partition", model, *SIMULATED, *options)
     assert done.returncode == 0, done.stderr
-    found = yaml.safe_load(done.stdout)
-    assert found["choice"]["scarceBytes"] == 0
-    assert found["choice"]["otherBytes"] > 0
+    report = yaml.safe_load(done.stdout)
+    assert report["choice"]["scarceBytes"] == 0
+    assert report["choice"]["otherBytes"] > 0
 
 
-def test_a_person_sees_bars_and_both_devices_alone(ensemblectl: Run, model: Path) -> None:
+def test_table_shows_gantt_chart_and_baselines(ensemblectl: Run, model: Path) -> None:
     done = ensemblectl("partition", model, *SIMULATED, "--shape", "x=16,1,8")
     assert done.returncode == 0, done.stderr
     for word in ("all on gpu", "all on cpu0", "chosen", "crossing", "█", "Memory on gpu", "is simulated"):
@@ -107,7 +107,7 @@ def test_a_person_sees_bars_and_both_devices_alone(ensemblectl: Run, model: Path
         ),
     ],
 )
-def test_what_is_wrong_is_told(
+def test_invalid_options_set_message_and_exit_code(
     ensemblectl: Run, model: Path, options: tuple[str, ...], code: int, message: str
 ) -> None:
     done = ensemblectl("partition", model, *options)
@@ -116,13 +116,13 @@ def test_what_is_wrong_is_told(
     assert "Traceback" not in done.stderr
 
 
-def test_a_file_that_is_no_model_is_refused(ensemblectl: Run, tmp_path: Path) -> None:
+def test_invalid_or_missing_model_is_rejected(ensemblectl: Run, tmp_path: Path) -> None:
     (tmp_path / "no.onnx").write_bytes(b"no")
     assert ensemblectl("partition", tmp_path / "no.onnx", *SIMULATED).returncode == 68
     assert ensemblectl("partition", tmp_path / "absent.onnx", *SIMULATED).returncode == 66
 
 
-FOUND = {
+REPORT = {
     "objective": "Latency",
     "batchSize": 1,
     "simulated": False,
@@ -138,27 +138,27 @@ FOUND = {
 }
 
 
-def test_where_neither_device_takes_all_of_a_model_nothing_is_compared_with_one() -> None:
-    """As with a GPU that is too small, and an operator that cores do not compute."""
+def test_speedup_is_omitted_without_single_device_baseline() -> None:
+    """For example, the GPU is too small and one operator has no CPU kernel."""
     alone = {"makespanMs": 6.0}
     devices = [{"type": "simulated-gpu"}, {"type": "cpu-1"}]
-    found = {"devices": devices, "choice": {"makespanMs": 2.0}, "measuredMs": 3.0, "baselines": [None, alone]}
-    assert _describe_speedups(found) == ["3.00x of the quicker device alone", "run as chosen: 3 ms, 2.00x"]
-    found["baselines"] = [None, None]
-    assert _describe_speedups(found) == ["neither device takes all of it", "run as chosen: 3 ms"]
+    report = {"devices": devices, "choice": {"makespanMs": 2.0}, "measuredMs": 3.0, "baselines": [None, alone]}
+    assert _describe_speedups(report) == ["3.00x of the quicker device alone", "run as chosen: 3 ms, 2.00x"]
+    report["baselines"] = [None, None]
+    assert _describe_speedups(report) == ["neither device takes all of it", "run as chosen: 3 ms"]
 
 
-def test_two_like_devices_are_never_said_to_be_more_than_twice_as_fast() -> None:
-    """Operators that are timed one by one can take longer than within their model."""
-    found = {"choice": {"makespanMs": 2.0}, "baselines": [{"makespanMs": 6.0}] * 2}
-    assert _describe_speedups(found | {"devices": [{"type": "cpu-1"}] * 2}) == ["2.00x of the quicker device alone"]
+def test_speedup_of_identical_devices_is_capped_at_2() -> None:
+    """Operators timed in isolation can be slower than within their model."""
+    report = {"choice": {"makespanMs": 2.0}, "baselines": [{"makespanMs": 6.0}] * 2}
+    assert _describe_speedups(report | {"devices": [{"type": "cpu-1"}] * 2}) == ["2.00x of the quicker device alone"]
 
 
-def test_bars_are_as_long_as_they_take() -> None:
+def test_bar_length_is_proportional_to_duration() -> None:
     from rich.console import Console
 
     console = Console(width=200, record=True, file=io.StringIO(), force_terminal=True, color_system="truecolor")
-    console.print(render_gantt(FOUND))
+    console.print(render_gantt(REPORT))
     first, second, crossing = console.export_text().splitlines()[:3]
     assert first.count("█") + first.count("▐") == 100
     assert second.count("█") + second.count("▐") == 50
@@ -167,18 +167,18 @@ def test_bars_are_as_long_as_they_take() -> None:
 
 
 @pytest.mark.parametrize("width", [80, 60])
-def test_bars_fit_the_terminal_and_need_no_colour(width: int) -> None:
+def test_gantt_chart_fits_terminal_without_colour(width: int) -> None:
     from rich.console import Console
 
     console = Console(width=width, file=io.StringIO())
-    console.print(render_gantt(FOUND))
+    console.print(render_gantt(REPORT))
     lines = console.file.getvalue().splitlines()
     assert max(map(len, lines)) <= width and "100%" in lines[0]
     assert "AAAA" in lines[0] and "BBBB" in lines[1] and "A lstm<1>  B lstm<2>" in lines[-1]
 
 
-def test_names_cannot_break_out_of_the_page() -> None:
-    html = render_partition_html("<b>x</b>", FOUND | {"gap": {"fraction": 0.012, "proven": False}})
+def test_partition_html_escapes_names() -> None:
+    html = render_partition_html("<b>x</b>", REPORT | {"gap": {"fraction": 0.012, "proven": False}})
     assert "1.20% above the best that was found." in html
     assert "<b>" not in html
     assert "lstm<1>" not in html

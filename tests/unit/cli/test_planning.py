@@ -1,4 +1,4 @@
-"""Ctrl-C while a plan is searched for, and plans as tables."""
+"""Plan search, its interruption, and plan tables."""
 
 from __future__ import annotations
 
@@ -30,25 +30,25 @@ def problem(manifest: Path) -> Problem:
     )
 
 
-def test_the_first_ctrl_c_is_noted_the_second_interrupts(capsys: pytest.CaptureFixture[str]) -> None:
+def test_first_ctrl_c_is_deferred_and_second_interrupts(capsys: pytest.CaptureFixture[str]) -> None:
     before = signal.getsignal(signal.SIGINT)
-    with defer_first_interrupt() as came:
-        assert not came()
+    with defer_first_interrupt() as interrupted:
+        assert not interrupted()
         signal.raise_signal(signal.SIGINT)
-        assert came()
+        assert interrupted()
         with pytest.raises(KeyboardInterrupt):
             signal.raise_signal(signal.SIGINT)
     assert signal.getsignal(signal.SIGINT) is before
     assert "the best plan so far counts" in capsys.readouterr().err
 
 
-def test_several_plans_come_best_first_and_differ(problem: Problem) -> None:
+def test_plans_are_distinct_and_sorted_by_rate(problem: Problem) -> None:
     plans = find_best_plans(problem, 3)
     assert len({plan.matrix for plan in plans}) == len(plans) > 1
     assert [plan.rate for plan in plans] == sorted((plan.rate for plan in plans), reverse=True)
 
 
-def test_without_time_to_search_a_plan_is_less_good_but_serves_everybody(draw: Callable[..., Problem]) -> None:
+def test_zero_time_limit_still_places_every_member(draw: Callable[..., Problem]) -> None:
     problem = draw(0, max_devices=8, max_members=12)
     (searched,), (found,) = find_best_plans(problem), find_best_plans(problem, seconds=0)
     assert 0 < found.rate < searched.rate
@@ -56,7 +56,7 @@ def test_without_time_to_search_a_plan_is_less_good_but_serves_everybody(draw: C
 
 
 @pytest.mark.parametrize("width", [40, 200])
-def test_a_table_says_who_runs_where_on_any_terminal(problem: Problem, width: int) -> None:
+def test_plan_table_is_complete_at_any_width(problem: Problem, width: int) -> None:
     (plan,) = find_best_plans(problem)
     text = StringIO()
     Console(file=text, width=width).print(render_plan(plan, measured=320))
@@ -65,10 +65,10 @@ def test_a_table_says_who_runs_where_on_any_terminal(problem: Problem, width: in
         assert word in words
 
 
-def test_a_cascade_shows_how_many_members_a_row_sees_and_what_that_gains(
+def test_cascade_plan_reports_members_per_row_and_gain(
     ensemblectl: Callable[..., CompletedProcess[str]], manifest: Path, tmp_path: Path
 ) -> None:
-    """10 and 4 ms a batch of 1 and 40 and 10 ms of 8, on four devices: 640 rows/s where both see all."""
+    """Without a cascade, the fixture's four devices serve 640 rows/s."""
     plain = ensemblectl("plan", manifest, "-o", "json")
     assert "cascade" not in json.loads(plain.stdout)
     stages = "{sameAnswer: Always, stages: [[small], [big]], reached: [1, 0.25]}"

@@ -1,4 +1,4 @@
-"""Tables hold in narrow terminals, without colours, and in pipes."""
+"""Tables adapt to the terminal width."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ROWS = [[f"sim{i}", "NVIDIA-A100-SXM4-40GB", MEMBERS[i % 3], REASON, "32", f"{i}
 COLUMNS = ["device", "type", "member", "reason", "batch size", "MiB"]
 
 
-def shown(width: int) -> list[str]:
+def render(width: int) -> list[str]:
     console = Console(file=io.StringIO(), width=width, highlight=False)
     console.print(titled_table("Why", COLUMNS, ROWS, left=4))
     text = console.file.getvalue()
@@ -23,8 +23,8 @@ def shown(width: int) -> list[str]:
 
 
 @pytest.mark.parametrize("width", [200, 100, 80, 60, 40])
-def test_no_line_is_too_long_and_no_figure_is_cut(width: int) -> None:
-    lines = shown(width)
+def test_table_fits_width_without_splitting_numbers(width: int) -> None:
+    lines = render(width)
     assert max(map(len, lines)) <= width
     for device, *_, figure in ROWS:
         found = next(line for line in lines if line.split()[:1] == [device])
@@ -33,11 +33,11 @@ def test_no_line_is_too_long_and_no_figure_is_cut(width: int) -> None:
         assert any(figure in line for line in lines)
 
 
-def test_each_row_has_a_line_where_there_is_room() -> None:
-    assert len(shown(200)) == len(shown(1000)) <= len(ROWS) + 5
+def test_wide_terminal_shows_one_line_per_row() -> None:
+    assert len(render(200)) == len(render(1000)) <= len(ROWS) + 5
 
 
-def test_heads_go_on_in_the_next_line_before_cells_do() -> None:
+def test_headers_wrap_before_cells() -> None:
     console = Console(file=io.StringIO(), width=28)
     console.print(titled_table("Why", ["device", "share of time"], [["sim10", "100%"]]))
     assert "sim10" in console.file.getvalue()

@@ -1,4 +1,4 @@
-"""Text in files comes to inputs of text as it was written, and numbers beside it stay numbers."""
+"""Columns for text inputs are read verbatim, while other columns are parsed as numbers."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ PAIR = TensorMetadata("text", Datatype.BYTES, (2,))
 
 def read(file: Path, *inputs: TensorMetadata, columns: tuple[str, ...] = ()) -> dict[str, list[Any]]:
     server = ServedModel("http://h:1", "m", inputs, 64, None)
-    arrays, _ = validate_inputs(server, map_columns(server, read_rows(file, kept=text_columns_for(inputs)), columns))
+    arrays, _ = validate_inputs(server, map_columns(server, read_rows(file, is_text=text_columns_for(inputs)), columns))
     return {name: array.tolist() for name, array in arrays.items()}
 
 
@@ -46,18 +46,18 @@ def read(file: Path, *inputs: TensorMetadata, columns: tuple[str, ...] = ()) -> 
         ),
     ],
 )
-def test_text_stays_as_it_was_written(tmp_path: Path, name: str, content: str) -> None:
+def test_text_columns_are_read_verbatim(tmp_path: Path, name: str, content: str) -> None:
     (tmp_path / name).write_text(content)
     assert read(tmp_path / name, TEXT) == {"text": [["007"], ["a − b"], [""]]}
 
 
-def test_numbers_beside_text_are_numbers_with_the_decimal_mark_of_their_own(tmp_path: Path) -> None:
+def test_text_columns_do_not_affect_decimal_mark(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("code;weight\n1.234;1,5\n5,6;2,25\n")
     assert read(tmp_path / "a.csv", CODE, WEIGHT) == {"code": [["1.234"], ["5,6"]], "weight": [[1.5], [2.25]]}
 
 
 @pytest.mark.parametrize("name", ["a.csv", "a.tsv", "a.parquet", "a.json", "a.jsonl", "a.npz"])
-def test_labels_that_are_saved_are_read_again(tmp_path: Path, name: str) -> None:
+def test_saved_text_round_trips(tmp_path: Path, name: str) -> None:
     save_outputs(tmp_path / name, {"text": np.array([["01", "größe"], ["b", "c"]]), "weight": np.array([[0.5], [1]])})
     assert read(tmp_path / name, PAIR, WEIGHT) == {"text": [["01", "größe"], ["b", "c"]], "weight": [[0.5], [1.0]]}
 
@@ -70,34 +70,34 @@ def test_labels_that_are_saved_are_read_again(tmp_path: Path, name: str) -> None
         ((TensorMetadata("text", Datatype.BYTES, (3,)),), (), "2 columns of text (title, body), 'text' takes 3"),
     ],
 )
-def test_columns_of_text_are_not_guessed(
-    tmp_path: Path, inputs: tuple[TensorMetadata, ...], columns: tuple[str, ...], told: str
+def test_ambiguous_text_columns_are_rejected(
+    tmp_path: Path, inputs: tuple[TensorMetadata, ...], columns: tuple[str, ...], message: str
 ) -> None:
     (tmp_path / "a.csv").write_text("id,title,body\n1,a,b\n2,c,d\n")
     assert read(tmp_path / "a.csv", PAIR) == {"text": [["a", "b"], ["c", "d"]]}
     assert read(tmp_path / "a.csv", TEXT, columns=("body",)) == {"text": [["b"], ["d"]]}
-    with pytest.raises(DataError) as refusal:
+    with pytest.raises(DataError) as error:
         read(tmp_path / "a.csv", *inputs, columns=columns)
-    assert told in str(refusal.value)
+    assert message in str(error.value)
 
 
-def test_numbers_of_an_array_are_no_text(tmp_path: Path) -> None:
+def test_numeric_array_is_rejected_for_text_input(tmp_path: Path) -> None:
     np.save(tmp_path / "a.npy", np.arange(3))
     with pytest.raises(DataError, match="data 'text': got int64, expected text"):
         read(tmp_path / "a.npy", TEXT)
 
 
-def test_lists_of_different_lengths_are_refused(tmp_path: Path) -> None:
+def test_ragged_text_lists_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "a.json").write_text(json.dumps([["a", "b"], ["c"]]))
     with pytest.raises(DataError, match="rows in none of the known forms"):
         read(tmp_path / "a.json", PAIR)
 
 
-def test_labels_by_name_are_evaluated_as_numbers_in_the_order_of_the_alphabet() -> None:
+def test_text_labels_are_encoded_in_sorted_order() -> None:
     output = TensorSpec(name="label", datatype=Datatype.BYTES, shape=(), max_bytes=9)
-    answers = np.array(["dog", "cat"])
+    predictions = np.array(["dog", "cat"])
     arrays = {
-        "answers": answers,
+        "answers": predictions,
         "members": np.array([["dog", "ant"]]),
         "truth": to_text_targets(np.array([7, 8]), (2,)),
     }

@@ -60,16 +60,16 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Called by the event loop."""
+        """Keep the transport."""
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
 
     def connection_lost(self, error: Exception | None) -> None:
-        """Called by the event loop."""
+        """Fail the pending request."""
         self._fail(ServerUnreachableError(f"the connection broke: {error or 'the server closed it'}"))
 
     def data_received(self, data: bytes) -> None:
-        """Called by the event loop."""
+        """Buffer data, and complete the pending request once its whole response has arrived."""
         self._buffer += data
         if self._headers is None:
             at = self._buffer.find(b"\r\n\r\n")

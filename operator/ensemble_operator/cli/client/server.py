@@ -9,10 +9,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlsplit
 
 from ensemble_operator.cli.command_errors import DataError, ServerRefusedError, ServerUnreachableError
+from ensemble_operator.cli.manifest_file import read_manifest
 from ensemble_runtime.config import Datatype
 
 API_KEY_VARIABLE = "ENSEMBLES_KEY"
@@ -200,3 +202,18 @@ def _get(base: str, path: str, context: ssl.SSLContext | None = None) -> tuple[i
         raise ServerUnreachableError(f"no server answers at {base}: {error}") from error
     finally:
         connection.close()
+
+
+def resolve_server(address: str, port: int) -> ServedModel:
+    """Return the model at a URL or, for a manifest path, the model that localhost serves on `port`.
+
+    Raises:
+        EnsembleError: The manifest is invalid, or the ensemble is not served there.
+    """
+    if "://" in address:
+        return discover_model(address)
+    if not Path(address).exists():
+        raise DataError(f"got '{address}', expected http://HOST:PORT or the file of a manifest; there is no such file")
+    ensemble = read_manifest(Path(address)).ensemble
+    scheme = "http" if ensemble.spec.serving.tls is None else "https"
+    return discover_model(f"{scheme}://127.0.0.1:{port}", ensemble.metadata.name)

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ensemble_operator.cli.client.addressing import resolve_server
 from ensemble_operator.cli.client.load_generator import Load, LoadResult, generate_load
-from ensemble_operator.cli.client.server import cascade_counts
+from ensemble_operator.cli.client.server import cascade_counts, resolve_server
 from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.output import OutputFormat, emit, format_number, progress, titled_table
 

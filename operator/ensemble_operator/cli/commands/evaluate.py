@@ -11,8 +11,7 @@ from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.client.inference import InferenceResult
-from ensemble_operator.cli.client.predicting import predict
+from ensemble_operator.cli.client.inference import InferenceResult, predict
 from ensemble_operator.cli.client.server import ServedModel
 from ensemble_operator.cli.command_errors import DataError
 from ensemble_operator.cli.data.inputs import DataOptions

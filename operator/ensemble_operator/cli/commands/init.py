@@ -34,9 +34,6 @@ from ensemble_runtime.config import MAX_MEMBERS, Member, ModelFormat, ModelSourc
 from ensemble_runtime.config.model_description import DescribedModel, DescriptionRequest, TokenizerInfo
 from ensemble_runtime.errors import ManifestError, ModelInvalidError, ModelUnavailableError
 
-# From what was typed on a command line to model files, and to what a manifest calls them.
-
-
 _MODEL_SUFFIXES = (".onnx", ".pt2", ".pt", ".pth", ".ts", ".jit", ".torchscript")
 """Suffixes of the files that are picked up from a folder; an explicitly named file may have any suffix."""
 

@@ -6,9 +6,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ensemble_operator.cli.client.addressing import resolve_server
-from ensemble_operator.cli.client.inference import InferenceResult
-from ensemble_operator.cli.client.predicting import predict
+from ensemble_operator.cli.client.inference import InferenceResult, predict
+from ensemble_operator.cli.client.server import resolve_server
 from ensemble_operator.cli.data.files import parse_rows, read_raw
 from ensemble_operator.cli.data.files import save_outputs as save_answer
 from ensemble_operator.cli.data.inputs import DataOptions, to_inputs

@@ -98,7 +98,8 @@ def _header_lines(body: KubeObject, status: Mapping[str, Any]) -> Iterator[str]:
         yield f"endpoint: {url}"
     if inventory := status.get("inventory"):
         sources = ", ".join(inventory.get("sources") or ()) or "no source"
-        yield f"could choose from {inventory.get('devices', 0)} devices, {inventory.get('free', 0)} of them free ({sources})"
+        devices, free = inventory.get("devices", 0), inventory.get("free", 0)
+        yield f"could choose from {devices} devices, {free} of them free ({sources})"
 
 
 def _matrix_rows(status: Mapping[str, Any]) -> list[list[str]]:

@@ -36,6 +36,30 @@ if TYPE_CHECKING:
 _WRAPPER_KEYS = ("instances", "dataframe_records", "dataframe_split")
 """Keys under which TensorFlow Serving and MLflow requests hold their rows."""
 
+STDIN = Path("-")
+_FORMATS = {
+    ".npy": "npy",
+    ".npz": "npz",
+    ".json": "json",
+    ".jsonl": "lines",
+    ".ndjson": "lines",
+    ".parquet": "parquet",
+    ".pq": "parquet",
+    ".csv": "table",
+    ".tsv": "table",
+    ".tab": "table",
+    ".txt": "table",
+}
+_UNSUPPORTED = {
+    ".xlsx": "a workbook; save its sheet as CSV",
+    ".xls": "a workbook; save its sheet as CSV",
+    ".ods": "a workbook; save its sheet as CSV",
+    ".pkl": "pickled, which is never loaded; save the rows as .npz, .parquet or .csv",
+    ".pickle": "pickled, which is never loaded; save the rows as .npz, .parquet or .csv",
+    ".gz": "compressed; unpack it first",
+    ".zip": "compressed; unpack it first",
+}
+
 
 def read_json(text: str, source: str, is_text: TextColumns = no_text_columns) -> dict[str, NDArray[Any]]:
     """Parse a JSON document into arrays by input or column name; a single unnamed array has the name ``""``.
@@ -168,9 +192,6 @@ def _to_array(values: Any, source: str, text: bool = False) -> NDArray[Any]:
         raise DataError(f"{source}: no array of numbers: {error}") from error
 
 
-# Parquet files, by way of pyarrow.
-
-
 def read_parquet(raw: bytes, source: str, is_text: TextColumns = no_text_columns) -> dict[str, NDArray[Any]]:
     """Read the columns of a Parquet file by name; lists become further axes, and null becomes NaN.
 
@@ -223,34 +244,6 @@ def _import_pyarrow() -> tuple[Any, Any]:
     except ImportError as error:
         raise DataError("Parquet needs a further package: pip install 'ensemblectl[data]'") from error
     return pyarrow, pyarrow.parquet
-
-
-# Reads rows from whatever people have them in: files of many kinds, folders of images, standard input.
-
-
-STDIN = Path("-")
-_FORMATS = {
-    ".npy": "npy",
-    ".npz": "npz",
-    ".json": "json",
-    ".jsonl": "lines",
-    ".ndjson": "lines",
-    ".parquet": "parquet",
-    ".pq": "parquet",
-    ".csv": "table",
-    ".tsv": "table",
-    ".tab": "table",
-    ".txt": "table",
-}
-_UNSUPPORTED = {
-    ".xlsx": "a workbook; save its sheet as CSV",
-    ".xls": "a workbook; save its sheet as CSV",
-    ".ods": "a workbook; save its sheet as CSV",
-    ".pkl": "pickled, which is never loaded; save the rows as .npz, .parquet or .csv",
-    ".pickle": "pickled, which is never loaded; save the rows as .npz, .parquet or .csv",
-    ".gz": "compressed; unpack it first",
-    ".zip": "compressed; unpack it first",
-}
 
 
 @dataclass(frozen=True)
@@ -347,9 +340,6 @@ def _read_numpy(raw: bytes, source: str, kind: str) -> Arrays:
         if "Object arrays" in str(error):  # typically a pandas string column
             raise DataError(f"{source}: holds Python's objects; save text as text: array.astype(str)") from error
         raise DataError(f"{source}: not {kind} with numbers in it: {error}") from error
-
-
-# Writes answers into files of the kinds that rows are read from.
 
 
 def save_outputs(file: Path, arrays: Arrays, names: Sequence[str] = ()) -> None:

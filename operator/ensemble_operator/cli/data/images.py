@@ -169,8 +169,8 @@ def _limit_size(image: Any, layout: _Layout, file: Path, *, resize: bool) -> Any
     width, height = image.size
     if not resize:
         raise DataError(
-            f"{file}: {width} x {height} pixels, expected at most {layout.max_side} a side; give --resize, or raise the "
-            "input's `maxLength`"
+            f"{file}: {width} x {height} pixels, expected at most {layout.max_side} a side; give --resize, or raise "
+            "the input's `maxLength`"
         )
     small = image.copy()
     small.thumbnail((layout.max_side, layout.max_side), _import_pillow().Resampling.BICUBIC)

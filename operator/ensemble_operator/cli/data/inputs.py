@@ -14,19 +14,13 @@ from ensemble_operator.cli.data.files import TextFormat
 from ensemble_operator.cli.data.images import ImageFolder
 from ensemble_operator.cli.data.tables import parse_number, select_text_columns
 from ensemble_operator.cli.options import PixelRange
-from ensemble_operator.cli.output import note
+from ensemble_operator.cli.output import format_names, note
 from ensemble_runtime.config import Datatype
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     Arrays = Mapping[str, NDArray[Any]]
-
-
-# From the columns of a table to the inputs of an ensemble.
-
-
-_MAX_LISTED = 8
 
 
 def map_columns(server: ServedModel, arrays: Arrays, chosen: Sequence[str] = ()) -> Arrays:
@@ -44,7 +38,7 @@ def map_columns(server: ServedModel, arrays: Arrays, chosen: Sequence[str] = ())
         DataError: The mapping is ambiguous or impossible.
     """
     if missing := [name for name in chosen if name not in arrays]:
-        raise DataError(f"--columns: there is no '{missing[0]}'; the data has {_format_names(arrays)}")
+        raise DataError(f"--columns: there is no '{missing[0]}'; the data has {format_names(arrays)}")
     columns = _match_name_case(server, {name: arrays[name] for name in chosen or arrays})
     names = {tensor.name for tensor in server.inputs}
     parts = {x.name: [x.name] if x.name in columns else _numbered_columns(x.name, columns) for x in server.inputs}
@@ -55,7 +49,7 @@ def map_columns(server: ServedModel, arrays: Arrays, chosen: Sequence[str] = ())
         return columns
     if len(server.inputs) != 1:
         raise DataError(
-            f"data: got {_format_names(columns)}, expected the inputs of '{server.model}': {_format_names(names)}"
+            f"data: got {format_names(columns)}, expected the inputs of '{server.model}': {format_names(names)}"
         )
     (tensor,) = server.inputs
     if tensor.datatype is Datatype.BYTES:
@@ -102,7 +96,7 @@ def _numeric_columns(tensor: TensorMetadata, columns: Arrays, chosen: Sequence[s
     if len(names) != size:
         wanted = f"{size} values" if size >= 0 else f"rows of shape {list(tensor.shape)}"
         raise DataError(
-            f"data: {len(names)} columns of numbers ({_format_names(names)}), '{tensor.name}' takes {wanted}"
+            f"data: {len(names)} columns of numbers ({format_names(names)}), '{tensor.name}' takes {wanted}"
             + ("; say which, in their order: --columns A,B,..." if len(names) > size > 0 else "")
         )
     _report_unused(columns.keys() - set(names))
@@ -160,14 +154,7 @@ def _convert_column(tensor: TensorMetadata, name: str, column: NDArray[Any]) -> 
 
 def _report_unused(unused: set[str]) -> None:
     if unused:
-        note(f"columns left out: {_format_names(sorted(unused))}")
-
-
-def _format_names(names: Mapping[str, Any] | Sequence[str] | set[str]) -> str:
-    shown = list(names)
-    return ", ".join(shown[:_MAX_LISTED]) + (
-        f" and {len(shown) - _MAX_LISTED} more" if len(shown) > _MAX_LISTED else ""
-    )
+        note(f"columns left out: {format_names(sorted(unused))}")
 
 
 @dataclass(frozen=True)

@@ -17,7 +17,7 @@ from ensemble_operator.cli.data.files import TextFormat, read_rows
 from ensemble_operator.cli.data.images import ImageFolder
 from ensemble_operator.cli.data.inputs import DataOptions, to_inputs
 from ensemble_operator.cli.data.tables import MISSING_VALUES, text_columns_for
-from ensemble_operator.cli.output import note
+from ensemble_operator.cli.output import format_names, note
 from ensemble_runtime.config import Datatype, Predictions, TensorSpec
 
 if TYPE_CHECKING:
@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     Arrays = Mapping[str, Array]
 
 
-_MAX_LISTED = 8
+_MAX_OUTPUT_BYTES = 4 * 2**30
+"""Limit on the total size of the members' outputs, which are held in memory twice."""
 
 
 def split_labels(
@@ -48,7 +49,7 @@ def split_labels(
         has = (
             "images have no columns"
             if isinstance(parsed, ImageFolder)
-            else f"the data has {_format_names(list(parsed))}"
+            else f"the data has {format_names(list(parsed))}"
         )
         raise DataError(f"--labels: '{labels}' is neither a column nor a file; {has}")
     read = read_rows(Path(labels), text_format)
@@ -58,8 +59,8 @@ def split_labels(
         return parsed, _labels_by_file_name(parsed.names, list(read.values()), labels)
     if len(read) != 1:
         raise DataError(
-            f"--labels: {labels} has {_format_names(list(read))}; expected one column, with a label for each row; remove the "
-            "others"
+            f"--labels: {labels} has {format_names(read)}; expected one column, with a label for each row; "
+            "remove the others"
         )
     ((name, column),) = read.items()
     rows = (
@@ -156,7 +157,7 @@ def to_class_indices(labels: Array, output: TensorSpec) -> Array:
         if not texts[row]:
             raise DataError(f"--labels: row {row} has none")
         known = (
-            f"the classes of output '{output.name}' are {_format_names(output.classes)}"
+            f"the classes of output '{output.name}' are {format_names(output.classes)}"
             if names
             else f"the manifest does not name the classes of output '{output.name}'; write them into its `classes`, in "
             "the order in which the models put them out"
@@ -241,7 +242,7 @@ def match_member_spelling(targets: Array, members: Array) -> Array:
         text if text in produced else spellings.get(_normalize(text), text) for text in targets.ravel().tolist()
     ]
     if unseen := sorted(set(respelled) - produced):
-        note(f"labels that no member ever gives: {_format_names(unseen)}")
+        note(f"labels that no member ever gives: {format_names(unseen)}")
     return np.array(respelled, np.str_).reshape(targets.shape)
 
 
@@ -264,19 +265,6 @@ def _label_text(label: object) -> str:
 def _normalize(name: str) -> str:
     """Case-fold and NFKC-normalize a name; macOS stores accents as combining characters."""
     return unicodedata.normalize("NFKC", name).strip().casefold()
-
-
-def _format_names(names: Sequence[str]) -> str:
-    return ", ".join(names[:_MAX_LISTED]) + (
-        f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
-    )
-
-
-# Held-out rows and what is right for them, checked before members are fetched, measured and served.
-
-
-_MAX_OUTPUT_BYTES = 4 * 2**30
-"""Limit on the total size of the members' outputs, which are held in memory twice."""
 
 
 @dataclass(frozen=True)

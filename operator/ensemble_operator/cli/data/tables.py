@@ -15,16 +15,13 @@ from typing import TYPE_CHECKING, Any
 
 from ensemble_operator.cli.client.server import TensorMetadata
 from ensemble_operator.cli.command_errors import DataError
-from ensemble_operator.cli.output import note
+from ensemble_operator.cli.output import format_names, note
 from ensemble_runtime.config import Datatype, TensorSpec
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     Array = NDArray[Any]
-
-
-# Decodes text files of any common encoding.
 
 
 _BOMS = (  # the UTF-32 BOM starts with the UTF-16 one
@@ -36,6 +33,20 @@ _BOMS = (  # the UTF-32 BOM starts with the UTF-16 one
 )
 _SNIFF_BYTES = 4096
 _CODE_FENCE = re.compile(r"\s*```\w*\s*\n(.*)\n\s*```\s*", re.DOTALL)
+
+MISSING_VALUES = frozenset({"", "na", "n/a", "#n/a", "nan", "-nan", "null", "none", "<na>"})
+"""Lower-case cell texts that denote a missing value."""
+_GROUP_SEPARATORS = "\u00a0\u2007\u2009\u202f'\u2019 "
+_MINUS = "\u2212"
+_INFINITE = re.compile(r"[+-]?inf(inity)?", re.IGNORECASE)
+_BOOLEANS = {"true": True, "false": False}
+TextColumns = Callable[[str], bool]
+"""Predicate on a column or input name: whether to keep its values as text, so that `007` stays `007`."""
+_DELIMITERS = ",;\t|"
+_NO_DELIMITER = "\x1f"
+"""Delimiter for single-column files; it does not occur in text."""
+_SNIFF_LINES = 100
+_TOTAL = re.compile(r"(grand )?(sub)?totals?:?|sum:?", re.IGNORECASE)
 
 
 def decode_text(raw: bytes, source: str, encoding: str | None = None) -> str:
@@ -75,18 +86,6 @@ def _guess_encoding(raw: bytes) -> str:
     if head[::2].count(0) > len(head) // 4 and not head[1::2].count(0):
         return "utf-16-be"
     return "utf-8"
-
-
-# Numbers as people and spreadsheets write them: which mark is the decimal one, and what a column of cells holds.
-
-
-MISSING_VALUES = frozenset({"", "na", "n/a", "#n/a", "nan", "-nan", "null", "none", "<na>"})
-"""Lower-case cell texts that denote a missing value."""
-
-_GROUP_SEPARATORS = "\u00a0\u2007\u2009\u202f'\u2019 "
-_MINUS = "\u2212"
-_INFINITE = re.compile(r"[+-]?inf(inity)?", re.IGNORECASE)
-_BOOLEANS = {"true": True, "false": False}
 
 
 def _number_pattern(decimal: str, other: str) -> re.Pattern[str]:
@@ -199,15 +198,6 @@ def parse_number(text: str, decimal: str) -> int | float | None:
     return float(f"{digits}.{fraction or '0'}e{exponent or '0'}")
 
 
-# Text in data: columns that stay as they were written, since `007` is no number for an input of text.
-
-
-TextColumns = Callable[[str], bool]
-"""Predicate on a column or input name: whether to keep its values as text, so that `007` stays `007`."""
-
-_MAX_LISTED = 8
-
-
 def no_text_columns(_: str) -> bool:
     """Keep no column as text."""
     return False
@@ -267,9 +257,7 @@ def select_text_columns(tensor: TensorMetadata, columns: Mapping[str, Array], ch
     if not names and len(columns) == size:
         names = list(columns)
     if size > 0 and len(names) != size:
-        shown = ", ".join(names[:_MAX_LISTED]) + (
-            f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
-        )
+        shown = format_names(names)
         raise DataError(
             f"data: {len(names)} columns of text ({shown or 'none'}), '{tensor.name}' takes {size}"
             + ("; say which: --columns A" if len(names) > size else "")
@@ -281,11 +269,6 @@ def _is_numeric(column: Array) -> bool:
     return column.dtype.kind in "biuf" or all(parse_number(str(value).strip(), ".") is not None for value in column)
 
 
-_DELIMITERS = ",;\t|"
-_NO_DELIMITER = "\x1f"
-"""Delimiter for single-column files; it does not occur in text."""
-_SNIFF_LINES = 100
-_TOTAL = re.compile(r"(grand )?(sub)?totals?:?|sum:?", re.IGNORECASE)
 _Row = list[Cell]
 
 

@@ -123,7 +123,8 @@ def _format_digest(digest: str) -> str:
 
 
 def _format_mapping(names: Mapping[str, str]) -> str:
-    return f"{{{', '.join(f'{_format_string(name)}: {_format_string(member_name)}' for name, member_name in names.items())}}}"
+    fields = (f"{_format_string(name)}: {_format_string(member_name)}" for name, member_name in names.items())
+    return f"{{{', '.join(fields)}}}"
 
 
 def _format_list(names: Sequence[str]) -> str:

@@ -18,8 +18,12 @@ from ensemble_runtime.errors import ManifestError, ModelInvalidError, ModelUnava
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-
-# How images come to the size that a model takes, as nodes of an ONNX graph from `colours` to `scaled`.
+_GRAPH_FILE_NAME = re.compile(r"prepare-image-\d+x\d+-[a-z0-9-]+\.onnx")
+_TEXT_INPUT = TensorSignature(name="text", datatype=Datatype.BYTES, shape=(-1, 1))
+_TEXT_COMMENTS: dict[tuple[int, ...], str] = {
+    (1,): "at most maxLength tokens of it count; with shape [2] pairs of texts",
+    (2,): "a pair of texts, of which at most maxLength tokens count together",
+}
 
 
 @dataclass(frozen=True)
@@ -105,9 +109,6 @@ def _resize_and_center_crop(images: ImagePreprocessing, shortest: int, attribute
         "plane": np.array([2, 3], np.int64),
     }
     return _Subgraph(nodes, constants)
-
-
-_GRAPH_FILE_NAME = re.compile(r"prepare-image-\d+x\d+-[a-z0-9-]+\.onnx")
 
 
 @dataclass(frozen=True)
@@ -284,16 +285,6 @@ def write_graphs(graphs: Iterable[ImageGraph], folder: Path) -> None:
 def graph_digest(graph: ImageGraph) -> str:
     """Return the SHA-256 digest of the graph's file."""
     return hashlib.sha256(graph.content()).hexdigest()
-
-
-# The ensemble that language models are whose own tokenizers read the text in the server. Pure.
-
-
-_TEXT_INPUT = TensorSignature(name="text", datatype=Datatype.BYTES, shape=(-1, 1))
-_TEXT_COMMENTS: dict[tuple[int, ...], str] = {
-    (1,): "at most maxLength tokens of it count; with shape [2] pairs of texts",
-    (2,): "a pair of texts, of which at most maxLength tokens count together",
-}
 
 
 def infer_text_signature(models: Sequence[InspectedModel], shapes: Mapping[str, Sequence[int]]) -> EnsembleSignature:

@@ -20,7 +20,11 @@ from ensemble_runtime.config.model_description import (
 )
 from ensemble_runtime.errors import ModelInvalidError
 
-# A model file as `init` knows it, and what the manifest is to say of several. Pure.
+ClassNames = tuple[str, ...]
+_VALUE_NAMES = re.compile(r"variable|value|regress|predict(ed|ion)|embed|feature|box|mask|depth", re.IGNORECASE)
+"""Output names that indicate plain values, even if the shape resembles class scores."""
+_SCORE_NAMES = re.compile(r"logit|prob|score", re.IGNORECASE)
+_Value = TypeVar("_Value", bound=Hashable)
 
 
 @dataclass(frozen=True)
@@ -103,12 +107,6 @@ def require_runnable(described: DescribedModel) -> InspectedModel:
     )
 
 
-# One order for the classes of models that saw them in several. Pure.
-
-
-ClassNames = tuple[str, ...]
-
-
 def merge_class_orders(per_model: Sequence[ClassNames]) -> tuple[ClassNames, list[ClassNames]]:
     """Return the ensemble's class list, and each model's own list if it differs.
 
@@ -165,14 +163,6 @@ def _unify_case(per_model: Sequence[ClassNames]) -> Sequence[ClassNames]:
         return per_model  # a model has classes that differ only in case
     spelling: dict[str, str] = {}
     return [tuple(spelling.setdefault(name.casefold(), name) for name in names) for names in per_model]
-
-
-# Which outputs of a model are its predictions, and of which kind they are. Pure.
-
-
-_VALUE_NAMES = re.compile(r"variable|value|regress|predict(ed|ion)|embed|feature|box|mask|depth", re.IGNORECASE)
-"""Output names that indicate plain values, even if the shape resembles class scores."""
-_SCORE_NAMES = re.compile(r"logit|prob|score", re.IGNORECASE)
 
 
 def _select_outputs(model: InspectedModel) -> list[int]:
@@ -501,9 +491,6 @@ def infer_precision(model: InspectedModel) -> Precision:
     types = {tensor.datatype for tensor in (*model.signature.inputs, *(model.signature.outputs or ()))}
     half = model.signature.format is ModelFormat.ONNX and Datatype.FP16 in types
     return Precision.FP16 if half else Precision.FP32
-
-
-_Value = TypeVar("_Value", bound=Hashable)
 
 
 def _most_common(values: Iterable[_Value]) -> _Value:

@@ -27,11 +27,6 @@ if TYPE_CHECKING:
     from ensemble_operator.planner.plan import Plan
 
 
-# What a measured plan depends on, as one hash that releases agree on.
-#
-# A field that a release adds counts only where it says something: else each new field would lose every measured plan.
-
-
 _FIRST_RELEASE_FIELDS = {
     "Combination": {"rule", "predictions", "trim", "model"},
     "Device": {"name", "node", "kind", "type", "memory_bytes", "cores", "uuid", "source", "driver"},
@@ -57,6 +52,10 @@ _FIRST_RELEASE_FIELDS = {
     "TensorSpec": {"name", "datatype", "shape", "max_length"},
 }
 """Fields of the first release by class name; they are hashed even at their defaults. Never change this."""
+
+_SPEC_FIELDS = ("members", "inputs", "outputs", "combination", "objective", "serving")
+FORMAT_VERSION = 1
+"""Version of the cache file; files of the first release omit it and have the same format."""
 
 
 def stable_hash(value: object) -> str:
@@ -98,11 +97,6 @@ def _field_defaults(value: Any) -> Iterator[tuple[str, object]]:
 
 def _dataclass_default(field: Field[Any]) -> object:
     return field.default if field.default_factory is MISSING else field.default_factory()
-
-
-_SPEC_FIELDS = ("members", "inputs", "outputs", "combination", "objective", "serving")
-FORMAT_VERSION = 1
-"""Version of the cache file; files of the first release omit it and have the same format."""
 
 
 @dataclass(frozen=True)

@@ -28,10 +28,10 @@ if TYPE_CHECKING:
     from ensemble_operator.planner.plan import Plan
 
 
-# Fetches model files by way of the runtime, with a progress bar.
-
-
 _MB = 1e6
+
+_IRRELEVANT_FIELDS = {"name", "weight", "shadow", "partition"}
+"""Member fields that do not affect the result of a check."""
 
 
 def fetch_digests(members: Sequence[Member]) -> dict[str, str]:
@@ -83,9 +83,6 @@ def _format_progress(record: dict[str, Any]) -> str:
     return f"{record['member']}: {record['bytes'] / _MB:,.0f}{known} MB"
 
 
-# How long rows of variable shape may be, by the models themselves: a BERT has 512 positions and no more.
-
-
 def apply_length_limits(spec: EnsembleSpec, digests: Mapping[str, str], devices: Sequence[Device]) -> EnsembleSpec:
     """Limit variable-length inputs to the length that all members accept, such as BERT's 512 positions.
 
@@ -105,10 +102,10 @@ def apply_length_limits(spec: EnsembleSpec, digests: Mapping[str, str], devices:
         unknown = [m for m in spec.members if device.kind in m.device_kinds and _read_lengths(files[m.name]) is None]
         if unknown:
             request = {
-                "members": [_dump(to_runtime_member(member, digests[member.name])) for member in unknown],
-                "inputs": [_dump(tensor) for tensor in spec.inputs],
-                "outputs": [_dump(tensor) for tensor in spec.outputs],
-                "device": _dump(to_runtime_device(device)),
+                "members": [dump_config(to_runtime_member(member, digests[member.name])) for member in unknown],
+                "inputs": [dump_config(tensor) for tensor in spec.inputs],
+                "outputs": [dump_config(tensor) for tensor in spec.outputs],
+                "device": dump_config(to_runtime_device(device)),
             }
             for record in run_runtime_command("lengths", document=request):
                 _save_lengths(files[record["member"]], record)
@@ -147,7 +144,7 @@ def _with_input_limit(index: int, spec: TensorSpec, member: str, limit: int) -> 
 def _lengths_path(spec: EnsembleSpec, member: MemberSpec, digest: str) -> Path:
     plain = to_runtime_member(member, digest)
     fields = plain.model_dump(mode="json", exclude={"name", "weight", "shadow", "model"}, exclude_defaults=True)
-    tensors = [[_dump(tensor) for tensor in tensors] for tensors in (spec.inputs, spec.outputs)]
+    tensors = [[dump_config(tensor) for tensor in tensors] for tensors in (spec.inputs, spec.outputs)]
     key = json.dumps([digest, member.model.format.value, fields, tensors], sort_keys=True)
     return get_default_root().parent / "lengths" / hashlib.sha256(key.encode()).hexdigest()
 
@@ -166,12 +163,9 @@ def _save_lengths(file: Path, record: Mapping[str, Any]) -> None:
         replace_file(file, json.dumps({name: record[name] for name in ("maxLength", "outputs")}))
 
 
-def _dump(document: Schema) -> dict[str, Any]:
+def dump_config(document: Schema) -> dict[str, Any]:
+    """Serialize a configuration model for a runtime command."""
     return document.model_dump(mode="json", by_alias=True)
-
-
-_IRRELEVANT_FIELDS = {"name", "weight", "shadow", "partition"}
-"""Member fields that do not affect the result of a check."""
 
 
 def check_members(
@@ -196,10 +190,10 @@ def check_members(
         task = bar.add_task("checking", total=len(unknown), detail="")
         for device, size, members in _group_by_device(unknown, devices):
             request = {
-                "members": [_dump_any(to_runtime_member(member, digests[member.name])) for member in members],
-                "inputs": [_dump_any(tensor) for tensor in spec.inputs],
-                "outputs": [_dump_any(tensor) for tensor in spec.outputs],
-                "device": _dump_any(to_runtime_device(device)),
+                "members": [dump_config(to_runtime_member(member, digests[member.name])) for member in members],
+                "inputs": [dump_config(tensor) for tensor in spec.inputs],
+                "outputs": [dump_config(tensor) for tensor in spec.outputs],
+                "device": dump_config(to_runtime_device(device)),
                 "batchSize": size,
             }
             for record in run_runtime_command("check", document=request):
@@ -217,10 +211,10 @@ def _check_stacking(spec: EnsembleSpec, devices: Sequence[Device]) -> None:
         return
     features = spec.combination.stacked_input(spec.outputs, sum(not member.shadow for member in spec.members))
     request = {
-        "members": [_dump_any(Member(name=STACKING, model=source))],
-        "inputs": [_dump_any(features)],
-        "outputs": [_dump_any(tensor) for tensor in spec.outputs],
-        "device": _dump_any(to_runtime_device(device)),
+        "members": [dump_config(Member(name=STACKING, model=source))],
+        "inputs": [dump_config(features)],
+        "outputs": [dump_config(tensor) for tensor in spec.outputs],
+        "device": dump_config(to_runtime_device(device)),
     }
     local = Path(unquote(source.uri.removeprefix("file://")))
     status = local.stat() if source.sha256 is None and local.is_file() else None
@@ -250,7 +244,7 @@ def _member_marker(spec: EnsembleSpec, member: MemberSpec, digest: str) -> Path:
         mode="json", exclude=_IRRELEVANT_FIELDS, exclude_defaults=True
     )
     fields["model"] = {"sha256": digest, "format": member.model.format.value, "pickle": member.model.allow_pickle}
-    tensors = [[_dump_any(tensor) for tensor in tensors] for tensors in (spec.inputs, spec.outputs)]
+    tensors = [[dump_config(tensor) for tensor in tensors] for tensors in (spec.inputs, spec.outputs)]
     return _marker_path([fields, tensors])
 
 
@@ -264,8 +258,3 @@ def _touch_markers(markers: Iterable[Path]) -> None:
         with suppress(OSError):  # the member is checked again next time
             marker.parent.mkdir(parents=True, exist_ok=True)
             marker.touch()
-
-
-def _dump_any(document: Any) -> dict[str, Any]:
-    plain: dict[str, Any] = document.model_dump(mode="json", by_alias=True)
-    return plain

@@ -14,7 +14,13 @@ from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec, InferenceEnsemble, MemberSpec
 from ensemble_operator.api.manifest import Manifest
-from ensemble_operator.cli.local.models import apply_length_limits, check_members, fetch_digests, fetch_missing
+from ensemble_operator.cli.local.models import (
+    apply_length_limits,
+    check_members,
+    dump_config,
+    fetch_digests,
+    fetch_missing,
+)
 from ensemble_operator.cli.manifest_file import read_manifest, read_profiles
 from ensemble_operator.cli.output import format_number, note, note_if_no_tty, progress
 from ensemble_operator.inventory.device import Device
@@ -44,8 +50,10 @@ from ensemble_operator.profiles.table import (
     parse_model_profiles,
     parse_point,
 )
-from ensemble_runtime.config import DeviceKind, Schema
+from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
+
+_PHYSICAL_KINDS = (DeviceKind.GPU, DeviceKind.CPU)
 
 
 def measure_profiles(
@@ -119,10 +127,10 @@ def measure_interference(
         for device, pair, sizes in wanted:
             bar.update(task, detail=f"{' and '.join(pair)} on {device.type}")
             request = {
-                "members": [_dump(to_runtime_member(members[name], digests[name])) for name in pair],
-                "inputs": [_dump(tensor) for tensor in spec.inputs],
-                "outputs": [_dump(tensor) for tensor in spec.outputs],
-                "device": _dump(to_runtime_device(device)),
+                "members": [dump_config(to_runtime_member(members[name], digests[name])) for name in pair],
+                "inputs": [dump_config(tensor) for tensor in spec.inputs],
+                "outputs": [dump_config(tensor) for tensor in spec.outputs],
+                "device": dump_config(to_runtime_device(device)),
                 "batchSizes": sizes,
                 "pairs": [pair],
             }
@@ -158,14 +166,16 @@ def _profile_member(
         yield from _profile_partitioned(spec, member, pair_of(devices, want.device_type), want)
         return
     request = {
-        "members": [_dump(to_runtime_member(member, want.digest))],
-        "inputs": [_dump(tensor) for tensor in spec.inputs],
-        "outputs": [_dump(tensor) for tensor in spec.outputs],
-        "devices": [_dump(to_runtime_device(device))],
+        "members": [dump_config(to_runtime_member(member, want.digest))],
+        "inputs": [dump_config(tensor) for tensor in spec.inputs],
+        "outputs": [dump_config(tensor) for tensor in spec.outputs],
+        "devices": [dump_config(to_runtime_device(device))],
         "batchSizes": [*want.batch_sizes, *(point.batch_size for point in want.known)],
         "folds": bool(want.known) or can_be_fused(spec, member, device.kind),
         "known": [dump_known_point(point) for point in want.known],
-        "peers": [_dump(to_runtime_device(other)) for other in devices if other.cores and other.node == device.node],
+        "peers": [
+            dump_config(to_runtime_device(other)) for other in devices if other.cores and other.node == device.node
+        ],
     }
     for record in run_runtime_command("profile", document=request):
         if "seconds" in record:
@@ -178,24 +188,14 @@ def _profile_partitioned(
 ) -> Iterator[Profile]:
     """Yield single-point profiles of a member that is partitioned across two devices."""
     request = {
-        "member": _dump(to_runtime_member(member, want.digest)),
-        "inputs": [_dump(tensor) for tensor in spec.inputs],
-        "devices": [_dump(to_runtime_device(device)) for device in pair],
+        "member": dump_config(to_runtime_member(member, want.digest)),
+        "inputs": [dump_config(tensor) for tensor in spec.inputs],
+        "devices": [dump_config(to_runtime_device(device)) for device in pair],
         "batchSizes": want.batch_sizes,
         "chart": False,
     }
     for record in run_runtime_command("partition", document=request):
         yield Profile(want.digest, want.device_type, want.precision, (parse_point(record),), want.partition)
-
-
-def _dump(document: Schema) -> dict[str, Any]:
-    return document.model_dump(mode="json", by_alias=True)
-
-
-# Gathers the input of planning: manifest, digests, devices and profiles.
-
-
-_PHYSICAL_KINDS = (DeviceKind.GPU, DeviceKind.CPU)
 
 
 @dataclass(frozen=True)

@@ -34,6 +34,13 @@ from ensemble_runtime.util.process import die_with_parent
 _POLL_SECONDS = 0.05
 _GRACE_SECONDS = 10.0
 
+_MAX_SHARED_MEMORY_BYTES = 2**30
+"""Limit on the total shared memory when the number of gateways is chosen automatically."""
+_HOST = "127.0.0.1"
+_TRIAL_SECONDS = 5.0
+_MAX_TRIAL_ROWS = 256
+_TRIAL_CONNECTIONS = (4, 64)
+
 
 class RuntimeProcess:
     """Context manager that runs `python -m ensemble_runtime serve`.
@@ -145,13 +152,6 @@ def _count_ready_cells(url: str) -> int:
         return 0
 
 
-# The runtime of a plan on this machine, with a way in that is as wide as the plan needs.
-
-
-_MAX_SHARED_MEMORY_BYTES = 2**30
-"""Limit on the total shared memory when the number of gateways is chosen automatically."""
-
-
 def local_runtime_config(prepared: PlanningInput, plan: Plan, listen: Listen) -> RuntimeConfig:
     """Build the runtime configuration; unless the manifest sets `gateways`, derive it from the plan."""
     config = build_local_config(prepared.ensemble, prepared.digests, plan, listen)
@@ -174,15 +174,6 @@ def _spare_cores(plan: Plan) -> int:
     """Count the local cores that neither the plan's workers nor the combiner use."""
     cores = sum(device.kind is DeviceKind.CPU for device in discover_local_devices(1))
     return cores - sum(core_count(d.type) if d.kind is DeviceKind.CPU else 1 for d in plan.devices) - 1
-
-
-# `plan --measure`: starts a runtime with each of the best few plans, and puts load on it.
-
-
-_HOST = "127.0.0.1"
-_TRIAL_SECONDS = 5.0
-_MAX_TRIAL_ROWS = 256
-_TRIAL_CONNECTIONS = (4, 64)
 
 
 @dataclass(frozen=True)

@@ -13,9 +13,6 @@ if TYPE_CHECKING:
     from rich.console import RenderableType
 
 
-# An evaluation as tables in a terminal.
-
-
 _TITLES = {
     "accuracy": "Accuracy",
     "agreement": "Agreement with the whole ensemble",
@@ -24,6 +21,10 @@ _TITLES = {
 }
 _RATIO_MEASURES = ("accuracy", "agreement")
 _MAX_SUBSETS = 12
+
+_WIDTH, _BAR_HEIGHT, _LEFT_MARGIN = 640, 26, 150
+_RIGHT_MARGIN = 48
+"""Space for the label of the last point."""
 
 
 def _measure_title(report: Mapping[str, Any]) -> str:
@@ -69,8 +70,8 @@ def _conclusions(report: Mapping[str, Any]) -> Iterator[str]:
         if has_better_weights(report):
             chosen = ", ".join(f"{name} {count}" for name, count in weights["members"].items())
             yield (
-                f"Weights {chosen} with rule {weights['rule']}: {_format_score(report, weights['score'])} on rows that had no "
-                "say in them; --write puts them into the manifest."
+                f"Weights {chosen} with rule {weights['rule']}: {_format_score(report, weights['score'])} on rows "
+                "that had no say in them; --write puts them into the manifest."
             )
         else:
             yield "No weights do better than the present ones beyond chance."
@@ -87,8 +88,8 @@ def _describe_requested_cascade(requested: Mapping[str, Any], report: Mapping[st
     accuracy = ", and no more wrong answers than chance explains," if requested["keepsAccuracy"] else ""
     return (
         f"With an agreement of {requested['agreement']:g}{accuracy} a row needs {requested['membersPerRow']:.1f} of "
-        f"{len(report['members'])} members: {stages}, by thresholds of the {requested['thresholdsOf'].lower()}; --write "
-        "puts that into the manifest."
+        f"{len(report['members'])} members: {stages}, by thresholds of the {requested['thresholdsOf'].lower()}; "
+        "--write puts that into the manifest."
     )
 
 
@@ -163,11 +164,6 @@ def _cascades_table(report: Mapping[str, Any]) -> RenderableType:
     return titled_table("Cascades that keep an agreement with the whole ensemble", headers, rows)
 
 
-_WIDTH, _BAR_HEIGHT, _LEFT_MARGIN = 640, 26, 150
-_RIGHT_MARGIN = 48
-"""Space for the label of the last point."""
-
-
 def render_evaluation_html(name: str, report: Mapping[str, Any]) -> str:
     """Render an evaluation as HTML."""
     sections = [("Members", _scores_chart(report))]
@@ -196,7 +192,8 @@ def _scores_chart(report: Mapping[str, Any]) -> str:
         kind = "whole" if i == 0 else "member"
         parts.append(
             f'<text x="{_LEFT_MARGIN - 8}" y="{top + 17}" text-anchor="end">{escape(_truncate(entry["name"]))}</text>'
-            f'<rect class="{kind}" x="{_LEFT_MARGIN}" y="{top + 4}" width="{max(end - _LEFT_MARGIN, 1):.1f}" height="{_BAR_HEIGHT - 8}"/>'
+            f'<rect class="{kind}" x="{_LEFT_MARGIN}" y="{top + 4}" width="{max(end - _LEFT_MARGIN, 1):.1f}" '
+            f'height="{_BAR_HEIGHT - 8}"/>'
             f'<text x="{end + 6:.1f}" y="{top + 17}">{_format_score(report, entry["score"])}</text>'
         )
         if "without" in entry:
@@ -233,7 +230,8 @@ def _frontier_chart(report: Mapping[str, Any]) -> str:
         parts.append(f'<circle class="{kind}" cx="{x:.1f}" cy="{y:.1f}" r="4"/>')
         parts.append(f'<text x="{x + 8:.1f}" y="{y + 12:.1f}">{label}</text>')
     parts.append(
-        f'<text x="0" y="24">{_format_score(report, most)}</text><text x="0" y="{height - 30}">{_format_score(report, least)}</text>'
+        f'<text x="0" y="24">{_format_score(report, most)}</text>'
+        f'<text x="0" y="{height - 30}">{_format_score(report, least)}</text>'
     )
     parts.append(
         f'<text x="{_WIDTH}" y="{height - 6}" text-anchor="end">{max_cost * 1e6:.3g} µs of a device a row</text>'

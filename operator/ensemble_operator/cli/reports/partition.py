@@ -16,13 +16,14 @@ if TYPE_CHECKING:
     from rich.console import Console, ConsoleOptions, RenderableType
 
 
-# The schedule of a partition as bars in a terminal: a line a device, one for what crosses.
-
-
 _MIN_COLUMNS, _MAX_COLUMNS = 20, 100
 """Bounds on the width of the time axis, in terminal columns."""
 _COLOURS = ("#8db8e0", "#f6b26b", "#93cc88", "#cdaed2", "#f09a9a", "#9ed0cb", "#efd877", "#cfae98")
 """Light enough for dark text."""
+
+_WIDTH, _LANE_HEIGHT, _CHARACTER_WIDTH = 1000, 34, 7.5
+_MAX_LEGEND_ROWS = 24
+_MIB = 2**20
 
 
 def _colour(name: str) -> str:
@@ -91,11 +92,6 @@ def _gantt_line(label: str, bars: Sequence[Mapping[str, Any]], end: float, width
     return line
 
 
-_WIDTH, _LANE_HEIGHT, _CHARACTER_WIDTH = 1000, 34, 7.5
-_MAX_LEGEND_ROWS = 24
-_MIB = 2**20
-
-
 def render_partition_html(name: str, report: Mapping[str, Any]) -> str:
     """Render a schedule as HTML."""
     devices = [f"{device['name']} ({device['type']})" for device in report["devices"]]
@@ -158,8 +154,8 @@ def _schedule_chart(devices: Sequence[str], report: Mapping[str, Any]) -> str:
                 width = max((bar["endMs"] - bar["startMs"]) * scale, 0.2)
                 tooltip = f"{bar['name']}: {bar['startMs']:.3f} to {bar['endMs']:.3f} ms"
                 parts.append(
-                    f'<rect x="{bar["startMs"] * scale:.2f}" y="{top + 16}" width="{width:.2f}" height="{_LANE_HEIGHT}" '
-                    f'fill="{_colour(bar["name"])}"><title>{escape(tooltip)}</title></rect>'
+                    f'<rect x="{bar["startMs"] * scale:.2f}" y="{top + 16}" width="{width:.2f}" '
+                    f'height="{_LANE_HEIGHT}" fill="{_colour(bar["name"])}"><title>{escape(tooltip)}</title></rect>'
                 )
                 if width > _CHARACTER_WIDTH * len(bar["name"]):
                     middle = (bar["startMs"] * scale + width / 2, top + 16 + _LANE_HEIGHT / 2 + 4)

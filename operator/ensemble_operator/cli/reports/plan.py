@@ -17,6 +17,10 @@ if TYPE_CHECKING:
     from ensemble_operator.planner.plan import Plan
     from ensemble_operator.planner.saving import Saving
 
+_MAX_LINES = 24
+_REPLAN_SECONDS = 5.0
+"""Time limit for replanning, with one more device of each type or without the cascade."""
+
 
 def render_plan(plan: Plan, measured: float | None = None) -> RenderableType:
     """Render the allocation matrix and the plan's predictions.
@@ -88,14 +92,6 @@ def _cells_table(plan: Plan) -> RenderableType:
         if batch
     ]
     return titled_table("Workers; * bottleneck", ["device", "member", "batch size", "share of time"], rows, left=2)
-
-
-# Plans with their reasons: as tables, as plain data, and as an HTML page.
-
-
-_MAX_LINES = 24
-_REPLAN_SECONDS = 5.0
-"""Time limit for replanning, with one more device of each type or without the cascade."""
 
 
 def explanation_document(plan: Plan) -> dict[str, Any]:

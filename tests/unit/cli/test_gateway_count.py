@@ -1,4 +1,4 @@
-"""`ensemblectl up` starts as many gateways as a plan needs and the machine has cores and memory for."""
+"""`ensemblectl up` starts as many gateways as the plan needs and the machine's cores and memory allow."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ensemble_operator.planner.solve import make_plan
 from ensemble_runtime.config import DeviceKind, Listen
 
 WORKERS = 4
-"""Of the plan, each on a device of its own; the combiner has a core as well."""
+"""Workers in the plan, each on its own device; the combiner needs one more core."""
 
 
 @pytest.mark.parametrize(
@@ -29,18 +29,18 @@ WORKERS = 4
         (64, "serving: {queueRows: 1000000}", 2),
     ],
 )
-def test_the_number_follows_from_plan_cores_and_memory(
-    manifest: Path, monkeypatch: pytest.MonkeyPatch, cores: int, says: str, gateways: int
+def test_gateway_count_follows_plan_cores_and_memory(
+    manifest: Path, monkeypatch: pytest.MonkeyPatch, cores: int, setting: str, gateways: int
 ) -> None:
     monkeypatch.setattr(
         serving,
         "discover_local_devices",
         lambda _: tuple(Device(f"cpu{i}", "local", DeviceKind.CPU, "cpu-1", 2**30) for i in range(cores)),
     )
-    quick = re.sub(r"seconds: [0-9.]+", "seconds: 0.0001", manifest.read_text())
-    manifest.write_text(quick.replace("  devices:", f"  {says}\n  devices:"))
+    fast = re.sub(r"seconds: [0-9.]+", "seconds: 0.0001", manifest.read_text())
+    manifest.write_text(fast.replace("  devices:", f"  {setting}\n  devices:"))
     prepared = prepare_planning(manifest, ())
     plan = make_plan(prepared.problem)
     assert len(plan.devices) == WORKERS
     assert serving.local_runtime_config(prepared, plan, Listen()).serving.gateway_count == gateways
-    assert (serving.describe_gateway_limit(prepared, plan) is None) is (gateways == 6 or "requestRows" in says)
+    assert (serving.describe_gateway_limit(prepared, plan) is None) is (gateways == 6 or "requestRows" in setting)

@@ -1,4 +1,4 @@
-"""What `ensemblectl up` prints can be pasted."""
+"""The example commands that `ensemblectl up` prints."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ def config(shape: list[int], datatype: str, *, page: bool) -> RuntimeConfig:
     ("shape", "datatype", "row"),
     [([2, 2], "FP32", [0, 0, 0, 0]), ([-1], "INT64", [0, 0, 0, 0]), ([1], "BOOL", [False]), ([], "FP32", [0])],
 )
-def test_the_request_is_one_that_is_answered(shape: list[int], datatype: str, row: list[object]) -> None:
+def test_example_request_matches_the_input(shape: list[int], datatype: str, row: list[object]) -> None:
     *_, line = ready_message(config(shape, datatype, page=True), "http://127.0.0.1:8000").splitlines()
     program, *_, body = shlex.split(line)
     (tensor,) = json.loads(body)["inputs"]
     assert program == "curl" and tensor["data"] == row and len(tensor["shape"]) == len(shape) + 1
 
 
-def test_a_long_row_is_not_shown_nor_a_page_that_is_switched_off() -> None:
-    told = ready_message(config([3, 224, 224], "FP32", page=False), "http://127.0.0.1:8000")
-    assert "curl" not in told and "browser" not in told and "ensemblectl bench" in told
+def test_long_example_and_disabled_web_ui_are_omitted() -> None:
+    message = ready_message(config([3, 224, 224], "FP32", page=False), "http://127.0.0.1:8000")
+    assert "curl" not in message and "browser" not in message and "ensemblectl bench" in message

@@ -1,4 +1,4 @@
-"""A plan is made only of members that do what the manifest says, also when their costs are known."""
+"""Members are checked against the manifest before planning, even if their profiles are cached."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ spec:
 """
 
 
-def test_a_stacking_model_of_another_width_is_told_before_anything_starts(ensemblectl: Run, tmp_path: Path) -> None:
+def test_stacking_model_with_wrong_width_fails_planning(ensemblectl: Run, tmp_path: Path) -> None:
     for name, width in (("fold", 4), ("stack", 8)):
         x = helper.make_tensor_value_info("x", TensorProto.FLOAT, ["rows", width])
         y = helper.make_tensor_value_info("y", TensorProto.FLOAT, ["rows", 4])
@@ -48,7 +48,7 @@ def test_a_stacking_model_of_another_width_is_told_before_anything_starts(ensemb
             assert ("member 'stacking': " in done.stderr and "[-1, 8]" in done.stderr) or "8" in done.stderr
 
 
-def test_an_edited_manifest_is_held_against_models_whose_profiles_are_known(ensemblectl: Run, tmp_path: Path) -> None:
+def test_edited_manifest_is_rechecked_despite_cached_profiles(ensemblectl: Run, tmp_path: Path) -> None:
     values = [helper.make_tensor_value_info(name, TensorProto.FLOAT, ["rows", 4]) for name in "xy"]
     graph = helper.make_graph([helper.make_node("Softmax", ["x"], ["y"])], "fold", values[:1], values[1:])
     onnx.save(
@@ -57,7 +57,7 @@ def test_an_edited_manifest_is_held_against_models_whose_profiles_are_known(ense
     manifest = tmp_path / "folds.yaml"
 
     wrong = MANIFEST.replace("name: y, datatype: FP32, shape: [4]", "name: y, datatype: FP32, shape: [5]")
-    for text, code in ((wrong, 68), (MANIFEST, 0), (wrong, 68)):  # what does not fit is not taken for known either
+    for text, code in ((wrong, 68), (MANIFEST, 0), (wrong, 68)):  # a failed check is not cached
         manifest.write_text(text)
         done = ensemblectl("plan", manifest)
         assert done.returncode == code, done.stderr
@@ -68,5 +68,5 @@ def test_an_edited_manifest_is_held_against_models_whose_profiles_are_known(ense
     (tmp_path / "fold.onnx").rename(tmp_path / "moved.onnx")
     digest = sha256((tmp_path / "moved.onnx").read_bytes()).hexdigest()
     manifest.write_text(MANIFEST.replace("format: onnx", f"format: onnx, sha256: {digest}"))
-    known = ensemblectl("plan", manifest)  # nothing is left to load
+    known = ensemblectl("plan", manifest)  # the check is cached, so nothing is loaded
     assert (known.returncode, known.stderr) == (0, "")

@@ -1,4 +1,4 @@
-"""`ensemblectl explain` tells of a copy what its pods say; the API server is three lists."""
+"""`ensemblectl explain` reconstructs a replica's plan from its pods."""
 
 from __future__ import annotations
 
@@ -19,25 +19,25 @@ from support.sample_plans import DIGESTS, MIB, SETTINGS, UID, gpu, make_ensemble
 
 
 @dataclass
-class Lists:
-    """What `Cluster` answers."""
+class FakeCluster:
+    """A `Cluster` backed by fixed objects."""
 
     ensemble: dict[str, Any]
-    there: list[dict[str, Any]]
-    known: list[dict[str, Any]]
+    pod_objects: list[dict[str, Any]]
+    profile_objects: list[dict[str, Any]]
 
     def ensembles(self, name: str) -> list[dict[str, Any]]:
         return [self.ensemble]
 
     def pods(self, selector: str) -> list[dict[str, Any]]:
-        return self.there
+        return self.pod_objects
 
     def profiles(self) -> list[dict[str, Any]]:
-        return self.known
+        return self.profile_objects
 
 
-def test_a_cascade_is_explained_by_the_shares_that_its_pods_were_planned_by(capsys: pytest.CaptureFixture[str]) -> None:
-    """Which are not those of the manifest, once other rows came."""
+def test_cascade_is_explained_with_stage_ratios_from_pods(capsys: pytest.CaptureFixture[str]) -> None:
+    """After drift, the pods' ratios differ from the manifest's."""
     cascade = {"sameAnswer": "Always", "stages": [["one", "two"], ["three"]], "reached": [1, 0.9]}
     scores = [{"name": "y", "datatype": "FP32", "shape": [3]}]
     pinned = {name: {"sha256": digest} for name, digest in DIGESTS.items()}
@@ -65,21 +65,21 @@ def test_a_cascade_is_explained_by_the_shares_that_its_pods_were_planned_by(caps
         }
         for name, digest in DIGESTS.items()
     ]
-    # What the models cost another ensemble, which gives them larger rows.
+    # Profiles of the same models for another ensemble with larger rows.
     for profile in [*profiles]:
         spec = profile["spec"] | {"rowBytes": 10**6, "points": [{"batchSize": 8, "seconds": 1, "memoryMib": 100}]}
         profiles.append(profile | {"spec": spec})
     body = ensemble.model_dump(mode="json", by_alias=True, exclude_defaults=True)
     body |= {"apiVersion": "ensembles.dev/v1alpha1", "kind": "InferenceEnsemble"}
     body["metadata"] |= {"generation": 1}
-    show_explanation(Lists(body, pods, profiles), "trio", OutputFormat.JSON)
+    show_explanation(FakeCluster(body, pods, profiles), "trio", OutputFormat.JSON)
     (copy,) = json.loads(capsys.readouterr().out)["copies"]
     assert copy["rate"] == pytest.approx(8 / 0.01 / 2.1) == pytest.approx(plan.rate)
     assert copy["cascade"]["membersPerRow"] == 2.1
 
-    show_explanation(Lists(body, pods, profiles), "trio", OutputFormat.TABLE)
+    show_explanation(FakeCluster(body, pods, profiles), "trio", OutputFormat.TABLE)
     assert "way in:" not in capsys.readouterr().out
     for profile in profiles:
         profile["spec"]["points"][0]["seconds"] = 5e-5
-    show_explanation(Lists(body, pods, profiles), "trio", OutputFormat.TABLE)
+    show_explanation(FakeCluster(body, pods, profiles), "trio", OutputFormat.TABLE)
     assert "1 gateway can read about 30,000 rows/s; 3 would do" in capsys.readouterr().out

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from ensemble_operator.api.manifest import load_manifest
-from ensemble_operator.cli.local import planning as measuring
+from ensemble_operator.cli.local import planning
 from ensemble_operator.inventory.device import Device
 from ensemble_operator.inventory.runtime_command import RuntimeCommandError
 from ensemble_operator.manifests.planning_problem import build_problem
@@ -29,61 +29,59 @@ def result(size: int, seconds: float) -> dict[str, Any]:
     return {"digest": DIGEST, "batchSize": size, "seconds": seconds, "memoryBytes": 1, "baselineBytes": 0}
 
 
-def test_core_sets_are_measured_beside_the_others_and_the_last_look_counts(
+def test_cpu_profiling_passes_peers_and_keeps_last_sample(
     manifest: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    asked: list[dict[str, Any]] = []
+    requests: list[dict[str, Any]] = []
 
     def records(command: str, *, document: dict[str, Any]) -> Iterator[dict[str, Any]]:
-        asked.append(document)
+        requests.append(document)
         yield {"member": "big", "deviceType": "cpu-1", "batchSize": 1, "done": 0, "total": 2}
         yield from (result(1, 0.4), result(2, 0.5), result(1, 0.1), result(2, 0.2))
 
-    monkeypatch.setattr(measuring, "run_runtime_command", records)
+    monkeypatch.setattr(planning, "run_runtime_command", records)
     spec = load_manifest(manifest.read_text(), folder="/").ensemble.spec
     gpu = Device("gpu0", "local", DeviceKind.GPU, "A100", 2**30, uuid="GPU-1")
     store = ProfileStore(tmp_path, "here")
     want = ProfileRequest(DIGEST, "cpu-1", "FP32", (1, 2))
     digests = {"big": DIGEST, "small": "b" * 64}
-    found = measuring.measure_profiles(spec, digests, [gpu, core_set(0), core_set(1)], [want], store)
-    assert [[device["name"] for device in document["peers"]] for document in asked] == [["cpu0", "cpu1"]]
+    found = planning.measure_profiles(spec, digests, [gpu, core_set(0), core_set(1)], [want], store)
+    assert [[device["name"] for device in document["peers"]] for document in requests] == [["cpu0", "cpu1"]]
     for known in (found, store.load([want.key])):
         profile = known.get(DIGEST, "cpu-1", "FP32")
         assert profile and [point.seconds for point in profile.points] == [0.1, 0.2]
 
 
-def test_of_two_members_of_one_file_the_one_is_measured_that_is_to_be_split(
+def test_partition_profile_uses_the_partitioned_member_of_a_shared_file(
     manifest: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    asked: list[dict[str, Any]] = []
+    requests: list[dict[str, Any]] = []
 
     def records(command: str, *, document: dict[str, Any]) -> Iterator[dict[str, Any]]:
-        asked.append(document)
+        requests.append(document)
         yield result(1, 0.4) | {"secondBytes": 2}
 
-    monkeypatch.setattr(measuring, "run_runtime_command", records)
+    monkeypatch.setattr(planning, "run_runtime_command", records)
     spec = load_manifest(manifest.read_text(), folder="/").ensemble.spec
     split = Partition(objective=PartitionObjective.MEMORY, latency_ms=50)
     big, small = spec.members
     spec = spec.model_copy(update={"members": (big, small.model_copy(update={"partition": split}))})
     want = ProfileRequest(DIGEST, "cpu-1:cpu-1", "FP32", (1,), split)
     digests = {"big": DIGEST, "small": DIGEST}
-    found = measuring.measure_profiles(
-        spec, digests, [core_set(0), core_set(1)], [want], ProfileStore(tmp_path, "here")
-    )
-    (document,) = asked
+    found = planning.measure_profiles(spec, digests, [core_set(0), core_set(1)], [want], ProfileStore(tmp_path, "here"))
+    (document,) = requests
     assert document["member"]["partition"] == {"objective": "Memory", "latencyMs": 50}
     assert found.get(*want.key) and not found.get(*want.key[:3])
 
 
-def test_what_cannot_be_split_is_planned_whole_and_a_broken_model_is_an_error(
+def test_partition_failure_is_tolerated_but_invalid_model_raises(
     manifest: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def records(command: str, *, document: dict[str, Any]) -> Iterator[dict[str, Any]]:
         yield from ()
         raise RuntimeCommandError(f"{command}: cannot be partitioned", ModelInvalidError.exit_code)
 
-    monkeypatch.setattr(measuring, "run_runtime_command", records)
+    monkeypatch.setattr(planning, "run_runtime_command", records)
     spec = load_manifest(manifest.read_text(), folder="/").ensemble.spec
     split = Partition(objective=PartitionObjective.LATENCY)
     members = tuple(member.model_copy(update={"partition": split}) for member in spec.members)
@@ -91,28 +89,28 @@ def test_what_cannot_be_split_is_planned_whole_and_a_broken_model_is_an_error(
     digests = {"big": DIGEST, "small": "b" * 64}
     cores, store = [core_set(0), core_set(1)], ProfileStore(tmp_path, "here")
     pair = ProfileRequest(DIGEST, "cpu-1:cpu-1", "FP32", (1,), split)
-    assert not measuring.measure_profiles(spec, digests, cores, [pair], store).profiles
+    assert not planning.measure_profiles(spec, digests, cores, [pair], store).profiles
     assert "cannot be partitioned; the planner does without it" in capsys.readouterr().err
     with pytest.raises(RuntimeCommandError):
-        measuring.measure_profiles(spec, digests, cores, [ProfileRequest(DIGEST, "cpu-1", "FP32", (1,))], store)
+        planning.measure_profiles(spec, digests, cores, [ProfileRequest(DIGEST, "cpu-1", "FP32", (1,))], store)
 
 
-def test_pairs_are_measured_at_the_middle_of_their_batch_sizes_whatever_the_plan(
+def test_interference_is_measured_at_median_batch_sizes(
     manifest: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    asked: list[dict[str, Any]] = []
+    requests: list[dict[str, Any]] = []
 
     def records(command: str, *, document: dict[str, Any]) -> Iterator[dict[str, Any]]:
-        asked.append(document)
+        requests.append(document)
         yield {"digest": DIGEST, "other": "b" * 64, "factor": 0.9}
 
-    monkeypatch.setattr(measuring, "run_runtime_command", records)
+    monkeypatch.setattr(planning, "run_runtime_command", records)
     spec = load_manifest(manifest.read_text(), folder="/").ensemble.spec
     digests = {"big": DIGEST, "small": "b" * 64}
     points = [Point(size, 0.01 * size**0.5, 1) for size in (1, 8, 16)]
     profiles = build_table(Profile(digest, "cpu-1", "FP32", tuple(points)) for digest in digests.values())
     plan = make_plan(build_problem(spec, digests, [core_set(0)], profiles))
     assert plan.matrix == ((16, 16),)
-    found = measuring.measure_interference(spec, digests, profiles, plan, ProfileStore(tmp_path, "here"))
-    assert [document["batchSizes"] for document in asked] == [{"big": 8, "small": 8}]
+    found = planning.measure_interference(spec, digests, profiles, plan, ProfileStore(tmp_path, "here"))
+    assert [document["batchSizes"] for document in requests] == [{"big": 8, "small": 8}]
     assert found.interference == {("cpu-1", DIGEST, "b" * 64): 0.9}
