@@ -72,7 +72,12 @@ class _Editor:
         self._is_json = self.spec.flow_style and self.spec.value[0][0].style == '"'
 
     def set(
-        self, mapping: Node, path: Sequence[str], value: Any, comment: str | None = None, after: Node | None = None
+        self,
+        mapping: MappingNode,
+        path: Sequence[str],
+        value: Any,
+        comment: str | None = None,
+        after: Node | None = None,
     ) -> None:
         """Set the field at `path` in the style of its mapping, creating missing parents.
 
@@ -124,7 +129,9 @@ class _Editor:
             text = text[:start] + written + text[end:]
         return text
 
-    def _insert(self, mapping: Node, path: Sequence[str], value: Any, comment: str | None, after: Node | None) -> None:
+    def _insert(
+        self, mapping: MappingNode, path: Sequence[str], value: Any, comment: str | None, after: Node | None
+    ) -> None:
         first = mapping.value[0][0].start_mark if mapping.value else None
         if first is None or mapping.flow_style:
             field = self._format(_nest(path, value))[1:-1]

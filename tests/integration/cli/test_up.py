@@ -232,7 +232,7 @@ def test_tls_server_with_api_keys_accepts_only_a_valid_key(
 
 
 @pytest.mark.parametrize(
-    ("serving", "told"),
+    ("serving", "message"),
     [
         ({"tls": {"secretName": "x"}}, "serving.tls: expected certificateFile and keyFile"),
         ({"tls": {"certificateFile": "a", "keyFile": "b"}}, "No such file"),

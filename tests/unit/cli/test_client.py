@@ -148,12 +148,12 @@ def run_against(response: bytes) -> Exception:
     return asyncio.run(run())
 
 
-@pytest.mark.parametrize("answer", [b"", b"HTTP/1.1 200 OK\r\n", b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nabc"])
+@pytest.mark.parametrize("response", [b"", b"HTTP/1.1 200 OK\r\n", b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nabc"])
 def test_closed_connection_raises_unreachable(response: bytes) -> None:
     assert isinstance(run_against(response), ServerUnreachableError)
 
 
-@pytest.mark.parametrize("answer", [b"SSH-2.0\r\n\r\n", b"HTTP/1.1 200 OK\r\n\r\nabc", b"x" * 70_000])
+@pytest.mark.parametrize("response", [b"SSH-2.0\r\n\r\n", b"HTTP/1.1 200 OK\r\n\r\nabc", b"x" * 70_000])
 def test_non_http_response_is_rejected(response: bytes) -> None:
     assert isinstance(run_against(response), ServerRefusedError)
 

@@ -57,14 +57,14 @@ def test_plan_table_explains_placements(ensemblectl: Run, manifest: Path) -> Non
 
 
 @pytest.mark.parametrize(
-    ("says", "narrow"),
+    ("setting", "is_limited"),
     [
         ("serving: {gateways: 1}", True),
         ("serving: {gateways: 16}", False),
         ("serving: {gateways: 1}\n  objective: {requestRows: 64}", False),
     ],
 )
-def test_plan_commands_gateway_bottleneck(ensemblectl: Run, manifest: Path, setting: str, is_limited: bool) -> None:
+def test_plan_reports_gateway_bottleneck(ensemblectl: Run, manifest: Path, setting: str, is_limited: bool) -> None:
     fast = re.sub(r"seconds: [0-9.]+", "seconds: 0.0001", manifest.read_text())
     manifest.write_text(fast.replace("  devices:", f"  {setting}\n  devices:"))
     done = ensemblectl("plan", manifest, "-o", "json")
@@ -135,7 +135,7 @@ def test_out_of_memory_error_states_the_shortfall(ensemblectl: Run, manifest: Pa
 
 
 @pytest.mark.parametrize(
-    ("arguments", "code", "words"),
+    ("arguments", "code", "message"),
     [
         (["plan"], 2, "Missing argument"),
         (["plan", "x.yaml", "-o", "xml"], 2, "xml"),

@@ -171,7 +171,7 @@ def test_one_line_of_json_lines_is_one_row(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "content", "words"),
+    ("name", "content", "message"),
     [
         ("a.csv", b"a,b\nx,1\ny,2\nTotal,3\n", "line 4 holds totals; remove it"),
         ("a.jsonl", b"", "a.jsonl: "),
@@ -232,7 +232,7 @@ def test_column_names_match_inputs_case_insensitively() -> None:
 
 
 @pytest.mark.parametrize(
-    ("tensor", "chosen", "words"),
+    ("tensor", "chosen", "message"),
     [
         (vector("x", 1), [], "2 columns of numbers (p, q), 'x' takes 1 values; say which, in their order: --columns"),
         (vector("x", 3), [], "2 columns of numbers (p, q), 'x' takes 3 values"),
@@ -282,7 +282,7 @@ def test_variable_size_images_stay_ragged_and_keep_aspect_ratio(photos: ImageFol
 
 
 @pytest.mark.parametrize(
-    ("tensor", "words"),
+    ("tensor", "message"),
     [
         (vector("x", 3, 2, 3), "say what pixels are to be: --pixels 0-1"),
         (vector("x", 3, 8, 8, datatype=Datatype.UINT8), "3 x 2 pixels, expected 8 x 8; scale it, or give --resize"),

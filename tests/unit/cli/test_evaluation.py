@@ -141,7 +141,7 @@ def test_cascade_edit_keeps_comments_and_other_fields() -> None:
         ]
 
 
-@pytest.mark.parametrize("said", ["", " ~", " null  # nothing yet", " {}"])
+@pytest.mark.parametrize("value", ["", " ~", " null  # nothing yet", " {}"])
 def test_empty_combination_is_filled_in(value: str) -> None:
     text = f"{MANIFEST}  combination:{value}\n"
     assert weights_of(set_weights(text, {"a": 3, "b": 0, "c": 1}, "SoftVote", 60))[1] == "SoftVote"

@@ -18,7 +18,7 @@ WORKERS = 4
 
 
 @pytest.mark.parametrize(
-    ("cores", "says", "gateways"),
+    ("cores", "setting", "gateways"),
     [
         (2, "", 1),
         (WORKERS + 1 + 3, "", 3),

@@ -73,7 +73,7 @@ def test_probability_outputs_need_no_overrides() -> None:
 
 
 @pytest.mark.parametrize(
-    ("answer", "predictions"),
+    ("scores_output", "predictions"),
     [
         (output("y", 3), Predictions.LOGITS),
         (output("y"), Predictions.VALUES),
@@ -214,7 +214,7 @@ def test_fixed_dimension_and_smallest_max_length_win() -> None:
 
 
 @pytest.mark.parametrize(
-    ("odd", "words"),
+    ("outlier", "message"),
     [
         (model("odd", output("y", 3, sums=True), x=(5,)), "odd takes 'x' of shape [5], a 'x' of shape [4]"),
         (model("odd", output("y", 4, sums=True)), "odd puts out 'y' of shape [4], a 'y' of shape [3]"),
@@ -381,7 +381,7 @@ def test_init_on_folder_writes_manifest_and_reports_skipped_files(ensemblectl: R
 
 
 @pytest.mark.parametrize(
-    ("activations", "said"),
+    ("activations", "expected"),
     [
         (["Softmax"] * 5, "5 are folds of one model"),
         (["Softmax"] * 3 + ["Identity"], "3 of 4 are folds of one model"),
@@ -431,7 +431,7 @@ def test_remote_model_names_are_derived_from_uris() -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "code", "words"),
+    ("arguments", "code", "message"),
     [
         (["a.onnx", "b.onnx"], 68, "no ensemble: "),
         (["a.onnx", "notes.txt"], 68, "notes.txt: no model; expected ONNX, torch.export or TorchScript"),

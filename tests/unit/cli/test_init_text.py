@@ -36,7 +36,7 @@ def test_text_ensemble_uses_each_models_tokenizer_and_classes(
 
 
 @pytest.mark.parametrize(
-    ("config", "typed", "texts"),
+    ("config", "options", "texts"),
     [
         ({"sbert_ce_default_activation_function": "torch.nn.modules.linear.Identity"}, (), 2),
         ({"sentence_transformers": {"activation_fn": "torch.nn.modules.activation.Sigmoid"}}, (), 2),

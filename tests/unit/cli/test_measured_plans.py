@@ -36,7 +36,7 @@ def test_measured_plan_overrides_predicted_best(
 
 
 @pytest.mark.parametrize(
-    ("was", "becomes"),
+    ("old", "new"),
     [
         ("seconds: 0.04", "seconds: 0.05"),
         ("a" * 64, "c" * 64),

@@ -63,7 +63,7 @@ def test_saved_text_round_trips(tmp_path: Path, name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("inputs", "columns", "told"),
+    ("inputs", "columns", "message"),
     [
         ((TEXT,), (), "2 columns of text (title, body), 'text' takes 1; say which: --columns A"),
         ((TEXT,), ("lost",), "--columns: there is no 'lost'"),

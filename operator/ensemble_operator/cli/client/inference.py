@@ -30,8 +30,6 @@ if TYPE_CHECKING:
     "Row selection of one request, as a numpy index."
     import numpy as np
 
-    Arrays = Mapping[str, NDArray[np.generic]]
-
 
 _TARGET_SECONDS = 3.0
 """Predicted duration of all concurrent requests: a tenth of the default timeout, as a safety margin."""

@@ -178,7 +178,7 @@ def _render(body: KubeObject, reasons: list[str], plans: Mapping[int, Plan], rem
             "",
             Text(title, style="bold"),
             "",
-            render_explanation(plan, way_in=describe_gateway_bottleneck(_parse_spec(body), plan.rate)),
+            render_explanation(plan, gateway_limit=describe_gateway_bottleneck(_parse_spec(body), plan.rate)),
         ]
     to_do = [Text(f"- {remedy}") for remedy in remedies] or [Text("Nothing: it is as asked for, or on its way there.")]
     parts += ["", Text("What to do", style="bold"), *to_do]

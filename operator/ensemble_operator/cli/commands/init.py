@@ -31,11 +31,9 @@ from ensemble_operator.cli.options import Normalization
 from ensemble_operator.cli.output import note, progress
 from ensemble_operator.inventory.runtime_command import run_runtime_command
 from ensemble_runtime.config import MAX_MEMBERS, Member, ModelFormat, ModelSource, Rule
+from ensemble_runtime.config.formats import model_suffixes
 from ensemble_runtime.config.model_description import DescribedModel, DescriptionRequest, TokenizerInfo
 from ensemble_runtime.errors import ManifestError, ModelInvalidError, ModelUnavailableError
-
-_MODEL_SUFFIXES = (".onnx", ".pt2", ".pt", ".pth", ".ts", ".jit", ".torchscript")
-"""Suffixes of the files that are picked up from a folder; an explicitly named file may have any suffix."""
 
 _WEIGHTS_ONLY_HINT = "weights without a graph; `ensemblectl export` makes a model of them"
 _GENERIC_FOLDER = re.compile(
@@ -85,11 +83,12 @@ def split_paths_and_uris(arguments: Iterable[str]) -> tuple[tuple[Path, ...], Ma
 
 
 def _models_in_folder(folder: Path) -> Iterator[Path]:
-    files = [path for path in folder.rglob("*") if path.suffix.lower() in _MODEL_SUFFIXES and path.is_file()]
+    suffixes = model_suffixes()
+    files = [path for path in folder.rglob("*") if path.suffix.lower() in suffixes and path.is_file()]
     if not files and any(folder.rglob("*.safetensors")):
         raise ModelUnavailableError(f"{folder}: {_WEIGHTS_ONLY_HINT}")
     if not files:
-        raise ModelUnavailableError(f"{folder}: no model in it; expected files named {', '.join(_MODEL_SUFFIXES)}")
+        raise ModelUnavailableError(f"{folder}: no model in it; expected files named {', '.join(suffixes)}")
     yield from (path for path in files if not any(part.startswith(".") for part in path.relative_to(folder).parts))
 
 

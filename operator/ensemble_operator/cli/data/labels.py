@@ -304,16 +304,16 @@ def read_held_out(ensemble: InferenceEnsemble, data: Path, labels: str | None, o
     arrays, rows = validate_inputs(server, to_inputs(parsed, server, options)[0])
     _check_size(spec, rows)
     if raw_labels is None:
-        return HeldOutSet(arrays, None, known=True)
+        return HeldOutSet(arrays, None, is_converted=True)
     output = evaluated_output(spec)
     known = labelled_rows(raw_labels, rows, _missing_label_values(output))
     arrays = {name: array[known] for name, array in arrays.items()}
     if not output.fixed:
-        return HeldOutSet(arrays, raw_labels[known], known=False)
+        return HeldOutSet(arrays, raw_labels[known], is_converted=False)
     raw_labels = raw_labels.copy()
     raw_labels[~known] = raw_labels[known][0]  # keep the file's row numbers in error messages
     targets = to_targets(raw_labels, output, (rows, *output.shape), scored=has_class_scores(spec, output))
-    return HeldOutSet(arrays, targets[known], known=True)
+    return HeldOutSet(arrays, targets[known], is_converted=True)
 
 
 def _missing_label_values(output: TensorSpec) -> Collection[str]:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from ensemble_operator.api.ensemble import API_VERSION
 from ensemble_operator.cli.init.signature import EnsembleSignature, EnsembleTensor, MemberOverrides
-from ensemble_runtime.config import ModelFormat, Precision, Predictions, Rule, TensorSpec
+from ensemble_runtime.config import Precision, Predictions, Rule, TensorSpec
 
 _PLAIN = re.compile(r"[A-Za-z_][A-Za-z0-9_./-]*")
 _RESERVED_WORDS = frozenset({"yes", "no", "on", "off", "true", "false", "null"})
@@ -25,10 +25,10 @@ class MemberEntry:
 
     name: str
     uri: str
-    format: ModelFormat
+    format: str
     sha256: str
     overrides: MemberOverrides
-    prepare: tuple[str, str, ModelFormat] | None = None
+    prepare: tuple[str, str, str] | None = None
     """URI, digest and format of the member's preprocessor."""
 
 
@@ -83,13 +83,13 @@ def _member_lines(member: MemberEntry) -> Iterator[str]:
     yield f"    - name: {_format_string(member.name)}"
     yield "      model:"
     yield f"        uri: {member.uri}"
-    yield f"        format: {member.format.value}"
+    yield f"        format: {member.format}"
     yield f"        sha256: {_format_digest(member.sha256)}"
     if member.prepare is not None:
         address, digest, model_format = member.prepare
         yield "      prepare:"
         yield f"        uri: {address}"
-        yield f"        format: {model_format.value}"
+        yield f"        format: {model_format}"
         yield f"        sha256: {_format_digest(digest)}"
     overrides = member.overrides
     if overrides.precision is not Precision.FP32:

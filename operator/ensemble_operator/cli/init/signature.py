@@ -8,7 +8,8 @@ from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
-from ensemble_runtime.config import Datatype, ModelFormat, Precision, Predictions, Rule
+from ensemble_runtime.config import Datatype, Precision, Predictions, Rule
+from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.model_description import (
     DescribedModel,
     ImagePreprocessing,
@@ -443,7 +444,7 @@ def _datatype_family(datatype: Datatype) -> str:
 
 def _can_reshape(model: InspectedModel) -> bool:
     """Return whether the runtime adds and drops size-1 axes for a model, which needs declared shapes."""
-    return model.signature.format is ModelFormat.ONNX
+    return format_info(model.signature.format).reshapes_inputs
 
 
 def _common_shape(rows: Sequence[tuple[int, ...]], exact: Sequence[tuple[int, ...]]) -> tuple[int, ...] | None:
@@ -489,7 +490,7 @@ def _infer_predictions(
 def infer_precision(model: InspectedModel) -> Precision:
     """Return FP16 for a model whose runtime takes its precision from FP16 inputs or outputs."""
     types = {tensor.datatype for tensor in (*model.signature.inputs, *(model.signature.outputs or ()))}
-    half = model.signature.format is ModelFormat.ONNX and Datatype.FP16 in types
+    half = format_info(model.signature.format).has_fixed_precision and Datatype.FP16 in types
     return Precision.FP16 if half else Precision.FP32
 
 

@@ -145,7 +145,7 @@ def _lengths_path(spec: EnsembleSpec, member: MemberSpec, digest: str) -> Path:
     plain = to_runtime_member(member, digest)
     fields = plain.model_dump(mode="json", exclude={"name", "weight", "shadow", "model"}, exclude_defaults=True)
     tensors = [[dump_config(tensor) for tensor in tensors] for tensors in (spec.inputs, spec.outputs)]
-    key = json.dumps([digest, member.model.format.value, fields, tensors], sort_keys=True)
+    key = json.dumps([digest, str(member.model.format), fields, tensors], sort_keys=True)
     return get_default_root().parent / "lengths" / hashlib.sha256(key.encode()).hexdigest()
 
 
@@ -243,7 +243,7 @@ def _member_marker(spec: EnsembleSpec, member: MemberSpec, digest: str) -> Path:
     fields = to_runtime_member(member, digest).model_dump(
         mode="json", exclude=_IRRELEVANT_FIELDS, exclude_defaults=True
     )
-    fields["model"] = {"sha256": digest, "format": member.model.format.value, "pickle": member.model.allow_pickle}
+    fields["model"] = {"sha256": digest, "format": str(member.model.format), "pickle": member.model.allow_pickle}
     tensors = [[dump_config(tensor) for tensor in tensors] for tensors in (spec.inputs, spec.outputs)]
     return _marker_path([fields, tensors])
 

@@ -181,7 +181,7 @@ def _scores_chart(report: Mapping[str, Any]) -> str:
     """Plot a bar for the ensemble and each member, with a mark at the leave-one-out score."""
     entries = [{"name": "ensemble"} | report["ensemble"], *report["members"]]
     values = [value for e in entries for value in (e["score"], e.get("without", e)["score"])]
-    least, most = _axis_range(values, shares=report["measure"] in _RATIO_MEASURES)
+    least, most = _axis_range(values, is_ratio=report["measure"] in _RATIO_MEASURES)
 
     def at(value: float) -> float:
         return _LEFT_MARGIN + (_WIDTH - _LEFT_MARGIN - 70) * (value - least) / (most - least)
@@ -208,7 +208,7 @@ def _scores_chart(report: Mapping[str, Any]) -> str:
 def _frontier_chart(report: Mapping[str, Any]) -> str:
     subsets, cascades, whole = report["frontier"], report.get("cascades", ()), report["ensemble"]
     least, most = _axis_range(
-        [s["score"] for s in (*subsets, *cascades, whole)], shares=report["measure"] in _RATIO_MEASURES
+        [s["score"] for s in (*subsets, *cascades, whole)], is_ratio=report["measure"] in _RATIO_MEASURES
     )
     max_cost = max(s["secondsPerRow"] for s in (*subsets, *cascades, whole)) or 1.0
     height, left = 240, 60

@@ -50,7 +50,7 @@ class _Gantt:
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
         from rich.text import Text
 
-        report = self.found
+        report = self.report
         end = max(report["choice"]["makespanMs"], 1e-9)
         names = [device["name"] for device in report["devices"]]
         left = max(len("crossing"), *map(len, names))
