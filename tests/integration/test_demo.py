@@ -1,4 +1,4 @@
-"""`make demo`, as it is: training, serving through ensemblectl, the table, the stop."""
+"""Runs `make demo` end to end: training, serving through ensemblectl, the report and shutdown."""
 
 import hashlib
 import os
@@ -46,11 +46,11 @@ def read(manifest: Path) -> dict[str, Any]:
 
 
 def accuracies(table: str) -> dict[str, float]:
-    """Name -> per cent, of every row of the table that has one."""
+    """Return the accuracy in percent of each table row that has one, by name."""
     return {name: float(value) for name, value in re.findall(r"│ ([\w-]+) .*?│ +(\d+\.\d\d)% │", table)}
 
 
-def test_the_manifest_written_from_the_models_is_the_example_with_their_digests(models: Path) -> None:
+def test_generated_manifest_equals_example_with_digests(models: Path) -> None:
     written, example = read(models / "ensemble.yaml"), read(DIGITS / "ensemble.yaml")
     for member in written["spec"]["members"]:
         content = (models / member["model"]["uri"].removeprefix("file://./")).read_bytes()
@@ -67,7 +67,7 @@ def test_held_out_images_are_raw_pixels_and_digits(models: Path) -> None:
     assert set(held_out["digit"]) == set(range(10))
 
 
-def test_the_ensemble_is_ahead_of_every_member(models: Path, folder: Path) -> None:
+def test_ensemble_beats_every_member(models: Path, folder: Path) -> None:
     drawing = folder / "demo.svg"
     run = run_script("demo.py", folder, "--models", str(models), "--svg", str(drawing))
     assert run.returncode == 0, run.stdout + run.stderr
@@ -81,7 +81,7 @@ def test_the_ensemble_is_ahead_of_every_member(models: Path, folder: Path) -> No
     assert re.search(r"Cascade: the same digits for \d+% of the device time", run.stdout.splitlines()[-1])
 
 
-def test_an_ensemble_that_is_no_better_is_a_failure(models: Path) -> None:
+def test_demo_fails_if_ensemble_is_no_better(models: Path) -> None:
     manifest = read(models / "ensemble.yaml")
     for member in manifest["spec"]["members"]:
         member["weight"] = 1.0 if member["name"] == "cnn" else 0.0

@@ -16,7 +16,7 @@ Server = tuple["subprocess.Popen[str]", int, int]
 
 DIGITS = Path(__file__).parents[2] / "examples" / "digits"
 
-# Maps an unnamed file in shared memory, starts a child that inherits it, listens, and tells the port and the child.
+# Maps an unnamed shared-memory file, starts a child that inherits it, listens, and prints the port and child pid.
 SERVER = """
 import mmap, os, socket, time
 fd = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR)
@@ -56,7 +56,7 @@ def kill(pid: int) -> None:
 
 
 def ends(pid: int) -> bool:
-    """Whether a process ends within a generous time; what init has not reaped yet has ended."""
+    """Return whether a process exits in time. A zombie counts as exited."""
     for _ in range(1000):
         try:
             if Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z":
@@ -67,7 +67,7 @@ def ends(pid: int) -> bool:
     return False
 
 
-def test_everything_of_a_running_server_is_seen(leftovers: ModuleType, server: Server) -> None:
+def test_resources_of_running_server_are_detected(leftovers: ModuleType, server: Server) -> None:
     process, port, child = server
     pid = process.pid
     left = leftovers.belongings(pid, ("127.0.0.1", port)).left()
@@ -76,7 +76,7 @@ def test_everything_of_a_running_server_is_seen(leftovers: ModuleType, server: S
     assert sum(line.startswith("shared memory") for line in left) == 1
 
 
-def test_a_child_that_outlives_its_parent_is_left_with_its_memory(leftovers: ModuleType, server: Server) -> None:
+def test_orphaned_child_and_its_memory_are_detected(leftovers: ModuleType, server: Server) -> None:
     process, port, child = server
     held = leftovers.belongings(process.pid, ("127.0.0.1", port))
     process.kill()

@@ -1,4 +1,4 @@
-"""The benchmarks' problems, for the tests as well."""
+"""Makes the planner problems of the benchmarks available to the tests."""
 
 from __future__ import annotations
 
@@ -24,6 +24,6 @@ def cases() -> ModuleType:
 
 @pytest.fixture(scope="session")
 def draw(cases: ModuleType) -> Callable[..., Problem]:
-    """seed -> a random problem; keywords max_devices and max_members."""
+    """Return a function from a seed to a random problem, with keywords max_devices and max_members."""
     random_problem: Callable[..., Problem] = cases.random_problem
     return random_problem

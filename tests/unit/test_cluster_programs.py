@@ -1,4 +1,4 @@
-"""What is built before the tests go where no network is."""
+"""The programs that are built before the tests enter a namespace without network access."""
 
 import os
 import subprocess
@@ -12,24 +12,24 @@ def test_all_programs_of_the_fixtures_are_built_before_there_is_no_network() -> 
     assert wanted <= set(enclosure.PROGRAMS)
 
 
-def test_progress_says_what_is_left(monkeypatch, tmp_path) -> None:
+def test_progress_reports_remaining_time(monkeypatch, tmp_path) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     monkeypatch.delenv("KUBEBUILDER_ASSETS", raising=False)
     monkeypatch.setenv("ENSEMBLES_BUILD_ALL", "true")
     monkeypatch.setattr(binaries, "_go", lambda name, target: target.write_text(name))
     monkeypatch.setattr(binaries.os, "access", lambda path, mode: path.exists())
-    said: list[str] = []
-    found = binaries.provide(["etcd", "helm", "kubeconform"], said.append)
-    assert said[0].startswith("3 programs") and "about 3 minutes" in said[0]
-    assert [line.split()[0] for line in said[1:]] == ["[1/3]", "[2/3]", "[3/3]"]
-    assert "about a minute left" in said[3]
+    lines: list[str] = []
+    found = binaries.provide(["etcd", "helm", "kubeconform"], lines.append)
+    assert lines[0].startswith("3 programs") and "about 3 minutes" in lines[0]
+    assert [line.split()[0] for line in lines[1:]] == ["[1/3]", "[2/3]", "[3/3]"]
+    assert "about a minute left" in lines[3]
     assert {name: path.read_text() for name, path in found.items()} == {name: name for name in found}
-    said.clear()
-    assert binaries.provide(["etcd", "helm"], said.append) and not said
+    lines.clear()
+    assert binaries.provide(["etcd", "helm"], lines.append) and not lines
 
 
-def test_a_machine_that_lacks_something_is_told_all_of_it_before_anything_is_installed(tmp_path) -> None:
-    """As `make cluster-demo` does, by whatever Python there is, without any package of ours."""
+def test_check_lists_all_missing_requirements(tmp_path) -> None:
+    """`make cluster-demo` runs this check with the system's Python, before any package is installed."""
     environment = {"PATH": str(tmp_path), "XDG_CACHE_HOME": str(tmp_path)}
     command = [sys.executable, "-S", enclosure.__file__, "--check"]
     checked = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
@@ -39,7 +39,7 @@ def test_a_machine_that_lacks_something_is_told_all_of_it_before_anything_is_ins
     assert all(line in checked.stdout for line in wanted)
 
 
-def test_make_test_says_at_its_start_what_it_will_build_and_how_long_that_takes(monkeypatch, tmp_path, capsys) -> None:
+def test_announce_reports_pending_builds_and_duration(monkeypatch, tmp_path, capsys) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     monkeypatch.delenv("KUBEBUILDER_ASSETS", raising=False)
     monkeypatch.setenv("ENSEMBLES_BUILD_ALL", "true")

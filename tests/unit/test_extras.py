@@ -1,4 +1,4 @@
-"""An installation without some extra says which one is missing."""
+"""An installation that lacks an extra names it in the error."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ MODULES = {
     "prometheus-client": "prometheus_client",
     "pyyaml": "yaml",
 }
-"""What packages are imported as, where that is another name."""
+"""The import names of packages, where they differ from the distribution names."""
 
 
 def run(program: str) -> subprocess.CompletedProcess[str]:
@@ -41,13 +41,13 @@ def test_a_command_names_the_extra_that_it_lacks(entry: str, module: str, extra:
     assert f"{module} is not installed; pip install 'ensemblectl[{extra}]'" in done.stderr
 
 
-def test_the_runtime_names_it_too() -> None:
+def test_runtime_names_missing_extra() -> None:
     absent = "import sys; sys.modules['uvloop'] = None; sys.argv = ['x', 'serve', '/dev/null']"
     done = run(f"{absent}; from ensemble_runtime.__main__ import main; sys.exit(main())")
     assert done.returncode == 1 and "uvloop is not installed; pip install 'ensemblectl[runtime]'" in done.stderr
 
 
-def test_a_model_whose_library_is_missing_names_it_too(tmp_path: Path) -> None:
+def test_model_format_names_missing_extra(tmp_path: Path) -> None:
     file = tmp_path / "model.onnx"
     file.touch()
     absent = "import sys; sys.modules['onnx'] = None; from pathlib import Path"
@@ -56,7 +56,7 @@ def test_a_model_whose_library_is_missing_names_it_too(tmp_path: Path) -> None:
     assert done.stderr.endswith("ONNX needs a package: onnx is not installed; pip install 'ensemblectl[runtime]'\n")
 
 
-def test_a_file_here_that_is_named_like_a_package_is_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_local_file_does_not_shadow_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "pydantic.py").write_text("raise AssertionError('not this one')")
     monkeypatch.chdir(tmp_path)
     ((first, *_),) = run_runtime_command("devices")
@@ -73,7 +73,7 @@ def test_every_package_of_these_extras_is_known() -> None:
 
 
 @pytest.mark.parametrize("module", ["ensemble_operator.cli.main", "ensemble_operator.controller", "ensemble_runtime"])
-def test_each_command_tells_its_version(module: str) -> None:
+def test_each_command_prints_version(module: str) -> None:
     command = [sys.executable, "-m", module, "--version"]
     assert subprocess.run(command, capture_output=True, text=True, timeout=60).stdout == f"{version('ensemblectl')}\n"
 
@@ -85,7 +85,7 @@ def test_the_operators_help_lists_its_settings() -> None:
 
 
 def test_commands_compute_in_one_thread() -> None:
-    """OpenBLAS' threads made a plan for low latency take six times as long."""
+    """OpenBLAS threads make planning for low latency six times slower."""
     command = "from ensemble_operator.entry_points import ensemblectl; import sys; sys.argv = ['x', '--version']"
     threads = "import numpy, threadpoolctl; print({pool['num_threads'] for pool in threadpoolctl.threadpool_info()})"
     done = run(f"{command}\ntry:\n    ensemblectl()\nexcept SystemExit:\n    {threads}")

@@ -1,4 +1,4 @@
-"""Images, tests and the demo install what pyproject.toml asks for."""
+"""The lock files satisfy pyproject.toml."""
 
 import re
 import tomllib
@@ -14,7 +14,7 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
 
 def required(extras: list[str]) -> Iterator[Requirement]:
-    """What the project needs with these extras, those of extras within extras included."""
+    """Return the project's requirements with these extras, including nested extras."""
     yield from map(Requirement, PROJECT["dependencies"])
     for extra in extras:
         for requirement in map(Requirement, PROJECT["optional-dependencies"][extra]):
@@ -25,7 +25,7 @@ def required(extras: list[str]) -> Iterator[Requirement]:
 
 
 def pins(name: str) -> dict[str, str]:
-    """Version by package of a lock file."""
+    """Return the pinned version of each package in a lock file."""
     text = (ROOT / "requirements" / f"{name}.lock").read_text()
     return {canonicalize_name(package): version for package, version in re.findall(r"^([\w.-]+)==(\S+)", text, re.M)}
 
@@ -40,7 +40,7 @@ def pins(name: str) -> dict[str, str]:
         ("dev", ["dev"], set()),
     ],
 )
-def test_a_lock_file_holds_what_the_project_asks_for(lock: str, extras: list[str], replaced: set[str]) -> None:
+def test_lock_file_satisfies_requirements(lock: str, extras: list[str], replaced: set[str]) -> None:
     found = pins(lock)
     for requirement in required(extras):
         name = canonicalize_name(requirement.name)
@@ -52,7 +52,7 @@ def test_a_lock_file_holds_what_the_project_asks_for(lock: str, extras: list[str
 @pytest.mark.parametrize(
     ("lock", "absent"), [("operator", "torch"), ("runtime-onnx", "torch"), ("runtime-full", "kopf")]
 )
-def test_nothing_is_where_it_does_not_belong(lock: str, absent: str) -> None:
+def test_lock_files_exclude_unneeded_packages(lock: str, absent: str) -> None:
     assert absent not in pins(lock)
 
 

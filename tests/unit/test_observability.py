@@ -1,4 +1,4 @@
-"""Dashboards, alerts and docs speak of metrics that exist."""
+"""Dashboards, alerts and docs refer only to metrics that exist."""
 
 import json
 import re
@@ -20,7 +20,7 @@ def of_the_operator() -> set[str]:
 
 
 def of_the_runtime() -> set[str]:
-    """As listed in the docs, which another test holds against the code."""
+    """Return the runtime metrics in the docs, which another test compares with the code."""
     return set(re.findall(r"`(ensemble_\w+)`", (ROOT / "docs" / "metrics.md").read_text()))
 
 
@@ -30,7 +30,7 @@ def known() -> set[str]:
 
 
 def expressions() -> dict[str, str]:
-    """Every query, by where it stands."""
+    """Return every query, by its location."""
     alerts = yaml.safe_load((FILES / "alerts.yaml").read_text())
     found = {rule["alert"]: rule["expr"] for group in alerts["groups"] for rule in group["rules"]}
     for path in sorted((FILES / "dashboards").glob("*.json")):
@@ -41,13 +41,13 @@ def expressions() -> dict[str, str]:
 
 
 @pytest.mark.parametrize(("place", "expression"), sorted(expressions().items()))
-def test_queries_ask_for_metrics_that_exist(place: str, expression: str) -> None:
+def test_queries_use_existing_metrics(place: str, expression: str) -> None:
     asked = set(METRIC.findall(expression))
     assert asked, place
     assert asked <= known()
 
 
-def test_the_autoscaler_asks_for_a_metric_that_exists() -> None:
+def test_autoscaler_uses_existing_metric() -> None:
     example = (ROOT / "examples" / "kubernetes" / "autoscaling.yaml").read_text()
     scaler = yaml.safe_load(example)
     names = {one["pods"]["metric"]["name"] for one in scaler["spec"]["metrics"]}
@@ -66,8 +66,8 @@ def test_every_alert_has_a_remedy() -> None:
     assert names == set(re.findall(r"^\| `(Ensemble\w+)` \|", page, flags=re.MULTILINE))
 
 
-def test_metrics_are_named_as_prometheus_asks() -> None:
-    """In base units, and no gauge like the count of a histogram; Triton's names have such a one beside them."""
+def test_metric_names_follow_prometheus_conventions() -> None:
+    """Names use base units, and no gauge looks like a histogram count. Triton's names have a conforming twin."""
     names = of_the_operator() | of_the_runtime()
     of_triton = {name for name in names if re.search(r"_(us|ms|mib|percent)(_total)?$|(?<!_seconds)_count$", name)}
     asked = {re.sub("_us_total$", "_seconds_total", name).replace("_request_count", "_requests") for name in of_triton}

@@ -1,4 +1,4 @@
-"""What the docs have a user type that needs no cluster: typed as it stands, in a folder with the files it names."""
+"""Runs the documented commands that need no cluster, verbatim, in a folder with the files that they name."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from support.doc_examples import CHECKED_IN, Command, typed
 from support.language_models import write_repository
 
 pytestmark = pytest.mark.timeout(900)
-PATIENCE = 300.0
+TIMEOUT_SECONDS = 300.0
 """Seconds that one command may take on a busy machine."""
 
 TYPED_ELSEWHERE = {
@@ -39,7 +39,7 @@ TYPED_ELSEWHERE = {
 
 PORT = "8000"
 SERVED = {"patients.csv": "patients.onnx", "photos/": "photos.onnx"}
-"""Data of pages that start no server, and the member of the ensemble that is asked about it."""
+"""For pages that start no server: the data file, and the member of the ensemble that receives it."""
 
 MINE = [
     command
@@ -50,7 +50,7 @@ MINE = [
 
 
 def write_classifier(path: Path, name: str, shape: tuple[int, ...], classes: int, seed: int = 0) -> None:
-    """A model of one matrix; of an image it reads the mean of each colour."""
+    """Write a linear model. For images, its features are the channel means."""
     random = np.random.default_rng(seed)
     matrix = numpy_helper.from_array(random.normal(size=(shape[0], classes)).astype(np.float32), "matrix")
     nodes = [helper.make_node("MatMul", ["flat", "matrix"], ["logits"]), helper.make_node("Softmax", ["logits"], ["p"])]
@@ -71,7 +71,7 @@ def write_classifier(path: Path, name: str, shape: tuple[int, ...], classes: int
 
 
 class Terminal:
-    """A user's folder, and a server that he has left running in a second window."""
+    """A user's working folder, with a server running in the background."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -87,13 +87,13 @@ class Terminal:
         self._server: subprocess.Popen[str] | None = None
 
     def type(self, command: Command) -> str:
-        """Run a command; returns what it prints."""
+        """Run a documented command and return its output."""
         if command.words[1] == "up":
             self.serve(*command.words, "--port", self._port)
             return ""
         manifest = self.folder / "ensemble.yaml"
         if manifest.name in command.words and command.words[1] != "init" and not manifest.exists():
-            # The page begins with an ensemble of the reader's.
+            # The page assumes that the reader already has an ensemble.
             self.run(f"ensemblectl init models/ --rule SoftVote > {manifest.name}")
         for data, model in SERVED.items():
             if data in command.words:
@@ -101,27 +101,27 @@ class Terminal:
         return self.run(command.text.replace(PORT, self._port))
 
     def run(self, text: str) -> str:
-        """Run a line of a shell; returns what it prints."""
+        """Run a shell command line and return its output."""
         done = subprocess.run(
             ["bash", "-e", "-o", "pipefail", "-c", text],
             cwd=self.folder,
             env=self._environment,
             capture_output=True,
             text=True,
-            timeout=PATIENCE,
+            timeout=TIMEOUT_SECONDS,
         )
         assert done.returncode == 0, f"{text}\n{done.stdout}{done.stderr}"
         return done.stdout
 
     def serve(self, *command: str) -> None:
-        """Start a server in the place of the one before, and wait until it answers."""
+        """Replace the running server, and wait until the new one is ready."""
         self.stop()
         log = self.folder.parent / "log"
         with log.open("w") as file:
             self._server = subprocess.Popen(
                 command, cwd=self.folder, env=self._environment, stdout=file, stderr=file, text=True
             )
-        limit = time.monotonic() + PATIENCE
+        limit = time.monotonic() + TIMEOUT_SECONDS
         while not self._answers():
             assert self._server.poll() is None and time.monotonic() < limit, f"{command}\n{log.read_text()}"
             time.sleep(0.05)
@@ -136,7 +136,7 @@ class Terminal:
             assert self._server.wait(60) == 0
 
     def _configuration(self, model: Path) -> str:
-        """The runtime's configuration of a single model on the first core."""
+        """Return the RuntimeConfig of a single model on the first core."""
         (value,) = onnx.load(model).graph.input
         shape = [dimension.dim_value for dimension in value.type.tensor_type.shape.dim][1:]
         core = min(os.sched_getaffinity(0))
@@ -189,12 +189,12 @@ def terminal(tmp_path: Path, recurrent_models: ModuleType) -> Iterator[Terminal]
         opened.stop()
 
 
-def test_everything_listed_as_run_elsewhere_is_in_the_docs() -> None:
+def test_exempt_commands_appear_in_docs() -> None:
     assert TYPED_ELSEWHERE.keys() <= {" ".join(command.words) for command in typed()}
 
 
 @pytest.mark.parametrize("page", sorted({command.place.partition(":")[0] for command in MINE}))
-def test_a_page_can_be_typed_from_top_to_bottom(page: str, terminal: Terminal) -> None:
+def test_page_commands_run_in_order(page: str, terminal: Terminal) -> None:
     if page == "docs/partition.md" and len(os.sched_getaffinity(0)) < 2:
         pytest.skip("a partition needs two cores")
     printed = {}

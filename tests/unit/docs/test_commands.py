@@ -1,4 +1,4 @@
-"""Every command of the docs is one that its program takes. Those in blocks are also run: see `shown.CHECKED_IN`."""
+"""Every documented command parses. Those in code blocks are also run; see `doc_examples.CHECKED_IN`."""
 
 from __future__ import annotations
 
@@ -29,35 +29,35 @@ def of(*programs: str) -> list[Any]:
     return [pytest.param(command, id=str(command)) for command in COMMANDS if command.program in programs]
 
 
-def test_each_is_checked_or_listed_with_the_reason_why_not() -> None:
+def test_every_program_is_checked_or_exempt() -> None:
     assert {command.program for command in typed()} == NOT_RUN.keys() | CHECKED_IN.keys()
     assert not [file for file in CHECKED_IN.values() if not (ROOT / file).exists()]
 
 
 @pytest.mark.parametrize("command", of("ensemblectl"))
-def test_ensemblectl_takes_it(command: Command) -> None:
+def test_ensemblectl_command_parses(command: Command) -> None:
     accept(typer.main.get_command(main.app), command.words[1:])
 
 
 @pytest.mark.parametrize("command", [one for one in of("kubectl") if "kubectl ensemble" in one.id])
-def test_the_plugin_takes_it(command: Command) -> None:
+def test_kubectl_plugin_command_parses(command: Command) -> None:
     accept(typer.main.get_command(kubectl.app), command.words[2:])
 
 
 def accept(command: Any, words: list[str]) -> None:
-    """Parse as the program does; only in the text may arguments be left out."""
+    """Parse as the program does. Arguments may be omitted only in running text."""
     while hasattr(command, "commands") and words:
         assert words[0] in command.commands, f"there is no command {words[0]}"
         command, words = command.commands[words[0]], words[1:]
     try:
         command.make_context("", [word for word in words if word != "..."])
-    except Exception as error:  # click's, which typer may bring along under a name of its own
+    except Exception as error:  # click's exception, which typer may vendor under another name
         assert type(error).__name__ in ("MissingParameter", "NoArgsIsHelpError") or "requires an argument" in str(error)
 
 
 @pytest.mark.parametrize("command", of("ensemble-runtime", "python"))
-def test_python_finds_it(command: Command) -> None:
-    """Programs of the runtime and of benchmarks/: the words that begin with dashes are known there."""
+def test_python_script_exists(command: Command) -> None:
+    """The script or module exists and knows each option."""
     words = command.words[1:]
     if words[:2] == ["-m", "ensemble_runtime"]:
         words = words[2:]
@@ -70,14 +70,14 @@ def test_python_finds_it(command: Command) -> None:
 
 
 @pytest.mark.parametrize("command", of("make"))
-def test_make_has_the_target(command: Command) -> None:
+def test_make_target_exists(command: Command) -> None:
     targets = re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
     words = [word for word in command.words if "=" not in word]
     assert set(words[1:]) <= set(targets)
 
 
-def test_what_pip_is_to_install_is_ours_and_has_the_extras() -> None:
-    """Also in the messages of the programs: `ensembles` on PyPI is somebody else's."""
+def test_pip_install_names_our_package_and_extras() -> None:
+    """This includes error messages, because `ensembles` on PyPI is an unrelated package."""
     files = [*PAGES, *ROOT.glob("operator/**/*.py"), *ROOT.glob("runtime/**/*.py")]
     found = [(file, *one) for file in files for one in re.findall(r"pip install '(.+?)\[(.+?)\]'", file.read_text())]
     assert len(found) > 5

@@ -1,6 +1,6 @@
-"""Every manifest, value and configuration that the docs and the examples show is taken as it stands.
+"""Every manifest, value and configuration in the docs and examples is valid.
 
-A real API server and real Helm see them, too: tests/cluster, `test_examples_applied` and `test_chart_rendering`.
+`test_examples_applied` and `test_chart_rendering` in tests/cluster also check them with an API server and Helm.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ SMALLEST = {
     "inputs": [{"name": "x", "datatype": "FP32", "shape": [4]}],
     "outputs": [{"name": "y", "datatype": "FP32", "shape": [3]}],
 }
-"""What a part of a spec is shown without."""
+"""The minimal spec that a documented fragment is merged into."""
 
 
 def documents() -> Iterator[Any]:
-    """Whole objects, of examples/kubernetes and of the docs."""
+    """Return the complete objects in examples/kubernetes and the docs."""
     texts = {path.name: path.read_text() for path in sorted((ROOT / "examples" / "kubernetes").glob("*.yaml"))}
     texts |= {str(block): block.text for block in blocks("yaml") if "apiVersion:" in block.text}
     for name, text in texts.items():
@@ -53,7 +53,7 @@ def documents() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize("document", list(documents()))
-def test_an_object_is_right(document: dict[str, Any]) -> None:
+def test_documented_object_is_valid(document: dict[str, Any]) -> None:
     if document["kind"] in OURS:
         OURS[document["kind"]].model_validate_json(json.dumps(document))
     else:
@@ -61,7 +61,7 @@ def test_an_object_is_right(document: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("block", [one for one in blocks("yaml") if "apiVersion:" not in one.text], ids=str)
-def test_a_part_is_right(block: Block) -> None:
+def test_documented_fragment_is_valid(block: Block) -> None:
     content = yaml.safe_load(block.text)
     if block.text.startswith("# values.yaml"):
         assert content.keys() <= yaml.safe_load((ROOT / "charts/ensembles/values.yaml").read_text()).keys()
@@ -72,11 +72,11 @@ def test_a_part_is_right(block: Block) -> None:
 
 
 @pytest.mark.parametrize("block", blocks("json"), ids=str)
-def test_a_configuration_of_the_runtime_is_right(block: Block) -> None:
+def test_documented_runtime_config_is_valid(block: Block) -> None:
     RuntimeConfig.model_validate_json(block.text)
 
 
-def test_the_example_of_a_laptop_is_right() -> None:
+def test_digits_example_is_valid() -> None:
     text = (ROOT / "examples" / "digits" / "ensemble.yaml").read_text()
     assert len(load_manifest(text, folder="/models").ensemble.spec.members) == 5
 
@@ -87,8 +87,8 @@ def test_every_example_is_listed() -> None:
     assert listed == {path.name for path in folder.glob("*.yaml")}
 
 
-def test_the_pod_that_fills_a_claim_leaves_its_user_to_the_platform() -> None:
-    """OpenShift refuses every number that is not its own; restricted namespaces want it not to be root."""
+def test_claim_loader_pod_sets_no_user_id() -> None:
+    """OpenShift rejects user IDs outside its range, and restricted namespaces reject root."""
     _, pod = yaml.safe_load_all((ROOT / "examples" / "kubernetes" / "pvc.yaml").read_text())
     assert set(pod["spec"]["securityContext"]) == {"runAsNonRoot", "seccompProfile"}
     version = yaml.safe_load((ROOT / "charts" / "ensembles" / "Chart.yaml").read_text())["appVersion"]
@@ -96,5 +96,5 @@ def test_the_pod_that_fills_a_claim_leaves_its_user_to_the_platform() -> None:
     assert re.search(r"^USER \d+", (ROOT / "runtime" / "Dockerfile").read_text(), re.MULTILINE)
 
 
-def test_the_api_reference_is_that_of_the_models() -> None:
+def test_api_reference_is_up_to_date() -> None:
     assert (ROOT / "docs" / "api.md").read_text() == reference.render(), "run `make crds`"

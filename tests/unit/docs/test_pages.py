@@ -1,4 +1,4 @@
-"""The pages name all that there is, and lead somewhere."""
+"""The docs cover every field, code, setting, metric and endpoint, and their links resolve."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from support.doc_examples import PAGES, ROOT
 
 DOCS = ROOT / "docs"
 DIARY = r"\b(no longer|previously|formerly|as is done now|used to be|20\d\d-\d\d-\d\d)\b"
-"""Words of a page that tells of yesterday."""
+"""Words that describe the product's history instead of its current state."""
 
 
 def _paths(schema: dict[str, Any]) -> Iterator[str]:
@@ -80,9 +80,9 @@ def test_every_endpoint_is_explained() -> None:
     )
     paths = {route.resource.canonical for route in build_app(inference).router.routes() if route.resource}
     plain = {path for path in paths if "/versions/" not in path and path != "/v2/"}
-    told = {path.replace("/v2/repository", "...") if path.endswith("load") else path for path in plain}
+    documented = {path.replace("/v2/repository", "...") if path.endswith("load") else path for path in plain}
     assert len(plain) > 10
-    assert not {path for path in told - {".../models/{model}/unload"} if path not in page}
+    assert not {path for path in documented - {".../models/{model}/unload"} if path not in page}
 
 
 def test_every_status_code_is_explained() -> None:
@@ -101,7 +101,7 @@ def test_every_status_code_is_explained() -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_links_lead_somewhere(page: Path) -> None:
+def test_links_resolve(page: Path) -> None:
     for path, anchor in re.findall(r"\]\((?!https?:)([^)#\s]*)#?([^)\s]*)\)", page.read_text()):
         target = page.parent / path if path else page
         assert target.exists(), path
@@ -109,14 +109,14 @@ def test_links_lead_somewhere(page: Path) -> None:
 
 
 def _anchors(page: Path) -> set[str]:
-    """What GitHub calls the headings."""
+    """Return GitHub's anchors for the page's headings."""
     headings = re.findall(r"^#+ (.+)$", page.read_text(), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_tables_are_whole(page: Path) -> None:
-    """Each begins with a head, and every row has as many cells."""
+def test_tables_are_well_formed(page: Path) -> None:
+    """Each table has a header, and all rows have the same number of cells."""
     for table in re.findall(r"(?:^\|.*\n)+", page.read_text(), re.MULTILINE):
         rows = [re.sub(r"`[^`]*`", "", row).replace("\\|", "") for row in table.splitlines()]
         assert re.fullmatch(r"[| :-]+", rows[1]), table[:200]
@@ -124,20 +124,20 @@ def test_tables_are_whole(page: Path) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_a_page_tells_of_today(page: Path) -> None:
+def test_page_contains_no_history(page: Path) -> None:
     assert not re.findall(DIARY, page.read_text(), re.IGNORECASE)
 
 
-MADE = ("examples/digits/build", "benchmarks/wheels")
-"""Folders that commands make."""
+GENERATED = ("examples/digits/build", "benchmarks/wheels")
+"""Folders that commands create."""
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_files_that_are_named_are_there(page: Path) -> None:
-    """From the root, from a package, or from where the page lies."""
+def test_named_files_exist(page: Path) -> None:
+    """Paths are relative to the root, to a package or to the page."""
     folders = (page.parent, ROOT, ROOT / "runtime", ROOT / "runtime" / "ensemble_runtime", ROOT / "operator")
     named = re.findall(
         r"`((?:\w+/)+\w+\.(?:py|tsv)|(?:tests|operator|runtime|benchmarks|charts)/[\w./-]+)`", page.read_text()
     )
     there = [name for name in named if any((folder / name).exists() for folder in folders)]
-    assert not set(named) - set(there) - set(MADE) - {"operator/__init__.py", "runtime/__init__.py"}
+    assert not set(named) - set(there) - set(GENERATED) - {"operator/__init__.py", "runtime/__init__.py"}

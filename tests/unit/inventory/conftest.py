@@ -1,4 +1,4 @@
-"""Objects as the API server gives them."""
+"""Kubernetes objects as the API server returns them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 
 class Bodies:
-    """Makes the bodies that the tests need."""
+    """Builds the object bodies that the tests need."""
 
     @staticmethod
     def node(name: str = "n", gpus: int | None = 2, labels: Mapping[str, str] | None = None, **more: Any) -> Any:

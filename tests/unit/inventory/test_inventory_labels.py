@@ -24,7 +24,7 @@ MIXED = {
 }
 
 
-def test_free_is_what_is_allocatable_less_what_others_request(bodies: Any) -> None:
+def test_free_gpus_are_allocatable_minus_foreign_requests(bodies: Any) -> None:
     offer = offer_labelled_gpus(parse_node(bodies.node(gpus=4)), {"nvidia.com/gpu": 1}, (), RESERVE)
     assert [d.name for d in offer.devices] == ["gpu0", "gpu1", "gpu2"]
     device = offer.devices[0]
@@ -32,22 +32,22 @@ def test_free_is_what_is_allocatable_less_what_others_request(bodies: Any) -> No
     assert (device.uuid, device.source, offer.notes) == (None, "Labels", ())
 
 
-def test_what_we_hold_keeps_its_name(bodies: Any) -> None:
+def test_held_gpu_keeps_its_name(bodies: Any) -> None:
     offer = offer_labelled_gpus(parse_node(bodies.node(gpus=4)), {"nvidia.com/gpu": 2}, {"gpu3", "cpu0"}, RESERVE)
     assert [d.name for d in offer.devices] == ["gpu0", "gpu3"]
 
 
-def test_gpus_that_went_bad_are_gone_even_if_held(bodies: Any) -> None:
+def test_unallocatable_gpu_is_removed_even_if_held(bodies: Any) -> None:
     offer = offer_labelled_gpus(parse_node(bodies.node(gpus=1)), {}, {"gpu0", "gpu1"}, RESERVE)
     assert [d.name for d in offer.devices] == ["gpu0"]
 
 
-def test_a_broken_gpu_is_the_missing_one_and_its_name_is_not_reused(bodies: Any) -> None:
+def test_name_of_unhealthy_gpu_is_not_reused(bodies: Any) -> None:
     node = parse_node(bodies.node(gpus=2))
     assert [d.name for d in offer_labelled_gpus(node, {}, {"gpu1"}, RESERVE, {"gpu0"}).devices] == ["gpu1", "gpu2"]
 
 
-def test_mig_single_is_like_whole_gpus_of_another_model(bodies: Any) -> None:
+def test_mig_single_strategy_offers_instances_as_gpus(bodies: Any) -> None:
     labels = {
         "nvidia.com/gpu.product": "NVIDIA-A100-SXM4-40GB-MIG-1g.5gb",
         "nvidia.com/gpu.memory": "4864",
@@ -73,21 +73,21 @@ def test_mig_mixed_offers_each_profile_under_its_own_resource(bodies: Any) -> No
     "labels",
     [
         {"nvidia.com/gpu.sharing-strategy": "time-slicing", "nvidia.com/gpu.replicas": "4"},
-        {"nvidia.com/gpu.count": "1"},  # and more of them allocatable, whatever else is said
+        {"nvidia.com/gpu.count": "1"},  # more GPUs are allocatable than exist, whatever the other labels say
         {"nvidia.com/gpu.sharing-strategy": "", "cloud.google.com/gke-gpu-sharing-strategy": "time-sharing"},
         {"nvidia.com/gpu.sharing-strategy": "mps", "nvidia.com/gpu.replicas": "2"},
         {"nvidia.com/gpu.product": "Tesla-T4-SHARED"},
         {"nvidia.com/gpu.sharing-strategy": "none", "nvidia.com/gpu.replicas": "3"},
     ],
 )
-def test_gpus_that_are_shared_are_refused_with_a_note(bodies: Any, labels: dict[str, str]) -> None:
+def test_shared_gpus_are_omitted_with_note(bodies: Any, labels: dict[str, str]) -> None:
     known = {"nvidia.com/gpu.product": "Tesla-T4", "nvidia.com/gpu.memory": "15360"} | labels
     offer = offer_labelled_gpus(parse_node(bodies.node(gpus=4, labels=known)), {}, (), RESERVE)
     assert offer.devices == ()
     assert "shared" in offer.notes[0]
 
 
-def test_renamed_shares_are_refused_too(bodies: Any) -> None:
+def test_renamed_shared_gpus_are_omitted(bodies: Any) -> None:
     body = bodies.node(gpus=0, allocatable={"nvidia.com/gpu.shared": "8"})
     offer = offer_labelled_gpus(parse_node(body), {}, (), RESERVE)
     assert offer.devices == ()
@@ -102,14 +102,14 @@ def test_renamed_shares_are_refused_too(bodies: Any) -> None:
         ({"nvidia.com/gpu.product": "X", "nvidia.com/gpu.memory": "512"}, "reserve"),
     ],
 )
-def test_gpus_that_no_label_describes_are_refused_with_a_note(bodies: Any, labels: dict[str, str], word: str) -> None:
+def test_unlabelled_gpus_are_omitted_with_note(bodies: Any, labels: dict[str, str], word: str) -> None:
     offer = offer_labelled_gpus(parse_node(bodies.node(gpus=1, labels=labels)), {}, (), RESERVE)
     assert offer.devices == ()
     assert word in offer.notes[0]
 
 
 @given(st.integers(0, 16), st.sets(st.integers(0, 30), max_size=16))
-def test_names_are_as_many_as_asked_for_and_those_held_come_first(count: int, held: set[int]) -> None:
+def test_slot_names_match_count_and_prefer_held_ones(count: int, held: set[int]) -> None:
     got = assign_slot_names("gpu", count, {f"gpu{i}" for i in held})
     assert len(got) == len(set(got)) == count
     kept = [f"gpu{i}" for i in sorted(held)]
@@ -117,8 +117,8 @@ def test_names_are_as_many_as_asked_for_and_those_held_come_first(count: int, he
 
 
 @pytest.mark.parametrize("labels", [{"product": "NVIDIA-H100-MIG-1g.10gbme"}, {}], ids=["told", "not told"])
-def test_a_mig_profile_with_an_attribute_has_the_resource_of_the_device_plugin(bodies: Any, labels: Any) -> None:
-    """1g.10gb+me, which neither a label nor a resource may be called."""
+def test_mig_profile_with_attribute_maps_to_plugin_resource(bodies: Any, labels: Any) -> None:
+    """The plus sign of 1g.10gb+me is invalid in labels and in resource names."""
     resource = "nvidia.com/mig-1g.10gb.me"
     told = {f"{resource}.{name}": value for name, value in {"memory": "9856", **labels}.items()}
     body = bodies.node(gpus=0, labels={"nvidia.com/gpu.product": "NVIDIA-H100", **told}, allocatable={resource: "1"})

@@ -1,4 +1,4 @@
-"""Quantities, and what pods and nodes say of themselves."""
+"""Parsing of quantities, pods and nodes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_quantities_are_read_as_kubernetes_does(text: str | int, value: int) -> 
 
 
 @given(st.integers(0, 10**9), st.sampled_from(["", "n", "u", "m", "k", "M", "G", "Ki", "Mi", "Gi"]))
-def test_thousandths_are_a_thousand_times_as_many(number: int, suffix: str) -> None:
+def test_millicores_scale_by_1000(number: int, suffix: str) -> None:
     scale = dict.fromkeys([""], Fraction(1))
     scale |= {"n": Fraction(1, 10**9), "u": Fraction(1, 10**6), "m": Fraction(1, 1000)}
     scale |= {"k": Fraction(1000), "M": Fraction(10**6), "G": Fraction(10**9)}
@@ -33,12 +33,12 @@ def test_thousandths_are_a_thousand_times_as_many(number: int, suffix: str) -> N
 
 
 @pytest.mark.parametrize("text", ["", "Gi", "1Xi", "1e", "two", "1 Gi"])
-def test_what_is_no_quantity_is_refused(text: str) -> None:
+def test_invalid_quantity_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="expected a quantity"):
         parse_quantity(text)
 
 
-def test_heartbeats_do_not_matter_and_labels_do(bodies: Any) -> None:
+def test_node_record_ignores_heartbeats_but_not_labels(bodies: Any) -> None:
     before = bodies.node()
     beat, other = copy.deepcopy(before), copy.deepcopy(before)
     beat["status"]["conditions"][0]["lastHeartbeatTime"] = "later"
@@ -55,7 +55,7 @@ def test_init_containers_count_by_the_largest_and_sidecars_add(bodies: Any) -> N
         initContainers=[
             container("3"),
             container("500m", restartPolicy="Always"),
-            container("2"),  # beside the sidecar: 2.5, less than the 3 of the first
+            container("2"),  # 2.5 with the sidecar, which is less than the first container's 3
             {"name": "gpu", "resources": {"requests": {"nvidia.com/gpu": "2"}}},
         ],
         overhead={"cpu": "100m"},
@@ -68,19 +68,19 @@ def test_init_containers_count_by_the_largest_and_sidecars_add(bodies: Any) -> N
 
 
 @pytest.mark.parametrize("phase", ["Succeeded", "Failed"])
-def test_pods_that_ended_take_nothing(bodies: Any, phase: str) -> None:
+def test_finished_pod_uses_nothing(bodies: Any, phase: str) -> None:
     assert parse_pod_usage(bodies.pod(phase=phase)) is None
     assert parse_pod_usage(bodies.pod(phase=phase, holds=[("n", "gpu0")])) is None
 
 
-def test_a_pod_of_ours_holds_its_devices_before_it_is_scheduled(bodies: Any) -> None:
+def test_own_pod_holds_devices_while_unscheduled(bodies: Any) -> None:
     ours = parse_pod_usage(bodies.pod(node="", phase="Pending", holds=[("n", "gpu1"), ("n", "cpu0")]))
     others = parse_pod_usage(bodies.pod(node="", phase="Pending", requests={"nvidia.com/gpu": "1"}))
     assert others is None
     assert collect_held_devices([ours]) == {"n": {"gpu1", "cpu0"}}
 
 
-def test_as_many_devices_of_a_pod_are_broken_as_its_node_reports_unhealthy(bodies: Any) -> None:
+def test_broken_device_count_matches_unhealthy_count(bodies: Any) -> None:
     holds = [("n", "gpu0"), ("n", "gpu1"), ("n", "mig-1g-5gb-0"), ("n", "cpu0")]
     health = {"nvidia.com/gpu": ["Unhealthy", "Healthy"], "nvidia.com/mig-1g.5gb": ["Unknown"], "cpu": ["Unhealthy"]}
     sick, well = (
@@ -92,26 +92,26 @@ def test_as_many_devices_of_a_pod_are_broken_as_its_node_reports_unhealthy(bodie
 
 
 @pytest.mark.parametrize("text", ["", "{", "[1]", '[{"node": "n"}]', "null"])
-def test_a_pod_with_an_annotation_that_makes_no_sense_counts_by_its_requests(bodies: Any, text: str) -> None:
+def test_pod_with_malformed_annotation_counts_by_requests(bodies: Any, text: str) -> None:
     pod = bodies.pod(holds=[], requests={"nvidia.com/gpu": "1"})
     pod["metadata"]["annotations"]["ensembles.dev/devices"] = text
     assert parse_pod_usage(pod).holds is None
     assert parse_pod_usage(pod).requests == {"nvidia.com/gpu": 1}
 
 
-def test_a_model_has_one_name_whoever_writes_it() -> None:
+def test_product_name_is_equal_across_sources() -> None:
     assert device_type("NVIDIA A100-SXM4-40GB") == device_type("NVIDIA-A100-SXM4-40GB") == "NVIDIA-A100-SXM4-40GB"
     assert device_type("NVIDIA A100-SXM4-40GB MIG 1g.5gb") == "NVIDIA-A100-SXM4-40GB-MIG-1g.5gb"
     assert device_type(" Tesla T4 ") == "Tesla-T4"
 
 
-def test_names_are_those_of_gpu_feature_discovery() -> None:
-    """It leaves out what no label may hold."""
+def test_product_names_match_gpu_feature_discovery() -> None:
+    """GPU feature discovery drops characters that are invalid in labels."""
     assert device_type("Quadro RTX 6000/8000") == "Quadro-RTX-60008000"
     assert device_type("NVIDIA H100 80GB HBM3 MIG 1g.10gb+me") == "NVIDIA-H100-80GB-HBM3-MIG-1g.10gbme"
     assert device_type("NVIDIA RTX PRO 6000 MIG 1g.24gb-me") == "NVIDIA-RTX-PRO-6000-MIG-1g.24gb-me"
 
 
 @given(st.text(min_size=1))
-def test_names_of_models_are_their_own_canonical_names(product: str) -> None:
+def test_product_name_normalization_is_idempotent(product: str) -> None:
     assert device_type(device_type(product)) == device_type(product)

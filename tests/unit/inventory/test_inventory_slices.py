@@ -47,7 +47,7 @@ def test_only_the_highest_generation_counts(bodies: Any) -> None:
     assert of(offers([old, new])) == of(offers([new, old])) == ["gpu-1"]
 
 
-def test_an_incomplete_pool_offers_what_we_hold_and_no_more(bodies: Any) -> None:
+def test_incomplete_pool_offers_only_held_devices(bodies: Any) -> None:
     old = bodies.slice_([bodies.gpu("gpu-0"), bodies.gpu("gpu-1")], generation=1)
     part = bodies.slice_([bodies.gpu("gpu-2")], generation=2, of=2)
     assert of(offers([old, part])) == []
@@ -57,14 +57,14 @@ def test_an_incomplete_pool_offers_what_we_hold_and_no_more(bodies: Any) -> None
     assert of(offers([old, part, rest])) == ["gpu-2", "gpu-3"]
 
 
-def test_what_claims_of_others_have_is_gone_but_not_what_administrators_look_at(bodies: Any) -> None:
+def test_foreign_claims_reserve_devices_except_for_admin_access(bodies: Any) -> None:
     slices = [bodies.slice_([bodies.gpu(f"gpu-{i}") for i in range(4)])]
     claims = [bodies.claim(["gpu-0"]), bodies.claim(["gpu-1"], admin=True), bodies.claim(["gpu-2"], ours=True)]
     assert of(offers(slices, claims)) == ["gpu-1", "gpu-2", "gpu-3"]
     assert of(offers(slices, [bodies.claim(["gpu-0"], pool="other")])) == [f"gpu-{i}" for i in range(4)]
 
 
-def test_a_taint_keeps_new_cells_off_and_evicts_only_if_it_says_so(bodies: Any) -> None:
+def test_taint_blocks_new_cells_and_evicts_only_with_no_execute(bodies: Any) -> None:
     taints = {effect: [{"key": "example.com/service", "effect": effect}] for effect in ("NoSchedule", "NoExecute")}
     slices = [
         bodies.slice_(
@@ -75,8 +75,8 @@ def test_a_taint_keeps_new_cells_off_and_evicts_only_if_it_says_so(bodies: Any) 
     assert of(offers(slices, held={"n": {"gpu-0", "gpu-1"}})) == ["gpu-0"]
 
 
-def test_what_its_driver_taints_is_broken_and_left_by_what_runs_there(bodies: Any) -> None:
-    """NVIDIA's driver evicts no pod: NoSchedule is all that it says of a GPU that is lost."""
+def test_device_tainted_by_driver_is_broken_and_vacated(bodies: Any) -> None:
+    """NVIDIA's driver evicts no pod. It marks a lost GPU only with NoSchedule."""
     lost = [{"key": "gpu.nvidia.com/gpu-lost", "effect": "NoSchedule", "timeAdded": "2026-01-01T00:00:00Z"}]
     warned = [{"key": "gpu.nvidia.com/xid", "value": "43", "effect": "None"}]
     slices = [bodies.slice_([bodies.gpu("gpu-0", taints=lost), bodies.gpu("gpu-1", taints=warned)])]
@@ -106,13 +106,13 @@ def test_a_device_taint_rule_evicts_and_keeps_new_pods_off(
     assert of(offers(slices, held={"n": {"gpu-0", "gpu-1"}}, rules=[rule] if rule else [])) == left
 
 
-def test_instances_that_exist_are_devices_of_their_own(bodies: Any) -> None:
+def test_existing_mig_instances_are_separate_devices(bodies: Any) -> None:
     mig = {"type": {"string": "mig"}, "profile": {"string": "1g.5gb"}}
     (device,) = offers([bodies.slice_([bodies.gpu("gpu-0-mig-1g5gb-19-0", attributes=mig)])])["n"].devices
     assert device.type == "NVIDIA-A100-SXM4-40GB-MIG-1g.5gb"
 
 
-def test_partitions_on_demand_are_not_offered_nor_a_gpu_of_which_a_part_is_taken(bodies: Any) -> None:
+def test_on_demand_partitions_and_partly_allocated_gpus_are_omitted(bodies: Any) -> None:
     mig = {"type": {"string": "mig"}, "profile": {"string": "1g.5gb"}}
 
     def counters(index: int) -> list[dict[str, str]]:
@@ -142,7 +142,7 @@ def test_partitions_on_demand_are_not_offered_nor_a_gpu_of_which_a_part_is_taken
         ({"attributes": {"uuid": {"string": ""}}}, "uuid"),
     ],
 )
-def test_what_cannot_be_planned_with_is_refused_with_a_note(bodies: Any, change: dict[str, Any], word: str) -> None:
+def test_unusable_device_is_omitted_with_note(bodies: Any, change: dict[str, Any], word: str) -> None:
     gpu = bodies.gpu("gpu-0", **{k: v for k, v in change.items() if k == "attributes"}) | {
         k: v for k, v in change.items() if k != "attributes"
     }
@@ -151,7 +151,7 @@ def test_what_cannot_be_planned_with_is_refused_with_a_note(bodies: Any, change:
     assert word in found.notes[0]
 
 
-def test_devices_for_passing_through_and_of_no_node_are_left_out(bodies: Any) -> None:
+def test_passthrough_and_nodeless_devices_are_omitted(bodies: Any) -> None:
     vfio = bodies.gpu("gpu-vfio-0", attributes={"type": {"string": "vfio"}})
     assert offers([bodies.slice_([vfio])]) == {}
     assert offers([bodies.slice_([bodies.gpu("gpu-0")], node="", allNodes=True)]) == {}
@@ -159,7 +159,7 @@ def test_devices_for_passing_through_and_of_no_node_are_left_out(bodies: Any) ->
     assert {node: of({node: offer}, node) for node, offer in offers([shared]).items()} == {"x": ["a"]}
 
 
-def test_other_drivers_count_when_their_words_are_known(bodies: Any) -> None:
+def test_other_driver_is_used_if_its_schema_is_configured(bodies: Any) -> None:
     gpu = bodies.gpu("gpu-0", attributes={"model": {"string": "LATEST-GPU-MODEL"}})
     slices = [bodies.slice_([gpu], driver="gpu.example.com")]
     assert offers(slices) == {}

@@ -1,4 +1,4 @@
-"""Nodes as a person states them."""
+"""The static inventory."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ TEXT = """\
 """
 
 
-def test_stated_nodes_need_no_leave_to_read_nodes() -> None:
+def test_static_nodes_need_no_permission_to_read_nodes() -> None:
     a, b = build_inventory([], static=parse_static_inventory({"nodes.yaml": TEXT})).nodes
     assert [(d.name, d.type, d.memory_bytes >> 20) for d in a.devices] == [
         ("gpu0", "NVIDIA-A100-SXM4-40GB", 40360),
@@ -40,7 +40,7 @@ def test_stated_nodes_need_no_leave_to_read_nodes() -> None:
         ("- {name: a, cores: 1, cores: 2}", ["written twice"]),
     ],
 )
-def test_a_mistake_is_told_with_its_path(text: str, words: list[str]) -> None:
+def test_invalid_node_is_reported_with_path(text: str, words: list[str]) -> None:
     with pytest.raises(ManifestError) as caught:
         parse_static_inventory({"nodes.yaml": text})
     assert all(word in str(caught.value) for word in words), caught.value
@@ -54,12 +54,12 @@ def test_a_mistake_is_told_with_its_path(text: str, words: list[str]) -> None:
         ("a", ["expected one YAML list of pools"]),
     ],
 )
-def test_a_mistake_in_a_pool_is_told_with_its_path(text: str, words: list[str]) -> None:
+def test_invalid_pool_is_reported_with_path(text: str, words: list[str]) -> None:
     with pytest.raises(ManifestError) as caught:
         parse_static_inventory({"nodes.yaml": TEXT, "pools.yaml": text})
     assert all(word in str(caught.value) for word in words), caught.value
 
 
-def test_the_key_is_named_where_it_is_missing() -> None:
+def test_missing_key_is_named() -> None:
     with pytest.raises(ManifestError, match=r"nodes\.yaml"):
         parse_static_inventory({"nodes": TEXT})

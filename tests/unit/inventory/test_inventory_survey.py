@@ -52,13 +52,13 @@ def test_a_node_with_both_a_driver_and_a_plugin_is_refused(bodies: Any) -> None:
     assert "both" in node.notes[0]
 
 
-def test_slices_of_strangers_are_told_of_and_change_nothing(bodies: Any) -> None:
+def test_slices_of_unknown_drivers_only_add_note(bodies: Any) -> None:
     node = only(survey([bodies.node()], slices=[bodies.slice_([bodies.gpu("nic-0")], driver="nic.example.com")]))
     assert (node.source, len(node.devices)) == ("Labels", 2)
     assert "nic.example.com" in node.notes[0]
 
 
-def test_what_a_person_states_counts_before_what_labels_tell(bodies: Any) -> None:
+def test_static_inventory_overrides_labels(bodies: Any) -> None:
     stated = parse_static_inventory({"nodes.yaml": "- {name: n, gpus: {type: X, count: 1, memoryMib: 8192}}"})
     node = only(survey([bodies.node(cordoned=True)], static=stated))
     assert [(d.type, d.source) for d in node.devices] == [("X", "Static")]
@@ -68,7 +68,7 @@ def test_what_a_person_states_counts_before_what_labels_tell(bodies: Any) -> Non
 @pytest.mark.parametrize(
     ("change", "reason"), [({"ready": "Unknown"}, "NotReady"), ({"cordoned": True}, "Cordoned"), ({}, None)]
 )
-def test_a_node_that_takes_nothing_new_says_why(bodies: Any, change: dict[str, Any], reason: str | None) -> None:
+def test_excluded_node_has_reason(bodies: Any, change: dict[str, Any], reason: str | None) -> None:
     node = only(survey([bodies.node(**change)]))
     assert node.excluded == explain_unschedulable(node, NodeConstraints()) == reason
     assert must_leave(node, NodeConstraints()) == (reason == "NotReady")
@@ -85,9 +85,7 @@ def test_a_node_that_takes_nothing_new_says_why(bodies: Any, change: dict[str, A
         ([{"operator": "Exists", "effect": "NoExecute"}], True, True),
     ],
 )
-def test_taints_keep_off_and_evict_who_does_not_tolerate_them(
-    bodies: Any, tolerations: list[Any], enters: bool, stays: bool
-) -> None:
+def test_untolerated_taints_block_and_evict(bodies: Any, tolerations: list[Any], enters: bool, stays: bool) -> None:
     taints = [
         {"key": "nvidia.com/gpu", "effect": "NoSchedule", "value": "present"},
         {"key": "soft", "effect": "PreferNoSchedule"},
@@ -126,7 +124,7 @@ def test_a_selector_chooses_nodes(bodies: Any) -> None:
     assert must_leave(node, NodeConstraints(node_selector={"zone": "b"}))
 
 
-def test_cores_are_what_other_pods_leave(bodies: Any) -> None:
+def test_free_cores_exclude_foreign_requests(bodies: Any) -> None:
     pods = [
         bodies.pod("a", requests={"cpu": "5", "memory": "8Gi"}),
         bodies.pod("b", requests={"cpu": "4"}, holds=[("n", "cpu0")]),
@@ -149,7 +147,7 @@ PODS = st.lists(
 
 @settings(max_examples=150, deadline=None)
 @given(st.data(), AMOUNTS, AMOUNTS, PODS)
-def test_never_more_than_there_is_never_less_than_none_and_order_plays_no_part(
+def test_inventory_is_bounded_and_order_independent(
     bodies: Any, data: st.DataObject, first: int, second: int, drawn: list[tuple[str, int, int | None, str]]
 ) -> None:
     nodes = [bodies.node("a", gpus=first), bodies.node("b", gpus=second)]
@@ -175,7 +173,7 @@ def test_never_more_than_there_is_never_less_than_none_and_order_plays_no_part(
         assert node.memory_free_bytes >= 0
 
 
-def test_a_thousand_nodes_and_ten_thousand_pods_take_no_time_to_speak_of(bodies: Any) -> None:
+def test_inventory_scales_to_1000_nodes_and_10000_pods(bodies: Any) -> None:
     nodes = [bodies.node(f"n{i}", gpus=8) for i in range(1000)]
     pods = [bodies.pod(f"p{i}", f"n{i % 1000}", {"cpu": f"{i % 7}00m", "memory": "1Gi"}) for i in range(10_000)]
     start = time.process_time()

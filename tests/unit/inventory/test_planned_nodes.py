@@ -1,4 +1,4 @@
-"""Nodes that are not there yet."""
+"""Nodes that an autoscaler has yet to add."""
 
 from __future__ import annotations
 
@@ -35,19 +35,19 @@ def waiting(name: str, at: str, device: str, gpus: int = 1) -> PodUsage:
     return PodUsage("n", name, "", {"cpu": 500, GPU: gpus}, ((at, device),))
 
 
-def test_what_is_there_counts_against_the_pools_size() -> None:
+def test_existing_nodes_count_against_pool_size() -> None:
     found = list_planned_nodes([pool()], [node("here"), node("elsewhere", pool="l4")], [], 0)
     assert [(n.pool, len(n.devices), n.ready) for n in found] == [("a100", 2, True)] * 3
     assert not list_planned_nodes([pool(maxNodes=1)], [node("here")], [], 0)
 
 
-def test_what_a_pod_waits_for_stays_at_any_size() -> None:
+def test_awaited_node_is_kept_at_any_pool_size() -> None:
     (first, *_) = list_planned_nodes([pool()], [], [], 0)
     pod = waiting("p", first.name, first.devices[0].name)
     assert list_planned_nodes([pool(maxNodes=1)], [node("here")], [pod], 0) == (first,)
 
 
-def test_a_node_that_came_is_kept_for_the_pods_that_wait_for_it() -> None:
+def test_new_node_is_reserved_for_pending_pods() -> None:
     (first, *_) = list_planned_nodes([pool()], [], [], 0)
     pods = [waiting(name, first.name, first.devices[0].name, 2) for name in ("a", "b")]
     assert not list(reserve_new_nodes([pool()], [node("new", ready=False)], pods))
@@ -59,8 +59,8 @@ def test_a_node_that_came_is_kept_for_the_pods_that_wait_for_it() -> None:
 
 
 @given(st.lists(st.sampled_from(["a", "b", "c"]), max_size=12), st.integers(1, 3))
-def test_no_two_slots_of_the_cluster_have_one_number(order: list[str], kinds: int) -> None:
-    """Pods take nodes to come one after the other; some get theirs, and their numbers stay taken."""
+def test_slot_numbers_are_unique_in_cluster(order: list[str], kinds: int) -> None:
+    """Pods take planned nodes in turn. Some nodes are created, and their numbers stay in use."""
     pools = [pool(name, maxNodes=40) for name in "abc"[:kinds]]
     pods: list[PodUsage] = []
     for turn, name in enumerate(order):
@@ -80,13 +80,13 @@ def test_no_two_slots_of_the_cluster_have_one_number(order: list[str], kinds: in
 @pytest.mark.parametrize(
     ("key", "value", "open_"),
     [
-        ("topology.kubernetes.io/zone", "a", True),  # a zonal disk: the autoscaler brings a node of its zone
+        ("topology.kubernetes.io/zone", "a", True),  # a zonal disk: the autoscaler adds a node in its zone
         ("pool", "a100", True),
         ("pool", "l4", False),
-        ("kubernetes.io/hostname", "here", False),  # a disk inside of a node
+        ("kubernetes.io/hostname", "here", False),  # a node-local disk
     ],
 )
-def test_a_volume_binds_nodes_to_come_by_what_is_known_of_them(key: str, value: str, open_: bool) -> None:
+def test_volume_affinity_applies_to_known_labels_of_planned_nodes(key: str, value: str, open_: bool) -> None:
     body = {
         "metadata": {"name": "disk"},
         "spec": {
@@ -107,5 +107,5 @@ def test_a_volume_binds_nodes_to_come_by_what_is_known_of_them(key: str, value: 
 @pytest.mark.parametrize(
     ("name", "number"), [("gpu0", 0), (f"gpu{SLOTS_PER_NODE - 1}", 0), (f"cpu{3 * SLOTS_PER_NODE + 2}", 3), ("x", 0)]
 )
-def test_slots_tell_their_node_to_come(name: str, number: int) -> None:
+def test_slot_number_identifies_planned_node(name: str, number: int) -> None:
     assert get_planned_node_number(name) == number

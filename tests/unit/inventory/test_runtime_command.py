@@ -1,4 +1,4 @@
-"""The runtime's one-shot commands, run for real."""
+"""Runs the runtime's one-shot commands as real subprocesses."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from ensemble_operator.inventory.runtime_command import RuntimeCommandError, run_runtime_command
 
 
-def test_a_failure_bears_the_runtimes_own_words_and_exit_code(tmp_path: Path) -> None:
+def test_failure_carries_runtime_message_and_exit_code(tmp_path: Path) -> None:
     config = tmp_path / "config.json"
     config.write_text("{}")
     with pytest.raises(RuntimeCommandError) as caught:
@@ -20,14 +20,14 @@ def test_a_failure_bears_the_runtimes_own_words_and_exit_code(tmp_path: Path) ->
     assert "ensemble-runtime: " not in str(caught.value)
 
 
-def test_a_command_that_is_not_known_is_a_failure_too() -> None:
+def test_unknown_command_fails() -> None:
     with pytest.raises(RuntimeCommandError) as caught:
         list(run_runtime_command("dance"))
     assert caught.value.exit_code == 2
     assert "dance" in str(caught.value)
 
 
-def test_a_command_that_a_crash_ends_is_told_with_its_members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_crash_is_reported_with_member_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     stub = tmp_path / "python"
     stub.write_text(f"#!{sys.executable}\nimport os, signal\nos.kill(os.getpid(), signal.SIGSEGV)\n")
     stub.chmod(0o755)

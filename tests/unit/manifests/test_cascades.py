@@ -1,4 +1,4 @@
-"""A cascade in a manifest: its stages follow the plan's costs, and what cannot be one is refused in words."""
+"""A cascade's stages follow the planned costs, and invalid cascades are rejected."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ ALWAYS = {"sameAnswer": "Always"}
 VOTES = {"agreement": 0.99, "thresholdsOf": "Votes", "stages": [["one"]]}
 
 
-def test_the_cheapest_members_are_asked_first() -> None:
-    """A batch of 1 costs as much as one of 8, so that `two` is the dearest a row."""
+def test_cheapest_members_run_first() -> None:
+    """A batch of 1 costs as much as one of 8, so `two` is the most expensive per row."""
     ensemble = make_ensemble(outputs=SCORES, combination={"rule": "SoftVote", "cascade": ALWAYS})
     plan = make_plan([cpu("cpu0")], {("cpu0", m): 8 for m in DIGESTS})
     cascade = build_local_config(ensemble, DIGESTS, plan, Listen()).combination.cascade
@@ -30,11 +30,11 @@ def test_the_cheapest_members_are_asked_first() -> None:
     costs = {"one": 2.0, "two": 9.0, "three": 1.0}
     assert default_stages(Rule.SOFT_VOTE, dict.fromkeys(costs, 1.0), costs) == (("three", "one"), ("two",))
     assert default_stages(Rule.SOFT_VOTE, {"one": 0.1, "two": 3.0, "three": 0.1}, costs) == (("three", "one", "two"),)
-    nothing = {"one": 1.0, "two": 1.0, "three": 0.0}  # what it says decides nothing, however cheap it is
+    nothing = {"one": 1.0, "two": 1.0, "three": 0.0}  # its output cannot decide a row, however cheap it is
     assert default_stages(Rule.SOFT_VOTE, nothing, costs) == (("one", "two"), ("three",))
 
 
-def test_stages_that_are_written_stay() -> None:
+def test_explicit_stages_are_kept() -> None:
     stages = [["two"], ["one", "three"]]
     ensemble = make_ensemble(outputs=SCORES, combination={"cascade": ALWAYS | {"stages": stages}})
     plan = make_plan([cpu("cpu0")], {("cpu0", m): 8 for m in DIGESTS})
@@ -42,8 +42,8 @@ def test_stages_that_are_written_stay() -> None:
     assert cascade is not None and [list(stage) for stage in cascade.stages] == stages
 
 
-def test_shares_are_the_loads_of_the_members_that_are_asked_there() -> None:
-    """A member that no stage names is asked last; one that hardly any row comes to is planned for all the same."""
+def test_stage_ratios_become_member_loads() -> None:
+    """A member that is in no stage runs last. One that few rows reach still gets a minimum load."""
     cascade = ALWAYS | {"stages": [["two"], ["one"]], "reached": [1, 0.3, 0]}
     spec = make_ensemble(outputs=SCORES, combination={"cascade": cascade}).spec
     assert get_member_loads(spec) == {"two": 1.0, "one": 0.3, "three": 0.001}
@@ -102,6 +102,6 @@ def test_the_runtime_gets_the_stages_that_were_planned() -> None:
         ({"combination": {"cascade": VOTES | {"thresholds": [0.6]}}}, "one member always agrees with itself"),
     ],
 )
-def test_what_cannot_be_a_cascade_is_refused_in_words(spec: dict[str, Any], cause: str) -> None:
+def test_invalid_cascade_is_rejected(spec: dict[str, Any], cause: str) -> None:
     with pytest.raises(ManifestError, match=cause):
         make_ensemble(**({"outputs": SCORES, "combination": {"cascade": ALWAYS}} | spec))

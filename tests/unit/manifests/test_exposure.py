@@ -1,4 +1,4 @@
-"""Ensembles that are closed to whoever has no key: which Secrets and ports their pods and Services have."""
+"""The Secrets and ports of the pods and Services of ensembles with TLS and API keys."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def ports(pod: dict[str, Any]) -> dict[str, int]:
     return {port["name"]: port["containerPort"] for port in pod["spec"]["containers"][0]["ports"]}
 
 
-def test_only_the_head_has_certificate_and_keys() -> None:
+def test_only_head_mounts_certificate_and_api_keys() -> None:
     head, shard = objects(**CLOSED)["Pod"]
     assert secrets(head) - secrets(shard) == {"cert", "keys"}
     (container,), folders = head["spec"]["containers"], {"/etc/ensemble-tls", "/etc/ensemble-keys"}
@@ -44,7 +44,7 @@ def test_only_the_head_has_certificate_and_keys() -> None:
     assert "scheme" not in shard["spec"]["containers"][0]["readinessProbe"]["httpGet"]
 
 
-def test_the_runtime_reads_them_where_they_are_mounted() -> None:
+def test_runtime_config_uses_mount_paths() -> None:
     first, second = (
         json.loads(one["data"]["config.json"]).get("serving", {}) for one in objects(**CLOSED)["ConfigMap"]
     )
@@ -53,14 +53,14 @@ def test_the_runtime_reads_them_where_they_are_mounted() -> None:
     assert not second.keys() & {"tls", "apiKeys", "grpcPort", "metricsPort"}
 
 
-def test_metrics_leave_by_a_port_of_their_own_for_whoever_has_no_key() -> None:
+def test_metrics_get_separate_port_with_api_keys() -> None:
     head, shard = objects(**CLOSED)["Pod"]
     assert ports(head) == {"http": 8000, "grpc": 8002, "metrics": 8003} and ports(shard) == {"http": 8000}
     assert head["metadata"]["labels"]["ensembles.dev/metrics-port"] == "8003"
     assert "ensembles.dev/metrics-port" not in shard["metadata"]["labels"]
 
 
-def test_the_service_has_the_ports_for_clients_and_people_and_says_how_they_speak() -> None:
+def test_service_has_client_and_ui_ports_with_app_protocols() -> None:
     for tls, spoken in (({}, "http"), ({"tls": {"secretName": "cert"}}, "https")):
         service = objects(pagePort=80, metricsPort=9000, **tls)["Service"][0]
         assert {port["name"]: (port["port"], port["appProtocol"]) for port in service["spec"]["ports"]} == {
@@ -74,12 +74,12 @@ def test_the_service_has_the_ports_for_clients_and_people_and_says_how_they_spea
     ("serving", "field"),
     [({"tls": {"certificateFile": "a", "keyFile": "b"}}, "tls"), ({"apiKeys": {"file": "a"}}, "apiKeys")],
 )
-def test_files_are_not_for_a_cluster(serving: dict[str, Any], field: str) -> None:
+def test_file_paths_are_rejected_in_cluster(serving: dict[str, Any], field: str) -> None:
     with pytest.raises(ManifestError, match=rf"spec\.serving\.{field}\.secretName: missing"):
         objects(**serving)
 
 
-def test_on_this_machine_the_manifest_is_served_as_it_is() -> None:
+def test_local_run_keeps_serving_settings() -> None:
     ensemble = make_ensemble(serving={"tls": {"certificateFile": "a", "keyFile": "b"}})
     plan = make_plan_on([gpu("gpu0", "a")], [("a", "gpu0", m, 8) for m in DIGESTS])
     assert build_local_config(ensemble, DIGESTS, plan, Listen()).serving == ensemble.spec.serving

@@ -1,4 +1,4 @@
-"""Which members are folds of one model, as manifest and profiles tell it."""
+"""Fusion groups, as derived from the manifest and the profiles."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def groups(found: EnsembleSpec, *devices: Device) -> list[list[str]]:
     return [list(names) for names in find_fusion_groups(found, DIGESTS, devices, KNOWN)]
 
 
-def test_members_of_one_architecture_are_found_by_themselves() -> None:
+def test_members_with_same_architecture_are_grouped() -> None:
     assert groups(spec(), CORE) == [["a", "b", "c"]]
     assert groups(spec(), GPU, CORE) == [["a", "b", "c"]]
 
@@ -83,7 +83,7 @@ PREPARE = {"prepare": {"uri": "https://h/resize.onnx", "format": "ONNX", "sha256
     ],
     ids=lambda of_b: next(iter(of_b)),
 )
-def test_one_that_is_served_otherwise_is_none_of_them(of_b: dict[str, Any]) -> None:
+def test_member_with_other_settings_is_not_grouped(of_b: dict[str, Any]) -> None:
     found = spec(of_b)
     digests = {member.name: member.digest or "" for member in found.members} if of_b is PREPARE else DIGESTS
     known = build_table(
@@ -93,7 +93,7 @@ def test_one_that_is_served_otherwise_is_none_of_them(of_b: dict[str, Any]) -> N
     assert [member.name for member in found.members if can_be_fused(found, member, DeviceKind.CPU)] == ["a", "c", "d"]
 
 
-def test_what_folds_cost_is_missing_where_only_that_was_not_measured() -> None:
+def test_only_missing_fusion_costs_are_requested() -> None:
     old = build_table(
         Profile(digest, "cpu-1", "FP32", (Point(1, seconds, 2**20), Point(8, 0.05, 2**20)))
         for digest, seconds in ((DIGESTS["a"], 1e-4), (DIGESTS["b"], 1e-4), (DIGESTS["c"], 0.01))
@@ -109,7 +109,7 @@ def test_what_folds_cost_is_missing_where_only_that_was_not_measured() -> None:
     assert add_missing_fusion_costs(spec(), DIGESTS, [GPU, CORE], (), KNOWN) == ()
 
 
-def test_on_a_gpu_members_of_some_milliseconds_may_gain_too() -> None:
+def test_gpu_members_of_few_milliseconds_are_fusion_candidates() -> None:
     old = build_table(
         Profile(DIGESTS[name], type_, "FP32", (Point(1, seconds, 2**20),))
         for name, seconds in (("a", 5e-3), ("b", 5e-2))
@@ -119,19 +119,19 @@ def test_on_a_gpu_members_of_some_milliseconds_may_gain_too() -> None:
     assert [(want.digest[0], want.device_type) for want in found] == [("a", "A100")]
 
 
-def test_a_partition_has_members_one_by_one() -> None:
+def test_partition_disables_fusion() -> None:
     assert not groups(spec({"partition": {"objective": "Latency"}}), CORE)
 
 
-def test_a_gpu_has_folds_where_its_members_share_a_process_and_their_rows() -> None:
+def test_gpu_fusion_requires_shared_process() -> None:
     assert groups(spec(), GPU) == [["a", "b", "c"]]
     assert not groups(spec(serving={"hosting": "Isolated"}), GPU)
     assert not groups(spec(inputs=[{"name": "x", "datatype": "FP32", "shape": [-1], "maxLength": 9}]), GPU)
     assert groups(spec(serving={"hosting": "Isolated"}), GPU, CORE) == [["a", "b", "c"]]
 
 
-def test_folds_on_a_gpu_have_one_context_and_their_rows_cross_once() -> None:
-    """Of 100 MiB each, 60 of them the context."""
+def test_fused_gpu_members_share_context_and_upload() -> None:
+    """Each member takes 100 MiB, of which 60 are the context."""
     point = Point(1, 1e-3, 100 * 2**20, 0, 2e-4, 1e-5, 60 * 2**20, further_seconds=1e-4)
     known = build_table(
         replace(KNOWN.profiles[DIGESTS[name], "A100", "FP32", None], points=(point,)) for name in "abcd"
@@ -142,19 +142,19 @@ def test_folds_on_a_gpu_have_one_context_and_their_rows_cross_once() -> None:
     assert (found.seconds, found.upload_seconds, found.download_seconds) == pytest.approx((1.2e-3, 2e-4, 3e-5))
 
 
-def test_a_cascade_has_folds_within_its_stages() -> None:
+def test_cascade_fuses_within_stages() -> None:
     def staged(**cascade: Any) -> list[list[str]]:
         asked = {"rule": "SoftVote", "cascade": {"sameAnswer": "Always", **cascade}}
         return groups(spec(combination=asked, outputs=[{"name": "y", "datatype": "FP32", "shape": [2]}]), CORE)
 
     assert staged(stages=[["b", "a"], ["d"]]) == [["a", "b"]]
     assert staged(stages=[["d"]]) == [["a", "b", "c"]]
-    assert staged(reached=[1, 0.2]) == [["a", "b", "c"]]  # the planner chooses the stages, and folds within them
+    assert staged(reached=[1, 0.2]) == [["a", "b", "c"]]  # the planner chooses the stages, and groups within them
     assert staged() == [["a", "b", "c"]]
 
 
-def test_where_stages_follow_from_the_plan_folds_are_of_one_all_the_same() -> None:
-    """Four members of one architecture, of which three are asked first."""
+def test_groups_are_split_by_planned_stages() -> None:
+    """Four members have the same architecture, and three of them are in the first stage."""
     asked = {"rule": "SoftVote", "cascade": {"sameAnswer": "Always"}}
     found = spec(combination=asked, outputs=[{"name": "y", "datatype": "FP32", "shape": [2]}])
     alike = build_table(replace(profile, architecture="1" * 16) for profile in KNOWN.profiles.values())
@@ -167,9 +167,9 @@ def test_where_stages_follow_from_the_plan_folds_are_of_one_all_the_same() -> No
     assert config.folds == (("a", "b", "c"),)
 
 
-def test_a_fold_costs_its_first_member_and_the_further_part_of_the_others() -> None:
+def test_group_costs_first_member_plus_increments() -> None:
     (fold,) = build_problem(spec(), DIGESTS, [CORE], KNOWN, folds=True).folds
-    assert fold.profiles["cpu-1"].points == (Point(1, pytest.approx(0.018), 3 * 2**20),)  # of 8 rows it is unknown
+    assert fold.profiles["cpu-1"].points == (Point(1, pytest.approx(0.018), 3 * 2**20),)  # unknown at batch size 8
     assert not build_problem(spec(), DIGESTS, [CORE], KNOWN).folds
     other_sizes = spec().model_copy(
         update={"members": tuple(m.model_copy(update={"batch_sizes": (8,)}) for m in spec().members)}
@@ -177,8 +177,8 @@ def test_a_fold_costs_its_first_member_and_the_further_part_of_the_others() -> N
     assert not build_problem(other_sizes, DIGESTS, [CORE], KNOWN, folds=True).folds  # 1 row is not permitted
 
 
-def test_members_of_one_architecture_are_one_whatever_moment_each_was_measured_at() -> None:
-    """As one they carry as much as apart: by these figures more apart, each at the size that happened to do well."""
+def test_timing_noise_does_not_prevent_fusion() -> None:
+    """Unfused members would appear faster, each at its luckiest batch size."""
     looks = {"a": (1.5e-4, 1.3e-3), "b": (2e-4, 0.8e-3), "c": (1.5e-4, 1.3e-3), "d": (2e-4, 0.8e-3)}
     known = build_table(
         Profile(
@@ -196,12 +196,12 @@ def test_members_of_one_architecture_are_one_whatever_moment_each_was_measured_a
     cores = [replace(CORE, name=f"cpu{i}", cores=(i,)) for i in range(2)]
     plan = make_plan(build_problem(found, DIGESTS, cores, known, folds=True))
     assert plan.problem.folded == (("a", "b", "c", "d"),)
-    assert plan.rate == pytest.approx(2 * 8 / (4 * 1.05e-3))  # by what is in the middle of all looks
+    assert plan.rate == pytest.approx(2 * 8 / (4 * 1.05e-3))  # by the median of all samples
     seconds = [[point.seconds for point in m.profiles["cpu-1"].points] for m in plan.problem.members]
     assert all(own == seconds[0] for own in seconds)
 
 
-def test_a_forest_with_far_more_trees_costs_its_own() -> None:
+def test_much_larger_forest_keeps_its_own_cost() -> None:
     seconds = {"a": 1e-4, "b": 1.2e-4, "c": 1.1e-4, "d": 2e-3}
     known = build_table(
         Profile(DIGESTS[name], "cpu-1", "FP32", (Point(1, own, 2**20, further_seconds=own),), architecture="1" * 16)

@@ -1,4 +1,4 @@
-"""What a plan becomes in a cluster, to the letter: `UPDATE_GOLDEN=1 pytest` writes what is here now."""
+"""Compares the objects of sample plans with golden files. `UPDATE_GOLDEN=1 pytest` rewrites them."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ CASES = (
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.__name__)
-def test_objects_are_those_that_were_agreed(case: Callable[[], Objects]) -> None:
+def test_objects_match_golden_files(case: Callable[[], Objects]) -> None:
     file = GOLDEN / f"{case.__name__}.yaml"
     text = yaml.safe_dump_all(case(), sort_keys=False, width=120)
     if os.environ.get("UPDATE_GOLDEN"):

@@ -1,4 +1,4 @@
-"""From manifest to the planner's problem, and from its answer to the runtime's configuration."""
+"""From a manifest to the planner's problem, and from the plan to the RuntimeConfig."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def known(*types: str) -> ProfileTable:
     )
 
 
-def test_devices_of_kinds_that_may_not_serve_are_left_out() -> None:
+def test_disallowed_device_kinds_are_omitted() -> None:
     assert select_usable_devices(manifest(devices={"kinds": ["CPU"]}).ensemble.spec, [GPU, CPU]) == (CPU,)
     assert select_usable_devices(manifest().ensemble.spec, [GPU, CPU]) == (GPU, CPU)
 
@@ -66,13 +66,13 @@ def test_a_member_without_any_device_is_named() -> None:
         select_usable_devices(manifest(devices={"kinds": ["GPU"]}).ensemble.spec, [CPU])
 
 
-def test_the_manifest_says_what_nodes_and_moves_cost() -> None:
+def test_node_and_move_costs_come_from_manifest() -> None:
     plain, dear = manifest(), manifest(objective={"nodeCost": 0.2, "moveCost": 0.3})
     problems = [build_problem(found.ensemble.spec, DIGESTS, [CPU], known("cpu-1")) for found in (plain, dear)]
     assert [(problem.node_cost, problem.move_cost) for problem in problems] == [(0.001, 0.01), (0.2, 0.3)]
 
 
-def test_of_too_many_devices_the_most_capable_stay() -> None:
+def test_device_limit_keeps_most_capable_devices() -> None:
     small, large = (replace(GPU, name=f"gpu{i}", memory_bytes=i * 2**30) for i in (1, 2))
     found = [CPU, small, large]
     assert select_usable_devices(manifest(devices={"max": 2}).ensemble.spec, found) == (small, large)
@@ -92,7 +92,7 @@ def test_a_member_keeps_a_device_that_it_may_run_on() -> None:
         )
 
 
-def test_profiles_are_wanted_once_for_each_type_that_may_run_the_member() -> None:
+def test_profiles_are_required_once_per_device_type() -> None:
     spec = manifest().ensemble.spec
     spec = spec.model_copy(
         update={"members": (spec.members[0], spec.members[1].model_copy(update={"device_kinds": (DeviceKind.GPU,)}))}
@@ -101,7 +101,7 @@ def test_profiles_are_wanted_once_for_each_type_that_may_run_the_member() -> Non
     assert found == [(A, "A100"), (A, "cpu-1"), (B, "A100")]
 
 
-def test_only_permitted_batch_sizes_are_asked_about() -> None:
+def test_only_allowed_batch_sizes_are_planned() -> None:
     problem = build_problem(manifest().ensemble.spec, DIGESTS, [GPU, CPU], known("cpu-1"))
     assert {t: [p.batch_size for p in profile.points] for t, profile in problem.members[0].profiles.items()} == {
         "cpu-1": [1, 8]
@@ -109,12 +109,12 @@ def test_only_permitted_batch_sizes_are_asked_about() -> None:
     assert [p.batch_size for p in problem.members[1].profiles["cpu-1"].points] == [1, 4, 8]
 
 
-def test_a_member_that_nothing_is_known_of_is_named() -> None:
+def test_member_without_profile_is_named() -> None:
     with pytest.raises(ManifestError, match=r"spec\.members\[0\]: no profile of 'one' .* on A100, cpu-1"):
         build_problem(manifest().ensemble.spec, DIGESTS, [GPU, CPU], ProfileTable())
 
 
-def test_interference_goes_from_digests_to_members() -> None:
+def test_interference_is_mapped_from_digests_to_members() -> None:
     profiles = known("cpu-1").merge(ProfileTable({}, {("cpu-1", A, B): 0.8, ("cpu-1", A, "c" * 64): 0.5}))
     problem = build_problem(manifest().ensemble.spec, DIGESTS, [CPU], profiles)
     assert problem.interference == {("cpu-1", "one", "two"): 0.8}
@@ -140,9 +140,7 @@ def test_a_plan_becomes_a_configuration_that_serves_it() -> None:
     [({}, 4, 12), ({}, 3, 10), ({}, 4000, 3600), ({"memberTimeoutMs": 9000}, 4, 9), ({"timeoutMs": 60_000}, 4, 20)],
     ids=str,
 )
-def test_a_member_is_not_taken_for_hung_by_batches_as_long_as_the_plan_knows(
-    serving: dict[str, int], seconds: float, patience: float
-) -> None:
+def test_member_timeout_exceeds_slowest_planned_batch(serving: dict[str, int], seconds: float, patience: float) -> None:
     here = manifest(serving=serving)
     slow = build_table(Profile(digest, "cpu-1", "FP32", (Point(1, seconds, 2**20),)) for digest in (A, B))
     problem = build_problem(here.ensemble.spec, DIGESTS, [CPU], slow)
@@ -151,13 +149,13 @@ def test_a_member_is_not_taken_for_hung_by_batches_as_long_as_the_plan_knows(
 
 
 def apart(memory: int) -> ProfileTable:
-    """Both members on the GPU, where copies take place beside other batches and 30 bytes are a context's."""
+    """Both members are on the GPU, transfers overlap with compute, and the context takes 30 bytes."""
     point = Point(8, 0.03, memory, 0, 0.01, 0.01, 30)
     return build_table(Profile(digest, "A100", "FP32", (point,)) for digest in (A, B))
 
 
-def test_members_of_a_gpu_are_booked_with_one_context() -> None:
-    """One of them with what they share: the runtime holds the sum against what is free."""
+def test_gpu_members_are_charged_one_context() -> None:
+    """One member is charged the shared part. The runtime compares the sum with the free memory."""
     found = manifest()
     spec = found.ensemble.spec
     small = replace(GPU, memory_bytes=170)
@@ -166,8 +164,8 @@ def test_members_of_a_gpu_are_booked_with_one_context() -> None:
     assert sorted(cell.scarce_bytes or 0 for cell in config.cells) == [70, 100]
 
 
-def test_members_that_cannot_share_a_process_have_a_context_each_and_wait_for_copies() -> None:
-    """Torch knows of the whole process alone whether it may use TF32."""
+def test_isolated_members_have_own_context_and_serial_transfers() -> None:
+    """torch's TF32 switch applies to the whole process."""
     spec = manifest().ensemble.spec
     script = {"model": spec.members[0].model.model_copy(update={"format": "TorchScript"})}
     members = [member.model_copy(update=script) for member in spec.members]
@@ -184,7 +182,7 @@ def test_members_that_cannot_share_a_process_have_a_context_each_and_wait_for_co
         assert {member.profiles["A100"].points for member in found.members} == {(point,)}
 
 
-def test_simulated_devices_bear_their_stated_costs() -> None:
+def test_simulated_devices_carry_declared_latencies() -> None:
     here = manifest(devices={"simulated": [{"type": "A100", "count": 2, "memoryMib": 64}]})
     devices = build_simulated_devices(here.ensemble.spec.devices.simulated)
     assert [(d.name, d.memory_bytes) for d in devices] == [("sim0", 64 * 2**20), ("sim1", 64 * 2**20)]
@@ -205,7 +203,7 @@ def test_profiles_in_the_manifest_are_enough_to_plan() -> None:
     assert parse_model_profiles(here.profiles).missing(list_required_profiles(here.ensemble.spec, DIGESTS, [])) == ()
 
 
-def test_a_member_with_partition_may_stand_on_a_gpu_and_cores() -> None:
+def test_partitioned_member_may_use_gpu_and_cpu() -> None:
     partition = {"partition": {"objective": "Latency"}}
     plain = manifest()
     members = [

@@ -1,4 +1,4 @@
-"""Objects as the platforms want them that clusters are built of."""
+"""Objects that meet the requirements of OpenShift, service meshes and node drains."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def of_kind(objects: list[Object], kind: str) -> list[Object]:
 
 
 def all_pods(settings: PodSettings = SETTINGS, **spec: Any) -> list[Object]:
-    """One that serves and one that measures, on a GPU each."""
+    """Return a serving pod and a profiling pod, each on a GPU."""
     ensemble = make_ensemble(**spec)
     plan = make_plan([gpu("gpu0")], {("gpu0", m): 8 for m in DIGESTS})
     serving = children(ensemble, UID, [plan], DIGESTS, settings)
@@ -40,7 +40,7 @@ def test_pods_name_no_user_where_the_namespace_gives_them_one() -> None:
 
 
 def spread(copies: int) -> list[Object]:
-    """Copies of two pods each: a head, and a shard on another node."""
+    """Return replicas of two pods each: a head, and a shard on another node."""
     plans = [
         make_plan_on(
             [gpu("gpu0", f"a{i}"), cpu("cpu0", f"b{i}")],
@@ -56,7 +56,7 @@ def selected(pods: list[Object], selector: dict[str, str]) -> list[Object]:
 
 
 @pytest.mark.parametrize("copies", [2, 3])
-def test_a_drain_may_take_one_pod_of_all_copies_at_a_time(copies: int) -> None:
+def test_drain_evicts_one_pod_at_a_time(copies: int) -> None:
     objects = spread(copies)
     (budget,) = of_kind(objects, "PodDisruptionBudget")
     pods = of_kind(objects, "Pod")
@@ -65,13 +65,13 @@ def test_a_drain_may_take_one_pod_of_all_copies_at_a_time(copies: int) -> None:
     assert budget["spec"]["minAvailable"] == len(pods) - 1
 
 
-def test_measuring_pods_are_in_no_budget() -> None:
+def test_profiling_pods_are_not_in_disruption_budget() -> None:
     (budget,) = of_kind(spread(2), "PodDisruptionBudget")
     assert not selected(all_pods()[1:], budget["spec"]["selector"]["matchLabels"])
 
 
 def test_heads_reach_shards_through_an_ambient_mesh() -> None:
-    """There, ztunnel brings everything that is meant for a pod to its port 15008."""
+    """ztunnel delivers all traffic for a pod to port 15008."""
     (policy,) = of_kind(spread(1), "NetworkPolicy")
     (rule,) = policy["spec"]["ingress"]
     assert {port["port"] for port in rule["ports"]} == {8000, 15008}

@@ -1,4 +1,4 @@
-"""What holds for the pods of every plan."""
+"""Invariants of the pods of every plan."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_every_pod_passes_the_restricted_profile(made: tuple[list[Plan], list[di
 
 @every
 @given(deployments())
-def test_a_pod_asks_for_its_devices_and_no_others(made: tuple[list[Plan], list[dict[str, Any]]]) -> None:
+def test_pod_requests_exactly_its_devices(made: tuple[list[Plan], list[dict[str, Any]]]) -> None:
     found, objects = made
     pods = of_kind(objects, "Pod")
     assert len(pods) == len(found)
@@ -140,7 +140,7 @@ def test_memory_holds_the_arena_and_the_cells(made: tuple[list[Plan], list[dict[
 
 @every
 @given(deployments())
-def test_the_configuration_is_the_plans(made: tuple[list[Plan], list[dict[str, Any]]]) -> None:
+def test_runtime_config_matches_plan(made: tuple[list[Plan], list[dict[str, Any]]]) -> None:
     found, objects = made
     configs = {o["metadata"]["name"]: o["data"] for o in of_kind(objects, "ConfigMap")}
     for plan, pod in zip(found, of_kind(objects, "Pod"), strict=True):
@@ -153,7 +153,7 @@ def test_the_configuration_is_the_plans(made: tuple[list[Plan], list[dict[str, A
 
 @every
 @given(deployments())
-def test_a_restarted_operator_reads_from_a_pod_what_it_runs(made: tuple[list[Plan], list[dict[str, Any]]]) -> None:
+def test_pod_annotations_round_trip_cells(made: tuple[list[Plan], list[dict[str, Any]]]) -> None:
     found, objects = made
     for plan, pod in zip(found, of_kind(objects, "Pod"), strict=True):
         annotations = pod["metadata"]["annotations"]

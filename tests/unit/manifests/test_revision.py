@@ -28,8 +28,8 @@ def of(**spec: Any) -> str:
     return hash_pod_revision(make_ensemble(**spec).spec, DIGESTS)
 
 
-def test_what_comes_to_a_cascades_stages_is_a_matter_of_plans() -> None:
-    """`ensemblectl evaluate` may write it anew, and no pod starts again for that alone."""
+def test_stage_ratios_do_not_change_revision() -> None:
+    """`ensemblectl evaluate` may rewrite the ratios without restarting any pod."""
     scores = [{"name": "y", "datatype": "FP32", "shape": [3]}]
 
     def cascade(**more: Any) -> str:
@@ -52,7 +52,7 @@ def test_what_comes_to_a_cascades_stages_is_a_matter_of_plans() -> None:
         {"serving": {"drainMs": 10_000}, "combination": {"rule": "Mean"}},
     ],
 )
-def test_what_no_pod_would_notice_is_no_new_revision(spec: dict[str, Any]) -> None:
+def test_fields_unused_by_pods_do_not_change_revision(spec: dict[str, Any]) -> None:
     assert of(**spec) == of()
 
 
@@ -67,7 +67,7 @@ def test_what_no_pod_would_notice_is_no_new_revision(spec: dict[str, Any]) -> No
         {"placement": {"tolerations": [{"operator": "Exists"}]}},
     ],
 )
-def test_what_pods_are_made_of_is_a_new_revision(spec: dict[str, Any]) -> None:
+def test_fields_used_by_pods_change_revision(spec: dict[str, Any]) -> None:
     assert of(**spec) != of()
 
 
@@ -81,7 +81,7 @@ def test_what_pods_are_made_of_is_a_new_revision(spec: dict[str, Any]) -> None:
         {"classes": ["dog", "cat"]},
     ],
 )
-def test_what_a_member_says_of_its_model_is_a_new_revision(says: dict[str, Any]) -> None:
+def test_member_model_fields_change_revision(says: dict[str, Any]) -> None:
     outputs = [{"name": "y", "datatype": "FP32", "shape": [2], "classes": ["cat", "dog"]}]
     assert of(outputs=outputs, says={"one": says}) != of(outputs=outputs)
 
@@ -98,7 +98,7 @@ def behind(uri: str, sha256: str, **others: str) -> dict[str, Any]:
     return {"members": [{**members[0], "prepare": graph}, *members[1:]]}
 
 
-def test_what_prepares_a_member_comes_into_its_pods_and_makes_other_costs() -> None:
+def test_prepare_file_reaches_pods_and_changes_profile_key() -> None:
     ensemble = make_ensemble(**behind("https://models.example/prepare.onnx", "e" * 64))
     member = ensemble.spec.members[0]
     other = make_ensemble(**behind("https://models.example/prepare.onnx", "f" * 64)).spec.members[0]
@@ -113,13 +113,13 @@ def test_what_prepares_a_member_comes_into_its_pods_and_makes_other_costs() -> N
     assert [one["model"]["sha256"] for one in fetch.document()["members"]] == ["a" * 64, "e" * 64]
 
     request, _ = build_profiling_objects(ensemble, UID, member, cpu("cpu0"), SETTINGS, digest=member.digest)
-    (asked,) = json.loads(next(iter(request["data"].values())))["members"]
-    assert (asked["model"]["sha256"], asked["prepare"]["sha256"]) == ("a" * 64, "e" * 64)
+    (describe_profiling,) = json.loads(next(iter(request["data"].values())))["members"]
+    assert (describe_profiling["model"]["sha256"], describe_profiling["prepare"]["sha256"]) == ("a" * 64, "e" * 64)
 
 
-def test_rows_that_may_interact_cost_otherwise_and_are_measured_apart() -> None:
-    def asked(**model: str) -> tuple[str | None, dict[str, Any]]:
-        """What the member's profiles are kept under, and the request that measures it."""
+def test_interacting_rows_are_profiled_separately() -> None:
+    def describe_profiling(**model: str) -> tuple[str | None, dict[str, Any]]:
+        """Return the member's profile key and its profiling request."""
         spec = make_ensemble(models={"one": model}).spec.model_dump(mode="json", by_alias=True)
         ensemble = make_ensemble(members=[{**spec["members"][0], "rowsInteract": True}, *spec["members"][1:]])
         member = ensemble.spec.members[0]
@@ -128,10 +128,10 @@ def test_rows_that_may_interact_cost_otherwise_and_are_measured_apart() -> None:
         )
         return member.digest, json.loads(next(iter(request["data"].values())))["members"][0]
 
-    digest, pinned = asked(sha256="a" * 64)
+    digest, pinned = describe_profiling(sha256="a" * 64)
     assert digest not in (None, "a" * 64)
     assert (pinned["model"]["sha256"], Member.model_validate(pinned).digest) == ("a" * 64, digest)
-    digest, unpinned = asked()
+    digest, unpinned = describe_profiling()
     assert digest is None and Member.model_validate(unpinned).digest is None
 
 
@@ -161,7 +161,7 @@ def test_an_upgrade_of_the_operator_keeps_every_pod() -> None:
     assert names(upgraded) == names(SETTINGS)
 
 
-def test_another_copy_leaves_the_first_as_it_is() -> None:
+def test_adding_replica_leaves_first_unchanged() -> None:
     other = make_plan([cpu("cpu0", "node-b")], {("cpu0", m): 8 for m in DIGESTS})
     one = build_replica_objects(make_ensemble(), UID, 0, PLAN, DIGESTS, SETTINGS)
     both = children(make_ensemble(), UID, {0: PLAN, 1: other}, DIGESTS, SETTINGS)
@@ -175,7 +175,7 @@ def test_the_service_keeps_its_name_and_selects_a_revision() -> None:
     assert labels.format_selector(labels.select_heads("trio")) == "ensembles.dev/ensemble=trio,ensembles.dev/role=head"
 
 
-def test_only_several_copies_have_a_budget() -> None:
+def test_only_multiple_replicas_get_disruption_budget() -> None:
     kinds = [o["kind"] for o in children(make_ensemble(), UID, [PLAN], DIGESTS, SETTINGS)]
     assert "PodDisruptionBudget" not in kinds
 
@@ -189,7 +189,7 @@ def test_torch_or_a_gpu_needs_the_full_image() -> None:
     assert image([cpu("cpu0"), gpu("gpu0")], "ONNX") == SETTINGS.image_full
 
 
-def test_long_names_end_in_a_hash_and_stay_apart() -> None:
+def test_long_names_are_hashed_and_distinct() -> None:
     long = "a" * 62
     made = {make_pod_name(f"{long}{c}", "0123abcd", 999, 31) for c in "ab"} | {
         make_config_map_name(f"{long}{c}", "0" * 10) for c in "ab"
@@ -199,7 +199,7 @@ def test_long_names_end_in_a_hash_and_stay_apart() -> None:
     assert append_suffix("short", "-shards") == "short-shards"
 
 
-def test_a_measurement_is_named_by_what_it_measures() -> None:
+def test_profiling_pod_name_depends_on_its_subject() -> None:
     ensemble, other = make_ensemble(), make_ensemble("other")
 
     def name(**changes: Any) -> str:
@@ -233,13 +233,13 @@ def test_a_termination_message_becomes_a_profile() -> None:
     assert profile.points == (Point(1, 0.01, 10), Point(8, 0.08, 80))
 
 
-def test_a_pairs_profile_tells_what_is_on_either_device() -> None:
+def test_pair_profile_has_memory_of_both_devices() -> None:
     record = {"digest": "a" * 64, "deviceType": "cpu-2:cpu-1", "precision": "FP32", "batchSize": 1, "seconds": 0.01}
     (profile,) = parse_profiles(pack([record | {"memoryBytes": 10, "secondBytes": 7}]))
     assert (profile.device_type, profile.points) == ("cpu-2:cpu-1", (Point(1, 0.01, 10, 7),))
 
 
 @pytest.mark.parametrize("message", ["model https://h/m: the server answers 404", pack([{"digest": "a"}]), ""])
-def test_a_reason_is_no_profile(message: str) -> None:
+def test_failure_message_is_not_parsed_as_profile(message: str) -> None:
     with pytest.raises(ValueError, match="no p"):
         parse_profiles(message)

@@ -1,4 +1,4 @@
-"""What LimitRanges and ResourceQuotas ask of containers, as the API server gives them."""
+"""The constraints of LimitRanges and ResourceQuotas on containers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def quota(hard: dict[str, str], used: dict[str, str] | None = None, **spec: Any)
 
 
 def measuring(device: Device, *rules: ResourceLimits) -> dict[str, dict[str, str]]:
-    """The resources of a pod that measures on a device."""
+    """Return the resources of a profiling pod on a device."""
     ensemble = make_ensemble()
     settings = replace(SETTINGS, rules=merge_limits(rules))
     (pod,) = (
@@ -37,7 +37,7 @@ def measuring(device: Device, *rules: ResourceLimits) -> dict[str, dict[str, str
     return found
 
 
-def test_without_rules_nothing_is_limited_that_needs_no_limit() -> None:
+def test_no_limits_are_added_without_constraints() -> None:
     assert measuring(gpu("gpu0"))["limits"] == {"nvidia.com/gpu": "1"}
 
 
@@ -56,13 +56,13 @@ def test_without_rules_nothing_is_limited_that_needs_no_limit() -> None:
         ),
     ],
 )
-def test_a_limit_is_stated_where_one_is_demanded(rules: ResourceLimits, cpu_limit: str) -> None:
+def test_limit_is_set_if_namespace_requires_one(rules: ResourceLimits, cpu_limit: str) -> None:
     found = measuring(gpu("gpu0"), rules)
     assert found["requests"]["cpu"] == "500m" and found["limits"]["cpu"] == cpu_limit
     assert "memory" in found["limits"]
 
 
-def test_measuring_takes_no_more_memory_than_is_permitted() -> None:
+def test_profiling_memory_respects_quota() -> None:
     assert measuring(cpu("cpu0"))["requests"]["memory"] == "8Gi"
     small = [limit_range(max={"memory": "2Gi"}), quota({"requests.memory": "6Gi"}, {"requests.memory": "5Gi"})]
     assert measuring(cpu("cpu0"), small[0])["limits"]["memory"] == "2Gi"

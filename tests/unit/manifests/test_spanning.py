@@ -1,4 +1,4 @@
-"""A copy on several nodes: a head that knows the others, and shards that answer to it."""
+"""A replica on several nodes, with one head and its shards."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_every_cell_is_served_once_and_the_head_reaches_all(cells: list[tuple[st
 
 @settings(deadline=None)
 @given(plans)
-def test_only_copies_on_several_nodes_have_the_token(cells: list[tuple[str, int, str, int]]) -> None:
+def test_only_multi_node_replicas_mount_token(cells: list[tuple[str, int, str, int]]) -> None:
     pods = [pod for pod, _ in deployed(cells)]
     for pod in pods:
         secrets = [v["secret"]["secretName"] for v in pod["spec"]["volumes"] if "secret" in v]
@@ -79,7 +79,7 @@ def test_the_shards_have_a_service_of_their_own() -> None:
     assert services["trio-shards"]["publishNotReadyAddresses"] is True
 
 
-def test_a_shard_knows_what_a_missing_class_counts_as() -> None:
+def test_shard_config_has_prediction_kind_for_missing_classes() -> None:
     cells = [(node, 0, member, 8) for node, member in zip("abc", DIGESTS, strict=True)]
     outputs = [{"name": "y", "datatype": "FP32", "shape": [2], "classes": ["cat", "dog"]}]
     logits = {"combination": {"predictions": "Logits"}, "outputs": outputs}
@@ -89,7 +89,7 @@ def test_a_shard_knows_what_a_missing_class_counts_as() -> None:
     assert [config.shard and config.shard.predictions for _, config in shards] == [None, None]
 
 
-def test_each_token_is_another() -> None:
+def test_tokens_are_unique() -> None:
     owner = Owner("trio", "team", UID)
     one, other = (build_token_secret(owner)["stringData"]["token"] for _ in range(2))
     assert one != other and len(one) >= 40

@@ -1,4 +1,4 @@
-"""Profiles on disk: found again, kept apart by machine, whole under concurrent writers."""
+"""Stored profiles persist, are separated by CPU model, and survive concurrent writers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CPU = Profile(A, "cpu-1", "FP32", (Point(1, 0.25, 1000), Point(2, 0.5, 2000)))
 GPU = Profile(A, "NVIDIA-A100-SXM4-40GB", "FP16", (Point(1, 0.125, 1000, 0, 0.5, 0.25, 400),))
 
 
-def test_what_is_saved_is_found_by_another_process_later(tmp_path: Path) -> None:
+def test_saved_profile_is_loaded_by_another_store(tmp_path: Path) -> None:
     ProfileStore(tmp_path, "EPYC").save(CPU)
     known = ProfileStore(tmp_path, "EPYC").load([get_key(CPU), get_key(GPU)])
     assert known.get(*get_key(CPU)) == CPU
@@ -28,7 +28,7 @@ def test_what_is_saved_is_found_by_another_process_later(tmp_path: Path) -> None
     assert ProfileStore(tmp_path, "Xeon").load([get_key(GPU)]).get(*get_key(GPU)) == GPU
 
 
-def test_a_split_for_something_else_is_something_else(tmp_path: Path) -> None:
+def test_partition_objective_is_part_of_key(tmp_path: Path) -> None:
     quick = Partition(objective=PartitionObjective.LATENCY)
     small, smaller = (Partition(objective=PartitionObjective.MEMORY, latency_ms=ms) for ms in (50, 50.5))
     pair = Profile(A, "A100:cpu-1", "FP32", (Point(1, 0.25, 9000, 10),), quick)
@@ -59,7 +59,7 @@ def test_factors_are_kept_with_the_profile(tmp_path: Path) -> None:
     assert not ProfileStore(tmp_path, "Xeon").load([get_key(CPU)]).interference
 
 
-def test_cores_of_another_cpu_are_another_thing_and_gpus_are_not(tmp_path: Path) -> None:
+def test_cpu_profiles_depend_on_host_and_gpu_profiles_do_not(tmp_path: Path) -> None:
     ProfileStore(tmp_path, "EPYC 7763").save(CPU)
     ProfileStore(tmp_path, "EPYC 7763").save(GPU)
     elsewhere = ProfileStore(tmp_path, "Xeon(R) w/ 8 cores").load([get_key(CPU), get_key(GPU)])
@@ -68,9 +68,7 @@ def test_cores_of_another_cpu_are_another_thing_and_gpus_are_not(tmp_path: Path)
 
 
 @pytest.mark.parametrize("content", [b"", b"{", b"[]", b'{"digest": "a"}', b"\xff"])
-def test_a_damaged_file_is_as_none_and_said_so(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, content: bytes
-) -> None:
+def test_corrupt_file_is_ignored_with_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture, content: bytes) -> None:
     store = ProfileStore(tmp_path, "EPYC")
     store.save(CPU)
     (path,) = tmp_path.rglob("*.json")
@@ -82,7 +80,7 @@ def test_a_damaged_file_is_as_none_and_said_so(
     assert store.load([get_key(CPU)]).get(*get_key(CPU)) == CPU
 
 
-def test_writers_side_by_side_lose_nothing(tmp_path: Path) -> None:
+def test_concurrent_writers_lose_nothing(tmp_path: Path) -> None:
     def save(size: int) -> None:
         ProfileStore(tmp_path, "EPYC").save(Profile(A, "cpu-1", "FP32", (Point(size, 1.0, size),)))
 
@@ -94,7 +92,7 @@ def test_writers_side_by_side_lose_nothing(tmp_path: Path) -> None:
     assert not list(tmp_path.rglob(".new-*"))
 
 
-def test_types_that_are_not_file_names_stay_apart(tmp_path: Path) -> None:
+def test_device_types_with_special_characters_do_not_collide(tmp_path: Path) -> None:
     store = ProfileStore(tmp_path, "EPYC")
     for seconds, device_type in enumerate(["a/b", "a%2Fb", "../a"], start=1):
         store.save(Profile(A, device_type, "FP32", (Point(1, float(seconds), 1),)))
@@ -121,7 +119,7 @@ def test_profiles_of_the_first_release_are_found_under_present_names(tmp_path: P
     assert both is not None and [point.batch_size for point in both.points] == [1, 2]
 
 
-def test_the_cpu_says_what_it_is(tmp_path: Path) -> None:
+def test_cpu_model_is_read_from_cpuinfo(tmp_path: Path) -> None:
     info = tmp_path / "cpuinfo"
     core = "processor : %d\ncpu family : 25\nmodel\t\t: 1\nmodel name\t: AMD EPYC 7763 64-Core Processor\nstepping: 2\n"
     info.write_text(core % 0 + core % 1)
@@ -129,13 +127,13 @@ def test_the_cpu_says_what_it_is(tmp_path: Path) -> None:
     assert read_cpu_model(tmp_path / "none") != ""
 
 
-def test_the_cache_is_where_the_user_wants_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cache_root_follows_xdg_cache_home(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", "/elsewhere")
     assert get_default_root() == Path("/elsewhere/ensembles/profiles")
 
 
-def test_what_a_model_costs_is_kept_for_each_size_of_its_rows(tmp_path: Path) -> None:
-    """Of 32 tokens less than of 512; what an earlier release kept is taken for that of the first size asked for."""
+def test_profiles_are_kept_per_row_size(tmp_path: Path) -> None:
+    """32 tokens cost less than 512. A profile without a size is assigned to the first size requested."""
     key = get_key(CPU)
 
     def stored(row_bytes: int | None) -> ProfileStore:
@@ -150,7 +148,7 @@ def test_what_a_model_costs_is_kept_for_each_size_of_its_rows(tmp_path: Path) ->
     assert stored(512).load([key]).get(*key) == stored(None).load([key]).get(*key) == CPU
 
 
-def test_a_profile_is_read_where_nothing_can_be_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_profile_is_read_from_read_only_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ProfileStore(tmp_path, "EPYC").save(CPU)
 
     def refused(*_: object) -> None:

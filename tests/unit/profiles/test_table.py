@@ -1,4 +1,4 @@
-"""Tables of profiles: what is known, and what is missing."""
+"""Looking up, merging and completing profile tables."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ wants = st.builds(
 
 
 @given(st.sampled_from(["NVIDIA-A100-SXM4-40GB", "NVIDIA-A100-80GB-PCIe-MIG-1g.10gb", "cpu-16", "sim-1000"]))
-def test_most_device_types_have_had_one_name(device_type: str) -> None:
+def test_most_device_types_have_no_legacy_name(device_type: str) -> None:
     assert not legacy_device_types(device_type)
 
 
 def test_a_written_profile_is_found_under_the_present_name_of_its_device_type() -> None:
-    """A driver that publishes ResourceSlices said `1g.10gb+me`, which became a hyphen."""
+    """A DRA driver reported `1g.10gb+me`, whose plus sign became a hyphen."""
     known = build_table([Profile(A, "H100-MIG-1g.10gb-me", "FP32", (Point(1, 0.5, 1),))])
     assert known.get(A, "H100-MIG-1g.10gbme", "FP32") is not None
     assert known.get(A, "H100-MIG-1g.10gb", "FP32") is None
@@ -64,14 +64,14 @@ spec:
     assert known.interference == {("A100", A, B): 0.9}
 
 
-def test_the_other_table_counts_where_both_have_a_point() -> None:
+def test_merge_prefers_points_of_other_table() -> None:
     old = Profile(A, "cpu-1", "FP32", (Point(1, 1.0, 10), Point(2, 2.0, 20)))
     new = Profile(A, "cpu-1", "FP32", (Point(2, 5.0, 50),))
     assert build_table([old]).merge(build_table([new])).get(A, "cpu-1", "FP32") == merge_profiles(old, new)
     assert merge_profiles(old, new).points == (Point(1, 1.0, 10), Point(2, 5.0, 50))
 
 
-def test_a_want_in_part_there_lacks_only_the_rest() -> None:
+def test_partial_profile_lacks_only_remaining_sizes() -> None:
     known = build_table([Profile(A, "cpu-1", "FP32", (Point(1, 0.3, 10), Point(4, 0.4, 20)))])
     asked = [
         ProfileRequest(A, "cpu-1", "FP32", (1, 2, 4, 8)),
@@ -84,7 +84,7 @@ def test_a_want_in_part_there_lacks_only_the_rest() -> None:
     )
 
 
-def test_larger_batches_than_a_long_one_are_wanted_only_where_no_smaller_one_is_permitted() -> None:
+def test_sizes_above_slow_batch_are_required_only_without_smaller_one() -> None:
     known = build_table([Profile(A, "cpu-1", "FP32", (Point(1, 0.2, 10), Point(4, 0.7, 20)))])
 
     def missing(*sizes: int) -> list[tuple[int, ...]]:
@@ -97,7 +97,7 @@ def test_larger_batches_than_a_long_one_are_wanted_only_where_no_smaller_one_is_
 
 @settings(deadline=None)
 @given(st.lists(profiles, max_size=6), st.lists(wants, max_size=4))
-def test_what_is_missing_is_what_is_wanted_and_not_there(known: list[Profile], asked: list[ProfileRequest]) -> None:
+def test_missing_equals_requested_minus_known(known: list[Profile], asked: list[ProfileRequest]) -> None:
     all_known = build_table(known)
     missing = {(w.digest, w.device_type, w.precision, size) for w in all_known.missing(asked) for size in w.batch_sizes}
     wanted = {(w.digest, w.device_type, w.precision, size) for w in asked for size in w.batch_sizes}

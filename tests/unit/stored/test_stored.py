@@ -1,4 +1,4 @@
-"""What users stored with an earlier release opens whole in this one. The files are as that release wrote them."""
+"""Data stored by each earlier release opens completely. The fixtures are exactly as that release wrote them."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ RELEASES = sorted(path for path in Path(__file__).parent.iterdir() if path.is_di
 
 @pytest.fixture(params=RELEASES, ids=lambda path: path.name)
 def release(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A copy of what a release left behind, which is this user's cache."""
+    """Copy a release's fixtures, and use them as the user's cache."""
     folder = Path(shutil.copytree(request.param, tmp_path / "release"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(folder / "cache"))
     return folder
@@ -55,7 +55,7 @@ def test_profiles_are_found(release: Path) -> None:
 
 
 def test_fields_of_a_later_release_survive_this_one(release: Path) -> None:
-    """Two releases that share a home folder do not throw away what the other one knows."""
+    """Releases that share a home folder preserve each other's fields."""
     store = ProfileStore(get_default_root(), "EPYC (25-1-1)")
     (path,) = get_default_root().glob(f"{A}/*.json")
     document = json.loads(path.read_text())
@@ -100,15 +100,15 @@ def test_the_measured_plan_is_served(release: Path, prepared: PlanningInput) -> 
     assert found.plan.digest == json.loads((release / "hashes.json").read_text())["plan"]
 
 
-def test_an_upgrade_restarts_nothing_and_tries_nothing_again(release: Path, prepared: PlanningInput) -> None:
-    """Pods, editions and failures are known by hashes of the spec."""
+def test_upgrade_changes_no_hash(release: Path, prepared: PlanningInput) -> None:
+    """Pods, spec revisions and rollout failures are identified by hashes of the spec."""
     spec, hashes = prepared.ensemble.spec, json.loads((release / "hashes.json").read_text())
     assert hash_pod_revision(spec, prepared.digests) == hashes["revision"]
     assert hash_spec_revision(spec, prepared.digests) == hashes["edition"]
     assert hash_desired_spec(spec) == hashes["asked"]
 
 
-def test_an_edition_can_be_gone_back_to(release: Path, prepared: PlanningInput) -> None:
+def test_stored_revision_can_be_restored(release: Path, prepared: PlanningInput) -> None:
     body: dict[str, Any] = json.loads((release / "edition.json").read_text())
     notes = body["metadata"]["annotations"]
     notes["ensembles.dev/failure"] = json.dumps(json.loads(notes["ensembles.dev/failure"]) | {"ofALaterRelease": 1})
@@ -119,7 +119,7 @@ def test_an_edition_can_be_gone_back_to(release: Path, prepared: PlanningInput) 
     assert spec == prepared.ensemble.spec
 
 
-def test_manifests_and_profiles_written_then_are_read(release: Path) -> None:
+def test_stored_manifest_is_read(release: Path) -> None:
     manifest = load_manifest((release / "ensemble.yaml").read_text(), folder="/models")
     assert [member.name for member in manifest.ensemble.spec.members] == ["big", "small"]
     assert [profile.spec.device_type for profile in manifest.profiles] == ["A100", "A100"]

@@ -1,4 +1,4 @@
-"""The layout keeps its promises."""
+"""Invariants of the repository layout."""
 
 import subprocess
 import sys
@@ -10,10 +10,10 @@ import yaml
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.parametrize("wing", ["operator", "runtime"])
-def test_a_wing_is_a_folder_and_no_package(wing: str) -> None:
-    assert (ROOT / wing).is_dir()
-    assert not (ROOT / wing / "__init__.py").exists()
+@pytest.mark.parametrize("source_root", ["operator", "runtime"])
+def test_source_root_is_not_a_package(source_root: str) -> None:
+    assert (ROOT / source_root).is_dir()
+    assert not (ROOT / source_root / "__init__.py").exists()
 
 
 def test_the_folder_operator_does_not_shadow_pythons_own() -> None:
@@ -25,7 +25,7 @@ def test_the_folder_operator_does_not_shadow_pythons_own() -> None:
 
 
 def test_no_module_is_named_like_a_standard_one_where_scripts_run() -> None:
-    # Only there does a script's own folder become sys.path[0].
+    # Only these folders become sys.path[0], because their files run as scripts.
     scripts = [path for folder in ("examples", "benchmarks") for path in (ROOT / folder).rglob("*.py")]
     assert scripts
     assert not {path.stem for path in scripts} & sys.stdlib_module_names - {"__init__"}
@@ -45,7 +45,7 @@ def test_no_module_is_named_like_a_standard_one_where_scripts_run() -> None:
         ("Look again\nand no empty line before the reason\n", False),
     ],
 )
-def test_the_hook_holds_a_commits_subject_to_its_length(tmp_path: Path, message: str, passes: bool) -> None:
+def test_commit_hook_checks_subject_length(tmp_path: Path, message: str, passes: bool) -> None:
     repositories = yaml.safe_load((ROOT / ".pre-commit-config.yaml").read_text())["repos"]
     (hook,) = (hook for repository in repositories for hook in repository["hooks"] if hook["id"] == "commit-subject")
     assert hook["stages"] == ["commit-msg"]
