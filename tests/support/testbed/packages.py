@@ -17,7 +17,6 @@ PACKAGES = {
     "kube-proxy": "kubernetes-node=1.34.3",
     "helm": "kubernetes-helm=4.2.0",
     "coredns": "coredns=1.8.4",
-    "promtool": "prometheus=2.34.0",
 }
 
 

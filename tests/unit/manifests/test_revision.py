@@ -113,8 +113,8 @@ def test_prepare_file_reaches_pods_and_changes_profile_key() -> None:
     assert [one["model"]["sha256"] for one in fetch.document()["members"]] == ["a" * 64, "e" * 64]
 
     request, _ = build_profiling_objects(ensemble, UID, member, cpu("cpu0"), SETTINGS, digest=member.digest)
-    (describe_profiling,) = json.loads(next(iter(request["data"].values())))["members"]
-    assert (describe_profiling["model"]["sha256"], describe_profiling["prepare"]["sha256"]) == ("a" * 64, "e" * 64)
+    (requested,) = json.loads(next(iter(request["data"].values())))["members"]
+    assert (requested["model"]["sha256"], requested["prepare"]["sha256"]) == ("a" * 64, "e" * 64)
 
 
 def test_interacting_rows_are_profiled_separately() -> None:
