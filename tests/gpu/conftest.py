@@ -1,9 +1,9 @@
-"""Tests on a GPU that is there (`make test-gpu`). Where there is none, or ONNX Runtime cannot use it, or several
-processes test at once (`make test`), none of them is collected.
+"""Tests on a real GPU (`make test-gpu`).
 
-This process is bound to the first GPU. As far as NVIDIA's libraries obey, FP32 is computed in FP32
-(`NVIDIA_TF32_OVERRIDE`), so that answers of a GPU can be held against those of a core. Tests that read how much memory
-is free want the GPU for themselves: they are not for several processes.
+They are not collected without a GPU that ONNX Runtime can use, or under xdist.
+
+This process is bound to the first GPU. TF32 is disabled as far as NVIDIA's libraries honor `NVIDIA_TF32_OVERRIDE`, so
+that GPU outputs can be compared with CPU outputs. Tests that read the free memory need exclusive use of the GPU.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _ABLE = "CUDAExecutionProvider" in onnxruntime.get_available_providers() and nvi
 collect_ignore_glob = [] if _ABLE and "PYTEST_XDIST_WORKER" not in os.environ else ["test_*.py"]
 
 Case = tuple[Member, Path, tuple[TensorSpec, ...], tuple[TensorSpec, ...]]
-"""What `load` and its like take first."""
+"""The leading arguments of `load_member` and similar functions."""
 
 
 @pytest.fixture(scope="session")
@@ -58,7 +58,7 @@ def core() -> Device:
 
 @pytest.fixture(scope="session")
 def whole() -> Callable[[onnx.ModelProto], onnxruntime.InferenceSession]:
-    """ONNX Runtime on a model as it is, on cores."""
+    """Return a function that creates a reference session on CPU."""
 
     def session(model: onnx.ModelProto) -> onnxruntime.InferenceSession:
         return onnxruntime.InferenceSession(model.SerializeToString(), providers=["CPUExecutionProvider"])
@@ -68,7 +68,7 @@ def whole() -> Callable[[onnx.ModelProto], onnxruntime.InferenceSession]:
 
 @pytest.fixture
 def case(recurrent_models: ModuleType, tmp_path: Path) -> Callable[..., Case]:
-    """A stack of recurrent layers as a member, with its file."""
+    """Return a factory of members with stacked recurrent layers."""
 
     def make(
         kind: str = "LSTM",

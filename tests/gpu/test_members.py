@@ -1,4 +1,4 @@
-"""Members on a GPU: found, bound, loaded, and as right as on a core."""
+"""Discovery, binding and loading on a GPU, with outputs compared against CPU."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.profiling.profiler import ProfileRequest, profile
 
 
-def test_the_machine_tells_of_its_gpu(gpu: Device) -> None:
+def test_gpu_is_discovered(gpu: Device) -> None:
     (found, *_others) = nvidia.gpus()
     assert found.uuid == gpu.uuid and found.uuid.startswith(("GPU-", "MIG-"))
     assert found.product.startswith("NVIDIA-") and " " not in found.product
@@ -72,40 +72,40 @@ def convolutional(folder: Path, *, half: bool = False) -> Path:
 
 
 @pytest.mark.parametrize("half", [False, True])
-def test_an_onnx_member_answers_as_on_a_core(gpu: Device, core: Device, tmp_path: Path, half: bool) -> None:
+def test_onnx_outputs_match_cpu(gpu: Device, core: Device, tmp_path: Path, half: bool) -> None:
     path = convolutional(tmp_path, half=half)
     datatype = Datatype.FP16 if half else Datatype.FP32
     source = ModelSource(uri=path.as_uri(), format=ModelFormat.ONNX)
     member = Member(name="m", model=source, precision=Precision.FP16 if half else Precision.FP32_STRICT)
     x = TensorSpec(name="x", datatype=datatype, shape=(3, 32, 32))
     y = TensorSpec(name="y", datatype=datatype, shape=(10,))
-    there, here = (load_member(member, path, (x,), (y,), device) for device in (gpu, core))
+    on_gpu, on_cpu = (load_member(member, path, (x,), (y,), device) for device in (gpu, core))
     tolerance = 2e-2 if half else 1e-5
     for rows in (1, 7, 32):
         batch = np.random.default_rng(rows).random((rows, 3, 32, 32)).astype(np.float16 if half else np.float32)
-        (found,), (right,) = there.predict([batch]), here.predict([batch])
-        np.testing.assert_allclose(found, right, rtol=tolerance, atol=tolerance)
+        (found,), (expected,) = on_gpu.predict([batch]), on_cpu.predict([batch])
+        np.testing.assert_allclose(found, expected, rtol=tolerance, atol=tolerance)
 
 
-def test_a_recurrent_member_answers_as_on_a_core(gpu: Device, core: Device, case: Callable[..., Any]) -> None:
+def test_recurrent_outputs_match_cpu(gpu: Device, core: Device, case: Callable[..., Any]) -> None:
     for kind in ("LSTM", "GRU"):
         member, path, inputs, outputs = case(kind)
-        there, here = (OnnxModel(member, path, inputs, outputs, device) for device in (gpu, core))
+        on_gpu, on_cpu = (OnnxModel(member, path, inputs, outputs, device) for device in (gpu, core))
         for rows in (1, 5):
             batch = np.random.default_rng(rows).normal(size=(rows, *inputs[0].shape)).astype(np.float32)
-            # cuDNN multiplies in TF32 here all the same: a GRU of five rows was off by 5e-4 on an H200.
-            np.testing.assert_allclose(there.predict([batch])[0], here.predict([batch])[0], rtol=2e-3, atol=2e-3)
+            # cuDNN uses TF32 here regardless: a GRU with five rows differed by 5e-4 on an H200.
+            np.testing.assert_allclose(on_gpu.predict([batch])[0], on_cpu.predict([batch])[0], rtol=2e-3, atol=2e-3)
 
 
-def test_lack_of_memory_is_told_as_such(gpu: Device, case: Callable[..., Any]) -> None:
-    """The cell's part of the GPU is a limit of its own."""
+def test_exceeding_the_memory_limit_raises_out_of_memory(gpu: Device, case: Callable[..., Any]) -> None:
+    """A cell's share of the GPU is enforced as a limit."""
     member, path, inputs, outputs = case(hidden=512)
     small = gpu.model_copy(update={"memory_bytes": 2**20})
     with pytest.raises(OutOfMemoryError, match="memory"):
         load_member(member, path, inputs, outputs, small)
 
 
-def test_a_gpu_that_is_not_there_is_told_with_those_that_are(gpu: Device) -> None:
+def test_unknown_gpu_error_lists_available_gpus(gpu: Device) -> None:
     with pytest.raises(DeviceUnavailableError, match=str(gpu.uuid)):
         nvidia.find_gpu("GPU-00000000-0000-0000-0000-000000000000")
 
@@ -163,8 +163,8 @@ assert torch.cuda.memory_allocated() > 8 * 30 * 30 * 5 * 4
 
 
 @pytest.mark.parametrize("suffix", [".pt", ".pt2"])
-def test_a_torch_member_answers_as_on_a_core(gpu: Device, tmp_path: Path, suffix: str) -> None:
-    """In a process of its own: it has to be bound before torch is imported."""
+def test_torch_member_outputs_match_cpu(gpu: Device, tmp_path: Path, suffix: str) -> None:
+    """This runs in a subprocess, which must be bound before it imports torch."""
     pytest.importorskip("torch")
     command = [sys.executable, "-c", TORCH, str(tmp_path / f"net{suffix}"), str(gpu.uuid)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=110)
@@ -204,10 +204,8 @@ print(json.dumps([torch.cuda.get_device_capability(), errors]))
 """
 
 
-def test_fp32_means_one_thing_on_torch_and_onnx_members(
-    gpu: Device, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Products of 1,024 normal numbers are off by some hundredths in TF32, and by less than a thousandth without."""
+def test_fp32_allows_tf32_in_both_torch_and_onnx(gpu: Device, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Dot products of 1,024 normal values have errors of a few hundredths in TF32, and below 0.001 without it."""
     pytest.importorskip("torch")
     monkeypatch.delenv("NVIDIA_TF32_OVERRIDE")
     done = subprocess.run(
@@ -247,7 +245,7 @@ print(fails(lambda: check_device("m", model, (x,), (y,), lost)))
 """
 
 
-def test_an_assertion_of_cuda_loses_the_gpu_and_lack_of_memory_does_not(gpu: Device) -> None:
+def test_cuda_assertion_loses_the_device_but_out_of_memory_does_not(gpu: Device) -> None:
     pytest.importorskip("torch")
     command = [sys.executable, "-c", ASSERTS, str(gpu.uuid)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=110)

@@ -1,4 +1,4 @@
-"""Cells on a GPU, served by the command: they answer, are killed, come back, and give the GPU back in the end."""
+"""Serving on a GPU: workers respond, restart after a kill, and release the GPU on exit."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ serve = _SERVE.serve
 
 Serve = Callable[[dict[str, Any]], Any]
 
-pytestmark = pytest.mark.timeout(300)  # a pair of devices is measured anew whenever its cell starts
+pytestmark = pytest.mark.timeout(300)  # a device pair is measured again whenever its cell starts
 
 
 def described(device: Device) -> dict[str, Any]:
@@ -59,8 +59,8 @@ def check(server: Any, whole: onnxruntime.InferenceSession, shape: tuple[int, ..
         np.testing.assert_allclose(server.infer(x), whole.run(None, {"x": x})[0], rtol=1e-4, atol=1e-4)
 
 
-def check_another_life(server: Any, gpu: Device, whole: onnxruntime.InferenceSession, shape: tuple[int, ...]) -> None:
-    """Kill its cell, ask the next one, and end it."""
+def check_restart(server: Any, gpu: Device, whole: onnxruntime.InferenceSession, shape: tuple[int, ...]) -> None:
+    """Kill the worker, check its replacement, and stop the server."""
     role = f"stack@{gpu.name}"
     pid = server.pid(role)
     os.kill(pid, signal.SIGKILL)
@@ -72,7 +72,7 @@ def check_another_life(server: Any, gpu: Device, whole: onnxruntime.InferenceSes
     server.assert_gone()
 
 
-def test_a_member_serves_on_the_gpu_and_comes_back(serve: Serve, case: Callable[..., Any], gpu: Device) -> None:
+def test_gpu_worker_serves_and_restarts(serve: Serve, case: Callable[..., Any], gpu: Device) -> None:
     made = case(hidden=128)
     shape = made[2][0].shape
     whole = onnxruntime.InferenceSession(str(made[1]), providers=["CPUExecutionProvider"])
@@ -81,12 +81,12 @@ def test_a_member_serves_on_the_gpu_and_comes_back(serve: Serve, case: Callable[
     server = serve(config(made, [part], [{"device": gpu.name, "member": "stack", "batchSize": 4}]))
     check(server, whole, shape)
     assert before - nvidia.find_gpu(str(gpu.uuid)).free_bytes > 64 * 2**20
-    check_another_life(server, gpu, whole, shape)
+    check_restart(server, gpu, whole, shape)
     server.until(lambda: before - nvidia.find_gpu(str(gpu.uuid)).free_bytes < 64 * 2**20)
 
 
 @pytest.mark.parametrize("objective", list(PartitionObjective))
-def test_a_member_serves_on_the_gpu_and_a_core(
+def test_partitioned_member_serves_and_restarts(
     serve: Serve, case: Callable[..., Any], gpu: Device, core: Device, objective: PartitionObjective
 ) -> None:
     small = objective is PartitionObjective.MEMORY
@@ -97,7 +97,7 @@ def test_a_member_serves_on_the_gpu_and_a_core(
     part = gpu.model_copy(update={"memory_bytes": 8 * 2**30})
     server = serve(config(made, [part, core], [cell]))
     check(server, whole, shape)
-    check_another_life(server, gpu, whole, shape)
+    check_restart(server, gpu, whole, shape)
 
 
 LOOKUP = """
@@ -115,7 +115,7 @@ torch.jit.trace(Lookup().eval(), torch.ones(2, 1)).save(sys.argv[1])
 def test_a_failed_assertion_replaces_the_process_and_fails_one_request(
     serve: Serve, gpu: Device, tmp_path: Path
 ) -> None:
-    """An index beyond a table: CUDA asserts, and the process can compute nothing more."""
+    """An out-of-range index triggers a device-side assertion, after which the process cannot use CUDA."""
     pytest.importorskip("torch")
     path = tmp_path / "lookup.pt"
     subprocess.run([sys.executable, "-W", "ignore", "-c", LOOKUP, str(path)], check=True, timeout=100)
@@ -142,7 +142,7 @@ def lookup(path: Path, device: Device) -> dict[str, Any]:
     }
 
 
-def test_the_command_shows_how_gpu_and_core_share_a_model(case: Callable[..., Any], gpu: Device) -> None:
+def test_partition_command_reports_gpu_and_cpu_plan(case: Callable[..., Any], gpu: Device) -> None:
     _, path, inputs, _ = case(hidden=256, layers=4, steps=32)
     shape = ",".join(map(str, (1, *inputs[0].shape)))
     command = [sys.executable, "-m", "ensemble_operator.cli.main", "partition", str(path), "--devices", "gpu,cpu"]
@@ -155,7 +155,7 @@ def test_the_command_shows_how_gpu_and_core_share_a_model(case: Callable[..., An
 
 
 @pytest.mark.parametrize(("hosting", "processes"), [("PerCell", 1), ("Isolated", 2)])
-def test_members_of_a_gpu_share_a_process_unless_they_are_isolated(
+def test_gpu_members_share_a_process_unless_isolated(
     serve: Serve, case: Callable[..., Any], gpu: Device, hosting: str, processes: int
 ) -> None:
     cases = {"lstm": case("LSTM"), "gru": case("GRU")}
@@ -166,10 +166,10 @@ def test_members_of_a_gpu_share_a_process_unless_they_are_isolated(
         {"name": name, "model": {"uri": made[1].as_uri(), "format": "ONNX"}} for name, made in cases.items()
     ]
     server = serve(document)
-    wholes = [onnxruntime.InferenceSession(str(c[1]), providers=["CPUExecutionProvider"]) for c in cases.values()]
+    sessions = [onnxruntime.InferenceSession(str(c[1]), providers=["CPUExecutionProvider"]) for c in cases.values()]
     for rows in (1, 4, 9):
         x = np.random.default_rng(rows).normal(size=(rows, *cases["lstm"][2][0].shape)).astype(np.float32)
-        right = np.mean([whole.run(None, {"x": x})[0] for whole in wholes], axis=0)
+        right = np.mean([whole.run(None, {"x": x})[0] for whole in sessions], axis=0)
         np.testing.assert_allclose(server.infer(x), right, rtol=2e-3, atol=2e-3)
     roles = [labels for labels in server.metric("ensemble_process_resident_bytes") if f"@{gpu.name}" in labels]
     assert len(roles) == processes

@@ -1,4 +1,4 @@
-"""Models compute on another device than the one they were traced on, where e.g. a recurrent layer makes its state."""
+"""Traced models run on a device other than the one they were traced on."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from support.gpu.member_checks import stream_executor
 LENGTH, WIDTH, CLASSES = 5, 6, 3
 
 
-def test_sizes_are_computed_on_the_host(gpu: Device, tmp_path: Path) -> None:
-    """A trace computes them with tensors; whoever reads one on the device waits for it, which no CUDA graph may."""
+def test_traced_sizes_stay_on_the_host(gpu: Device, tmp_path: Path) -> None:
+    """A trace computes sizes with tensors. Reading one from the device synchronizes, which CUDA graphs forbid."""
     torch = pytest.importorskip("torch")
 
     class Shuffled(torch.nn.Module):
@@ -34,16 +34,16 @@ def test_sizes_are_computed_on_the_host(gpu: Device, tmp_path: Path) -> None:
     member = Member(name="m", model=source)
     x, y = (TensorSpec(name=name, datatype=Datatype.FP32, shape=(WIDTH,)) for name in "xy")
     model = load_member(member, tmp_path / "net.pt", (x,), (y,), gpu)
-    rows, answers = (np.random.default_rng(0).random((4, WIDTH), np.float32) for _ in range(2))
-    adapter = BatchAdapter("m", model, [rows], [answers], (y,))
-    way = stream_executor(adapter, DeviceInputs(CudaContext(), [rows]), [1, 4])
-    way.begin(slice(0, 4), np.arange(4))()()
-    np.testing.assert_allclose(answers, np.exp(rows[:, [0, 3, 1, 4, 2, 5]]), rtol=1e-5)
+    rows, outputs = (np.random.default_rng(0).random((4, WIDTH), np.float32) for _ in range(2))
+    adapter = BatchAdapter("m", model, [rows], [outputs], (y,))
+    executor = stream_executor(adapter, DeviceInputs(CudaContext(), [rows]), [1, 4])
+    executor.begin(slice(0, 4), np.arange(4))()()
+    np.testing.assert_allclose(outputs, np.exp(rows[:, [0, 3, 1, 4, 2, 5]]), rtol=1e-5)
 
 
 @pytest.mark.parametrize("kind", ["LSTM", "GRU"])
 @pytest.mark.parametrize("traced_on_gpu", [False, True], ids=["from a core", "from a GPU"])
-def test_a_recurrent_net_answers_on_both_devices(
+def test_traced_recurrent_model_runs_on_both_devices(
     gpu: Device, core: Device, tmp_path: Path, kind: str, traced_on_gpu: bool
 ) -> None:
     torch = pytest.importorskip("torch")
@@ -66,13 +66,13 @@ def test_a_recurrent_net_answers_on_both_devices(
         torch.jit.trace(net.to(where), x.to(where), check_trace=False).save(tmp_path / "net.pt")
     source = ModelSource(uri=(tmp_path / "net.pt").as_uri(), format=ModelFormat.TORCH_SCRIPT)
     given = TensorSpec(name="x", datatype=Datatype.FP32, shape=(LENGTH, WIDTH))
-    answered = TensorSpec(name="y", datatype=Datatype.FP32, shape=(CLASSES,))
+    output = TensorSpec(name="y", datatype=Datatype.FP32, shape=(CLASSES,))
     for precision, device, tolerance in (
         (Precision.FP32, gpu, 1e-2),
         (Precision.FP16, gpu, 1e-2),
         (Precision.FP32, core, 1e-5),
     ):
         model = load_member(
-            Member(name="m", model=source, precision=precision), tmp_path / "net.pt", (given,), (answered,), device
+            Member(name="m", model=source, precision=precision), tmp_path / "net.pt", (given,), (output,), device
         )
         np.testing.assert_allclose(model.predict([x.numpy()])[0], expected, rtol=tolerance, atol=tolerance)

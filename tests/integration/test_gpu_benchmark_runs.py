@@ -1,4 +1,4 @@
-"""`make bench-gpu` goes through on a machine with a GPU: here one that is not there, with small models."""
+"""`make bench-gpu` completes on the CUDA stubs with small models."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ BENCHMARK = Path(__file__).parents[2] / "benchmarks" / "gpu.py"
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_every_side_that_can_run_has_a_figure(tmp_path: Path) -> None:
-    """LitServe and mosec are measured only where there are wheels of them; that is no reason to fail."""
+def test_every_available_variant_reports_throughput(tmp_path: Path) -> None:
+    """LitServe and mosec are measured only if their wheels are present."""
     options = ["--small", "--ensembles", "D", "--seconds", "0.5", "--rounds", "1", "--record", tmp_path / "table.md"]
     done = subprocess.run(
         [sys.executable, BENCHMARK, *options], env=os.environ | environment(tmp_path), capture_output=True, text=True

@@ -1,4 +1,4 @@
-"""What `make bench-gpu` needs to be right before there is a GPU: its HTTP, its ceiling's model, and its table."""
+"""The parts of `make bench-gpu` that can be tested without a GPU."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ BENCHMARKS = ROOT / "benchmarks"
 
 @pytest.fixture(scope="module")
 def modules() -> Iterator[dict[str, ModuleType]]:
-    """The benchmark's modules, which import each other by name as scripts do; forgotten afterwards."""
+    """Import the benchmark's modules by name, as scripts do, and remove them afterwards."""
     before = set(sys.modules)
     sys.path.insert(0, str(BENCHMARKS))
     try:
@@ -39,7 +39,7 @@ def modules() -> Iterator[dict[str, ModuleType]]:
 
 
 @given(bodies=st.lists(st.binary(max_size=40), max_size=5), cuts=st.lists(st.integers(1, 30), min_size=1))
-def test_messages_are_whole_however_they_arrive(
+def test_messages_are_reassembled_from_any_chunks(
     modules: dict[str, ModuleType], bodies: list[bytes], cuts: list[int]
 ) -> None:
     heads = [b"POST /predict HTTP/1.1\r\nContent-Length: %d\r\n\r\n" % len(body) for body in bodies]
@@ -52,7 +52,7 @@ def test_messages_are_whole_however_they_arrive(
     assert found == list(zip(heads, bodies, strict=True))
 
 
-def test_members_with_stacked_weights_answer_as_one_by_one(modules: dict[str, ModuleType]) -> None:
+def test_stacked_weights_match_individual_members(modules: dict[str, ModuleType]) -> None:
     def net(width: int, seed: int) -> torch.nn.Module:
         torch.manual_seed(seed)
         layers = [torch.nn.Conv2d(3, width, 3), torch.nn.BatchNorm2d(width), torch.nn.ReLU(), torch.nn.Flatten()]
@@ -67,7 +67,7 @@ def test_members_with_stacked_weights_answer_as_one_by_one(modules: dict[str, Mo
         stacked([members[0], net(5, 0)])
 
 
-def test_what_was_not_measured_is_a_row_that_says_so(modules: dict[str, ModuleType]) -> None:
+def test_unmeasured_variant_is_marked_in_the_table(modules: dict[str, ModuleType]) -> None:
     gpu, cases = modules["gpu"], modules["gpu_cases"].cases(small=False)
     outcome = gpu.Outcome(
         {gpu.CEILING: [100.0, 110.0], gpu.RUNTIME: [95.0, 99.0], gpu.BASELINE: [80.0, 81.0], gpu.THERE: [1.0, 1.0]},
@@ -84,16 +84,16 @@ def test_what_was_not_measured_is_a_row_that_says_so(modules: dict[str, ModuleTy
     assert rows[gpu.BASELINE] == ["80", "1.20", "at least 1.5: missed"]
     assert rows[gpu.FASTAPI] == ["not measured: no fastapi / here", "", "at least 3"]
     trial = gpu._row(modules["gpu_cases"].cases(small=True)[0], gpu.CEILING, outcome)
-    assert trial[-1] == "at least 0.9"  # what an H200 is asked for is no verdict on small models
+    assert trial[-1] == "at least 0.9"  # the H200 targets give no verdict on small models
 
 
-def test_a_side_that_fails_later_keeps_what_it_had_reached(modules: dict[str, ModuleType]) -> None:
+def test_variant_that_fails_later_keeps_its_results(modules: dict[str, ModuleType]) -> None:
     gpu, (case, *_) = modules["gpu"], modules["gpu_cases"].cases(small=False)
     outcome = gpu.Outcome({gpu.RUNTIME: [90.0, 120.0], gpu.MOSEC: [60.0]}, {gpu.MOSEC: "closed a connection"})
     assert gpu._row(case, gpu.MOSEC, outcome)[2:] == ["60; then: closed a connection", "1.50", "at least 1: met"]
 
 
-def test_a_side_that_is_out_is_asked_nothing_more(modules: dict[str, ModuleType], tmp_path: Path) -> None:
+def test_failed_variant_gets_no_more_requests(modules: dict[str, ModuleType], tmp_path: Path) -> None:
     gpu, cases = modules["gpu"], modules["gpu_cases"]
     ensemble = gpu.Ensemble(cases.Work(cases.cases(small=True)[0], "cpu"), {}, tmp_path, gpu.Plan(1, 1, 0))
     asked = []
@@ -107,7 +107,7 @@ def test_a_side_that_is_out_is_asked_nothing_more(modules: dict[str, ModuleType]
     assert asked == ["again"] and ensemble._outcome.reasons == {gpu.CEILING: "it ended"}
 
 
-def test_bodies_cross_as_rows(modules: dict[str, ModuleType], tmp_path: Path) -> None:
+def test_request_bodies_are_decoded_as_rows(modules: dict[str, ModuleType], tmp_path: Path) -> None:
     cases = modules["gpu_cases"]
     for case in (*cases.cases(small=False), *cases.cases(small=True)):
         work = cases.read(str(cases.Work(case, "cpu", ("a",), (case.sizes[0],)).save(tmp_path / "work.json")))
@@ -116,7 +116,7 @@ def test_bodies_cross_as_rows(modules: dict[str, ModuleType], tmp_path: Path) ->
         assert work.case == case and work.requests == max(1, case.sizes[0] // case.rows)
 
 
-def test_a_burst_of_answers_is_no_high_rate(modules: dict[str, ModuleType]) -> None:
+def test_burst_of_responses_does_not_inflate_throughput(modules: dict[str, ModuleType]) -> None:
     tally = modules["gpu_load"]._Tally(begin=10.0, end=12.0)
     for now in (9.9, 11.5, 11.501, 12.0, 12.001):
         tally.answered(now)
@@ -125,16 +125,17 @@ def test_a_burst_of_answers_is_no_high_rate(modules: dict[str, ModuleType]) -> N
         modules["gpu_load"]._Tally(begin=10.0, end=12.0).per_second()
 
 
-def test_what_a_machine_for_research_may_lack_is_taken_along() -> None:
-    """Without NVML's bindings the benchmark would find no GPU where there is one."""
+def test_offline_wheels_cover_the_runtime_dependencies() -> None:
+    """Without the NVML bindings, the benchmark would not find the GPU."""
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     needed = {re.match(r"[\w-]+", name)[0] for name in extras["runtime"]}
-    there = {"aiohttp", "fsspec", "onnx", "onnxruntime"}  # fsspec with torch, onnx for members that are no torch models
+    # fsspec comes with torch, and onnx is only for non-torch members
+    there = {"aiohttp", "fsspec", "onnx", "onnxruntime"}
     taken = {line.partition("==")[0] for line in (ROOT / "requirements" / "bench-gpu.lock").read_text().splitlines()}
     assert needed - there <= taken
 
 
-def test_what_was_measured_stays_when_time_runs_out(
+def test_results_are_kept_when_time_runs_out(
     modules: dict[str, ModuleType], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     gpu = modules["gpu"]

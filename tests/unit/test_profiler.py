@@ -1,4 +1,4 @@
-"""How a profile settles what it has seen; the measuring itself is tested with real processes, in tests/integration."""
+"""How the profiler combines samples. tests/integration covers the measurement itself, with real processes."""
 
 from __future__ import annotations
 
@@ -14,27 +14,27 @@ from ensemble_runtime.profiling.processes import BackgroundLoad, ProfilingProces
 from ensemble_runtime.profiling.profiler import EXTRA_SAMPLES, SAMPLES, _disjoint_peers, _resample, _take_first_samples
 
 
-class Seen(ProfilingProcess):
-    """Sees what it is told to, look by look, whatever the size; then its memory runs out."""
+class ScriptedProcess(ProfilingProcess):
+    """Returns scripted samples for any batch size, and then runs out of memory."""
 
-    def __init__(self, *looks: float) -> None:
-        self._looks: Iterator[float] = iter(looks)
+    def __init__(self, *samples: float) -> None:
+        self._samples: Iterator[float] = iter(samples)
 
     def sample(self, size: int) -> dict[str, Any]:
-        found = next(self._looks, None)
+        found = next(self._samples, None)
         if found is None:
             raise OutOfMemoryError("no more")
         return {"seconds": found, "memoryBytes": 1, "baselineBytes": 0}
 
 
-def settled(first: float, *looks: float) -> list[float]:
-    no_peers = BackgroundLoad(None, ())  # without devices it starts nothing
+def resampled(first: float, *samples: float) -> list[float]:
+    no_peers = BackgroundLoad(None, ())  # without devices, it starts no processes
     found = [{"batchSize": 4, "seconds": first, "memoryBytes": 1}]
-    return [record["seconds"] for record in _resample(Seen(*looks), no_peers, found)]
+    return [record["seconds"] for record in _resample(ScriptedProcess(*samples), no_peers, found)]
 
 
-def test_nobody_waits_for_larger_batches_than_a_long_one() -> None:
-    class Loaded(Seen):
+def test_sizes_after_a_long_batch_are_skipped() -> None:
+    class Loaded(ScriptedProcess):
         def loaded(self) -> int:
             return 1
 
@@ -42,25 +42,25 @@ def test_nobody_waits_for_larger_batches_than_a_long_one() -> None:
     assert [record["batchSize"] for record in first] == [1, 2, 4]
 
 
-def test_one_look_that_was_spoiled_does_not_count() -> None:
-    assert settled(2.4, 1.0, 1.01, 1.0, 1.02) == [1.01]
+def test_one_outlier_is_ignored() -> None:
+    assert resampled(2.4, 1.0, 1.01, 1.0, 1.02) == [1.01]
 
 
-def test_where_looks_differ_there_are_more() -> None:
-    spoiled = [2.0, 2.1]
+def test_varying_samples_trigger_extra_samples() -> None:
+    outliers = [2.0, 2.1]
     calm = [1.0, 1.01, 1.02]
-    assert len(spoiled) < SAMPLES and len(spoiled + calm) == SAMPLES + EXTRA_SAMPLES
-    assert settled(*spoiled, *calm) == [1.02]
+    assert len(outliers) < SAMPLES and len(outliers + calm) == SAMPLES + EXTRA_SAMPLES
+    assert resampled(*outliers, *calm) == [1.02]
 
 
-def test_where_they_agree_there_are_no_more() -> None:
-    assert settled(1.0, 1.04, 1.02) == [1.02]
+def test_consistent_samples_need_no_extra_samples() -> None:
+    assert resampled(1.0, 1.04, 1.02) == [1.02]
 
 
-def test_copies_that_are_measured_apart_are_settled_as_well() -> None:
-    class Apart(Seen):
+def test_copy_times_also_use_the_median() -> None:
+    class Apart(ScriptedProcess):
         def sample(self, size: int) -> dict[str, Any]:
-            return {**super().look(size), "uploadSeconds": next(self.uploads), "contextBytes": 5}
+            return {**super().sample(size), "uploadSeconds": next(self.uploads), "contextBytes": 5}
 
         uploads = iter([3.0, 0.2])
 
@@ -69,8 +69,8 @@ def test_copies_that_are_measured_apart_are_settled_as_well() -> None:
     assert record == {**first, "seconds": 1.01, "uploadSeconds": 0.2}
 
 
-def test_where_memory_runs_out_the_first_look_has_to_do() -> None:
-    assert settled(1.0, 1.0) == []
+def test_out_of_memory_keeps_the_first_sample() -> None:
+    assert resampled(1.0, 1.0) == []
 
 
 def cores(*numbers: int, kind: DeviceKind = DeviceKind.CPU) -> Device:
@@ -81,7 +81,7 @@ def cores(*numbers: int, kind: DeviceKind = DeviceKind.CPU) -> Device:
 
 
 @pytest.mark.parametrize(
-    ("device", "beside"),
+    ("device", "expected"),
     [
         (cores(0, 1), [cores(2, 3), cores(4, 5)]),
         (cores(2, 3), [cores(0, 1), cores(4, 5)]),
@@ -90,26 +90,26 @@ def cores(*numbers: int, kind: DeviceKind = DeviceKind.CPU) -> Device:
         (cores(kind=DeviceKind.GPU), []),
     ],
 )
-def test_beside_a_core_set_are_those_that_share_no_core_with_it(device: Device, beside: list[Device]) -> None:
+def test_peers_share_no_core_with_the_device(device: Device, expected: list[Device]) -> None:
     peers = (cores(0, 1), cores(2, 3), cores(4, 5), cores(), cores(kind=DeviceKind.GPU))
-    assert list(_disjoint_peers(device, peers)) == beside
+    assert list(_disjoint_peers(device, peers)) == expected
 
 
-def test_a_subject_that_is_too_large_for_all_has_no_peers() -> None:
-    peers = BackgroundLoad(None, [cores(0)])  # nothing is started
-    peers.busy(1, 2**60)
+def test_background_load_is_skipped_without_enough_memory() -> None:
+    peers = BackgroundLoad(None, [cores(0)])  # no process is started
+    peers.run(1, 2**60)
     assert not peers._running
 
 
-def test_what_cannot_be_measured_as_folds_is_told_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So that who keeps it knows that it was tried; what is known of folds already is not asked again."""
+def test_failed_fusion_measurement_returns_records_unchanged(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This lets the caller record the attempt. Sizes that already have a fusion cost are not measured again."""
 
-    class Copies(Seen):
+    class Copies(ScriptedProcess):
         def __init__(self, *_: object, copies: int) -> None:
             super().__init__(2.0)
 
         def sample(self, size: int) -> dict[str, Any]:
-            return {**super().look(size), "apartSeconds": 8.0}
+            return {**super().sample(size), "apartSeconds": 8.0}
 
         def loaded(self) -> int:
             return 1
@@ -120,5 +120,5 @@ def test_what_cannot_be_measured_as_folds_is_told_as_it_is(monkeypatch: pytest.M
     monkeypatch.setattr(module, "ProfilingProcess", Copies)
     further = {1: 0.0, 2: 5e-4, 8: 0.0}
     known = {size: {"batchSize": size, "seconds": 1e-3, "furtherSeconds": further[size]} for size in further}
-    told = list(module.measure_fusion_cost(None, cores(0), known))  # nothing is loaded
-    assert {record["batchSize"]: record["furtherSeconds"] for record in told} == {1: pytest.approx(1e-5), 8: 0}
+    records = list(module.measure_fusion_cost(None, cores(0), known))  # no model is loaded
+    assert {record["batchSize"]: record["furtherSeconds"] for record in records} == {1: pytest.approx(1e-5), 8: 0}

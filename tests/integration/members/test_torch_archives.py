@@ -1,7 +1,7 @@
-"""Archives that would run code from the file while they are loaded.
+"""Archives that would execute code while loading are rejected.
 
-Each is made from a real export by changing one record. What would run leaves a file behind, so that a check that does
-not stop it shows; the same archives, with leave given, show that the threat is real.
+Each is a real export with one record changed. The payload creates a file, which reveals a check that fails to stop it.
+Loading the same archive with `allowPickle` shows that the payload works.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ EXPORT = ModelFormat.TORCH_EXPORT
 
 
 class Touch:
-    """Leaves a file behind when it is unpickled."""
+    """Creates a file when it is unpickled."""
 
     def __init__(self, path):
         self.path = path
@@ -44,14 +44,14 @@ def clean(tmp_path_factory):
 
 
 @pytest.fixture
-def trace(tmp_path):
-    """What the code in an archive would leave behind."""
+def marker(tmp_path):
+    """Return the path of the file that a payload creates."""
     return tmp_path / "it-ran"
 
 
 @pytest.fixture
 def changed(clean, tmp_path):
-    """The clean archive with some records changed by functions, and others added."""
+    """Return a function that copies the clean archive with changed and added records."""
 
     def make(changes=(), added=(), root_added=()):
         path = tmp_path / "changed.pt2"
@@ -78,7 +78,7 @@ def pickled(value):
 
 
 def in_json(change):
-    """A change of a JSON record as a change of its bytes."""
+    """Turn a function that edits a JSON document into one that transforms its bytes."""
 
     def apply(content):
         document = json.loads(content)
@@ -92,54 +92,54 @@ def first_size(document):
     return document["graph_module"]["graph"]["tensor_values"]["input"]["sizes"][0]["as_expr"]
 
 
-def test_a_clean_archive_passes(clean, changed, loaded, spec):
+def test_clean_archive_loads(clean, changed, loaded, spec):
     loaded(clean, [spec("x", 4)], [spec("p", 3)], EXPORT)
     loaded(changed(), [spec("x", 4)], [spec("p", 3)], EXPORT)
 
 
-def test_pickled_example_inputs(changed, loaded, spec, trace):
-    path = changed({"data/sample_inputs/model.pt": lambda _: pickled(((Touch(trace),), {}))})
+def test_pickled_example_inputs_are_rejected(changed, loaded, spec, marker):
+    path = changed({"data/sample_inputs/model.pt": lambda _: pickled(((Touch(marker),), {}))})
     with pytest.raises(ModelInvalidError, match=r"sample_inputs/model\.pt cannot be read.*`model\.allowPickle: true`"):
         loaded(path, [spec("x", 4)], [spec("p", 3)], EXPORT)
-    assert not trace.exists()
+    assert not marker.exists()
     loaded(path, [spec("x", 4)], [spec("p", 3)], EXPORT, allow_pickle=True)
-    assert trace.exists()
+    assert marker.exists()
 
 
-def test_a_pickled_weight(changed, loaded, spec, trace):
+def test_pickled_weight_is_rejected(changed, loaded, spec, marker):
     def pickle_it(config):
         config["config"]["weight"]["use_pickle"] = True
 
     path = changed(
         {
             "data/weights/model_weights_config.json": in_json(pickle_it),
-            "data/weights/weight_0": lambda _: pickled([Touch(trace), torch.ones(3, 4)]),
+            "data/weights/weight_0": lambda _: pickled([Touch(marker), torch.ones(3, 4)]),
         }
     )
     with pytest.raises(ModelInvalidError, match="'weight' is a pickled object"):
         loaded(path, [spec("x", 4)], [spec("p", 3)], EXPORT)
-    assert not trace.exists()
+    assert not marker.exists()
 
 
-def test_a_pickled_constant(changed, loaded, spec, trace):
+def test_pickled_constant_is_rejected(changed, loaded, spec, marker):
     payload = {"path_name": "opaque_obj_0", "is_param": False, "use_pickle": True, "tensor_meta": None}
     path = changed(
         {"data/constants/model_constants_config.json": in_json(lambda config: config["config"].update(c=payload))},
-        {"data/constants/opaque_obj_0": pickle.dumps(Touch(trace))},
+        {"data/constants/opaque_obj_0": pickle.dumps(Touch(marker))},
     )
     with pytest.raises(ModelInvalidError, match="'c' is a pickled object"):
         loaded(path, [spec("x", 4)], [spec("p", 3)], EXPORT)
-    assert not trace.exists()
+    assert not marker.exists()
 
 
-def test_a_shape_expression_that_is_code(changed, loaded, spec, trace):
-    code = f"__import__('pathlib').Path({str(trace)!r}).touch() or Symbol('s77', positive=True, integer=True)"
+def test_code_in_shape_expression_is_rejected(changed, loaded, spec, marker):
+    code = f"__import__('pathlib').Path({str(marker)!r}).touch() or Symbol('s77', positive=True, integer=True)"
     path = changed({"models/model.json": in_json(lambda document: first_size(document).update(expr_str=code))})
     with pytest.raises(ModelInvalidError, match=r"the shape expression .* is more than arithmetic"):
         loaded(path, [spec("x", 4)], [spec("p", 3)], EXPORT)
-    assert not trace.exists()
+    assert not marker.exists()
     loaded(path, [spec("x", 4)], [spec("p", 3)], EXPORT, allow_pickle=True)
-    assert trace.exists()
+    assert marker.exists()
 
 
 @pytest.mark.parametrize(
@@ -151,7 +151,7 @@ def test_a_shape_expression_that_is_code(changed, loaded, spec, trace):
         "Eq(s0, 3) & (s1 >= 4)",
     ],
 )
-def test_arithmetic_is_no_code(changed, expression):
+def test_arithmetic_shape_expression_is_accepted(changed, expression):
     path = changed({"models/model.json": in_json(lambda document: first_size(document).update(expr_str=expression))})
     check_export(path, allow_pickle=False)
 
@@ -163,7 +163,7 @@ def test_arithmetic_is_no_code(changed, expression):
         *("lambda: 1", "s0[0]", "(" * 500, "[x for x in y]", "f'{x}'", ""),
     ],
 )
-def test_anything_beyond_arithmetic_is(changed, expression):
+def test_non_arithmetic_shape_expression_is_rejected(changed, expression):
     path = changed({"models/model.json": in_json(lambda document: first_size(document).update(expr_str=expression))})
     with pytest.raises(ModelInvalidError, match="more than arithmetic"):
         check_export(path, allow_pickle=False)
@@ -172,7 +172,7 @@ def test_anything_beyond_arithmetic_is(changed, expression):
 @pytest.mark.parametrize(
     "target", ["torch.load", "torch.ops.load_library", "torch.hub.load", "#x:y", "_operator.__call__"]
 )
-def test_a_call_of_anything_but_an_operator(changed, target):
+def test_call_of_non_operator_is_rejected(changed, target):
     def retarget(document):
         document["graph_module"]["graph"]["nodes"][0]["target"] = target
 
@@ -180,7 +180,7 @@ def test_a_call_of_anything_but_an_operator(changed, target):
         check_export(changed({"models/model.json": in_json(retarget)}), allow_pickle=False)
 
 
-def test_a_name_that_is_code(changed, trace):
+def test_code_in_value_name_is_rejected(changed, marker):
     def rename(document):
         document["graph_module"]["graph"]["inputs"][-1]["as_tensor"]["name"] = "x, y=open('it-ran', 'w')"
 
@@ -188,18 +188,18 @@ def test_a_name_that_is_code(changed, trace):
         check_export(changed({"models/model.json": in_json(rename)}), allow_pickle=False)
 
 
-def test_native_code(changed):
+def test_native_code_is_rejected(changed):
     path = changed(added={"data/aotinductor/model/kernel.so": b"\x7fELF"})
     with pytest.raises(ModelInvalidError, match=r"holds native code \(data/aotinductor/model/kernel\.so\)"):
         check_export(path, allow_pickle=False)
 
 
-def test_the_older_layout_beside_the_newer_one(changed):
+def test_mixed_archive_layouts_are_rejected(changed):
     with pytest.raises(ModelInvalidError, match="mixes two archive layouts"):
         check_export(changed(root_added={"version": "8.20"}), allow_pickle=False)
 
 
-def test_the_older_layout_alone(tmp_path):
+def test_old_archive_layout_is_rejected(tmp_path):
     with zipfile.ZipFile(tmp_path / "old.pt2", "w") as archive:
         archive.writestr("version", "5.1")
         archive.writestr("serialized_exported_program.json", "{}")
@@ -207,13 +207,13 @@ def test_the_older_layout_alone(tmp_path):
         check_export(tmp_path / "old.pt2", allow_pickle=True)
 
 
-def test_torchscript_never_reaches_pythons_unpickler(loaded, spec, tmp_path, trace):
+def test_torchscript_never_reaches_pythons_unpickler(loaded, spec, tmp_path, marker):
     path, evil = tmp_path / "model.pt", tmp_path / "evil.pt"
     with suppress_warnings():
         torch.jit.save(torch.jit.script(nn.Linear(4, 3).eval()), path)
     with zipfile.ZipFile(path) as old, zipfile.ZipFile(evil, "w") as new:
         for name in old.namelist():
-            new.writestr(name, pickle.dumps(Touch(trace), 2) if name.endswith("/data.pkl") else old.read(name))
+            new.writestr(name, pickle.dumps(Touch(marker), 2) if name.endswith("/data.pkl") else old.read(name))
     with pytest.raises(ModelInvalidError, match="cannot be loaded by torch"):
         loaded(evil, [spec("x", 4)], [spec("p", 3)], ModelFormat.TORCH_SCRIPT)
-    assert not trace.exists()
+    assert not marker.exists()

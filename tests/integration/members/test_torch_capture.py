@@ -1,4 +1,4 @@
-"""How torch is asked for a CUDA graph, where there is no CUDA: each call has to fit what torch defines."""
+"""CUDA graph capture with a fake `torch.cuda`, whose calls are checked against torch's signatures."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ GRAPH = inspect.signature(torch.cuda.graph)
 
 
 class Capture:
-    """What torch does, as far as the host sees it."""
+    """Fakes the host side of a capture."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.captured: list[str] = []
@@ -47,8 +47,8 @@ class Capture:
         self.capturing = False
 
 
-def test_nothing_is_given_back_while_a_graph_is_captured(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Objects that refer to each other go whenever Python looks for them, with memory that CUDA then may not free."""
+def test_garbage_collection_is_disabled_during_capture(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A collection could free device memory, which CUDA forbids during a capture."""
     capture = Capture(monkeypatch)
     stream = TorchStream(SimpleNamespace(handle=1))
 
@@ -62,7 +62,7 @@ def test_nothing_is_given_back_while_a_graph_is_captured(monkeypatch: pytest.Mon
     assert capture.captured == ["keeps", "replayed"]
 
 
-def test_a_model_that_cannot_be_captured_leaves_python_as_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_capture_restores_global_state(monkeypatch: pytest.MonkeyPatch) -> None:
     capture = Capture(monkeypatch)
 
     def compute() -> None:

@@ -1,4 +1,4 @@
-"""Members in torch's two formats: real files, loaded and compared with the modules that they came from."""
+"""Members in both torch formats, loaded from real files and compared with their source modules."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def ids_of(rows, length):
 
 @pytest.fixture
 def exported(tmp_path):
-    """Saves a module with torch.export; first dimensions are variable, with `length` second ones too."""
+    """Return a function that exports a module with a dynamic batch axis, and with `length` a dynamic second axis."""
 
     def save(module, *examples, length=False):
         dims = tuple({0: BATCH, 1: LENGTH} if length else {0: BATCH} for _ in examples)
@@ -103,7 +103,7 @@ def exported(tmp_path):
 
 @pytest.fixture
 def script(tmp_path):
-    """Saves a module with TorchScript."""
+    """Return a function that saves a module as TorchScript."""
 
     def save(module, *_):
         with suppress_warnings():
@@ -115,7 +115,7 @@ def script(tmp_path):
 
 @pytest.fixture
 def saved(request, exported, script):
-    """Either of the two, with its format."""
+    """Return the save function of the requested format, and the format."""
     model_format = request.param
     return (exported if model_format is EXPORT else script), model_format
 
@@ -123,14 +123,14 @@ def saved(request, exported, script):
 both = pytest.mark.parametrize("saved", [EXPORT, SCRIPT], indirect=True)
 
 
-def truth(module, *inputs):
+def reference_output(module, *inputs):
     with torch.inference_mode():
         return module.eval()(*map(torch.from_numpy, inputs))
 
 
 @both
 @pytest.mark.parametrize(("make", "shape"), [(mlp, (4,)), (Cnn, (1, 6, 6)), (Gru, (5, 4))], ids=["mlp", "cnn", "gru"])
-def test_the_answers_are_the_modules_at_any_batch_size(saved, loaded, spec, caplog, make, shape):
+def test_outputs_match_module_at_any_batch_size(saved, loaded, spec, caplog, make, shape):
     save, model_format = saved
     module = make()
     caplog.set_level(logging.INFO)
@@ -139,12 +139,12 @@ def test_the_answers_are_the_modules_at_any_batch_size(saved, loaded, spec, capl
     for rows in (1, 2, 7, 64):
         x = rows_of(shape, rows)
         before = x.copy()
-        (answer,) = model.predict([x])
-        np.testing.assert_allclose(answer, truth(module, x), rtol=1e-4, atol=1e-6)
+        (output,) = model.predict([x])
+        np.testing.assert_allclose(output, reference_output(module, x), rtol=1e-4, atol=1e-6)
         assert np.array_equal(x, before)
 
 
-def test_a_member_for_a_gpu_that_torch_does_not_find_is_named(script, spec, monkeypatch):
+def test_missing_cuda_error_names_member_and_device(script, spec, monkeypatch):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     member = Member(name="m", model=ModelSource(uri="file:///none", format=SCRIPT))
     gpu = Device(name="gpu0", kind=DeviceKind.GPU, type="any", memory_bytes=2**30)
@@ -160,11 +160,11 @@ def test_variable_lengths_stay_variable_when_compiled(exported, loaded, spec, ca
     assert SKIPPED not in caplog.text
     for rows, length in ((1, 3), (5, 64), (8, 17)):
         ids = ids_of(rows, length)
-        np.testing.assert_allclose(model.predict([ids])[0], truth(module, ids), rtol=1e-4, atol=1e-5)
+        np.testing.assert_allclose(model.predict([ids])[0], reference_output(module, ids), rtol=1e-4, atol=1e-5)
 
 
 @both
-def test_inputs_by_position(saved, loaded, spec):
+def test_inputs_are_matched_by_position(saved, loaded, spec):
     save, model_format = saved
     path = save(TwoIn(), torch.ones(2, 4), torch.ones(2, 3))
     model = loaded(path, [spec("a", 4), spec("b", 3)], [spec("p", 3)], model_format)
@@ -173,7 +173,7 @@ def test_inputs_by_position(saved, loaded, spec):
 
 
 @both
-def test_a_dictionarys_outputs_by_name(saved, loaded, spec):
+def test_dictionary_outputs_are_matched_by_name(saved, loaded, spec):
     save, model_format = saved
     path = save(Named(), torch.ones(2, 4))
     x = rows_of((4,), 3)
@@ -184,7 +184,7 @@ def test_a_dictionarys_outputs_by_name(saved, loaded, spec):
 
 
 @both
-def test_a_tuples_outputs_by_position(saved, loaded, spec):
+def test_tuple_outputs_are_matched_by_position(saved, loaded, spec):
     save, model_format = saved
     path = save(Pair(), torch.ones(2, 4))
     model = loaded(path, [spec("x", 4)], [spec("first", 3), spec("second", 4)], model_format)
@@ -195,7 +195,7 @@ def test_a_tuples_outputs_by_position(saved, loaded, spec):
 
 
 @both
-def test_fewer_outputs_than_the_manifest_has_show_at_warm_up(saved, loaded, spec):
+def test_missing_output_fails_warm_up(saved, loaded, spec):
     save, model_format = saved
     outputs = [spec("a", 3), spec("b", 4), spec("c", 3)]
     model = loaded(save(Pair(), torch.ones(2, 4)), [spec("x", 4)], outputs, model_format)
@@ -203,14 +203,14 @@ def test_fewer_outputs_than_the_manifest_has_show_at_warm_up(saved, loaded, spec
         warm_up("m", model, [spec("x", 4)], outputs, 4)
 
 
-def test_a_program_for_a_fixed_batch_shows_at_warm_up(loaded, spec, tmp_path):
+def test_wrong_input_shape_fails_warm_up(loaded, spec, tmp_path):
     torch.export.save(torch.export.export(mlp().eval(), (torch.ones(2, 4),)), tmp_path / "fixed.pt2")
     model = loaded(tmp_path / "fixed.pt2", [spec("x", 5)], [spec("p", 3)], EXPORT)
     with pytest.raises(ModelInvalidError, match=r"member 'm': fails on made-up rows \(x \[1, 5\], batch first\)"):
         warm_up("m", model, [spec("x", 5)], [spec("p", 3)], 4)
 
 
-def test_what_torchscript_does_not_know_runs_uncompiled_and_right(exported, loaded, spec, caplog):
+def test_unscriptable_model_runs_eagerly(exported, loaded, spec, caplog):
     caplog.set_level(logging.INFO)
     model = loaded(exported(Branch(), torch.ones(2, 4)), [spec("x", 4)], [spec("p", 3)], EXPORT)
     assert SKIPPED in caplog.text
@@ -219,7 +219,7 @@ def test_what_torchscript_does_not_know_runs_uncompiled_and_right(exported, load
     assert np.array_equal(model.predict([-x])[0], -x[:, :3] - 1)
 
 
-def test_what_answers_differently_when_compiled_runs_uncompiled(exported, loaded, spec, caplog):
+def test_model_whose_compiled_outputs_differ_runs_eagerly(exported, loaded, spec, caplog):
     caplog.set_level(logging.INFO)
     loaded(exported(Noise(), torch.ones(2, 4)), [spec("x", 4)], [spec("p", 3)], EXPORT)
     assert f"{SKIPPED}: outputs differ" in caplog.text
@@ -229,16 +229,16 @@ halves = pytest.mark.parametrize(("precision", "tolerance"), [(Precision.FP16, 5
 
 
 def check_half(model, module, x, tolerance):
-    (answer,) = model.predict([x])
-    assert answer.dtype == np.float32
-    expected = truth(module, x).numpy()
-    np.testing.assert_allclose(answer, expected, atol=tolerance * max(1.0, abs(expected).max()))
-    assert not np.array_equal(answer, expected), "computed in FP32 after all"
+    (output,) = model.predict([x])
+    assert output.dtype == np.float32
+    expected = reference_output(module, x).numpy()
+    np.testing.assert_allclose(output, expected, atol=tolerance * max(1.0, abs(expected).max()))
+    assert not np.array_equal(output, expected), "computed in FP32 after all"
 
 
 @both
 @halves
-def test_lower_precision_in_and_out_of_the_manifests_types(saved, loaded, spec, precision, tolerance):
+def test_half_precision_keeps_manifest_datatypes(saved, loaded, spec, precision, tolerance):
     save, model_format = saved
     module = mlp()
     model = loaded(save(module, torch.ones(2, 4)), [spec("x", 4)], [spec("p", 3)], model_format, precision)
@@ -247,9 +247,9 @@ def test_lower_precision_in_and_out_of_the_manifests_types(saved, loaded, spec, 
 
 @both
 @halves
-def test_the_tensors_that_a_model_makes_follow_the_precision(saved, loaded, spec, precision, tolerance):
+def test_tensors_created_by_model_follow_precision(saved, loaded, spec, precision, tolerance):
     save, model_format = saved
-    module = Gru()  # makes its first state itself, in FP32 as saved
+    module = Gru()  # creates its initial state, in FP32 as saved
     model = loaded(save(module, torch.ones(2, 5, 4)), [spec("x", 5, 4)], [spec("p", 3)], model_format, precision)
     check_half(model, module, rows_of((5, 4), 5), tolerance)
 
@@ -260,19 +260,19 @@ def test_double_inputs_are_cast_to_the_precision(exported, loaded, spec):
     double = Datatype.FP64
     model = loaded(path, [spec("x", 4, datatype=double)], [spec("p", 3, datatype=double)], EXPORT)
     x = rows_of((4,), 3)
-    (answer,) = model.predict([x.astype(np.float64)])
-    assert answer.dtype == np.float64
-    np.testing.assert_allclose(answer, truth(module, x), rtol=1e-5)
+    (output,) = model.predict([x.astype(np.float64)])
+    assert output.dtype == np.float64
+    np.testing.assert_allclose(output, reference_output(module, x), rtol=1e-5)
 
 
-def test_threads_are_those_of_the_core_set(exported, loaded, spec):
+def test_thread_count_matches_cpu_set(exported, loaded, spec):
     torch.set_num_threads(2)
     loaded(exported(mlp(), torch.ones(2, 4)), [spec("x", 4)], [spec("p", 3)], EXPORT)
     assert torch.get_num_threads() == 1
 
 
 @both
-def test_the_other_format_is_told(saved, loaded, spec):
+def test_wrong_format_error_names_actual_format(saved, loaded, spec):
     save, model_format = saved
     path = save(mlp(), torch.ones(2, 4))
     other = SCRIPT if model_format is EXPORT else EXPORT
@@ -281,7 +281,7 @@ def test_the_other_format_is_told(saved, loaded, spec):
 
 
 @pytest.mark.parametrize("model_format", [EXPORT, SCRIPT])
-def test_a_state_dict_is_told_from_a_model(loaded, spec, tmp_path, model_format):
+def test_state_dict_is_rejected(loaded, spec, tmp_path, model_format):
     torch.save(mlp().state_dict(), tmp_path / "weights.pt")
     with pytest.raises(ModelInvalidError, match="expected a file from torch"):
         loaded(tmp_path / "weights.pt", [spec("x", 4)], [spec("p", 3)], model_format)
@@ -289,7 +289,7 @@ def test_a_state_dict_is_told_from_a_model(loaded, spec, tmp_path, model_format)
 
 @both
 @pytest.mark.parametrize("damage", ["empty", "text", "half", "hole"])
-def test_a_damaged_file_is_one_clear_line(saved, loaded, spec, damage):
+def test_damaged_file_gives_one_line_error(saved, loaded, spec, damage):
     save, model_format = saved
     path = save(mlp(), torch.ones(2, 4))
     whole = path.read_bytes()
@@ -306,7 +306,7 @@ def test_a_damaged_file_is_one_clear_line(saved, loaded, spec, damage):
 
 
 @both
-def test_a_model_that_has_no_room_on_the_device_is_no_broken_one(saved, loaded, spec, monkeypatch):
+def test_out_of_memory_is_not_reported_as_invalid_model(saved, loaded, spec, monkeypatch):
     def full(*_, **__):
         raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 20.00 GiB")
 
@@ -317,8 +317,8 @@ def test_a_model_that_has_no_room_on_the_device_is_no_broken_one(saved, loaded, 
         loaded(path, [spec("x", 4)], [spec("p", 3)], model_format)
 
 
-def test_members_of_a_gpu_process_use_tf32_each_as_it_may():
-    """The flags are the process's, which cores do not heed: what a module finds when it computes is what counts."""
+def test_tf32_flags_are_set_per_member():
+    """The flags are global to the process and have no effect on CPU, so the test records them during each call."""
     found = []
 
     def module(x):

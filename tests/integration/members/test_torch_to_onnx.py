@@ -1,4 +1,4 @@
-"""Torch modules computed by ONNX Runtime: the same answers, or none at all."""
+"""Torch modules in ONNX Runtime either match the original or are not converted."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def traced(net, example):
     ],
     ids=["dense", "convolutional", "lstm", "gru", "two heads"],
 )
-def test_answers_are_the_modules_at_any_batch_size(net, shape):
+def test_outputs_match_module_at_any_batch_size(net, shape):
     torch.manual_seed(0)
     module = traced(net, torch.rand(2, *shape))
     compute = convert_to_session(module, (torch.rand(2, *shape),), [[0]], CORE)
@@ -97,20 +97,20 @@ def test_answers_are_the_modules_at_any_batch_size(net, shape):
         torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-5)
 
 
-def test_no_weights_of_the_module_stay_behind():
-    def ours():
+def test_conversion_does_not_leak_weights():
+    def live_weights():
         return [x for x in gc.get_objects() if type(x) in (torch.Tensor, nn.Parameter) and x.shape == (301, 299)]
 
     example = (torch.zeros(2, 299),)
     program = torch.export.export(nn.Linear(299, 301).eval(), example, dynamic_shapes=({0: torch.export.Dim("rows")},))
     module = script_module(flatten_program(program, torch.float32).module)
-    assert convert_to_session(module, example, [[0]], CORE) is not None and ours()
+    assert convert_to_session(module, example, [[0]], CORE) is not None and live_weights()
     del program, module
     gc.collect()
-    assert not ours()
+    assert not live_weights()
 
 
-def test_rows_of_any_length_stay_so():
+def test_sequence_length_stays_dynamic():
     module = traced(Recurrent(nn.LSTM), torch.rand(2, 5, 6))
     compute = convert_to_session(module, (torch.rand(2, 5, 6),), [[0, 1]], CORE)
     assert compute is not None
@@ -118,12 +118,12 @@ def test_rows_of_any_length_stay_so():
     torch.testing.assert_close(compute(x), module(x), rtol=1e-4, atol=1e-5)
 
 
-def test_what_may_mean_something_else_stays_in_torch():
+def test_unsupported_operator_is_not_converted():
     with suppress_warnings():
         assert convert_to_session(torch.jit.script(Branch()), (torch.ones(2, 6),), [[0]], CORE) is None
 
 
-def test_text_of_any_length_and_with_padding_answers_as_the_module():
+def test_padded_text_of_any_length_matches_module():
     torch.manual_seed(0)
     ids, mask = torch.randint(0, 9, (2, 5)), torch.ones(2, 5, dtype=torch.int64)
     module = traced(Attentive(), (ids, mask))
@@ -136,7 +136,7 @@ def test_text_of_any_length_and_with_padding_answers_as_the_module():
 
 
 @pytest.mark.parametrize("index", [-1, 9])
-def test_an_index_out_of_range_is_refused_as_by_torch(index):
+def test_out_of_range_index_is_rejected_as_in_torch(index):
     ids = torch.zeros(2, 3, dtype=torch.int64)
     compute = convert_to_session(traced(nn.Embedding(9, 4), ids), (ids,), [[0]], CORE)
     assert compute is not None
@@ -145,18 +145,18 @@ def test_an_index_out_of_range_is_refused_as_by_torch(index):
         compute(ids)
 
 
-def test_heavy_models_are_not_held_twice(monkeypatch):
+def test_large_model_is_not_converted(monkeypatch):
     monkeypatch.setattr(torch_onnx, "_MAX_WEIGHT_BYTES", 100)
     assert convert_to_session(traced(dense(), torch.rand(2, 6)), (torch.rand(2, 6),), [[0]], CORE) is None
 
 
-@pytest.mark.parametrize(("seconds", "taken"), [([1.0, 0.5], True), ([0.5, 1.0], False)])
-def test_the_quicker_library_computes(loaded, spec, tmp_path, monkeypatch, seconds, taken):
+@pytest.mark.parametrize(("seconds", "is_selected"), [([1.0, 0.5], True), ([0.5, 1.0], False)])
+def test_faster_library_is_selected(loaded, spec, tmp_path, monkeypatch, seconds, is_selected):
     net = dense()
     traced(net, torch.rand(2, 6)).save(str(tmp_path / "net.pt"))
     fake_timings(monkeypatch, lambda: seconds)
     model = loaded(tmp_path / "net.pt", [spec("x", 6)], [spec("p", 3)], ModelFormat.TORCH_SCRIPT)
-    assert isinstance(model.module, torch_onnx.OnnxSession) == taken
+    assert isinstance(model.module, torch_onnx.OnnxSession) == is_selected
     x = np.random.default_rng(0).random((5, 6), np.float32)
     with torch.inference_mode():
         np.testing.assert_allclose(model.predict([x])[0], net(torch.from_numpy(x)), rtol=1e-4)

@@ -1,4 +1,4 @@
-"""Convolutions that torch has traced hold what cuDNN was told then; they compute the same without."""
+"""Traced convolutions compute the same after their recorded cuDNN flags are removed."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ LENGTH = 7
 
 @pytest.mark.parametrize("transposed", [False, True])
 @pytest.mark.parametrize("rank", [1, 2, 3])
-def test_they_answer_as_the_net_does(tmp_path: Path, rank: int, transposed: bool) -> None:
-    """Each of their arguments has a value of its own."""
+def test_retargeted_convolution_matches_original(tmp_path: Path, rank: int, transposed: bool) -> None:
+    """Each argument has a distinct value, so that a mix-up shows."""
     kind = f"Conv{'Transpose' * transposed}{rank}d"
     more = {"output_padding": 1} if transposed else {}
     torch.manual_seed(0)
@@ -32,6 +32,6 @@ def test_they_answer_as_the_net_does(tmp_path: Path, rank: int, transposed: bool
         torch.jit.trace(net, x).save(tmp_path / "net.pt")
     source = ModelSource(uri=(tmp_path / "net.pt").as_uri(), format=ModelFormat.TORCH_SCRIPT)
     given = TensorSpec(name="x", datatype=Datatype.FP32, shape=x.shape[1:])
-    answered = TensorSpec(name="y", datatype=Datatype.FP32, shape=expected.shape[1:])
-    model = load_member(Member(name="m", model=source), tmp_path / "net.pt", (given,), (answered,), CORE)
+    output = TensorSpec(name="y", datatype=Datatype.FP32, shape=expected.shape[1:])
+    model = load_member(Member(name="m", model=source), tmp_path / "net.pt", (given,), (output,), CORE)
     np.testing.assert_allclose(model.predict([x.numpy()])[0], expected, rtol=1e-5, atol=1e-6)

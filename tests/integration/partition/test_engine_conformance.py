@@ -40,7 +40,7 @@ def check_outputs(model, members: list[Member]) -> None:
         x = members[0].x[:rows].copy()
         for actual, member in zip(model.predict([x]), members, strict=True):
             assert actual.dtype == np.float32
-            np.testing.assert_allclose(actual, member.right[:rows], atol=1e-4 * np.abs(member.right).max())
+            np.testing.assert_allclose(actual, member.expected[:rows], atol=1e-4 * np.abs(member.expected).max())
         np.testing.assert_array_equal(x, members[0].x[:rows])
 
 

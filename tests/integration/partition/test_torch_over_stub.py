@@ -1,4 +1,4 @@
-"""The tests for a GPU pass on one that is not there, with torch's own CUDA: its streams, its allocator, its graphs."""
+"""Runs the GPU tests on the CUDA stubs, with torch's real streams, allocator and CUDA graphs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ GPU_TESTS = HERE.parents[1] / "gpu"
 
 @pytest.fixture(scope="session")
 def stubs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """Variables with which torch finds the stand-ins, also in the servers that a test starts."""
+    """Return the environment in which torch loads the stubs, also in subprocesses."""
     return environment(tmp_path_factory.mktemp("stubs")) | {"STUB_NVML_UUIDS": "GPU-0"}
 
 
@@ -25,16 +25,16 @@ def stubs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
 @pytest.mark.parametrize(
     ("file", "which"),
     [
-        pytest.param("test_ways.py", "not apart", id="members"),
+        pytest.param("test_executors.py", "not profiler", id="members"),
         pytest.param("test_traces.py", "", id="traces"),
         pytest.param("test_serving.py", "failed_assertion", id="an assertion on the device"),
         pytest.param("test_members.py", "torch_member or assertion", id="processes", marks=pytest.mark.slow),
-        pytest.param("test_folds.py", "rows-pt2", id="exported folds", marks=pytest.mark.slow),
-        pytest.param("test_folds.py", "rows-pt and not pt2", id="traced folds", marks=pytest.mark.slow),
+        pytest.param("test_fusion.py", "rows-pt2", id="exported folds", marks=pytest.mark.slow),
+        pytest.param("test_fusion.py", "rows-pt and not pt2", id="traced folds", marks=pytest.mark.slow),
     ],
 )
-def test_members_answer_through_torchs_own_cuda(stubs: dict[str, str], file: str, which: str) -> None:
-    """But for those that measure."""
+def test_gpu_tests_pass_on_stubs(stubs: dict[str, str], file: str, which: str) -> None:
+    """Tests that measure time are excluded."""
     own = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     command = [sys.executable, "-m", "pytest", "-p", "support.gpu.pytest_plugin", "-q", GPU_TESTS / file, "-k", which]
     done = subprocess.run(command, env=own | stubs, capture_output=True, text=True, cwd=HERE.parents[2])

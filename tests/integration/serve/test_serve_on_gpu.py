@@ -1,6 +1,6 @@
-"""Whole servers on a GPU that is not there: every process that they start has the stand-ins of NVIDIA's libraries.
+"""Complete servers on the CUDA stubs, which every process that they start loads.
 
-torch computes with its own CUDA, ONNX Runtime with a device in its place (`tests/integration/partition`).
+torch uses its real CUDA backend, and ONNX Runtime a fake provider (`support.gpu`).
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Serve = Callable[..., Any]
 
 @pytest.fixture(scope="module")
 def nets(tmp_path_factory: pytest.TempPathFactory) -> dict[Path, torch.nn.Module]:
-    """Folds: one architecture, each with its weights, as TorchScript and beside it as ONNX."""
+    """Save five models of one architecture, as TorchScript and as ONNX."""
     folder, found = tmp_path_factory.mktemp("nets"), {}
     for seed in range(5):
         torch.manual_seed(seed)
@@ -66,14 +66,14 @@ def stubs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
 
 @pytest.fixture(autouse=True)
 def one_gpu(stubs: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
-    """For programs that a test starts."""
+    """Give all subprocesses one stub GPU."""
     for name, value in stubs.items():
         monkeypatch.setenv(name, value)
 
 
 @pytest.fixture
 def ensemble(nets: dict[Path, torch.nn.Module]) -> Callable[..., dict[str, Any]]:
-    """The mean of the first so many nets, on the GPU."""
+    """Return a factory of configurations that average the first `count` models on the GPU."""
 
     def make(count: int = 2, suffix: str = ".pt", **more: Any) -> dict[str, Any]:
         names, kind = [f"m{i}" for i in range(count)], {".pt": "TorchScript", ".onnx": "ONNX"}[suffix]
@@ -104,25 +104,25 @@ def gpu(**more: Any) -> dict[str, Any]:
 
 @pytest.fixture
 def check(nets: dict[Path, torch.nn.Module]) -> Callable[..., None]:
-    """Whether a server of so many nets answers right."""
+    """Return a function that checks a server's predictions against the first `count` models."""
 
     def check(server: Any, count: int = 2) -> None:
         for rows in (1, 9):
             x = np.random.default_rng(rows).normal(size=(rows, COLUMNS)).astype(np.float32)
             with torch.inference_mode():
-                right = torch.stack([net(torch.from_numpy(x)) for net in list(nets.values())[:count]]).mean(0)
-            np.testing.assert_allclose(server.infer(x), right, rtol=1e-5, atol=1e-6)
+                expected = torch.stack([net(torch.from_numpy(x)) for net in list(nets.values())[:count]]).mean(0)
+            np.testing.assert_allclose(server.infer(x), expected, rtol=1e-5, atol=1e-6)
 
     return check
 
 
 def processes(server: Any, device: str = "gpu0") -> set[int]:
-    """Those that serve a device's cells."""
+    """Return the PIDs of a device's workers."""
     cells = server.metric("ensemble_process_resident_bytes")
     return {int(labels.split('pid="')[1].split('"')[0]) for labels in cells if f"@{device}" in labels}
 
 
-def test_members_share_a_process_that_is_killed_and_comes_back(serve: Serve, ensemble: Any, check: Any) -> None:
+def test_shared_gpu_process_restarts_after_kill(serve: Serve, ensemble: Any, check: Any) -> None:
     server = serve(ensemble())
     check(server)
     (pid,) = processes(server)
@@ -137,7 +137,7 @@ def test_members_share_a_process_that_is_killed_and_comes_back(serve: Serve, ens
     server.assert_gone()
 
 
-def test_a_lost_context_ends_the_process_and_no_request(
+def test_lost_context_restarts_process_without_failing_request(
     serve: Serve, ensemble: Any, check: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fault = tmp_path / "fault"
@@ -157,7 +157,7 @@ def test_a_lost_context_ends_the_process_and_no_request(
 
 
 @pytest.mark.parametrize(("hosting", "count"), [("PerDevice", 1), ("Isolated", 2)])
-def test_members_have_as_many_processes_as_the_manifest_says(
+def test_hosting_sets_the_number_of_processes(
     serve: Serve, ensemble: Any, check: Any, hosting: str, count: int
 ) -> None:
     server = serve(ensemble(suffix=".onnx", serving={"hosting": hosting}))
@@ -165,7 +165,7 @@ def test_members_have_as_many_processes_as_the_manifest_says(
     assert len(processes(server)) == count
 
 
-def test_a_gpu_and_a_core_serve_one_ensemble(serve: Serve, ensemble: Any, check: Any) -> None:
+def test_ensemble_spans_gpu_and_cpu(serve: Serve, ensemble: Any, check: Any) -> None:
     core = {"name": "cpu0", "kind": "CPU", "type": "cpu-1", "memoryBytes": 2**30, "cores": [0]}
     places = [("gpu0", "m0"), ("cpu0", "m1"), ("cpu0", "m0")]
     cells = [{"device": device, "member": member, "batchSize": 4} for device, member in places]
@@ -174,7 +174,7 @@ def test_a_gpu_and_a_core_serve_one_ensemble(serve: Serve, ensemble: Any, check:
     assert processes(server).isdisjoint(processes(server, "cpu0"))
 
 
-def test_folds_are_served_as_one(serve: Serve, ensemble: Any, check: Any) -> None:
+def test_fused_group_is_served(serve: Serve, ensemble: Any, check: Any) -> None:
     server = serve(ensemble(5, folds=[[f"m{i}" for i in range(5)]]))
     check(server, 5)
     assert len(processes(server)) == 1
@@ -201,7 +201,7 @@ def test_folds_are_served_as_one(serve: Serve, ensemble: Any, check: Any) -> Non
         "another GPU is visible",
     ],
 )
-def test_what_is_not_there_is_refused_by_name(
+def test_missing_gpu_or_memory_fails_startup_with_reason(
     serve: Serve, ensemble: Any, monkeypatch: pytest.MonkeyPatch, variables: dict[str, str], code: int, words: str
 ) -> None:
     for name, value in variables.items():
@@ -213,9 +213,7 @@ def test_what_is_not_there_is_refused_by_name(
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_a_manifest_is_measured_planned_and_served_on_the_gpu(
-    ensemble: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_up_profiles_plans_and_serves_on_gpu(ensemble: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     given = ensemble()
     spec = {name: given[name] for name in ("members", "inputs", "outputs", "combination")}
@@ -230,10 +228,10 @@ def test_a_manifest_is_measured_planned_and_served_on_the_gpu(
     command += ["--port", str(free_ports(1)[0])]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as up:
         assert up.stdout is not None
-        said = "".join(takewhile(lambda line: "curl" not in line, up.stdout))
-        (url,) = re.findall(r"is ready at (\S+\d)", said)
+        log = "".join(takewhile(lambda line: "curl" not in line, up.stdout))
+        (url,) = re.findall(r"is ready at (\S+\d)", log)
         body = {"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, COLUMNS], "data": [0] * COLUMNS}]}
-        with urllib.request.urlopen(f"{url}/v2/models/ensemble/infer", json.dumps(body).encode()) as answer:
-            assert len(json.load(answer)["outputs"][0]["data"]) == 3
+        with urllib.request.urlopen(f"{url}/v2/models/ensemble/infer", json.dumps(body).encode()) as response:
+            assert len(json.load(response)["outputs"][0]["data"]) == 3
         up.terminate()
-    assert "gpu0" in said
+    assert "gpu0" in log

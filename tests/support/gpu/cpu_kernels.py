@@ -1,9 +1,9 @@
-"""torch's operators for CUDA, computed by a core when their stream comes to them.
+"""Replaces torch's CUDA kernels with CPU implementations that run in stream order.
 
-torch itself is the one that people have, with its own allocator, streams, events and CUDA graphs, over stand-ins for
-the driver and its runtime (`stub_cuda.c`, `stub_cudart.c`). In a graph an operator is computed anew each time, from
-what stands in its memory then. What depends on numbers that the device has yet to compute waits for it, and fails where
-a graph is captured. Matrices and convolutions are multiplied in TF32 wherever torch is allowed to.
+torch itself is unmodified, with its own allocator, streams, events and CUDA graphs, on top of the stub driver and
+runtime (`stub_cuda.c`, `stub_cudart.c`). A graph replay recomputes each operator from the current memory contents.
+Operators that need pending device results synchronize, and fail during a capture. Matrix products and convolutions
+round to TF32 wherever torch allows it.
 """
 
 from __future__ import annotations
@@ -20,36 +20,36 @@ import torch
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 _ATEN = "aten::"
-_OWN = {
+_UNCHANGED = {
     "_efficientzerotensor", "_fused_sdp_choice", "_reshape_alias", "as_strided", "empty", "empty_strided", "is_set_to",
     "record_stream", "resize_", "set_", "unfold", "view", "view_as_complex", "view_as_real",
 }  # fmt: skip
-"""Operators that compute nothing: torch's own do."""
-_WHOLE = {
+"""Operators that compute nothing, and keep torch's implementation."""
+_COMPOSITE = {
     "_convolution", "convolution", "copy_", "gru.input", "lstm.input", "rnn_relu.input", "rnn_tanh.input",
     "scaled_dot_product_attention",
 }  # fmt: skip
-"""Replaced as wholes: their parts are kernels that cores do not have."""
-_WAITING = {"_unique2", "equal", "index.Tensor", "masked_select", "nonzero", "unique_consecutive", "unique_dim"}
-"""How much they answer depends on what they read."""
+"""Composite operators that are replaced entirely, since they decompose into kernels that have no CPU version."""
+_SYNCHRONIZING = {"_unique2", "equal", "index.Tensor", "masked_select", "nonzero", "unique_consecutive", "unique_dim"}
+"""Operators whose output shape depends on their input values."""
 _MIXING = {"_index_put_impl_", "_pack_padded_sequence", "index.Tensor"}
-"""Operators that take some tensors of the host."""
+"""Operators that accept some host tensors."""
 _MULTIPLYING = {"addmm", "baddbmm", "bmm", "mm"}
 _BITS = -1 << 13
-"""Those of a number of FP32 that TF32 keeps."""
+"""The bits of an FP32 value that TF32 keeps."""
 
 _Called = ctypes.CFUNCTYPE(None, ctypes.c_void_p)
 
 
-class _Place:
-    """A tensor on the device, as a kernel knows it: by its address."""
+class _DeviceView:
+    """A device tensor as a kernel sees it: an address and strides."""
 
     def __init__(self, tensor: torch.Tensor) -> None:
         self._address, self.dtype = tensor.data_ptr(), tensor.dtype
         self.size, self._strides = tuple(tensor.size()), tuple(tensor.stride())
 
     def example(self, number: int) -> torch.Tensor:
-        """One of its kind, to learn what an operator answers, or refuses."""
+        """Return a CPU tensor of the same layout, for probing an operator's outputs and errors."""
         return torch.empty_strided(self.size, self._strides, dtype=self.dtype).fill_(number)
 
     def tensor(self) -> torch.Tensor:
@@ -60,11 +60,11 @@ class _Place:
         return torch.frombuffer(memory, dtype=self.dtype).as_strided(self.size, self._strides)
 
 
-class Cores:
-    """Compute what is given to streams."""
+class CpuKernels:
+    """Runs the work that is enqueued on streams."""
 
     def __init__(self, library: Path) -> None:
-        """`library`: of both stand-ins, which torch has been loaded over."""
+        """Use `library`, which contains both stubs and which torch has been loaded with."""
         stub = ctypes.CDLL(str(library))
         stub.stub_stream.restype = ctypes.c_void_p
         stub.cudaGetErrorString.restype = ctypes.c_char_p
@@ -72,15 +72,15 @@ class Cores:
         stub.cuLaunchHostFunc.argtypes = (ctypes.c_void_p, _Called, ctypes.c_void_p)
         self._stub, self._numbers = stub, itertools.count(1)
         self._once: dict[int, Callable[[], object]] = {}
-        self._again: dict[int, Callable[[], object]] = {}
-        """What graphs have captured, and may come back to."""
+        self._captured: dict[int, Callable[[], object]] = {}
+        """Work that graphs have captured and may replay."""
         self._call = _Called(self._compute)
         self.failed: list[Exception] = []
 
     def launch(self, work: Callable[[], object]) -> None:
-        """Have the current stream do this, or the graph that it captures."""
+        """Enqueue work on the current stream, or add it to the graph that is being captured."""
         number = next(self._numbers)
-        (self._again if torch.cuda.is_current_stream_capturing() else self._once)[number] = work
+        (self._captured if torch.cuda.is_current_stream_capturing() else self._once)[number] = work
         stub = self._stub
         stream = stub.stub_stream(torch.cuda.current_stream().cuda_stream)
         if error := stub.cuLaunchHostFunc(stream, self._call, number):
@@ -89,27 +89,27 @@ class Cores:
     def _compute(self, number: int) -> None:
         try:
             with torch.inference_mode():
-                (self._again.get(number) or self._once.pop(number))()
+                (self._captured.get(number) or self._once.pop(number))()
         except Exception as error:
             self.failed.append(error)
             print(f"a kernel has failed: {error!r}", file=sys.stderr)
-            self._stub.stub_break()  # as an assertion on the device does
+            self._stub.stub_break()  # like a device-side assertion
 
 
-def compute_on_cores(library: Path) -> Cores:
+def compute_on_cores(library: Path) -> CpuKernels:
     """Replace torch's kernels in this process."""
-    cores = Cores(library)
-    torch.backends.cudnn.enabled = False  # it would be asked for recurrent layers and batch norms
-    torch._C._jit_override_can_fuse_on_gpu(False)  # which is to write kernels
+    cores = CpuKernels(library)
+    torch.backends.cudnn.enabled = False  # otherwise used for recurrent layers and batch norms
+    torch._C._jit_override_can_fuse_on_gpu(False)  # the fuser would generate kernels
     for kind in ("cudnn", "flash", "mem_efficient"):
-        getattr(torch.backends.cuda, f"enable_{kind}_sdp")(False)  # attention by kernels that cores do not have
+        getattr(torch.backends.cuda, f"enable_{kind}_sdp")(False)  # these attention kernels have no CPU version
     found = torch._C._dispatch_get_registrations_for_dispatch_key("CUDA")
-    names = {name.removeprefix(_ATEN) for name in found if name.startswith(_ATEN)} | _WHOLE
+    names = {name.removeprefix(_ATEN) for name in found if name.startswith(_ATEN)} | _COMPOSITE
     cores.operators = torch.library.Library("aten", "IMPL")
     for name in sorted(names):
         base, _, overload = name.partition(".")
         operator = getattr(getattr(torch.ops.aten, base, None), overload or "default", None)
-        if base in _OWN or operator is None:
+        if base in _UNCHANGED or operator is None:
             continue
         special = {"copy_": _copy, "_local_scalar_dense": _number}.get(name)
         replaced = partial(special, cores) if special else _Kernel(cores, name, operator)
@@ -118,40 +118,40 @@ def compute_on_cores(library: Path) -> Cores:
 
 
 class _Kernel:
-    """One operator."""
+    """The replacement of one operator."""
 
-    def __init__(self, cores: Cores, name: str, operator: Any) -> None:
+    def __init__(self, cores: CpuKernels, name: str, operator: Any) -> None:
         self._cores, self._name, self._operator = cores, name, operator
         arguments = operator._schema.arguments
         self._names = [argument.name for argument in arguments]
-        self._looks_up = any(word in name for word in ("embedding", "gather", "index", "scatter", "take"))
-        """Whether its whole numbers are places, of which there is none but the first for sure."""
+        self._takes_indices = any(word in name for word in ("embedding", "gather", "index", "scatter", "take"))
+        """Whether its integer inputs are indices, of which only 0 is certain to be valid."""
         self._written = [x.name for x in arguments if x.alias_info is not None and x.alias_info.is_write]
         products = name.partition(".")[0] in _MULTIPLYING | {"_convolution", "convolution"}
         self._adds_up_in_fp32 = products and not self._written
-        """Whether numbers of FP16 are multiplied as on tensor cores: in FP16 a core takes ten times as long."""
+        """Whether FP16 products accumulate in FP32, as on tensor cores. FP16 on CPU is ten times slower."""
 
     def __call__(self, *given: Any, **named: Any) -> Any:
         tracing = torch._C._get_tracing_state()
-        torch._C._set_tracing_state(None)  # which has seen the operator, and is not to see what it is made of
+        torch._C._set_tracing_state(None)  # the tracer has recorded the operator, and must not record its parts
         try:
             return self._launched(given, named)
         finally:
             torch._C._set_tracing_state(tracing)
 
     def _launched(self, given: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        places: dict[int, _Place] = {}
+        places: dict[int, _DeviceView] = {}
 
         def placed(tensor: torch.Tensor) -> Any:
-            return places.setdefault(id(tensor), _Place(tensor)) if tensor.is_cuda else tensor
+            return places.setdefault(id(tensor), _DeviceView(tensor)) if tensor.is_cuda else tensor
 
         arguments = tree_map_only(torch.Tensor, placed, (given, named))
         if self._name not in _MIXING and any(isinstance(x, torch.Tensor) and x.dim() for x in tree_leaves(arguments)):
             raise RuntimeError("Expected all tensors to be on the same device, but found at least two devices")
-        rounds = self._rounds(given)
+        rounds = self._uses_tf32(given)
 
-        def compute(read: Callable[[_Place], torch.Tensor]) -> Any:
-            plain, keywords = tree_map_only(_Place, read, arguments)
+        def compute(read: Callable[[_DeviceView], torch.Tensor]) -> Any:
+            plain, keywords = tree_map_only(_DeviceView, read, arguments)
             keywords = tree_map_only(torch.device, lambda _: torch.device("cpu"), keywords)
             if rounds:
                 plain = tree_map_only(torch.Tensor, _in_tf32, plain)
@@ -160,38 +160,38 @@ class _Kernel:
             found = self._operator(*tree_map_only(torch.Tensor, torch.Tensor.float, plain), **keywords)
             return tree_map_only(torch.Tensor, torch.Tensor.half, found)
 
-        if self._waits(given):
+        if self._synchronizes(given):
             torch.cuda.current_stream().synchronize()
-            return tree_map_only(torch.Tensor, lambda tensor: tensor.cuda(), compute(_Place.tensor))
-        example = compute(lambda place: place.example(0 if self._looks_up else 1))
+            return tree_map_only(torch.Tensor, lambda tensor: tensor.cuda(), compute(_DeviceView.tensor))
+        example = compute(lambda place: place.example(0 if self._takes_indices else 1))
         if self._written:
             targets = self._targets(given, named)
             for target, like in zip(tree_leaves(targets), tree_leaves(example), strict=True):
-                if target.size() != like.size():  # e.g. an empty one, to be filled
+                if target.size() != like.size():  # such as an empty output tensor
                     places[id(target)].__init__(target.resize_(like.size()))
-            self._cores.launch(partial(compute, _Place.tensor))
+            self._cores.launch(partial(compute, _DeviceView.tensor))
             return targets
         made = tree_map_only(
             torch.Tensor, lambda x: torch.empty_strided(x.size(), x.stride(), dtype=x.dtype, device="cuda"), example
         )
-        answers = [_Place(tensor) for tensor in tree_leaves(made) if isinstance(tensor, torch.Tensor)]
+        output_views = [_DeviceView(tensor) for tensor in tree_leaves(made) if isinstance(tensor, torch.Tensor)]
 
-        def answer() -> None:
-            found = [tensor for tensor in tree_leaves(compute(_Place.tensor)) if isinstance(tensor, torch.Tensor)]
-            for place, tensor in zip(answers, found, strict=True):
+        def write_outputs() -> None:
+            found = [tensor for tensor in tree_leaves(compute(_DeviceView.tensor)) if isinstance(tensor, torch.Tensor)]
+            for place, tensor in zip(output_views, found, strict=True):
                 place.tensor().copy_(tensor)
 
-        self._cores.launch(answer)
+        self._cores.launch(write_outputs)
         return made
 
-    def _waits(self, given: tuple[Any, ...]) -> bool:
+    def _synchronizes(self, given: tuple[Any, ...]) -> bool:
         masked = self._name != "index.Tensor" or any(x is not None and x.dtype is torch.bool for x in given[1])
-        return self._name in _WAITING and masked
+        return self._name in _SYNCHRONIZING and masked
 
-    def _rounds(self, given: tuple[Any, ...]) -> bool:
-        """Whether torch may use TF32 for this."""
+    def _uses_tf32(self, given: tuple[Any, ...]) -> bool:
+        """Return whether torch may use TF32 for this call."""
         if self._name == "_convolution":
-            return bool(given[-1])  # as the one who called it says
+            return bool(given[-1])  # the caller's `allow_tf32` argument
         if self._name == "convolution":
             return torch.backends.cudnn.allow_tf32
         return self._name.partition(".")[0] in _MULTIPLYING and torch.backends.cuda.matmul.allow_tf32
@@ -213,25 +213,25 @@ def _is_half(value: object) -> bool:
     return isinstance(value, torch.Tensor) and value.dtype is torch.float16
 
 
-def _copy(cores: Cores, target: torch.Tensor, source: torch.Tensor, non_blocking: bool = False) -> torch.Tensor:
+def _copy(cores: CpuKernels, target: torch.Tensor, source: torch.Tensor, non_blocking: bool = False) -> torch.Tensor:
     if target.is_cuda:
-        there = _Place(target)
+        there = _DeviceView(target)
         if source.is_cuda:
-            cores.launch(partial(_put, there, _Place(source)))
-        else:  # what is not pinned has left when the call returns
+            cores.launch(partial(_put, there, _DeviceView(source)))
+        else:  # a copy from pageable memory has read its source when it returns
             rows = source if non_blocking and source.is_pinned() else source.clone()
             cores.launch(lambda: there.tensor().copy_(rows))
         return target
-    there = _Place(source)
+    there = _DeviceView(source)
     cores.launch(lambda: target.copy_(there.tensor()))
     if not (non_blocking and target.is_pinned()):
         torch.cuda.current_stream().synchronize()
     return target
 
 
-def _put(there: _Place, source: _Place) -> None:
+def _put(there: _DeviceView, source: _DeviceView) -> None:
     there.tensor().copy_(source.tensor())
 
 
-def _number(cores: Cores, source: torch.Tensor) -> Any:
+def _number(cores: CpuKernels, source: torch.Tensor) -> Any:
     return _copy(cores, torch.empty(source.size(), dtype=source.dtype), source).item()

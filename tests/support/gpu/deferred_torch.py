@@ -15,9 +15,9 @@ CORE = Device(name="core", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=2**30
 
 
 class DeferredTorchStream:
-    """What torch does in a stream, done by a core when the stream comes to it."""
+    """Runs torch operations on CPU when the stub stream reaches them."""
 
-    refuses = False
+    fails_capture = False
     captures = 0
 
     def __init__(self, gpu: AbsentGpu, stream: Stream) -> None:
@@ -29,7 +29,7 @@ class DeferredTorchStream:
 
     def eager(self, compute: Callable[[], None]) -> Callable[[], None]:
         def on_one_core(_: object) -> None:
-            torch.set_num_threads(1)  # else each stream's thread gets a team of its own, which spins
+            torch.set_num_threads(1)  # otherwise each stream's thread starts its own spinning thread pool
             compute()
 
         def run() -> None:
@@ -39,7 +39,7 @@ class DeferredTorchStream:
         return run
 
     def capture(self, compute: Callable[[], None]) -> Callable[[], None]:
-        if DeferredTorchStream.refuses:
+        if DeferredTorchStream.fails_capture:
             raise RuntimeError("called a synchronizing CUDA operation")
         DeferredTorchStream.captures += 1
         return self.eager(compute)

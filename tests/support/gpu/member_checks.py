@@ -1,6 +1,6 @@
-"""Members whose batches go over a GPU, and what has to hold on any: one that is there, and one that is not.
+"""Members and checks that the tests share between a real GPU and the CUDA stubs.
 
-torch is imported only where a member needs it: a process has to be bound to its GPU before.
+torch is imported only when a member needs it, because the process must be bound to its GPU first.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from support.engines import build_with
 LARGEST, ROWS, CLASSES = 6, 32, 3
 FORMATS = {"onnx": "ONNX", "pt": "TorchScript", "pt2": "TorchExport"}
 SMALL, LARGE = 1, 2500
-"""Widths of images: of 8 bytes a row, and of 20,000."""
+"""Image widths that give rows of 8 bytes and of 20,000 bytes."""
 
 
 def stream_executor(
@@ -43,19 +43,19 @@ def stream_executor(
 
 
 class Member:
-    """A convolution and a matrix, which compute in fractions and are given bytes, with a table as the arena's."""
+    """A float convolution and linear layer with UINT8 input, and an input table like the arena's."""
 
     def __init__(
-        self, folder: Path, suffix: str, width: int, device: Device, seed: int = 0, *, dazzled: bool = False
+        self, folder: Path, suffix: str, width: int, device: Device, seed: int = 0, *, overflowing: bool = False
     ) -> None:
-        """In one of the formats; members of a width have one table, and those of a seed answer alike.
+        """Save and load the model. The inputs depend only on the width, and the weights also on the seed.
 
-        One that is `dazzled` answers infinity but to dark images.
+        An `overflowing` member returns infinity for all but black images.
         """
         rng = np.random.default_rng(seed)
         kernel = rng.normal(size=(2, 1, 3, 3)).astype(np.float32)
         matrix = rng.normal(size=(16 * width, CLASSES)).astype(np.float32)
-        if dazzled:
+        if overflowing:
             kernel, matrix = np.abs(kernel), np.abs(matrix) * np.float32(3e35 / width)
         path = folder / f"member-{width}-{seed}.{suffix}"
         plain = save_onnx(folder / f"member-{width}-{seed}.onnx", kernel, matrix)
@@ -79,30 +79,30 @@ class Member:
         )
         (self.member,), self.inputs, self.outputs = config.members, config.inputs, config.outputs
         self.x = np.random.default_rng(1).integers(0, 255, (ROWS, 1, 8, width)).astype(np.uint8)
-        on_cores = onnxruntime.InferenceSession(str(plain), providers=["CPUExecutionProvider"])
-        self.right = on_cores.run(None, {"x": self.x.astype(np.float32)})[0]
+        session = onnxruntime.InferenceSession(str(plain), providers=["CPUExecutionProvider"])
+        self.expected = session.run(None, {"x": self.x.astype(np.float32)})[0]
         self.path, self.device = path, device
         self.model = load_member(self.member, path, self.inputs, self.outputs, device)
 
     def adapter(self, x: np.ndarray | None = None) -> BatchAdapter:
-        """To a table of answers of its own."""
+        """Return an adapter with its own output table."""
         table = self.x if x is None else x
         return BatchAdapter(
             self.member.name, self.model, [table], [np.zeros((ROWS, CLASSES), np.float32)], self.outputs
         )
 
-    def way(self, adapter: BatchAdapter, uploads: DeviceInputs, *, graphs: bool = True) -> StreamExecutor:
-        """In streams."""
+    def executor(self, adapter: BatchAdapter, uploads: DeviceInputs, *, graphs: bool = True) -> StreamExecutor:
+        """Return a stream executor."""
         return stream_executor(adapter, uploads, padded_sizes(LARGEST), graphs=graphs)
 
     def check(self, adapter: BatchAdapter, rows: Rows) -> None:
-        """Whether the answers to these rows are there."""
-        scale = np.abs(self.right).max()
-        np.testing.assert_allclose(adapter.outputs[0][rows], self.right[rows], rtol=0, atol=1e-4 * scale)
+        """Assert that the output table holds the expected values for these rows."""
+        scale = np.abs(self.expected).max()
+        np.testing.assert_allclose(adapter.outputs[0][rows], self.expected[rows], rtol=0, atol=1e-4 * scale)
 
 
-class Fold:
-    """Members of one format that differ in their weights, as a cell computes them."""
+class GpuGroup:
+    """A fusion group of members with one format and different weights."""
 
     def __init__(
         self,
@@ -111,61 +111,63 @@ class Fold:
         width: int,
         device: Device,
         before: Callable[[], object] = lambda: None,
-        dazzled: int | None = None,
+        overflowing: int | None = None,
     ) -> None:
-        """Three, with tables of answers of their own, and one of their mean.
+        """Create three members, with an output table each and one for their mean.
 
-        `before` is called before they are opened as one model; one may be `dazzled`.
+        `before` is called before each fusion engine is built. `overflowing` is the index of a member that overflows.
         """
         count = 3
-        self.members = [Member(folder, suffix, width, device, seed, dazzled=seed == dazzled) for seed in range(count)]
+        self.members = [
+            Member(folder, suffix, width, device, seed, overflowing=seed == overflowing) for seed in range(count)
+        ]
         first = self.members[0]
         members, models = [each.member for each in self.members], [each.model for each in self.members]
         for member, model in zip(members, models, strict=True):
             warm_up(member.name, model, first.inputs, first.outputs, LARGEST)
         paths = [each.path for each in self.members]
-        ways = fusion_candidates(group.FusionGroup(members, models, paths, first.inputs, first.outputs, device))
+        executors = fusion_candidates(group.FusionGroup(members, models, paths, first.inputs, first.outputs, device))
         self.model = GpuFusedModel(
-            members, models, [replace(each, build=lambda each=each: (before(), each.build())[1]) for each in ways]
+            members, models, [replace(each, build=lambda each=each: (before(), each.build())[1]) for each in executors]
         )
-        answers = [np.full((ROWS, CLASSES), np.nan, np.float32) for _ in members]
+        results = [np.full((ROWS, CLASSES), np.nan, np.float32) for _ in members]
         self.mean = np.full((ROWS, CLASSES), np.nan, np.float32)
         sums = FusedSums([tuple((place, 1 / count) for place in range(count))], [self.mean])
-        self.adapter = BatchAdapter("fold", self.model, [first.x], answers, first.outputs * count, None, sums)
+        self.adapter = BatchAdapter("fold", self.model, [first.x], results, first.outputs * count, None, sums)
 
-    def way(self) -> BatchExecutor:
-        """The quickest."""
+    def executor(self) -> BatchExecutor:
+        """Return the executor that autotuning selects."""
         first = self.members[0]
         return self.model.select_executor(first.inputs, self.adapter, LARGEST, DeviceInputs(CudaContext(), [first.x]))
 
     def check(self, rows: Rows) -> None:
-        """Whether the answers of all members to these rows are there, and their mean; they are taken away."""
+        """Assert the outputs of all members and their mean for these rows, then clear them."""
         self.check_mean(rows)
-        for member, answers in zip(self.members, self.adapter.outputs, strict=True):
-            scale = np.abs(member.right).max()
-            np.testing.assert_allclose(answers[rows], member.right[rows], rtol=0, atol=1e-4 * scale)
-            answers[...] = np.nan
+        for member, results in zip(self.members, self.adapter.outputs, strict=True):
+            scale = np.abs(member.expected).max()
+            np.testing.assert_allclose(results[rows], member.expected[rows], rtol=0, atol=1e-4 * scale)
+            results[...] = np.nan
 
     def check_mean(self, rows: Rows) -> None:
-        """Whether it is there; it is taken away."""
-        right = np.mean([member.right for member in self.members], axis=0)
-        np.testing.assert_allclose(self.mean[rows], right[rows], rtol=0, atol=1e-4 * np.abs(right).max())
+        """Assert the mean for these rows, then clear it."""
+        expected = np.mean([member.expected for member in self.members], axis=0)
+        np.testing.assert_allclose(self.mean[rows], expected[rows], rtol=0, atol=1e-4 * np.abs(expected).max())
         self.mean[...] = np.nan
 
 
-def check_fold(fold: Fold, way: BatchExecutor) -> None:
-    """Several batches at once, and some by the model itself, as after one that has failed."""
+def check_group(gpu_group: GpuGroup, executor: BatchExecutor) -> None:
+    """Check overlapping batches, and a direct call of the model, as is made after a failed batch."""
     batches: list[Rows] = [slice(0, 6), [7, 9, 30], slice(8, 9)]
-    begun = [way.begin(rows, numbers(rows, 100 * i)) for i, rows in enumerate(batches)]
+    begun = [executor.begin(rows, request_ids(rows, 100 * i)) for i, rows in enumerate(batches)]
     for finish in [queue() for queue in begun]:
         assert finish() is None
-    fold.check([*range(10), 30][:6])
-    way.begin([1, 2, 20], numbers([1, 2, 20], 900))()()
-    fold.check([1, 2, 20])
-    fold.adapter.compute([4, 5])
-    fold.check([4, 5])
-    way.begin([8, 9, 21], numbers([8, 9, 21], 1000), individually=False)()()
-    fold.check_mean([8, 9, 21])
+    gpu_group.check([*range(10), 30][:6])
+    executor.begin([1, 2, 20], request_ids([1, 2, 20], 900))()()
+    gpu_group.check([1, 2, 20])
+    gpu_group.adapter.compute([4, 5])
+    gpu_group.check([4, 5])
+    executor.begin([8, 9, 21], request_ids([8, 9, 21], 1000), individually=False)()()
+    gpu_group.check_mean([8, 9, 21])
 
 
 def save_onnx(path: Path, kernel: np.ndarray, matrix: np.ndarray) -> Path:
@@ -201,38 +203,40 @@ def save_torch(path: Path, kernel: np.ndarray, matrix: np.ndarray) -> None:
         torch.export.save(torch.export.export(net, (example,), dynamic_shapes=({0: rows},)), path)
 
 
-def numbers(rows: Rows, first: int = 0) -> np.ndarray:
-    """A request for each row."""
+def request_ids(rows: Rows, first: int = 0) -> np.ndarray:
+    """Return a distinct request ID for each row."""
     count = rows.stop - rows.start if isinstance(rows, slice) else len(rows)
     return np.arange(first, first + count)
 
 
-def check_batches(member: Member, adapter: BatchAdapter, way: BatchExecutor) -> None:
-    """Several are computed before the first is awaited, adjacent rows and scattered ones, of any number."""
+def check_batches(member: Member, adapter: BatchAdapter, executor: BatchExecutor) -> None:
+    """Check overlapping batches of adjacent and scattered rows of several sizes."""
     batches: list[Rows] = [slice(0, 6), [7, 9, 30], np.array([1, 3, 20, 21]), slice(8, 9), [5], slice(26, 32)]
-    answers = adapter.outputs[0]
+    results = adapter.outputs[0]
     for begin in range(0, len(batches), IN_FLIGHT):
         now = batches[begin : begin + IN_FLIGHT]
-        begun = [way.begin(rows, numbers(rows, 100 * begin + 10 * i)) for i, rows in enumerate(now)]
+        begun = [executor.begin(rows, request_ids(rows, 100 * begin + 10 * i)) for i, rows in enumerate(now)]
         for rows, finish in zip(now, [queue() for queue in begun], strict=True):
-            answers[...] = np.nan
+            results[...] = np.nan
             assert finish() is None
             member.check(adapter, rows)
-            assert np.isnan(answers).sum() == CLASSES * (ROWS - len(answers[rows])), "rows of others were written"
+            assert np.isnan(results).sum() == CLASSES * (ROWS - len(results[rows])), "rows of others were written"
 
 
 def check_sharing(members: Sequence[Member], uploads: DeviceInputs, x: np.ndarray) -> None:
-    """Rows that one member's batch has brought are there for the others', until their place is another request's."""
+    """Check that members share uploaded rows until another request reuses their place."""
     adapters = [member.adapter(x) for member in members]
-    ways = [member.way(adapter, uploads) for member, adapter in zip(members, adapters, strict=True)]
+    executors = [member.executor(adapter, uploads) for member, adapter in zip(members, adapters, strict=True)]
     rows, before = slice(4, 9), x.copy()
-    for turn, (member, adapter, way) in enumerate(zip(members, adapters, ways, strict=True)):
-        way.begin(rows, numbers(rows))()()
+    for turn, (member, adapter, executor) in enumerate(zip(members, adapters, executors, strict=True)):
+        executor.begin(rows, request_ids(rows))()()
         member.check(adapter, rows)
         if not turn:
-            x[rows] = 0  # on the host: it is not read there again
-    for member, adapter, way in zip(members, adapters, ways, strict=True):
+            x[rows] = 0  # the host copy must not be read again
+    for member, adapter, executor in zip(members, adapters, executors, strict=True):
         x[rows] = before[:5]
-        way.begin(rows, numbers(rows, 50))()()
-        np.testing.assert_allclose(adapter.outputs[0][rows], member.right[:5], atol=1e-4 * np.abs(member.right).max())
+        executor.begin(rows, request_ids(rows, 50))()()
+        np.testing.assert_allclose(
+            adapter.outputs[0][rows], member.expected[:5], atol=1e-4 * np.abs(member.expected).max()
+        )
     x[...] = before

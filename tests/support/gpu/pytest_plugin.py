@@ -1,6 +1,6 @@
-"""A plugin of pytest: the tests for a GPU (`tests/gpu`) find one that is not there, in torch and in ONNX Runtime.
+"""A pytest plugin that runs the GPU tests (`tests/gpu`) on the CUDA stubs, for both torch and ONNX Runtime.
 
-It wants the variables of `stub_libraries.environment`, and stays: no other tests may run in the process.
+The environment must come from `stub_libraries.environment`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ CORES = compute_on_cores(Path(os.environ["STUB_OF_CUDA"]))
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
-    """An operator that fails on a device is told by nobody else."""
+    """Fail the session if a kernel failed, since nothing else may report it."""
     if CORES.failed:
         print(CORES.failed)
         session.exitstatus = pytest.ExitCode.TESTS_FAILED

@@ -1,6 +1,6 @@
-"""Python imports this as it starts, where this folder is on its path (`stub_libraries.environment`).
+"""Installs the fake GPU in torch and ONNX Runtime as soon as either is imported.
 
-A process in which torch or ONNX Runtime is imported later on gets a GPU there, before anybody can ask for one.
+Python imports this module at startup if its folder is on the path; see `stub_libraries.environment`.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ def _add_provider(library: Path) -> None:
     install(pytest.MonkeyPatch(), library)
 
 
-class _Beside:
-    """Finds some modules as usual, and does something when each has been imported."""
+class _PostImportHooks:
+    """Finds modules as usual, and runs a hook after each has been imported."""
 
     def __init__(self, steps: Mapping[str, Callable[[Path], None]]) -> None:
         self._steps = dict(steps)
@@ -42,13 +42,13 @@ class _Beside:
         assert spec is not None and spec.loader is not None
         execute = spec.loader.exec_module
 
-        def execute_and_go_on(module: ModuleType) -> None:
+        def execute_with_hook(module: ModuleType) -> None:
             execute(module)
             step(Path(os.environ["STUB_OF_CUDA"]))
 
-        spec.loader.exec_module = execute_and_go_on
+        spec.loader.exec_module = execute_with_hook
         return spec
 
 
 if "STUB_OF_CUDA" in os.environ:
-    sys.meta_path.insert(0, _Beside({"torch": _replace_kernels, "onnxruntime": _add_provider}))
+    sys.meta_path.insert(0, _PostImportHooks({"torch": _replace_kernels, "onnxruntime": _add_provider}))

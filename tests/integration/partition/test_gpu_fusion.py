@@ -1,4 +1,4 @@
-"""Folds on a GPU that is not there: as one model, or side by side as without a fold, with the same answers."""
+"""Fusion groups on the CUDA stubs, fused or on separate streams."""
 
 from __future__ import annotations
 
@@ -24,9 +24,17 @@ from ensemble_runtime.workers.instances import GpuInstance
 from ensemble_runtime.workers.prediction_process import create_instance
 from support.gpu.deferred_torch import CORE, DeferredTorchStream
 from support.gpu.fake_gpu import DEVICE, AbsentGpu
-from support.gpu.member_checks import CLASSES, LARGE, LARGEST, SMALL, Fold, Member, check_fold, numbers, stream_executor
-
-pytestmark = pytest.mark.slow
+from support.gpu.member_checks import (
+    CLASSES,
+    LARGE,
+    LARGEST,
+    SMALL,
+    GpuGroup,
+    Member,
+    check_group,
+    request_ids,
+    stream_executor,
+)
 
 
 @pytest.fixture(params=["onnx", "pt"])
@@ -35,32 +43,32 @@ def suffix(gpu: AbsentGpu, monkeypatch: pytest.MonkeyPatch, request: pytest.Fixt
     return str(request.param)
 
 
-def made(folder: Path, suffix: str, width: int) -> Fold:
-    return Fold(folder, suffix, width, DEVICE if suffix == "onnx" else CORE)
+def create_group(folder: Path, suffix: str, width: int) -> GpuGroup:
+    return GpuGroup(folder, suffix, width, DEVICE if suffix == "onnx" else CORE)
 
 
 @pytest.mark.parametrize("width", [SMALL, LARGE], ids=["small rows", "large rows"])
-@pytest.mark.parametrize("as_one", [True, False], ids=["as one", "side by side"])
-def test_members_answer_as_they_do_alone(
-    suffix: str, tmp_path: Path, width: int, as_one: bool, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("is_fused", [True, False], ids=["fused", "separate streams"])
+def test_group_outputs_match_members(
+    suffix: str, tmp_path: Path, width: int, is_fused: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "_MAX_TIME_RATIO", np.inf if as_one else 0)
-    fold = made(tmp_path, suffix, width)
-    way = fold.way()
-    assert isinstance(way, ConcurrentExecutor) is not as_one
-    check_fold(fold, way)
+    monkeypatch.setattr(module, "_MAX_TIME_RATIO", np.inf if is_fused else 0)
+    group = create_group(tmp_path, suffix, width)
+    executor = group.executor()
+    assert isinstance(executor, ConcurrentExecutor) is not is_fused
+    check_group(group, executor)
 
 
-def test_rows_cross_once_for_members_that_go_their_own_ways(
+def test_unfused_members_share_one_upload(
     gpu: AbsentGpu, suffix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "_MAX_TIME_RATIO", 0)
     monkeypatch.setattr(module, "select_executor", in_streams)
-    fold = made(tmp_path, suffix, LARGE)
-    way, x = fold.way(), fold.members[0].x
+    group = create_group(tmp_path, suffix, LARGE)
+    executor, x = group.executor(), group.members[0].x
     gpu.clear()
-    way.begin(slice(4, 9), numbers(slice(4, 9)))()()
-    fold.check(slice(4, 9))
+    executor.begin(slice(4, 9), request_ids(slice(4, 9)))()()
+    group.check(slice(4, 9))
     assert [(up.host, up.size) for up in gpu.crossed if not up.down] == [(x[4:].ctypes.data, 5 * x[0].nbytes)]
 
 
@@ -71,49 +79,49 @@ def in_streams(member, inputs, adapter, largest, uploads):
 
 @pytest.fixture
 def streamed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As one model, whose rows go up and come down in streams."""
+    """Force the fused model, with a stream executor."""
     monkeypatch.setattr(module, "_MAX_TIME_RATIO", np.inf)
     monkeypatch.setattr(module, "select_executor", in_streams)
 
 
 @pytest.mark.usefixtures("streamed")
-def test_only_their_sum_comes_down_where_nobody_wants_more(gpu: AbsentGpu, suffix: str, tmp_path: Path) -> None:
-    fold, rows = made(tmp_path, suffix, SMALL), slice(4, 9)
-    way, size = fold.way(), 5 * CLASSES * 4
+def test_only_the_sum_is_downloaded_unless_members_are_requested(gpu: AbsentGpu, suffix: str, tmp_path: Path) -> None:
+    group, rows = create_group(tmp_path, suffix, SMALL), slice(4, 9)
+    executor, size = group.executor(), 5 * CLASSES * 4
     gpu.clear()
-    assert way.begin(rows, numbers(rows), individually=False)()() is None
+    assert executor.begin(rows, request_ids(rows), individually=False)()() is None
     assert [down for _, down in gpu.down] == [size]
-    fold.check_mean(rows)
-    assert all(np.isnan(answers).all() for answers in fold.adapter.outputs)
+    group.check_mean(rows)
+    assert all(np.isnan(outputs).all() for outputs in group.adapter.outputs)
     gpu.clear()
-    way.begin(rows, numbers(rows))()()
+    executor.begin(rows, request_ids(rows))()()
     assert [down for _, down in gpu.down] == 4 * [size]
-    fold.check(rows)
+    group.check(rows)
 
 
 @pytest.mark.usefixtures("streamed")
-def test_where_a_sum_is_no_number_each_members_answer_follows(suffix: str, tmp_path: Path) -> None:
-    fold, rows = Fold(tmp_path, suffix, SMALL, DEVICE if suffix == "onnx" else CORE, dazzled=1), slice(4, 9)
-    way, x = fold.way(), fold.members[0].x
+def test_non_finite_sum_downloads_member_outputs(suffix: str, tmp_path: Path) -> None:
+    group, rows = GpuGroup(tmp_path, suffix, SMALL, DEVICE if suffix == "onnx" else CORE, overflowing=1), slice(4, 9)
+    executor, x = group.executor(), group.members[0].x
     x[rows] = 0
     x[6] = 255
-    bad = way.begin(rows, numbers(rows), individually=False)()()
+    bad = executor.begin(rows, request_ids(rows), individually=False)()()
     assert bad is not None and bad.tolist() == [False, False, True, False, False]
-    sound = [np.isfinite(answers[rows]).all(axis=1).tolist() for answers in fold.adapter.outputs]
-    assert sound == [[True] * 5, [True, True, False, True, True], [True] * 5]
+    is_finite = [np.isfinite(outputs[rows]).all(axis=1).tolist() for outputs in group.adapter.outputs]
+    assert is_finite == [[True] * 5, [True, True, False, True, True], [True] * 5]
 
 
-def test_where_there_is_no_room_for_one_model_more_members_serve_as_before(
+def test_members_stay_unfused_if_fused_model_does_not_fit(
     gpu: AbsentGpu, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "_MAX_TIME_RATIO", np.inf)
-    fold = Fold(tmp_path, "onnx", LARGE, DEVICE, before=lambda: gpu.stub.stub_limit(gpu.stub.stub_held()))
-    way = fold.way()
-    assert isinstance(way, ConcurrentExecutor)
-    check_fold(fold, way)
+    group = GpuGroup(tmp_path, "onnx", LARGE, DEVICE, before=lambda: gpu.stub.stub_limit(gpu.stub.stub_held()))
+    executor = group.executor()
+    assert isinstance(executor, ConcurrentExecutor)
+    check_group(group, executor)
 
 
-def test_what_copies_take_is_told_where_they_are_quicker_as_one(
+def test_fusion_cost_is_reported_only_if_fusion_is_faster(
     gpu: AbsentGpu, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     member = Member(tmp_path, "onnx", SMALL, DEVICE)
@@ -126,28 +134,28 @@ def test_what_copies_take_is_told_where_they_are_quicker_as_one(
         measure_fused_on_gpu(*subject)
 
 
-def test_the_device_holds_their_weights_once(
+def test_member_models_are_released_after_fusion(
     gpu: AbsentGpu, suffix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "_MAX_TIME_RATIO", np.inf)
-    fold = made(tmp_path, suffix, LARGE)
-    own = [weakref.ref(member.model) for member in fold.members]
-    for member in fold.members:
+    group = create_group(tmp_path, suffix, LARGE)
+    own = [weakref.ref(member.model) for member in group.members]
+    for member in group.members:
         del member.model
-    way = fold.way()
-    gpu.kept.clear()  # what was queued is done
+    executor = group.executor()
+    gpu.kept.clear()  # the enqueued work has finished
     gc.collect()
     assert [model() for model in own] == [None] * 3
-    check_fold(fold, way)
+    check_group(group, executor)
 
 
-@pytest.mark.parametrize("as_one", [True, False], ids=["as one", "side by side"])
+@pytest.mark.parametrize("is_fused", [True, False], ids=["fused", "separate streams"])
 @pytest.mark.parametrize("count", [2, 3], ids=["beside another", "alone"])
-def test_a_cell_of_the_runtime_serves_them(
-    gpu: AbsentGpu, tmp_path: Path, as_one: bool, count: int, monkeypatch: pytest.MonkeyPatch
+def test_prediction_process_serves_group(
+    gpu: AbsentGpu, tmp_path: Path, is_fused: bool, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As a prediction process makes it from its configuration, beside a member that is no fold, or without any."""
-    monkeypatch.setattr(module, "_MAX_TIME_RATIO", np.inf if as_one else 0)
+    """The instance is created from a configuration, with or without an additional unfused member."""
+    monkeypatch.setattr(module, "_MAX_TIME_RATIO", np.inf if is_fused else 0)
     members = [Member(tmp_path, "onnx", SMALL, DEVICE, seed) for seed in range(3)]
     names = [each.member.name for each in members]
     arena = Arena.create(
@@ -171,13 +179,13 @@ def test_a_cell_of_the_runtime_serves_them(
     cells, batches, rows = (0, 2)[: 4 - count], (slice(0, 5), [7, 9]), [0, 1, 2, 3, 4, 7, 9]
     for individually in (False, True):
         begun = [
-            instance.begin(cell, batch, numbers(batch, 9 * cell), individually=individually)
+            instance.begin(cell, batch, request_ids(batch, 9 * cell), individually=individually)
             for cell in cells
             for batch in batches
         ]
         assert [batch.result() for batch in begun] == [None] * len(begun)
         if count == len(members):
-            mean = np.mean([each.right for each in members], axis=0)
+            mean = np.mean([each.expected for each in members], axis=0)
             np.testing.assert_allclose(arena.output_rows(0)[rows], mean[rows], rtol=1e-4, atol=1e-2)
     for i, each in enumerate(members):
-        np.testing.assert_allclose(arena.member_rows(i, 0)[rows], each.right[rows], rtol=1e-4, atol=1e-2)
+        np.testing.assert_allclose(arena.member_rows(i, 0)[rows], each.expected[rows], rtol=1e-4, atol=1e-2)

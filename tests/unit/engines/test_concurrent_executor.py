@@ -1,4 +1,4 @@
-"""Members that go their own ways over a GPU for one batch: it has ended when all of them have."""
+"""A batch of `ConcurrentExecutor` ends only when it has ended for every member."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ONE = np.array([1])
 
 
 class Scripted:
-    """Fails at one of its steps, or finds that some rows are bad; says what it has ended."""
+    """An executor that fails at a given step or reports bad rows, and records that it finished."""
 
     def __init__(self, ended: list[str], name: str, fails: str = "", bad: list[bool] | None = None) -> None:
         self._ended, self._name, self.fails, self._bad = ended, name, fails, bad
@@ -39,23 +39,27 @@ class Scripted:
         return None if self._bad is None else np.array(self._bad)
 
 
-def side_by_side(*ways: Scripted) -> ConcurrentExecutor:
+def concurrent(*executors: Scripted) -> ConcurrentExecutor:
     return ConcurrentExecutor(
-        ways, [ThreadPoolExecutor(1) for _ in ways], BatchAdapter("fold", SequentialModel([]), [], [], [])
+        executors, [ThreadPoolExecutor(1) for _ in executors], BatchAdapter("fold", SequentialModel([]), [], [], [])
     )
 
 
 @pytest.mark.parametrize(("fails", "others"), [("begin", ["a"]), ("compute", ["a", "c"]), ("answer", ["a", "b", "c"])])
-def test_one_that_fails_leaves_nothing_of_the_others_behind(fails: str, others: list[str]) -> None:
-    """What a member has taken for its batch is awaited by the next one."""
+def test_failure_of_one_member_finishes_the_others(fails: str, others: list[str]) -> None:
+    """The next batch waits for the buffers that each member holds."""
     ended: list[str] = []
-    way = side_by_side(Scripted(ended, "a"), Scripted(ended, "b", fails), Scripted(ended, "c"))
+    executor = concurrent(Scripted(ended, "a"), Scripted(ended, "b", fails), Scripted(ended, "c"))
     with pytest.raises(ValueError, match=f"b fails to {fails}"):
-        way.begin(slice(0, 1), ONE)()()
+        executor.begin(slice(0, 1), ONE)()()
     assert ended == others
 
 
-def test_a_row_is_bad_that_is_for_one_of_them() -> None:
-    ways = [Scripted([], "a"), Scripted([], "b", bad=[True, False, False]), Scripted([], "c", bad=[False, True, False])]
-    found = side_by_side(*ways).begin(slice(0, 3), ONE)()()
+def test_bad_rows_of_all_members_are_combined() -> None:
+    executors = [
+        Scripted([], "a"),
+        Scripted([], "b", bad=[True, False, False]),
+        Scripted([], "c", bad=[False, True, False]),
+    ]
+    found = concurrent(*executors).begin(slice(0, 3), ONE)()()
     assert found is not None and found.tolist() == [True, True, False]

@@ -1,6 +1,6 @@
-"""Batches on their way over a GPU: answered as on cores in every format, as CUDA graphs and operator by operator.
+"""Stream executors on a GPU, in every format, with and without CUDA graphs.
 
-The same checks hold on a GPU that is not there (tests/integration/partition/test_gpu_rows.py).
+The same checks run on the CUDA stubs in tests/integration/partition/test_gpu_executors.py.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from support.gpu.member_checks import (
     Member,
     check_batches,
     check_sharing,
-    numbers,
+    request_ids,
 )
 
 
 @pytest.fixture(params=FORMATS)
 def suffix(gpu: Device, request: pytest.FixtureRequest) -> str:
-    """`gpu` has bound this process, so that torch may be imported."""
+    """Depend on `gpu`, which binds this process before torch is imported."""
     if request.param != "onnx":
         pytest.importorskip("torch")
     return str(request.param)
@@ -44,39 +44,37 @@ def suffix(gpu: Device, request: pytest.FixtureRequest) -> str:
 
 @pytest.mark.parametrize("graphs", [True, False], ids=["graphs", "operators"])
 @pytest.mark.parametrize("width", [SMALL, LARGE], ids=["small rows", "large rows"])
-def test_each_batch_is_answered_from_its_own_rows(
-    gpu: Device, suffix: str, tmp_path: Path, width: int, graphs: bool
-) -> None:
-    """Bytes cross as bytes, whatever the model computes in."""
+def test_each_batch_uses_its_own_rows(gpu: Device, suffix: str, tmp_path: Path, width: int, graphs: bool) -> None:
+    """UINT8 inputs are uploaded as bytes, whatever the model computes in."""
     member = Member(tmp_path, suffix, width, gpu)
     adapter = member.adapter()
-    check_batches(member, adapter, member.way(adapter, DeviceInputs(CudaContext(), [member.x]), graphs=graphs))
+    check_batches(member, adapter, member.executor(adapter, DeviceInputs(CudaContext(), [member.x]), graphs=graphs))
 
 
-def test_members_of_all_formats_share_the_rows_that_are_there(gpu: Device, tmp_path: Path) -> None:
+def test_members_of_all_formats_share_uploaded_rows(gpu: Device, tmp_path: Path) -> None:
     pytest.importorskip("torch")
     members = [Member(tmp_path, suffix, LARGE, gpu) for suffix in FORMATS]
     check_sharing(members, DeviceInputs(CudaContext(), [members[0].x]), members[0].x)
 
 
-def test_members_compute_side_by_side_in_one_process(gpu: Device, tmp_path: Path) -> None:
-    """Each by the way that is quickest, captured in its own thread, with several batches in flight."""
+def test_members_run_concurrently_in_one_process(gpu: Device, tmp_path: Path) -> None:
+    """Each member uses its fastest executor, captured in its own thread, with several batches in flight."""
     pytest.importorskip("torch")
     members = [Member(tmp_path, suffix, LARGE, gpu) for suffix in FORMATS]
     x = members[0].x
     uploads, adapters = DeviceInputs(CudaContext(), [x]), [member.adapter(x) for member in members]
 
-    def way(cell: int) -> BatchExecutor:
+    def executor(cell: int) -> BatchExecutor:
         return select_executor(members[cell].member, members[cell].inputs, adapters[cell], LARGEST, uploads)
 
     bell = os.eventfd(0)
-    instance = GpuInstance(dict(enumerate(adapters)), way, bell)
+    instance = GpuInstance(dict(enumerate(adapters)), executor, bell)
     rng = random.Random(0)
     for turn in range(100):
         places = sorted(rng.sample(range(ROWS), IN_FLIGHT * LARGEST))
         batches = [places[i::IN_FLIGHT] for i in range(IN_FLIGHT)]
         begun = [
-            (cell, rows, instance.begin(cell, rows, numbers(rows, 1000 * turn + 10 * i)))
+            (cell, rows, instance.begin(cell, rows, request_ids(rows, 1000 * turn + 10 * i)))
             for i, rows in enumerate(batches)
             for cell in range(len(members))
         ]
@@ -87,9 +85,9 @@ def test_members_compute_side_by_side_in_one_process(gpu: Device, tmp_path: Path
     os.close(bell)
 
 
-def test_copies_are_measured_apart(gpu: Device, suffix: str, tmp_path: Path) -> None:
+def test_profiler_times_copies_separately(gpu: Device, suffix: str, tmp_path: Path) -> None:
     member = Member(tmp_path, suffix, LARGE, gpu)
-    made_up = SyntheticBatches(member.member.name, member.model, member.inputs, member.outputs, LARGEST)
+    batches = SyntheticBatches(member.member.name, member.model, member.inputs, member.outputs, LARGEST)
 
     def mean(compute: object) -> float:
         assert callable(compute)
@@ -98,6 +96,6 @@ def test_copies_are_measured_apart(gpu: Device, suffix: str, tmp_path: Path) -> 
             compute()
         return (time.perf_counter() - begin) / 50
 
-    found = GpuProfiler(member.member, made_up).seconds(LARGEST, mean)
+    found = GpuProfiler(member.member, batches).seconds(LARGEST, mean)
     assert found.keys() in ({"seconds"}, {"seconds", "uploadSeconds", "downloadSeconds"})
     assert all(0 < seconds < 1 for seconds in found.values())

@@ -1,4 +1,4 @@
-"""Operators that compute for all members of a fold: the same answers as the members', whatever the layers and rows."""
+"""Stacked torch modules match their members, for every supported layer and batch size."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SCRIPT, EXPORT = ModelFormat.TORCH_SCRIPT, ModelFormat.TORCH_EXPORT
 
 
 class Lambda(nn.Module):
-    """Layers, and what is done with them."""
+    """A module made of layers and a function that applies them."""
 
     def __init__(self, compute: Callable[..., Any], **layers: nn.Module) -> None:
         super().__init__()
@@ -40,7 +40,7 @@ class Lambda(nn.Module):
 
 
 def convolutional() -> nn.Module:
-    """Also with groups, a shortcut, pools and norms of three kinds."""
+    """Build a CNN with groups, a shortcut, pooling and three kinds of norm."""
 
     def compute(x: torch.Tensor, first: Any, second: Any, third: Any, norms: Any, head: Any) -> torch.Tensor:
         x = torch.relu(norms[0](first(x)))
@@ -57,7 +57,7 @@ def convolutional() -> nn.Module:
 
 
 def attentive() -> nn.Module:
-    """Words that are looked up and attend to each other."""
+    """Build an embedding followed by a transformer layer."""
 
     def compute(x: torch.Tensor, words: Any, places: Any, layer: Any, head: Any) -> torch.Tensor:
         tokens = words(x) + places(torch.arange(x.shape[1], device=x.device))
@@ -70,7 +70,7 @@ def attentive() -> nn.Module:
 
 
 def masked() -> nn.Module:
-    """Leaves out what pads a text, by rows and places that it counts itself, as Hugging Face's models do."""
+    """Build attention with a padding mask that is computed from indices, as in Hugging Face models."""
 
     def compute(x: torch.Tensor, words: Any, head: Any) -> torch.Tensor:
         rows, places = (torch.arange(size, device=x.device) for size in x.shape)
@@ -84,7 +84,7 @@ def masked() -> nn.Module:
 
 
 def shifted() -> nn.Module:
-    """Numbers that change their places, as the windows of a Swin transformer and the distances of a DeBERTa do."""
+    """Build a model that rolls and gathers values, as Swin and DeBERTa do."""
 
     def compute(x: torch.Tensor, layer: Any, head: Any) -> torch.Tensor:
         found = nn.functional.pad(layer(x), (1, 2)).roll([2], [1])
@@ -107,7 +107,7 @@ def dense() -> nn.Module:
 
 
 def standardised() -> nn.Module:
-    """By the mean and spread of what each was trained with, which are numbers in its code."""
+    """Build a model that standardizes with training statistics that are literals in its code."""
     mean, spread, warmth = (0.5 + torch.rand(3)).tolist()
     return Lambda(
         lambda x, a, b: torch.softmax(b(torch.relu(a((x - mean) / spread))) * warmth, -1),
@@ -116,8 +116,8 @@ def standardised() -> nn.Module:
     )
 
 
-def two_answers() -> nn.Module:
-    """The manifest has the second alone."""
+def two_outputs() -> nn.Module:
+    """Build a model with two outputs, of which the manifest declares only the second."""
     return Lambda(lambda x, a, b: {"hidden": a(x), "y": b(torch.tanh(a(x)))}, a=nn.Linear(4, 5), b=nn.Linear(5, 3))
 
 
@@ -129,7 +129,7 @@ BUILDS = {
     "shifted": (shifted, (4,), Datatype.FP32),
     "dense": (dense, (4,), Datatype.FP32),
     "standardised": (standardised, (4,), Datatype.FP32),
-    "two answers": (two_answers, (4,), Datatype.FP32),
+    "two answers": (two_outputs, (4,), Datatype.FP32),
 }
 
 
@@ -178,9 +178,9 @@ def members_of(folder: Path, name: str, kind: ModelFormat, core: Any, count: int
         ("two answers", EXPORT),
     ],
 )
-def test_members_answer_as_one_by_one(tmp_path: Path, core: Any, name: str, kind: ModelFormat) -> None:
+def test_stacked_module_matches_members(tmp_path: Path, core: Any, name: str, kind: ModelFormat) -> None:
     models, members, paths, inputs, outputs = members_of(tmp_path, name, kind, core)
-    check_answers(
+    check_outputs(
         build_with("torch.fusion.stacked", FusionGroup(members, models, paths, inputs, outputs, core)),
         models,
         inputs,
@@ -189,20 +189,20 @@ def test_members_answer_as_one_by_one(tmp_path: Path, core: Any, name: str, kind
 
 
 @pytest.mark.parametrize(
-    ("name", "ways"), [("convolutional", 2), ("attentive", 2), ("recurrent", 2), ("dense", 2), ("two answers", 0)]
+    ("name", "engines"), [("convolutional", 2), ("attentive", 2), ("recurrent", 2), ("dense", 2), ("two answers", 0)]
 )
-def test_members_answer_as_one_by_one_in_onnx_runtime(tmp_path: Path, core: Any, name: str, ways: int) -> None:
+def test_exported_group_matches_members(tmp_path: Path, core: Any, name: str, engines: int) -> None:
     models, members, paths, inputs, outputs = members_of(tmp_path, name, SCRIPT, core)
     target = FusionGroup(members, models, paths, inputs, outputs, core)
     built = [build_with(f"torch.fusion.onnx-{layout}", target) for layout in ("merged", "stacked")]
     found = [model for model in built if model is not None]
-    assert len(found) == ways
-    for way in found:
-        check_answers(way, models, inputs, name)
+    assert len(found) == engines
+    for model_of_group in found:
+        check_outputs(model_of_group, models, inputs, name)
 
 
-def check_answers(together: Any, models: Any, inputs: Any, name: str) -> None:
-    assert together is not None
+def check_outputs(fused: Any, models: Any, inputs: Any, name: str) -> None:
+    assert fused is not None
     for rows in (1, 2, 5):
         random = np.random.default_rng(rows)
         shape = (rows, *inputs[0].shape)
@@ -211,12 +211,12 @@ def check_answers(together: Any, models: Any, inputs: Any, name: str) -> None:
             if BUILDS[name][2] is Datatype.INT64
             else random.normal(size=shape).astype("f4")
         )
-        for found, expected in zip(together.predict([x]), SequentialModel(models).predict([x]), strict=True):
+        for found, expected in zip(fused.predict([x]), SequentialModel(models).predict([x]), strict=True):
             np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-5)
 
 
-def test_what_is_not_known_is_refused(tmp_path: Path, core: Any) -> None:
-    """A dictionary in TorchScript; such members are computed one by one."""
+def test_unsupported_operator_falls_back_to_another_engine(tmp_path: Path, core: Any) -> None:
+    """Stacking does not support TorchScript dictionaries."""
     models, members, paths, inputs, outputs = members_of(tmp_path, "two answers", SCRIPT, core, 2)
     with pytest.raises(UnstackableError, match="DictConstruct"):
         build_with("torch.fusion.stacked", FusionGroup(members, models, paths, inputs, outputs, core))
@@ -225,37 +225,36 @@ def test_what_is_not_known_is_refused(tmp_path: Path, core: Any) -> None:
     np.testing.assert_allclose(found.predict([x])[1], models[1].predict([x])[0], rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.parametrize("once_more", [False, True])
-def test_each_batch_size_is_computed_in_its_own_way(
-    tmp_path: Path, core: Any, monkeypatch: pytest.MonkeyPatch, once_more: bool
+@pytest.mark.parametrize("reloads", [False, True])
+def test_each_batch_size_gets_its_own_engine(
+    tmp_path: Path, core: Any, monkeypatch: pytest.MonkeyPatch, reloads: bool
 ) -> None:
-    """By common operators up to one row, in one module up to eight, and from then on one after the other.
-
-    Who loads the fold once more knows that.
-    """
+    """Stacking wins for one row, merging up to eight, and the members above that. A reload uses the cache."""
     models, members, paths, inputs, outputs = members_of(tmp_path, "dense", SCRIPT, core, 2)
     wins, loses = [1.0, 0.5], [1.0, 2.0]
     timings = iter([wins, loses, loses, loses, wins, loses] + [loses] * 6)  # by engine, then by batch size
     fake_timings(monkeypatch, lambda: next(timings))
-    findings = TuningCache(SharedText(memoryview(bytearray(TEXT_BYTES))))
-    found = fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 64, findings)
-    if once_more:
-        found = fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 64, findings)
-    asked: list[int] = []
+    cache = TuningCache(SharedText(memoryview(bytearray(TEXT_BYTES))))
+    found = fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 64, cache)
+    if reloads:
+        found = fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 64, cache)
+    batch_sizes: list[int] = []
     for model in models:
-        monkeypatch.setattr(model, "predict", lambda x, predict=model.predict: asked.append(len(x[0])) or predict(x))
+        monkeypatch.setattr(
+            model, "predict", lambda x, predict=model.predict: batch_sizes.append(len(x[0])) or predict(x)
+        )
     for rows in (1, 2, 8, 9, 64, 65):
         x = np.random.default_rng(rows).normal(size=(rows, 4)).astype("f4")
-        answers = found.predict([x])
-        assert [len(answer) for answer in answers] == [rows, rows]
-    assert asked == [9, 9, 64, 64, 65, 65]
+        results = found.predict([x])
+        assert [len(result) for result in results] == [rows, rows]
+    assert batch_sizes == [9, 9, 64, 64, 65, 65]
 
 
-def test_heavy_members_are_held_for_one_way_alone(tmp_path: Path, core: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that is slower at any size is none for them."""
+def test_large_group_keeps_one_engine(tmp_path: Path, core: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An engine that is slower at any batch size is not selected."""
     models, members, paths, inputs, outputs = members_of(tmp_path, "dense", SCRIPT, core, 2)
     monkeypatch.setattr(group, "MAX_SMALL_GROUP_BYTES", 0)
     for full, kind in ((2.0, SequentialModel), (0.9, type(models[0]))):
-        looks = iter([[1.0, 0.5], [1.0, 0.5], [1.0, full]] * 2)
-        fake_timings(monkeypatch, looks.__next__)
+        timings = iter([[1.0, 0.5], [1.0, 0.5], [1.0, full]] * 2)
+        fake_timings(monkeypatch, timings.__next__)
         assert isinstance(fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 64), kind)

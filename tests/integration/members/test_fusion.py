@@ -1,4 +1,4 @@
-"""Members of one architecture: told from others by their files, and computed in one call with the same answers."""
+"""Members of one architecture are detected from their files, and their fused model returns the same outputs."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ ONNX_ENGINES = ["onnx.fusion.merged", "onnx.fusion.stacked"]
 def onnx_net(
     path: Path, seed: int, widths: list[int], opset: int = 17, inner: bool = False, half: bool = False
 ) -> Path:
-    """Linear layers with biases; with `inner` a branch whose graph reads tensors from outside of it."""
+    """Write an MLP. With `inner`, it ends in a branch whose subgraphs read outer tensors."""
     random, kind = np.random.default_rng(seed), TensorProto.FLOAT16 if half else TensorProto.FLOAT
     dtype = helper.tensor_dtype_to_np_dtype(kind)
     nodes, weights, last = [], [], "x"
@@ -85,8 +85,8 @@ def torch_net(path: Path, seed: int, width: int, kind: ModelFormat) -> Path:
     return path
 
 
-def fold(paths, kind, core, spec, precision="FP32"):
-    """Members, their models, and the tensors of the manifest."""
+def load_group(paths, kind, core, spec, precision="FP32"):
+    """Return the members, their models, and the manifest's inputs and outputs."""
     inputs, outputs = (spec("x", 4),), (spec("y", 3),)
     sources = [ModelSource(uri=path.as_uri(), format=kind) for path in paths]
     members = [Member(name=f"fold-{i}", model=source, precision=precision) for i, source in enumerate(sources)]
@@ -94,7 +94,7 @@ def fold(paths, kind, core, spec, precision="FP32"):
     return members, models, inputs, outputs
 
 
-IN_ONE_GO = """
+SAVE_THREE_MODELS = """
 import torch
 from torch.nn import Linear, ReLU, Sequential, Softmax
 
@@ -107,9 +107,9 @@ for fold in range(3):
 
 
 @pytest.mark.parametrize("way", ["traced", "scripted"])
-def test_what_one_script_saves_is_one_architecture(way: str, tmp_path: Path) -> None:
-    """Torch names the classes of the first model otherwise than those of the next ones."""
-    subprocess.run([sys.executable, "-W", "ignore", "-c", IN_ONE_GO], cwd=tmp_path, check=True)
+def test_models_saved_by_one_script_have_one_architecture(way: str, tmp_path: Path) -> None:
+    """torch names the classes of the first model differently from those of later ones."""
+    subprocess.run([sys.executable, "-W", "ignore", "-c", SAVE_THREE_MODELS], cwd=tmp_path, check=True)
     assert len({architecture_hash(tmp_path / f"{way}{i}.pt", SCRIPT) for i in range(3)} - {None}) == 1
 
 
@@ -122,23 +122,21 @@ def test_what_one_script_saves_is_one_architecture(way: str, tmp_path: Path) -> 
     inner=st.booleans(),
     engine=st.sampled_from(ONNX_ENGINES),
 )
-def test_onnx_folds_answer_in_one_session_as_one_by_one(
-    tmp_path_factory, core, spec, seed, hidden, count, rows, inner, engine
-):
+def test_fused_onnx_model_matches_members(tmp_path_factory, core, spec, seed, hidden, count, rows, inner, engine):
     folder = tmp_path_factory.mktemp("folds")
     paths = [onnx_net(folder / f"{i}.onnx", seed + i, [4, *hidden, 3], inner=inner) for i in range(count)]
-    members, models, inputs, outputs = fold(paths, ONNX, core, spec)
-    together = build_with(engine, FusionGroup(members, models, paths, inputs, outputs, core))
+    members, models, inputs, outputs = load_group(paths, ONNX, core, spec)
+    fused = build_with(engine, FusionGroup(members, models, paths, inputs, outputs, core))
     x = np.random.default_rng(seed).normal(size=(rows, 4)).astype("f4")
-    for found, expected in zip(together.predict([x]), SequentialModel(models).predict([x]), strict=True):
+    for found, expected in zip(fused.predict([x]), SequentialModel(models).predict([x]), strict=True):
         np.testing.assert_allclose(found, expected, rtol=1e-5, atol=1e-6)
 
 
 @pytest.mark.parametrize("engine", ONNX_ENGINES)
 @pytest.mark.parametrize("half", [False, True], ids=["FP32", "FP16"])
 @pytest.mark.parametrize("side_files", [False, True])
-def test_large_weights_are_given_apart_from_the_graph(tmp_path, core, spec, monkeypatch, engine, side_files, half):
-    """Large ones: here those of more than 40 bytes. A graph that held them would end at 2 GB."""
+def test_large_weights_are_passed_as_external_data(tmp_path, core, spec, monkeypatch, engine, side_files, half):
+    """The threshold is lowered to 40 bytes. A graph that contained its weights would be limited to 2 GB."""
     monkeypatch.setattr(onnx_engines, "_MIN_EXTERNAL_BYTES", 40)
     paths = [onnx_net(tmp_path / f"{i}.onnx", i, [4, 32, 3], half=half) for i in range(3)]
     if side_files:
@@ -147,60 +145,60 @@ def test_large_weights_are_given_apart_from_the_graph(tmp_path, core, spec, monk
     weights = ExternalWeights()
     sizes, width = [weights.read(path).ByteSize() for path in paths], 2 if half else 4
     assert max(sizes) < 800 and [len(x) // width for x in weights.contents.values()] == 3 * [4 * 32, 32, 32 * 3]
-    members, models, inputs, outputs = fold(paths, ONNX, core, spec, "FP16" if half else "FP32")
-    together = build_with(engine, FusionGroup(members, models, paths, inputs, outputs, core))
+    members, models, inputs, outputs = load_group(paths, ONNX, core, spec, "FP16" if half else "FP32")
+    fused = build_with(engine, FusionGroup(members, models, paths, inputs, outputs, core))
     x = np.random.default_rng(0).normal(size=(5, 4)).astype("f4")
-    for found, expected in zip(together.predict([x]), SequentialModel(models).predict([x]), strict=True):
+    for found, expected in zip(fused.predict([x]), SequentialModel(models).predict([x]), strict=True):
         np.testing.assert_allclose(found, expected, rtol=1e-5, atol=1e-2 if half else 1e-6)
 
 
 @pytest.mark.parametrize("kind", [SCRIPT, EXPORT])
-def test_torch_folds_answer_in_one_module_as_one_by_one(tmp_path, core, spec, kind):
+def test_merged_torch_module_matches_members(tmp_path, core, spec, kind):
     paths = [torch_net(tmp_path / f"{i}.pt", i, 8, kind) for i in range(3)]
-    members, models, inputs, outputs = fold(paths, kind, core, spec)
-    together = build_with("torch.fusion.merged", FusionGroup(members, models, paths, inputs, outputs, core))
+    members, models, inputs, outputs = load_group(paths, kind, core, spec)
+    fused = build_with("torch.fusion.merged", FusionGroup(members, models, paths, inputs, outputs, core))
     for rows in (1, 2, 17):
         x = np.random.default_rng(rows).normal(size=(rows, 4)).astype("f4")
-        for found, expected in zip(together.predict([x]), SequentialModel(models).predict([x]), strict=True):
+        for found, expected in zip(fused.predict([x]), SequentialModel(models).predict([x]), strict=True):
             np.testing.assert_allclose(found, expected, rtol=1e-5, atol=1e-6)
 
 
 @pytest.mark.parametrize("kind", [SCRIPT, EXPORT])
-def test_torch_folds_are_traced_where_their_members_are(tmp_path, core, spec, kind, monkeypatch):
-    """On a device that computes shapes alone, where nothing can be frozen: what is left on cores is refused there."""
+def test_merged_torch_module_is_traced_on_the_members_device(tmp_path, core, spec, kind, monkeypatch):
+    """The meta device computes only shapes and cannot freeze. It rejects any tensor that is left on CPU."""
     monkeypatch.setattr(torch_engines, "optimize_convolutions", lambda traced, **_: traced)
     paths = [torch_net(tmp_path / f"m{i}", i, 8, kind) for i in range(2)]
-    members, _, inputs, outputs = fold(paths, kind, core, spec)
+    members, _, inputs, outputs = load_group(paths, kind, core, spec)
     device, signature = torch.device("meta"), TorchSignature((Argument("x"),))
     there = [
         TorchModel(load_as_script(member, path, inputs, device), signature, member, inputs, outputs, device)
         for member, path in zip(members, paths, strict=True)
     ]
-    together = build_with("torch.fusion.merged", FusionGroup(members, there, paths, inputs, outputs, core))
-    answers = together.forward_on_device([torch.empty(5, *inputs[0].shape, device=device)])
+    fused = build_with("torch.fusion.merged", FusionGroup(members, there, paths, inputs, outputs, core))
+    answers = fused.forward_on_device([torch.empty(5, *inputs[0].shape, device=device)])
     assert [answer.shape for answer in answers] == 2 * [(5, *outputs[0].shape)]
 
 
-def test_copies_of_a_torch_member_cost_what_others_like_it_do(tmp_path, core, spec, monkeypatch):
-    """Profiles are measured with copies, of which torch would compute one alone."""
+def test_copies_of_a_torch_member_are_not_deduplicated(tmp_path, core, spec, monkeypatch):
+    """Profiling fuses copies of a member, and torch would compute identical ones only once."""
     compiled = []
     monkeypatch.setattr(
         torch_engines, "optimize_for_cpu", lambda *given: compiled.append(optimize_for_cpu(*given)) or compiled[-1]
     )
     paths = [torch_net(tmp_path / f"{i}.pt", i, 8, SCRIPT) for i in range(3)]
     for each in (paths, paths[:1] * 3):
-        members, models, inputs, outputs = fold(each, SCRIPT, core, spec)
-        together = build_with("torch.fusion.merged", FusionGroup(members, models, each, inputs, outputs, core))
+        members, models, inputs, outputs = load_group(each, SCRIPT, core, spec)
+        fused = build_with("torch.fusion.merged", FusionGroup(members, models, each, inputs, outputs, core))
         x = np.random.default_rng(0).normal(size=(5, 4)).astype("f4")
-        for found, expected in zip(together.predict([x]), SequentialModel(models).predict([x]), strict=True):
+        for found, expected in zip(fused.predict([x]), SequentialModel(models).predict([x]), strict=True):
             np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-6)
     others, copies = ([node.kind() for node in module.graph.nodes()].count("aten::linear") for module in compiled)
     assert copies == others == 3 * 2
 
 
-def test_without_room_for_all_weights_once_more_they_compute_in_turn(tmp_path, core, spec, monkeypatch):
+def test_group_runs_sequentially_without_enough_memory(tmp_path, core, spec, monkeypatch):
     paths = [onnx_net(tmp_path / f"{i}.onnx", i, [4, 8, 3]) for i in range(2)]
-    given = fold(paths, ONNX, core, spec)
+    given = load_group(paths, ONNX, core, spec)
     free = 3 * sum(path.stat().st_size for path in paths)
     for left, kind in ((free, OnnxModel), (free - 1, type(None))):
         monkeypatch.setattr(onnx_engines, "available_memory", lambda left=left: left)
@@ -211,13 +209,13 @@ def test_without_room_for_all_weights_once_more_they_compute_in_turn(tmp_path, c
 
 
 @pytest.mark.parametrize("kind", [ONNX, SCRIPT])
-def test_what_members_say_of_their_answers_keeps_none_from_a_fold(tmp_path, core, spec, monkeypatch, kind):
-    """Logits among probabilities, and classes in an order of their own."""
+def test_members_with_different_postprocessing_are_fused(tmp_path, core, spec, monkeypatch, kind):
+    """One member returns logits among probabilities, and one has its own class order."""
     names = ("ant", "bee", "cat")
     inputs, outputs = (spec("x", 4),), (spec("y", 3).model_copy(update={"classes": names}),)
-    said = [{"classes": ("cat", "ant", "bee")}, {"predictions": "Logits"}, {}]
+    overrides = [{"classes": ("cat", "ant", "bee")}, {"predictions": "Logits"}, {}]
     members, paths, models = [], [], []
-    for i, own in enumerate(said):
+    for i, own in enumerate(overrides):
         path = tmp_path / f"{i}"
         paths.append(onnx_net(path, i, [4, 8, 3]) if kind is ONNX else torch_net(path, i, 8, kind))
         members.append(Member(name=f"m{i}", model=ModelSource(uri=path.as_uri(), format=kind), **own))
@@ -225,23 +223,23 @@ def test_what_members_say_of_their_answers_keeps_none_from_a_fold(tmp_path, core
     x = np.random.default_rng(0).normal(size=(5, 4)).astype("f4")
     expected = SequentialModel(models).predict([x])
     fake_timings(monkeypatch, lambda: [1.0, 0.5])
-    together = fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 8)
+    fused = fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 8)
     for model in map(strip_postprocessing, models):
         monkeypatch.setattr(model, "predict", None)
-    for found, right in zip(together.predict([x]), expected, strict=True):
+    for found, right in zip(fused.predict([x]), expected, strict=True):
         np.testing.assert_allclose(found, right, rtol=1e-4, atol=1e-6)
 
 
-def test_what_cannot_be_one_graph_computes_in_turn(tmp_path, core, spec):
+def test_group_with_different_opsets_runs_sequentially(tmp_path, core, spec):
     paths = [onnx_net(tmp_path / f"{i}.onnx", i, [4, 3], opset=opset) for i, opset in enumerate((13, 17))]
-    members, models, inputs, outputs = fold(paths, ONNX, core, spec)
+    members, models, inputs, outputs = load_group(paths, ONNX, core, spec)
     model = fuse_members(FusionGroup(members, models, paths, inputs, outputs, core), 8)
     assert isinstance(model, SequentialModel)
     assert [answer.shape for answer in model.predict([np.zeros((2, 4), "f4")])] == [(2, 3)] * 2
 
 
 @pytest.mark.parametrize("kind", [ONNX, SCRIPT, EXPORT])
-def test_files_that_differ_in_weights_alone_have_one_architecture(tmp_path, kind):
+def test_architecture_hash_ignores_weights(tmp_path, kind):
     def net(name: str, seed: int, width: int) -> Path:
         path = tmp_path / name
         return onnx_net(path, seed, [4, width, 3]) if kind is ONNX else torch_net(path, seed, width, kind)
@@ -251,7 +249,7 @@ def test_files_that_differ_in_weights_alone_have_one_architecture(tmp_path, kind
     assert len(architecture_hash(one, kind)) == 16
 
 
-def test_a_file_that_cannot_be_read_has_none(tmp_path):
+def test_unreadable_file_has_no_architecture_hash(tmp_path):
     path = tmp_path / "torn.pt"
     path.write_bytes(b"PK\x03\x04 and no more")
     assert architecture_hash(path, SCRIPT) is None

@@ -1,4 +1,4 @@
-"""Profiles of releases that knew no folds: what they lack is measured by whoever plans next, once."""
+"""Profiles that lack fusion costs are completed once, by the next planning run."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def net(path: Path, seed: int) -> Path:
 
 @pytest.fixture
 def manifest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Three folds, of which the first release has left profiles."""
+    """Write three folds, with profiles in the format of the first release."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     paths = [net(tmp_path / f"{i}.onnx", i) for i in range(3)]
     tensor = {"datatype": "FP32"}
@@ -75,21 +75,21 @@ def points(prepared: PlanningInput) -> list[Point]:
     return [point for profile in prepared.profiles.profiles.values() for point in profile.points]
 
 
-def test_what_folds_cost_is_measured_once_and_nothing_else(manifest: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_missing_fusion_costs_are_measured_once(manifest: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     first = prepare_planning(manifest, [])
     assert make_plan(first.problem).problem.folded == (("0", "1", "2"),)
     assert all(point.further_seconds > 0 and point.seconds == SECONDS[point.batch_size] for point in points(first))
 
-    what_they_are_and_cost_is_shown(manifest, first)
+    check_reports_show_fusion(manifest, first)
 
-    asked: list[object] = []
-    monkeypatch.setattr(planning, "measure_profiles", lambda *a: asked.append(a[3]) or planning.ProfileTable())
+    calls: list[object] = []
+    monkeypatch.setattr(planning, "measure_profiles", lambda *a: calls.append(a[3]) or planning.ProfileTable())
     assert points(prepare_planning(manifest, [])) == points(first)
-    assert asked == [()]
-    what_was_the_fastest_before_is_served_on(first)
+    assert calls == [()]
+    check_measured_plan_is_kept(first)
 
 
-def what_they_are_and_cost_is_shown(manifest: Path, known: PlanningInput) -> None:
+def check_reports_show_fusion(manifest: Path, known: PlanningInput) -> None:
     text = StringIO()
     Console(file=text, width=120).print(render_plan(make_plan(known.problem)))
     assert "0, 1, 2: 3 folds of one model" in text.getvalue()
@@ -99,8 +99,8 @@ def what_they_are_and_cost_is_shown(manifest: Path, known: PlanningInput) -> Non
     assert "ms a further fold" in shown.getvalue()
 
 
-def test_sizes_that_were_measured_for_others_are_measured_as_folds_as_well(manifest: Path) -> None:
-    """Or whose measurement somebody has cut short."""
+def test_added_batch_size_gets_a_fusion_cost(manifest: Path) -> None:
+    """The size may come from another ensemble's profile, or from an interrupted measurement."""
     prepare_planning(manifest, [])
     digest = sha256((manifest.parent / "0.onnx").read_bytes()).hexdigest()
     store = ProfileStore(get_default_root(), read_cpu_model(), row_bytes=16)
@@ -115,8 +115,8 @@ def test_sizes_that_were_measured_for_others_are_measured_as_folds_as_well(manif
     assert all(point.further_seconds > 0 for point in points(after))
 
 
-def what_was_the_fastest_before_is_served_on(known: PlanningInput) -> None:
-    """Whoever ran `plan --measure` with the first release keeps that plan."""
+def check_measured_plan_is_kept(known: PlanningInput) -> None:
+    """Check that a plan from the first release's `plan --measure` is still used."""
     bare = (
         replace(profile, architecture=None, points=tuple(replace(p, further_seconds=0.0) for p in profile.points))
         for profile in known.profiles.profiles.values()
@@ -129,9 +129,7 @@ def what_was_the_fastest_before_is_served_on(known: PlanningInput) -> None:
         assert found.plan.problem.folded == plan.problem.folded
 
 
-def test_of_folds_that_are_edited_or_added_only_they_are_measured(
-    manifest: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_only_changed_or_added_members_are_profiled(manifest: Path, capsys: pytest.CaptureFixture[str]) -> None:
     prepare_planning(manifest, [])
     wanted = yaml.safe_load(manifest.read_text())
     members = wanted["spec"]["members"]
@@ -145,10 +143,10 @@ def test_of_folds_that_are_edited_or_added_only_they_are_measured(
     assert make_plan(after.problem).problem.folded == (("0", "1", "2", "3"),)
 
 
-def test_a_model_that_is_gone_is_planned_by_what_is_known(
+def test_missing_model_is_planned_from_its_stored_profile(
     manifest: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(planning, "check_members", lambda *_: None)  # it was found to fit when it was there
+    monkeypatch.setattr(planning, "check_members", lambda *_: None)  # it passed the check while it existed
     text = manifest.read_text()
     for path in manifest.parent.glob("*.onnx"):
         digest = sha256(path.read_bytes()).hexdigest()

@@ -1,4 +1,4 @@
-"""Members that are computed as one, in real processes: clients, quorum and metrics see them as ever."""
+"""Fused members in real processes: clients, quorum and metrics see them as separate members."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NAN = -2.0
 
 
 async def busy_folds(client: Any) -> None:
-    """Requests of all sizes, some of which want each member's own answer, while processes die."""
+    """Send requests of many sizes, some for individual outputs, while processes are killed."""
     members = [member.name for member in client.config.members]
     for turn in range(6):
         sizes = [1, 3, 1, 20, 1, 8, 2, 1] * 3
@@ -36,7 +36,7 @@ async def busy_folds(client: Any) -> None:
 
 
 @pytest.mark.parametrize("folds", [[["a", "b"]], [["c", "a", "b"]], [["a", "b"], ["c", "d"]]])
-def test_folds_answer_as_their_members_do_while_processes_die(
+def test_fused_outputs_stay_correct_while_processes_die(
     run: Callable[..., Any], simulated: Callable[..., Any], folds: list[list[str]]
 ) -> None:
     members = sorted({"a", "b", "c"}.union(*folds))
@@ -50,7 +50,7 @@ async def one_is_compared(client: Any) -> dict[str, float]:
     return {each.name: each.distance_sum / each.rows for each in client.batcher.health().members}
 
 
-def test_members_are_compared_with_an_answer_that_their_fold_has_added_up(
+def test_members_are_compared_with_the_sum_from_their_group(
     run: Callable[..., Any], simulated: Callable[..., Any]
 ) -> None:
     cells = [("one", member, 8) for member in "abc"]
@@ -70,7 +70,7 @@ async def one_spoils_a_row(client: Any) -> None:
     assert beside.outcome.verdict is Verdict.COMPLETE
     errors = {cell.member: cell.errors for cell in client.batcher.health().cells}
     assert errors == {"moody": 1, "steady": 0, "other": 0}
-    # Of several batches, only one of which has the row.
+    # The request spans several batches, and only one contains the bad row.
     rows = client.rows(20)
     rows[11, 0] = NAN
     answer = await client.ask(rows, min_members=2, individually=False)
@@ -80,7 +80,7 @@ async def one_spoils_a_row(client: Any) -> None:
 
 
 @pytest.mark.parametrize("fold", [["moody", "steady", "other"], ["steady", "moody"], ["moody", "other"]])
-def test_what_one_member_of_a_fold_puts_out_is_no_fault_of_the_others(
+def test_nan_from_one_fused_member_does_not_fail_the_others(
     run: Callable[..., Any], on_cores: Callable[..., Any], fold: list[str]
 ) -> None:
     members = {"moody": {"file": "moody"}, "steady": {"file": "steady"}, "other": {"file": "steady"}}

@@ -1,6 +1,6 @@
-"""Folds on a GPU: as one model in every format, or side by side, with the answers of their members.
+"""Fusion groups on a GPU, fused or on separate streams, in every format.
 
-The same checks hold on a GPU that is not there (tests/integration/partition/test_gpu_folds.py).
+The same checks run on the CUDA stubs in tests/integration/partition/test_gpu_fusion.py.
 """
 
 from __future__ import annotations
@@ -14,28 +14,28 @@ from ensemble_runtime.config import Device
 from ensemble_runtime.engines.cuda import fused as module
 from ensemble_runtime.engines.cuda.fused import ConcurrentExecutor
 from ensemble_runtime.profiling.profiler import ProfileRequest, profile
-from support.gpu.member_checks import FORMATS, LARGE, SMALL, Fold, check_fold
+from support.gpu.member_checks import FORMATS, LARGE, SMALL, GpuGroup, check_group
 
 
 @pytest.mark.parametrize("suffix", FORMATS)
 @pytest.mark.parametrize("width", [SMALL, LARGE], ids=["small rows", "large rows"])
-@pytest.mark.parametrize("as_one", [True, False], ids=["as one", "side by side"])
-def test_members_answer_as_they_do_alone(
-    gpu: Device, tmp_path: Path, suffix: str, width: int, as_one: bool, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("is_fused", [True, False], ids=["fused", "separate streams"])
+def test_group_outputs_match_members(
+    gpu: Device, tmp_path: Path, suffix: str, width: int, is_fused: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if suffix != "onnx":
         pytest.importorskip("torch")
-    monkeypatch.setattr(module, "_MAX_TIME_RATIO", np.inf if as_one else 0)
-    fold = Fold(tmp_path, suffix, width, gpu)
-    way = fold.way()
-    assert isinstance(way, ConcurrentExecutor) is not as_one
-    check_fold(fold, way)
+    monkeypatch.setattr(module, "_MAX_TIME_RATIO", np.inf if is_fused else 0)
+    group = GpuGroup(tmp_path, suffix, width, gpu)
+    executor = group.executor()
+    assert isinstance(executor, ConcurrentExecutor) is not is_fused
+    check_group(group, executor)
 
 
-def test_what_members_cost_as_folds_is_part_of_their_profile(gpu: Device, tmp_path: Path) -> None:
+def test_profile_includes_fusion_cost(gpu: Device, tmp_path: Path) -> None:
     pytest.importorskip("torch")
-    fold = Fold(tmp_path, "pt", SMALL, gpu)
-    first = fold.members[0]
+    group = GpuGroup(tmp_path, "pt", SMALL, gpu)
+    first = group.members[0]
     request = ProfileRequest(
         members=(first.member,), inputs=first.inputs, outputs=first.outputs, devices=(gpu,), batch_sizes=(1, 4),
         folds=True,

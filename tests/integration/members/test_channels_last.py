@@ -1,4 +1,4 @@
-"""Models of images as they are laid out for the tensor cores of a GPU; what they answer a core can tell."""
+"""The channels-last engine, with its outputs checked on CPU."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from support.engines import fake_timings
 
 
 class Net(torch.nn.Module):
-    """Batch norms behind convolutions: without offsets, with them, and read by two, whose norm has to stay."""
+    """Has batch norms after convolutions without bias, with bias, and with two consumers, which prevents folding."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -52,7 +52,7 @@ def trained() -> tuple[Net, torch.Tensor]:
 
 @pytest.mark.parametrize("channels_last", [True, False])
 @pytest.mark.parametrize(("precision", "tolerance"), [(torch.float32, 1e-5), (torch.float16, 1e-2)])
-def test_a_graph_answers_as_before_without_batch_norms(
+def test_fx_graph_with_folded_batch_norms_matches_original(
     precision: torch.dtype, tolerance: float, channels_last: bool
 ) -> None:
     net, x = trained()
@@ -66,23 +66,25 @@ def test_a_graph_answers_as_before_without_batch_norms(
     assert len(found.graph.find_nodes(op="call_function", target=torch.ops.aten.batch_norm.default)) == 1
     kernels = [value for value in (*found.parameters(), *found.buffers()) if value.dim() == 4]
     assert len(kernels) == 3, "weights that nothing reads any more take no memory"
-    turned = [value.is_contiguous(memory_format=torch.channels_last) for value in kernels if value.shape[-1] > 1]
-    assert turned == [channels_last]
+    is_channels_last = [
+        value.is_contiguous(memory_format=torch.channels_last) for value in kernels if value.shape[-1] > 1
+    ]
+    assert is_channels_last == [channels_last]
 
 
-def test_a_script_answers_as_before() -> None:
+def test_optimized_script_matches_original() -> None:
     net, x = trained()
     net.forward = lambda x: net.norms[0](net.plain(x)).relu()  # TorchScript keeps `view`
     script = torch.jit.trace(net, x)
     with torch.no_grad():
         expected = script(x)
         found = optimize_convolutions(script, channels_last=True)
-        answer = found(x)
-    torch.testing.assert_close(answer, expected, rtol=1e-5, atol=1e-5)
-    assert answer.is_contiguous(memory_format=torch.channels_last) and "batch_norm" not in str(found.graph)
+        output = found(x)
+    torch.testing.assert_close(output, expected, rtol=1e-5, atol=1e-5)
+    assert output.is_contiguous(memory_format=torch.channels_last) and "batch_norm" not in str(found.graph)
 
 
-def test_what_convolves_no_images_stays_as_it_is() -> None:
+def test_model_without_convolutions_is_unsupported() -> None:
     linear, x = torch.nn.Linear(3, 2).eval(), torch.randn(4, 3)
     assert optimize_convolutions(torch.jit.trace(linear, x), channels_last=True) is None
     assert (
@@ -91,16 +93,16 @@ def test_what_convolves_no_images_stays_as_it_is() -> None:
 
 
 @pytest.mark.parametrize(("seconds", "wins"), [([1.0, 1.04], True), ([1.0, 1.1], False)])
-def test_it_serves_where_it_is_no_slower(monkeypatch: pytest.MonkeyPatch, seconds: list[float], wins: bool) -> None:
+def test_engine_is_selected_unless_slower(monkeypatch: pytest.MonkeyPatch, seconds: list[float], wins: bool) -> None:
     fake_timings(monkeypatch, lambda: seconds)
     assert is_selected(reference()[0], Precision.FP32) is wins
 
 
 @pytest.mark.parametrize(("factor", "tf32", "kept"), [(2, True, False), (1.003, True, True), (1.003, False, False)])
-def test_one_that_answers_otherwise_is_left_out(
+def test_engine_is_rejected_beyond_its_tolerance(
     monkeypatch: pytest.MonkeyPatch, factor: float, tf32: bool, kept: bool
 ) -> None:
-    """TF32 has three digits, and each algorithm loses the others in its own way."""
+    """TF32 has three decimal digits, and each algorithm rounds differently."""
     model, module = reference()
     other = copy.deepcopy(module)
     for value in other.parameters():

@@ -1,4 +1,4 @@
-"""Folds as torch and scikit-learn export them to ONNX: each operator is there once, and answers as the members do."""
+"""ONNX exports of torch and scikit-learn are stacked without replicated nodes, and match their members."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from support.engines import build_with
 
 
 class Residual(nn.Module):
-    """Convolutions beside a shortcut, behind one that all members give the same image."""
+    """A residual block after a convolution whose input all members share."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -40,7 +40,7 @@ class Residual(nn.Module):
 
 
 class Transformer(nn.Module):
-    """Patches of an image, or words, that attend to each other."""
+    """A transformer layer over image patches or tokens."""
 
     def __init__(self, entry: nn.Module, length: int) -> None:
         super().__init__()
@@ -56,7 +56,7 @@ class Transformer(nn.Module):
 
 
 class Attention(nn.Module):
-    """Words of texts of any length, which torch's own layer takes for those that it is exported with."""
+    """Attention over sequences of any length. torch's own layer would export a fixed length."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -70,7 +70,7 @@ class Attention(nn.Module):
 
 
 class Standardised(nn.Module):
-    """By the mean and spread of what it was trained with, which are numbers in its code."""
+    """Standardizes with training statistics that are literals in its code."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -93,7 +93,7 @@ NETS: dict[str, tuple[Callable[[], nn.Module], tuple[int, ...]]] = {
 }
 
 
-def of_torch(path: Path, seed: int, name: str, opset: int) -> None:
+def export_torch(path: Path, seed: int, name: str, opset: int) -> None:
     torch.manual_seed(seed)
     build, shape = NETS[name]
     example = torch.ones(2, *shape, dtype=torch.int64 if name == "words" else torch.float32)
@@ -105,10 +105,10 @@ def of_torch(path: Path, seed: int, name: str, opset: int) -> None:
         )  # fmt: skip
 
 
-def of_scikit_learn(path: Path, seed: int) -> None:
+def export_scikit_learn(path: Path, seed: int) -> None:
     random = np.random.default_rng(seed)
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # it has not converged
+        warnings.simplefilter("ignore")  # convergence warnings
         net = MLPClassifier((8,), max_iter=5, random_state=seed)
         net.fit(random.normal(size=(60, 4)), random.integers(0, 3, 60))
     onnx.save(to_onnx(net, np.zeros((1, 4), "f4")), path)
@@ -117,12 +117,12 @@ def of_scikit_learn(path: Path, seed: int) -> None:
 @pytest.mark.parametrize(
     ("name", "opset"), [*((name, opset) for name in NETS for opset in (14, 17, 20)), ("sklearn", 0)]
 )
-def test_folds_are_computed_by_common_operators(
+def test_exported_models_are_fully_stacked(
     name: str, opset: int, tmp_path: Path, core: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     paths = [tmp_path / f"{seed}.onnx" for seed in range(3)]
     for seed, path in enumerate(paths):
-        of_torch(path, seed, name, opset) if opset else of_scikit_learn(path, seed)
+        export_torch(path, seed, name, opset) if opset else export_scikit_learn(path, seed)
     assert len({architecture_hash(path, ModelFormat.ONNX) for path in paths}) == 1
     datatype = Datatype.INT64 if name == "words" else Datatype.FP32
     inputs = (TensorSpec(name="x", datatype=datatype, shape=NETS[name][1] if opset else (4,)),)
@@ -137,18 +137,18 @@ def test_folds_are_computed_by_common_operators(
     ]
     models = [load_member(member, path, inputs, outputs, core) for member, path in zip(members, paths, strict=True)]
     caplog.set_level(logging.INFO)
-    together = build_with("onnx.fusion.stacked", FusionGroup(members, models, paths, inputs, outputs, core))
-    assert together is not None
+    fused = build_with("onnx.fusion.stacked", FusionGroup(members, models, paths, inputs, outputs, core))
+    assert fused is not None
     assert "nodes of their own" not in caplog.text
     for rows in (1, 5):
         random = np.random.default_rng(rows)
         shape = (rows, *inputs[0].shape)
         x = random.integers(0, 20, shape) if name == "words" else random.normal(size=shape).astype("f4")
-        for found, expected in zip(together.predict([x]), SequentialModel(models).predict([x]), strict=True):
+        for found, expected in zip(fused.predict([x]), SequentialModel(models).predict([x]), strict=True):
             np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-5)
 
 
-def test_texts_may_have_any_length(tmp_path: Path, core: Any) -> None:
+def test_stacked_model_accepts_any_sequence_length(tmp_path: Path, core: Any) -> None:
     paths = [tmp_path / f"{seed}.onnx" for seed in range(3)]
     for seed, path in enumerate(paths):
         torch.manual_seed(seed)
@@ -163,9 +163,9 @@ def test_texts_may_have_any_length(tmp_path: Path, core: Any) -> None:
     outputs = (TensorSpec(name="y", datatype=Datatype.FP32, shape=(-1, 3)),)
     members = [Member(name=f"m{p.stem}", model=ModelSource(uri=p.as_uri(), format=ModelFormat.ONNX)) for p in paths]
     models = [load_member(member, path, inputs, outputs, core) for member, path in zip(members, paths, strict=True)]
-    together = build_with("onnx.fusion.stacked", FusionGroup(members, models, paths, inputs, outputs, core))
-    assert together is not None
+    fused = build_with("onnx.fusion.stacked", FusionGroup(members, models, paths, inputs, outputs, core))
+    assert fused is not None
     for shape in ((1, 32), (3, 1), (2, 50)):
         x = np.random.default_rng(0).integers(0, 20, shape)
-        for found, expected in zip(together.predict([x]), SequentialModel(models).predict([x]), strict=True):
+        for found, expected in zip(fused.predict([x]), SequentialModel(models).predict([x]), strict=True):
             np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-5)

@@ -1,4 +1,4 @@
-"""Whole members on a GPU that is not there: some rows go up and some answers come down while others are computed."""
+"""Stream executors on the CUDA stubs: uploads and downloads overlap with computation."""
 
 from __future__ import annotations
 
@@ -25,41 +25,39 @@ from support.gpu.deferred_torch import CORE, DeferredTorchStream
 from support.gpu.fake_gpu import DEVICE, AbsentGpu
 from support.gpu.member_checks import CLASSES, LARGE, LARGEST, SMALL, Member, check_batches, check_sharing
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(params=["onnx", "pt"])
 def suffix(gpu: AbsentGpu, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> str:
     monkeypatch.setattr(torch_graphs, "TorchStream", partial(DeferredTorchStream, gpu))
-    monkeypatch.setattr(DeferredTorchStream, "refuses", False)
+    monkeypatch.setattr(DeferredTorchStream, "fails_capture", False)
     return str(request.param)
 
 
-def made(folder: Path, suffix: str, width: int = LARGE) -> Member:
-    """What torch computes on the device, it computes on a core here: see `DeferredTorchStream`."""
+def create_member(folder: Path, suffix: str, width: int = LARGE) -> Member:
+    """Create a member. torch members compute on CPU; see `DeferredTorchStream`."""
     return Member(folder, suffix, width, DEVICE if suffix == "onnx" else CORE)
 
 
 @pytest.fixture
 def member(suffix: str, tmp_path: Path) -> Member:
-    return made(tmp_path, suffix)
+    return create_member(tmp_path, suffix)
 
 
 @pytest.mark.parametrize("graphs", [True, False], ids=["graphs", "operators"])
 @pytest.mark.parametrize("width", [SMALL, LARGE], ids=["small rows", "large rows"])
-def test_each_batch_is_answered_from_its_own_rows(suffix: str, tmp_path: Path, width: int, graphs: bool) -> None:
-    member = made(tmp_path, suffix, width)
+def test_each_batch_uses_its_own_rows(suffix: str, tmp_path: Path, width: int, graphs: bool) -> None:
+    member = create_member(tmp_path, suffix, width)
     adapter = member.adapter()
-    check_batches(member, adapter, member.way(adapter, DeviceInputs(CudaContext(), [member.x]), graphs=graphs))
+    check_batches(member, adapter, member.executor(adapter, DeviceInputs(CudaContext(), [member.x]), graphs=graphs))
 
 
 @pytest.mark.usefixtures("suffix")
-def test_members_share_the_rows_that_are_there(gpu: AbsentGpu, tmp_path: Path) -> None:
-    members = [made(tmp_path, suffix) for suffix in ("onnx", "pt")]
+def test_members_share_uploaded_rows(gpu: AbsentGpu, tmp_path: Path) -> None:
+    members = [create_member(tmp_path, suffix) for suffix in ("onnx", "pt")]
     x = members[0].x
     uploads = DeviceInputs(CudaContext(), [x])
     check_sharing(members, uploads, x)
-    first, second = (member.way(member.adapter(x), uploads, graphs=False) for member in members)
+    first, second = (member.executor(member.adapter(x), uploads, graphs=False) for member in members)
     row = x[0].nbytes
     gpu.clear()
     begun = [first.begin(slice(4, 9), np.arange(5)), second.begin([6, 7, 8, 9, 20], np.array([2, 3, 4, 5, 6]))]
@@ -70,26 +68,26 @@ def test_members_share_the_rows_that_are_there(gpu: AbsentGpu, tmp_path: Path) -
     ]  # fmt: skip
 
 
-def test_rows_cross_pinned_as_they_are(gpu: AbsentGpu, member: Member) -> None:
+def test_rows_are_copied_directly_from_pinned_memory(gpu: AbsentGpu, member: Member) -> None:
     adapter = member.adapter()
-    way = member.way(adapter, DeviceInputs(CudaContext(), [member.x]))
+    executor = member.executor(adapter, DeviceInputs(CudaContext(), [member.x]))
     gpu.clear()
-    way.begin(slice(4, 9), np.arange(5))()()
+    executor.begin(slice(4, 9), np.arange(5))()()
     up, down = gpu.crossed
     assert (up.host, up.size) == (member.x[4:].ctypes.data, 5 * member.x[0].nbytes), "whole numbers, from their place"
     assert down.size == 5 * CLASSES * 4, "without the rows that filled the batch up"
     assert up.pinned and down.pinned
 
 
-def test_batches_are_queued_while_the_device_computes_others(gpu: AbsentGpu, tmp_path: Path) -> None:
-    """ONNX Runtime waits for its stream unless it is told otherwise; meanwhile nothing would be queued behind it."""
-    member = made(tmp_path, "onnx")
+def test_batches_are_enqueued_while_device_is_busy(gpu: AbsentGpu, tmp_path: Path) -> None:
+    """ONNX Runtime synchronizes its stream by default, which would prevent enqueueing further batches."""
+    member = create_member(tmp_path, "onnx")
     adapter = member.adapter()
-    way = member.way(adapter, DeviceInputs(CudaContext(), [member.x]))
+    executor = member.executor(adapter, DeviceInputs(CudaContext(), [member.x]))
     with gpu.held_up():
         batches = [slice(i, i + 3) for i in range(IN_FLIGHT)]
         before = gpu.awaited
-        begun = [way.begin(rows, np.arange(3) + 10 * i) for i, rows in enumerate(batches)]
+        begun = [executor.begin(rows, np.arange(3) + 10 * i) for i, rows in enumerate(batches)]
         finishes = [queue() for queue in begun]
         assert gpu.awaited == before
         gpu.let_go()
@@ -98,14 +96,14 @@ def test_batches_are_queued_while_the_device_computes_others(gpu: AbsentGpu, tmp
             member.check(adapter, rows)
 
 
-def test_memory_that_cannot_be_pinned_crosses_all_the_same(gpu: AbsentGpu, member: Member) -> None:
+def test_unpinnable_memory_is_still_copied(gpu: AbsentGpu, member: Member) -> None:
     gpu.stub.stub_let_pin(0)
     adapter = member.adapter()
-    member.way(adapter, DeviceInputs(CudaContext(), [member.x])).begin(slice(4, 9), np.arange(5))()()
+    member.executor(adapter, DeviceInputs(CudaContext(), [member.x])).begin(slice(4, 9), np.arange(5))()()
     member.check(adapter, slice(4, 9))
 
 
-def quickest(member: Member, adapter: BatchAdapter) -> Any:
+def select_for(member: Member, adapter: BatchAdapter) -> Any:
     return selection.select_executor(
         member.member, member.inputs, adapter, LARGEST, DeviceInputs(CudaContext(), [member.x])
     )
@@ -113,19 +111,19 @@ def quickest(member: Member, adapter: BatchAdapter) -> Any:
 
 @pytest.fixture
 def overlapping_wins(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A clock on which whatever is measured later takes less time; a model by itself is measured first."""
+    """Install a clock on which later measurements are faster. The reference model is measured first."""
     moments = itertools.count(1)
     monkeypatch.setattr(selection.time, "perf_counter", lambda: next(moments) ** 0.5)
 
 
 @pytest.mark.usefixtures("overlapping_wins")
-def test_the_quicker_way_is_taken_and_the_model_still_computes_by_itself(gpu: AbsentGpu, member: Member) -> None:
+def test_faster_executor_is_selected_and_model_stays_usable(gpu: AbsentGpu, member: Member) -> None:
     adapter, before = member.adapter(), DeferredTorchStream.captures
-    way = quickest(member, adapter)
-    assert isinstance(way, StreamExecutor)
+    executor = select_for(member, adapter)
+    assert isinstance(executor, StreamExecutor)
     captures = gpu.captures + DeferredTorchStream.captures - before
     assert captures == len(padded_sizes(LARGEST))
-    way.begin(slice(0, 5), np.arange(5))()()
+    executor.begin(slice(0, 5), np.arange(5))()()
     adapter.compute([8, 20])
     member.check(adapter, [0, 1, 2, 3, 4, 8, 20])
     assert gpu.captures + DeferredTorchStream.captures - before == captures, (
@@ -134,47 +132,45 @@ def test_the_quicker_way_is_taken_and_the_model_still_computes_by_itself(gpu: Ab
 
 
 @pytest.mark.usefixtures("overlapping_wins")
-def test_what_cannot_be_captured_is_computed_operator_by_operator(
+def test_uncapturable_model_runs_eagerly_on_a_stream(
     gpu: AbsentGpu, member: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(DeferredTorchStream, "refuses", True)
+    monkeypatch.setattr(DeferredTorchStream, "fails_capture", True)
     gpu.host_only = {"Conv"}
     adapter, before = member.adapter(), gpu.captures
-    way = quickest(member, adapter)
-    assert isinstance(way, StreamExecutor) and gpu.captures == before
+    executor = select_for(member, adapter)
+    assert isinstance(executor, StreamExecutor) and gpu.captures == before
     gpu.host_only = set()
-    way.begin(slice(0, 5), np.arange(5))()()
+    executor.begin(slice(0, 5), np.arange(5))()()
     member.check(adapter, slice(0, 5))
 
 
 @pytest.mark.usefixtures("overlapping_wins")
-def test_whoever_answers_differently_that_way_is_left_as_it_was(gpu: AbsentGpu, member: Member) -> None:
+def test_mismatching_executor_falls_back_to_synchronous(gpu: AbsentGpu, member: Member) -> None:
     adapter = member.adapter()
     gpu.stub.stub_let_copies_up(0)
-    way = quickest(member, adapter)
-    assert isinstance(way, SyncExecutor)
-    way.begin(slice(0, 6), np.arange(6))()()
+    executor = select_for(member, adapter)
+    assert isinstance(executor, SyncExecutor)
+    executor.begin(slice(0, 6), np.arange(6))()()
     member.check(adapter, slice(0, 6))
 
 
-def test_batches_are_filled_up_to_a_few_sizes() -> None:
+def test_padded_sizes_are_powers_of_two_and_the_maximum() -> None:
     assert padded_sizes(1) == [1]
     assert padded_sizes(6) == [1, 2, 4, 6]
     assert padded_sizes(64) == [1, 2, 4, 8, 16, 32, 64]
 
 
 @given(st.lists(st.integers(0, 40), min_size=1, unique=True))
-def test_runs_are_the_rows_in_their_order(rows: list[int]) -> None:
+def test_contiguous_ranges_cover_rows_in_order(rows: list[int]) -> None:
     found = contiguous_ranges(rows)
     assert [first + i for first, count in found for i in range(count)] == rows
     assert all(a + count != b for (a, count), (b, _) in itertools.pairwise(found)), "no two could cross together"
 
 
 @pytest.mark.parametrize("slower_alone", [True, False])
-def test_a_profile_has_copies_apart_where_they_take_place_beside_other_batches(
-    gpu: AbsentGpu, member: Member, slower_alone: bool
-) -> None:
-    """What is measured is called here, to the end, and costs as the test says."""
+def test_profile_separates_copies_if_streams_are_faster(gpu: AbsentGpu, member: Member, slower_alone: bool) -> None:
+    """The timer really runs each function, and returns scripted times."""
     rows = SyntheticBatches(member.member.name, member.model, member.inputs, member.outputs, LARGEST)
     on_gpu = GpuProfiler(member.member, rows)
     costs = iter([9.0 if slower_alone else 0.5, 1.0, 0.25, 0.125] * 2)

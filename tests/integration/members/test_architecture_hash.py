@@ -1,4 +1,4 @@
-"""Folds are told by what they compute, whatever their exporters name, number or note besides."""
+"""Architecture hashes ignore the names, numbering and metadata that exporters add."""
 
 from __future__ import annotations
 
@@ -55,40 +55,40 @@ for fold in sys.argv[1:]:
 """
 
 
-def test_folds_of_several_processes_and_scripts_are_one_architecture(tmp_path: Path) -> None:
-    """Torch numbers classes, keeps what is final in a set, notes the lines of the script, and what cuDNN was told.
+def test_hash_is_stable_across_processes_and_scripts(tmp_path: Path) -> None:
+    """torch numbers classes, keeps final attributes in a set, and records source lines and cuDNN flags.
 
-    What a fold knows of the rows that it was trained with is a number in its code.
+    Statistics of the training data appear as literals in the code.
     """
     for seed, folds in enumerate((["first"], ["wider", "second"])):
         script = tmp_path / f"train{seed}.py"
         script.write_text("\n" * seed + ONE_FOLD)
         command = [sys.executable, "-W", "ignore", script, *folds]
         subprocess.run(command, cwd=tmp_path, env=os.environ | {"PYTHONHASHSEED": str(seed)}, check=True)
-    for way, kind in (
+    for method, kind in (
         ("traced", ModelFormat.TORCH_SCRIPT),
         ("scripted", ModelFormat.TORCH_SCRIPT),
         ("frozen", ModelFormat.TORCH_SCRIPT),
         ("exported", ModelFormat.TORCH_EXPORT),
     ):
         one, other, wider = (
-            architecture_hash(tmp_path / f"{way}-{fold}", kind) for fold in ("first", "second", "wider")
+            architecture_hash(tmp_path / f"{method}-{fold}", kind) for fold in ("first", "second", "wider")
         )
         assert one is not None
-        assert one == other != wider, way
+        assert one == other != wider, method
 
 
 def saved(net: Any, path: Path, seed: int, classes: int = 3) -> Path:
     random = np.random.default_rng(seed)
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # it has not converged
+        warnings.simplefilter("ignore")  # convergence warnings
         net.fit(random.normal(size=(80, 4)), np.arange(80) % classes)
     onnx.save(to_onnx(net, np.zeros((1, 4), "f4"), options={"zipmap": False}), path)
     return path
 
 
 def renamed(path: Path, seed: int) -> Path:
-    """As Keras numbers its layers on, and torch notes where an operator comes from."""
+    """Rename tensors as Keras does, and add source locations as torch does."""
     model = compose.add_prefix(onnx.load(path), f"model_{seed}/")
     model.graph.node[0].metadata_props.add(key="stack_trace", value=f"line {seed}")
     onnx.save(model, path)
@@ -102,11 +102,9 @@ NETS = {
 }
 
 
-@pytest.mark.parametrize(("name", "ways"), [("scaled perceptron", 2), ("regression", 1), ("forest", 1)])
-def test_folds_of_scikit_learn_are_found_and_computed_in_one_call(
-    name: str, ways: int, tmp_path: Path, core: Any
-) -> None:
-    """Their operators hold in attributes what they have learned; here every tensor also has a name of its own."""
+@pytest.mark.parametrize(("name", "engines"), [("scaled perceptron", 2), ("regression", 1), ("forest", 1)])
+def test_scikit_learn_folds_are_detected_and_fused(name: str, engines: int, tmp_path: Path, core: Any) -> None:
+    """Their operators store learned parameters in attributes. Here, every model also has its own tensor names."""
     paths = [renamed(saved(NETS[name](), tmp_path / f"{seed}.onnx", seed), seed) for seed in range(3)]
     other = saved(NETS[name](), tmp_path / "other.onnx", 0, classes=4)
     assert len({architecture_hash(path, ONNX) for path in paths}) == 1
@@ -135,4 +133,4 @@ def test_folds_of_scikit_learn_are_found_and_computed_in_one_call(
             continue
         for answer, right in zip(found[-1].predict([x]), expected, strict=True):
             np.testing.assert_allclose(answer, right, rtol=1e-4, atol=1e-6)
-    assert len(found) == ways
+    assert len(found) == engines
