@@ -86,6 +86,3 @@ def _autotune_group(group: FusionGroup, batch_size: int, cache: TuningCache | No
 
 def _is_within(expected: Sequence[Array], actual: Sequence[Array], tolerance: float) -> bool:
     return relative_difference(expected, actual) <= tolerance
-
-
-in_one_call = fusion_candidates

@@ -1,6 +1,6 @@
 """A pytest plugin that runs the GPU tests (`tests/gpu`) on the CUDA stubs, for both torch and ONNX Runtime.
 
-The environment must come from `stub_libraries.environment`.
+It needs the variables of `stub_libraries.environment`, and cannot be undone: no other tests may share the process.
 """
 
 from __future__ import annotations

@@ -127,8 +127,6 @@ class GpuFusedModel:
             _free_memory()
         return executor
 
-    way = select_executor
-
     def _autotune(
         self, inputs: Sequence[TensorSpec], adapter: BatchAdapter, max_batch_size: int, device_inputs: DeviceInputs
     ) -> _Execution:
