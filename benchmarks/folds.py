@@ -1,4 +1,4 @@
-"""Folds of one model, served as one where that is better, beside the same members kept apart, and one alone."""
+"""Compares the folds of one model served as planned (fused if that is faster), unfused, and as a single member."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from serving import runtime
 from torch import nn
 
 ROWS, CONNECTIONS = 64, 8
-"""Of the load that fills batches."""
+"""The load that fills batches."""
 BATCHES = (1, 8, 64)
 CPU_TARGET, LATENCY_TARGET, FLOOR = 1.5, 1.2, 0.98
 
@@ -38,7 +38,7 @@ class Suite:
 
 
 class Residual(nn.Module):
-    """Two convolutions beside a shortcut."""
+    """Two convolutions with a skip connection."""
 
     def __init__(self, width: int) -> None:
         super().__init__()
@@ -46,7 +46,7 @@ class Residual(nn.Module):
         self.norms = nn.ModuleList([nn.BatchNorm2d(width), nn.BatchNorm2d(width)])
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """The sum of both ways."""
+        """Return the sum of both branches."""
         inner = torch.relu(self.norms[0](self.first(x)))
         return torch.relu(x + self.norms[1](self.second(inner)))
 
@@ -94,7 +94,7 @@ def residual() -> nn.Module:
 
 
 def scripts(build: Callable[[], nn.Module], shape: tuple[int, ...]) -> Callable[[Path, int], list[Path]]:
-    """What writes so many TorchScript files with weights of their own."""
+    """Return a function that writes TorchScript files with different weights."""
 
     def save(net: nn.Module, example: torch.Tensor, path: Path) -> None:
         torch.jit.trace(net, example, check_trace=False).save(str(path))
@@ -103,7 +103,7 @@ def scripts(build: Callable[[], nn.Module], shape: tuple[int, ...]) -> Callable[
 
 
 def exports(build: Callable[[], nn.Module], shape: tuple[int, ...]) -> Callable[[Path, int], list[Path]]:
-    """The same as torch exports it to ONNX."""
+    """Return a function that writes ONNX exports with different weights."""
 
     def save(net: nn.Module, example: torch.Tensor, path: Path) -> None:
         rows = {"x": {0: "rows"}, "y": {0: "rows"}}
@@ -121,7 +121,7 @@ def saved(
     folder: Path,
     count: int,
 ) -> list[Path]:
-    """Files of so many nets with weights of their own."""
+    """Write `count` models with different weights, and return their paths."""
     paths = [folder / f"fold-{seed}{suffix}" for seed in range(count)]
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
@@ -145,14 +145,14 @@ SUITES = (
 
 
 def folds(effort: Effort) -> Report:
-    """One line for each architecture."""
+    """Return a report with one row for each architecture."""
     rows = []
     with fresh_profiles() as folder:
         for suite in SUITES:
             progress(suite.name)
             place = folder / suite.name.replace(" ", "-").replace(",", "")
             place.mkdir()
-            rows.append([suite.name, *compared(suite, suite.write(place, suite.count), effort)])
+            rows.append([suite.name, *compare(suite, suite.write(place, suite.count), effort)])
     return Report(
         "Each side as `ensemblectl up` plans it on these cores; apart: with `fuse: false`. One row a request at one "
         f"connection, binary bodies; then {ROWS} rows at {CONNECTIONS} connections. Processor time is that of the "
@@ -170,9 +170,9 @@ def folds(effort: Effort) -> Report:
     )
 
 
-def compared(suite: Suite, paths: Sequence[Path], effort: Effort) -> list[str]:
-    """The figures of one architecture."""
-    # First: profiles are measured once, and for members apart without what folds cost.
+def compare(suite: Suite, paths: Sequence[Path], effort: Effort) -> list[str]:
+    """Return the measurements for one architecture."""
+    # This comes first: profiles are measured only once, and unfused plans would omit the fusion cost.
     as_planned = planned("folds", paths, suite.shape, BATCHES)
     sides = {
         "apart": planned("folds", paths, suite.shape, BATCHES, fuse=False),
@@ -182,7 +182,7 @@ def compared(suite: Suite, paths: Sequence[Path], effort: Effort) -> list[str]:
     with ExitStack() as stack:
         bases = {side: stack.enter_context(runtime(config))[0] for side, config in sides.items()}
         random = np.random.default_rng(0)
-        lone, full = (
+        single, full = (
             {
                 side: infer(base, "folds", random.random((rows, *suite.shape), dtype=np.float32))
                 for side, base in bases.items()
@@ -194,7 +194,7 @@ def compared(suite: Suite, paths: Sequence[Path], effort: Effort) -> list[str]:
         def latency(side: str) -> Callable[[], float]:
             def measure() -> float:
                 before = processor_seconds(bases[side])
-                found = wrk(lone[side], 1, effort.seconds)
+                found = wrk(single[side], 1, effort.seconds)
                 used = processor_seconds(bases[side]) - before
                 spent[side].append(used / (found.per_second * effort.seconds))
                 return found.p50_ms
@@ -203,32 +203,32 @@ def compared(suite: Suite, paths: Sequence[Path], effort: Effort) -> list[str]:
 
         waits = alternate({side: latency(side) for side in sides}, effort.rounds)
         rates = alternate({side: rate(full[side], effort.seconds) for side in ("apart", "planned")}, effort.rounds)
-    times, sooner = ratio(spent["apart"], spent["planned"]), ratio(waits["apart"], waits["planned"])
+    times, speedup = ratio(spent["apart"], spent["planned"]), ratio(waits["apart"], waits["planned"])
     more = ratio(rates["planned"], rates["apart"])
     return [
-        together(sides["planned"].folds),
+        describe_groups(sides["planned"].folds),
         " ".join(f"{1e6 * median(spent[side]):,.0f}" for side in sides) + " µs",
         f"{times:.2f} ({verdict(times, CPU_TARGET)})",
         " ".join(f"{median(waits[side]):.2f}" for side in sides) + " ms",
-        f"{sooner:.2f} ({verdict(sooner, LATENCY_TARGET)})",
+        f"{speedup:.2f} ({verdict(speedup, LATENCY_TARGET)})",
         f"{more:.2f} ({verdict(more, FLOOR)})",
     ]
 
 
-def together(folds: Sequence[Sequence[str]]) -> str:
-    """How members were planned, in a word or two."""
+def describe_groups(folds: Sequence[Sequence[str]]) -> str:
+    """Summarize the planned fusion groups."""
     if len(folds) < 2:
         return "one" if folds else "apart"
     return f"groups of {' and '.join(str(len(fold)) for fold in folds)}"
 
 
 def rate(target: Target, seconds: float) -> Callable[[], float]:
-    """Requests a second of full batches."""
+    """Return a function that measures requests per second with full batches."""
     return lambda: wrk(target, CONNECTIONS, seconds, warm=0.5).per_second
 
 
 def processor_seconds(base: str) -> float:
-    """Of the prediction processes, whose roles are members on devices."""
+    """Return the CPU time of the prediction processes, whose roles have the form member@device."""
     with urllib.request.urlopen(f"{base}/metrics", timeout=60) as answer:
         text = answer.read().decode()
     found = re.findall(r'^ensemble_process_cpu_seconds_total\{.*role="[^"]*@.*\} (.*)$', text, re.MULTILINE)

@@ -1,7 +1,7 @@
-"""Ensembles on one GPU: the runtime beside what the GPU can do, a baseline, and other servers.
+"""Benchmarks ensembles on one GPU: the runtime against the GPU's ceiling, a baseline, and other servers.
 
-One command of ten minutes at most, without network (see gpu_packages.py). What fails or has no room in the time is a
-row that says so. `--small` tries the same sides with small models, `--device cpu` does so on this machine's cores.
+It takes at most ten minutes and needs no network (see gpu_packages.py). A variant ("side") that fails or runs out of
+time is marked in its row. `--small` runs the same variants with small models, and `--device cpu` runs those on CPU.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ import gpu_packages
 import numpy as np
 from common import RECORD, Report, Rounds, cores, progress, publish, ratio, record, verdict
 from gpu_cases import Case, Work, cases
-from gpu_load import answers_per_second
+from gpu_load import responses_per_second
 from gpu_sides import (
     AS_ONE,
     BASELINE,
@@ -45,56 +45,56 @@ from load import Target
 from servers import Server, ask, free_port, last_line
 
 PEERS = (FASTAPI, LITSERVE, MOSEC)
-THERE = "the same, rows there already"
+RESIDENT = "the same, rows there already"
 FOLDS = "the same as folds, weights stacked"
-SIDES = (CEILING, THERE, FOLDS, BASELINE, RUNTIME, AS_ONE, FASTAPI, LITSERVE, MOSEC)
-TURNS = (RUNTIME, CEILING, BASELINE, AS_ONE, FOLDS, THERE, *PEERS)
-"""The order in which they are measured, and missed where time runs out."""
+SIDES = (CEILING, RESIDENT, FOLDS, BASELINE, RUNTIME, AS_ONE, FASTAPI, LITSERVE, MOSEC)
+MEASUREMENT_ORDER = (RUNTIME, CEILING, BASELINE, AS_ONE, FOLDS, RESIDENT, *PEERS)
+"""The order of measurement. The last variants are dropped if time runs out."""
 HEADER = ("ensemble", "side", "rows/s", "the runtime to it", "asked")
-NAIVE = 3.0
-"""Times a naive web server that the runtime is asked to reach; up to 10 are expected."""
-AHEAD = 1.0
-"""The same of the servers that batch."""
+NAIVE_TARGET = 3.0
+"""The target speedup over a naive web server. Up to 10 is expected."""
+BATCHING_TARGET = 1.0
+"""The target speedup over servers that batch."""
 
 WARM = 1.0
-"""Seconds of load before the counted ones."""
+"""Seconds of warm-up load before each timed run."""
 SHORTEST = 0.5
-"""Seconds under which a run says nothing."""
-STARTING = 150.0
-"""Most seconds that a side has to start."""
+"""The shortest meaningful run, in seconds."""
+STARTUP_TIMEOUT = 150.0
+"""The startup timeout of a variant, in seconds."""
 TUNING = 12.0
-"""Seconds in which the ceiling looks for its best batch sizes."""
-ALIKE = 0.05
-"""By this share of the largest probability the sides' answers may differ: they compute in FP16."""
+"""Seconds that the ceiling may spend on finding its best batch sizes."""
+TOLERANCE = 0.05
+"""The allowed difference between variants, relative to the largest probability. They compute in FP16."""
 
 
 @dataclass
 class Outcome:
-    """What came out of one ensemble, by side."""
+    """The results of one ensemble, by variant."""
 
     rates: dict[str, Rounds] = field(default_factory=dict)
-    """Rows/s, round by round."""
+    """Rows/s of each round."""
     reasons: dict[str, str] = field(default_factory=dict)
-    """Why a side was not measured, or not to the end."""
+    """The reason why a variant was not measured, or not completely."""
 
 
 @dataclass(frozen=True)
 class Plan:
-    """How much time there is."""
+    """The time budget."""
 
     seconds: float
-    """Of a timed run, at most."""
+    """The maximum duration of a timed run."""
     rounds: int
     end: float
-    """Of everything, by the monotonic clock."""
+    """The overall deadline, on the monotonic clock."""
 
     def left(self) -> float:
-        """Seconds until the end."""
+        """Return the seconds until the deadline."""
         return self.end - time.monotonic()
 
 
 def benchmark(chosen: Sequence[Case], kind: str, device: Mapping[str, Any], plan: Plan) -> Iterator[Report]:
-    """Measure the ensembles one after the other, each with its share of the time that is left; reports after each."""
+    """Measure each ensemble within its share of the remaining time, and yield a report after each."""
     precision = {"float16": "FP16", "float32": "FP32"}[PRECISIONS[kind]]
     where = f"On one {device['type']}, in {precision}"
     outcomes = {case.name: Outcome(reasons=dict.fromkeys(SIDES, "ended before")) for case in chosen}
@@ -112,13 +112,13 @@ def benchmark(chosen: Sequence[Case], kind: str, device: Mapping[str, Any], plan
 
 
 def without_gpu(chosen: Sequence[Case], plan: Plan) -> Report:
-    """The table where there is none."""
+    """Return the table for a machine without a GPU."""
     outcome = Outcome(reasons=dict.fromkeys(SIDES, "no GPU"))
     return _report(chosen, {case.name: outcome for case in chosen}, plan, "There was no GPU")
 
 
 def _export(chosen: Sequence[Case], kind: str, folder: Path, plan: Plan) -> dict[str, tuple[str, ...] | str]:
-    """Each ensemble's files, or why there are none."""
+    """Return each ensemble's files, or the reason why the export failed."""
     progress("exporting the models")
     wanted = {(case, architecture): [] for case in chosen for architecture in case.members}
     for case in chosen:
@@ -135,7 +135,7 @@ def _export(chosen: Sequence[Case], kind: str, folder: Path, plan: Plan) -> dict
 
 
 def _export_one(case: Case, architecture: str, precision: str, files: Sequence[str], plan: Plan) -> str | None:
-    """Write one architecture's files; returns why that failed."""
+    """Write one architecture's files, and return the reason if that fails."""
     script, shape = str(Path(__file__).parent / "gpu_models.py"), ",".join(map(str, case.shape))
     with tempfile.TemporaryFile() as log:
         command = [sys.executable, script, architecture, case.datatype, shape, precision, *files]
@@ -147,7 +147,7 @@ def _export_one(case: Case, architecture: str, precision: str, files: Sequence[s
 
 
 class Ensemble:
-    """One ensemble on all sides, which are there at once and measured in turn."""
+    """Runs all variants of one ensemble at the same time, and measures them alternately."""
 
     def __init__(self, work: Work, device: Mapping[str, Any], folder: Path, plan: Plan) -> None:
         self._work, self._device, self._folder, self._plan = work, device, folder, plan
@@ -157,36 +157,36 @@ class Ensemble:
         self._reference: np.ndarray[Any, Any] | None = None
 
     def measured(self) -> Outcome:
-        """Start all sides, measure them round by round, and end them."""
+        """Start all variants, measure them in rounds, and stop them."""
         progress(f"{self._work.case.name}: {self._work.case.title}")
         with ExitStack() as stack:
-            # First, since it finds the best batch size of each member.
+            # The baseline starts first, because it finds the best batch size of each member.
             self._start(stack, [BASELINE])
             self._await([BASELINE], self._plan.left() / 3)
             self._work = replace(self._work, batches=self._best_batches())
             self._start(stack, [CEILING, RUNTIME, *PEERS])
-            # Alone, since both look for their quickest way; the others are loading meanwhile.
-            self._await([RUNTIME], self._spare(TURNS[:3]))
+            # The two runtime variants start one after the other, because both autotune. The others load meanwhile.
+            self._await([RUNTIME], self._spare(MEASUREMENT_ORDER[:3]))
             if len(set(self._work.case.members)) > 1:
                 self._outcome.reasons[AS_ONE] = "members of several architectures"
             else:
                 self._start(stack, [AS_ONE])
             self._await([CEILING, *PEERS, AS_ONE], self._spare())
-            for side, words in ((RUNTIME, "ms a batch"), (AS_ONE, "as one model")):
+            for side, words in ((RUNTIME, "ms with '"), (AS_ONE, "fusion group")):
                 if side not in self._outcome.reasons:
-                    for line in self._servers[side].said(words):  # which way each member takes, and all of them
+                    for line in self._servers[side].said(words):  # the autotuning results
                         progress(line)
             self._attempt(CEILING, self._tune)
             if CEILING in self._outcome.reasons:
-                self._outcome.reasons |= dict.fromkeys((THERE, FOLDS), self._outcome.reasons[CEILING])
+                self._outcome.reasons |= dict.fromkeys((RESIDENT, FOLDS), self._outcome.reasons[CEILING])
             self._attempt(FOLDS, self._tune_folds)
             self._rounds()
             for started in self._servers.values():
-                started.terminate()  # all at once: some take their time
+                started.terminate()  # all at once, since some are slow to stop
         return self._outcome
 
     def _spare(self, sides: Sequence[str] = SIDES) -> float:
-        """Seconds for starting, with room for one short run of some sides: a side that is late is worth more."""
+        """Return the seconds available for startup, reserving one short run for each of these variants."""
         return self._plan.left() - TUNING - len(sides) * (WARM + SHORTEST)
 
     def _start(self, stack: ExitStack, sides: Sequence[str]) -> None:
@@ -196,22 +196,22 @@ class Ensemble:
             self._servers[side] = stack.enter_context(closing(Server(made.arguments, made.environment)))
 
     def _await(self, sides: Sequence[str], patience: float) -> None:
-        """Wait so many seconds for all of them."""
-        end = time.monotonic() + min(STARTING, patience)
+        """Wait up to `patience` seconds for all these variants."""
+        end = time.monotonic() + min(STARTUP_TIMEOUT, patience)
         for side in sides:
             self._attempt(side, partial(self._compare, side, end))
 
     def _compare(self, side: str, end: float) -> None:
-        """Wait for a side, and make sure that it computes what the first one does.
+        """Wait for a variant, and check that its outputs match the first variant's.
 
         Raises:
-            RuntimeError: it does not, or is not there in time.
+            RuntimeError: The outputs differ, or the variant did not start in time.
         """
-        answer = self._servers[side].first_answer(self._targets[side], max(1.0, end - time.monotonic()))
-        found = probabilities(self._work, answer)
+        response = self._servers[side].first_answer(self._targets[side], max(1.0, end - time.monotonic()))
+        found = probabilities(self._work, response)
         if self._reference is None:
             self._reference = found
-        if not np.allclose(found, self._reference, rtol=0, atol=ALIKE * float(self._reference.max())):
+        if not np.allclose(found, self._reference, rtol=0, atol=TOLERANCE * float(self._reference.max())):
             raise RuntimeError("it answers differently from the others")
 
     def _best_batches(self) -> tuple[int, ...]:
@@ -230,22 +230,22 @@ class Ensemble:
         progress(f"as folds, rows/s by batch size: {self._tuned('/tune-folds')}")
 
     def _tuned(self, path: str) -> Any:
-        """What the ceiling finds in its time; a way that it has begun to try may take as long again, and more."""
+        """Return the ceiling's tuning results. A trial that has started may overrun the budget."""
         patience = max(2.0, self._spare() + TUNING)
-        return self._order(f"{path}?seconds={min(TUNING, patience / 2)}", patience)
+        return self._command(f"{path}?seconds={min(TUNING, patience / 2)}", patience)
 
     def _rounds(self) -> None:
-        there = sum(side not in self._outcome.reasons for side in SIDES)
-        of_each = self._plan.left() / max(1, there)
-        rounds = max(1, min(self._plan.rounds, int(of_each / (WARM + SHORTEST))))
-        seconds = max(SHORTEST, min(self._plan.seconds, of_each / rounds - WARM))
+        active = sum(side not in self._outcome.reasons for side in SIDES)
+        seconds_each = self._plan.left() / max(1, active)
+        rounds = max(1, min(self._plan.rounds, int(seconds_each / (WARM + SHORTEST))))
+        seconds = max(SHORTEST, min(self._plan.seconds, seconds_each / rounds - WARM))
         for turn in range(rounds):
-            for side in TURNS:
+            for side in MEASUREMENT_ORDER:
                 if side in self._outcome.reasons:
                     continue
                 if self._plan.left() > seconds / 2:
                     self._attempt(side, partial(self._run, side, seconds, turn))
-                elif side not in self._outcome.rates:  # what it has from an earlier round counts
+                elif side not in self._outcome.rates:  # results of earlier rounds are kept
                     self._outcome.reasons[side] = "no time left"
 
     def _run(self, side: str, seconds: float, turn: int) -> None:
@@ -255,22 +255,22 @@ class Ensemble:
 
     def _rate(self, side: str, seconds: float) -> float:
         case = self._work.case
-        if side in (CEILING, THERE, FOLDS):
-            ways = f"copies={int(side != THERE)}&folds={int(side == FOLDS)}"
-            return float(self._order(f"/loop?seconds={seconds}&{ways}", seconds + self._patience()))
+        if side in (CEILING, RESIDENT, FOLDS):
+            ways = f"copies={int(side != RESIDENT)}&folds={int(side == FOLDS)}"
+            return float(self._command(f"/loop?seconds={seconds}&{ways}", seconds + self._request_timeout()))
         clients = 1 if len(cores()) < 8 else 2
-        return case.rows * answers_per_second(self._targets[side], case.connections, seconds, WARM, clients)
+        return case.rows * responses_per_second(self._targets[side], case.connections, seconds, WARM, clients)
 
-    def _patience(self) -> float:
-        """Seconds that a slow answer may take: a side that hangs must not use up the time of the others."""
+    def _request_timeout(self) -> float:
+        """Return the timeout of a request, so that a hanging variant does not use up the time of the others."""
         return max(5.0, min(30.0, self._plan.left() / 4))
 
-    def _order(self, path: str, timeout: float) -> Any:
+    def _command(self, path: str, timeout: float) -> Any:
         base = self._targets[CEILING].url.removesuffix("/predict")
         return json.loads(ask(Target(base + path, {}, b""), timeout))
 
     def _attempt(self, side: str, step: Callable[[], None]) -> None:
-        """Do something for a side that may fail; then it is out, and the others go on."""
+        """Run a step for a variant. If it fails, drop the variant and continue with the others."""
         if side in self._outcome.reasons:
             return
         try:
@@ -280,7 +280,7 @@ class Ensemble:
             progress(f"{side}: {error}")
             if side in self._servers:
                 progress(self._servers[side].tail())
-                self._servers[side].close(patience=1.0)  # it must not compute beside the others
+                self._servers[side].close(patience=1.0)  # it must not compete with the others
 
 
 def _report(chosen: Sequence[Case], outcomes: Mapping[str, Outcome], plan: Plan, where: str) -> Report:
@@ -302,8 +302,8 @@ def _report(chosen: Sequence[Case], outcomes: Mapping[str, Outcome], plan: Plan,
 
 def _row(case: Case, side: str, outcome: Outcome) -> list[str]:
     name = f"{case.name}: {case.title}" if side == SIDES[0] else case.name
-    asked = _asked(case, side)
-    wanted = "" if asked is None else f"at least {asked:g}"
+    target = _target_ratio(case, side)
+    wanted = "" if target is None else f"at least {target:g}"
     reason = _cell(outcome.reasons.get(side, ""))
     rates, own = outcome.rates.get(side, []), outcome.rates.get(RUNTIME, [])
     if not rates:
@@ -313,13 +313,13 @@ def _row(case: Case, side: str, outcome: Outcome) -> list[str]:
         return [name, side, rate, "1" if side == RUNTIME else "", wanted]
     both = min(len(own), len(rates))  # time may have run out in the middle of a round
     share = ratio(own[:both], rates[:both])
-    judged = wanted if case.trial or asked is None else verdict(share, asked)
+    judged = wanted if case.trial or target is None else verdict(share, target)
     return [name, side, rate, f"{share:.2f}", judged]
 
 
-def _asked(case: Case, side: str) -> float | None:
-    """What the runtime is to reach, as a multiple of a side."""
-    others = {FASTAPI: NAIVE, LITSERVE: AHEAD, MOSEC: AHEAD}
+def _target_ratio(case: Case, side: str) -> float | None:
+    """Return the runtime's target throughput, as a multiple of a variant's."""
+    others = {FASTAPI: NAIVE_TARGET, LITSERVE: BATCHING_TARGET, MOSEC: BATCHING_TARGET}
     return {CEILING: case.of_ceiling, BASELINE: case.of_baseline, **others}.get(side)
 
 
@@ -328,7 +328,7 @@ def _cell(text: str) -> str:
 
 
 def _publish_all(reports: Iterable[Report], file: Path | None) -> None:
-    """Write down each report, and print the last: what was measured stays, whatever ends this."""
+    """Record each report and print the last, so that results survive an interruption."""
     last = None
     try:
         for last in reports:
@@ -356,7 +356,7 @@ def main() -> None:
     small = options.small or options.device == "cpu"
     if small and options.record == RECORD:
         parser.error("--record: what small models reach is no result; leave out --small and --device cpu")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that servers are ended
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the servers are stopped
     plan = Plan(options.seconds, options.rounds, time.monotonic() + 60 * options.minutes)
     chosen = [case for case in cases(small=small) if case.name in options.ensembles]
     with tempfile.TemporaryDirectory() as packages:

@@ -1,7 +1,7 @@
-"""The baseline of gpu.py: a process a member, each at its best batch size: upload, compute, download, then the next.
+"""The baseline of gpu.py: one synchronous process for each member, at its best batch size.
 
-`python gpu_baseline.py WORK PORT`. Requests are joined to batches as they arrive, and members read their rows in shared
-memory, so that the processes have the work that a good server would give them. GET answers the batch sizes.
+Usage: `python gpu_baseline.py WORK PORT`. Requests are batched dynamically, and members read their rows from shared
+memory, so the processes get the work that a good server would give them. GET returns the batch sizes.
 """
 
 from __future__ import annotations
@@ -26,27 +26,27 @@ from gpu_http import Messages
 from numpy.typing import NDArray
 
 IN_FLIGHT = 2
-"""Batches: members compute one while the next one is there."""
+"""The members compute one batch while the next is ready."""
 SCAN = 0.2
-"""Seconds for which a batch size is tried."""
+"""Seconds for which each batch size is timed."""
 
 
 @dataclass
 class Batch:
-    """A place in shared memory for rows and for what each member makes of them."""
+    """A shared-memory slot for the rows of a batch and each member's outputs."""
 
     rows: NDArray[np.generic]
-    answers: NDArray[np.float32]
-    """By member."""
+    outputs: NDArray[np.float32]
+    """Indexed by member."""
     requests: list[tuple[asyncio.Transport, int]] = field(default_factory=list)
-    """Who gets how many rows."""
+    """The connection and the row count of each request."""
     awaited: int = 0
 
 
 def main(work: Work, port: int) -> None:
     """Start the members, find their batch sizes, serve."""
     if work.device == "cpu":
-        importlib.import_module("gpu_members")  # and torch with it, once for all members; CUDA does not survive a fork
+        importlib.import_module("gpu_members")  # imports torch once for all members; CUDA would not survive the fork
     largest = max(work.case.sizes)
     batches = [_batch(work, largest) for _ in range(IN_FLIGHT)]
     pipes = [_start(work, member, batches) for member in range(len(work.files))]
@@ -58,8 +58,8 @@ def main(work: Work, port: int) -> None:
 
 def _batch(work: Work, rows: int) -> Batch:
     case = work.case
-    x = np.frombuffer(mmap.mmap(-1, work.made_up(1).nbytes * rows), case.datatype).reshape(rows, *case.shape)
-    x[:] = work.made_up(rows)
+    x = np.frombuffer(mmap.mmap(-1, work.synthetic_rows(1).nbytes * rows), case.datatype).reshape(rows, *case.shape)
+    x[:] = work.synthetic_rows(rows)
     shape = (len(work.files), rows, case.classes)
     return Batch(x, np.frombuffer(mmap.mmap(-1, 4 * int(np.prod(shape))), np.float32).reshape(shape))
 
@@ -72,7 +72,7 @@ def _start(work: Work, member: int, batches: Sequence[Batch]) -> Connection:
 
 
 def _member(work: Work, member: int, batches: Sequence[Batch], pipe: Connection) -> None:
-    """Compute batches as they are named: (place, rows, at most so many at once), and answer the place and the time."""
+    """Run batches on command: receive (slot, rows, batch size), and send back the slot and the time."""
     import torch
     from gpu_members import load
 
@@ -80,17 +80,17 @@ def _member(work: Work, member: int, batches: Sequence[Batch], pipe: Connection)
     pipe.send(None)
     with torch.inference_mode():
         while True:
-            place, rows, size = pipe.recv()
-            begin, batch = time.perf_counter(), batches[place]
+            slot, rows, size = pipe.recv()
+            begin, batch = time.perf_counter(), batches[slot]
             for first in range(0, rows, size):
                 part = slice(first, min(first + size, rows))
                 x = torch.from_numpy(batch.rows[part]).to(work.device)
-                batch.answers[member, part] = model(x).cpu().numpy()
-            pipe.send((place, time.perf_counter() - begin))
+                batch.outputs[member, part] = model(x).cpu().numpy()
+            pipe.send((slot, time.perf_counter() - begin))
 
 
 def _best_sizes(work: Work, pipes: Sequence[Connection]) -> list[int]:
-    """The batch size at which each member alone computes the most rows/s; those of one architecture have the same."""
+    """Return each member's batch size with the highest throughput, measured once for each architecture."""
     best: dict[str, int] = {}
     for pipe, architecture in zip(pipes, work.case.members, strict=True):
         if architecture not in best:
@@ -101,7 +101,7 @@ def _best_sizes(work: Work, pipes: Sequence[Connection]) -> list[int]:
 
 def _rate(pipe: Connection, size: int) -> float:
     times: list[float] = []
-    for _ in range(2):  # the first of a size chooses kernels and takes memory
+    for _ in range(2):  # the first runs of a size select kernels and allocate memory
         pipe.send((0, size, size))
         pipe.recv()
     while sum(times) < SCAN:
@@ -111,7 +111,7 @@ def _rate(pipe: Connection, size: int) -> float:
 
 
 class Dispatcher:
-    """Joins requests to batches, and hands every batch to all members."""
+    """Batches requests, and sends each batch to all members."""
 
     def __init__(self, work: Work, pipes: Sequence[Connection], sizes: Sequence[int], batches: Sequence[Batch]) -> None:
         self._work, self._pipes, self._sizes, self._batches = work, pipes, sizes, batches
@@ -121,14 +121,14 @@ class Dispatcher:
             asyncio.get_running_loop().add_reader(pipe.fileno(), self._computed, pipe)
 
     def submit(self, transport: asyncio.Transport, body: bytes) -> None:
-        """Take a request."""
+        """Queue a request."""
         self._waiting.append((transport, self._work.from_bytes(body)))
         self._begin()
 
     def _begin(self) -> None:
         while self._free and self._waiting:
-            place = self._free.pop()
-            batch, filled = self._batches[place], 0
+            slot = self._free.pop()
+            batch, filled = self._batches[slot], 0
             while self._waiting and filled + len(self._waiting[0][1]) <= max(self._sizes):
                 transport, rows = self._waiting.popleft()
                 batch.rows[filled : filled + len(rows)] = rows
@@ -136,22 +136,22 @@ class Dispatcher:
                 filled += len(rows)
             batch.awaited = len(self._pipes)
             for pipe, size in zip(self._pipes, self._sizes, strict=True):
-                pipe.send((place, filled, size))
+                pipe.send((slot, filled, size))
 
     def _computed(self, pipe: Connection) -> None:
-        place, _ = pipe.recv()
-        batch = self._batches[place]
+        slot, _ = pipe.recv()
+        batch = self._batches[slot]
         batch.awaited -= 1
         if batch.awaited:
             return
         first = 0
-        answers = batch.answers[:, : sum(rows for _, rows in batch.requests)].mean(0)
+        outputs = batch.outputs[:, : sum(rows for _, rows in batch.requests)].mean(0)
         for transport, rows in batch.requests:
-            if not transport.is_closing():  # clients leave when they have seen enough
-                transport.write(_response(answers[first : first + rows].tobytes()))
+            if not transport.is_closing():  # clients disconnect at the end of a run
+                transport.write(_response(outputs[first : first + rows].tobytes()))
             first += rows
         batch.requests.clear()
-        self._free.append(place)
+        self._free.append(slot)
         self._begin()
 
 
@@ -163,13 +163,13 @@ class Front(asyncio.Protocol):
         self._messages = Messages()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Keep whom to answer."""
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is none by its class
+        """Store the transport."""
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
 
     def data_received(self, data: bytes) -> None:
-        """Take what has arrived."""
-        for head, body in self._messages.feed(data):
-            if head.startswith(b"GET "):
+        """Handle each complete request."""
+        for headers, body in self._messages.feed(data):
+            if headers.startswith(b"GET "):
                 self._transport.write(_response(self._sizes))
             else:
                 self._dispatcher.submit(self._transport, body)
@@ -182,8 +182,8 @@ def _response(body: bytes) -> bytes:
 async def _serve(
     work: Work, pipes: Sequence[Connection], sizes: Sequence[int], batches: Sequence[Batch], port: int
 ) -> None:
-    dispatcher, told = Dispatcher(work, pipes, sizes, batches), json.dumps(sizes).encode()
-    server = await asyncio.get_running_loop().create_server(lambda: Front(dispatcher, told), "127.0.0.1", port)
+    dispatcher, sizes_json = Dispatcher(work, pipes, sizes, batches), json.dumps(sizes).encode()
+    server = await asyncio.get_running_loop().create_server(lambda: Front(dispatcher, sizes_json), "127.0.0.1", port)
     await server.serve_forever()
 
 

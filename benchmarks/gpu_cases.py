@@ -1,4 +1,4 @@
-"""The ensembles of gpu.py, and small ones of the same kinds to try the benchmark with."""
+"""The ensembles of gpu.py, and small versions for testing the benchmark."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-WORDS = {"uint8": "UINT8", "float32": "FP32", "int64": "INT64"}
-"""numpy's names of types in those of the Open Inference Protocol."""
+DATATYPES = {"uint8": "UINT8", "float32": "FP32", "int64": "INT64"}
+"""Maps numpy dtype names to Open Inference Protocol datatypes."""
 
 
 @dataclass(frozen=True)
 class Case:
-    """An ensemble, and what is asked of it."""
+    """An ensemble and its throughput targets."""
 
     name: str
     title: str
@@ -26,53 +26,53 @@ class Case:
     shape: tuple[int, ...]
     classes: int
     rows: int
-    """Of one request."""
+    """The rows in one request."""
     connections: int
     sizes: tuple[int, ...]
     """Batch sizes to choose from."""
     of_ceiling: float | None
-    """What the runtime is asked to reach on an H200, as a share of the ceiling, where HTTP is not the limit ..."""
+    """The runtime's target on an H200 as a fraction of the ceiling, or None if HTTP is the bottleneck."""
     of_baseline: float
-    """... and as a multiple of the baseline."""
+    """The runtime's target on an H200 as a multiple of the baseline."""
     trial: bool = False
-    """Whether its models are small: then what it reaches is no verdict."""
+    """Whether the models are small, in which case the targets do not apply."""
 
 
 @dataclass(frozen=True)
 class Work:
-    """A case with its files: what every side is given."""
+    """A case with its model files, as passed to every variant."""
 
     case: Case
     device: str
-    """In torch's words."""
+    """A torch device type."""
     files: tuple[str, ...] = ()
     batches: tuple[int, ...] = ()
     """The best batch size of each member, once it is known."""
 
     def save(self, path: Path) -> Path:
-        """Write it down for the processes of a side."""
+        """Write it to a file for a variant's processes."""
         path.write_text(json.dumps(asdict(self)))
         return path
 
-    def made_up(self, rows: int) -> NDArray[np.generic]:
-        """Random rows, the same on every call."""
+    def synthetic_rows(self, rows: int) -> NDArray[np.generic]:
+        """Return random rows, which are the same on every call."""
         random, shape = np.random.default_rng(0), (rows, *self.case.shape)
         if self.case.datatype == "float32":
             return random.standard_normal(shape, dtype=np.float32)
         return random.integers(0, 256, shape).astype(self.case.datatype)
 
     def from_bytes(self, body: bytes) -> NDArray[np.generic]:
-        """The rows of a request's body."""
+        """Return the rows in a request body."""
         return np.frombuffer(body, self.case.datatype).reshape(-1, *self.case.shape)
 
     @property
     def requests(self) -> int:
-        """Requests that fill the largest of the members' best batches."""
+        """The number of requests that fill the largest of the members' best batches."""
         return max(1, max(self.batches) // self.case.rows)
 
 
 def read(path: str) -> Work:
-    """What `Work.save` wrote."""
+    """Read a file written by `Work.save`."""
     found = json.loads(Path(path).read_text())
     case = {name: tuple(value) if isinstance(value, list) else value for name, value in found["case"].items()}
     return Work(Case(**case), found["device"], tuple(found["files"]), tuple(found["batches"]))
@@ -105,7 +105,7 @@ _SMALL = {
 
 
 def cases(*, small: bool) -> list[Case]:
-    """All of them."""
+    """Return all cases."""
     if not small:
         return list(LARGE)
     alike = [replace(case, classes=10, connections=16, sizes=(8, 32), trial=True) for case in LARGE]

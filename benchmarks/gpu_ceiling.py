@@ -1,7 +1,8 @@
-"""The ceiling of gpu.py: one process that computes all members as fast as torch can. `python gpu_ceiling.py WORK PORT`.
+"""The ceiling of gpu.py: one process that computes all members as fast as torch can.
 
-On a GPU the ensemble is a CUDA graph, twice: while one copy computes, the rows of the other go up and its answers come
-down, through pinned memory. Batch norms are folded, images are channels_last. HTTP only tells it what to do.
+Usage: `python gpu_ceiling.py WORK PORT`. On a GPU the ensemble is captured as two CUDA graphs: while one computes, the
+other uploads and downloads through pinned memory. Batch norms are folded, and images are channels-last. HTTP carries
+only commands.
 """
 
 from __future__ import annotations
@@ -23,19 +24,19 @@ from gpu_stacking import stacked
 from ensemble_runtime.engines.channels_last import optimize_convolutions
 
 SCAN = 0.4
-"""Seconds for which each way to compute is tried."""
+"""Seconds for which each strategy is timed."""
 
 
 class Loop(Protocol):
-    """A way to compute batches of one size again and again."""
+    """A strategy that computes batches of one size repeatedly."""
 
     def rows_per_second(self, seconds: float, copies: bool) -> float:
-        """Do so; without copies the rows are there already."""
+        """Run for a period. Without `copies`, the rows are already on the device."""
         ...
 
 
-class Cores:
-    """Batch after batch on the cores, where nothing has to be copied."""
+class CpuLoop:
+    """Computes batches on CPU, where nothing is copied."""
 
     def __init__(self, compute: Callable[[torch.Tensor], torch.Tensor], rows: torch.Tensor) -> None:
         self._compute, self._rows = compute, rows
@@ -51,7 +52,7 @@ class Cores:
 
 
 class Captured:
-    """The ensemble as a CUDA graph, with its own rows and answers on both sides of the bus."""
+    """The ensemble as a CUDA graph, with its own input and output buffers on the host and the device."""
 
     def __init__(self, compute: Callable[[torch.Tensor], torch.Tensor], rows: torch.Tensor) -> None:
         self.rows = rows.pin_memory()
@@ -59,18 +60,18 @@ class Captured:
         stream = torch.cuda.Stream()
         stream.wait_stream(torch.cuda.current_stream())
         with torch.cuda.stream(stream):
-            for _ in range(3):  # libraries choose their kernels now
+            for _ in range(3):  # lets the libraries select their kernels
                 compute(self.x)
         torch.cuda.synchronize()
         self.graph = torch.cuda.CUDAGraph()
         with torch.cuda.graph(self.graph):
             self.y = compute(self.x)
-        self.answers = torch.empty(self.y.shape, dtype=self.y.dtype, pin_memory=True)
+        self.outputs = torch.empty(self.y.shape, dtype=self.y.dtype, pin_memory=True)
         self.uploaded, self.computed, self.done = (torch.cuda.Event() for _ in range(3))
 
 
-class Gpu:
-    """Two captured copies in turn, so that copies hide behind kernels."""
+class GpuLoop:
+    """Alternates two captured graphs, so that copies overlap with kernels."""
 
     def __init__(self, compute: Callable[[torch.Tensor], torch.Tensor], rows: torch.Tensor) -> None:
         self._copies = [Captured(compute, rows) for _ in range(2)]
@@ -102,12 +103,12 @@ class Gpu:
         self._down.wait_event(copy.computed)
         with torch.cuda.stream(self._down):
             if copies:
-                copy.answers.copy_(copy.y, non_blocking=True)
+                copy.outputs.copy_(copy.y, non_blocking=True)
             copy.done.record()
 
 
 class Ceiling:
-    """The members, and the fastest way to compute them once it has been looked for."""
+    """The members, and the fastest strategy found for them."""
 
     def __init__(self, work: Work) -> None:
         self._work, self._on_gpu = work, work.device != "cpu"
@@ -117,34 +118,34 @@ class Ceiling:
         self._models: Sequence[Model] = list(map(_prepared, self._modules))
         self._streams = [torch.cuda.Stream() for _ in self._models] if self._on_gpu else []
         self._fastest: dict[bool, tuple[float, Loop]] = {}
-        """Whether members are computed as folds -> rows/s, and how."""
+        """The best throughput and its loop, with and without stacked weights."""
         self._fault = ""
-        """Why the last way failed that did."""
+        """The error of the last strategy that failed."""
 
     def predict(self, body: bytes) -> bytes:
-        """The answer to one request, to be compared with the other sides'."""
+        """Return the response to one request, for comparison with the other variants."""
         with torch.inference_mode():
-            answer: bytes = self._one_by_one(self._rows(body)).cpu().numpy().tobytes()
-            return answer
+            output: bytes = self._sequential(self._rows(body)).cpu().numpy().tobytes()
+            return output
 
     def tune(self, seconds: float) -> dict[str, float]:
-        """Look for the best batch size, then whether members gain by computing side by side."""
+        """Find the best batch size, then test whether a stream for each member is faster."""
         end = time.monotonic() + seconds
-        found = self._sizes(self._one_by_one, end)
+        found = self._sizes(self._sequential, end)
         size = int(max(found, key=found.__getitem__))
         if self._on_gpu and time.monotonic() < end:
-            found[f"{size}, side by side"] = self._try(self._side_by_side, size)
+            found[f"{size}, side by side"] = self._try(self._concurrent, size)
         return found
 
     def tune_folds(self, seconds: float) -> dict[str, float]:
-        """The same of all members as one module with stacked weights."""
+        """Find the best batch size for all members as one module with stacked weights."""
         every = stacked(self._modules)
         return self._sizes(lambda x: every(x).mean(0), time.monotonic() + seconds, folds=True)
 
     def _sizes(
         self, compute: Callable[[torch.Tensor], torch.Tensor], end: float, *, folds: bool = False
     ) -> dict[str, float]:
-        """Rows/s by batch size, the largest first; those for which there is no time are left out once one works."""
+        """Return rows/s by batch size, largest first. Once one size works, the rest are skipped if time runs out."""
         found: dict[str, float] = {}
         for size in sorted(self._work.case.sizes, reverse=True):
             if not any(found.values()) or time.monotonic() < end:
@@ -154,13 +155,13 @@ class Ceiling:
         return found
 
     def _try(self, compute: Callable[[torch.Tensor], torch.Tensor], size: int, *, folds: bool = False) -> float:
-        """Rows/s; 0 for a way that fails, e.g. for lack of memory: another may do."""
-        rows = torch.from_numpy(self._work.made_up(size))
+        """Return rows/s, or 0 if the strategy fails, for example by running out of memory."""
+        rows = torch.from_numpy(self._work.synthetic_rows(size))
         try:
             with torch.inference_mode():
-                loop: Loop = (Gpu if self._on_gpu else Cores)(compute, rows)
+                loop: Loop = (GpuLoop if self._on_gpu else CpuLoop)(compute, rows)
                 rate = loop.rows_per_second(SCAN, copies=True)
-        except Exception as error:  # CUDA's are many
+        except Exception as error:  # CUDA errors have many classes
             self._fault = " ".join(str(error).split())[:200]
             return 0.0
         if folds not in self._fastest or rate > self._fastest[folds][0]:
@@ -168,36 +169,36 @@ class Ceiling:
         return rate
 
     def loop(self, seconds: float, copies: bool, folds: bool) -> float:
-        """Rows/s the fastest way."""
+        """Return the rows/s of the fastest strategy."""
         with torch.inference_mode():
             return self._fastest[folds][1].rows_per_second(seconds, copies)
 
     def _rows(self, body: bytes) -> torch.Tensor:
         return torch.from_numpy(self._work.from_bytes(body)).to(self._work.device)
 
-    def _one_by_one(self, x: torch.Tensor) -> torch.Tensor:
+    def _sequential(self, x: torch.Tensor) -> torch.Tensor:
         return torch.stack([model(x) for model in self._models]).mean(0)
 
-    def _side_by_side(self, x: torch.Tensor) -> torch.Tensor:
-        current, answers = torch.cuda.current_stream(), []
+    def _concurrent(self, x: torch.Tensor) -> torch.Tensor:
+        current, outputs = torch.cuda.current_stream(), []
         for model, stream in zip(self._models, self._streams, strict=True):
             stream.wait_stream(current)
             with torch.cuda.stream(stream):
-                answers.append(model(x))
+                outputs.append(model(x))
         for stream in self._streams:
             current.wait_stream(stream)
-        return torch.stack(answers).mean(0)
+        return torch.stack(outputs).mean(0)
 
 
 def _prepared(module: Model) -> Model:
     def compute(x: torch.Tensor) -> torch.Tensor:
-        answer: torch.Tensor = module(x.to(memory_format=torch.channels_last) if x.dim() == 4 else x)
-        return answer
+        output: torch.Tensor = module(x.to(memory_format=torch.channels_last) if x.dim() == 4 else x)
+        return output
 
     return compute
 
 
-class Orders(BaseHTTPRequestHandler):
+class CommandHandler(BaseHTTPRequestHandler):
     """POST: predict the body. GET /tune?seconds=8, /tune-folds?seconds=8, /loop?seconds=5&copies=1&folds=0: measure."""
 
     def __init__(self, ceiling: Ceiling, *arguments: Any) -> None:
@@ -205,11 +206,11 @@ class Orders(BaseHTTPRequestHandler):
         super().__init__(*arguments)
 
     def do_POST(self) -> None:
-        """Answer a request."""
+        """Run a prediction."""
         self._send(self._ceiling.predict(self.rfile.read(int(self.headers["Content-Length"]))))
 
     def do_GET(self) -> None:
-        """Measure."""
+        """Run a measurement command."""
         url = urlsplit(self.path)
         options = dict(parse_qsl(url.query))
         seconds = float(options["seconds"])
@@ -219,15 +220,15 @@ class Orders(BaseHTTPRequestHandler):
             elif url.path == "/tune-folds":
                 found = self._ceiling.tune_folds(seconds)
             else:
-                ways = options["copies"] == "1", options["folds"] == "1"
-                found = self._ceiling.loop(seconds, *ways)
-        except Exception as error:  # CUDA's are many, and the table says which
+                flags = options["copies"] == "1", options["folds"] == "1"
+                found = self._ceiling.loop(seconds, *flags)
+        except Exception as error:  # CUDA errors have many classes; the table shows the message
             self.send_error(500, " ".join(str(error).split())[:200])
             raise
         self._send(json.dumps(found).encode())
 
     def log_message(self, *_: object) -> None:
-        """Say nothing."""
+        """Disable request logging."""
 
     def _send(self, body: bytes) -> None:
         self.send_response(200)
@@ -238,4 +239,4 @@ class Orders(BaseHTTPRequestHandler):
 
 if __name__ == "__main__":
     _ceiling = Ceiling(read(sys.argv[1]))
-    HTTPServer(("127.0.0.1", int(sys.argv[2])), partial(Orders, _ceiling)).serve_forever()
+    HTTPServer(("127.0.0.1", int(sys.argv[2])), partial(CommandHandler, _ceiling)).serve_forever()

@@ -1,4 +1,4 @@
-"""A side of gpu.py: FastAPI without batching, every request computed by itself. `python gpu_fastapi.py WORK PORT`."""
+"""A variant of gpu.py: FastAPI without batching. Usage: `python gpu_fastapi.py WORK PORT`."""
 
 import sys
 
@@ -14,7 +14,7 @@ app = FastAPI()
 
 @app.post("/predict")
 async def predict(request: Request) -> Response:
-    """Answer the rows of one request."""
+    """Predict the rows of one request."""
     return Response(members.predict_all([await request.body()])[0])
 
 

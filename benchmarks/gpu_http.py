@@ -1,4 +1,4 @@
-"""The little HTTP/1.1 that gpu.py's clients and its baseline speak: messages whose heads state their length."""
+"""A minimal HTTP/1.1 parser for gpu.py's clients and baseline. Messages must have a Content-Length."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ _END = b"\r\n\r\n"
 
 
 class Messages:
-    """Cuts what a connection brings into messages."""
+    """Splits the bytes of a connection into messages."""
 
     def __init__(self) -> None:
         self._data = bytearray()
         self._body = self._end = 0
-        """Where the body begins and ends of a message whose head is there."""
+        """The start and end of the body, once the headers are complete."""
 
     def feed(self, data: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Head and body of each message that is complete now.
+        """Yield the headers and body of each message that is now complete.
 
         Raises:
-            ValueError: a head states no length.
+            ValueError: A message has no Content-Length.
         """
         self._data += data
-        while self._end or self._read_head():
+        while self._end or self._read_headers():
             if len(self._data) < self._end:
                 return
             view = memoryview(self._data)
@@ -34,7 +34,7 @@ class Messages:
             self._end = 0
             yield message
 
-    def _read_head(self) -> bool:
+    def _read_headers(self) -> bool:
         found = self._data.find(_END)
         if found < 0:
             return False

@@ -1,4 +1,4 @@
-"""A side of gpu.py: LitServe, which batches requests for one worker. `python gpu_litserve.py WORK PORT`."""
+"""A variant of gpu.py: LitServe with dynamic batching and one worker. Usage: `python gpu_litserve.py WORK PORT`."""
 
 import sys
 from typing import Annotated
@@ -13,34 +13,34 @@ WAIT = 0.002
 
 
 class Ensemble(litserve.LitAPI):
-    """The members, in the process that LitServe gives them."""
+    """The members, in LitServe's worker process."""
 
     def __init__(self, work: Work) -> None:
         super().__init__(max_batch_size=work.requests, batch_timeout=WAIT if work.requests > 1 else 0.0)
         self._work = work
 
     def setup(self, device: str) -> None:
-        """Load them."""
+        """Load the members."""
         self._members = Members(self._work)
 
     def decode_request(self, request: Annotated[bytes, Body(media_type="application/octet-stream")]) -> bytes:
-        """Bodies stay bytes: JSON would cost more than the models."""
+        """Keep the body as bytes, since JSON would cost more than the models."""
         return request
 
     def batch(self, inputs: list[bytes]) -> list[bytes]:
-        """Requests side by side; `predict` joins their rows."""
+        """Keep the requests separate; `predict` concatenates their rows."""
         return list(inputs)
 
     def predict(self, bodies: list[bytes] | bytes) -> list[bytes] | bytes:
-        """Answer a batch of requests, or one where batches have one."""
+        """Predict a batch of requests, or a single request if batching is off."""
         return self._members.predict_all(bodies) if isinstance(bodies, list) else self._members.predict_all([bodies])[0]
 
     def unbatch(self, output: list[bytes]) -> list[bytes]:
-        """An answer a request."""
+        """Return one output for each request."""
         return output
 
     def encode_response(self, output: bytes) -> Response:
-        """As it is."""
+        """Send the bytes unchanged."""
         return Response(output)
 
 

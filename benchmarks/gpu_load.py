@@ -1,4 +1,4 @@
-"""Load for gpu.py, whose machines may lack wrk: each connection sends its next request when it has an answer."""
+"""A closed-loop load generator for gpu.py, whose machines may lack wrk."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from gpu_http import Messages
 from load import Target
 
 
-def answers_per_second(target: Target, connections: int, seconds: float, warm: float, processes: int) -> float:
-    """Load a server, and count the answers of the steady state.
+def responses_per_second(target: Target, connections: int, seconds: float, warm: float, processes: int) -> float:
+    """Load a server, and return its steady-state responses per second.
 
     Args:
-        target: Where, and what to send.
-        connections: All of them, dealt out to the processes.
-        seconds: Of the time that counts.
-        warm: Seconds before it.
-        processes: Clients.
+        target: The URL and the request.
+        connections: The total number of connections, divided among the processes.
+        seconds: The duration of the measurement.
+        warm: The duration of the warm-up before it.
+        processes: The number of client processes.
 
     Raises:
-        RuntimeError: an answer was missing or no success.
+        RuntimeError: A response was missing or unsuccessful.
     """
     shares = [len(range(i, connections, processes)) for i in range(processes)]
     with ProcessPoolExecutor(processes, multiprocessing.get_context("spawn")) as pool:
@@ -40,7 +40,7 @@ def _client(target: Target, connections: int, seconds: float, warm: float) -> fl
 
 @dataclass
 class _Tally:
-    """Answers of one process within a fixed time, since servers that batch answer in bursts."""
+    """Counts one process's responses in a fixed window, since batching servers respond in bursts."""
 
     begin: float
     end: float
@@ -67,14 +67,14 @@ class _Connection(asyncio.Protocol):
         self._time = asyncio.get_running_loop().time
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is none by its class
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
         self._transport.write(self._request)
 
     def data_received(self, data: bytes) -> None:
         try:
-            for head, _ in self._messages.feed(data):
-                if b" 200 " not in head[:16]:
-                    raise ValueError(head.split(b"\r\n")[0].decode())
+            for headers, _ in self._messages.feed(data):
+                if b" 200 " not in headers[:16]:
+                    raise ValueError(headers.split(b"\r\n")[0].decode())
                 self._tally.answered(self._time())
                 self._transport.write(self._request)
         except ValueError as error:
@@ -94,6 +94,6 @@ async def _load(target: Target, connections: int, seconds: float, warm: float) -
     tally = _Tally(now + warm, now + warm + seconds, failure)
     for _ in range(connections):
         await loop.create_connection(lambda: _Connection(request, tally), url.hostname, url.port)
-    with suppress(TimeoutError):  # that nothing fails until then is what is hoped for
+    with suppress(TimeoutError):  # a timeout means that nothing failed
         await asyncio.wait_for(failure, tally.end - loop.time())
     return tally.per_second()

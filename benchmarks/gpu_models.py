@@ -1,7 +1,7 @@
-"""Writes the members of gpu.py: torch.export archives with random weights, as a user's own export would be.
+"""Writes the members of gpu.py as torch.export archives with random weights.
 
-`python gpu_models.py ARCHITECTURE DATATYPE SHAPE PRECISION FILE...`: one graph, other weights in each file. The
-architectures come from torchvision and transformers.
+Usage: `python gpu_models.py ARCHITECTURE DATATYPE SHAPE PRECISION FILE...`. Each file has the same graph and different
+weights. The architectures come from torchvision and transformers.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from torch import nn
 from torch.export import Dim
 
 VOCABULARY = 256
-"""Token ids that requests hold; BERT knows more."""
+"""The number of token IDs that requests use. BERT's vocabulary is larger."""
 
 
 class Classifier(nn.Module):
-    """A network with what a user puts around it: bytes normalised, and class probabilities in FP32."""
+    """Wraps a network as a user would: it normalizes bytes, and returns class probabilities in FP32."""
 
     def __init__(self, net: nn.Module, datatype: torch.dtype, precision: torch.dtype) -> None:
         super().__init__()
@@ -28,7 +28,7 @@ class Classifier(nn.Module):
         self._tokens = datatype is torch.int64
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """Probabilities of the classes."""
+        """Return the class probabilities."""
         if self._bytes:
             x = (x.to(self._precision) / 255 - 0.45) / 0.225
         elif not self._tokens:
@@ -37,7 +37,7 @@ class Classifier(nn.Module):
 
 
 class Residual(nn.Module):
-    """Two convolutions with batch norms, and a way around them."""
+    """Two convolutions with batch norms, and a skip connection."""
 
     def __init__(self, width: int) -> None:
         super().__init__()
@@ -47,12 +47,12 @@ class Residual(nn.Module):
         )  # fmt: skip
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        """The sum of both ways."""
+        """Return the sum of both branches."""
         return (x + self.inner(x)).relu()
 
 
 class Bert(nn.Module):
-    """BERT-base that answers its logits alone."""
+    """BERT-base, returning only its logits."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -61,7 +61,7 @@ class Bert(nn.Module):
         self.bert = BertForSequenceClassification(BertConfig(num_labels=2))
 
     def forward(self, tokens: torch.Tensor) -> torch.Tensor:
-        """Two logits."""
+        """Return two logits."""
         logits: torch.Tensor = self.bert(input_ids=tokens).logits
         return logits
 
@@ -105,12 +105,12 @@ ARCHITECTURES: dict[str, Callable[[], nn.Module]] = {
 
 
 def export(architecture: str, datatype: str, shape: tuple[int, ...], precision: str, files: list[str]) -> None:
-    """Export an architecture once, and save it with other weights into each file."""
+    """Export an architecture once, and save it to each file with different weights."""
     torch.manual_seed(0)
     wanted = getattr(torch, precision)
     example = (255 * torch.rand(4, *shape)).to(getattr(torch, datatype))
     plain = Classifier(ARCHITECTURES[architecture](), example.dtype, torch.float32)
-    _settle(plain, example)
+    _calibrate(plain, example)
     model = Classifier(plain.net.eval().to(wanted), example.dtype, wanted).eval()
     program = torch.export.export(model, (example,), dynamic_shapes=({0: Dim("rows", max=65_536)},))
     for file in files:
@@ -120,8 +120,8 @@ def export(architecture: str, datatype: str, shape: tuple[int, ...], precision: 
         torch.export.save(program, file)
 
 
-def _settle(model: nn.Module, example: torch.Tensor) -> None:
-    """Give batch norms the statistics of a batch: with none, values grow from layer to layer until FP16 overflows."""
+def _calibrate(model: nn.Module, example: torch.Tensor) -> None:
+    """Calibrate the batch norms on one batch. Otherwise activations grow with depth until FP16 overflows."""
     for module in model.modules():
         if isinstance(module, nn.BatchNorm2d):
             module.momentum = None

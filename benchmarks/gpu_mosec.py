@@ -1,4 +1,4 @@
-"""A side of gpu.py: mosec, which batches requests for one worker. `WORK=FILE python gpu_mosec.py --port PORT ...`."""
+"""A variant of gpu.py: mosec with dynamic batching. Usage: `WORK=FILE python gpu_mosec.py --port PORT ...`."""
 
 import os
 
@@ -10,7 +10,7 @@ WORK = read(os.environ["WORK"])
 
 
 class Ensemble(Worker):
-    """The members, in the process that mosec gives them."""
+    """The members, in mosec's worker process."""
 
     resp_mime_type = "application/octet-stream"
 
@@ -19,15 +19,15 @@ class Ensemble(Worker):
         self._members = Members(WORK)
 
     def deserialize(self, data: bytes) -> bytes:
-        """Bodies stay bytes."""
+        """Keep the body as bytes."""
         return data
 
     def serialize(self, data: bytes) -> bytes:
-        """As it is."""
+        """Send the bytes unchanged."""
         return data
 
     def forward(self, data: list[bytes] | bytes) -> list[bytes] | bytes:
-        """Answer a batch of requests, or one where batches have one."""
+        """Predict a batch of requests, or a single request if batching is off."""
         return self._members.predict_all(data) if isinstance(data, list) else self._members.predict_all([data])[0]
 
 

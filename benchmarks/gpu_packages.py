@@ -1,7 +1,7 @@
-"""Packages that gpu.py needs on a machine without network: fetched here, taken along, used there.
+"""Provides the packages that gpu.py needs on a machine without network access.
 
-`python benchmarks/gpu_packages.py 3.12` fills benchmarks/wheels with wheels of requirements/bench-gpu.lock for that
-Python on x86-64 Linux. gpu.py uses those that are not installed where it runs.
+`python benchmarks/gpu_packages.py 3.12` downloads the wheels of requirements/bench-gpu.lock for that Python version on
+x86-64 Linux into benchmarks/wheels. gpu.py installs those that are missing where it runs.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ WHEELS = Path(__file__).parent / "wheels"
 ROOT = Path(__file__).parents[1]
 LOCK = ROOT / "requirements" / "bench-gpu.lock"
 _OLDEST, _NEWEST = 17, 39
-"""Releases of glibc that wheels may ask for: 2.17 and later."""
+"""The range of glibc minor versions that wheels may require."""
 
 
 def fill(python: str) -> None:
@@ -32,13 +32,13 @@ def fill(python: str) -> None:
 
 
 def provide(folder: Path) -> dict[str, str]:
-    """Install what this Python lacks and the wheels have into a folder.
+    """Install the missing packages from the wheels into a folder.
 
     Returns:
-        The environment in which programs find these packages, and the runtime of this checkout.
+        The environment in which programs find these packages and this checkout's runtime.
 
     Raises:
-        RuntimeError: pip fails, e.g. since the wheels are for another Python.
+        RuntimeError: pip failed, for example because the wheels are for another Python version.
     """
     missing = sorted({name for name in (wheel.name.split("-")[0] for wheel in WHEELS.glob("*.whl")) if _lacks(name)})
     if missing:
@@ -51,7 +51,7 @@ def provide(folder: Path) -> dict[str, str]:
             raise RuntimeError(f"{WHEELS} cannot be used: {done.stderr.strip().splitlines()[-1]}")
     _register_checkout(folder)
     paths = (str(folder), str(ROOT / "runtime"), os.environ.get("PYTHONPATH", ""))
-    programs = {"PYTHONUSERBASE": str(folder)} if "mosec" in missing else {}  # there mosec looks for its own
+    programs = {"PYTHONUSERBASE": str(folder)} if "mosec" in missing else {}  # mosec looks for its binary there
     return {"PYTHONPATH": os.pathsep.join(filter(None, paths)), **programs}
 
 

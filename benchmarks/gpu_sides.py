@@ -1,4 +1,4 @@
-"""The sides of gpu.py as programs: what is started, and how each is asked for a prediction."""
+"""The variants ("sides") of gpu.py: the command that starts each, and its prediction request."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from gpu_cases import WORDS, Work
+from gpu_cases import DATATYPES, Work
 from load import Target, infer
 from numpy.typing import NDArray
 
@@ -29,12 +29,12 @@ _SCRIPTS = {
 }
 PRECISIONS = {"cpu": "float32", "cuda": "float16"}
 _MEMORY = 0.25
-"""The share of the GPU's free memory that the runtime is told of: the other sides' models lie there, too."""
+"""The fraction of free GPU memory that the runtime may use. The other variants share the device."""
 
 
 @dataclass(frozen=True)
 class Program:
-    """How to start a side and what to send it."""
+    """The command that starts a variant, and the request to send it."""
 
     arguments: tuple[str, ...]
     target: Target
@@ -42,21 +42,21 @@ class Program:
 
 
 def program(side: str, work: Work, device: Mapping[str, Any], folder: Path, port: int) -> Program:
-    """A side on a port.
+    """Return the program of a variant.
 
     Args:
-        side: One of the names above.
-        work: Its ensemble.
-        device: As the runtime's command `devices` describes it.
-        folder: For its files.
-        port: Where it is to listen.
+        side: The variant's name.
+        work: The ensemble.
+        device: The device, as `ensemble-runtime devices` describes it.
+        folder: A folder for the variant's files.
+        port: The port to listen on.
     """
-    rows, base = work.made_up(work.case.rows), f"http://127.0.0.1:{port}"
+    rows, base = work.synthetic_rows(work.case.rows), f"http://127.0.0.1:{port}"
     if side in (RUNTIME, AS_ONE):
         config = folder / f"{work.case.name}-{port}-runtime.json"
         config.write_text(json.dumps(_configuration(work, device, port, folds=side == AS_ONE)))
         serve = ("-m", "ensemble_runtime", "serve", str(config), "--cache", str(folder))
-        return Program(serve, infer(base, "ensemble", rows, WORDS[work.case.datatype]))
+        return Program(serve, infer(base, "ensemble", rows, DATATYPES[work.case.datatype]))
     file = work.save(folder / f"{work.case.name}-{port}.json")
     target = Target(f"{base}/predict", {"Content-Type": "application/octet-stream"}, rows.tobytes())
     environment = {"CUDA_VISIBLE_DEVICES": str(device.get("uuid", ""))}
@@ -67,17 +67,17 @@ def program(side: str, work: Work, device: Mapping[str, Any], folder: Path, port
     return Program((str(HERE / _SCRIPTS[side]), str(file), str(port)), target, environment)
 
 
-def probabilities(work: Work, answer: bytes) -> NDArray[np.float32]:
-    """What a side put out for the rows of one request; the runtime has a head before it."""
+def probabilities(work: Work, response: bytes) -> NDArray[np.float32]:
+    """Return the outputs in a response body. The runtime puts a JSON header before them."""
     size = 4 * work.case.rows * work.case.classes
-    return np.frombuffer(answer[-size:], np.float32)
+    return np.frombuffer(response[-size:], np.float32)
 
 
 def find_device(kind: str) -> dict[str, Any] | None:
-    """The first GPU, or for `cpu` all cores as one device; None where there is no GPU.
+    """Return the first GPU, or None if there is none. For `cpu`, return all cores as one device.
 
     Raises:
-        RuntimeError: the runtime's command fails.
+        RuntimeError: `ensemble-runtime devices` failed.
     """
     cores = str(len(os.sched_getaffinity(0)))
     command = [sys.executable, "-m", "ensemble_runtime", "devices", "--cores-per-device", cores]
@@ -89,9 +89,9 @@ def find_device(kind: str) -> dict[str, Any] | None:
 
 
 def _configuration(work: Work, device: Mapping[str, Any], port: int, *, folds: bool) -> dict[str, Any]:
-    """The runtime with a cell a member, at the batch sizes that are best for each alone; else as it is by default.
+    """Return a default runtime configuration with one cell for each member, at its best batch size.
 
-    Folds have one batch size.
+    Fused members share one batch size.
     """
     case, names = work.case, [f"member-{i}" for i in range(len(work.files))]
     batches = [max(work.batches)] * len(names) if folds else work.batches
@@ -102,7 +102,7 @@ def _configuration(work: Work, device: Mapping[str, Any], port: int, *, folds: b
             {"name": name, "precision": precision, "model": {"uri": Path(file).as_uri(), "format": "TorchExport"}}
             for name, file in zip(names, work.files, strict=True)
         ],
-        "inputs": [{"name": "x", "datatype": WORDS[case.datatype], "shape": case.shape}],
+        "inputs": [{"name": "x", "datatype": DATATYPES[case.datatype], "shape": case.shape}],
         "outputs": [{"name": "y", "datatype": "FP32", "shape": [case.classes]}],
         "devices": [{**device, "memoryBytes": int(_MEMORY * device["memoryBytes"])}],
         "cells": [

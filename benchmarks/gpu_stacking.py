@@ -1,4 +1,4 @@
-"""Members of one architecture as one module, whose weights have one more axis."""
+"""Stacks the weights of members of one architecture with `torch.vmap`."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import torch
 
 
 def stacked(modules: Sequence[torch.nn.Module]) -> Callable[[torch.Tensor], torch.Tensor]:
-    """What computes all of them on the same rows: their answers, one behind the other.
+    """Return a function that computes all members on the same rows, and stacks their outputs.
 
     Args:
-        modules: Graphs that torch.export wrote, alike but for their weights.
+        modules: torch.export graphs that differ only in their weights.
 
     Raises:
-        RuntimeError: They are not alike, or one of their operators cannot be computed so.
+        RuntimeError: The graphs differ, or an operator cannot be vectorized.
     """
     states = [dict((*module.named_parameters(), *module.named_buffers())) for module in modules]
     shapes = [{name: value.shape for name, value in state.items()} for state in states]
@@ -23,8 +23,8 @@ def stacked(modules: Sequence[torch.nn.Module]) -> Callable[[torch.Tensor], torc
     weights = {name: torch.stack([state[name].detach() for state in states]) for name in states[0]}
 
     def compute(state: dict[str, torch.Tensor], x: torch.Tensor) -> torch.Tensor:
-        answer: torch.Tensor = torch.func.functional_call(modules[0], state, (x,))
-        return answer
+        output: torch.Tensor = torch.func.functional_call(modules[0], state, (x,))
+        return output
 
     every = torch.vmap(compute, in_dims=(0, None))
     return lambda x: every(weights, x)

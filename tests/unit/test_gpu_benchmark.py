@@ -70,7 +70,7 @@ def test_stacked_weights_match_individual_members(modules: dict[str, ModuleType]
 def test_unmeasured_variant_is_marked_in_the_table(modules: dict[str, ModuleType]) -> None:
     gpu, cases = modules["gpu"], modules["gpu_cases"].cases(small=False)
     outcome = gpu.Outcome(
-        {gpu.CEILING: [100.0, 110.0], gpu.RUNTIME: [95.0, 99.0], gpu.BASELINE: [80.0, 81.0], gpu.THERE: [1.0, 1.0]},
+        {gpu.CEILING: [100.0, 110.0], gpu.RUNTIME: [95.0, 99.0], gpu.BASELINE: [80.0, 81.0], gpu.RESIDENT: [1.0, 1.0]},
         {
             gpu.FOLDS: "no room",
             gpu.AS_ONE: "no room",
@@ -111,7 +111,7 @@ def test_request_bodies_are_decoded_as_rows(modules: dict[str, ModuleType], tmp_
     cases = modules["gpu_cases"]
     for case in (*cases.cases(small=False), *cases.cases(small=True)):
         work = cases.read(str(cases.Work(case, "cpu", ("a",), (case.sizes[0],)).save(tmp_path / "work.json")))
-        rows = work.made_up(2)
+        rows = work.synthetic_rows(2)
         np.testing.assert_array_equal(work.from_bytes(rows.tobytes()), rows)
         assert work.case == case and work.requests == max(1, case.sizes[0] // case.rows)
 
