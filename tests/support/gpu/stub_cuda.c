@@ -1,11 +1,11 @@
-/* A stand-in for the driver's libcuda.so.1: streams are threads that do their work later, in order, and slowly.
+/* A stub of the driver's libcuda.so.1. Streams are threads that do their work asynchronously, in order, and slowly.
 
-   Memory of the device is kept apart by address; it begins as bytes of ones, NaN in any format. Each copy begins late, so
-   that whoever does not wait for it reads what was there before. A copy that crosses in the wrong direction, leaves its
-   block, or is of memory that is gone ends the use of the device, as an illegal address does: from then on every call
-   answers that. What a test wants to know or to change begins with stub_; a test of whole programs has variables:
+   Device memory is tracked by address, and starts as 0xFF bytes, which are NaN in every float format. Each copy starts
+   late, so that code that does not wait for it reads stale data. A copy in the wrong direction, out of bounds or of
+   freed memory is a sticky error, like an illegal address: every later call returns it. Functions for tests begin with
+   stub_. Tests of whole programs use these environment variables:
 
-   STUB_CUDA_FAULT  a file: whatever process finds it there when it computes removes it, and has lost the device
+   STUB_CUDA_FAULT  a file; the first process that finds it while computing removes it and loses the device
    STUB_CUDA_MIB    how much memory the device has for each process */
 #define _GNU_SOURCE
 #include <pthread.h>
@@ -53,7 +53,7 @@ static int within(const struct range *ranges, int count, const char *begin, size
     return 0;
 }
 
-/* Only the beginning of it, the end, or parts of two of them: as seen with a driver of the 580 series, no copy may. */
+/* A copy may not overlap a pinned range only partly, or span two of them, as observed with a 580-series driver. */
 static int partly(const struct range *ranges, int count, const char *begin, size_t size) {
     for (int i = 0; i < count; i++)
         if (ranges[i].begin && ranges[i].begin < begin + size && begin < ranges[i].begin + ranges[i].size)
@@ -61,7 +61,7 @@ static int partly(const struct range *ranges, int count, const char *begin, size
     return 0;
 }
 
-/* What a test asks. */
+/* Queries for tests. */
 int stub_owns(uint64_t address, size_t size) {
     pthread_mutex_lock(&all);
     int found = within(blocks, MOST_BLOCKS, (const char *)address, size);
@@ -84,12 +84,12 @@ void stub_room(size_t *left, size_t *total) {
     *left = *total - held;
 }
 void stub_break(void) { broken = ILLEGAL_ADDRESS; }
-/* What a test changes. */
+/* Controls for tests. */
 void stub_let_copies_up(int yes) { copies_up = yes; }
 void stub_let_pin(int yes) { pins = yes; }
 void stub_limit(size_t bytes) { capacity = bytes; }
 
-/* Bytes that somebody else takes of the device: ONNX Runtime's weights. */
+/* Device memory that is allocated elsewhere, such as ONNX Runtime's weights. */
 int stub_take(size_t size) {
     pthread_mutex_lock(&all);
     int room = held + size <= capacity;
@@ -117,7 +117,7 @@ static void copied(const struct work *work) {
     if (legal && (work->kind == DOWN || copies_up)) memcpy(work->to, work->from, work->size);
 }
 
-/* A copy within the device, or (from nowhere) zeros. */
+/* A device-to-device copy, or a zero fill if there is no source. */
 static void moved(const struct work *work) {
     pthread_mutex_lock(&all);
     int legal = within(blocks, MOST_BLOCKS, work->to, work->size) &&
@@ -133,7 +133,7 @@ static void done(struct work *work) {
     struct event *event = work->event;
     const char *fault = getenv("STUB_CUDA_FAULT");
     if (fault && work->kind == HOST && !unlink(fault)) stub_break();
-    if (broken && work->kind != RECORD && work->kind != AFTER) return; /* nothing is computed any more */
+    if (broken && work->kind != RECORD && work->kind != AFTER) return; /* a lost device computes nothing */
     switch (work->kind) {
     case WITHIN: case CLEAR:
         usleep(LATE_US);
@@ -193,8 +193,8 @@ static int queued(struct stream *stream, struct work work) {
     return broken;
 }
 
-/* A graph is what a stream was given meanwhile; it is given the same anew each time that the graph is launched. A stream
-   that waits for an event of the graph joins it, until the capture ends. */
+/* A graph is the work enqueued during a capture, and each launch enqueues it again. A stream that waits for an event
+   of the graph joins the capture until it ends. */
 static struct stream *streams;
 static int capturing;
 int stub_capturing(void) { return capturing; }
@@ -256,7 +256,7 @@ int cuStreamSynchronize(struct stream *stream) {
 }
 int stub_synchronize(void) {
     pthread_mutex_lock(&all);
-    struct stream *stream = streams; /* those that are made later wait for nothing that was given before */
+    struct stream *stream = streams; /* streams created later have no earlier work to wait for */
     pthread_mutex_unlock(&all);
     for (; stream; stream = stream->next) cuStreamSynchronize(stream);
     return broken;
@@ -292,7 +292,7 @@ int cuEventCreate(void **found, unsigned flags) {
     *found = event;
     return flags <= 3 ? broken : INVALID_VALUE;
 }
-int cuEventDestroy_v2(struct event *event) { (void)event; return SUCCESS; } /* some stream may still come to it */
+int cuEventDestroy_v2(struct event *event) { (void)event; return SUCCESS; } /* a stream may still refer to it */
 int cuEventRecord(struct event *event, struct stream *stream) {
     event->captured = stream->captured;
     return queued(stream, (struct work){.kind = RECORD, .event = event, .which = ++event->wanted});

@@ -1,7 +1,7 @@
-/* A stand-in for CUDA's runtime, as far as torch asks it for more than kernels: all goes to the driver's (stub_cuda.c).
+/* A stub of the parts of the CUDA runtime that torch uses besides kernels. It forwards to the driver stub (stub_cuda.c).
 
-   Loaded before torch, it takes the place of the one that torch brings along. Kernels are not launched: torch's operators
-   are replaced one floor above (kernels_on_cores.py), and whatever is not fails. */
+   Preloaded, it replaces the runtime that torch ships with. No kernel is launched: cpu_kernels.py replaces torch's
+   operators, and any operator that it does not replace fails. */
 #define _GNU_SOURCE
 #include <cuda_runtime_api.h>
 #include <dlfcn.h>
@@ -56,7 +56,7 @@ void *stub_stream(void *stream) {
     if (!first_stream) cuStreamCreate(&first_stream, 1);
     return first_stream;
 }
-/* While a graph is captured no thread may wait for the whole device, or have memory of it taken or given back. */
+/* During a capture, no thread may synchronize the device, or allocate or free its memory. */
 static int forbidden(void) { return stub_capturing() && !relaxed ? cudaErrorStreamCaptureUnsupported : 0; }
 
 cudaError_t cudaGetDeviceCount(int *count) { *count = 1; return 0; }
@@ -154,14 +154,14 @@ cudaError_t cudaEventQuery(cudaEvent_t event) { return cuEventQuery(event); }
 cudaError_t cudaEventSynchronize(cudaEvent_t event) { return ended(cuEventSynchronize(event)); }
 cudaError_t cudaEventElapsedTime(float *found, cudaEvent_t from, cudaEvent_t to) { return ended(cuEventElapsedTime(found, from, to)); }
 
-/* There are no kernels: operators are computed on cores, see kernels_on_cores.py. */
+/* There are no kernels: operators run on CPU; see cpu_kernels.py. */
 cudaError_t cudaLaunchKernel(const void *function, dim3 grid, dim3 block, void **arguments, size_t shared, cudaStream_t stream) {
     (void)function; (void)grid; (void)block; (void)arguments; (void)shared; (void)stream;
     return ended(cudaErrorNoKernelImageForDevice);
 }
 cudaError_t cudaLaunchKernelExC(const cudaLaunchConfig_t *config, const void *function, void **arguments) { (void)config; (void)function; (void)arguments; return ended(cudaErrorNoKernelImageForDevice); }
 cudaError_t cudaFuncGetAttributes(struct cudaFuncAttributes *found, const void *function) { (void)function; memset(found, 0, sizeof *found); return 0; }
-/* Named by torch as it starts, and not asked for anything. */
+/* Symbols that torch resolves at startup but never calls. */
 #define ABSENT(name) int name(void) { return cudaErrorNotSupported; }
 ABSENT(cuDeviceGetAttribute)
 ABSENT(cuFuncGetAttribute)
@@ -181,7 +181,7 @@ ABSENT(cuModuleUnload)
 ABSENT(cuOccupancyMaxActiveBlocksPerMultiprocessor)
 ABSENT(cuPointerGetAttribute)
 ABSENT(cuTensorMapEncodeTiled)
-/* What torch looks up where memory is short, to say who has it. */
+/* Symbols that torch uses to report memory use in out-of-memory errors. */
 ABSENT(absent)
 cudaError_t cudaGetDriverEntryPointByVersion(const char *name, void **found, unsigned version, unsigned long long flags, enum cudaDriverEntryPointQueryResult *result) {
     (void)version; (void)flags;
