@@ -1,20 +1,18 @@
-"""Real Kubernetes as fixtures. What each offers is said in `beds/`; nothing here needs root.
+"""Fixtures that provide a real Kubernetes control plane. They need no root, and are implemented in `support.testbed`.
 
-- `control_plane` (session): etcd, API server with RBAC and an audit log, controller manager, scheduler, and the CRDs of
-  `crds/`. `.admin` is a client (`get`, `items`, `create`, `apply`, `merge`, `delete`), `.kubectl("get", "ie")` the real
-  kubectl, `.namespace(enforce="restricted")` a fresh namespace, `.kubeconfig(token)` a file for an operator,
-  `.service_account(namespace, name)` a token with only the rights given to it, `.requests(user, since=mark)` what the
-  audit log says, `.restart_apiserver()`, `.without_apiserver()` and `.held(plane.etcd)` make faults.
-- `kwok` (session): the same control plane with KWOK, which plays nodes and the pods on them; `.add(gpu_node(...))`.
-- `helm` (session): the chart through real Helm, `promtool` a program; neither needs a cluster.
-- `beds.faults.FaultyProxy(plane.url, plane.ca)`: what an operator talks to instead, to be refused and cut off.
-- `namespace`: a fresh namespace of the control plane, deleted afterwards.
-- `space` (function): such a namespace where the real `operator` (module) looks, with profiles of the members a, b, c.
-  The test's module says on what: `NODES` are the nodes that KWOK plays for it (`nodes`), `COSTS` what its members cost
-  and `SETTINGS` those of its operator, where they are not the usual ones.
+- `control_plane` (session): etcd, an API server with RBAC and an audit log, the controller manager, the scheduler and
+  our CRDs. `.admin` is a client, `.kubectl(...)` runs kubectl, `.namespace(enforce="restricted")` creates a namespace,
+  `.kubeconfig(token)` writes a kubeconfig, `.service_account(namespace, name)` returns a token without permissions, and
+  `.requests(user, since=mark)` reads the audit log. `.restart_apiserver()`, `.without_apiserver()` and
+  `.held(plane.etcd)` inject faults.
+- `kwok` (session): the same control plane with KWOK, which simulates nodes and their pods: `.add(gpu_node(...))`.
+- `helm` and `promtool` (session): the real programs, which need no cluster.
+- `testbed.faults.FaultyProxy(plane.url, plane.ca)`: a proxy that rejects an operator's requests and cuts its watches.
+- `namespace`: a new namespace, deleted after the test.
+- `space`: a namespace with profiles of the members a, b and c, watched by the real `operator` (module). A test module
+  sets `NODES` for the simulated nodes, and optionally `COSTS` for the profiles and `SETTINGS` for the operator.
 
-Programs are built once, before the first test; tests that need some which cannot be built here are skipped with one
-line, except where `CI=true`, where they fail.
+The programs are built before the first test. If they cannot be built, tests are skipped, or fail if `CI=true`.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ CRDS = Path(__file__).parents[2] / "crds"
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
-    """Build what the collected tests need; here because no test's time-out runs yet."""
+    """Build the programs that the collected tests need, before any test's timeout starts."""
     if session.config.option.collectonly:
         return
     used = {name for item in session.items for name in getattr(item, "fixturenames", ())}
@@ -47,7 +45,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 @pytest.fixture(scope="session")
 def control_plane(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ControlPlane]:
-    """A control plane that all tests of the session share; each takes a namespace of its own."""
+    """A control plane shared by the session. Each test uses its own namespace."""
     with ControlPlane(_programs("control_plane"), tmp_path_factory.mktemp("control-plane")) as plane:
         plane.install_crds(CRDS)
         yield plane
@@ -96,14 +94,14 @@ def nodes(request: pytest.FixtureRequest, kwok: Kwok) -> Iterator[list[str]]:
 
 @pytest.fixture(scope="module")
 def operator(request: pytest.FixtureRequest, kwok: Kwok, nodes: list[str]) -> Iterator[Operator]:
-    """The operator beside the control plane; it is there before the first ensemble."""
+    """The operator, started before the first ensemble is created."""
     with Operator(kwok.plane, **getattr(request.module, "SETTINGS", {})) as running:
         yield running
 
 
 @pytest.fixture
 def space(request: pytest.FixtureRequest, kwok: Kwok, operator: Operator, namespace: str) -> Iterator[Space]:
-    """A namespace of a test's own, whose ensembles are gone when it ends."""
+    """A namespace for one test. Its ensembles are deleted afterwards."""
     found = Space(kwok.plane, namespace)
     found.profiles("a", "b", "c", **getattr(request.module, "COSTS", {}))
     yield found

@@ -54,12 +54,12 @@ def uids(kwok: Kwok, objects: list[Object]) -> dict[str, str]:
 
 
 def kept(objects: list[Object]) -> list[Object]:
-    """What a release installs: without the hooks of `helm test`."""
+    """Return the objects that a release installs, without the hooks of `helm test`."""
     return [o for o in objects if "helm.sh/hook" not in o["metadata"].get("annotations", {})]
 
 
 @pytest.mark.parametrize("values", VALUES)
-def test_the_api_server_takes_every_object(kwok: Kwok, helm: Helm, namespace: str, values: dict[str, Any]) -> None:
+def test_api_server_accepts_every_object(kwok: Kwok, helm: Helm, namespace: str, values: dict[str, Any]) -> None:
     objects = [o for o in helm.template(values, namespace=namespace) if o["kind"] not in NOT_TRIED]
     command = ("apply", "--server-side", "--force-conflicts", "--dry-run=server", "--validate=strict", "-f", "-")
     said = kwok.plane.kubectl(*command, manifests=objects, namespace=namespace)
@@ -91,8 +91,10 @@ def granted(objects: list[Object]) -> set[tuple[str, str]]:
     return {(verb, resource) for rule in rules for resource in rule["resources"] for verb in rule["verbs"]}
 
 
-def test_its_role_is_enough_and_no_more(kwok: Kwok, installer: Helm, nodes: list[str], namespace: str) -> None:
-    """An ensemble's whole life, by the audit log."""
+def test_role_grants_exactly_the_needed_permissions(
+    kwok: Kwok, installer: Helm, nodes: list[str], namespace: str
+) -> None:
+    """The audit log covers an ensemble's whole lifecycle."""
     plane, values = kwok.plane, {"settings": {"debounceSeconds": 0.05, "resyncSeconds": 5}}
     release = plane.namespace()
     installer.install("ens", release, values)
@@ -119,9 +121,9 @@ def test_its_role_is_enough_and_no_more(kwok: Kwok, installer: Helm, nodes: list
     role = granted([o for o in installer.template(values, namespace=release) if o["metadata"]["name"] == ACCOUNT])
     discovery = {("get", resource) for verb, resource in used if verb == "get"}
     assert used - discovery <= role
-    # Server-side apply needs `create` beside `patch`, which the log shows as one. The rest is rare in the life of an
-    # ensemble: a profiling pod that succeeded, GPUs that are asked for one by one, an ensemble that is suspended, an
-    # edition that is not gone back to. Kubernetes before 1.36 has no taint rules that it would read.
+    # Server-side apply needs `create` as well as `patch`, but the log shows only the latter. The rest is needed rarely:
+    # for a finished profiling pod, claimed GPUs, suspension, and deleting old revisions. Kubernetes before 1.36 has no
+    # DeviceTaintRules.
     rare = {("create", r) for _, r in role} | {
         ("list", "devicetaintrules"),
         ("watch", "devicetaintrules"),
@@ -137,7 +139,7 @@ def test_its_role_is_enough_and_no_more(kwok: Kwok, installer: Helm, nodes: list
     installer.uninstall("ens", release)
 
 
-def test_a_namespaced_operator_lives_in_its_namespace(kwok: Kwok, installer: Helm, nodes: list[str]) -> None:
+def test_namespaced_operator_stays_in_its_namespace(kwok: Kwok, installer: Helm, nodes: list[str]) -> None:
     plane = kwok.plane
     release = plane.namespace()
     gpus = {"type": "NVIDIA-A100-SXM4-40GB", "count": 4, "memoryMib": 40_960}
@@ -216,7 +218,7 @@ def test_a_namespaced_release_leaves_the_crds_to_that_of_the_cluster(kwok: Kwok,
     installer.uninstall("ens", cluster)
 
 
-def test_who_goes_back_as_the_docs_say_keeps_the_newer_crds(kwok: Kwok, installer: Helm, tmp_path: Path) -> None:
+def test_documented_downgrade_keeps_newer_crds(kwok: Kwok, installer: Helm, tmp_path: Path) -> None:
     release, older = kwok.plane.namespace(), tmp_path / "ensembles"
     shutil.copytree(CHART, older)
     for file in (older / "files" / "crds").glob("*.yaml"):
@@ -230,7 +232,7 @@ def test_who_goes_back_as_the_docs_say_keeps_the_newer_crds(kwok: Kwok, installe
     installer.uninstall("ens", release)
 
 
-def test_users_may_what_the_aggregated_roles_say(kwok: Kwok, installer: Helm, namespace: str) -> None:
+def test_aggregated_roles_grant_user_permissions(kwok: Kwok, installer: Helm, namespace: str) -> None:
     plane = kwok.plane
     release = plane.namespace()
     installer.install("ens", release)

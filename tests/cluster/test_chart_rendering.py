@@ -100,7 +100,7 @@ def test_the_docs_show_values() -> None:
         ({"serviceAccount": {"create": False}}, "serviceAccount.name"),
     ],
 )
-def test_wrong_values_are_refused_by_name(helm: Helm, values: dict[str, Any], named: str) -> None:
+def test_invalid_values_are_rejected_by_name(helm: Helm, values: dict[str, Any], named: str) -> None:
     with pytest.raises(HelmError, match=re.escape(named)):
         helm.template(values)
 
@@ -120,7 +120,7 @@ def test_every_default_is_in_the_schema_and_no_object_is_open() -> None:
 
 
 @pytest.mark.parametrize("values", [{}, EVERYTHING, {"scope": "Namespace", "inventory": {"static": STATED}}])
-def test_the_environment_is_the_settings(helm: Helm, values: dict[str, Any]) -> None:
+def test_environment_matches_operator_settings(helm: Helm, values: dict[str, Any]) -> None:
     (deployment,) = of_kind(helm.template(values), "Deployment")
     env = {e["name"]: e["value"] for e in deployment["spec"]["template"]["spec"]["containers"][0]["env"]}
     ours = {name: value for name, value in env.items() if name.startswith("ENSEMBLES_")}
@@ -133,7 +133,7 @@ def test_the_environment_is_the_settings(helm: Helm, values: dict[str, Any]) -> 
         assert differing == {"runtime_image_onnx", "runtime_image_full", "static_namespace"}
 
 
-def test_a_chart_above_this_one_may_say_more_than_concerns_it(helm: Helm, tmp_path: Path) -> None:
+def test_parent_chart_may_pass_unrelated_values(helm: Helm, tmp_path: Path) -> None:
     """An umbrella chart, with a condition, and a `global` as other charts of it read it."""
     chart = tmp_path / "umbrella"
     (chart / "charts").mkdir(parents=True)
@@ -190,7 +190,7 @@ def test_images_by_registry_tag_and_digest(helm: Helm) -> None:
     assert env["ENSEMBLES_RUNTIME_IMAGE_FULL"] == f"registry.example.com/ensemble-runtime:{version}-full"
 
 
-def test_a_lost_node_is_left_within_half_a_minute(helm: Helm) -> None:
+def test_operator_leaves_lost_node_within_30_seconds(helm: Helm) -> None:
     (deployment,) = of_kind(helm.template(), "Deployment")
     tolerated = deployment["spec"]["template"]["spec"]["tolerations"]
     assert {t["key"].rpartition("/")[2]: t["tolerationSeconds"] for t in tolerated} == {
@@ -214,7 +214,7 @@ def test_the_crds_are_those_of_the_models(helm: Helm) -> None:
     assert not of_kind(helm.template({"crds": {"install": False}}), "CustomResourceDefinition")
 
 
-def test_a_namespaced_install_asks_for_nothing_of_the_cluster(helm: Helm) -> None:
+def test_namespaced_install_has_no_cluster_scoped_objects(helm: Helm) -> None:
     values = {"scope": "Namespace", "inventory": {"static": STATED}, "crds": {"install": False}}
     objects = helm.template(values)
     assert not of_kind(objects, "ClusterRole") and not of_kind(objects, "ClusterRoleBinding")
@@ -231,7 +231,7 @@ def test_pools_reach_the_operator_as_they_are_stated(helm: Helm) -> None:
     assert pool.model_dump(by_alias=True, exclude_defaults=True) == POOLS[0]
 
 
-def test_the_alerts_are_what_promtool_accepts(helm: Helm, promtool: Path, tmp_path: Path) -> None:
+def test_promtool_accepts_alerts(helm: Helm, promtool: Path, tmp_path: Path) -> None:
     (rule,) = of_kind(helm.template(EVERYTHING), "PrometheusRule")
     rendered = tmp_path / "rules.yaml"
     rendered.write_text(yaml.safe_dump(rule["spec"]))
@@ -241,7 +241,7 @@ def test_the_alerts_are_what_promtool_accepts(helm: Helm, promtool: Path, tmp_pa
     subprocess.run([promtool, "test", "rules", tests], check=True, timeout=60)
 
 
-def test_dashboards_are_whole(helm: Helm) -> None:
+def test_dashboards_are_complete(helm: Helm) -> None:
     maps = of_kind(helm.template(EVERYTHING), "ConfigMap")
     found = [o for o in maps if "grafana_dashboard" in o["metadata"].get("labels", {})]
     boards = [json.loads(text) for o in found for text in o["data"].values()]
@@ -260,7 +260,7 @@ def test_dashboards_are_whole(helm: Helm) -> None:
 
 
 def test_metrics_of_a_pod_are_scraped_at_one_port(helm: Helm) -> None:
-    """Pods whose metrics have a port of their own bear a label, by which the first entry leaves them to the second."""
+    """Pods with a separate metrics port have a label, by which the first endpoint leaves them to the second."""
     (monitor,) = of_kind(helm.template(EVERYTHING), "PodMonitor")
     first, second = monitor["spec"]["podMetricsEndpoints"]
     assert (first["port"], second["port"]) == ("http", "metrics")

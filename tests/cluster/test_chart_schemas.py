@@ -1,4 +1,4 @@
-"""The chart's objects against the schemas that the API server publishes of itself, by kubeconform."""
+"""Validates the chart's objects with kubeconform, against the schemas that the API server publishes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NOT_KUBERNETES = "ServiceMonitor,PodMonitor,PrometheusRule"
 
 @pytest.fixture(scope="module")
 def schemas(control_plane: ControlPlane, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with a schema for each kind, as kubeconform looks for them."""
+    """A folder with a schema for each kind, in kubeconform's layout."""
     folder = tmp_path_factory.mktemp("schemas")
     definitions = control_plane.admin.get("/openapi/v2")["definitions"]
     for definition in definitions.values():
@@ -35,7 +35,7 @@ def schemas(control_plane: ControlPlane, tmp_path_factory: pytest.TempPathFactor
 
 
 def _close(schema: dict[str, Any]) -> None:
-    """What JSON Schema knows not of OpenAPI, in its words: a number or a string; no field but those named."""
+    """Translate OpenAPI extensions to JSON Schema: int-or-string, and no additional properties."""
     if schema.get("format") == "int-or-string" or schema.pop("x-kubernetes-int-or-string", False):
         schema["type"] = ["integer", "string"]
     if "properties" in schema and not schema.get("x-kubernetes-preserve-unknown-fields"):
@@ -54,14 +54,12 @@ def checked(kubeconform: Path, schemas: Path, objects: list[dict[str, Any]]) -> 
 
 
 @pytest.mark.parametrize("values", VALUES)
-def test_every_object_is_as_kubernetes_describes_it(
-    helm: Helm, kubeconform: Path, schemas: Path, values: dict[str, Any]
-) -> None:
+def test_every_object_matches_its_schema(helm: Helm, kubeconform: Path, schemas: Path, values: dict[str, Any]) -> None:
     result = checked(kubeconform, schemas, helm.template(values))
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_a_slip_of_the_pen_is_found(kubeconform: Path, schemas: Path) -> None:
+def test_misspelled_field_is_detected(kubeconform: Path, schemas: Path) -> None:
     meta = {"name": "x"}
     for spec in ({"clusterIp": "None"}, {"ports": [{"port": "http"}]}):
         service = {"apiVersion": "v1", "kind": "Service", "metadata": meta, "spec": spec}

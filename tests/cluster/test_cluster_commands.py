@@ -1,4 +1,4 @@
-"""`ensemblectl status|inventory|explain` and `kubectl ensemble`, run as a user runs them, beside a real operator."""
+"""Runs `ensemblectl status|inventory|explain` and `kubectl ensemble` against a real operator."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ LARGE_MIB = 60_000
 
 @pytest.fixture
 def look(space: Space) -> Run:
-    """Runs a command line's module against the bed, in the namespace of the test."""
+    """Return a function that runs a CLI module in the test's namespace."""
     return looking(space.plane.kubeconfig(namespace=space.namespace))
 
 
@@ -62,7 +62,7 @@ def test_status_shows_what_serves(space: Space, look: Run) -> None:
     assert "True" in row and "2/2" in row and "1/1" in row
 
 
-def test_restart_makes_all_pods_anew_beside_those_that_serve(space: Space, look: Run) -> None:
+def test_restart_surges_new_pods(space: Space, look: Run) -> None:
     space.apply("digits", devices={"kinds": ["GPU"], "max": 1})
     space.wait("digits", "UpToDate")
     before = {pod["metadata"]["uid"] for pod in space.pods("digits")}
@@ -92,7 +92,7 @@ def test_inventory_names_devices_holders_and_what_is_not_offered(space: Space, k
     assert {d["heldBy"] for d in found["look-a"]["devices"]} == {f"{space.namespace}/digits"}, "they are in use"
 
 
-def test_a_node_with_a_driver_beside_a_plugin_is_noted(space: Space, kwok: Kwok, look: Run) -> None:
+def test_node_with_dra_driver_and_device_plugin_has_note(space: Space, kwok: Kwok, look: Run) -> None:
     made = kwok.plane.admin.create(resource_slice("look-b"))
     try:
         assert "look-b: both a DRA driver and a device plugin" in look("inventory").stdout
@@ -114,7 +114,7 @@ def test_explain_gives_the_plan_that_runs_and_its_reasons(space: Space, look: Ru
     assert "one more NVIDIA-A100-SXM4-40GB" in page
 
 
-def test_explain_says_why_one_waits(space: Space, look: Run) -> None:
+def test_explain_gives_reason_for_waiting(space: Space, look: Run) -> None:
     space.profiles("huge", memory_mib=LARGE_MIB)
     space.apply("giant", {"huge": 1.0})
     wait_for(lambda: space.condition("giant", "Planned")[0] == "False", "it is known not to fit")
@@ -127,7 +127,7 @@ def test_explain_says_why_one_waits(space: Space, look: Run) -> None:
     assert "needs 1 device of 58.6 GiB" in look("status", "giant").stdout
 
 
-def test_explain_gives_a_plan_that_is_only_a_plan(space: Space, look: Run) -> None:
+def test_explain_shows_plan_only_ensemble(space: Space, look: Run) -> None:
     space.apply("idea", mode="PlanOnly")
     wait_for(lambda: space.status("idea").get("matrix"), "there is a plan")
     (copy,) = document(look("explain", "idea", "-o", "json"))["copies"]
@@ -149,7 +149,7 @@ def test_kubectl_finds_the_plugin(space: Space, tmp_path: Path) -> None:
     assert document(done) == []
 
 
-def test_what_goes_wrong_is_one_line_and_an_exit_code(space: Space, look: Run, tmp_path: Path) -> None:
+def test_failure_prints_one_line_and_exit_code(space: Space, look: Run, tmp_path: Path) -> None:
     nobody = space.plane.service_account(space.namespace, "nobody")
     cases = [
         (look("status", "absent"), 76, "absent"),

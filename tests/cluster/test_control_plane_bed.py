@@ -1,4 +1,4 @@
-"""The bed itself: what it says of faults, rights and requests is what the API server did."""
+"""Checks that the testbed's faults, permissions and audit log match what the API server did."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def config_map(namespace: str, name: str = "kept") -> dict[str, object]:
     return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "namespace": namespace}}
 
 
-def test_a_service_account_has_no_rights_and_the_audit_log_says_so(control_plane: ControlPlane, namespace: str) -> None:
+def test_new_service_account_is_denied_and_audited(control_plane: ControlPlane, namespace: str) -> None:
     mark = control_plane.mark()
     token = control_plane.service_account(namespace, "nobody")
     with pytest.raises(ApiError) as refusal:
@@ -50,7 +50,7 @@ def test_objects_survive_the_api_server(control_plane: ControlPlane, namespace: 
     assert control_plane.admin.exists(path)
 
 
-def test_a_held_etcd_makes_reads_hang_until_it_goes_on(control_plane: ControlPlane, namespace: str) -> None:
+def test_paused_etcd_blocks_reads_until_resumed(control_plane: ControlPlane, namespace: str) -> None:
     path = control_plane.admin.path(control_plane.admin.create(config_map(namespace)))
     answers: list[bool] = []
     with control_plane.held(control_plane.etcd):
@@ -62,7 +62,7 @@ def test_a_held_etcd_makes_reads_hang_until_it_goes_on(control_plane: ControlPla
     assert answers == [True]
 
 
-def test_the_proxy_refuses_so_many_requests_and_passes_the_rest(control_plane: ControlPlane, namespace: str) -> None:
+def test_proxy_rejects_given_number_of_requests(control_plane: ControlPlane, namespace: str) -> None:
     with FaultyProxy(control_plane.url, control_plane.ca) as proxy:
         proxy.times(2, 409, lambda method, path: method == "POST")
         create = f"/api/v1/namespaces/{namespace}/configmaps"

@@ -1,7 +1,7 @@
-"""The docs' commands of kubectl and helm, by the real programs against a real API server, charts and CRDs.
+"""Runs the documented kubectl and helm commands against a real API server.
 
-What kubectl changes it changes only in a dry run of the server, but for Argo CD's ConfigMap. The quick start is typed
-on real nodes: machines/test_quick_start.py.
+kubectl makes changes only as a server-side dry run, except for Argo CD's ConfigMap. The quick start runs on real
+nodes, in machines/test_quick_start.py.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ NAME, HASH = "digits", "0123456789"
 
 
 def of(program: str) -> list[Command]:
-    """Each once; of those in the text, which may stand for a subcommand alone, the complete ones."""
+    """Return a program's distinct commands. From running text, only complete commands are included."""
     found = {
         " ".join(command.words): command
         for command in (*typed(), *(one for one in mentioned() if len(one.words) > 2))
@@ -71,7 +71,7 @@ class Shell:
 
 @pytest.fixture(scope="module")
 def shell(control_plane: ControlPlane, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shell]:
-    """A namespace with an ensemble that is ready, and a record of what it served before."""
+    """A namespace with a ready ensemble and an earlier revision."""
     namespace, admin = control_plane.namespace(), control_plane.admin
     manifest = yaml.safe_load((ROOT / "examples/kubernetes/digits-cpu.yaml").read_text())
     manifest["metadata"]["namespace"] = namespace
@@ -92,13 +92,13 @@ def shell(control_plane: ControlPlane, tmp_path_factory: pytest.TempPathFactory)
 
 
 @pytest.mark.parametrize("command", of("kubectl"), ids=str)
-def test_kubectl_does_it(shell: Shell, command: Command) -> None:
+def test_kubectl_command_succeeds(shell: Shell, command: Command) -> None:
     text = command.text.partition("  #")[0].replace("NAME", NAME).replace("HASH", HASH)
     shell.run(text, *(["--dry-run=server"] if command.words[1] in CHANGES else []))
 
 
-def test_helm_does_it(shell: Shell, helm: Helm, control_plane: ControlPlane, tmp_path: Path) -> None:
-    """A release is installed, upgraded, gone back and uninstalled, in this order wherever the lines stand."""
+def test_helm_commands_succeed(shell: Shell, helm: Helm, control_plane: ControlPlane, tmp_path: Path) -> None:
+    """The release is installed, upgraded, rolled back and uninstalled, in this order."""
     lines = of("helm")
     assert {command.words[1] for command in lines} == {"install", "upgrade", "uninstall", "package"}
     more = {"install": ("--take-ownership", "--force-conflicts"), "package": ("--destination", str(tmp_path))}

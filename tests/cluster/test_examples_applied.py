@@ -26,7 +26,7 @@ def shown() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize("text", list(shown()))
-def test_it_is_applied(control_plane: ControlPlane, text: str) -> None:
+def test_documented_manifest_is_accepted(control_plane: ControlPlane, text: str) -> None:
     objects = list(yaml.safe_load_all(text))
     command = ("apply", "--server-side", "--validate=strict", "-f", "-")
     if "file://./" in text:  # for `ensemblectl up` alone

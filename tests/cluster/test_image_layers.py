@@ -1,4 +1,4 @@
-"""What a second build of the tests' images finds of the first one's layers."""
+"""A second build of the test images reuses the layers of the first."""
 
 from __future__ import annotations
 
@@ -14,9 +14,7 @@ STAGES = "FROM scratch AS build\nCOPY a /a\nCOPY a /b\nFROM scratch\nCOPY --from
 
 
 @pytest.mark.skipif(shutil.which("buildah") is None, reason="apt-get install buildah")
-def test_layers_of_every_stage_stay_until_something_takes_their_place(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_layers_of_every_stage_are_kept_until_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     storage = {"driver": "vfs", "runroot": str(tmp_path / "run"), "graphroot": str(tmp_path / "root")}
     conf = tmp_path / "storage.conf"
     conf.write_text("[storage]\n" + "".join(f'{key} = "{value}"\n' for key, value in storage.items()))

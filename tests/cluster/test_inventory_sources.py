@@ -1,4 +1,4 @@
-"""What plans choose from on nodes of every sort, as the operator reads them from a real API server."""
+"""The devices that the operator finds on each kind of node, through a real API server."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def mig_node(name: str) -> Manifest:
 
 
 def example_slice(name: str) -> Manifest:
-    """What another driver than NVIDIA's publishes, in its own words."""
+    """Return the ResourceSlice of a non-NVIDIA driver, with its own attribute names."""
     found = copy.deepcopy(resource_slice(name, count=1, driver="gpu.example.com"))
     for device in found["spec"]["devices"]:
         device["attributes"] = {"uuid": {"string": f"gpu-{name}"}, "model": {"string": "LATEST GPU"}}
@@ -77,7 +77,7 @@ def space(nodes: Kwok, operator: Operator, namespace: str) -> Iterator[Space]:
 
 
 def ask(space: Space, place: str, **placement: Any) -> None:
-    """Ask for a plan on one node, and for nothing else."""
+    """Apply a plan-only ensemble for one node."""
     on = {"nodeSelector": {"kubernetes.io/hostname": place}, **placement}
     space.apply("where", mode="PlanOnly", placement=on)
 
@@ -107,7 +107,7 @@ def test_each_sort_of_node_gives_its_devices(space: Space, place: str, rows: set
     assert planned(space, len(rows)) == rows
 
 
-def test_what_another_pod_requests_is_not_offered(space: Space) -> None:
+def test_gpus_requested_by_other_pod_are_not_offered(space: Space) -> None:
     ask(space, "src-plugin")
     planned(space, 2)
     limits = {"nvidia.com/gpu": "1"}
@@ -127,7 +127,7 @@ def test_what_another_pod_requests_is_not_offered(space: Space) -> None:
     planned(space, 2)
 
 
-def test_what_another_claim_has_is_not_offered(space: Space) -> None:
+def test_gpus_of_other_claim_are_not_offered(space: Space) -> None:
     ask(space, "src-dra")
     planned(space, 2)
     where = f"{CLAIMS}/namespaces/{space.namespace}/resourceclaims"
@@ -148,7 +148,7 @@ def test_what_another_claim_has_is_not_offered(space: Space) -> None:
     planned(space, 2)
 
 
-def test_shared_gpus_are_refused_and_the_reason_is_told(space: Space) -> None:
+def test_shared_gpus_are_rejected_with_reason(space: Space) -> None:
     ask(space, "src-shared")
     wait_for(lambda: space.condition("where", "Planned")[0] == "False", "it is known that there is nothing")
     assert space.status("where")["inventory"]["devices"] == 0
@@ -157,7 +157,7 @@ def test_shared_gpus_are_refused_and_the_reason_is_told(space: Space) -> None:
     assert "src-shared: nvidia.com/gpu: shared by time-slicing" in message
 
 
-def test_a_taint_keeps_off_whom_does_not_tolerate_it(space: Space, nodes: Kwok) -> None:
+def test_taint_blocks_ensemble_without_toleration(space: Space, nodes: Kwok) -> None:
     nodes.taint("src-plugin", {"key": "team", "value": "b", "effect": "NoSchedule"})
     try:
         ask(space, "src-plugin")

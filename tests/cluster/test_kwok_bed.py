@@ -1,4 +1,4 @@
-"""KWOK's nodes and pods behave as the tests that stand on them take for granted."""
+"""Checks the assumptions that other tests make about KWOK's nodes and pods."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_the_scheduler_counts_gpus_and_pods_become_ready(kwok: Kwok, namespace: 
     wait_for(lambda: conditions(waiting()).get("Ready") == "True", "the second pod in its place")
 
 
-def test_pods_end_as_told(kwok: Kwok, namespace: str, gpus: str) -> None:
+def test_pods_finish_as_instructed(kwok: Kwok, namespace: str, gpus: str) -> None:
     plane = kwok.plane
     created = plane.admin.create(pod(namespace, "profile", 1))
     status = seen(plane, namespace, "profile")
@@ -81,7 +81,7 @@ def test_a_crash_shows_its_exit_code(kwok: Kwok, namespace: str, gpus: str) -> N
 @pytest.mark.parametrize(
     ("ensemble", "phase", "state"), [("never-ready-a", "Running", "running"), ("pull-fails-b", "Pending", "waiting")]
 )
-def test_names_of_ensembles_ask_for_faults(
+def test_ensemble_names_trigger_faults(
     kwok: Kwok, namespace: str, gpus: str, ensemble: str, phase: str, state: str
 ) -> None:
     plane = kwok.plane
@@ -115,7 +115,7 @@ def test_slices_go_with_their_node(kwok: Kwok) -> None:
     assert not plane.admin.items(slices, fieldSelector=f"spec.nodeName={name}")
 
 
-def test_a_hundred_nodes_in_a_moment(kwok: Kwok) -> None:
+def test_hundred_nodes_are_added(kwok: Kwok) -> None:
     names = kwok.add(*(gpu_node(f"many-{i:03}") for i in range(100)))
     assert len(names) == 100
     kwok.remove(names)

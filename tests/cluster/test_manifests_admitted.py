@@ -1,4 +1,4 @@
-"""What is created for an ensemble, on a real API server that enforces restricted pod security."""
+"""A real API server with restricted pod security admits the objects of an ensemble."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def restricted(control_plane: ControlPlane) -> str:
 
 
 def objects(file: Path, namespace: str) -> list[dict[str, Any]]:
-    """A golden file's objects; what only the objects of a user or of a cluster give them is made to fit."""
+    """Return a golden file's objects, adapted to this cluster and namespace."""
     found: list[dict[str, Any]] = list(yaml.safe_load_all(file.read_text()))
     for o in found:
         o["metadata"]["namespace"] = namespace
@@ -31,14 +31,14 @@ def objects(file: Path, namespace: str) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("file", GOLDEN, ids=lambda file: file.stem)
-def test_every_object_is_taken_as_it_is(control_plane: ControlPlane, restricted: str, file: Path) -> None:
+def test_every_object_is_admitted_unchanged(control_plane: ControlPlane, restricted: str, file: Path) -> None:
     for o in objects(file, restricted):
         made = control_plane.admin.create(o, dryRun="All", fieldValidation="Strict")
         assert contains(made, o), o["kind"]
 
 
 def contains(whole: Any, part: Any) -> bool:
-    """Whether nothing of a part was dropped or changed; the API server may add."""
+    """Return whether no field was dropped or changed. The API server may add fields."""
     if isinstance(part, dict):
         return isinstance(whole, dict) and all(key in whole and contains(whole[key], part[key]) for key in part)
     if isinstance(part, list):

@@ -1,4 +1,4 @@
-"""Namespaces as platform teams hand them out: with a quota, a LimitRange, and rules for the labels of pods."""
+"""Namespaces with a ResourceQuota, a LimitRange and admission policies for pod labels."""
 
 from __future__ import annotations
 
@@ -32,9 +32,7 @@ def strict(space: Space) -> Space:
 
 
 @pytest.mark.parametrize("kind", ["GPU", "CPU"])
-def test_a_namespace_with_limits_has_room_to_measure_and_to_serve(
-    strict: Space, operator: Operator, kwok: Kwok, kind: str
-) -> None:
+def test_limited_namespace_can_profile_and_serve(strict: Space, operator: Operator, kwok: Kwok, kind: str) -> None:
     wanted = ensemble("modest", strict.namespace, {"new": 1.0}, devices={"kinds": [kind]})
     wanted["spec"]["members"][0]["deviceKinds"] = [kind]
     strict.plane.admin.apply(wanted)
@@ -83,7 +81,7 @@ def labelled(space: Space) -> Iterator[Space]:
 
 @pytest.fixture
 def queued(space: Space) -> Iterator[Space]:
-    """A queue, as Kueue is one: no pod is scheduled before it is admitted."""
+    """A queue like Kueue, which gates the scheduling of each pod until it is admitted."""
     group, name = space.plane.features.mutating, f"queue-{space.namespace}"
     pods = {"apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"], "operations": ["CREATE"]}
     gate = 'Object{spec: Object.spec{schedulingGates: [Object.spec.schedulingGates{name: "kueue.x-k8s.io/admission"}]}}'
@@ -107,29 +105,29 @@ def queued(space: Space) -> Iterator[Space]:
         space.plane.admin.delete(space.plane.admin.path(one))
 
 
-def test_the_time_that_a_queue_takes_is_no_delay_of_the_pods(queued: Space, operator: Operator) -> None:
+def test_queueing_time_does_not_count_against_deadline(queued: Space, operator: Operator) -> None:
     queued.apply("waits", {"a": 1.0}, rollout={"progressTimeoutSeconds": 1})
     wait_for(lambda: queued.condition("waits", "Progressing")[1] == "SchedulingGated", "the status says so")
     operator.idle(2.0)
     assert queued.condition("waits", "Progressing")[1] == "SchedulingGated"
-    assert {kind for kind, _ in told(queued, "waits")} <= {"Normal"}
+    assert {kind for kind, _ in list_events(queued, "waits")} <= {"Normal"}
     (pod,) = queued.pods("waits")
     path = f"/api/v1/namespaces/{queued.namespace}/pods/{pod['metadata']['name']}"
     queued.plane.admin.merge(path, {"spec": {"schedulingGates": None}})
     queued.wait("waits", "UpToDate")
 
 
-def told(space: Space, name: str) -> set[tuple[str, str]]:
-    """Types and reasons of the Events about an ensemble, and not about its Service, which has the same name."""
+def list_events(space: Space, name: str) -> set[tuple[str, str]]:
+    """Return the types and reasons of an ensemble's Events, excluding those of its Service of the same name."""
     about = {"kind": "InferenceEnsemble", "name": name}
     return {(e["type"], e["reason"]) for e in space.events() if about.items() <= e["involvedObject"].items()}
 
 
-def test_pods_bear_the_labels_that_a_policy_demands(labelled: Space, operator: Operator) -> None:
+def test_pods_have_labels_that_policy_requires(labelled: Space, operator: Operator) -> None:
     labelled.apply("anonymous", {"a": 1.0})
     wait_for(lambda: labelled.condition("anonymous", "Degraded")[0] == "True", "a condition")
     assert "pods need the label cost-centre" in labelled.condition("anonymous", "Degraded")[2]
-    wait_for(lambda: ("Warning", "ApiError") in told(labelled, "anonymous"), "an Event")
+    wait_for(lambda: ("Warning", "ApiError") in list_events(labelled, "anonymous"), "an Event")
     head, row = labelled.plane.kubectl("get", "ie", namespace=labelled.namespace).splitlines()
     assert head.split() == ["NAME", "READY", "REASON", "MEMBERS", "DEVICES", "RATE", "AGE"]
     assert row.split()[:3] == ["anonymous", "False", "ApiError"]
@@ -139,7 +137,7 @@ def test_pods_bear_the_labels_that_a_policy_demands(labelled: Space, operator: O
     labelled.apply("named", {"a": 1.0}, placement=given | more)
     labelled.wait("named")
     (pod,) = labelled.pods("named")
-    assert {kind for kind, _ in told(labelled, "named")} == {"Normal"}, "a healthy start"
+    assert {kind for kind, _ in list_events(labelled, "named")} == {"Normal"}, "a healthy start"
     assert pod["metadata"]["labels"]["cost-centre"] == "42"
     assert pod["metadata"]["annotations"]["sidecar.istio.io/inject"] == "false"
     assert pod["spec"]["containers"][0]["resources"]["limits"]["cpu"] == "3"

@@ -1,4 +1,4 @@
-"""GPUs that drivers publish in ResourceSlices, served by the real operator: its pods claim those of their plans."""
+"""The real operator claims the planned GPUs from ResourceSlices."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SETTINGS = {"dra_drivers": '{"gpu.example.com": {"product": "model", "uuid": "se
 
 
 def device_class(name: str, driver: str, kind: str | None = None) -> Manifest:
-    """A class of a driver's devices; with `kind` of those alone, as NVIDIA's chart has it."""
+    """Return a DeviceClass of a driver's devices, optionally of one `kind` as in NVIDIA's chart."""
     of_kind = f" && device.attributes['{driver}'].type == '{kind}'" if kind else ""
     selectors = [{"cel": {"expression": f"device.driver == '{driver}'{of_kind}"}}]
     about = {"apiVersion": "resource.k8s.io/v1", "kind": "DeviceClass"}
@@ -30,7 +30,7 @@ def device_class(name: str, driver: str, kind: str | None = None) -> Manifest:
 
 
 def in_other_words(name: str) -> Manifest:
-    """What a driver publishes that calls things otherwise than NVIDIA's."""
+    """Return the ResourceSlice of a driver whose attribute names differ from NVIDIA's."""
     found = copy.deepcopy(resource_slice(name, count=2, driver=OTHER))
     for i, device in enumerate(found["spec"]["devices"]):
         device["attributes"] = {"serial": {"string": f"SN-{i}"}, "model": {"string": A100}}
@@ -70,7 +70,7 @@ def planned(space: Space, name: str) -> set[tuple[str, str, str]]:
     return {(row["node"], row["device"], row["uuid"]) for row in space.status(name)["matrix"]}
 
 
-def test_a_driver_that_starts_anew_moves_nothing(space: Space, operator: Operator, kwok: Kwok) -> None:
+def test_driver_restart_moves_no_pod(space: Space, operator: Operator, kwok: Kwok) -> None:
     """The kubelet wipes the slices of its node when it starts, until the driver publishes them again."""
     apply(space, "digits", {"a": 1.0}, most=1)
     settled(space, operator, "digits")
@@ -124,7 +124,7 @@ def test_pods_get_the_gpus_of_their_plans_and_give_them_back(space: Space, opera
     wait_for(lambda: len(allocated(space)) == 2, "its claim is gone")
 
 
-def test_an_edit_without_room_beside_takes_the_same_gpus_anew(space: Space, operator: Operator) -> None:
+def test_edit_without_spare_gpus_reuses_same_ones(space: Space, operator: Operator) -> None:
     apply(space, "full", {"a": 1.0, "b": 1.0}, replicas=2)
     wait_for(lambda: space.status("full").get("readyReplicas") == 2, "two copies on all four")
     before, gpus = names(space, "full"), planned(space, "full")
@@ -140,7 +140,7 @@ def test_an_edit_without_room_beside_takes_the_same_gpus_anew(space: Space, oper
 def publish(
     space: Space, name: str, generation: int, uuids: Mapping[str, str], part: int = 1, of: int = 1, broken: str = ""
 ) -> None:
-    """A part of what the node's driver tells: UUIDs by the devices' names, and which of them is broken."""
+    """Publish one slice of the node's pool, with UUIDs by device name and an optional broken device."""
     made = resource_slice(name, count=len(uuids), generation=generation)
     made["metadata"]["name"] += f"-{part}"
     made["spec"]["pool"]["resourceSliceCount"] = of
@@ -176,7 +176,7 @@ def test_only_the_newest_complete_generation_of_a_pool_counts(space: Space, oper
         kwok.remove([name])
 
 
-def test_another_gpu_under_the_old_name_is_another_gpu(space: Space, operator: Operator, kwok: Kwok) -> None:
+def test_new_uuid_under_same_name_is_another_gpu(space: Space, operator: Operator, kwok: Kwok) -> None:
     (name,) = kwok.add(node("claim-swap", labels={"pool": "swap"}))
     publish(space, name, 1, {"gpu-0": "GPU-old", "gpu-1": "GPU-same"})
     try:
@@ -201,8 +201,8 @@ def test_another_gpu_under_the_old_name_is_another_gpu(space: Space, operator: O
         kwok.remove([name])
 
 
-def test_a_copy_leaves_a_gpu_that_its_driver_calls_broken(space: Space, operator: Operator, kwok: Kwok) -> None:
-    """NVIDIA's driver taints it NoSchedule, by which nothing is evicted."""
+def test_replica_leaves_gpu_tainted_by_driver(space: Space, operator: Operator, kwok: Kwok) -> None:
+    """NVIDIA's driver uses NoSchedule, which evicts nothing."""
     (name,) = kwok.add(node("claim-sick", labels={"pool": "sick"}))
     uuids = {"gpu-0": "GPU-0", "gpu-1": "GPU-1"}
     publish(space, name, 1, uuids)
@@ -218,8 +218,8 @@ def test_a_copy_leaves_a_gpu_that_its_driver_calls_broken(space: Space, operator
         kwok.remove([name])
 
 
-def test_a_copy_leaves_a_gpu_that_an_administrator_takes_out(space: Space, operator: Operator, kwok: Kwok) -> None:
-    """By a DeviceTaintRule, of which no ResourceSlice tells; its pod is evicted, and another would be for ever."""
+def test_replica_leaves_gpu_tainted_by_administrator(space: Space, operator: Operator, kwok: Kwok) -> None:
+    """A DeviceTaintRule does not appear in the slices. It evicts the pod, and would evict every replacement."""
     if not kwok.plane.admin.exists("/apis/resource.k8s.io/v1beta2/devicetaintrules"):
         pytest.skip("Kubernetes 1.36 is the first with these rules; make test-slow builds it")
     apply(space, "moves", {"a": 1.0}, most=1)
@@ -237,7 +237,7 @@ def test_a_copy_leaves_a_gpu_that_an_administrator_takes_out(space: Space, opera
         kwok.plane.admin.delete(kwok.plane.admin.path(made))
 
 
-def test_an_instance_of_a_gpu_is_claimed_from_the_class_of_such(space: Space, operator: Operator, kwok: Kwok) -> None:
+def test_mig_instance_is_claimed_from_mig_class(space: Space, operator: Operator, kwok: Kwok) -> None:
     (name,) = kwok.add(node("claim-mig", labels={"pool": "mig"}))
     published = resource_slice(name, count=1, memory_mib=20_096)
     published["spec"]["devices"][0]["attributes"] |= {"type": {"string": "mig"}, "profile": {"string": "3g.20gb"}}
@@ -253,7 +253,7 @@ def test_an_instance_of_a_gpu_is_claimed_from_the_class_of_such(space: Space, op
         kwok.remove([name])
 
 
-def test_another_driver_is_asked_in_its_own_words(space: Space, operator: Operator) -> None:
+def test_other_driver_is_selected_by_its_attributes(space: Space, operator: Operator) -> None:
     place = {"nodeSelector": {"kubernetes.io/hostname": "claim-other"}}
     space.apply("other", {"a": 1.0}, placement=place, devices={"kinds": ["GPU"], "max": 1})
     settled(space, operator, "other")
@@ -265,7 +265,7 @@ def test_another_driver_is_asked_in_its_own_words(space: Space, operator: Operat
     assert (result["driver"], result["device"]) == (OTHER, space.status("other")["matrix"][0]["device"])
 
 
-def test_a_claimed_gpu_is_measured_on_and_given_back(space: Space, operator: Operator, kwok: Kwok) -> None:
+def test_claimed_gpu_is_profiled_and_released(space: Space, operator: Operator, kwok: Kwok) -> None:
     apply(space, "fresh", {"new": 1.0}, most=1)
     wait_for(lambda: any(p["spec"].get("nodeName") for p in space.pods("fresh")), "a profiling pod on its node")
     (pod,) = space.pods("fresh")

@@ -1,4 +1,4 @@
-"""The operator killed, and the cluster failing around it: the end state is always right, and no pod is made twice."""
+"""Under operator kills and cluster faults, the state converges and no pod is created twice."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def space(kwok: Kwok, nodes: list[str], namespace: str) -> Space:
 
 
 def as_wanted(space: Space, wanted: dict[str, dict]) -> bool:
-    """Whether there is exactly what the ensembles ask for: pods, ConfigMaps, Services and budgets."""
+    """Return whether exactly the desired pods, ConfigMaps, Services and budgets exist."""
     for name, spec in wanted.items():
         status, made = space.status(name), space.made(name)
         copies = spec.get("replicas", 1)
@@ -65,7 +65,7 @@ def as_wanted(space: Space, wanted: dict[str, dict]) -> bool:
     return owners <= wanted.keys()
 
 
-def test_killed_at_random_points_it_comes_to_the_right_end(space: Space, kwok: Kwok) -> None:
+def test_state_converges_after_random_kills(space: Space, kwok: Kwok) -> None:
     random_ = random.Random(20251)
     wanted: dict[str, dict] = {}
     mark = kwok.plane.mark()
@@ -78,7 +78,7 @@ def test_killed_at_random_points_it_comes_to_the_right_end(space: Space, kwok: K
             return
         members = {m: float(random_.randint(1, 3)) for m in random_.sample("abc", random_.randint(1, 2))}
         copies = random_.randint(1, 2)
-        # Each copy has at most one device, so that all three ensembles always fit.
+        # Each replica has at most one device, so that all three ensembles always fit.
         space.apply(name, members, replicas=copies, devices={"kinds": ["GPU"], "max": 1})
         wanted[name] = {"members": members, "replicas": copies}
 
@@ -145,9 +145,7 @@ def test_an_upgrade_with_other_images_restarts_no_pod(space: Space, kwok: Kwok) 
         space.clear()
 
 
-def test_the_api_server_may_go_away_and_come_back(
-    space: Space, operator: Operator, control_plane: ControlPlane
-) -> None:
+def test_operator_survives_api_server_restart(space: Space, operator: Operator, control_plane: ControlPlane) -> None:
     space.apply("digits")
     space.wait("digits")
     before = uids(space)
@@ -163,9 +161,7 @@ def test_the_api_server_may_go_away_and_come_back(
     space.clear()
 
 
-def test_one_that_starts_while_the_api_server_is_away_waits_for_it(
-    space: Space, kwok: Kwok, control_plane: ControlPlane
-) -> None:
+def test_operator_waits_for_api_server_at_startup(space: Space, kwok: Kwok, control_plane: ControlPlane) -> None:
     operator = Operator(kwok.plane)
     try:
         with control_plane.without_apiserver():
@@ -179,7 +175,7 @@ def test_one_that_starts_while_the_api_server_is_away_waits_for_it(
         operator.program.kill()
 
 
-def test_a_slow_store_delays_and_breaks_nothing(space: Space, operator: Operator, control_plane: ControlPlane) -> None:
+def test_slow_etcd_only_delays(space: Space, operator: Operator, control_plane: ControlPlane) -> None:
     space.apply("digits")
     with control_plane.held(control_plane.etcd):
         time.sleep(5)
@@ -190,7 +186,7 @@ def test_a_slow_store_delays_and_breaks_nothing(space: Space, operator: Operator
     space.clear()
 
 
-def test_a_held_operator_sees_on_waking_what_it_missed(space: Space, operator: Operator) -> None:
+def test_paused_operator_catches_up(space: Space, operator: Operator) -> None:
     space.apply("digits")
     space.wait("digits")
     operator.program.hold()
@@ -233,9 +229,7 @@ def test_a_lost_node_moves_only_what_was_on_it(space: Space, operator: Operator,
     space.clear()
 
 
-def test_cordoned_a_node_keeps_its_pods_and_gets_none_and_tainted_it_loses_them(
-    space: Space, operator: Operator, kwok: Kwok
-) -> None:
+def test_cordon_keeps_pods_and_taint_evicts_them(space: Space, operator: Operator, kwok: Kwok) -> None:
     space.apply("first", {"a": 1.0})
     space.wait("first")
     (pod,) = space.pods("first")
@@ -262,7 +256,7 @@ def test_cordoned_a_node_keeps_its_pods_and_gets_none_and_tainted_it_loses_them(
     space.clear()
 
 
-def test_what_waits_is_served_when_a_node_joins(space: Space, operator: Operator, kwok: Kwok) -> None:
+def test_pending_ensemble_starts_when_node_joins(space: Space, operator: Operator, kwok: Kwok) -> None:
     for kind in ("NVIDIA-A100-SXM4-40GB", "NVIDIA-A100-SXM4-80GB"):
         space.profiles("big", memory_mib=70 * 1024, device_type=kind)
     space.apply("big", {"big": 1.0})

@@ -1,4 +1,4 @@
-"""What an ensemble leaves in the cluster through its life, with the real operator on a real API server."""
+"""The objects of an ensemble throughout its lifecycle, with the real operator and API server."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_apply_makes_exactly_the_right_objects(space: Space) -> None:
     assert status["endpoints"] == [f"http://digits.{space.namespace}.svc:8000"]
 
 
-def test_a_service_of_somebody_else_is_left_alone(space: Space) -> None:
+def test_foreign_service_is_not_modified(space: Space) -> None:
     meta = {"name": "taken", "namespace": space.namespace}
     spec = {"selector": {"app": "theirs"}, "ports": [{"port": 80}]}
     theirs = {"apiVersion": "v1", "kind": "Service", "metadata": meta, "spec": spec}
@@ -59,12 +59,12 @@ def test_a_service_of_somebody_else_is_left_alone(space: Space) -> None:
 
 
 def weights(space: Space, name: str) -> list[list[float]]:
-    """Of the members, in each of the configurations that are there."""
+    """Return the members' weights in each existing configuration."""
     found = [json.loads(item["data"]["config.json"]) for item in space.items("configmaps", name)]
     return [[member.get("weight", 1.0) for member in written["members"]] for written in found]
 
 
-def test_a_change_may_come_with_fewer_copies(space: Space) -> None:
+def test_rollout_may_reduce_replicas(space: Space) -> None:
     space.apply("shrinks", {"a": 1.0, "b": 1.0}, replicas=2)
     space.wait("shrinks")
     space.apply("shrinks", {"a": 1.0, "b": 2.0}, replicas=1)
@@ -77,7 +77,7 @@ def names(pods: list) -> set[str]:
 
 
 def settled(space: Space, operator: Operator, name: str, copies: int = 1) -> set[str]:
-    """Wait until an ensemble serves as wanted, with nothing left over; the names of its pods."""
+    """Wait until an ensemble serves as desired, without stale objects, and return its pods' names."""
     space.wait(name)
     space.wait(name, "Progressing", "False")
     operator.idle()
@@ -94,9 +94,7 @@ def settled(space: Space, operator: Operator, name: str, copies: int = 1) -> set
         pytest.param({"combination": {"rule": "Mean"}}, id="rule"),
     ],
 )
-def test_an_edit_that_pods_notice_replaces_them_and_leaves_nothing_over(
-    space: Space, operator: Operator, change: dict
-) -> None:
+def test_pod_affecting_edit_replaces_pods_and_cleans_up(space: Space, operator: Operator, change: dict) -> None:
     space.apply("digits")
     before = settled(space, operator, "digits")
     address = space.items("services", "digits")[0]["spec"]["clusterIP"]
@@ -113,9 +111,7 @@ def test_an_edit_that_pods_notice_replaces_them_and_leaves_nothing_over(
     assert {m["name"]: m.get("weight", 1.0) for m in written["members"]} == change.get("members", {"a": 1.0, "b": 1.0})
 
 
-def test_fewer_devices_are_planned_anew_and_an_edit_that_no_pod_notices_changes_none(
-    space: Space, operator: Operator
-) -> None:
+def test_device_limit_replans_and_other_edits_keep_pods(space: Space, operator: Operator) -> None:
     space.apply("digits", devices={"kinds": ["GPU"], "max": 2})
     before = settled(space, operator, "digits")
     assert space.status("digits")["devices"] == 2
@@ -128,7 +124,7 @@ def test_fewer_devices_are_planned_anew_and_an_edit_that_no_pod_notices_changes_
     assert not before & after and space.status("digits")["devices"] == 1
 
 
-def test_deleted_it_leaves_nothing(space: Space, operator: Operator) -> None:
+def test_deletion_removes_all_objects(space: Space, operator: Operator) -> None:
     space.apply("digits")
     settled(space, operator, "digits")
 
@@ -139,8 +135,8 @@ def test_deleted_it_leaves_nothing(space: Space, operator: Operator) -> None:
     assert not any(space.made("digits").values())
 
 
-def test_a_namespace_ends_with_all_that_is_in_it(kwok: Kwok, operator: Operator) -> None:
-    """No finalizer of ours holds it up, also while no operator runs that could remove one."""
+def test_namespace_deletion_is_not_blocked(kwok: Kwok, operator: Operator) -> None:
+    """We set no finalizer, so deletion also completes while no operator runs."""
     space = Space(kwok.plane, kwok.plane.namespace())
     space.profiles("a", "b")
     space.apply("digits")
@@ -163,7 +159,7 @@ def test_plan_only_creates_nothing_and_shows_the_plan(space: Space, operator: Op
     assert {cell["member"] for row in status["matrix"] for cell in row["cells"]} == {"a", "b"} and status["rate"] > 0
 
 
-def test_suspended_it_frees_its_devices_and_comes_back_under_the_same_address(space: Space, operator: Operator) -> None:
+def test_suspend_frees_devices_and_resume_keeps_address(space: Space, operator: Operator) -> None:
     space.apply("digits")
     settled(space, operator, "digits")
     address = space.items("services", "digits")[0]["spec"]["clusterIP"]
@@ -180,7 +176,7 @@ def test_suspended_it_frees_its_devices_and_comes_back_under_the_same_address(sp
     assert space.items("services", "digits")[0]["spec"]["clusterIP"] == address
 
 
-def test_scaled_it_gets_whole_copies_and_the_others_stay(space: Space, operator: Operator) -> None:
+def test_scaling_adds_replicas_and_keeps_existing_ones(space: Space, operator: Operator) -> None:
     space.apply("digits", devices={"kinds": ["GPU"], "max": 1})
     first = settled(space, operator, "digits")
 
@@ -197,11 +193,11 @@ def test_scaled_it_gets_whole_copies_and_the_others_stay(space: Space, operator:
     assert space.made("digits")["poddisruptionbudgets"] == []
 
 
-def test_an_invalid_spec_is_refused_by_name_and_what_runs_goes_on(space: Space, operator: Operator) -> None:
+def test_invalid_spec_is_reported_and_pods_keep_serving(space: Space, operator: Operator) -> None:
     space.apply("digits")
     before = settled(space, operator, "digits")
 
-    # Newer API servers or older CRDs may let through what the operator refuses: here the rules are taken off.
+    # An API server or an older CRD may admit a spec that the operator rejects, so the CEL rules are removed.
     crd = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/inferenceensembles.ensembles.dev"
     with without_rules(space, crd):
         space.apply("digits", devices={"kinds": ["CPU"]})
@@ -221,12 +217,12 @@ def test_an_invalid_spec_is_refused_by_name_and_what_runs_goes_on(space: Space, 
 
 @contextmanager
 def without_rules(space: Space, path: str) -> Iterator[None]:
-    """The API server checks no rules of the CRD meanwhile, only types."""
+    """Make the API server check only the types of the CRD."""
     whole = space.plane.admin.get(path)
     version = whole["spec"]["versions"][0]
     bare = {**version, "schema": {"openAPIV3Schema": stripped(version["schema"]["openAPIV3Schema"])}}
     space.plane.admin.merge(path, {"spec": {"versions": [bare]}})
-    time.sleep(2)  # it takes the API server a moment, and nothing tells when
+    time.sleep(2)  # the API server applies the change asynchronously, without a signal
     try:
         yield
     finally:
@@ -242,7 +238,7 @@ def stripped(schema: Any) -> Any:
     return schema
 
 
-def test_what_does_not_fit_says_why(space: Space, operator: Operator) -> None:
+def test_unschedulable_ensemble_reports_reason(space: Space, operator: Operator) -> None:
     space.profiles("a", "b", memory_mib=39 * 1024)
     space.apply("large", {"a": 1.0, "b": 1.0}, replicas=5)
     space.wait("large", "Planned", "False")
@@ -251,8 +247,8 @@ def test_what_does_not_fit_says_why(space: Space, operator: Operator) -> None:
     assert reason == "DoesNotFit" and re.search(r"needs 2 devices of 39\S* GiB, the best node has", message)
 
 
-def test_the_core_beside_a_gpu_is_given_to_no_other(space: Space, operator: Operator, kwok: Kwok) -> None:
-    """On three cores, one is for a member and one for what drives the GPU: of two copies on a core one waits."""
+def test_gpu_host_core_is_not_shared(space: Space, operator: Operator, kwok: Kwok) -> None:
+    """Of three cores, one runs a member and one drives the GPU, so the second CPU replica waits."""
     names = kwok.add(gpu_node("life-small", "Tesla-T4", 1, 16_384, cores=3, memory_gib=32, labels={"at": "small"}))
     here = {"placement": {"nodeSelector": {"at": "small"}}}
     try:
@@ -274,7 +270,7 @@ def test_the_core_beside_a_gpu_is_given_to_no_other(space: Space, operator: Oper
         kwok.remove(names)
 
 
-def test_a_higher_priority_preempts_only_with_leave(space: Space, operator: Operator) -> None:
+def test_higher_priority_preempts_only_if_allowed(space: Space, operator: Operator) -> None:
     whole = {"devices": {"kinds": ["GPU"], "max": 4}, "replicas": 2}
     space.profiles("a", "b", memory_mib=20 * 1024)
     space.apply("low", **whole)
@@ -302,7 +298,7 @@ def test_a_higher_priority_preempts_only_with_leave(space: Space, operator: Oper
     wait_for(lambda: "preemptedBy" not in space.status("low"), "they are free again")
 
 
-def test_what_somebody_takes_away_or_edits_is_put_right(space: Space, operator: Operator) -> None:
+def test_deleted_or_edited_objects_are_restored(space: Space, operator: Operator) -> None:
     space.apply("digits")
     (pod,) = settled(space, operator, "digits")
     core = f"/api/v1/namespaces/{space.namespace}"
@@ -347,7 +343,7 @@ def test_when_nothing_changes_nothing_is_written(space: Space, operator: Operato
     assert [(w.verb, w.resource) for w in writes if w.resource != "leases"] == [("patch", "nodes")]
 
 
-def test_its_probe_and_its_figures(space: Space, operator: Operator) -> None:
+def test_health_probe_and_metrics(space: Space, operator: Operator) -> None:
     space.apply("digits")
     settled(space, operator, "digits")
 
@@ -372,7 +368,7 @@ def test_a_pod_that_cannot_pull_its_image_degrades_the_ensemble(space: Space, op
     assert space.status("pull-fails")["reason"] == reason
 
 
-def test_the_last_failure_is_told(space: Space, operator: Operator, kwok: Kwok) -> None:
+def test_last_failure_is_reported(space: Space, operator: Operator, kwok: Kwok) -> None:
     space.apply("digits")
     settled(space, operator, "digits")
     (pod,) = space.pods("digits")
@@ -388,9 +384,7 @@ def test_the_last_failure_is_told(space: Space, operator: Operator, kwok: Kwok) 
     }
 
 
-def test_a_pod_whose_model_is_gone_from_the_cache_is_made_anew_and_no_other_that_fails(
-    space: Space, operator: Operator, kwok: Kwok
-) -> None:
+def test_only_pod_with_evicted_model_is_recreated(space: Space, operator: Operator, kwok: Kwok) -> None:
     """Only init containers have the secret that a model is fetched with."""
     space.apply("digits")
     settled(space, operator, "digits")

@@ -1,4 +1,4 @@
-"""How what members cost is measured, with the real operator on a real API server."""
+"""Profiling, with the real operator and API server."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NODES = (gpu_node("measure-a", count=4), gpu_node("measure-b", count=4))
 
 
 def measuring(space: Space, name: str, but_on: str = "") -> Manifest:
-    """The pod that measures for an ensemble, as soon as it is on a node, other than one."""
+    """Wait until an ensemble's profiling pod is scheduled, optionally on another node than the given one."""
 
     def there() -> list[Manifest]:
         return [p for p in space.items("pods", name) if p["spec"].get("nodeName") not in (None, but_on)]
@@ -30,9 +30,7 @@ def measuring(space: Space, name: str, but_on: str = "") -> Manifest:
     return pod
 
 
-def test_what_is_not_profiled_is_measured_first_and_the_profile_is_kept(
-    space: Space, operator: Operator, kwok: Kwok
-) -> None:
+def test_missing_profile_is_measured_and_stored(space: Space, operator: Operator, kwok: Kwok) -> None:
     space.apply("fresh", {"new": 1.0})
     pod = measuring(space, "fresh")
     assert pod["metadata"]["labels"]["app.kubernetes.io/component"] == "profiler"
@@ -62,10 +60,8 @@ def test_what_is_not_profiled_is_measured_first_and_the_profile_is_kept(
     assert [p["batchSize"] for p in kept["spec"]["points"]] == [1, 8] and "ownerReferences" not in kept["metadata"]
 
 
-def test_what_two_devices_cost_together_is_measured_and_kept_and_planned_with(
-    space: Space, operator: Operator, kwok: Kwok
-) -> None:
-    """A recurrent member that fits no GPU whole, and does with a share of its operators on a core beside it."""
+def test_pair_profile_is_measured_stored_and_used(space: Space, operator: Operator, kwok: Kwok) -> None:
+    """The recurrent member fits a GPU only with some of its operators on a CPU."""
     for kind in (A100, "cpu-1"):
         space.profiles("rnn", device_type=kind, memory_mib=45_000)
     wanted = ensemble("split", space.namespace, {"rnn": 1.0}, devices={"kinds": ["GPU", "CPU"]})
@@ -92,7 +88,7 @@ def test_what_two_devices_cost_together_is_measured_and_kept_and_planned_with(
     assert [p["secondMemoryMib"] for p in kept["spec"]["points"]] == [1_500, 1_500]
 
 
-def test_a_measurement_on_a_node_that_is_lost_is_taken_elsewhere(space: Space, operator: Operator, kwok: Kwok) -> None:
+def test_profiling_moves_off_lost_node(space: Space, operator: Operator, kwok: Kwok) -> None:
     space.apply("moves", {"moved": 1.0})
     lost = measuring(space, "moves")["spec"]["nodeName"]
     kwok.lose(lost)
@@ -105,9 +101,7 @@ def test_a_measurement_on_a_node_that_is_lost_is_taken_elsewhere(space: Space, o
         kwok.find(lost)
 
 
-def test_what_cannot_be_measured_while_its_nodes_are_away_is_measured_when_they_are_back(
-    space: Space, operator: Operator, kwok: Kwok, nodes: list[str]
-) -> None:
+def test_profiling_resumes_when_nodes_return(space: Space, operator: Operator, kwok: Kwok, nodes: list[str]) -> None:
     space.apply("waits", {"kept": 1.0})
     measuring(space, "waits")
     try:
@@ -162,9 +156,7 @@ def meshed(namespace: str, control_plane: ControlPlane) -> Iterator[None]:
         control_plane.admin.delete(control_plane.admin.path(made))
 
 
-def test_a_measurement_ends_with_the_runtime_and_not_with_a_mesh(
-    meshed: None, space: Space, operator: Operator, kwok: Kwok
-) -> None:
+def test_profiling_finishes_despite_mesh_sidecar(meshed: None, space: Space, operator: Operator, kwok: Kwok) -> None:
     space.apply("meshed", {"beside": 1.0})
     pod = measuring(space, "meshed")
     assert [c["name"] for c in pod["spec"]["containers"]] == ["proxy", "runtime"]
@@ -175,8 +167,8 @@ def test_a_measurement_ends_with_the_runtime_and_not_with_a_mesh(
     assert served["metadata"]["labels"]["app.kubernetes.io/component"] == "shard"
 
 
-def test_a_wrong_address_is_the_mistake_of_one_ensemble(space: Space, operator: Operator, kwok: Kwok) -> None:
-    """Two of one model, by its digest; the first has its address wrong."""
+def test_wrong_uri_affects_only_its_ensemble(space: Space, operator: Operator, kwok: Kwok) -> None:
+    """Two ensembles use the same digest, and the first has a wrong URI."""
     wrong = ensemble("a-typo", space.namespace, {"shared": 1.0})
     wrong["spec"]["members"][0]["model"]["uri"] = "https://models/shraed.onnx"
     space.plane.admin.apply(wrong)
@@ -189,10 +181,8 @@ def test_a_wrong_address_is_the_mistake_of_one_ensemble(space: Space, operator: 
     space.wait("right")
 
 
-def test_what_is_measured_for_one_ensemble_leaves_what_was_for_another(
-    space: Space, operator: Operator, kwok: Kwok
-) -> None:
-    """One model, two ensembles that permit different batch sizes: each would take the other's profile away."""
+def test_profiling_preserves_points_of_other_ensemble(space: Space, operator: Operator, kwok: Kwok) -> None:
+    """Two ensembles allow different batch sizes of one model, and must not overwrite each other's points."""
     point = {"digest": digest("both"), "deviceType": A100, "precision": "FP32", "seconds": 0.01}
     for name, size in (("small", 1), ("large", 32)):
         wanted = ensemble(name, space.namespace, {"both": 1.0})
@@ -206,11 +196,11 @@ def test_what_is_measured_for_one_ensemble_leaves_what_was_for_another(
 
 
 def test_one_model_is_measured_for_each_size_of_its_rows(space: Space, operator: Operator, kwok: Kwok) -> None:
-    """Of 16 and of 512 tokens, where the first release measured the 16 and noted no size."""
+    """Rows have 16 and 512 tokens. The first release measured the 16 without recording the size."""
     old = profile("texts", space.namespace)
     old["metadata"]["labels"] = {"app.kubernetes.io/managed-by": "ensemble-operator"}
     space.plane.admin.apply(old)
-    # The older of the two by its name as well: an object's age is in whole seconds.
+    # It must also sort first by name, because creation times have a resolution of one second.
     space.apply("brief", {"texts": 1.0}, inputs=[{"name": "x", "datatype": "INT64", "shape": [16]}])
     space.wait("brief")
     space.apply("long", {"texts": 1.0}, inputs=[{"name": "x", "datatype": "INT64", "shape": [512]}])
@@ -225,9 +215,7 @@ def test_one_model_is_measured_for_each_size_of_its_rows(space: Space, operator:
     assert sorted(spec.get("rowBytes", 0) for spec in kept) == [0, 8 * 512]
 
 
-def test_a_measurement_that_fails_says_why_and_is_not_repeated_at_once(
-    space: Space, operator: Operator, kwok: Kwok
-) -> None:
+def test_failed_profiling_reports_reason_and_backs_off(space: Space, operator: Operator, kwok: Kwok) -> None:
     space.apply("broken", {"gone": 1.0})
     kwok.finish(measuring(space, "broken"), 66, "cannot fetch https://models/gone.onnx: 404")
 
@@ -240,13 +228,13 @@ def test_a_measurement_that_fails_says_why_and_is_not_repeated_at_once(
     assert not space.pods("broken")
 
 
-def test_what_members_cost_as_folds_is_measured_while_they_serve(space: Space, operator: Operator, kwok: Kwok) -> None:
-    """Of profiles that the first release measured: one after the other, and nothing starts anew for it."""
+def test_fusion_costs_are_measured_while_serving(space: Space, operator: Operator, kwok: Kwok) -> None:
+    """Profiles of the first release are extended one at a time, and no pod restarts."""
     names = ("one", "two")
     for name in names:
         old = profile(name, space.namespace, "cpu-1", seconds=1e-4, memory_mib=10)
         old["metadata"]["labels"] = {"app.kubernetes.io/managed-by": "ensemble-operator"}
-        if name == "two":  # as an operator names it, which then adds to it
+        if name == "two":  # the operator's own name, so that it extends this profile
             old["metadata"]["name"] = profiling_pod_name((digest(name), "cpu-1", "FP32", None))
         space.plane.admin.apply(old)
     wanted = ensemble("folds", space.namespace, dict.fromkeys(names, 1.0), devices={"kinds": ["CPU"]})

@@ -1,4 +1,4 @@
-"""Pools that grow from zero: the real operator and scheduler, with an autoscaler that knows what real ones know."""
+"""Node pools that scale from zero, with the real operator and scheduler and a simulated autoscaler."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ POOL = {
 
 APART = {"key": "claimed", "value": "", "effect": "NoSchedule"}
 CLAIMED = {**POOL, "name": "claimed", "labels": {"pool": "claimed"}, "taints": [APART]}
-"""One whose GPUs a DRA driver publishes."""
+"""A pool whose GPUs a DRA driver publishes."""
 
 
 def template(count: int = 2) -> dict:
@@ -39,7 +39,7 @@ def template(count: int = 2) -> dict:
 
 @pytest.fixture(autouse=True, scope="module")
 def pools(kwok: Kwok) -> Iterator[None]:
-    """What the operator is told of pools."""
+    """Return the operator's pool configuration."""
     marks = {"app.kubernetes.io/part-of": "ensembles"}
     metadata = {"name": "pools", "namespace": "default", "labels": marks}
     body = {
@@ -75,7 +75,7 @@ def test_a_pool_grows_from_zero_and_shrinks_when_idle(kwok: Kwok, space: Space, 
         wait_for(lambda: not group.nodes, "the idle node removed")
 
 
-def test_smaller_nodes_than_were_thought_are_planned_anew(kwok: Kwok, space: Space, operator: Operator) -> None:
+def test_smaller_nodes_than_configured_are_replanned(kwok: Kwok, space: Space, operator: Operator) -> None:
     space.profiles("a", "b", memory_mib=30_000)
     space.apply("digits")
     wait_for(lambda: space.condition("digits", "Progressing")[1] == "AwaitingNodes", "the status says so")
@@ -90,7 +90,7 @@ def test_smaller_nodes_than_were_thought_are_planned_anew(kwok: Kwok, space: Spa
 
 
 def measure(kwok: Kwok, space: Space, name: str, model: str, type_: str) -> None:
-    """Wait for the pod that measures for an ensemble, and let it end."""
+    """Wait for an ensemble's profiling pod, and let it finish."""
 
     def measuring() -> list[dict]:
         pods = [pod for pod in space.pods(name) if pod["spec"].get("nodeName")]
@@ -101,7 +101,7 @@ def measure(kwok: Kwok, space: Space, name: str, model: str, type_: str) -> None
     kwok.finish(measuring()[0], message=pack([told | {"batchSize": size} for size in (1, 8)]))
 
 
-def test_profiles_are_measured_on_a_node_that_comes_for_them(kwok: Kwok, space: Space, operator: Operator) -> None:
+def test_profiling_scales_pool_up(kwok: Kwok, space: Space, operator: Operator) -> None:
     space.apply("fresh", {"new": 1.0})
     wait_for(lambda: space.condition("fresh", "Progressing")[1] == "AwaitingNodes", "the status says so")
     assert space.condition("fresh", "Profiled")[1] == "AwaitingNodes"
@@ -113,7 +113,7 @@ def test_profiles_are_measured_on_a_node_that_comes_for_them(kwok: Kwok, space: 
 
 
 def test_a_pool_whose_gpus_a_dra_driver_publishes_grows_too(kwok: Kwok, space: Space, operator: Operator) -> None:
-    """Its class stands for the resource that pods ask for; the scheduler claims a GPU, which nobody else is given."""
+    """The DeviceClass backs the extended resource, so the scheduler claims a GPU exclusively."""
     of_gpus = {"cel": {"expression": "device.driver == 'gpu.nvidia.com'"}}
     spec = {"selectors": [of_gpus], "extendedResourceName": "nvidia.com/gpu"}
     about = {"apiVersion": "resource.k8s.io/v1", "kind": "DeviceClass", "metadata": {"name": "gpu.nvidia.com"}}
@@ -137,10 +137,8 @@ def test_a_pool_whose_gpus_a_dra_driver_publishes_grows_too(kwok: Kwok, space: S
         space.clear()
 
 
-def test_another_gpu_than_was_thought_is_measured_and_planned_with(
-    kwok: Kwok, space: Space, operator: Operator
-) -> None:
-    """The last one here, for it is learnt what the pool's nodes have."""
+def test_other_gpu_than_configured_is_profiled_and_used(kwok: Kwok, space: Space, operator: Operator) -> None:
+    """This test runs last, because the operator remembers the pool's observed shape."""
     space.apply("never-ready", {"a": 1.0})
     wait_for(lambda: space.condition("never-ready", "Progressing")[1] == "AwaitingNodes", "the status says so")
     other = gpu_node("a100", "NVIDIA-L4", 2, 23_034, labels=LABELS) | {"spec": {"taints": [TAINT]}}

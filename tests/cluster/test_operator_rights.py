@@ -1,4 +1,4 @@
-"""The operator with only the chart's rights, in a whole cluster and in one namespace; and with a bad connection."""
+"""The operator with only the chart's RBAC permissions, cluster-wide and namespaced, and on a faulty connection."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def rules(name: str) -> list[dict[str, Any]]:
 
 
 def allow(kwok: Kwok, namespace: str, *, cluster: bool) -> str:
-    """A ServiceAccount with the chart's rights; its token."""
+    """Create a ServiceAccount with the chart's permissions, and return its token."""
     token = kwok.plane.service_account(namespace, "ensemble-operator")
     kind, where = ("ClusterRole", {}) if cluster else ("Role", {"namespace": namespace})
     given = rules("ensembles.rules.objects") + (rules("ensembles.rules.cluster") if cluster else [])
@@ -64,7 +64,7 @@ def space(kwok: Kwok, nodes: list[str], namespace: str) -> Iterator[Space]:
 
 
 def live(space: Space, operator: Operator) -> None:
-    """An ensemble's life: made, changed, scaled, suspended, deleted."""
+    """Create, change, scale, suspend and delete an ensemble."""
     space.apply("digits", {"a": 1.0, "b": 1.0})
     space.wait("digits")
     space.apply("digits", {"a": 1.0, "b": 1.0}, combination={"rule": "Mean"}, replicas=2)
@@ -89,7 +89,7 @@ def test_with_the_charts_cluster_role_nothing_is_forbidden(space: Space, kwok: K
     assert len(made) > 20 and not [r for r in made if r.code == 403]
 
 
-def test_in_one_namespace_it_lives_on_a_stated_inventory(space: Space, kwok: Kwok) -> None:
+def test_namespaced_operator_uses_static_inventory(space: Space, kwok: Kwok) -> None:
     token, mark = allow(kwok, space.namespace, cluster=False), space.plane.mark()
     gpus = {"type": A100, "count": 4, "memoryMib": 40960}
     stated = [{"name": "rights", "gpus": gpus, "cores": 32, "memoryMib": 131072}]
@@ -109,7 +109,7 @@ def test_in_one_namespace_it_lives_on_a_stated_inventory(space: Space, kwok: Kwo
     assert {r.namespace for r in made if r.resource == "pods"} == {space.namespace}
 
 
-def test_refusals_and_broken_watches_delay_and_break_nothing(space: Space, kwok: Kwok) -> None:
+def test_api_errors_and_broken_watches_only_delay(space: Space, kwok: Kwok) -> None:
     with (
         Unreliable(space.plane, share=0.3, watch_seconds=1.5) as way,
         Operator(space.plane, url=way.url, resync_seconds=15) as operator,

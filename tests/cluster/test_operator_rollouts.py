@@ -1,4 +1,4 @@
-"""How a change is carried out, and given up, with the real operator on a real API server."""
+"""Rollouts and rollbacks, with the real operator and API server."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.timeout(300)
 NODES = (gpu_node("roll-a", count=2), gpu_node("roll-b", count=2))
 
 WRONG = {"imagePullSecrets": ["wrong"]}
-"""With it no image can be pulled."""
+"""A setting that makes every image pull fail."""
 ONE = {"devices": {"kinds": ["GPU"], "max": 1}}
 BRIEF = {"progressTimeoutSeconds": 3}
 
@@ -25,19 +25,19 @@ def uids(space: Space, name: str) -> dict[str, str]:
 
 
 def served(space: Space, name: str) -> str:
-    """The revision that the Service leads to."""
+    """Return the revision that the Service selects."""
     (service,) = space.items("services", name)
     found: str = service["spec"]["selector"]["ensembles.dev/revision"]
     return found
 
 
 def revisions(space: Space, name: str) -> set[str]:
-    """Those of the pods."""
+    """Return the revisions of the pods."""
     return {pod["metadata"]["labels"]["ensembles.dev/revision"] for pod in space.pods(name)}
 
 
 def settle(space: Space, name: str) -> dict[str, str]:
-    """Wait until all is as asked for; the uids of its pods by name."""
+    """Wait for the desired state, and return the pods' UIDs by name."""
     space.wait(name)
     space.wait(name, "Progressing", "False")
     return uids(space, name)
@@ -56,7 +56,7 @@ def history(space: Space, name: str) -> list[dict[str, Any]]:
     return space.items("controllerrevisions", name, "/apis/apps/v1")
 
 
-def test_a_change_that_cannot_start_is_given_up_while_what_runs_goes_on(space: Space, operator: Operator) -> None:
+def test_failed_rollout_is_rolled_back_while_old_pods_serve(space: Space, operator: Operator) -> None:
     space.apply("digits", **ONE, rollout=BRIEF)
     before, revision = settle(space, "digits"), served(space, "digits")
 
@@ -86,7 +86,7 @@ def test_a_change_that_cannot_start_is_given_up_while_what_runs_goes_on(space: S
     assert len(history(space, "digits")) == 2, "what failed is forgotten"
 
 
-def test_who_deletes_the_record_of_a_failure_has_it_tried_again(space: Space, operator: Operator) -> None:
+def test_deleting_failed_revision_retries_rollout(space: Space, operator: Operator) -> None:
     space.apply("digits", **ONE, rollout=BRIEF)
     settle(space, "digits")
     space.apply("digits", **ONE, rollout=BRIEF, placement=WRONG)
@@ -100,9 +100,7 @@ def test_who_deletes_the_record_of_a_failure_has_it_tried_again(space: Space, op
     rolled_back(space, "digits")
 
 
-def test_without_room_the_old_goes_first_and_comes_back_when_the_new_cannot_start(
-    space: Space, operator: Operator
-) -> None:
+def test_without_capacity_old_pods_stop_first_and_return_on_failure(space: Space, operator: Operator) -> None:
     space.profiles("a", "b", memory_mib=30 * 1024)
     whole = {"devices": {"kinds": ["GPU"], "max": 2}, "replicas": 2, "rollout": BRIEF}
     space.apply("digits", **whole)
@@ -119,7 +117,7 @@ def test_without_room_the_old_goes_first_and_comes_back_when_the_new_cannot_star
     assert uids(space, "digits").keys() == before.keys()
 
 
-def test_recreate_and_on_delete_go_back_too(space: Space, operator: Operator) -> None:
+def test_recreate_and_on_delete_also_roll_back(space: Space, operator: Operator) -> None:
     space.apply("again", **ONE, rollout={"strategy": "Recreate", **BRIEF})
     space.apply("waits", **ONE, rollout={"strategy": "OnDelete", **BRIEF})
     before = {name: settle(space, name) for name in ("again", "waits")}
@@ -136,14 +134,12 @@ def test_recreate_and_on_delete_go_back_too(space: Space, operator: Operator) ->
         assert revisions(space, name) == {revision[name]} == {served(space, name)}
 
 
-def test_on_delete_a_lost_copy_comes_back_as_it_was_also_while_a_change_waits(
-    space: Space, operator: Operator, kwok: Kwok
-) -> None:
+def test_on_delete_recreates_lost_replica_at_old_revision(space: Space, operator: Operator, kwok: Kwok) -> None:
     space.apply("digits", **ONE, rollout={"strategy": "OnDelete"})
     before, revision = settle(space, "digits"), served(space, "digits")
 
     def move() -> None:
-        """Its node falls silent, until it serves elsewhere."""
+        """Silence the replica's node until it serves elsewhere."""
         (pod,) = space.pods("digits")
         home = pod["spec"]["nodeName"]
         kwok.lose(home)
@@ -174,7 +170,7 @@ def test_on_delete_a_lost_copy_comes_back_as_it_was_also_while_a_change_waits(
     settle(space, "digits")
 
 
-def test_what_never_served_has_nothing_to_go_back_to_and_is_tried_on(space: Space, operator: Operator) -> None:
+def test_first_revision_is_retried_without_rollback(space: Space, operator: Operator) -> None:
     space.apply("digits", **ONE, rollout=BRIEF, placement=WRONG)
     wait_for(lambda: reason(space, "digits", "Progressing") == "ProgressDeadlineExceeded", "time is over", 60)
 
@@ -187,7 +183,7 @@ def test_what_never_served_has_nothing_to_go_back_to_and_is_tried_on(space: Spac
     settle(space, "digits")
 
 
-def test_copies_spread_over_nodes_and_have_a_budget(space: Space, operator: Operator) -> None:
+def test_replicas_spread_over_nodes_and_have_budget(space: Space, operator: Operator) -> None:
     space.apply("digits", **ONE)
     settle(space, "digits")
     space.plane.kubectl("scale", "ie/digits", "--replicas=2", namespace=space.namespace)
@@ -206,7 +202,7 @@ def test_copies_spread_over_nodes_and_have_a_budget(space: Space, operator: Oper
     assert {pod["metadata"]["name"] for pod in selected} == uids(space, "digits").keys()
 
 
-def test_kubectl_waits_until_an_edit_serves_and_not_for_what_served_before(space: Space, operator: Operator) -> None:
+def test_kubectl_wait_waits_for_edited_revision(space: Space, operator: Operator) -> None:
     def waited(condition: str, seconds: int) -> bool:
         try:
             space.plane.kubectl(

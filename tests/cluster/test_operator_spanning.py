@@ -1,4 +1,4 @@
-"""A copy that no single node can hold, served by the real operator: a head and its shards, and all between them."""
+"""The real operator serves a replica that fits no single node, as a head and its shards."""
 
 from __future__ import annotations
 

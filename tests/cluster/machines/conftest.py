@@ -1,24 +1,19 @@
-"""A cluster with real nodes and the chart in it; `make test-e2e` runs these tests where they can run.
+"""Fixtures that provide a cluster of real nodes with the chart installed. `make test-e2e` runs these tests.
 
-- `machines` (session): three nodes with two simulated GPUs each, Services, DNS, the project's images loaded as
-  `localhost/ensemble-operator:test` and `localhost/ensemble-runtime:test-onnx`. `.plane` is its control plane with all
-  that `control_plane` offers; `.nodes["node-2"]` can `kill()`, `start([])` again, and `break_gpus(uuid)`; `.add()`
-  brings one more. `.enforcing()` is a network that enforces NetworkPolicies meanwhile.
-- `cluster` (session): the chart in it, installed by real Helm; the operator is a pod on node-1, which no test may kill.
-  `.plane`, `.chart` (`install()` again, with other values, is an upgrade), `.models` for `beds.models.ensemble`.
-  At the end of the session nothing that the operator has asked for may have been forbidden.
-- `serving` (session): an ensemble of three classifiers on the free core of node-1, ready. It stays as it is.
-- `pair` (module): two copies of two classifiers, on all cores of node-2 and of node-3: nothing else has room there.
-- `served` (function): makes more of them: `served("name", members=2, devices={...})`, in a fresh namespace that has
-  their profiles, deleted afterwards. `apply(**spec)` applies and edits, `wait()` waits until it is ready,
-  `predict(rows)` asks through the Service, `load()` is a steady load whose every answer is checked, `pods()` are its
-  pods, `space` has its status. node-2 and node-3 are empty when a test begins, two cores each.
-- `room` (function): a fresh namespace.
+- `machines` (session): three nodes with two simulated GPUs each, Services, DNS and the project's images. `.plane` is
+  the control plane. `.nodes["node-2"]` has `kill()`, `start([])` and `break_gpus(uuid)`, `.add()` adds a node, and
+  `.enforcing()` enforces NetworkPolicies.
+- `cluster` (session): the chart, installed by Helm. The operator runs on node-1, which no test may kill. Calling
+  `.chart.install()` again upgrades it. The session fails if RBAC denied any request of the operator.
+- `serving` (session): a ready ensemble of three classifiers on the free core of node-1. Tests must not change it.
+- `pair` (module): two replicas of two classifiers, which occupy all cores of node-2 and node-3.
+- `served`: creates ensembles in a new namespace with their profiles: `served("name", members=2, devices={...})`.
+  `apply(**spec)` applies or edits one, `wait()` waits for readiness, `predict(rows)` sends a request through the
+  Service, and `load()` generates load and checks every response. node-2 and node-3 are empty when a test starts.
+- `room`: a new namespace.
 
-Where ENSEMBLES_TEST_KUBECONFIG names a cluster, the chart is installed there and the tests that need `machines` are
-skipped; ENSEMBLES_TEST_OPERATOR_IMAGE and ENSEMBLES_TEST_RUNTIME_IMAGE say which images its nodes can pull.
-
-A test that fails is followed by all that the cluster says.
+If ENSEMBLES_TEST_KUBECONFIG names a cluster, the chart is installed there and tests that need `machines` are skipped.
+ENSEMBLES_TEST_OPERATOR_IMAGE and ENSEMBLES_TEST_RUNTIME_IMAGE then name images that its nodes can pull.
 """
 
 from __future__ import annotations
@@ -42,7 +37,7 @@ KUBECONFIG = "ENSEMBLES_TEST_KUBECONFIG"
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
-    """After a failure, what the cluster says."""
+    """Attach the cluster's state and logs to the report of a failed test."""
     report = yield
     cluster = getattr(item, "funcargs", {}).get("cluster")
     if report.failed and report.when != "teardown" and isinstance(cluster, Cluster):
@@ -52,7 +47,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
-    """A cluster that all tests of the session share; each takes a namespace of its own and mends what it breaks."""
+    """A cluster shared by the session. Each test uses its own namespace and repairs what it breaks."""
     if KUBECONFIG in os.environ:
         pytest.skip(f"breaks nodes, or says what is on them: not in the cluster that {KUBECONFIG} names")
     if not enclosure.inside():
@@ -83,7 +78,7 @@ def cluster(request: pytest.FixtureRequest, foreign: Foreign | None) -> Iterator
         cluster = Cluster.installed(machines, helm)
         yield cluster
         asked = machines.plane.requests(cluster.chart.user)
-        # In a terminating namespace nothing can be created; that is no lack of rights.
+        # A terminating namespace rejects every creation, which is not an RBAC failure.
         assert asked and not [one for one in asked if one.code == 403 and "being terminated" not in one.message]
         return
     operator, runtime = (os.environ[f"ENSEMBLES_TEST_{name}_IMAGE"] for name in ("OPERATOR", "RUNTIME"))
@@ -109,7 +104,7 @@ def serving(cluster: Cluster, foreign: Foreign | None) -> Iterator[Served]:
 
 @pytest.fixture(scope="module")
 def pair(machines: Machines, cluster: Cluster) -> Iterator[Served]:
-    """Two copies, on node-2 and node-3."""
+    """Two replicas, on node-2 and node-3."""
     namespace, devices = machines.plane.namespace(enforce="restricted"), machines.whole_nodes()
     ensemble = Served(cluster, namespace, "pair", 2, devices=devices, replicas=2)
     ensemble.profiles(f"cpu-{devices['cpuCoresPerDevice']}")
@@ -122,7 +117,7 @@ def pair(machines: Machines, cluster: Cluster) -> Iterator[Served]:
 
 @pytest.fixture
 def served(cluster: Cluster, room: str) -> Iterator[Callable[..., Served]]:
-    """Makes ensembles."""
+    """A factory of ensembles."""
     made: list[Served] = []
 
     def make(name: str, members: int = 2, **spec: object) -> Served:

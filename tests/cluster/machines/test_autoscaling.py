@@ -1,4 +1,4 @@
-"""The example's HorizontalPodAutoscaler on the runtime's own metrics: load makes copies, its end takes them away."""
+"""The example's HorizontalPodAutoscaler scales replicas up and down on the runtime's metrics."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # the first test brin
 EXAMPLE = REPOSITORY / "examples" / "kubernetes" / "autoscaling.yaml"
 HASTE = {"stabilizationWindowSeconds": 2, "policies": [{"type": "Pods", "value": 1, "periodSeconds": 2}]}
 CLIENTS = 24
-"""Each waits for its answer before it asks again: one copy has them all in flight, each of two the half."""
+"""Closed-loop clients. One replica has all of their requests in flight, and each of two replicas has half."""
 
 
 @pytest.fixture
@@ -33,19 +33,19 @@ def custom_metrics(machines: Machines) -> Iterator[None]:
 
 
 def answered(pod: dict[str, Any]) -> float:
-    """Requests."""
+    """Return the number of completed requests."""
     return sum(value for _, value in samples(pod, "ensemble_inference_request_success_total"))
 
 
 def foreseen(rows: Rows, answer: Rows) -> bool:
-    """Whether an answer is that of a simulated member: depends on the row alone."""
+    """Return whether a response is that of a simulated member, which depends only on the row."""
     mean = rows.mean(axis=1, dtype=np.float64)[:, None] + np.arange(answer.shape[1]) / answer.shape[1]
     return np.allclose(answer, mean, atol=1e-4)
 
 
 @pytest.mark.usefixtures("custom_metrics")
-def test_load_makes_another_copy_and_its_end_takes_it_away(served: Callable[..., Served]) -> None:
-    """A simulated device, which takes its time and no core: the queue is as long as there are clients."""
+def test_hpa_scales_up_under_load_and_down_afterwards(served: Callable[..., Served]) -> None:
+    """A simulated device takes time but no CPU, so the queue length equals the number of clients."""
     (autoscaler,) = yaml.safe_load_all(EXAMPLE.read_text())
     name = autoscaler["spec"]["scaleTargetRef"]["name"]
     values = {"rule": "Mean", "predictions": "Values"}
@@ -54,7 +54,7 @@ def test_load_makes_another_copy_and_its_end_takes_it_away(served: Callable[...,
     digits.profiles(A100, seconds=0.02)
     digits.apply()
     digits.has(1)
-    autoscaler["spec"]["behavior"] = {"scaleUp": HASTE, "scaleDown": HASTE}  # else a test of a quarter of an hour
+    autoscaler["spec"]["behavior"] = {"scaleUp": HASTE, "scaleDown": HASTE}  # the default would take 15 minutes
     plane, namespace = digits.cluster.plane, digits.space.namespace
     plane.kubectl("apply", "-f", "-", manifests=[autoscaler], namespace=namespace)
     url = f"{digits.cluster.url(namespace, name)}/v2/models/{name}/infer"

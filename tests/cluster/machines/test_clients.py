@@ -1,4 +1,4 @@
-"""What clients of Triton and of KServe, and people, meet at an ensemble's Service beside plain HTTP."""
+"""gRPC, tracing and the web UI, through an ensemble's Service."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ROWS = np.linspace(-2, 2, 5 * COLUMNS, dtype=np.float32).reshape(5, COLUMNS)
 
 
 def predicted(address: str, model: str, **headers: str) -> np.ndarray:
-    """What Triton's gRPC client gets."""
+    """Return the prediction that Triton's gRPC client receives."""
     tensor = tritonclient.grpc.InferInput("x", list(ROWS.shape), "FP32")
     tensor.set_data_from_numpy(ROWS)
     with tritonclient.grpc.InferenceServerClient(address) as client:
@@ -31,7 +31,7 @@ def predicted(address: str, model: str, **headers: str) -> np.ndarray:
 
 @contextmanager
 def forwarded(machines: Machines, served: Served, port: int) -> Iterator[str]:
-    """An address here that leads to a port of the ensemble's Service, by kubectl port-forward."""
+    """Forward a local address to a port of the ensemble's Service with kubectl."""
     command = ["kubectl", "port-forward", f"service/{served.name}", f":{port}"]
     environment = machines.environment(served.space.namespace)
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:
@@ -44,9 +44,7 @@ def forwarded(machines: Machines, served: Served, port: int) -> Iterator[str]:
             process.terminate()
 
 
-def test_tritons_grpc_client_is_answered_and_its_trace_reaches_the_collector(
-    machines: Machines, served: Callable[..., Served]
-) -> None:
+def test_triton_grpc_client_is_served_and_traced(machines: Machines, served: Callable[..., Served]) -> None:
     with collecting(OUTSIDE_ADDRESS) as collector:
         traced = served("traced", 2, serving={"tracing": {"endpoint": collector.url}})
         traced.apply()

@@ -1,4 +1,4 @@
-"""Processes, containers and nodes that die under the load of an ensemble of two copies, one on a node each."""
+"""Process, container and node failures under load, with two replicas on separate nodes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_a_killed_process_fails_no_request(machines: Machines, pair: Served) -> 
     assert pair.containers() == before
 
 
-def test_a_killed_container_starts_again_and_fails_only_what_it_had(machines: Machines, pair: Served) -> None:
+def test_killed_container_restarts_and_fails_only_requests_in_flight(machines: Machines, pair: Served) -> None:
     pod, other, before = pair.on("node-2"), pair.on("node-3"), pair.containers()
     with pair.load() as load:
         load.more()
@@ -47,7 +47,7 @@ def test_a_killed_container_starts_again_and_fails_only_what_it_had(machines: Ma
     assert pair.containers() == before - {(uid, 0)} | {(uid, 1)}
 
 
-def test_a_killed_node_fails_only_what_was_on_its_way_there(machines: Machines, pair: Served) -> None:
+def test_killed_node_fails_only_requests_routed_to_it(machines: Machines, pair: Served) -> None:
     other = pair.on("node-2")
     with pair.load(timeout=3.0) as load:
         load.more()
@@ -64,7 +64,7 @@ def test_a_killed_node_fails_only_what_was_on_its_way_there(machines: Machines, 
     assert other["metadata"]["uid"] in {p["metadata"]["uid"] for p in pair.pods()}
 
 
-def test_a_cordoned_node_keeps_its_copy_and_an_added_one_gets_the_next(machines: Machines, pair: Served) -> None:
+def test_cordoned_node_keeps_its_replica_and_new_node_gets_next(machines: Machines, pair: Served) -> None:
     plane, before = machines.plane, pair.containers()
     plane.kubectl("cordon", "node-3")
     with pair.load() as load:

@@ -1,4 +1,4 @@
-"""GPUs: offered or claimed, broken, competed for. They are simulated: pods come as far as to where CUDA computes."""
+"""Allocation, failure and preemption of simulated GPUs. Pods run up to the first CUDA call."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Make = Callable[..., Served]
 
 
 def on_gpus(served: Make, name: str, **spec: Any) -> Served:
-    """An ensemble, applied, each of whose copies wants one of the node's two GPUs."""
+    """Apply an ensemble whose replicas each need one of the node's two GPUs."""
     placement = {"nodeSelector": {"kubernetes.io/hostname": NODE}}
     ensemble = served(name, 1, devices={"kinds": ["GPU"], "max": 1}, placement=placement, **spec)
     ensemble.profiles(A100)
@@ -35,7 +35,7 @@ def on_gpus(served: Make, name: str, **spec: Any) -> Served:
 
 
 def gpus(ensemble: Served) -> dict[str, list[str]]:
-    """UUIDs of the GPUs that the kubelet gave to each of its pods, by the pods' uids."""
+    """Return the UUIDs of the GPUs that the kubelet assigned, by pod UID."""
     found = {}
     for pod in ensemble.space.items("pods", ensemble.name):
         containers = pod["status"].get("containerStatuses", ())
@@ -45,13 +45,13 @@ def gpus(ensemble: Served) -> dict[str, list[str]]:
 
 
 def given(ensemble: Served, count: int) -> dict[str, list[str]]:
-    """The same, as soon as so many pods, and no others, have one each."""
+    """Wait until exactly this many pods have one GPU each, and return the UUIDs."""
     wait_for(lambda: list(map(len, gpus(ensemble).values())) == [1] * count, f"{count} pods on GPUs", 120)
     return gpus(ensemble)
 
 
 def placed(ensemble: Served) -> dict[str, Any]:
-    """The one row of its matrix, as soon as there is one: there is none while its pod is made anew."""
+    """Wait for the matrix's only row, which is absent while the pod is recreated."""
     found: list[dict[str, Any]] = []
 
     def there() -> bool:
@@ -62,8 +62,8 @@ def placed(ensemble: Served) -> dict[str, Any]:
     return found[0]
 
 
-def told(ensemble: Served, words: str) -> None:
-    """Wait until the condition says so."""
+def wait_for_message(ensemble: Served, words: str) -> None:
+    """Wait for a condition's message."""
 
     def said() -> str:
         return ensemble.space.condition(ensemble.name, "Degraded")[2]
@@ -74,12 +74,12 @@ def told(ensemble: Served, words: str) -> None:
         raise TimeoutError(f"{error}; it says {said()}") from None
 
 
-def test_a_pod_sees_its_own_gpu_and_another_takes_its_place_when_that_breaks(machines: Machines, served: Make) -> None:
+def test_pod_sees_own_gpu_and_is_replaced_when_it_fails(machines: Machines, served: Make) -> None:
     node = machines.nodes[NODE]
     one = on_gpus(served, "one")
     before = given(one, 1)
     ((own,),) = before.values()
-    told(one, f"container runtime ended with 69: member 'net-0': gpu0: {NO_CUDA}")
+    wait_for_message(one, f"container runtime ended with 69: member 'net-0': gpu0: {NO_CUDA}")
     row = placed(one)
     assert (row["node"], row["device"], row["type"], row["source"]) == (NODE, "gpu0", A100, "Labels")
     node.break_gpus(own)
@@ -103,12 +103,12 @@ class Well(BaseHTTPRequestHandler):
         self.end_headers()
 HTTPServer(("", 8000), Well).serve_forever()
 """
-"""Says that it is ready, for a runtime that finds no CUDA here."""
+"""A stand-in that reports readiness, because the runtime finds no CUDA here."""
 
 
 @pytest.fixture
 def standing_in(machines: Machines, room: str) -> Iterator[None]:
-    """Pods of the namespace come as far as to be ready."""
+    """Make the namespace's pods become ready."""
     admin, group, name = machines.plane.admin, machines.plane.features.mutating, f"ready-{room}"
     pods = {"apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"], "operations": ["CREATE"]}
     command = json.dumps(["python", "-c", STANDS_IN])
@@ -144,8 +144,8 @@ def standing_in(machines: Machines, room: str) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("standing_in")
-def test_a_device_plugin_or_kubelet_that_starts_anew_moves_nothing(machines: Machines, served: Make) -> None:
-    """The node has no GPU meanwhile, as the kubelet tells it."""
+def test_plugin_or_kubelet_restart_moves_no_pod(machines: Machines, served: Make) -> None:
+    """The kubelet reports no GPUs during the restart."""
     node = machines.nodes[NODE]
     one = on_gpus(served, "one")
     one.wait()
@@ -167,13 +167,13 @@ def test_a_device_plugin_or_kubelet_that_starts_anew_moves_nothing(machines: Mac
 
 
 def test_a_pod_sees_the_gpu_that_it_claimed(machines: Machines, served: Make) -> None:
-    """By UUID, from ResourceSlices; the driver that has prepared the claim brings it into the container by CDI."""
+    """The pod claims a GPU by UUID, and the DRA driver injects it through CDI."""
     node = machines.add(claims=True)
     here = {"nodeSelector": {"kubernetes.io/hostname": node.name}, "devicePinning": "Strict"}
     claiming = served("claiming", 1, devices={"kinds": ["GPU"], "max": 1}, placement=here)
     claiming.profiles(A100, memory_mib=1024)
     claiming.apply()
-    told(claiming, f"container runtime ended with 69: member 'net-0': gpu-0: {NO_CUDA}")
+    wait_for_message(claiming, f"container runtime ended with 69: member 'net-0': gpu-0: {NO_CUDA}")
     (pod,) = claiming.pods()
     (device,) = json.loads(pod["metadata"]["annotations"]["ensembles.dev/devices"])
     assert pod["spec"]["nodeName"] == node.name and device["uuid"] in node.place.gpus
@@ -212,7 +212,7 @@ def seen_by_a_claim(machines: Machines, namespace: str) -> list[str]:
     return found
 
 
-def test_priority_takes_gpus_the_loser_says_so_and_gets_them_back(machines: Machines, served: Make) -> None:
+def test_preempted_ensemble_reports_it_and_recovers(machines: Machines, served: Make) -> None:
     assert len(machines.nodes[NODE].place.gpus) == 2
     first = on_gpus(served, "first", replicas=2)
     given(first, 2)

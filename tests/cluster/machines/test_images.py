@@ -1,4 +1,4 @@
-"""The project's images hold what they should, nothing that they should not, and start as whom they should."""
+"""The contents and the user of the project's images."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PACKAGES = ("ensemble_runtime", "kopf", "kubernetes", "scipy", "onnxruntime", "s
 
 
 def ended(machines: Machines, namespace: str, name: str, image: str, command: list[str]) -> tuple[int, str]:
-    """Exit code and output of a container, as restricted as those of ensembles."""
+    """Return the exit code and output of a container with the security context of an ensemble's pod."""
     container = {
         "name": "it",
         "image": image,
@@ -66,13 +66,13 @@ def test_an_image_holds_what_it_needs_and_no_more(machines: Machines, room: str,
     assert {name for name, there in seen["found"].items() if there} == held
 
 
-def test_the_operator_says_which_settings_it_lacks(machines: Machines, room: str) -> None:
+def test_operator_names_missing_settings(machines: Machines, room: str) -> None:
     code, said = ended(machines, room, "operator", images.OPERATOR, [])
     assert code == 78
     assert "ENSEMBLES_RUNTIME_IMAGE_ONNX: missing" in said and "ENSEMBLES_RUNTIME_IMAGE_FULL: missing" in said
 
 
-def test_the_operators_image_plans_by_hand_too(machines: Machines, room: str) -> None:
+def test_operator_image_runs_ensemblectl_plan(machines: Machines, room: str) -> None:
     code, said = ended(machines, room, "cli", images.OPERATOR, ["ensemblectl", "plan", "--help"])
     assert code == 0 and "ensemblectl plan" in said
 

@@ -1,4 +1,4 @@
-"""Nodes that die without a word with the only copy of an ensemble, or with a part of it."""
+"""Sudden failure of the node that holds an ensemble's only replica, or a shard of it."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # the first test brin
 ROW = np.linspace(-1, 1, COLUMNS, dtype=np.float32).reshape(1, COLUMNS)
 
 
-def test_the_only_copy_is_taken_over_by_another_node(machines: Machines, served: Callable[..., Served]) -> None:
+def test_only_replica_moves_to_another_node(machines: Machines, served: Callable[..., Served]) -> None:
     devices = machines.whole_nodes()
     only = served("only", devices=devices)
     only.profiles(f"cpu-{devices['cpuCoresPerDevice']}")
@@ -43,8 +43,8 @@ def test_the_only_copy_is_taken_over_by_another_node(machines: Machines, served:
     assert load.spared(successor), load.summary()
 
 
-def test_without_a_lost_shard_the_quorum_answers(machines: Machines, served: Callable[..., Served]) -> None:
-    """One member a node, as in the ensembles that span nodes; what is lost is another part than the head."""
+def test_quorum_responds_without_lost_shard(machines: Machines, served: Callable[..., Served]) -> None:
+    """Each node runs one member, and the lost pod is not the head."""
     wide = spanning(machines, served)
     pods = {pod["metadata"]["labels"]["ensembles.dev/role"]: pod for pod in wide.pods()}
     head, shard = pods["head"], pods["shard"]
@@ -72,7 +72,7 @@ def test_without_a_lost_shard_the_quorum_answers(machines: Machines, served: Cal
 
 
 class Seen:
-    """The answers of an ensemble of two members: how many were of both, and how many of the head's own alone."""
+    """Counts the responses that combine both members, and those from the head's member alone."""
 
     def __init__(self, ensemble: Served, node: str) -> None:
         spec, matrix = ensemble.manifest["spec"], ensemble.space.status(ensemble.name)["matrix"]
@@ -82,7 +82,7 @@ class Seen:
         self._whole = self._partial = 0
 
     def right(self, rows: Rows, answer: Rows) -> bool:
-        """Whether an answer is one of the two."""
+        """Return whether a response is one of the two expected ones."""
         whole = np.allclose(answer, combined(self._spec, rows), atol=1e-4)
         partial = np.allclose(answer, combined(self._alone, rows), atol=1e-4)
         self._whole += whole
@@ -90,7 +90,7 @@ class Seen:
         return bool(whole or partial)
 
     def wait(self, *, whole: int = 0, partial: int = 0) -> None:
-        """Wait for so many more."""
+        """Wait for this many more responses."""
         goal = self._whole + whole, self._partial + partial
         what = f"{whole} answers of both members, {partial} of the head's alone"
         wait_for(lambda: self._whole >= goal[0] and self._partial >= goal[1], what, 120)
@@ -109,12 +109,12 @@ def spanning(machines: Machines, served: Callable[..., Served]) -> Served:
 
 
 def url(ensemble: Served) -> str:
-    """Where it is asked."""
+    """Return the ensemble's URL."""
     return f"{ensemble.cluster.url(ensemble.space.namespace, ensemble.name)}/v2/models/{ensemble.name}"
 
 
 def refused(ensemble: Served, **parameters: Any) -> str:
-    """What a request is told that is refused."""
+    """Return the error message of a rejected request."""
     tensor = {"name": "x", "datatype": "FP32", "shape": [1, COLUMNS], "data": ROW.tolist()}
     body = json.dumps({"inputs": [tensor], "parameters": parameters}).encode()
     request = urllib.request.Request(f"{url(ensemble)}/infer", body, {"Content-Type": "application/json"})

@@ -1,4 +1,4 @@
-"""The cluster of real nodes does what the tests that stand on it take for granted."""
+"""Checks the assumptions that other tests make about the cluster of real nodes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ socketserver.TCPServer(('', 8000), Hello).serve_forever()
 
 
 def pod(namespace: str, name: str, code: str, *, node: str | None = None, gpus: int = 0) -> Manifest:
-    """Python of the runtime's image, under restricted pod security."""
+    """Build a pod that runs Python in the runtime image, under restricted pod security."""
     limits = {"nvidia.com/gpu": str(gpus)} if gpus else {}
     container = {
         "name": "python",
@@ -56,7 +56,7 @@ def phase(machines: Machines, namespace: str, name: str) -> str:
 
 
 def output(machines: Machines, namespace: str, name: str) -> str:
-    """What a pod printed, as soon as it has ended."""
+    """Wait for a pod to finish, and return its log."""
     wait_for(lambda: phase(machines, namespace, name) in ("Succeeded", "Failed"), f"the end of {name}", PATIENCE)
     said = machines.plane.kubectl("logs", name, namespace=namespace)
     assert phase(machines, namespace, name) == "Succeeded", said
@@ -108,7 +108,7 @@ print(json.dumps([[gpu.uuid, gpu.product] for gpu in gpus()]))
     assert [uuid for uuid, _ in seen["two"]] == [f"GPU-{node}-0", f"GPU-{node}-1"]
 
 
-def test_a_broken_gpu_is_offered_no_more(machines: Machines) -> None:
+def test_unhealthy_gpu_is_not_allocatable(machines: Machines) -> None:
     node = machines.nodes["node-2"]
     node.break_gpus("GPU-node-2-1")
     wait_for(lambda: node.allocatable("nvidia.com/gpu") == 1, "one GPU left", PATIENCE)
@@ -125,7 +125,7 @@ def test_a_killed_node_is_noticed_and_comes_back(machines: Machines) -> None:
     machines.remove(node.name)
 
 
-def test_nothing_leads_out_of_the_enclosure(machines: Machines, room: str) -> None:
+def test_enclosure_has_no_external_network(machines: Machines, room: str) -> None:
     code = """
 import socket
 try:

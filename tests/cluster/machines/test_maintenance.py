@@ -1,4 +1,4 @@
-"""Nodes that are drained, and the operator's own that dies: clients notice nothing."""
+"""Node drains and the failure of the operator's node do not affect clients."""
 
 from __future__ import annotations
 
@@ -22,10 +22,8 @@ def nodes(served: Served) -> list[str]:
 
 
 @pytest.mark.usefixtures("serving")  # on node-1, which has no other core to give
-def test_a_drained_node_fails_no_request_though_both_copies_are_there(
-    machines: Machines, served: Callable[..., Served]
-) -> None:
-    """The budget lets the second copy go only when the first serves elsewhere."""
+def test_draining_node_with_both_replicas_fails_no_request(machines: Machines, served: Callable[..., Served]) -> None:
+    """The disruption budget allows the second eviction only when the first replica serves elsewhere."""
     two, plane = served("two", devices=ONE_CORE, replicas=2), machines.plane
     plane.kubectl("cordon", "node-2")
     try:
@@ -45,7 +43,7 @@ def test_a_drained_node_fails_no_request_though_both_copies_are_there(
 
 
 def operator(cluster: Cluster) -> tuple[str, str]:
-    """Uid and node of the operator's pod that is ready, and not on its way out; of none, nothing."""
+    """Return the UID and node of the operator's ready, non-terminating pod, if there is one."""
     label = SELECTOR[1]
     for pod in cluster.plane.admin.items(f"/api/v1/namespaces/{cluster.chart.namespace}/pods", labelSelector=label):
         ready = any(c["type"] == "Ready" and c["status"] == "True" for c in pod["status"].get("conditions", ()))
@@ -54,10 +52,10 @@ def operator(cluster: Cluster) -> tuple[str, str]:
     return "", ""
 
 
-def test_an_operator_whose_node_dies_goes_on_elsewhere(
+def test_operator_moves_when_its_node_fails(
     machines: Machines, cluster: Cluster, serving: Served, served: Callable[..., Served]
 ) -> None:
-    """Brought to node-3 first; everything else stays where it is."""
+    """The operator is first moved to node-3, and nothing else moves."""
     plane, namespace, before = machines.plane, cluster.chart.namespace, serving.containers()
     plane.kubectl("label", "node", "node-3", f"{OPERATORS}=yes")
     plane.kubectl("label", "node", "node-1", f"{OPERATORS}-")

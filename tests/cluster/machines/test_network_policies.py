@@ -1,4 +1,4 @@
-"""Who may connect to whom where a network enforces NetworkPolicies, as kube-router's controller does here meanwhile."""
+"""Connectivity while kube-router's controller enforces NetworkPolicies."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Pod:
         return str(pod["status"]["podIP"])
 
     def reaches(self, other: Pod, port: int) -> bool:
-        """Whether it can open a connection; kube-router refuses one instead of dropping it."""
+        """Return whether the pod can connect. kube-router rejects connections instead of dropping them."""
         command = ("exec", self.name, "--", "python", "-c", CONNECT, other.address, str(port))
         said = self.plane.kubectl(*command, namespace=self.namespace).strip()
         assert said in ("reached", "refused"), said
@@ -57,7 +57,7 @@ class Pod:
 
 @pytest.fixture(scope="module")
 def monitoring(machines: Machines) -> Iterator[Pod]:
-    """Where the docs have Prometheus."""
+    """The namespace in which the docs place Prometheus."""
     namespace: Manifest = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "monitoring"}}
     machines.plane.admin.apply(namespace)
     yield started(machines, "monitoring", "prometheus")
@@ -65,7 +65,7 @@ def monitoring(machines: Machines) -> Iterator[Pod]:
 
 
 def started(machines: Machines, namespace: str, name: str, **labels: str) -> Pod:
-    """A pod that is told whom to connect to, and that others can connect to."""
+    """Start a pod that can open and accept connections."""
     plane, meta = machines.plane, {"name": name, "namespace": namespace, "labels": labels}
     container = {
         "name": "python",
@@ -94,7 +94,7 @@ def documented() -> dict[str, Manifest]:
     return {one["metadata"]["name"]: one for one in found if one.get("kind") == "NetworkPolicy"}
 
 
-def test_a_shard_is_for_its_head_and_for_whom_the_docs_let_in(
+def test_shard_accepts_only_head_and_documented_peers(
     machines: Machines, served: Callable[..., Served], monitoring: Pod
 ) -> None:
     devices, kib = machines.whole_nodes(), machines.nodes["node-2"].allocatable("memory")
@@ -112,7 +112,7 @@ def test_a_shard_is_for_its_head_and_for_whom_the_docs_let_in(
     policies = documented()
 
     def reaching(target: Pod) -> set[str]:
-        """Who reaches its gateway."""
+        """Return the pods that can reach its gateway."""
         asking = (head, stranger, client, monitoring) if target is shard else (stranger, client, monitoring)
         return {"head" if pod is head else pod.name for pod in asking if pod.reaches(target, GATEWAY)}
 
@@ -140,7 +140,7 @@ def test_a_shard_is_for_its_head_and_for_whom_the_docs_let_in(
 def test_the_operator_works_within_the_charts_policy(
     machines: Machines, cluster: Cluster, served: Callable[..., Served], monitoring: Pod
 ) -> None:
-    """It starts anew behind the fence, so that every connection of its own is a new one."""
+    """The operator restarts under the policy, so that all of its connections are new."""
     peers = '[{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "monitoring"}}}]'
     fence = ("--set", "networkPolicy.enabled=true", "--set-json", f"networkPolicy.metricsFrom={peers}")
     small = served("small", 1, devices={"kinds": ["CPU"], "max": 1})

@@ -1,4 +1,4 @@
-"""Images and models that cannot be had: the condition says so, and all else goes on."""
+"""Unavailable images and models are reported in a condition, and affect nothing else."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ def with_model(ensemble: Served, **changed: str) -> list[dict[str, Any]]:
     return [member | {"model": member["model"] | changed}]
 
 
-def told(ensemble: Served, condition: str, words: str) -> tuple[str, str]:
-    """Reason and message of a condition as soon as it says these words."""
+def wait_for_message(ensemble: Served, condition: str, words: str) -> tuple[str, str]:
+    """Wait until a condition's message contains the text, and return its reason and message."""
 
     def said() -> tuple[str, str, str]:
         return ensemble.space.condition(ensemble.name, condition)
@@ -42,7 +42,7 @@ def told(ensemble: Served, condition: str, words: str) -> tuple[str, str]:
     return said()[1:]
 
 
-def test_an_image_that_cannot_be_pulled_is_told_at_once(
+def test_image_pull_failure_is_reported_promptly(
     machines: Machines, serving: Served, served: Callable[..., Served]
 ) -> None:
     node = machines.nodes["node-2"]
@@ -50,7 +50,7 @@ def test_an_image_that_cannot_be_pulled_is_told_at_once(
     with serving.load() as load:
         one = on_node(served, node.name, "one")
         one.apply()
-        reason, message = told(one, "Degraded", RUNTIME)
+        reason, message = wait_for_message(one, "Degraded", RUNTIME)
         (pod,) = one.pods()
         assert reason in ("ErrImagePull", "ImagePullBackOff") and message.startswith(f"pod {pod['metadata']['name']}: ")
         load.more()
@@ -60,21 +60,21 @@ def test_an_image_that_cannot_be_pulled_is_told_at_once(
     assert not load.failures, load.summary()
 
 
-def test_a_model_that_cannot_be_pulled_is_told_at_once(
+def test_model_download_failure_is_reported_promptly(
     machines: Machines, serving: Served, served: Callable[..., Served]
 ) -> None:
-    """One that is known, and gone from where it was; and one that is not known yet, and is another than was pinned."""
+    """One profiled model has disappeared, and an unprofiled one does not match its digest."""
     assert {"node-2", "node-3"} < machines.nodes.keys()
     with serving.load() as load:
         gone, other = on_node(served, "node-2", "gone"), on_node(served, "node-3", "other")
         right = {one.name: with_model(one) for one in (gone, other)}
         gone.apply(members=with_model(gone, uri=f"{gone.cluster.models}/absent.onnx"))
         other.apply(members=with_model(other, sha256="0" * 64))
-        reason, message = told(gone, "Degraded", "404")
+        reason, message = wait_for_message(gone, "Degraded", "404")
         (pod,) = gone.pods()
         assert message.startswith(f"pod {pod['metadata']['name']}: {reason}: container fetch-0 ended with 66: ")
         assert "absent.onnx" in message
-        reason, message = told(other, "Profiled", "0" * 64)
+        reason, message = wait_for_message(other, "Profiled", "0" * 64)
         assert reason in ("Error", "ProfilingFailed") and message.startswith("pod profile-")
         load.more()
         for one in (gone, other):

@@ -1,4 +1,4 @@
-"""The quick start of the docs, typed on real nodes by the real kubectl."""
+"""Runs the documented quick start on real nodes with kubectl."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # the first test brin
 
 @pytest.fixture
 def quick_start(machines: Machines, cluster: Cluster, room: str, tmp_path: Path) -> Iterator[QuickStart]:
-    """In a folder that looks like the repository, whose own may hold what its user has trained."""
+    """Run in a copy of the repository's layout, because the real one may hold the user's trained models."""
     (tmp_path / "examples" / "digits").mkdir(parents=True)
     (tmp_path / "examples" / "kubernetes").symlink_to(KUBERNETES)
     quick_start = QuickStart(machines, room, tmp_path)

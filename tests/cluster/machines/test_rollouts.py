@@ -1,4 +1,4 @@
-"""Changes under load through the Service: no request fails, whether a change succeeds or is given up."""
+"""No request through the Service fails during a rollout or a rollback."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def uids(served: Served) -> set[str]:
 
 
 def reason(served: Served, kind: str) -> str:
-    """Of a condition; nothing while it speaks of an older spec."""
+    """Return a condition's reason, unless it refers to an older generation."""
     now = served.space.ensemble(served.name)
     fresh = now["status"].get("observedGeneration") == now["metadata"]["generation"]
     return served.space.condition(served.name, kind)[1] if fresh else ""
@@ -65,7 +65,7 @@ def test_a_change_that_cannot_start_is_rolled_back_under_load_without_a_failed_r
         ensemble.apply(members=broken)
         wait_for(lambda: len(ensemble.pods()) == 2, "the new beside the old", 60)
         wait_for(lambda: "404" in str([pod["status"] for pod in ensemble.pods()]), "the new has said why", 120)
-        ensemble.apply(rollout={"progressTimeoutSeconds": 1})  # only now: how soon it says so depends on the machine
+        ensemble.apply(rollout={"progressTimeoutSeconds": 1})  # not earlier: the time to report depends on the machine
         wait_for(lambda: reason(ensemble, "Degraded") == "RolledBack", "it is given up", 120)
         wait_for(lambda: reason(ensemble, "Progressing") == "RolledBack", "all is as it was", 60)
         load.more()

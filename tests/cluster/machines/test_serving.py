@@ -31,17 +31,15 @@ def on_nodes(served: Served) -> dict[str, str]:
     return {pod["spec"]["nodeName"]: pod["metadata"]["labels"]["ensembles.dev/role"] for pod in served.pods()}
 
 
-def test_an_ensemble_on_one_node_answers_as_its_members_do_here(serving: Served) -> None:
+def test_single_node_ensemble_matches_local_predictions(serving: Served) -> None:
     assert serving.right(ROWS, serving.predict(ROWS))
     assert list(on_nodes(serving).values()) == ["head"]
     (row,) = serving.space.status(serving.name)["matrix"]
     assert {cell["member"] for cell in row["cells"]} == {"net-0", "net-1", "net-2"}
 
 
-def test_an_ensemble_that_spans_two_nodes_answers_as_its_members_do_here(
-    machines: Machines, served: Callable[..., Served]
-) -> None:
-    """A device is a whole node here, and each member takes more than half of what comes with it."""
+def test_two_node_ensemble_matches_local_predictions(machines: Machines, served: Callable[..., Served]) -> None:
+    """Each device is a whole node, and each member needs more than half of its memory."""
     node = machines.nodes["node-2"]
     cores, kib = node.allocatable("cpu"), node.allocatable("memory")
     wide = served("wide", 2, devices={"kinds": ["CPU"], "cpuCoresPerDevice": cores})
@@ -55,7 +53,7 @@ def test_an_ensemble_that_spans_two_nodes_answers_as_its_members_do_here(
     assert not load.failures, load.summary()
 
 
-def test_an_ensemble_with_a_certificate_answers_who_has_a_key(
+def test_tls_ensemble_serves_clients_with_api_key(
     machines: Machines, served: Callable[..., Served], tmp_path: Path
 ) -> None:
     made, key = certificate(tmp_path, "closed")
@@ -81,7 +79,7 @@ def test_an_ensemble_with_a_certificate_answers_who_has_a_key(
     assert (status(), status(Authorization="Bearer correct-horse")) == (401, 200)
 
 
-def test_folds_of_one_model_are_computed_by_one_process(machines: Machines, served: Callable[..., Served]) -> None:
+def test_fused_members_run_in_one_process(machines: Machines, served: Callable[..., Served]) -> None:
     folds = served("folds", 3)
     folds.profiles(further=1e-5)
     folds.apply()
@@ -129,7 +127,7 @@ def test_the_operator_is_upgraded_while_an_ensemble_serves(cluster: Cluster, ser
 
 
 def test_an_operator_of_one_namespace_serves(cluster: Cluster, serving: Served, room: str) -> None:
-    """Ensembles of all namespaces serve on while the cluster's own operator is away."""
+    """Ensembles in all namespaces keep serving while the cluster-wide operator is stopped."""
     node = cluster.plane.admin.items("/api/v1/nodes")[-1]["metadata"]["name"]
     stated = [{"name": node, "cores": 2, "memoryMib": 16_384}]  # its own pod may be there, and take a part of a core
     scoped = Chart(provide(["helm"], print)["helm"], cluster.plane, room, "scoped", {"scope": "Namespace"})

@@ -1,4 +1,4 @@
-"""Models from an S3-compatible store by a Secret, and a cache that the pods of a node share: the examples, applied."""
+"""Applies the examples of an S3-compatible store with a Secret, and of a cache that a node's pods share."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Caching:
         self.cluster, self.namespace, self.store, self.folder = cluster, namespace, store, folder
 
     def secret(self, document: dict[str, Any], secret: str) -> None:
-        """The example's Secret, with what a user changes."""
+        """Return the example's Secret with the user's values."""
         keys = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": secret, "AWS_ENDPOINT_URL": self.store.url}
         assert document["stringData"].keys() == keys.keys()
         changed = document | {"stringData": keys}
@@ -53,7 +53,7 @@ class Caching:
 
 @pytest.fixture(scope="module")
 def caching(machines: Machines, cluster: Cluster) -> Iterator[Caching]:
-    """While the cluster's own operator is away."""
+    """Stop the cluster-wide operator for the duration."""
     plane, node = machines.plane, machines.nodes[NODE]
     namespace = plane.namespace(enforce="restricted")
     text = (EXAMPLES / "node-cache.yaml").read_text().replace("default", namespace)  # each namespace has its own
@@ -61,7 +61,7 @@ def caching(machines: Machines, cluster: Cluster) -> Iterator[Caching]:
     path = volume["spec"]["hostPath"]["path"]
     subprocess.run(node.within("install", "-d", "-o", "65532", "-g", "65532", "-m", "0770", path), check=True)
     plane.kubectl("apply", "-f", "-", manifests=[volume, claim], namespace=namespace)
-    # Its own pod stays off the node, whose cores the copies take.
+    # The operator's pod avoids the node, whose cores the replicas need.
     away = {f"nodeSelector.{OPERATORS}": "yes"}
     values = {"scope": "Namespace", "modelCache.claimName": claim["metadata"]["name"], **away}
     stated = [{"name": NODE, "cores": 2, "memoryMib": 16_384}]
@@ -82,8 +82,8 @@ def members(spec: dict[str, Any], *models: Classifier) -> list[dict[str, Any]]:
     return [one | {"model": one["model"] | {"sha256": model.digest}} for one, model in pairs]
 
 
-def test_the_pods_of_a_node_fetch_a_model_once_and_keep_what_fits(caching: Caching) -> None:
-    """In use are two files of 1.2 MiB together, where one is to be kept: they stay while they are in use."""
+def test_node_cache_downloads_once_and_respects_limit(caching: Caching) -> None:
+    """Two files of 1.2 MiB in total exceed the limit, but are kept while they are in use."""
     secret, example = yaml.safe_load_all((EXAMPLES / "s3.yaml").read_text())
     spec, store = example["spec"], caching.store
     devices = spec["devices"] | {"max": 1}
@@ -126,9 +126,7 @@ def test_the_pods_of_a_node_fetch_a_model_once_and_keep_what_fits(caching: Cachi
     other.delete()
 
 
-def test_a_model_that_is_evicted_while_its_container_is_down_comes_back_by_itself(
-    caching: Caching, machines: Machines
-) -> None:
+def test_model_evicted_during_restart_is_fetched_again(caching: Caching, machines: Machines) -> None:
     secret, example = yaml.safe_load_all((EXAMPLES / "s3.yaml").read_text())
     caching.secret(secret, SECRET)
     caching.store.objects["first.onnx"] = FIRST.content

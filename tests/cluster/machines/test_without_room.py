@@ -1,4 +1,4 @@
-"""Changes under load where the new copies need the devices of the old: what each strategy promises."""
+"""The guarantees of each rollout strategy under load, when new replicas need the old ones' devices."""
 
 from __future__ import annotations
 
@@ -10,13 +10,19 @@ from support.testbed.served import Served
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]  # the first test brings the cluster up
 WEIGHTED = {"rule": "WeightedMean", "predictions": "Probabilities"}
-UNHEARD = ("ConnectionRefusedError", "ConnectionResetError", "BrokenPipeError", "RemoteDisconnected", "OSError(113")
-"""What a client sees without a server: no pod listens, or one has just ceased to, or kube-proxy knows no endpoint."""
+CONNECTION_ERRORS = (
+    "ConnectionRefusedError",
+    "ConnectionResetError",
+    "BrokenPipeError",
+    "RemoteDisconnected",
+    "OSError(113",
+)
+"""The errors of a client without a server: no pod listens, one has just stopped, or there is no endpoint."""
 MEAN = {"rule": "Mean", "predictions": "Probabilities"}
 
 
 def blocked(pair: Served, words: str) -> str:
-    """What the condition says as soon as it says that there is no room, in these words."""
+    """Wait until the condition reports a lack of capacity with this text, and return its message."""
 
     def said() -> bool:
         _, reason, message = pair.space.condition(pair.name, "Progressing")
@@ -27,7 +33,7 @@ def blocked(pair: Served, words: str) -> str:
 
 
 def complete(pair: Served, load: Load) -> None:
-    """Wait until the new revision alone serves, with both copies; from then on only its answers are right."""
+    """Wait until both replicas serve the new revision. From then on, only its predictions are correct."""
     pair.wait("Progressing", "False")
     pair.has(2)
     pair.settled()
@@ -38,7 +44,7 @@ def uids(pair: Served) -> set[str]:
     return {pod["metadata"]["uid"] for pod in pair.pods()}
 
 
-def test_a_rolling_update_replaces_one_copy_after_the_other_and_fails_no_request(pair: Served) -> None:
+def test_rolling_update_replaces_replicas_in_turn_without_errors(pair: Served) -> None:
     before = uids(pair)
     with pair.load() as load:
         load.more()
@@ -50,7 +56,7 @@ def test_a_rolling_update_replaces_one_copy_after_the_other_and_fails_no_request
     assert not uids(pair) & before
 
 
-def test_on_delete_waits_for_somebody_and_fails_no_request(pair: Served) -> None:
+def test_on_delete_waits_for_deletion_without_errors(pair: Served) -> None:
     before = pair.containers()
     with pair.load() as load:
         load.more()
@@ -67,7 +73,7 @@ def test_on_delete_waits_for_somebody_and_fails_no_request(pair: Served) -> None
     assert not pair.containers() & before
 
 
-def test_recreate_answers_nothing_between_the_old_and_the_new_and_all_else(pair: Served) -> None:
+def test_recreate_fails_requests_only_between_revisions(pair: Served) -> None:
     before = uids(pair)
     with pair.load() as load:
         load.more()
@@ -80,6 +86,6 @@ def test_recreate_answers_nothing_between_the_old_and_the_new_and_all_else(pair:
         load.more()
     assert not uids(pair) & before
     assert load.failures and load.spared(*pair.pods())
-    assert all(f.reason.startswith(UNHEARD) for f in load.failures), load.summary()
+    assert all(f.reason.startswith(CONNECTION_ERRORS) for f in load.failures), load.summary()
     first, last = load.failures[0], load.failures[-1]
     assert changed < first.sent and last.sent - first.sent < gap + 1, "only between the old and the new"
