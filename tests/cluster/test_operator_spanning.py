@@ -37,7 +37,7 @@ def config(space: Space, pod: Manifest) -> dict:
 
 
 def between(space: Space) -> dict[str, list[str]]:
-    """What the shards of the ensemble share, by kind."""
+    """Return the objects that the ensemble's pods share, by kind."""
     found = {
         "services": space.items("services", "wide"),
         "networkpolicies": space.items("networkpolicies", "wide", NETWORK),
@@ -46,7 +46,7 @@ def between(space: Space) -> dict[str, list[str]]:
     return {kind: sorted(o["metadata"]["name"] for o in objects) for kind, objects in found.items()}
 
 
-def test_a_copy_on_two_nodes_is_a_head_and_a_shard_that_know_each_other(space: Space, operator: Operator) -> None:
+def test_two_node_replica_has_connected_head_and_shard(space: Space, operator: Operator) -> None:
     space.apply("wide", WIDE)
     settled(space, operator)
 
@@ -67,7 +67,7 @@ def test_a_copy_on_two_nodes_is_a_head_and_a_shard_that_know_each_other(space: S
     assert (status["nodes"], status["members"], status["readyReplicas"]) == (2, "2/2", 1)
 
 
-def test_a_restart_leaves_both_and_a_shard_that_goes_comes_back(space: Space, operator: Operator) -> None:
+def test_restart_keeps_pods_and_deleted_shard_is_recreated(space: Space, operator: Operator) -> None:
     space.apply("wide", WIDE)
     settled(space, operator)
     before = {role: pod["metadata"]["uid"] for role, pod in by_role(space).items()}
@@ -87,7 +87,7 @@ def test_a_restart_leaves_both_and_a_shard_that_goes_comes_back(space: Space, op
     assert [secret["data"] for secret in space.items("secrets", "wide")] == secrets
 
 
-def test_it_narrows_to_one_node_and_widens_again(space: Space, operator: Operator) -> None:
+def test_replica_shrinks_to_one_node_and_grows_again(space: Space, operator: Operator) -> None:
     space.apply("wide", WIDE)
     settled(space, operator)
 
@@ -101,7 +101,7 @@ def test_it_narrows_to_one_node_and_widens_again(space: Space, operator: Operato
     assert by_role(space).keys() == {"head", "shard"} and len(between(space)["services"]) == 2
 
 
-def test_a_lost_node_takes_the_copy_to_the_spare_one(space: Space, operator: Operator, kwok: Kwok) -> None:
+def test_replica_moves_from_lost_node_to_spare_one(space: Space, operator: Operator, kwok: Kwok) -> None:
     space.apply("wide", WIDE)
     settled(space, operator)
     lost = by_role(space)["shard"]["spec"]["nodeName"]
@@ -115,7 +115,7 @@ def test_a_lost_node_takes_the_copy_to_the_spare_one(space: Space, operator: Ope
     assert len({pod["spec"]["nodeName"] for pod in space.pods("wide")}) == 2
 
 
-def test_deleted_it_leaves_nothing(space: Space, operator: Operator) -> None:
+def test_deletion_removes_all_objects(space: Space, operator: Operator) -> None:
     space.apply("wide", WIDE)
     settled(space, operator)
 

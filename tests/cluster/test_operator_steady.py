@@ -1,4 +1,4 @@
-"""The operator takes no service away by itself, with the real operator on a real API server."""
+"""The operator never reduces serving capacity on its own initiative."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def settled(space: Space, operator: Operator, name: str) -> dict[str, str]:
 
 
 def apply_anywhere(space: Space, name: str, **spec: Any) -> None:
-    """An ensemble whose members may run on GPUs and on cores, and are measured on both."""
+    """Apply an ensemble whose members may run on GPUs and CPUs, and have profiles for both."""
     space.profiles("a", "b", device_type="cpu-1", seconds=0.02, memory_mib=64)
     body = ensemble(name, space.namespace, placement=ON["steady-a"], **spec)
     for member in body["spec"]["members"]:
@@ -44,7 +44,7 @@ def apply_anywhere(space: Space, name: str, **spec: Any) -> None:
 
 
 @pytest.mark.parametrize("kinds", [None, ["GPU"]], ids=["by-default", "on-gpus"])
-def test_a_device_plugin_that_starts_anew_moves_nothing_and_gives_nothing_away(
+def test_device_plugin_restart_moves_and_reassigns_nothing(
     space: Space, operator: Operator, kwok: Kwok, kinds: list[str] | None
 ) -> None:
     apply_anywhere(space, "digits", devices={"max": 2} | ({"kinds": kinds} if kinds else {}))
@@ -63,9 +63,7 @@ def test_a_device_plugin_that_starts_anew_moves_nothing_and_gives_nothing_away(
     assert uids(space, "digits") == before and not devices(space, "other") & devices(space, "digits")
 
 
-def test_a_new_operator_that_finds_neither_the_gpus_nor_the_pod_waits_for_gpus(
-    space: Space, operator: Operator, kwok: Kwok
-) -> None:
+def test_restarted_operator_waits_for_missing_gpus(space: Space, operator: Operator, kwok: Kwok) -> None:
     apply_anywhere(space, "digits", devices={"max": 1})
     (pod,) = settled(space, operator, "digits")
     with kwok.without_plugin("steady-a"):
@@ -79,9 +77,7 @@ def test_a_new_operator_that_finds_neither_the_gpus_nor_the_pod_waits_for_gpus(
     assert devices(space, "digits") == {"gpu0"}
 
 
-def test_the_only_copy_takes_free_devices_beside_what_it_serves_on_or_not_at_all(
-    space: Space, operator: Operator
-) -> None:
+def test_only_replica_expands_only_onto_free_devices(space: Space, operator: Operator) -> None:
     for name in ("first", "second"):
         space.apply(name, {"c": 1.0}, placement=ON["steady-b"])
         settled(space, operator, name)
@@ -110,7 +106,7 @@ def test_the_only_copy_takes_free_devices_beside_what_it_serves_on_or_not_at_all
 
 
 def apply_on_cores(space: Space, name: str, *members: str, uri: str = "https://models/{}.onnx", **spec: Any) -> None:
-    """An ensemble of members that run on cores only."""
+    """Apply an ensemble whose members run only on CPU."""
     body = ensemble(name, space.namespace, devices={"kinds": ["CPU"]}, **spec)
     body["spec"]["members"] = [
         {
@@ -164,8 +160,8 @@ def meshed(kwok: Kwok, operator: Operator) -> Iterator[Space]:
     admin.delete(f"/api/v1/namespaces/{space.namespace}")
 
 
-def test_proxies_in_the_pods_of_one_namespace_keep_no_ensemble_from_being_served(space: Space, meshed: Space) -> None:
-    """On four cores: neither do four and a proxy fit there, nor two beside two and a proxy."""
+def test_mesh_sidecars_do_not_block_any_ensemble(space: Space, meshed: Space) -> None:
+    """On four cores, neither four plus a sidecar fit, nor two plus two plus a sidecar."""
     for one in (space, meshed):
         one.profiles("a", "b", "c", "d", device_type="cpu-1", memory_mib=64)
     here = {"placement": ON["steady-cores"], "rollout": {"replan": "Never"}}
@@ -180,7 +176,7 @@ def test_proxies_in_the_pods_of_one_namespace_keep_no_ensemble_from_being_served
     assert len(devices(space, "second")) == 1
 
 
-def test_a_pod_goes_where_the_volume_of_its_models_is(space: Space) -> None:
+def test_pod_follows_model_volume_affinity(space: Space) -> None:
     size = {"storage": "1Gi"}
     name = f"models-{space.namespace}"
     term = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": ["steady-b"]}]}
@@ -217,8 +213,8 @@ def test_a_pod_goes_where_the_volume_of_its_models_is(space: Space) -> None:
             space.plane.admin.delete(space.plane.admin.path(body))
 
 
-def test_what_a_kubelet_does_not_admit_is_planned_elsewhere(space: Space) -> None:
-    """Its topology manager finds no cores beside the GPU, which the operator could not know."""
+def test_pod_rejected_by_kubelet_is_replanned(space: Space) -> None:
+    """The topology manager finds no cores near the GPU, which the operator cannot foresee."""
     space.apply("pull-fails", {"a": 1.0})
     wait_for(lambda: [p for p in space.pods("pull-fails") if p["spec"].get("nodeName")], "a node")
     (pod,) = space.pods("pull-fails")
@@ -226,7 +222,7 @@ def test_what_a_kubelet_does_not_admit_is_planned_elsewhere(space: Space) -> Non
     wait_for(lambda: space.condition("pull-fails", "Degraded")[0] == "True", "it has not started")
     refused = {"phase": "Failed", "reason": "TopologyAffinityError", "message": "Resources cannot be allocated"}
     container = {"name": "runtime", "image": "i", "imageID": "", "ready": False, "restartCount": 0}
-    waits = [{**container, "state": {"waiting": {"reason": "ContainerCreating"}}}]  # else KWOK would play it anew
+    waits = [{**container, "state": {"waiting": {"reason": "ContainerCreating"}}}]  # otherwise KWOK would restart it
     path = f"/api/v1/namespaces/{space.namespace}/pods/{pod['metadata']['name']}/status"
     space.plane.admin.merge(path, {"status": {**refused, "containerStatuses": waits}})
     wait_for(
@@ -235,7 +231,7 @@ def test_what_a_kubelet_does_not_admit_is_planned_elsewhere(space: Space) -> Non
     wait_for(lambda: {p["spec"].get("nodeName") for p in space.pods("pull-fails")} not in ({home}, {None}), "its pod")
 
 
-def test_a_quota_bounds_a_plan_and_an_edit_goes_on_in_the_place_of_what_runs(space: Space) -> None:
+def test_quota_limits_plan_and_edit_replaces_in_place(space: Space) -> None:
     quota = {"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "one", "namespace": space.namespace}}
     space.plane.admin.create({**quota, "spec": {"hard": {"requests.nvidia.com/gpu": "1"}}})
     path = f"/api/v1/namespaces/{space.namespace}/resourcequotas/one"

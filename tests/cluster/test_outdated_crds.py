@@ -1,4 +1,4 @@
-"""Fields that the API server would drop are told: an upgrade may bring a new operator and leave the old CRDs."""
+"""The operator reports fields that outdated CRDs would prune, as after an upgrade that left the CRDs alone."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CRDS = Path(__file__).parents[2] / "crds"
 
 @pytest.fixture
 def missing(control_plane: ControlPlane, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], tuple[str, ...]]]:
-    """What an operator finds now; the CRDs are as they should be afterwards."""
+    """Return a function that lists the missing fields. The CRDs are restored afterwards."""
     monkeypatch.setenv("KUBECONFIG", str(control_plane.kubeconfig()))
 
     async def look() -> tuple[str, ...]:

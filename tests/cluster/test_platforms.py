@@ -1,4 +1,4 @@
-"""One cluster with what platforms have: zones, nodes of other systems, ids that namespaces give out."""
+"""A cluster with zones, nodes of other platforms, and user IDs assigned by namespaces."""
 
 from __future__ import annotations
 
@@ -58,16 +58,14 @@ def homes(space: Space, name: str) -> set[str]:
     return {pod["spec"]["nodeName"] for pod in space.pods(name)}
 
 
-def test_copies_go_to_nodes_of_the_images_platform_and_to_other_zones_first(
-    openshift: Space, operator: Operator
-) -> None:
+def test_replicas_use_image_platform_and_spread_over_zones(openshift: Space, operator: Operator) -> None:
     space = openshift
     space.apply("two", {"a": 1.0}, devices={"kinds": ["GPU"], "max": 1}, replicas=2)
     space.wait("two", "UpToDate")
     assert {home[:6] for home in homes(space, "two")} == {"plat-a", "plat-b"} and homes(space, "two") < OURS
 
 
-def test_a_drain_takes_one_pod_of_copies_on_several_nodes_at_a_time(space: Space, operator: Operator) -> None:
+def test_drain_evicts_one_pod_of_multi_node_replicas_at_a_time(space: Space, operator: Operator) -> None:
     space.profiles("a", "b", memory_mib=30 * 1024)
     space.apply("wide", replicas=2)
     space.wait("wide", "UpToDate")

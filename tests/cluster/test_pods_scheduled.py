@@ -1,4 +1,4 @@
-"""Pods of plans before the real scheduler: the node that was planned, the GPU that was planned, or they wait."""
+"""The real scheduler binds each pod to its planned node and GPUs, or leaves it pending."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def nodes(kwok: Kwok) -> Iterator[list[str]]:
 
 
 def uuids(kwok: Kwok) -> dict[str, str]:
-    """UUID of each GPU that the slice tells of."""
+    """Return the UUID of each GPU in the slice."""
     (piece,) = kwok.plane.admin.items(
         "/apis/resource.k8s.io/v1/resourceslices", fieldSelector="spec.nodeName=put-slices"
     )
@@ -40,7 +40,7 @@ def uuids(kwok: Kwok) -> dict[str, str]:
 
 
 def deployed(kwok: Kwok, namespace: str, name: str, devices: list[Device]) -> dict[str, Any]:
-    """Create what the builders make of a plan with a member on each device; the pod as it was created."""
+    """Create the objects of a plan with one member per device, and return the pod."""
     owner = {
         "apiVersion": "ensembles.dev/v1alpha1",
         "kind": "InferenceEnsemble",
@@ -61,7 +61,7 @@ def where(kwok: Kwok, pod: dict[str, Any]) -> str:
 
 
 def why_not(kwok: Kwok, pod: dict[str, Any]) -> str:
-    """What the scheduler says of a pod that waits."""
+    """Return the scheduler's message for a pending pod."""
     conditions = kwok.plane.admin.get(kwok.plane.admin.path(pod)).get("status", {}).get("conditions", ())
     return " ".join(c.get("message", "") for c in conditions if c["type"] == "PodScheduled")
 
@@ -80,7 +80,7 @@ def test_a_pod_lands_on_the_node_of_its_plan(
     wait_for(lambda: where(kwok, pod) == devices[0].node, f"a place on {devices[0].node}")
 
 
-def test_a_pod_gets_the_very_gpus_of_its_plan(kwok: Kwok, nodes: list[str], namespace: str) -> None:
+def test_pod_gets_exactly_its_planned_gpus(kwok: Kwok, nodes: list[str], namespace: str) -> None:
     known = uuids(kwok)
     last, first = sorted(known)[-1], sorted(known)[0]
     devices = [gpu(name, "put-slices", uuid=known[name]) for name in (last, first)]
@@ -92,7 +92,7 @@ def test_a_pod_gets_the_very_gpus_of_its_plan(kwok: Kwok, nodes: list[str], name
     assert claim["metadata"]["labels"]["ensembles.dev/ensemble"] == "pinned"
 
 
-def test_a_gpu_that_is_not_there_is_waited_for(kwok: Kwok, nodes: list[str], namespace: str) -> None:
+def test_pod_waits_for_absent_gpu(kwok: Kwok, nodes: list[str], namespace: str) -> None:
     pod = deployed(kwok, namespace, "absent", [gpu("gpu-9", "put-slices", uuid="GPU-none")])
     wait_for(lambda: "cannot allocate all claims" in why_not(kwok, pod), "the scheduler to say why")
     assert where(kwok, pod) == ""

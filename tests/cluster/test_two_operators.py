@@ -28,7 +28,7 @@ def space(kwok: Kwok, nodes: list[str], namespace: str) -> Space:
 
 
 def called(name: str, space: Space, monkeypatch: pytest.MonkeyPatch, **settings: str) -> Operator:
-    """An operator in a pod of this name."""
+    """Start an operator with this pod name."""
     monkeypatch.setenv("HOSTNAME", name)
     return Operator(space.plane, **settings)
 
@@ -66,10 +66,8 @@ def test_a_second_operator_waits_and_takes_over_when_the_first_is_gone(
         space.clear()
 
 
-def test_an_operator_of_the_cluster_leaves_a_namespace_to_its_own(
-    space: Space, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """It made and deleted their measuring pods in turns with them."""
+def test_cluster_operator_yields_namespace_to_namespaced_one(space: Space, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise they would create and delete each other's profiling pods."""
     gpus = {"type": A100, "count": 4, "memoryMib": 40960}
     inventory = {
         "apiVersion": "v1",
@@ -90,7 +88,7 @@ def test_an_operator_of_the_cluster_leaves_a_namespace_to_its_own(
         for operator in (whole, own):
             operator.idle(2.0)
         measuring = uids(space)
-        space.apply("other", {"a": 1.0})  # something happens that both look at
+        space.apply("other", {"a": 1.0})  # a change that both operators see
         for operator in (whole, own):
             operator.idle(2.0)
         assert uids(space) == measuring and len(measuring) == 1
