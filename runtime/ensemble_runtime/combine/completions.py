@@ -1,6 +1,6 @@
-"""Decides on requests: answered, and by which members, failed, or still waiting.
+"""Completes requests: applies the rules to the arena's rows, and decides whether a request succeeds, fails or waits.
 
-The combiner completes whole batches at once where it can. Others are decided one by one: requests with a failure or an
+Requests without errors are completed in batches. The others are decided one by one: requests with a failure or an
 expired deadline, outputs of variable shape, and the requests that a new combiner finds after a crash.
 """
 
@@ -8,26 +8,26 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from ensemble_runtime.backends.checks import summarize_error
 from ensemble_runtime.combine.disagreement import disagreement, text_disagreement
+from ensemble_runtime.combine.partial_sums import PartialSums
 from ensemble_runtime.combine.rules.base import (
-    ALL_ROWS,
     Accumulator,
+    Array,
     ElementwiseMaximum,
-    NullAccumulator,
-    PartialSums,
+    Mask,
+    PerRowRule,
     Rows,
     WeightedSum,
+    combine_at_once,
+    member_shares,
 )
-from ensemble_runtime.combine.rules.registry import make_accumulator
-from ensemble_runtime.combine.rules.stacking import COMBINATION_MODEL, Stack
-from ensemble_runtime.config import Rule, RuntimeConfig
+from ensemble_runtime.combine.rules.registry import COMBINATION_MODEL, make_accumulator, make_row_rule
 from ensemble_runtime.config.fusion import summed_groups
+from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.sharding import shard_summed_members
 from ensemble_runtime.shm.arena import Arena
 from ensemble_runtime.shm.codes import (
@@ -39,152 +39,143 @@ from ensemble_runtime.shm.codes import (
     DONE_FAILED,
     DONE_PARTIAL,
     EXPIRE,
-    GENERATION,
     INDIVIDUAL,
     NO_VERDICT,
     RESPONDED,
-    SETTLED,
-    SLOT,
-    VERDICT,
 )
-from ensemble_runtime.shm.rings import ENTRY, WORDS, view_packed_rows
+from ensemble_runtime.shm.rings import ENTRY, view_packed_rows
 from ensemble_runtime.storage.cache import FetchedModel, verified_path
 
-# The accumulators of all outputs, over the arena's rows: for batches that arrive, and for single requests.
-
-
-_output_logger = logging.getLogger(__name__)
-
-Array = NDArray[Any]
+logger = logging.getLogger(__name__)
 
 
 class OutputAccumulators:
-    """One accumulator for each output of the ensemble."""
+    """Applies the ensemble's rules to rows of the arena. On a shard it does nothing, because the head combines."""
 
     def __init__(self, arena: Arena, combined: list[int], models: Mapping[str, FetchedModel]) -> None:
-        """Make the accumulators.
+        """Instantiate the rules.
 
         Args:
             arena: The ensemble's arena.
-            combined: The members that enter the answer.
-            models: Holds the stacking model's file under its reserved name, where the rule asks for one.
+            combined: The members that are not shadows.
+            models: Holds the rule's model, if it has one, as `COMBINATION_MODEL`.
         """
         self._arena = arena
         self._config = config = arena.config
         self._combined = combined
         self._compared = next((o for o, spec in enumerate(config.outputs) if not spec.labels), 0)
-        """The output for which disagreement is computed: the first that holds no labels."""
-        self._plain = _make_accumulators(config, combined, models)
-        self._accumulators = self._with_sums(arena.partials)
-        self._by_shards = shard_summed_members(config)
-        self._folds = summed_groups(config)
-        """Members whose cells add them up; a fold of all writes the outputs themselves."""
-        self._brought = {member for fold in self._folds for member in fold if member not in arena.partials}
-        """Members for which nothing is left to add: the first of their fold brings the sum, unless it is there."""
+        """The output for which disagreement is computed: the first that does not hold labels."""
+        weights = [config.members[m].weight for m in combined]
+        self._shares = member_shares(weights)
+        self._row_rule: PerRowRule | None = None
+        self._plain: list[Accumulator] = []
+        if rule_traits(config.combination.rule).per_row:
+            model = models.get(COMBINATION_MODEL)
+            self._row_rule = make_row_rule(config, None if model is None else verified_path(model))
+        elif config.shard is None:
+            rules = [(config.combination.of(spec, config.outputs), spec.numpy) for spec in config.outputs]
+            self._plain = [make_accumulator(rule, weights, dtype) for rule, dtype in rules]
+        self._accumulators = self._with_partial_sums(arena.partials)
+        self._summed_by_shards = shard_summed_members(config)
+        self._groups = summed_groups(config)
+        """The fused groups that compute their own sum. A group of all members writes the outputs directly."""
+        self._presummed = {member for group in self._groups for member in group if member not in arena.partials}
+        """The members whose rows are already part of an output, or of their group leader's partial sum."""
         self.fixed = all(spec.fixed for spec in config.outputs)
-        """Whether no output has a variable shape."""
-        self.streaming = self.fixed and all(accumulator.streaming for accumulator in self._accumulators)
-        """Whether members' rows are accumulated as they arrive."""
+        """Whether all outputs have a fixed shape."""
+        self.streaming = self.fixed and self._row_rule is None and all(x.streaming for x in self._accumulators)
+        """Whether rows are accumulated as they arrive."""
         if self.fixed:
             outputs, members = range(len(config.outputs)), range(len(config.members))
             self._outputs = [arena.output_rows(o) for o in outputs]
             tables = [arena.partial_rows if m in arena.partials else arena.member_rows for m in members]
             self._members = [[table(m, o) for o in outputs] for m, table in enumerate(tables)]
 
-    def add(self, rows: Rows, first: bool | NDArray[np.bool_], member: int, place: int) -> None:
-        """Add rows of a member to the outputs; `place` is its position among the combined members."""
-        if member in self._brought:
+    def add(self, rows: Rows, first: bool | Mask, member: int, position: int) -> None:
+        """Add a member's rows to the outputs. `position` is its index among the combined members."""
+        if member in self._presummed:
             return
-        for accumulator, out, values in zip(self._accumulators, self._outputs, self._members[member], strict=True):
+        for o, accumulator in enumerate(self._accumulators):
+            values = self._members[member][o]
             batch = values[rows] if isinstance(rows, slice) else values.take(rows, axis=0)
-            accumulator.add(out, rows, first, batch, place)
-
-    def add_together(self, rows: Rows, members: Sequence[int]) -> None:
-        """Add what these members say of rows to which nothing was added before; without folds and shadows."""
-        for o, (accumulator, out) in enumerate(zip(self._accumulators, self._outputs, strict=True)):
-            total = out[rows]
-            for member in members:
-                values = self._members[member][o]
-                batch = values[rows] if isinstance(rows, slice) else values.take(rows, axis=0)
-                accumulator.add(total, ALL_ROWS, member == members[0], batch, member)
-            if not isinstance(rows, slice):
-                out[rows] = total
-
-    def combine_all(self, rows: Rows) -> None:
-        """Compute the outputs of rows that all members have answered; streaming accumulators only."""
-        if self._folds:
-            return  # all members are one
-        for o, (accumulator, out) in enumerate(zip(self._accumulators, self._outputs, strict=True)):
-            answers = [self._members[member][o][rows] for member in self._combined]
-            total = np.empty_like(answers[0], out.dtype)  # adjacent, so that scattered rows are written but once
-            _at_once(accumulator, total, ALL_ROWS, answers, None)
-            out[rows] = total
+            accumulator.add(self._outputs[o], rows, first, batch, position)
 
     def finalise(self, rows: Rows) -> bool:
-        """Finalise complete rows; returns False if that failed for any of them."""
+        """Compute the outputs of fixed-shape rows that all members have reported. Return False if the rule raised."""
         try:
-            for o, accumulator in enumerate(self._accumulators):
-                if self.streaming:
+            if self.streaming:
+                for o, accumulator in enumerate(self._accumulators):
                     accumulator.finalise(self._outputs[o], rows)
-                else:
-                    _at_once(
-                        accumulator, self._outputs[o], rows, [self._members[m][o][rows] for m in self._combined], None
-                    )
-        except Exception:  # a stacking model may raise anything; one by one it fails only the requests it must
-            _output_logger.warning("combination failed for a batch; trying one request at a time")
+                return True
+            values = [[self._members[m][o][rows] for m in self._combined] for o in range(len(self._outputs))]
+            if self._row_rule is not None:
+                _apply_row_rule(self._row_rule, self._outputs, rows, values, self._shares)
+            for o, accumulator in enumerate(self._accumulators):
+                combine_at_once(accumulator, self._outputs[o], rows, values[o])
+        except Exception:  # a stacking model or a plug-in may raise anything
+            logger.warning("combination failed for a batch; trying one request at a time")
             return False
         return True
 
     def accumulate_again(self, slot: int, arrived: list[int]) -> None:
-        """Compute a request's outputs from the rows of these members, whatever was accumulated before.
+        """Compute a request's outputs from the rows of the `arrived` members, discarding what was accumulated.
 
         Raises:
-            Exception: whatever a stacking model raises.
+            Exception: Anything that the rule raises.
         """
-        arena = self._arena
-        whole = [fold for fold in self._folds if set(fold) <= set(arrived)]
-        if any(len(fold) == len(self._combined) for fold in whole):
+        arena, outputs = self._arena, range(len(self._config.outputs))
+        complete_groups = [group for group in self._groups if set(group) <= set(arrived)]
+        if any(len(group) == len(self._combined) for group in complete_groups):
             return
-        # Of a fold that lacks a member, the others' own rows are there.
-        summed_up = {member for fold in whole for member in fold}
-        # So are those of a shard's members, where its sums for some batches may hold one that failed on another.
+        positions = [self._combined.index(m) for m in arrived]
+        outs = [self._output_view(slot, o, arrived[0]) for o in outputs]
+        rows = slice(0, len(outs[0]))
+        if self._row_rule is not None:
+            values = [[self._view(slot, o, m, arena.member_outputs[m][o]) for m in arrived] for o in outputs]
+            _apply_row_rule(self._row_rule, outs, rows, values, self._shares[positions])
+            return
+        # A group in which a member failed writes the other members' own rows.
+        summed = {member for group in complete_groups for member in group}
+        # So does a shard for INDIVIDUAL requests, where the sum of one batch may include a member that failed another.
         if not arena.requests.flags[slot] & INDIVIDUAL:
-            summed_up |= self._by_shards
-        places = [self._combined.index(m) for m in arrived]
-        present = np.isin(np.arange(len(self._combined)), places)
-        for o, accumulator in enumerate(self._with_sums(summed_up)):
-            out = self._view(slot, o, arrived[0], arena.outputs[o])
-            members = [np.zeros_like(out)] * len(self._combined)
-            for m, place in zip(arrived, places, strict=True):
-                if m not in summed_up:
-                    members[place] = self._view(slot, o, m, arena.member_outputs[m][o])
+            summed |= self._summed_by_shards
+        present = np.isin(np.arange(len(self._combined)), positions)
+        for o, accumulator in enumerate(self._with_partial_sums(summed)):
+            members = [np.zeros_like(outs[o])] * len(self._combined)
+            for m, position in zip(arrived, positions, strict=True):
+                if m not in summed:
+                    members[position] = self._view(slot, o, m, arena.member_outputs[m][o])
                 elif m in arena.partials:
-                    members[place] = self._view(slot, o, m, arena.partials[m][o])
-            _at_once(accumulator, out, slice(0, len(out)), members, None if present.all() else present)
+                    members[position] = self._view(slot, o, m, arena.partials[m][o])
+            combine_at_once(accumulator, outs[o], rows, members, None if present.all() else present)
 
     def write_disagreement(self, slot: int, arrived: list[int]) -> None:
-        """Compute the disagreement of these members on a request."""
-        members = np.stack(
-            [self._view(slot, self._compared, m, self._arena.member_outputs[m][self._compared]) for m in arrived]
-        )
+        """Write the disagreement signals of the `arrived` members for a request."""
+        arena, output = self._arena, self._compared
+        members = np.stack([self._view(slot, output, m, arena.member_outputs[m][output]) for m in arrived])
         weights = [self._config.members[m].weight for m in arrived]
-        if self._config.outputs[self._compared].text:
+        if self._config.outputs[output].text:
             signals = text_disagreement(members, weights)
         else:
             signals = disagreement(members, weights, self._config.combination.predictions)
-        base = int(self._arena.requests.base[slot])
-        self._arena.disagreement[base : base + len(signals)] = signals
+        arena.disagreement[arena.requests.rows(slot)] = signals
 
-    def _with_sums(self, members: Collection[int]) -> list[Accumulator]:
-        """The accumulators, where rows of these members are partial sums."""
-        places = frozenset(map(self._combined.index, members))
+    def _with_partial_sums(self, members: Collection[int]) -> list[Accumulator]:
+        """Return the accumulators for the case that the rows of `members` hold partial sums."""
+        positions = frozenset(map(self._combined.index, members))
         return [
-            PartialSums(x, places) if places and isinstance(x, WeightedSum | ElementwiseMaximum) else x
+            PartialSums(x, positions) if positions and isinstance(x, WeightedSum | ElementwiseMaximum) else x
             for x in self._plain
         ]
 
+    def _output_view(self, slot: int, output: int, member: int) -> Array:
+        """Return a request's rows of a combined output. A variable shape is taken from `member`."""
+        if self.fixed:
+            return self._outputs[output][self._arena.requests.rows(slot)]
+        return self._view(slot, output, member, self._arena.outputs[output])
+
     def _view(self, slot: int, output: int, member: int, area: memoryview) -> Array:
-        """A request's rows in an output area, in the shape that the member gave them."""
+        """Return a request's rows in `area`, in the shape that `member` returned."""
         arena, spec = self._arena, self._config.outputs[output]
         shapes = arena.requests.output_shapes
         shape = spec.shape if spec.fixed else shapes[slot, member, output, : len(spec.shape)].tolist()
@@ -193,136 +184,103 @@ class OutputAccumulators:
         return view_packed_rows(area, stride, spec.numpy, tuple(shape), base, base, count)
 
 
-def _make_accumulators(
-    config: RuntimeConfig, combined: list[int], models: Mapping[str, FetchedModel]
-) -> list[Accumulator]:
-    if config.shard is not None:
-        return [NullAccumulator() for _ in config.outputs]
-    if config.combination.rule is Rule.STACKING:
-        return [Stack(config, len(combined), verified_path(models[COMBINATION_MODEL]))]
-    weights = [config.members[m].weight for m in combined]
-    rules = [(config.combination.of(spec, config.outputs), spec.numpy) for spec in config.outputs]
-    return [make_accumulator(rule, weights, datatype) for rule, datatype in rules]
-
-
-def _at_once(
-    accumulator: Accumulator, out: Array, rows: Rows, members: Sequence[Array], present: NDArray[np.bool_] | None
+def _apply_row_rule(
+    rule: PerRowRule, outs: Sequence[Array], rows: Rows, values: Sequence[Sequence[Array]], shares: Array
 ) -> None:
-    """Accumulate and finalise rows with all members that have arrived."""
-    if accumulator.streaming:
-        first = True
-        for place, values in enumerate(members):
-            if present is None or present[place]:
-                accumulator.add(out, rows, first, values, place)
-                first = False
-        accumulator.finalise(out, rows, present)
-    else:
-        accumulator.finalise(out, rows, present, np.stack(members))
-
-
-logger = logging.getLogger(__name__)
+    """Run a per-row rule on `values[output][member]`, and write its results to `rows` of `outs`."""
+    results = rule.combine([np.stack(members) for members in values], shares)
+    for out, result in zip(outs, results, strict=True):
+        if result.shape != (expected := (len(values[0][0]), *out.shape[1:])):
+            raise ValueError(f"the rule returned shape {list(result.shape)}, expected {list(expected)}")
+        out[rows] = result
 
 
 class CompletionTracker:
-    """Completes requests, and keeps track of those that cannot be completed in a batch."""
+    """Completes requests, and tracks those that cannot be completed in a batch."""
 
     def __init__(self, arena: Arena, accumulators: OutputAccumulators, combined: list[int]) -> None:
-        """`combined`: the members that enter the answer."""
+        """`combined` lists the members that are not shadows."""
         self._arena = arena
-        self._config = arena.config
         self._accumulators = accumulators
         self._combined = combined
-        self._flags, self._generation = arena.requests.flags.data, arena.requests.generation.data
-        self.accumulated = np.zeros(arena.geometry.rows, np.uint16)
-        """How many members each row has accumulated; not kept for requests of one row."""
-        self.closed = np.zeros(arena.geometry.slots, np.bool_)
-        """Requests that have ended while cells still process some of their rows."""
-        self.closed_count = 0
+        requests = arena.requests
+        self._flags, self._generation = requests.flags.data, requests.generation.data
+        self._remaining, self._shadow_remaining = requests.remaining.data, requests.shadow_remaining.data
+        self.started = bytearray(arena.geometry.rows)
+        """1 for each row to which a member has been added. It is not maintained for single-row requests."""
+        self.closed: set[int] = set()
+        """The slots of requests that have ended while workers still process some of their rows."""
         self.irregular: set[int] = set()
-        """Requests with a failure or an expired deadline: they are decided on one by one."""
+        """The slots of requests with a failure or an expired deadline, which are decided one by one."""
         self._expired: set[int] = set()
         self.completions: list[bytes] = []
-        """Records for the gateways."""
+        """The completion records that have not been published yet."""
 
-    def done(self, slots: Sequence[int]) -> None:
-        """These requests have their answer from all members, none of which is a shadow."""
+    def complete(self, slots: Sequence[int], rows: Rows) -> None:
+        """Complete requests that all combined members have reported. `rows` are the rows of those requests."""
+        if not self._accumulators.fixed or not self._accumulators.finalise(rows):
+            for slot in slots:
+                self.decide(slot)
+            return
         for slot in slots:
             if self._flags[slot] & DISAGREE:
                 self._accumulators.write_disagreement(slot, self._combined)
-            self.completions.append(ENTRY.pack(slot, self._generation[slot], DONE, True))
-
-    def done_in_bulk(self, slots: NDArray[np.uint32]) -> None:
-        """The same by numpy, which is quicker for many; shadows may still be at work on them."""
-        arena = self._arena
-        if np.bitwise_or.reduce(flags := arena.requests.flags.take(slots)) & DISAGREE:
-            for slot in slots[(flags & DISAGREE) != 0].tolist():
-                self._accumulators.write_disagreement(slot, self._combined)
-        records = np.empty((len(slots), WORDS), np.uint32)
-        records[:, SLOT] = slots
-        records[:, GENERATION] = arena.requests.generation.take(slots)
-        records[:, VERDICT] = DONE
-        records[:, SETTLED] = 1
-        if len(self._combined) < len(self._config.members):
-            records[:, SETTLED] = settled = arena.requests.shadow_remaining.take(slots) == 0
-            self.closed[slots] = ~settled
-            self.closed_count += int(np.count_nonzero(~settled))
-        self.completions.append(records.tobytes())
+            if shadows_pending := self._shadow_remaining[slot]:
+                self.closed.add(slot)
+            self.completions.append(ENTRY.pack(slot, self._generation[slot], DONE, not shadows_pending))
 
     def resume(self, slot: int) -> None:
-        """Continue a request of the last combiner, while the gateway goes on writing the request table."""
-        arena = self._arena
-        generation = int(arena.requests.generation[slot])
-        active = arena.requests.flags[slot] & ACTIVE
-        status = arena.status[:, arena.requests.rows(slot)]
+        """Take over a request from the previous combiner, while the gateway keeps writing to the request table."""
+        requests = self._arena.requests
+        generation = int(requests.generation[slot])
+        active = requests.flags[slot] & ACTIVE
+        status = self._arena.status[:, requests.rows(slot)]
         remaining = np.count_nonzero(status[self._combined] == 0)
         shadow_remaining = np.count_nonzero(status == 0) - remaining
-        answered = arena.requests.phase[slot] == RESPONDED
-        if not active or arena.requests.generation[slot] != generation:
-            return  # it has ended meanwhile, and what was read may be of two requests
-        if answered and not remaining and not shadow_remaining:
-            # The gateway may not have read the completion yet; or it has, and may reuse the slot at any moment.
+        responded = requests.phase[slot] == RESPONDED
+        if not active or requests.generation[slot] != generation:
+            return  # the request ended meanwhile, so the values above may mix two requests
+        if responded and not remaining and not shadow_remaining:
+            # The gateway may not have read the completion yet. If it has, it may reuse the slot at any moment.
             self.completions.append(ENTRY.pack(slot, generation, NO_VERDICT, True))
             return
-        # From here on only this process can end it.
-        arena.requests.remaining[slot], arena.requests.shadow_remaining[slot] = remaining, shadow_remaining
-        if answered:
-            self.closed[slot] = True
-            self.closed_count += 1
+        # From here on, only this process can end the request.
+        requests.remaining[slot], requests.shadow_remaining[slot] = remaining, shadow_remaining
+        if responded:
+            self.closed.add(slot)
         else:
             self.irregular.add(slot)
             self.decide(slot)
 
     def decide(self, slot: int) -> None:
-        """Decide on one request: answered, failed, or still waiting for members."""
+        """Complete or fail one request, or leave it waiting for more members."""
         arena = self._arena
         status = arena.status[:, arena.requests.rows(slot)]
         arrived = [m for m in self._combined if (status[m] == ARRIVED).all()]
         failed = [m for m in self._combined if (status[m] > ARRIVED).any()]
-        alike = arrived if self._accumulators.fixed or self._config.shard else self._of_common_shape(slot, arrived)
+        usable = arrived if self._accumulators.fixed or arena.config.shard else self._with_common_shape(slot, arrived)
         needed = int(arena.requests.min_members[slot])
         pending = len(self._combined) - len(arrived) - len(failed)
-        if not pending or (slot in self._expired and len(alike) >= needed):
-            status[[m for m in arrived if m not in alike]] = BAD_SHAPE
-            if len(alike) >= needed:
-                self._answer(slot, alike)
+        if not pending or (slot in self._expired and len(usable) >= needed):
+            status[[m for m in arrived if m not in usable]] = BAD_SHAPE
+            if len(usable) >= needed:
+                self._complete_with(slot, usable)
             else:
                 self._close(slot, DONE_FAILED)
         elif len(arrived) + pending < needed:
             self._close(slot, DONE_FAILED)
 
     def release_settled(self, slot: int) -> None:
-        """Let the gateway reuse the rows of a closed request once the last of them is accounted for."""
-        if self._settled(slot):
-            self.closed[slot] = False
-            self.closed_count -= 1
-            self._complete(slot, NO_VERDICT, True)
+        """Let the gateway reuse the rows of a closed request once all of them have been reported."""
+        if self._is_settled(slot):
+            self.closed.remove(slot)
+            self.completions.append(ENTRY.pack(slot, self._generation[slot], NO_VERDICT, True))
 
     def handle_control(self, slot: int, generation: int, operation: int) -> None:
-        """Cancel or expire a request as the gateway demands."""
-        arena = self._arena
-        # A request that ended meanwhile has nothing outstanding, is closed, or has another generation. That is
-        # read last: the gateway forgets it before it says that the next request in the slot has rows outstanding.
-        if not self._awaits_reports(slot) or self.closed[slot] or arena.requests.generation[slot] != generation:
+        """Cancel or expire a request on behalf of the gateway."""
+        # A request that ended meanwhile has no rows outstanding, is closed, or has another generation. The generation
+        # is read last, because the gateway changes it before it marks the next request's rows as outstanding.
+        if not self._awaits_reports(slot) or slot in self.closed or self._generation[slot] != generation:
             return
         if operation == EXPIRE:
             self.irregular.add(slot)
@@ -332,18 +290,18 @@ class CompletionTracker:
             self._close(slot, NO_VERDICT)
 
     def _awaits_reports(self, slot: int) -> bool:
-        """By its rows: `resume` leaves the counters of a request that is over as the last combiner had them."""
+        """Check the rows and not the counters, which `resume` leaves stale for a finished request."""
         arena = self._arena
-        # The flag last: rows that are given back may be another request's at once.
+        # The flag is read last, because freed rows may belong to another request immediately.
         return not arena.status[:, arena.requests.rows(slot)].all() and bool(self._flags[slot] & ACTIVE)
 
-    def _of_common_shape(self, slot: int, arrived: list[int]) -> list[int]:
-        """Of members whose rows may have any shape, those with the most common one."""
+    def _with_common_shape(self, slot: int, arrived: list[int]) -> list[int]:
+        """Return the members whose variable-shape outputs have the most common shape."""
         shapes = [self._arena.requests.output_shapes[slot, m].tobytes() for m in arrived]
         return [m for m, shape in zip(arrived, shapes, strict=True) if shape == max(shapes, key=shapes.count)]
 
-    def _answer(self, slot: int, arrived: list[int]) -> None:
-        """Answer a request, accumulated again from the rows of these members; a cascade goes on without any as well."""
+    def _complete_with(self, slot: int, arrived: list[int]) -> None:
+        """Complete a request from the rows of the `arrived` members. A cascade stage may complete without any."""
         arena = self._arena
         try:
             if arrived:
@@ -360,18 +318,14 @@ class CompletionTracker:
         self._close(slot, DONE if len(arrived) == len(self._combined) else DONE_PARTIAL)
 
     def _close(self, slot: int, verdict: int) -> None:
-        """End a request, and forget what it has accumulated."""
-        self.accumulated[self._arena.requests.rows(slot)] = 0
+        """End a request, and discard its accumulation state."""
+        base, count = self._arena.requests.extent(slot)
+        self.started[base : base + count] = bytes(count)
         self.irregular.discard(slot)
         self._expired.discard(slot)
-        settled = self._settled(slot)
-        if not settled:
-            self.closed[slot] = True
-            self.closed_count += 1
-        self._complete(slot, verdict, settled)
+        if not (settled := self._is_settled(slot)):
+            self.closed.add(slot)
+        self.completions.append(ENTRY.pack(slot, self._generation[slot], verdict, settled))
 
-    def _settled(self, slot: int) -> bool:
-        return not self._arena.requests.remaining[slot] and not self._arena.requests.shadow_remaining[slot]
-
-    def _complete(self, slot: int, verdict: int, settled: bool) -> None:
-        self.completions.append(ENTRY.pack(slot, self._arena.requests.generation[slot], verdict, settled))
+    def _is_settled(self, slot: int) -> bool:
+        return not self._remaining[slot] and not self._shadow_remaining[slot]

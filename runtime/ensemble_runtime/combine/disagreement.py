@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.combine.rules.registry import member_shares
+from ensemble_runtime.combine.rules.base import member_shares
 from ensemble_runtime.config import Predictions
 from ensemble_runtime.members.postprocess import softmax
 

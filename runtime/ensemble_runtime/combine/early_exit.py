@@ -13,11 +13,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ensemble_runtime.combine.rules.base import Array, Rows, WeightedSum
-from ensemble_runtime.combine.rules.registry import EPSILON, make_accumulator
-from ensemble_runtime.config import Certainty, Combination, Predictions, Rule
-
-_ROUNDING = 0.02
-"""How far a member's probabilities may be from a sum of 1: models in FP16 and quantised ones are coarse."""
+from ensemble_runtime.combine.rules.registry import make_accumulator
+from ensemble_runtime.config import Certainty, Combination
+from ensemble_runtime.config.rules import rule_traits
 
 _SLACK = 1e-5
 """Sums of members in FP32 may be off by so much."""
@@ -61,16 +59,12 @@ class StagedSum:
         self, combination: Combination, weights: Sequence[float], certainty: Certainty = Certainty.MARGIN
     ) -> None:
         accumulator = make_accumulator(combination, weights, np.float64)
-        assert isinstance(accumulator, WeightedSum)  # `cascade_faults` lets no other rule through
+        assert isinstance(accumulator, WeightedSum)  # required of rules that support cascades
         self._sum = accumulator
         self.certainty = certainty
         """What thresholds are of."""
-        # By so much can a member of the whole weight move one class against another.
-        exact = combination.rule is Rule.HARD_VOTE or combination.predictions is Predictions.LOGITS
-        self._reach = 1.0 if exact else 1.0 + _ROUNDING
-        if combination.rule is Rule.GEOMETRIC_MEAN:
-            self._reach = -float(np.log(EPSILON))
-        self.ballots = certainty is Certainty.VOTES and combination.rule is not Rule.HARD_VOTE
+        self._reach = accumulator.term_range
+        self.ballots = certainty is Certainty.VOTES and not rule_traits(combination.rule).votes
         """Whether votes stand behind the sums."""
 
     def add(self, total: Array, rows: Rows, members: Sequence[int], values: Sequence[Array]) -> None:

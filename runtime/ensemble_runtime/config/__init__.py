@@ -1,15 +1,7 @@
-"""RuntimeConfig: all that a runtime needs to start, and the words it shares with the manifest.
+"""`RuntimeConfig` and its parts: the contract between the operator, which writes it, and the runtime.
 
-The one document between the two wings: the planner writes it, the runtime reads it. JSON in camelCase. Imports
-neither torch nor aiohttp nor numpy, so that the control plane can use it.
+This package imports neither numpy, torch nor aiohttp, so that the operator can use it.
 """
-
-from __future__ import annotations
-
-import re
-from typing import Annotated, Self
-
-from pydantic import AfterValidator, Field, StringConstraints, model_validator
 
 from ensemble_runtime.config.base import (
     MAX_DIMENSIONS,
@@ -33,8 +25,19 @@ from ensemble_runtime.config.base import (
     format_path,
 )
 from ensemble_runtime.config.combination import Cascade, Combination, check_cascade, check_classes, check_inputs
-from ensemble_runtime.config.fusion import check_fused_groups
 from ensemble_runtime.config.member import Member, ModelSource, Partition, TensorSpec, with_short_labels
+from ensemble_runtime.config.runtime_config import (
+    IN_FLIGHT,
+    LONG_BATCH_SECONDS,
+    Cell,
+    Device,
+    Listen,
+    Remote,
+    RuntimeConfig,
+    Shard,
+    check_fused_groups,
+    core_count,
+)
 from ensemble_runtime.config.serving import ApiKeys, Quorum, Serving, Tls, Tracing
 
 __all__ = [
@@ -76,181 +79,12 @@ __all__ = [
     "Tls",
     "Tracing",
     "core_count",
+    "with_short_labels",
 ]
 
-
-IN_FLIGHT = 3
-"""Batches at once on a device that copies some while it computes others: one goes up, one computes, one comes down."""
-
-LONG_BATCH_SECONDS = 0.5
-"""Larger batches than one that takes so long are not measured: clients would wait, and a device hardly does more."""
-
-
-def core_count(device_type: str) -> int:
-    """Cores of a CPU device, which its type tells: 4 for ``cpu-4``."""
-    return int(device_type.removeprefix("cpu-"))
-
-
-class Device(Schema):
-    """A place where cells run.
-
-    A GPU without `uuid` and a CPU device without `cores` are anonymous slots: the runtime finds devices for them when
-    it starts (`devices/slots.py`), since a pod does not know before which ones it gets.
-    """
-
-    name: Name
-    kind: DeviceKind
-    type: str = Field(description="What profiles are keyed by, e.g. 'NVIDIA-A100-SXM4-40GB' or 'cpu-1'.")
-    memory_bytes: int = Field(gt=0)
-    cores: tuple[int, ...] = Field((), description="CPU: the cores that its processes are pinned to.")
-    uuid: str | None = Field(None, description="GPU: the UUID that NVML reports, GPU-... or MIG-...")
-    pci_bus_id: str | None = Field(None, description="GPU: where it was found; a report, never asked for.")
-    exclusive: bool = Field(
-        False, description="GPU: it admits one process, which hosts all its cells; a report, never asked for."
-    )
-    seconds: dict[str, dict[int, float]] = Field(
-        {}, description="Simulated: member -> batch size -> seconds of one batch; interpolated in between."
-    )
-
-    upload_seconds: dict[str, dict[int, float]] = Field(
-        {}, description="Simulated: the same for a batch's way there, during which others compute; default: no time."
-    )
-    download_seconds: dict[str, dict[int, float]] = Field(
-        {}, description="Simulated: the same for the way back of its answers; default: no time."
-    )
-
-    @property
-    def overlaps(self) -> bool:
-        """Whether some batches are copied while others compute."""
-        return self.kind is DeviceKind.GPU or bool(self.upload_seconds or self.download_seconds)
-
-    @model_validator(mode="after")
-    def _type_tells_cores(self) -> Self:
-        if self.kind is DeviceKind.CPU and not self.cores and not re.fullmatch(r"cpu-[1-9][0-9]*", self.type):
-            raise ValueError(f"type: got '{self.type}'; a CPU device needs its `cores`, or a type such as cpu-4")
-        return self
-
-
-class Cell(Schema):
-    """One worker: a device, a member and the batch size it runs at.
-
-    In place of a device it may name a remote: then the worker is the member's share of that shard, and the batch size
-    the most rows that are sent at once.
-    """
-
-    device: Name
-    member: Name
-    batch_size: BatchSize
-    second_device: Name | None = Field(
-        None, description="CPU cores that compute a share of the operators of a member with `partition`."
-    )
-    scarce_bytes: int | None = Field(
-        None, ge=0, description="What the plan counts for it on its device, or on the first of two."
-    )
-
-
-class Remote(Schema):
-    """A shard of this ensemble on another node: it has devices, and answers for its members' cells."""
-
-    name: Name = Field(description="What cells name in place of a device.")
-    url: Annotated[str, StringConstraints(pattern=r"^http://[^/?#@\s]+$")] = Field(
-        description="Where it serves, e.g. http://digits-4f1c-0-1.digits-shards:8000"
-    )
-    token_file: str = Field(min_length=1, description="File with the token that the ensemble's shards share.")
-    connections: int = Field(2, ge=2, le=16, description="Batches on their way to it at once, one a connection.")
-
-
-class Shard(Schema):
-    """What makes a runtime a shard: it answers to the head of its ensemble alone."""
-
-    token_file: str = Field(min_length=1, description="File with the token that the ensemble's shards share.")
-    predictions: Predictions | None = Field(
-        None, description="What the head combines, where members have `classes` of their own."
-    )
-
-
-class Listen(Schema):
-    """The address that the gateway serves on."""
-
-    host: str = "127.0.0.1"
-    port: int = Field(8000, ge=0, le=65_535, description="0: any free port.")
-
-
-class RuntimeConfig(Schema):
-    """All that a runtime needs to start."""
-
-    name: Name
-    version: str = "1"
-    members: tuple[Member, ...] = Field(min_length=1, max_length=MAX_MEMBERS)
-    inputs: tuple[TensorSpec, ...] = Field(min_length=1)
-    outputs: Annotated[tuple[TensorSpec, ...], AfterValidator(with_short_labels)] = Field(min_length=1)
-    combination: Combination = Combination()
-    devices: tuple[Device, ...] = Field(min_length=1)
-    cells: tuple[Cell, ...] = Field(min_length=1)
-    remotes: tuple[Remote, ...] = Field((), description="Head of an ensemble that spans nodes: its other shards.")
-    shard: Shard | None = Field(None, description="A shard that is not the head; `members` are those it has cells for.")
-    serving: Serving = Serving()
-    listen: Listen = Listen()
-    folds: tuple[tuple[Name, ...], ...] = Field(
-        (), description="Members of one architecture that are computed as one model; they have like cells."
-    )
-    predicted_rows_per_second: float | None = Field(None, description="The plan's promise, shown beside the truth.")
-
-    @model_validator(mode="after")
-    def _consistent(self) -> Self:
-        members = {m.name for m in self.members}
-        devices = {d.name for d in self.devices} | {r.name for r in self.remotes}
-        if len(members) != len(self.members):
-            raise ValueError("members: names must be unique")
-        if len(devices) != len(self.devices) + len(self.remotes):
-            raise ValueError("devices, remotes: names must be unique")
-        if self.remotes and self.shard:
-            raise ValueError("shard: only the head has remotes")
-        if len({(c.device, c.member) for c in self.cells}) != len(self.cells):
-            raise ValueError("cells: a device runs a member once; expected distinct (device, member) pairs")
-        for i, cell in enumerate(self.cells):
-            if cell.member not in members:
-                raise ValueError(f"cells[{i}].member: no member is named '{cell.member}'")
-            if cell.device not in devices:
-                raise ValueError(f"cells[{i}].device: no device is named '{cell.device}', nor a remote")
-            self._check_second(f"cells[{i}].secondDevice", cell)
-        combined = sum(not member.shadow for member in self.members)
-        if not combined:
-            raise ValueError("members: every one is a shadow; expected at least one that is combined")
-        rule = self.combination.rule
-        for path, message in (
-            *check_inputs(self.inputs),
-            *self.combination.contradictions(self.outputs),
-            *self.combination.of_others(self.members),
-            *check_classes(self.outputs, self.members, self.combination),
-            *check_cascade(self.combination, self.outputs, self.members),
-            *self.serving.contradictions(rule, combined),
-        ):
-            raise ValueError(f"{format_path(path)}: {message}")
-        if unserved := members - {c.member for c in self.cells}:
-            raise ValueError(f"cells: no cell serves {', '.join(sorted(unserved))}")
-        for fault in check_fused_groups(self):
-            raise ValueError(fault)
-        return self
-
-    def _check_second(self, where: str, cell: Cell) -> None:
-        if cell.second_device is None:
-            return
-        cores = {device.name for device in self.devices if device.kind is DeviceKind.CPU}
-        if cell.second_device not in cores - {cell.device}:
-            raise ValueError(f"{where}: expected another device of CPU cores, got '{cell.second_device}'")
-        if all(member.partition is None for member in self.members if member.name == cell.member):
-            raise ValueError(f"{where}: member '{cell.member}' has no `partition`")
-
-    def second_device(self, cell: int) -> Device | None:
-        """The device of cores beside that of a partitioned cell."""
-        name = self.cells[cell].second_device
-        return next((device for device in self.devices if device.name == name), None)
-
-    def member_of(self, cell: int) -> int:
-        """Index of the member that a cell runs."""
-        return next(i for i, member in enumerate(self.members) if member.name == self.cells[cell].member)
-
-    def cells_of(self, member: str) -> tuple[int, ...]:
-        """Indices of the cells that run a member."""
-        return tuple(i for i, cell in enumerate(self.cells) if cell.member == member)
+# Released names.
+cascade_faults = check_cascade
+class_faults = check_classes
+fold_faults = check_fused_groups
+spelled = format_path
+without_rules = check_inputs

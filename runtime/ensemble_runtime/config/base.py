@@ -7,7 +7,7 @@ from enum import StrEnum
 from functools import lru_cache
 from typing import Annotated, Self
 
-from pydantic import BaseModel, ConfigDict, Field, StringConstraints
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, StringConstraints
 from pydantic.alias_generators import to_camel
 
 MAX_DIMENSIONS = 8
@@ -148,6 +148,19 @@ class Rule(Choice):
     GEOMETRIC_MEAN = "GeometricMean"
     MAXIMUM = "Maximum"
     STACKING = "Stacking"
+
+
+def _parse_rule(name: str) -> str:
+    try:
+        return Rule(name)
+    except ValueError:
+        return name
+
+
+RuleName = Annotated[
+    str, StringConstraints(pattern=r"^[A-Za-z][A-Za-z0-9]*$", max_length=63), AfterValidator(_parse_rule)
+]
+"""The name of a built-in rule, which is parsed to its `Rule` member, or of a plug-in."""
 
 
 class SameAnswer(Choice):

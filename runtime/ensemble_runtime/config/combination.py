@@ -8,8 +8,9 @@ from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
-from ensemble_runtime.config.base import MAX_MEMBERS, Certainty, Name, Predictions, Rule, SameAnswer, Schema
+from ensemble_runtime.config.base import MAX_MEMBERS, Certainty, Name, Predictions, RuleName, SameAnswer, Schema
 from ensemble_runtime.config.member import Member, ModelSource, TensorSpec
+from ensemble_runtime.config.rules import DEFAULT_RULE, LABEL_RULE, builtin_rules, is_installed, rule_traits
 
 FieldError = tuple[tuple[str | int, ...], str]
 """The path of a field, and what was expected there."""
@@ -19,6 +20,13 @@ Threshold = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 """How sure the answer of the members that were asked has to be, by what `Cascade.thresholds_of` says."""
 Agreement = Annotated[float, Field(gt=0.5, lt=1)]
 """Of the answers, the share with the class that the whole ensemble would give."""
+
+
+_DEFAULT_AUDIT_RATIO = 0.01
+"""Share of rows, where nothing is said and rows may stop by thresholds."""
+
+_EXPENSIVE_FACTOR = 1.3
+"""Times the mean cost of the members that are left, from which on the last one is asked alone."""
 
 
 class UnderLoad(Schema):
@@ -72,7 +80,10 @@ class Cascade(Schema):
 class Combination(Schema):
     """The combination rule and what it works on."""
 
-    rule: Rule = Field(Rule.MEAN, description="How the members' predictions become one.")
+    rule: RuleName = Field(
+        DEFAULT_RULE,
+        description=f"Combination rule: {', '.join(builtin_rules(lambda _: True))}, or the name of a plug-in.",
+    )
     predictions: Predictions = Field(
         Predictions.PROBABILITIES, description="What the members put out; Logits get a softmax per member."
     )
@@ -82,8 +93,10 @@ class Combination(Schema):
 
     @model_validator(mode="after")
     def _stacking_has_model(self) -> Self:
-        if (self.rule is Rule.STACKING) != (self.model is not None):
-            raise ValueError("`model` is required by rule Stacking and by no other")
+        needs_model = rule_traits(self.rule).needs_model
+        if is_installed(self.rule) and needs_model != (self.model is not None):
+            rules = self.rule if needs_model else ", ".join(builtin_rules(lambda traits: traits.needs_model))
+            raise ValueError(f"`model` is required by rule {rules} and by no other")
         if self.model is not None and self.model.secret_name is not None and self.model.sha256 is None:
             raise ValueError("`model.sha256` is missing; what is fetched with a Secret is found again by its digest")
         return self
@@ -94,24 +107,30 @@ class Combination(Schema):
         shape = (*output.shape[:-1], members * output.shape[-1]) if output.shape else (members,)
         return TensorSpec(name="members", datatype=output.datatype, shape=shape, max_length=output.max_length)
 
-    def contradictions(self, outputs: Sequence[TensorSpec]) -> Iterator[tuple[tuple[str | int, ...], str]]:
+    def contradictions(self, outputs: Sequence[TensorSpec]) -> Iterator[FieldError]:
         """Why the rule cannot combine these outputs: the path of each field at fault, and what was expected."""
-        rule = self.rule.value
-        if self.rule is Rule.STACKING and len(outputs) > 1:
+        rule, traits = self.rule, rule_traits(self.rule)
+        if traits.needs_model and len(outputs) > 1:
             yield ("combination", "rule"), f"rule {rule} gives one output, expected no more, got {len(outputs)}"
         for i, spec in enumerate(outputs):
             place, last, own = ("outputs", i, "shape"), spec.shape[-1:], self.of(spec, outputs)
             if spec.text and (message := self._on_text(spec, outputs)):
                 yield (("outputs", i, "rule") if spec.rule else ("combination", "rule")), message
-            if spec.rule is not None and Rule.STACKING in (spec.rule, self.rule):
-                yield ("outputs", i, "rule"), f"got {spec.rule}; rule Stacking is for the whole answer; remove this one"
+            if spec.rule is not None and (traits.per_row or rule_traits(spec.rule).per_row):
+                per_row = rule if traits.per_row else spec.rule
+                yield (
+                    ("outputs", i, "rule"),
+                    f"got {spec.rule}; rule {per_row} is for the whole answer; remove this one",
+                )
+            if traits.output_shape is not None and not spec.fixed:
+                yield place, f"got {list(spec.shape)}, expected a fixed shape, which rule {rule} requires"
             if own._along_classes and last in ((), (1,)):
                 yield (
                     place,
                     f"rule {own.rule} on {own.predictions} works along the classes; expected a last dimension of 2 or "
                     f"more, got {list(spec.shape)}. For plain numbers set combination.predictions: Values",
                 )
-            if self.rule is Rule.STACKING and last == (-1,):
+            if traits.needs_model and last == (-1,):
                 yield (
                     place,
                     f"rule {rule} puts the members' values side by side along the last dimension; "
@@ -120,10 +139,10 @@ class Combination(Schema):
 
     def _on_text(self, output: TensorSpec, outputs: Sequence[TensorSpec]) -> str:
         """Why an output of text cannot be combined; where other outputs have numbers, the common rule is for those."""
-        rule = output.rule or (self.rule if all(spec.text for spec in outputs) else Rule.HARD_VOTE)
-        if self.rule is not Rule.STACKING and rule in (
-            (Rule.HARD_VOTE,) if output.rule else (Rule.MEAN, Rule.HARD_VOTE)
-        ):
+        rule = output.rule or (self.rule if all(spec.text for spec in outputs) else LABEL_RULE)
+        traits = rule_traits(self.rule)
+        is_voted_on = rule_traits(rule).votes or (output.rule is None and rule == DEFAULT_RULE)
+        if not traits.needs_model and (is_voted_on or traits.per_row or not is_installed(rule)):
             return ""
         return (
             f"rule {output.rule or self.rule} needs numbers, and '{output.name}' is text, which is voted on: HardVote"
@@ -131,17 +150,17 @@ class Combination(Schema):
 
     def of(self, output: TensorSpec, outputs: Sequence[TensorSpec] = ()) -> Combination:
         """What combines one of the outputs. Labels beside scores of classes have no mean: they are voted on."""
-        if self.rule is Rule.STACKING or (output.rule is None and not self._votes_on(output, outputs)):
+        if rule_traits(self.rule).per_row or (output.rule is None and not self._votes_on(output, outputs)):
             return self
         predictions = Predictions.VALUES if output.labels else self.predictions
-        return self.model_copy(update={"rule": output.rule or Rule.HARD_VOTE, "predictions": predictions})
+        return self.model_copy(update={"rule": output.rule or LABEL_RULE, "predictions": predictions})
 
     def _votes_on(self, output: TensorSpec, outputs: Sequence[TensorSpec]) -> bool:
         """Whether an output holds labels. Among plain values whole numbers may be counts, unless scores are there."""
         among_scores = self.predictions is not Predictions.VALUES or any(spec.scores for spec in outputs)
         return output.text or (output.labels and among_scores)
 
-    def of_others(self, members: Sequence[Member]) -> Iterator[tuple[tuple[str | int, ...], str]]:
+    def of_others(self, members: Sequence[Member]) -> Iterator[FieldError]:
         """Why members' own `predictions` cannot be combined: the path of each field at fault, and what was expected."""
         plain = self.predictions is Predictions.VALUES
         for i, member in enumerate(members):
@@ -155,20 +174,9 @@ class Combination(Schema):
     @property
     def _along_classes(self) -> bool:
         """Whether the rule looks at the classes of a row together, along the last axis."""
-        apart = (Rule.MEAN, Rule.WEIGHTED_MEAN, Rule.SOFT_VOTE, Rule.STACKING)
         return self.predictions is Predictions.LOGITS or (
-            self.predictions is Predictions.PROBABILITIES and self.rule not in apart
+            self.predictions is Predictions.PROBABILITIES and rule_traits(self.rule).needs_classes
         )
-
-
-_DEFAULT_AUDIT_RATIO = 0.01
-"""Share of rows, where nothing is said and rows may stop by thresholds."""
-
-_EXPENSIVE_FACTOR = 1.3
-"""Times the mean cost of the members that are left, from which on the last one is asked alone."""
-
-_BOUNDED = (Rule.MEAN, Rule.WEIGHTED_MEAN, Rule.SOFT_VOTE, Rule.HARD_VOTE, Rule.GEOMETRIC_MEAN)
-"""Rules for which it can be told what members that were not asked can change at the most."""
 
 
 def check_cascade(
@@ -182,7 +190,7 @@ def check_cascade(
     cascade, place = combination.cascade, ("combination", "cascade")
     if cascade is None:
         return
-    if combination.rule not in _BOUNDED:
+    if is_installed(combination.rule) and not rule_traits(combination.rule).supports_cascade:
         yield place, f"rule {combination.rule} has no bound for what members that were not asked can change; remove it"
     if (
         combination.predictions is Predictions.VALUES
@@ -276,13 +284,13 @@ def _check_vote_thresholds(cascade: Cascade, thresholds: Sequence[float]) -> Ite
         yield "one member always agrees with itself; ask more in the first stage, or set its threshold to 1"
 
 
-def default_stages(rule: Rule, weights: Mapping[str, float], costs: Mapping[str, float]) -> tuple[tuple[str, ...], ...]:
+def default_stages(rule: str, weights: Mapping[str, float], costs: Mapping[str, float]) -> tuple[tuple[str, ...], ...]:
     """Stages of a cascade: as many members as it takes for more than half of the weight, then the others.
 
     With less no row can be decided; with more stages few rows are left for each, and small batches cost almost as much.
     The last member has a stage of its own where it is far dearer than the others that are left.
     """
-    alike = rule is Rule.MEAN or not any(weights.values())
+    alike = not rule_traits(rule).weighted or not any(weights.values())
     # What a member of weight 0 says decides nothing, however cheap it is.
     names = sorted(weights, key=lambda name: (not alike and not weights[name], costs[name]))
     shares = [1.0 if alike else weights[name] for name in names]
@@ -295,11 +303,11 @@ def default_stages(rule: Rule, weights: Mapping[str, float], costs: Mapping[str,
 
 def can_cascade(combination: Combination, output: TensorSpec) -> bool:
     """Whether a cascade could be told when a row of this output is decided."""
-    asked = combination.model_copy(update={"cascade": Cascade(same_answer=SameAnswer.ALWAYS)})
-    return not any(check_cascade(asked, [output], []))
+    staged = combination.model_copy(update={"cascade": Cascade(same_answer=SameAnswer.ALWAYS)})
+    return not any(check_cascade(staged, [output], []))
 
 
-def check_inputs(inputs: Sequence[TensorSpec]) -> Iterator[tuple[tuple[str | int, ...], str]]:
+def check_inputs(inputs: Sequence[TensorSpec]) -> Iterator[FieldError]:
     """The path of each rule, and of classes, that stand at an input, and why they do not belong there."""
     for i, spec in enumerate(inputs):
         if spec.classes:

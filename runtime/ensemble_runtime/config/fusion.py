@@ -11,18 +11,14 @@ A fold may have cells on other nodes: the head asks a shard for all its members 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
-from ensemble_runtime.config.base import Datatype, Predictions, Rule
-
-if TYPE_CHECKING:
-    from ensemble_runtime.config import DeviceKind, Member, RuntimeConfig
+from ensemble_runtime.config.base import Datatype, DeviceKind, Predictions
+from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.config.runtime_config import RuntimeConfig
 
 _SMALL_SECONDS = {"CPU": 2e-3, "GPU": 1e-2}
 """Of the smallest batch, by device kind. On a GPU members of several milliseconds still wait for their operators."""
-
-_PLAIN_SUMS = (Rule.MEAN, Rule.WEIGHTED_MEAN, Rule.SOFT_VOTE)
 
 
 def can_gain_from_fusion(kind: DeviceKind, seconds: float) -> bool:
@@ -65,7 +61,7 @@ def summed_groups(config: RuntimeConfig) -> tuple[tuple[int, ...], ...]:
     if not config.folds or config.combination.cascade is not None or config.remotes or config.shard:
         return ()
     rules = [config.combination.of(spec, config.outputs) for spec in config.outputs]
-    plain = all(rule.rule in _PLAIN_SUMS and rule.predictions is not Predictions.LOGITS for rule in rules)
+    plain = all(rule_traits(rule.rule).linear and rule.predictions is not Predictions.LOGITS for rule in rules)
     exact = all(spec.datatype in (Datatype.FP32, Datatype.FP64) for spec in config.outputs)
     fixed = all(spec.fixed for spec in (*config.inputs, *config.outputs))
     if not (plain and exact and fixed):
@@ -78,30 +74,3 @@ def partial_sum_leaders(config: RuntimeConfig) -> tuple[int, ...]:
     """The first members of folds that add up to a part of the answer: it has an area of its own in the arena."""
     combined = sum(not member.shadow for member in config.members)
     return tuple(fold[0] for fold in summed_groups(config) if len(fold) < combined)
-
-
-def _fusion_key(member: Member) -> tuple[object, ...]:
-    return member.model.format, member.precision, member.prepare and member.prepare.sha256
-
-
-def check_fused_groups(config: RuntimeConfig) -> Iterator[str]:
-    """Why members cannot be computed as one."""
-    members = {member.name: member for member in config.members}
-    stages = config.combination.cascade.stages if config.combination.cascade else ()
-    seen: set[str] = set()
-    for i, fold in enumerate(config.folds):
-        if unknown := [name for name in fold if name not in members]:
-            yield f"folds[{i}]: no member is named '{unknown[0]}'"
-            continue
-        if len(set(fold)) < max(2, len(fold)) or seen & set(fold):
-            yield f"folds[{i}]: expected two members or more, each in one fold only"
-        seen |= set(fold)
-        cells = [{(c.device, c.batch_size, c.second_device) for c in config.cells if c.member == name} for name in fold]
-        if any(own != cells[0] for own in cells) or any(second for _, _, second in cells[0]):
-            yield f"folds[{i}]: expected cells on the same devices, at the same batch sizes, each on one device"
-        if len({_fusion_key(members[name]) for name in fold}) > 1:
-            yield f"folds[{i}]: expected members of one format, precision and `prepare`"
-        if any(members[name].shadow for name in fold):
-            yield f"folds[{i}]: expected members that are no shadows"
-        if any(set(stage) & set(fold) and not set(fold) <= set(stage) for stage in stages):
-            yield f"folds[{i}]: a cascade asks some of its members before others"

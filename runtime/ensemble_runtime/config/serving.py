@@ -7,7 +7,8 @@ from typing import Annotated
 
 from pydantic import Field, StringConstraints
 
-from ensemble_runtime.config.base import Hosting, ObjectName, Rule, Schema
+from ensemble_runtime.config.base import Hosting, ObjectName, Schema
+from ensemble_runtime.config.rules import rule_traits
 
 MAX_GATEWAYS = 16
 
@@ -151,7 +152,7 @@ class Serving(Schema):
         None, description="Send spans of requests, with one of each member, to an OpenTelemetry collector."
     )
 
-    def contradictions(self, rule: Rule, combined: int) -> Iterator[tuple[tuple[str | int, ...], str]]:
+    def contradictions(self, rule: str, combined: int) -> Iterator[tuple[tuple[str | int, ...], str]]:
         """Why a rule over so many members cannot be served so: the path of each fault, and what was expected."""
         taken: dict[int, str] = {}
         for name, port in self.ports.items():
@@ -161,8 +162,8 @@ class Serving(Schema):
         if (quorum := self.quorum) is None:
             return
         path = ("serving", "quorum")
-        if rule is Rule.STACKING:
-            yield path, "rule Stacking needs the values of every member; remove the quorum, or choose another rule"
+        if rule_traits(rule).needs_all_members:
+            yield path, f"rule {rule} needs the values of every member; remove the quorum, or choose another rule"
         if quorum.min_members > combined:
             got = f"got {quorum.min_members}"
             yield (*path, "minMembers"), f"{got}, expected at most {combined}, the members that are combined"

@@ -6,10 +6,12 @@ that journals, recovery and health need to know nothing of remotes. A shard leav
 
 from __future__ import annotations
 
-from ensemble_runtime.config import Cell, Combination, Datatype, Predictions, Rule, RuntimeConfig
+from ensemble_runtime.config.base import Datatype, Predictions
+from ensemble_runtime.config.combination import Combination
+from ensemble_runtime.config.rules import builtin_rules, rule_traits
+from ensemble_runtime.config.runtime_config import Cell, RuntimeConfig
 
-SUMS = frozenset((Rule.MEAN, Rule.WEIGHTED_MEAN, Rule.SOFT_VOTE, Rule.HARD_VOTE, Rule.GEOMETRIC_MEAN, Rule.MAXIMUM))
-"""Rules whose answer can be worked out from what each shard has worked out of its own members."""
+SUMS = frozenset(builtin_rules(lambda traits: traits.streaming))
 
 
 def expand_config(config: RuntimeConfig) -> RuntimeConfig:
@@ -26,10 +28,10 @@ def shard_summed_members(config: RuntimeConfig) -> frozenset[int]:
     statistics and stacking need each member's rows, and so do sums in types that would lose digits.
     """
     combination = config.combination
-    labels = combination.rule is Rule.HARD_VOTE and combination.predictions is Predictions.VALUES
+    streams = rule_traits(combination.rule).can_stream(combination.predictions)
     exact = all(spec.fixed and spec.datatype in (Datatype.FP32, Datatype.FP64) for spec in config.outputs)
     own_rules = any(spec.rule for spec in config.outputs)
-    if not config.remotes or combination.rule not in SUMS or labels or not exact or own_rules:
+    if not config.remotes or not streams or not exact or own_rules:
         return frozenset()
     found: set[int] = set()
     for remote in config.remotes:
@@ -60,7 +62,7 @@ def _expand_shard(config: RuntimeConfig) -> RuntimeConfig:
     return config.model_copy(
         update={
             "members": tuple(member.model_copy(update={"shadow": False}) for member in config.members),
-            "combination": Combination(rule=Rule.MEAN, predictions=Predictions.VALUES),
+            "combination": Combination(predictions=Predictions.VALUES),
             "serving": config.serving.model_copy(update={"quorum": None}),
         }
     )

@@ -1,4 +1,13 @@
-"""Cascades that may keep an agreement: who is asked in which order, and thresholds that one number, a step, settles."""
+"""Searches for the cheapest cascade whose agreement with the full ensemble also holds on new data.
+
+A quarter of the rows selects a candidate: the order of the members, the confidence measure, and how the stages'
+thresholds relate. That leaves one parameter, the step of a sweep from exiting only certain rows to exiting all. The
+other rows test the steps in order, until one may disagree too often. Such fixed-sequence testing needs no correction
+for multiple comparisons (Angelopoulos et al., "Learn then Test", 2021).
+
+With labels, all rows also test whether changed predictions become wrong more often than correct. Near a tie the full
+ensemble's class is the better guess, so even a few changes may cost accuracy.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +25,29 @@ from ensemble_runtime.combine.rules.base import ALL_ROWS, Array
 from ensemble_runtime.config import Certainty
 from ensemble_runtime.evaluation.selection import MemberOutputs
 
-# What a member takes of a device, where only a share of the rows reaches it.
+_STEPS = 100
+"""From thresholds at which only rows of a certain class stop to those at which all do."""
+_NEVER = _STEPS + 1
+_MAX_CUTS = 8
+_SAME = np.iinfo(np.intp).min
+_CHUNK_VALUES = 2**22
+"""Of a member: more would need much memory."""
+_SHAPES = (0.0, 1.0)
+"""How thresholds relate: alike, or in proportion to the margins from which on a class is certain."""
+Steps = NDArray[np.int16]
+"""One for each row."""
+Counts = NDArray[np.int64]
+"""Of rows, one for each step."""
+_SIGNIFICANCE = 0.05
+"""Of a promise that does not hold."""
+_LOSS_SIGNIFICANCE = 0.25
+"""Accuracy counts as lost where chance turns so many answers wrong more seldom than this. With 0.05 rows would often
+overlook what as many new ones then show."""
+_SELECTION_STRIDE = 4
+"""Every fourth row chooses."""
+_NON_MARGIN_PENALTY = 1.1
+"""So many times cheaper has to be what does not go by the margin: smaller differences are mostly chance, and the votes
+cost the gateway time."""
 
 
 @dataclass(frozen=True)
@@ -32,9 +63,6 @@ class MemberCost:
     def of(self, share: float) -> float:
         """For a row that comes in, of which this share reaches the member: the batches of few are smaller."""
         return share * self.row + self.batch * (share / max(1.0, share * self.size)) if share else 0.0
-
-
-# Which members a cascade would have asked for each row, and what it would have answered.
 
 
 def simulate_exact_cascade(members: MemberOutputs, stages: Sequence[Sequence[int]]) -> tuple[NDArray[np.bool_], Array]:
@@ -61,22 +89,6 @@ def cascade_outputs(members: MemberOutputs, stages: Sequence[Sequence[int]], las
         summed.add(total, rows, asked, [values[member] for member in asked])
         shares[rows] += summed.share(asked)
     return summed.answers(total, shares)
-
-
-_STEPS = 100
-"""From thresholds at which only rows of a certain class stop to those at which all do."""
-_NEVER = _STEPS + 1
-_MAX_CUTS = 8
-_SAME = np.iinfo(np.intp).min
-_CHUNK_VALUES = 2**22
-"""Of a member: more would need much memory."""
-_SHAPES = (0.0, 1.0)
-"""How thresholds relate: alike, or in proportion to the margins from which on a class is certain."""
-
-Steps = NDArray[np.int16]
-"""One for each row."""
-Counts = NDArray[np.int64]
-"""Of rows, one for each step."""
 
 
 @dataclass(frozen=True)
@@ -271,30 +283,6 @@ def _count_positions(wrong: NDArray[np.bool_]) -> NDArray[np.intp]:
     """In how many of its positions a row is wrong."""
     counts: NDArray[np.intp] = np.count_nonzero(wrong.reshape(len(wrong), math.prod(wrong.shape[1:])), axis=1)
     return counts
-
-
-# Finds the stages of a cascade, and the thresholds by which rows stop, for an agreement that holds for new rows too.
-#
-# A part of the rows chooses who is asked in which order, what thresholds are of and how those of the stages relate. What
-# is left open is one number, from where every class is certain down to where all rows stop. The other rows have not been
-# looked at: they are asked about one candidate after the other, in this order, until one might disagree more often than
-# it may. A test of candidates whose order is fixed beforehand needs no correction for their number (Angelopoulos et al.,
-# "Learn then Test", 2021).
-#
-# Where it is known what is right, all rows are also asked whether answers that change class turn wrong more often than
-# right: near a tie the whole ensemble's class is the better guess, so that even a few changes may cost accuracy.
-
-
-_SIGNIFICANCE = 0.05
-"""Of a promise that does not hold."""
-_LOSS_SIGNIFICANCE = 0.25
-"""Accuracy counts as lost where chance turns so many answers wrong more seldom than this. With 0.05 rows would often
-overlook what as many new ones then show."""
-_SELECTION_STRIDE = 4
-"""Every fourth row chooses."""
-_NON_MARGIN_PENALTY = 1.1
-"""So many times cheaper has to be what does not go by the margin: smaller differences are mostly chance, and the votes
-cost the gateway time."""
 
 
 @dataclass(frozen=True)

@@ -9,8 +9,9 @@ from typing import Any
 import numpy as np
 from pydantic import Field
 
-from ensemble_runtime.config import Combination, Predictions, Rule, Schema, TensorSpec
+from ensemble_runtime.config import Combination, Predictions, Schema, TensorSpec
 from ensemble_runtime.config.combination import can_cascade, default_stages
+from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.evaluation.cascade_search import (
     CalibratedCascade,
@@ -22,15 +23,15 @@ from ensemble_runtime.evaluation.cascade_search import (
 )
 from ensemble_runtime.evaluation.metrics import (
     Accuracy,
+    Array,
     Losses,
     Metric,
     RootMeanSquaredError,
-    Values,
     calibration,
     is_within_chance,
     predicted_classes,
 )
-from ensemble_runtime.evaluation.selection import WEIGHTED, MemberOutputs, find_frontier, find_weights
+from ensemble_runtime.evaluation.selection import MemberOutputs, find_frontier, find_weights
 from ensemble_runtime.members.postprocess import softmax
 
 _AGREEMENTS = (0.999, 0.995, 0.99, 0.98, 0.95)
@@ -80,7 +81,7 @@ def evaluate(request: EvaluationRequest) -> dict[str, Any]:
 
 
 class _Evaluation:
-    def __init__(self, request: EvaluationRequest, values: Values, answers: Values, truth: Values | None) -> None:
+    def __init__(self, request: EvaluationRequest, values: Array, answers: Array, truth: Array | None) -> None:
         self._names = [member.name for member in request.members]
         self._costs = [member.seconds for member in request.members]
         self._asked = None if request.agreement is None else (request.agreement, request.eased)
@@ -91,7 +92,7 @@ class _Evaluation:
         self._answers = answers
         self._labelled = truth is not None
         self._scored = combination.predictions is not Predictions.VALUES
-        self._voted = not self._scored and request.output.labels and combination.rule is Rule.HARD_VOTE
+        self._voted = not self._scored and request.output.labels and rule_traits(combination.rule).votes
         # Scores of members that are no probabilities yet.
         self._logits = combination.predictions is Predictions.LOGITS
         self._measure = self._measure_by(truth)
@@ -124,7 +125,7 @@ class _Evaluation:
     def _agreement(self) -> str:
         return "agreement" if self._scored or self._voted else "distance"
 
-    def _measure_by(self, truth: Values | None) -> Metric:
+    def _measure_by(self, truth: Array | None) -> Metric:
         """By what is right; where nobody says, by what the whole ensemble answers."""
         if self._scored:
             return Accuracy(predicted_classes(self._answers) if truth is None else truth, scored=True)
@@ -132,7 +133,7 @@ class _Evaluation:
             return Accuracy(self._answers if truth is None else truth, scored=False)
         return RootMeanSquaredError(self._answers if truth is None else truth)
 
-    def _judged(self, answers: Values, losses: Losses) -> dict[str, Any]:
+    def _judged(self, answers: Array, losses: Losses) -> dict[str, Any]:
         found: dict[str, Any] = {"score": self._measure.score(losses)}
         if self._labelled and isinstance(self._measure, Accuracy) and self._scored:
             trust = calibration(answers, self._measure.truth)
@@ -184,7 +185,7 @@ class _Evaluation:
         return {"membersPerRow": float(asked.sum(axis=0).mean()), "secondsPerRow": seconds}
 
     @property
-    def _right(self) -> Values | None:
+    def _right(self) -> Array | None:
         """The right classes, where they are known."""
         return self._measure.truth if self._labelled and isinstance(self._measure, Accuracy) else None
 
@@ -223,8 +224,7 @@ class _Evaluation:
         found = None if weighted is None else find_weights(weighted, self._measure)
         if found is None:
             return None
-        rule = WEIGHTED[self._members.combination.rule]
         return {
-            "rule": rule.value,
+            "rule": str(self._members.weighted_rule),
             "members": dict(zip(self._names, found.counts, strict=True)),
         } | self._compared(found.losses)

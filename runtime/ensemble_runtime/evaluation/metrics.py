@@ -8,7 +8,7 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-Values = NDArray[Any]
+Array = NDArray[Any]
 Losses = NDArray[np.float64]
 
 _STANDARD_ERRORS = 2.0
@@ -23,10 +23,10 @@ class Metric(Protocol):
     def name(self) -> str:
         """As the report calls it."""
 
-    def losses(self, answers: Values) -> Losses:
+    def losses(self, answers: Array) -> Losses:
         """Of each row: what the score counts."""
 
-    def smooth_losses(self, answers: Values) -> Losses:
+    def smooth_losses(self, answers: Array) -> Losses:
         """Of each row: what weights are found by. It also moves where no answer changes sides."""
 
     def score(self, losses: Losses) -> float:
@@ -37,19 +37,19 @@ class Metric(Protocol):
 class Accuracy:
     """The share of rows with the right class; of a row with several positions the share of those."""
 
-    truth: Values
+    truth: Array
     """Classes by their number, (rows, *positions)."""
     scored: bool
     """Whether answers hold a score for each class; else they are classes themselves."""
     name: str = "accuracy"
 
-    def losses(self, answers: Values) -> Losses:
+    def losses(self, answers: Array) -> Losses:
         """Of each row the share of wrong positions."""
         return _mean_per_row(
             predicted_classes(answers) != self.truth if self.scored else np.rint(answers) != self.truth
         )
 
-    def smooth_losses(self, answers: Values) -> Losses:
+    def smooth_losses(self, answers: Array) -> Losses:
         """The Brier score, where there are scores."""
         if not self.scored:
             return self.losses(answers)
@@ -67,11 +67,11 @@ class Accuracy:
 class RootMeanSquaredError:
     """The root of the mean squared error of numbers."""
 
-    truth: Values
+    truth: Array
     """(rows, *shape)."""
     name: str = "rootMeanSquaredError"
 
-    def losses(self, answers: Values) -> Losses:
+    def losses(self, answers: Array) -> Losses:
         """Squared errors."""
         return _mean_per_row((answers.astype(np.float64) - self.truth) ** 2)
 
@@ -82,7 +82,7 @@ class RootMeanSquaredError:
         return float(np.sqrt(losses.mean()))
 
 
-def predicted_classes(scores: Values) -> Values:
+def predicted_classes(scores: Array) -> Array:
     """The class with the highest score; of a lone probability whether it is above a half."""
     return (scores[..., 0] > 0.5).astype(np.intp) if scores.shape[-1] == 1 else scores.argmax(axis=-1)
 
@@ -104,7 +104,7 @@ class Calibration:
     """Of answers of like confidence: its mean, the share of right ones, the share of all answers."""
 
 
-def calibration(answers: Values, truth: Values) -> Calibration | None:
+def calibration(answers: Array, truth: Array) -> Calibration | None:
     """How far to trust the probabilities; None where the answers are no distributions."""
     if answers.shape[-1] == 1 or np.abs(answers.sum(axis=-1) - 1).max() > _ROUNDING:
         return None
@@ -119,7 +119,7 @@ def calibration(answers: Values, truth: Values) -> Calibration | None:
     return Calibration(sum(share * abs(sure - hit) for sure, hit, share in bins), bins)
 
 
-def _mean_per_row(losses: Values) -> Losses:
+def _mean_per_row(losses: Array) -> Losses:
     """The mean of each row."""
     means: Losses = losses.reshape(len(losses), -1).mean(axis=1, dtype=np.float64)
     return means

@@ -1,4 +1,4 @@
-"""Combines any of the members, by the ensemble's own rule."""
+"""Member selection: combines subsets of the members by the ensemble's rule, finds the best ones, and fits weights."""
 
 from __future__ import annotations
 
@@ -8,19 +8,18 @@ from itertools import combinations
 
 import numpy as np
 
-from ensemble_runtime.combine.rules.base import ALL_ROWS, Array, WeightedSum
+from ensemble_runtime.combine.rules.base import ALL_ROWS, Array, WeightedSum, combine_at_once
 from ensemble_runtime.combine.rules.registry import make_accumulator
-from ensemble_runtime.config import Combination, Rule
-from ensemble_runtime.evaluation.metrics import Losses, Metric, Values
+from ensemble_runtime.config import Combination
+from ensemble_runtime.config.rules import rule_traits
+from ensemble_runtime.evaluation.metrics import Losses, Metric
 
-WEIGHTED = {
-    Rule.MEAN: Rule.WEIGHTED_MEAN,
-    Rule.WEIGHTED_MEAN: Rule.WEIGHTED_MEAN,
-    Rule.SOFT_VOTE: Rule.SOFT_VOTE,
-    Rule.HARD_VOTE: Rule.HARD_VOTE,
-    Rule.GEOMETRIC_MEAN: Rule.GEOMETRIC_MEAN,
-}
-"""Rules with weights, and the one that takes the place of a rule without them."""
+_MAX_EXHAUSTIVE_VALUES = 2 * 10**9
+"""Values to combine, at the most, for which every subset is tried."""
+FOLDS = 5
+MIN_ROWS = 50
+"""With fewer, folds say nothing."""
+_MAX_PICKS = 50
 
 
 @dataclass(frozen=True)
@@ -35,24 +34,25 @@ class MemberOutputs:
     @property
     def combinable(self) -> bool:
         """Whether some of them make an answer: a stacking model needs them all."""
-        return self.combination.rule is not Rule.STACKING
+        return not rule_traits(self.combination.rule).per_row
+
+    @property
+    def weighted_rule(self) -> str | None:
+        """The rule for which weights are fitted: the ensemble's own, or its weighted variant, if it has one."""
+        traits = rule_traits(self.combination.rule)
+        return self.combination.rule if traits.weighted else traits.weighted_variant
 
     def combined(self, chosen: Sequence[int]) -> Array:
         """The answers of an ensemble of some of the members."""
         weights = [self.weights[member] for member in chosen]
         accumulator = make_accumulator(self.combination, weights, self.values.dtype)
         answers = np.empty(self.values.shape[1:], self.values.dtype)
-        if accumulator.streaming:
-            for position, member in enumerate(chosen):
-                accumulator.add(answers, ALL_ROWS, position == 0, self.values[member], position)
-            accumulator.finalise(answers, ALL_ROWS)
-        else:
-            accumulator.finalise(answers, ALL_ROWS, members=self.values[list(chosen)])
+        combine_at_once(accumulator, answers, ALL_ROWS, [self.values[member] for member in chosen])
         return answers
 
     def weighted(self) -> WeightedOutputs | None:
         """The members ready for ever new weights; None where the rule has none."""
-        rule = WEIGHTED.get(self.combination.rule)
+        rule = self.weighted_rule
         if rule is None:
             return None
         combination = self.combination.model_copy(update={"rule": rule})
@@ -80,13 +80,6 @@ class WeightedOutputs:
         """The answers with these weights, of which one is positive."""
         shares = np.asarray(weights, np.float64)
         return self.finished(np.tensordot(shares / shares.sum(), self.values, axes=1))
-
-
-# Which members give the most for their cost: no subset of the frontier is both dearer and worse than another.
-
-
-_MAX_EXHAUSTIVE_VALUES = 2 * 10**9
-"""Values to combine, at the most, for which every subset is tried."""
 
 
 @dataclass(frozen=True)
@@ -131,17 +124,6 @@ def _candidate_subsets(members: MemberOutputs, measure: Metric) -> Iterator[tupl
         left = min(smaller, key=lambda chosen: float(measure.smooth_losses(members.combined(chosen)).mean()))
 
 
-# Finds weights by greedy selection with replacement (Caruana et al., "Ensemble Selection from Libraries", ICML 2004).
-#
-# A member's weight is how often it was taken. What that gains is judged on rows that the selection has not seen.
-
-
-FOLDS = 5
-MIN_ROWS = 50
-"""With fewer, folds say nothing."""
-_MAX_PICKS = 50
-
-
 @dataclass(frozen=True)
 class FittedWeights:
     """How often each member was taken, and what that gives on rows that were held back."""
@@ -164,7 +146,7 @@ def find_weights(members: WeightedOutputs, measure: Metric) -> FittedWeights | N
     return FittedWeights(_select_greedily(members, measure, np.arange(rows)), losses)
 
 
-def _select_greedily(members: WeightedOutputs, measure: Metric, rows: Values) -> tuple[int, ...]:
+def _select_greedily(members: WeightedOutputs, measure: Metric, rows: Array) -> tuple[int, ...]:
     """Take the member that helps the most, again and again; the best set on the way counts."""
     count = len(members.values)
     taken = np.zeros(count, int)

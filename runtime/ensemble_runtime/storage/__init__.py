@@ -1,1 +1,1 @@
-"""The storage package."""
+"""Model storage: the local cache, and downloads over HTTP and from object stores."""

@@ -1,9 +1,11 @@
-"""Fetches model files into a content-addressed cache; the only room that reads from the network.
+"""The content-addressed model cache: fetching, digest verification and LRU eviction.
 
-Every file is hashed on every start, before a byte of it is parsed. A local file is used where it is; anything else is
-written to ``<cache>/sha256/<2 digits>/<62 digits>`` by an atomic rename, so that a file of that name is always whole.
-Weights that an ONNX file keeps in side files belong to it: its digest is that of all its files in a row, the model
-first, then the others by name.
+Every file is hashed at every start, before it is parsed. A local file is used in place. Any other is written to
+``<cache>/sha256/<2 digits>/<62 digits>`` by an atomic rename, so an entry is always complete. The digest of a model
+with external data covers all its files: the model first, then the others by name.
+
+All pods of a node may share the cache. A process that uses a file holds a shared lock on it (a lease), which the kernel
+releases when the process exits. Eviction needs an exclusive lock.
 """
 
 from __future__ import annotations
@@ -17,9 +19,7 @@ import shutil
 import stat
 import tempfile
 import time
-import urllib.error
 import urllib.parse
-import urllib.request
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from io import BufferedReader
@@ -31,107 +31,13 @@ from ensemble_runtime.errors import DigestMismatchError, ModelInvalidError, Mode
 from ensemble_runtime.storage.download import Readable, describe_io_error, io_error_hint, open_remote, redact_uri
 from ensemble_runtime.storage.external_data import EXTERNAL_DATA_SUFFIX, external_data_files, external_data_folder
 
-# Keeps the model cache within a size: evicts the least recently used files, never one in use.
-#
-# The cache may be shared by all pods of a node. A process that uses a file holds a shared lock on it (`_acquire_lease`), which the
-# kernel releases with the process; a file is deleted only under an exclusive lock.
-
-
 _PARTIAL_PREFIX = "fetch-"
 """Files of this prefix are still being fetched, or were when their process died."""
 _LOCK_SUFFIX = ".lock"
 
 logger = logging.getLogger(__name__)
-
-
-def _acquire_lease(path: Path) -> BufferedReader | None:
-    """Open a cached file so that it stays until this is closed; None where it is missing or about to go."""
-    try:
-        file = path.open("rb")
-    except FileNotFoundError:
-        return None
-    try:
-        fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
-        file.close()
-        return None
-    if os.fstat(file.fileno()).st_nlink == 0:  # it went between the two calls
-        file.close()
-        return None
-    return file
-
-
-def trim_cache(cache: Path, max_bytes: int) -> int:
-    """Evict files until the rest fits, or all that is left is in use.
-
-    Args:
-        cache: Folder of the cache.
-        max_bytes: What its files may take together.
-
-    Returns:
-        Bytes that they take now.
-    """
-    if not cache.is_dir():
-        return 0
-    with (cache / f"trim{_LOCK_SUFFIX}").open("ab") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # two at once would evict more than it takes
-        entries = sorted(_list_entries(cache), key=lambda entry: entry.used)
-        total = sum(entry.size for entry in entries)
-        for entry in entries:
-            if total <= max_bytes:
-                break
-            if _try_evict(entry.path):
-                total -= entry.size
-                logger.info("evicted a model", extra={"path": str(entry.path), "bytes": entry.size})
-    if total > max_bytes:
-        logger.warning("the models in use exceed the cache", extra={"bytes": total, "limit": max_bytes})
-    return total
-
-
-@dataclass(frozen=True, slots=True)
-class _CacheEntry:
-    path: Path
-    size: int
-    used: float
-
-
-def _list_entries(cache: Path) -> Iterator[_CacheEntry]:
-    for path in (*cache.glob("sha256/??/*"), *cache.glob(f"{_PARTIAL_PREFIX}*")):
-        if path.suffix in (_LOCK_SUFFIX, EXTERNAL_DATA_SUFFIX):
-            continue
-        try:
-            status = path.stat()
-            beside = sum(file.stat().st_size for file in _side_folder(path).rglob("*") if file.is_file())
-        except FileNotFoundError:
-            continue
-        yield _CacheEntry(path, status.st_size + beside, status.st_mtime)
-
-
-def _side_folder(path: Path) -> Path:
-    """The folder of an entry's side files."""
-    return path.with_name(path.name + EXTERNAL_DATA_SUFFIX)
-
-
-def _try_evict(path: Path) -> bool:
-    try:
-        file = path.open("rb+")  # network file systems lock exclusively only what is open for writing
-    except OSError:
-        return False
-    with file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            if not os.path.samestat(os.fstat(file.fileno()), path.stat()):  # another file has taken its place
-                return False
-            path.unlink()
-            shutil.rmtree(_side_folder(path), ignore_errors=True)
-        except OSError:
-            return False
-    return True
-
-
 Progress = Callable[[int, int | None], None]
 """Called with the bytes so far and the bytes in all, where known."""
-
 MAX_MODEL_BYTES = 256 * 2**30
 """Larger files are refused."""
 FETCH_SECONDS = 6 * 3600.0
@@ -260,7 +166,7 @@ def _hash_local(source: ModelSource, path: Path, progress: Progress | None, max_
 
     try:
         read(path)
-        for name in _list_side_files(source, path, hashing):
+        for name in _list_external_data(source, path, hashing):
             read(path.parent / name)
     except OSError as error:
         raise ModelUnavailableError(
@@ -276,7 +182,7 @@ def _missing_file_hint(path: Path, error: OSError) -> str:
     return "the model keeps weights in it; put it beside the model, under this name"
 
 
-def _list_side_files(source: ModelSource, path: Path, hashing: _Hasher) -> tuple[str, ...]:
+def _list_external_data(source: ModelSource, path: Path, hashing: _Hasher) -> tuple[str, ...]:
     """Names of the files that belong to a model that has been read."""
     hashing.first = hashing.digest
     if source.format is not ModelFormat.ONNX:
@@ -307,11 +213,11 @@ def _download_to_cache(source: ModelSource, cache: Path, progress: Progress | No
         cache.mkdir(parents=True, exist_ok=True)
         with tempfile.NamedTemporaryFile(dir=cache, prefix=_PARTIAL_PREFIX, delete=False) as partial:
             path = Path(partial.name)
-            beside = path.with_name(path.name + EXTERNAL_DATA_SUFFIX)
+            beside = _external_data_path(path)
             try:
                 fcntl.flock(partial, fcntl.LOCK_SH)
                 _download(source.uri, partial, hashing)
-                for name in _list_side_files(source, path, hashing):
+                for name in _list_external_data(source, path, hashing):
                     (beside / name).parent.mkdir(parents=True, exist_ok=True)
                     with (beside / name).open("wb") as file:
                         _download(_sibling_uri(source.uri, name), file, hashing)
@@ -320,8 +226,8 @@ def _download_to_cache(source: ModelSource, cache: Path, progress: Progress | No
                 entry.parent.mkdir(parents=True, exist_ok=True)
                 held = _acquire_lease(path)
                 if beside.is_dir():  # first, for the entry is whole as soon as it has its name
-                    shutil.rmtree(entry.with_name(entry.name + EXTERNAL_DATA_SUFFIX), ignore_errors=True)
-                    beside.rename(entry.with_name(entry.name + EXTERNAL_DATA_SUFFIX))
+                    shutil.rmtree(_external_data_path(entry), ignore_errors=True)
+                    beside.rename(_external_data_path(entry))
                 path.rename(entry)
             except BaseException:
                 path.unlink(missing_ok=True)
@@ -416,7 +322,7 @@ def _open_verified(entry: Path, digest: str) -> FetchedModel | None:
     hashing = _Hasher(str(entry), None, MAX_MODEL_BYTES)
     try:
         hashing.copy(file, None, None)
-        beside = entry.with_name(entry.name + EXTERNAL_DATA_SUFFIX)
+        beside = _external_data_path(entry)
         for name in external_data_files(entry) if beside.is_dir() else ():
             with (beside / name).open("rb") as other:
                 hashing.copy(other, None, None)
@@ -425,9 +331,7 @@ def _open_verified(entry: Path, digest: str) -> FetchedModel | None:
     if hashing.first or hashing.digest != digest:
         file.close()
         return None
-    with contextlib.suppress(
-        OSError
-    ):  # the cache may belong to another user: then only that user's fetches update the time
+    with contextlib.suppress(OSError):  # fails if another user owns the cache
         os.utime(entry)
     return FetchedModel(entry, digest, hashing.size, file)
 
@@ -445,3 +349,88 @@ def _lock_entry(entry: Path) -> Iterator[None]:
     with lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield
+
+
+def _acquire_lease(path: Path) -> BufferedReader | None:
+    """Open a cached file so that it stays until this is closed; None where it is missing or about to go."""
+    try:
+        file = path.open("rb")
+    except FileNotFoundError:
+        return None
+    try:
+        fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        file.close()
+        return None
+    if os.fstat(file.fileno()).st_nlink == 0:  # it went between the two calls
+        file.close()
+        return None
+    return file
+
+
+def trim_cache(cache: Path, max_bytes: int) -> int:
+    """Evict files until the rest fits, or all that is left is in use.
+
+    Args:
+        cache: Folder of the cache.
+        max_bytes: What its files may take together.
+
+    Returns:
+        Bytes that they take now.
+    """
+    if not cache.is_dir():
+        return 0
+    with (cache / f"trim{_LOCK_SUFFIX}").open("ab") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # two at once would evict more than it takes
+        entries = sorted(_list_entries(cache), key=lambda entry: entry.used)
+        total = sum(entry.size for entry in entries)
+        for entry in entries:
+            if total <= max_bytes:
+                break
+            if _try_evict(entry.path):
+                total -= entry.size
+                logger.info("evicted a model", extra={"path": str(entry.path), "bytes": entry.size})
+    if total > max_bytes:
+        logger.warning("the models in use exceed the cache", extra={"bytes": total, "limit": max_bytes})
+    return total
+
+
+@dataclass(frozen=True, slots=True)
+class _CacheEntry:
+    path: Path
+    size: int
+    used: float
+
+
+def _list_entries(cache: Path) -> Iterator[_CacheEntry]:
+    for path in (*cache.glob("sha256/??/*"), *cache.glob(f"{_PARTIAL_PREFIX}*")):
+        if path.suffix in (_LOCK_SUFFIX, EXTERNAL_DATA_SUFFIX):
+            continue
+        try:
+            status = path.stat()
+            beside = sum(file.stat().st_size for file in _external_data_path(path).rglob("*") if file.is_file())
+        except FileNotFoundError:
+            continue
+        yield _CacheEntry(path, status.st_size + beside, status.st_mtime)
+
+
+def _external_data_path(path: Path) -> Path:
+    """The folder of an entry's side files."""
+    return path.with_name(path.name + EXTERNAL_DATA_SUFFIX)
+
+
+def _try_evict(path: Path) -> bool:
+    try:
+        file = path.open("rb+")  # network file systems lock exclusively only what is open for writing
+    except OSError:
+        return False
+    with file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if not os.path.samestat(os.fstat(file.fileno()), path.stat()):  # another file has taken its place
+                return False
+            path.unlink()
+            shutil.rmtree(_external_data_path(path), ignore_errors=True)
+        except OSError:
+            return False
+    return True

@@ -1,286 +1,336 @@
-"""Reads files over HTTP: waits where a server asks for it, and goes on where a connection broke."""
+"""Opens remote model files: over HTTP with urllib3, resuming broken downloads, and in object stores with fsspec."""
 
 from __future__ import annotations
 
 import base64
 import contextlib
 import errno
-import http.client
 import logging
 import time
-import urllib.error
 import urllib.parse
 import urllib.request
-from collections.abc import Iterable, Iterator
-from email.message import Message
-from email.utils import parsedate_to_datetime
+from collections.abc import Iterable, Iterator, Mapping
 from http import HTTPStatus
-from typing import IO, Any, Protocol
+from typing import Any, Protocol, Self
+
+import urllib3
+from urllib3 import BaseHTTPResponse
+from urllib3.exceptions import HTTPError, InvalidHeader, MaxRetryError, NewConnectionError, ReadTimeoutError
 
 from ensemble_runtime.errors import DigestMismatchError, ModelUnavailableError
 
 READ_TIMEOUT_SECONDS = 60.0
-"""A server that sends nothing for so long has failed."""
+"""A download fails if the server sends nothing for this long."""
 BACKOFF_SECONDS = (1.0, 2.0, 4.0, 8.0)
-"""Seconds before each further try, where the server does not say how many; they begin anew with every byte."""
+"""The delay before each retry if there is no Retry-After header. Any progress resets the sequence."""
 MAX_RETRY_AFTER_SECONDS = 300.0
-"""A server that asks for more patience is not waited for."""
 
-_PRIVATE_REPOSITORY = "the repository is private, or there is none of this name"
-"""Hugging Face does not say which, to those who may not see it."""
-
-_PRIVATE_ERROR_CODES = frozenset({"RepoNotFound", "GatedRepo"})
+_MAX_REDIRECTS = 10
 _RETRY_STATUSES = frozenset({408, 429, 500, 502, 503, 504})
-"""Statuses that may be gone a moment later."""
 _PORTS = {"http": 80, "https": 443}
 _BLOCK = 2**20
+_PRIVATE_REPOSITORY = "the repository is private, or there is none of this name"
+"""Hugging Face does not distinguish the two cases for unauthorised clients."""
+_PRIVATE_ERROR_CODES = frozenset({"RepoNotFound", "GatedRepo"})
+_EXTRAS = {"s3": "s3", "gs": "gcs", "gcs": "gcs", "hf": "hf"}
+_MODEL_SUFFIXES = (".onnx", ".pt2", ".pt")
+_STORE_ERRORS: dict[type, str] = {
+    PermissionError: "the store refuses it",
+    FileNotFoundError: "the store has no such file",
+}
+"""Messages for the errors of object stores, which have no errno."""
 
 logger = logging.getLogger(__name__)
+# urllib3 logs URLs with their query, which may hold a signature. `_RetryPolicy` logs retries with a redacted URL.
+logging.getLogger("urllib3").setLevel(logging.ERROR)
+
+
+class Readable(Protocol):
+    """A file that is read sequentially."""
+
+    def read(self, size: int, /) -> bytes:
+        """Return up to `size` bytes, or none at the end."""
+
+
+@contextlib.contextmanager
+def open_remote(uri: str) -> Iterator[tuple[Readable, int | None]]:
+    """Open a remote file, and yield it with its size in bytes, if that is known.
+
+    Raises:
+        ModelUnavailableError: The server or store rejects the request, or violates the protocol.
+        OSError: A network error; see `describe_io_error`.
+    """
+    scheme = uri.partition("://")[0]
+    if scheme in ("http", "https"):
+        with _open_http(uri) as file:
+            yield file, file.size
+        return
+    try:
+        with _open_with_credentials(uri, scheme) as stored:
+            yield stored, getattr(stored, "size", None)
+    except (ModelUnavailableError, DigestMismatchError, OSError):
+        raise
+    except Exception as error:  # each file system raises the errors of its own client library
+        raise ModelUnavailableError(f"model {redact_uri(uri)}: {type(error).__name__}: {error}") from error
 
 
 def redact_uri(uri: str) -> str:
-    """The address without user, password, query and fragment: those carry secrets and must not reach a log."""
+    """Remove the user, password, query and fragment, which may hold secrets and must not be logged."""
     parts = urllib.parse.urlsplit(uri)
     return urllib.parse.urlunsplit((parts.scheme, parts.netloc.rpartition("@")[2], parts.path, "", ""))
 
 
+def describe_io_error(error: OSError) -> str:
+    """Return the message of an I/O error without the URL, which may hold credentials."""
+    if isinstance(error, TimeoutError):
+        return f"timed out, nothing came for {READ_TIMEOUT_SECONDS:g} s"
+    if _is_private_repository(error):
+        return _PRIVATE_REPOSITORY
+    status = getattr(getattr(error, "response", None), "status_code", None)  # set by huggingface_hub
+    if status is not None:
+        return f"the store answers {status}"
+    return error.strerror or _STORE_ERRORS.get(type(error)) or type(error).__name__
+
+
+def io_error_hint(error: OSError) -> str:
+    """Return the remedy for an I/O error."""
+    if error.errno == errno.ENOSPC:
+        return "make room in the cache"
+    if isinstance(error, PermissionError) and error.errno is None:  # errors of the local disk have an errno
+        return "check the credentials, and what they may read"
+    if _is_private_repository(error):
+        return "check the address, and set HF_TOKEN to a token that may read it"
+    return "check the address, the network and the cache folder"
+
+
+def _is_private_repository(error: OSError) -> bool:
+    return any(type(e).__name__ in ("RepositoryNotFoundError", "GatedRepoError") for e in (error, error.__cause__))
+
+
+class _RetryPolicy(urllib3.Retry):
+    """urllib3's policy with our delays, a limit on Retry-After, and a redacted log line for each retry."""
+
+    where = ""
+    """The redacted URL."""
+
+    def new(self, **changes: Any) -> Self:
+        """See `urllib3.Retry.new`."""
+        policy = super().new(**changes)
+        policy.where = self.where
+        return policy
+
+    def increment(self, method: str | None = None, url: str | None = None, *args: Any, **details: Any) -> Self:
+        """Count an attempt. Timeouts, unsupported redirects and attempts beyond `BACKOFF_SECONDS` are final."""
+        error, response = details.get("error"), details.get("response")
+        location = response.get_redirect_location() if response is not None else None
+        if location:
+            is_final = urllib.parse.urlsplit(location).scheme not in ("", "http", "https")
+        else:
+            is_final = isinstance(error, ReadTimeoutError) or self._failures >= len(BACKOFF_SECONDS)
+        return urllib3.Retry.increment(self.new(total=0) if is_final else self, method, url, *args, **details)
+
+    def sleep(self, response: BaseHTTPResponse | None = None) -> None:
+        """Wait before a retry."""
+        reason, seconds = "the connection broke before there was an answer", None
+        if response is not None:
+            reason = f"the server answers {response.status}"
+            with contextlib.suppress(InvalidHeader):
+                seconds = self.get_retry_after(response)
+        _back_off(self.where, reason, BACKOFF_SECONDS[self._failures - 1] if seconds is None else seconds)
+
+    def sleep_for_retry(self, response: BaseHTTPResponse) -> bool:
+        """Follow a redirect without delay."""
+        return False
+
+    @property
+    def _failures(self) -> int:
+        return sum(attempt.redirect_location is None for attempt in self.history)
+
+
+def _back_off(where: str, reason: str, seconds: float) -> None:
+    if seconds > MAX_RETRY_AFTER_SECONDS:
+        raise ModelUnavailableError(f"model {where}: {reason} and asks to come back in {seconds:.0f} s")
+    logger.warning("model %s: %s; trying again in %g s", where, reason, seconds)
+    time.sleep(seconds)
+
+
 class HttpFile:
-    """A file that is read once, from its beginning to its end, over as many connections as that takes."""
+    """A file that is read once from start to end, resuming with range requests when the connection breaks."""
 
     def __init__(self, uri: str) -> None:
-        """Ask for it.
+        """Send the first request.
 
         Raises:
-            ModelUnavailableError: the server refuses, or has no file there.
-            OSError: there is no server, or it does not answer.
+            ModelUnavailableError: The server rejects the request.
+            urllib3.exceptions.HTTPError: The server is unreachable, or does not respond.
         """
         self._where = redact_uri(uri)
-        self._uri = uri
-        self._at = 0
-        self._tries = 0
-        self._validator: str | None = None
-        """What tells this version of the file from others; without it a broken connection is the end."""
-        self._response: http.client.HTTPResponse | None = self._ask()
+        self._url, self._credentials = _split_credentials(uri)
+        self._offset = 0
+        self._response = self._request({})
         length = self._response.headers.get("Content-Length")
         self.size = int(length) if length and length.isdigit() else None
-        """Bytes, where the server tells them."""
-        self._validator = _validator(self._response.headers)
+        """The size in bytes, if the server reports it."""
+        self._validator = _get_validator(self._response.headers)
+        """Identifies this version of the file. Without it, a broken download cannot be resumed."""
 
-    def read(self, most: int) -> bytes:
-        """The next bytes; none at the end, or where the file is cut short for good.
+    def read(self, size: int) -> bytes:
+        """Return up to `size` bytes; none at the end, or if the file is truncated and cannot be resumed.
 
         Raises:
-            ModelUnavailableError: the file was changed meanwhile, or the server refuses the rest.
-            OSError: the connection broke, and so did all further ones.
+            ModelUnavailableError: The file changed during the download, or the server rejects the range.
+            urllib3.exceptions.HTTPError: The connection broke, and so did all retries.
         """
+        delays = iter(BACKOFF_SECONDS if self._validator is not None else ())
+        broken = False
         while True:
             try:
-                response = self._response = self._response or self._rest()
-                block = response.read(most)
-            except (OSError, http.client.HTTPException):
-                if not self._may_go_on():
+                if broken:
+                    self._resume()
+                block = self._response.read(size)
+            except HTTPError:
+                if (delay := next(delays, None)) is None:
                     raise
             else:
-                if block or self.size is None or self._at >= self.size or not self._may_go_on():
-                    self._at += len(block)
-                    self._tries = 0
+                if block or self.size is None or self._offset >= self.size or (delay := next(delays, None)) is None:
+                    self._offset += len(block)
                     return block
             self.close()
-            self._response = None
-            self._pause(f"the connection broke after {self._at} bytes", None)
+            broken = True
+            _back_off(self._where, f"the connection broke after {self._offset} bytes", delay)
 
     def close(self) -> None:
         """Close the connection."""
-        if self._response is not None:
-            self._response.close()
+        self._response.close()
 
-    def _may_go_on(self) -> bool:
-        return self._validator is not None and self._tries < len(BACKOFF_SECONDS)
-
-    def _rest(self) -> http.client.HTTPResponse:
-        """The answer from where the last one broke off."""
-        response = self._ask()
+    def _resume(self) -> None:
+        """Request the rest of the file."""
+        assert self._validator is not None
+        headers = {"Range": f"bytes={self._offset}-", "If-Range": self._validator} if self._offset else {}
+        response = self._response = self._request(headers)
         if response.status == HTTPStatus.PARTIAL_CONTENT:
             sent = response.headers.get("Content-Range", "")
-            if sent.lower().startswith(f"bytes {self._at}-"):
-                return response
-            response.close()
-            raise ModelUnavailableError(f"model {self._where}: asked from byte {self._at} on, it sends '{sent}'")
-        if _validator(response.headers) != self._validator:
-            response.close()
+            if not sent.lower().startswith(f"bytes {self._offset}-"):
+                raise ModelUnavailableError(
+                    f"model {self._where}: asked from byte {self._offset} on, it sends '{sent}'"
+                )
+            return
+        if _get_validator(response.headers) != self._validator:
             raise ModelUnavailableError(f"model {self._where}: it was changed while it was fetched; try again")
-        left = self._at  # the server knows no ranges, and sends all again
-        while left and (block := response.read(min(left, _BLOCK))):
-            left -= len(block)
-        return response
+        skip = self._offset  # the server does not support ranges, and sends the whole file
+        while skip and (block := response.read(min(skip, _BLOCK))):
+            skip -= len(block)
 
-    def _ask(self) -> http.client.HTTPResponse:
-        """The server's answer, asked for again where it may be better a moment later."""
-        while True:
-            try:
-                response: http.client.HTTPResponse = _opener().open(self._request(), timeout=READ_TIMEOUT_SECONDS)
-            except urllib.error.HTTPError as error:
-                with error:
-                    if error.code not in _RETRY_STATUSES or self._tries >= len(BACKOFF_SECONDS):
-                        raise self._refusal(error.code, error.reason, error.headers) from error
-                    self._pause(f"the server answers {error.code}", error.headers.get("Retry-After"))
-            except (ConnectionError, urllib.error.URLError) as error:
-                if not _broken(error) or self._tries >= len(BACKOFF_SECONDS):
-                    raise
-                self._pause("the connection broke before there was an answer", None)
-            else:
-                if response.status in (HTTPStatus.OK, HTTPStatus.PARTIAL_CONTENT):
-                    return response
-                response.close()
-                raise self._refusal(response.status, f"{response.reason}: there is no file", response.headers)
-
-    def _request(self) -> urllib.request.Request:
-        parts = urllib.parse.urlsplit(self._uri)
-        credentials, _, host = parts.netloc.rpartition("@")
-        address = urllib.parse.urlunsplit((parts.scheme, host, parts.path, parts.query, ""))
-        request = urllib.request.Request(address)  # noqa: S310 - the caller lets through http and https alone
-        if credentials:
-            token = base64.b64encode(urllib.parse.unquote(credentials).encode()).decode()
-            # Unredirected: a redirect to another host must not carry the password along.
-            request.add_unredirected_header("Authorization", f"Basic {token}")
-        if self._at and self._validator is not None:
-            request.add_header("Range", f"bytes={self._at}-")
-            request.add_header("If-Range", self._validator)
-        return request
-
-    def _pause(self, why: str, asked: str | None) -> None:
-        seconds = _seconds(asked)
-        if seconds is None:
-            seconds = BACKOFF_SECONDS[self._tries]
-        if seconds > MAX_RETRY_AFTER_SECONDS:
-            raise ModelUnavailableError(f"model {self._where}: {why} and asks to come back in {seconds:.0f} s")
-        self._tries += 1
-        logger.warning("model %s: %s; trying again in %g s", self._where, why, seconds)
-        time.sleep(seconds)
-
-    def _refusal(self, status: int, reason: object, headers: Message) -> ModelUnavailableError:
-        text = f"model {self._where}: the server answers {status} {' '.join(str(reason).split())}"
-        if headers.get("X-Error-Code") in _PRIVATE_ERROR_CODES:
+    def _request(self, headers: Mapping[str, str]) -> BaseHTTPResponse:
+        retries = _RetryPolicy(
+            total=None,
+            connect=0,  # if no connection is accepted, the address is probably wrong
+            other=0,
+            redirect=_MAX_REDIRECTS,
+            status_forcelist=_RETRY_STATUSES,
+            raise_on_redirect=False,
+            raise_on_status=False,
+            respect_retry_after_header=False,  # `sleep` honours it, for `_RETRY_STATUSES` only
+            retry_after_max=2**31,
+        )
+        retries.where = self._where
+        response = _Router(self._url, self._credentials).request(
+            "GET",
+            self._url,
+            headers=headers,
+            retries=retries,
+            timeout=READ_TIMEOUT_SECONDS,
+            preload_content=False,
+            decode_content=False,
+            enforce_content_length=False,  # `read` resumes a truncated body
+        )
+        if response.status in (HTTPStatus.OK, HTTPStatus.PARTIAL_CONTENT):
+            return response
+        response.close()
+        text = f"model {self._where}: the server answers {response.status} {' '.join(str(response.reason).split())}"
+        if response.status < HTTPStatus.MULTIPLE_CHOICES:
+            text += ": there is no file"
+        if response.headers.get("X-Error-Code") in _PRIVATE_ERROR_CODES:
             text += f"; {_PRIVATE_REPOSITORY}; use hf:// with a token in HF_TOKEN"
-        return ModelUnavailableError(text)
+        raise ModelUnavailableError(text)
 
 
-def _broken(error: OSError) -> bool:
-    """Whether there was a connection; where none is accepted, the address is more likely wrong."""
-    reason = getattr(error, "reason", error)
-    return isinstance(reason, ConnectionError) and not isinstance(reason, ConnectionRefusedError)
+class _Router(urllib3.PoolManager):
+    """Chooses the credentials and the proxy (``http_proxy``, ``https_proxy``, ``no_proxy``) for each redirect hop."""
+
+    def __init__(self, url: str, credentials: str | None) -> None:
+        super().__init__()
+        self._url, self._credentials = url, credentials
+
+    # The signature is that of PoolManager, which departs from its own base class.
+    def urlopen(self, method: str, url: str, redirect: bool = True, **options: Any) -> BaseHTTPResponse:  # type: ignore[override]
+        """See `urllib3.PoolManager.urlopen`, which calls this method again for each redirect."""
+        if not _is_same_origin(self._url, url):
+            self._credentials = None
+        self._url, parts = url, urllib.parse.urlsplit(url)
+        if self._credentials is not None:
+            options["headers"] = {**options["headers"], "Authorization": self._credentials}
+        proxy = urllib.request.getproxies().get(parts.scheme)
+        if not proxy or urllib.request.proxy_bypass(parts.netloc):
+            return super().urlopen(method, url, redirect, **options)
+        proxy, credentials = _split_credentials(proxy if "://" in proxy else f"http://{proxy}")
+        manager = urllib3.ProxyManager(proxy, proxy_headers={"Proxy-Authorization": credentials} if credentials else {})
+        manager.urlopen = self.urlopen  # type: ignore[method-assign]  # a redirect comes back to this router
+        return urllib3.PoolManager.urlopen(manager, method, url, redirect, **options)
 
 
-def _validator(headers: Message) -> str | None:
-    """What tells this version of a file from others, as `If-Range` takes it."""
-    tag: str | None = headers.get("ETag")
-    return tag if tag and not tag.startswith("W/") else headers.get("Last-Modified")
-
-
-def _seconds(retry_after: str | None) -> float | None:
-    """A Retry-After in seconds: it says these, or a date."""
-    if retry_after is None:
-        return None
-    if retry_after.strip().isdecimal():
-        return float(retry_after)
-    with contextlib.suppress(ValueError, OverflowError):
-        return max(0.0, parsedate_to_datetime(retry_after).timestamp() - time.time())
-    return None
-
-
-class _Redirects(urllib.request.HTTPRedirectHandler):
-    """Credentials go along to the same host alone; urllib itself bounds redirects at 10."""
-
-    def redirect_request(
-        self, req: urllib.request.Request, fp: IO[bytes], code: int, msg: str, headers: Any, newurl: str
-    ) -> urllib.request.Request | None:
-        """See `HTTPRedirectHandler`."""
-        request = super().redirect_request(req, fp, code, msg, headers, newurl)
-        credentials = req.unredirected_hdrs.get("Authorization")
-        if request is not None and credentials is not None and _same_host(req.full_url, newurl):
-            request.add_unredirected_header("Authorization", credentials)
-        return request
-
-
-def _same_host(one: str, other: str) -> bool:
-    """Whether a secret for one address may go to the other: the same host and port, or its default port for https."""
-    before, after = urllib.parse.urlsplit(one), urllib.parse.urlsplit(other)
+def _is_same_origin(source: str, target: str) -> bool:
+    """Return whether credentials may follow a redirect: to the same host and port, or from HTTP to HTTPS on it."""
+    before, after = urllib.parse.urlsplit(source), urllib.parse.urlsplit(target)
     if before.hostname != after.hostname:
         return False
     ports = [parts.port or _PORTS.get(parts.scheme) for parts in (before, after)]
     return (before.scheme == after.scheme and ports[0] == ports[1]) or (after.scheme == "https" and ports == [80, 443])
 
 
-def _opener() -> urllib.request.OpenerDirector:
-    """Speaks HTTP alone: a redirect to file: or ftp: leads nowhere."""
-    opener = urllib.request.OpenerDirector()
-    for handler in (
-        urllib.request.ProxyHandler,
-        urllib.request.HTTPHandler,
-        urllib.request.HTTPSHandler,
-        urllib.request.HTTPDefaultErrorHandler,
-        _Redirects,
-        urllib.request.HTTPErrorProcessor,
-        urllib.request.UnknownHandler,
-    ):
-        opener.add_handler(handler())
-    return opener
+def _split_credentials(uri: str) -> tuple[str, str | None]:
+    """Split a URI into the URL to request and the value of a Basic authorization header."""
+    parts = urllib.parse.urlsplit(uri)
+    credentials, _, host = parts.netloc.rpartition("@")
+    url = urllib.parse.urlunsplit((parts.scheme, host, parts.path, parts.query, ""))
+    token = base64.b64encode(urllib.parse.unquote(credentials).encode()).decode()
+    return url, f"Basic {token}" if credentials else None
+
+
+def _get_validator(headers: Mapping[str, str]) -> str | None:
+    """Return the value for `If-Range`: a strong ETag, or else the modification time."""
+    tag = headers.get("ETag")
+    return tag if tag and not tag.startswith("W/") else headers.get("Last-Modified")
 
 
 @contextlib.contextmanager
 def _open_http(uri: str) -> Iterator[HttpFile]:
-    """A file at an address that begins with http:// or https://."""
+    """Open an HTTP(S) URL, and translate urllib3's errors, whose messages contain the query."""
     try:
         with contextlib.closing(HttpFile(uri)) as file:
             yield file
-    except (http.client.HTTPException, ValueError) as error:
-        raise ModelUnavailableError(f"model {redact_uri(uri)}: no proper HTTP answer: {error!r}") from error
+    except (HTTPError, ValueError) as error:
+        cause: BaseException = (error.reason or error) if isinstance(error, MaxRetryError) else error
+        if isinstance(cause, urllib3.exceptions.TimeoutError) and not isinstance(cause, NewConnectionError):
+            raise TimeoutError from None
+        while isinstance(cause, HTTPError) and (inner := _wrapped_error(cause)) is not None:
+            cause = inner
+        if isinstance(cause, OSError):
+            raise OSError(cause.errno, " ".join(str(cause).split())) from None
+        detail = type(cause).__name__ if isinstance(cause, HTTPError | ValueError) else repr(cause)
+        raise ModelUnavailableError(f"model {redact_uri(uri)}: no proper HTTP answer: {detail}") from None
 
 
-# Opens model files on other machines: over HTTP, and in object stores by fsspec.
-
-
-_EXTRAS = {"s3": "s3", "gs": "gcs", "gcs": "gcs", "hf": "hf"}
-
-_MODEL_SUFFIXES = (".onnx", ".pt2", ".pt")
-
-
-class Readable(Protocol):
-    """What is read from its beginning to its end."""
-
-    def read(self, most: int, /) -> bytes:
-        """The next bytes; none at the end."""
-
-
-@contextlib.contextmanager
-def open_remote(uri: str) -> Iterator[tuple[Readable, int | None]]:
-    """A remote file with its size, where the server tells it."""
-    scheme = uri.partition("://")[0]
-    if scheme in ("http", "https"):
-        with _open_http(uri) as file:
-            yield file, file.size
-    else:
-        with _open_object(uri, scheme) as (stored, size):
-            yield stored, size
-
-
-@contextlib.contextmanager
-def _open_object(uri: str, scheme: str) -> Iterator[tuple[Readable, int | None]]:
-    try:
-        with _open_with_credentials(uri, scheme) as remote:
-            yield remote, getattr(remote, "size", None)
-    except (ModelUnavailableError, DigestMismatchError, OSError):
-        raise
-    except Exception as error:  # each implementation raises the errors of its own client library
-        raise ModelUnavailableError(f"model {redact_uri(uri)}: {type(error).__name__}: {error}") from error
+def _wrapped_error(error: BaseException) -> BaseException | None:
+    return next((arg for arg in error.args if isinstance(arg, BaseException)), error.__cause__)
 
 
 def _open_with_credentials(uri: str, scheme: str) -> Any:
-    """A file in a store, opened with the environment's credentials; where there are none, as anybody may."""
+    """Open a file in an object store with the environment's credentials, or anonymously if there are none."""
     try:
         return _open_fsspec(uri, scheme)
     except Exception as error:
-        if type(error).__name__ != "NoCredentialsError":  # botocore's, which only s3:// needs
+        if type(error).__name__ != "NoCredentialsError":  # from botocore, which is installed only for s3://
             raise
     try:
         return _open_fsspec(uri, scheme, anon=True)
@@ -298,9 +348,9 @@ def _open_fsspec(uri: str, scheme: str, **options: bool) -> Any:
         filesystem, path = fsspec.core.url_to_fs(uri, **options)
     except ImportError as error:
         extra = _EXTRAS.get(scheme)
-        advice = f"pip install 'ensemblectl[{extra}]'" if extra else str(error)
+        hint = f"pip install 'ensemblectl[{extra}]'" if extra else str(error)
         raise ModelUnavailableError(
-            f"model {redact_uri(uri)}: reading {scheme}:// needs a further package: {advice}"
+            f"model {redact_uri(uri)}: reading {scheme}:// needs a further package: {hint}"
         ) from error
     except ValueError as error:
         raise ModelUnavailableError(
@@ -312,56 +362,19 @@ def _open_fsspec(uri: str, scheme: str, **options: bool) -> Any:
         if filesystem.isdir(path):
             raise _folder_error(uri, path, filesystem.find(path)) from None
         raise
-    if not getattr(file, "size", None) and filesystem.isdir(path):  # Hugging Face's opens a folder as an empty file
+    if not getattr(file, "size", None) and filesystem.isdir(path):  # hf:// opens a folder as an empty file
         raise _folder_error(uri, path, filesystem.find(path))
     return file
 
 
 def _folder_error(uri: str, folder: str, files: Iterable[str]) -> ModelUnavailableError:
-    """What to write in place of the address of a folder, or of a whole repository."""
+    """Return the error for a URI that names a folder or a whole repository, with a suggestion based on its files."""
     names = [file.removeprefix(folder).lstrip("/") for file in files]
     models = [name for name in names if name.endswith(_MODEL_SUFFIXES)]
     if models:
-        told = f"a folder; add a file of it: {', '.join(models[:5])}"
+        message = f"a folder; add a file of it: {', '.join(models[:5])}"
     elif any(name.endswith((".safetensors", ".bin")) for name in names):
-        told = "weights without a graph; `ensemblectl export` makes a model of them"
+        message = "weights without a graph; `ensemblectl export` makes a model of them"
     else:
-        told = f"a folder without a model; expected files named {', '.join(_MODEL_SUFFIXES)}"
-    return ModelUnavailableError(f"model {redact_uri(uri)}: {told}")
-
-
-def describe_io_error(error: OSError) -> str:
-    """The message of an I/O error, without the address, which may hold credentials."""
-    if isinstance(error, urllib.error.URLError):
-        return " ".join(str(error.reason).split())
-    if isinstance(error, TimeoutError):
-        return f"timed out, nothing came for {READ_TIMEOUT_SECONDS:g} s"
-    if _is_private_repository(error):
-        return _PRIVATE_REPOSITORY
-    status = getattr(getattr(error, "response", None), "status_code", None)  # of huggingface_hub's errors
-    if status is not None:
-        return f"the store answers {status}"
-    return error.strerror or _STORE_ERRORS.get(type(error)) or type(error).__name__
-
-
-def io_error_hint(error: OSError) -> str:
-    """What to do about an I/O error."""
-    if error.errno == errno.ENOSPC:
-        return "make room in the cache"
-    if isinstance(error, PermissionError) and error.errno is None:  # what the disk refuses has a number
-        return "check the credentials, and what they may read"
-    if _is_private_repository(error):
-        return "check the address, and set HF_TOKEN to a token that may read it"
-    return "check the address, the network and the cache folder"
-
-
-def _is_private_repository(error: OSError) -> bool:
-    """Whether Hugging Face says that there is no such repository, or that not everybody may see it."""
-    return any(type(e).__name__ in ("RepositoryNotFoundError", "GatedRepoError") for e in (error, error.__cause__))
-
-
-_STORE_ERRORS: dict[type, str] = {
-    PermissionError: "the store refuses it",
-    FileNotFoundError: "the store has no such file",
-}
-"""What stores' own errors mean, which have no number."""
+        message = f"a folder without a model; expected files named {', '.join(_MODEL_SUFFIXES)}"
+    return ModelUnavailableError(f"model {redact_uri(uri)}: {message}")

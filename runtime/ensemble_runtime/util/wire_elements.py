@@ -9,16 +9,14 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ensemble_runtime.config import Datatype, TensorSpec
-
 Array = NDArray[Any]
 
-ENCODED_TYPES = frozenset({Datatype.BYTES, Datatype.BF16})
+ENCODED_TYPES = frozenset({"BYTES", "BF16"})
 """Types whose bytes in a binary tensor are not those in memory."""
 
 _LENGTH = struct.Struct("<I")
@@ -29,7 +27,17 @@ _CHUNK_BYTES = 1 << 20
 """Of memory that they take at the most, which is padded."""
 
 
-def encoded_size_bounds(spec: TensorSpec, count: int) -> tuple[int, int]:
+class _Tensor(Protocol):
+    """The part of `config.TensorSpec` that is needed here; `util` cannot import `config`."""
+
+    @property
+    def text(self) -> bool: ...
+
+    @property
+    def itemsize(self) -> int: ...
+
+
+def encoded_size_bounds(spec: _Tensor, count: int) -> tuple[int, int]:
     """The fewest and the most bytes of a binary tensor of so many texts, or numbers of BF16."""
     least = _LENGTH.size * count if spec.text else 2 * count
     return least, least + (spec.itemsize * count if spec.text else 0)

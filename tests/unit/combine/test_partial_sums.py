@@ -7,15 +7,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_runtime.combine.rules.base import ALL_ROWS, ElementwiseMaximum, PartialSums, WeightedSum
+from ensemble_runtime.combine.partial_sums import PartialSums
+from ensemble_runtime.combine.rules.base import ALL_ROWS, ElementwiseMaximum, WeightedSum
 from ensemble_runtime.combine.rules.registry import make_accumulator, partial_accumulator
 from ensemble_runtime.config import Combination, Predictions, Rule, RuntimeConfig
-from ensemble_runtime.config.sharding import SUMS, expand_config, shard_summed_members
+from ensemble_runtime.config.rules import builtin_rules
+from ensemble_runtime.config.sharding import expand_config, shard_summed_members
 
 
 @st.composite
 def cases(draw: st.DrawFn) -> tuple[Combination, list[float], list[bool], list[bool], int]:
-    rule = draw(st.sampled_from(sorted(SUMS)))
+    rule = draw(st.sampled_from([Rule(name) for name in builtin_rules(lambda traits: traits.streaming)]))
     kinds = [kind for kind in Predictions if not (rule is Rule.HARD_VOTE and kind is Predictions.VALUES)]
     combination = Combination(rule=rule, predictions=draw(st.sampled_from(kinds)))
     weights = draw(st.lists(st.sampled_from([0.0, 0.3, 1.0, 7.5]), min_size=3, max_size=6))

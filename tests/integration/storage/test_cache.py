@@ -7,6 +7,7 @@ import hashlib
 import json
 import multiprocessing
 import os
+import socket
 import subprocess
 import sys
 import threading
@@ -21,7 +22,8 @@ from ensemble_runtime.config import ModelFormat, ModelSource
 from ensemble_runtime.errors import DigestMismatchError, ModelUnavailableError
 from ensemble_runtime.storage import cache as storage
 from ensemble_runtime.storage import download
-from ensemble_runtime.storage.cache import fetch, redact_uri, verified_path
+from ensemble_runtime.storage.cache import fetch, verified_path
+from ensemble_runtime.storage.download import redact_uri
 
 CONTENT = b"model bytes " * 200_000  # more than one block
 DIGEST = hashlib.sha256(CONTENT).hexdigest()
@@ -77,7 +79,7 @@ def server():
         listening.daemon_threads = True
         listening.block_on_close = False
         listening.asked = Counter()
-        threading.Thread(target=listening.serve_forever, daemon=True).start()
+        threading.Thread(target=listening.serve_forever, args=(0.01,), daemon=True).start()
         yield listening
         listening.shutdown()
 
@@ -261,8 +263,10 @@ def test_a_fetch_that_takes_too_long_is_given_up(url, cache, monkeypatch):
 
 
 def test_a_server_that_does_not_listen(cache):
-    with pytest.raises(ModelUnavailableError, match="refused"):
-        fetch(source("http://127.0.0.1:9/model"), cache)
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        with pytest.raises(ModelUnavailableError, match="refused"):
+            fetch(source(f"http://127.0.0.1:{bound.getsockname()[1]}/model"), cache)
 
 
 @pytest.mark.parametrize("path", ["/model", "/unsized"])

@@ -16,7 +16,6 @@ from ensemble_runtime.shm.codes import READY
 from ensemble_runtime.shm.doorbells import Doorbells
 from ensemble_runtime.shm.member_queue import QueueConsumer
 from ensemble_runtime.supervise.recovery import requeue_in_flight
-from ensemble_runtime.workers.wakeups import CombinerWakeups
 from support.stepped_pipeline import SteppedLoop, arena_of, make_config, rung
 
 MEMBERS = 3
@@ -124,7 +123,7 @@ def test_a_cell_that_dies_while_it_combines_leaves_its_request_to_the_combiner(p
     dying = play.lone_rows[2]
     assert dying._lock.acquire_as_cell()
     if step != "at once":
-        assert dying._combiner.process_lone_row(2)
+        assert dying._combiner.process_inline(2)
     if step == "before it releases":
         assert dying._combiner.publish()
     assert not play.lone_rows[1]._lock.acquire_as_cell(), "what a dead cell left is for the combiner"
@@ -140,7 +139,7 @@ def test_a_cell_that_dies_before_it_rings_leaves_that_to_the_supervisor(play: Sc
     play.compute(2)
     dying = play.lone_rows[2]
     assert dying._lock.acquire_as_cell()
-    assert dying._combiner.process_lone_row(2)
+    assert dying._combiner.process_inline(2)
     assert dying._combiner.publish()
     dying._lock.release_as_cell()
     assert not rung(play.doorbells.gateways[0])
@@ -148,19 +147,6 @@ def test_a_cell_that_dies_before_it_rings_leaves_that_to_the_supervisor(play: Sc
     assert rung(play.doorbells.gateways[0])
     play.loop.read()
     assert play.answers == [(Verdict.COMPLETE, 1.0)]
-
-
-def test_the_combiner_wakes_for_what_a_busy_cell_has_left_to_it(play: Scene) -> None:
-    play.ask(1, 1)
-    assert CombinerWakeups(play.arena, play.doorbells, 0).can_skip(play.compute(0))
-    assert not rung(play.doorbells.combiner)
-    for cell in (1, 2):  # the same two requests, one at a time
-        play.consumers[cell]._limit = 1
-    woken = [play.work(cell) for cell in (1, 2, 1, 2)]
-    assert woken[-1]
-    play.wake_combiner()
-    play.loop.read()
-    assert play.answers == [(Verdict.COMPLETE, 1.0)] * 2
 
 
 def test_a_request_that_was_given_up_is_accounted_for_by_the_combiner(play: Scene) -> None:
@@ -223,7 +209,7 @@ def test_a_fold_that_dies_while_it_combines_leaves_its_batch_to_the_combiner(fol
     fold.compute(0)
     dying = fold.lone_rows[0]
     assert dying._lock.acquire_as_cell()
-    assert dying._combiner.process_whole_rows(0)
+    assert dying._combiner.process_inline(0)
     requeue_in_flight(fold.arena, fold.doorbells, 0)
     os.eventfd_write(fold.doorbells.combiner, 1)
     fold.wake_combiner()

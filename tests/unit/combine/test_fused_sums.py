@@ -76,7 +76,10 @@ def test_a_fold_adds_up_to_what_the_combiner_makes_of_its_members(
         for member, name in enumerate(NAMES):
             for output, answer in enumerate(said[name]):
                 arena.member_rows(member, output)[rows] = answer
-        OutputAccumulators(arena, list(range(4)), {}).combine_all(rows)
+        accumulators, selected = OutputAccumulators(arena, list(range(4)), {}), np.arange(12)[rows]
+        for member in range(4):
+            accumulators.add(selected, member == 0, member, member)
+        assert accumulators.finalise(selected)
         for output, table in enumerate(through.sums.tables):
             np.testing.assert_array_equal(table[rows], arena.output_rows(output)[rows])
 

@@ -11,7 +11,10 @@ import scipy.stats
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ensemble_runtime.combine.rules.registry import EPSILON, make_accumulator, member_shares, stack_features
+from ensemble_runtime.combine.rules.base import member_shares
+from ensemble_runtime.combine.rules.means import EPSILON
+from ensemble_runtime.combine.rules.registry import make_accumulator
+from ensemble_runtime.combine.rules.stacking import stack_features
 from ensemble_runtime.config import Combination, ModelFormat, ModelSource, Predictions, Rule
 
 RULES = [rule for rule in Rule if rule is not Rule.STACKING]
@@ -302,6 +305,6 @@ def test_stacking_puts_all_members_side_by_side():
     deep = stack_features(members[:, :, None, :], Predictions.LOGITS)
     assert deep.shape == (3, 1, 4)
     np.testing.assert_allclose(deep[0, 0], [0.26894143, 0.7310586] * 2, rtol=1e-6)
-    with pytest.raises(ValueError, match="stack_features"):
+    with pytest.raises(ValueError, match="has no accumulator"):
         model = ModelSource(uri="file:///m.onnx", format=ModelFormat.ONNX)
         make_accumulator(Combination(rule=Rule.STACKING, model=model), [1.0], "<f4")

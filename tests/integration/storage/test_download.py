@@ -196,7 +196,7 @@ def test_a_redirect_to_the_same_host_keeps_the_credentials(server: Moody, get: C
     ],
 )
 def test_who_may_see_the_credentials(one: str, other: str, same: bool) -> None:
-    assert download._same_host(one, other) is same
+    assert download._is_same_origin(one, other) is same
 
 
 @pytest.mark.parametrize("code", ["RepoNotFound", "GatedRepo"])
@@ -220,3 +220,23 @@ def test_what_a_store_answers_is_told() -> None:
     error = OSError("403 Forbidden\nhttps://example.org/secret")
     error.response = SimpleNamespace(status_code=403)
     assert describe_io_error(error) == "the store answers 403"
+
+
+def test_retries_and_redirects_do_not_log_secrets(
+    server: Moody, get: Callable[[str], bytes], caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("DEBUG")
+    server.moods = [-1, (503, {}), (302, {"Location": "/there?token=hidden"}), 1000]
+    assert get(server.url.replace("http://", "http://me:hidden@") + "?token=hidden") == CONTENT
+    assert "trying again" in caplog.text and "hidden" not in caplog.text
+
+
+def test_proxy_from_environment_is_used(
+    server: Moody, get: Callable[[str], bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The server is its own proxy, and recognises proxied requests by their credentials."""
+    monkeypatch.setenv("http_proxy", server.url.removesuffix("/model").replace("http://", "http://me:hidden@"))
+    monkeypatch.setenv("no_proxy", "localhost")
+    server.moods = [(302, {"Location": server.url.replace("127.0.0.1", "localhost")})]
+    assert get(server.url) == CONTENT
+    assert [headers.get("proxy-authorization") for headers in server.asked] == [SECRET, None]
