@@ -9,6 +9,7 @@ from pydantic import AfterValidator, ConfigDict, Field, StringConstraints, Valid
 from ensemble_operator.api.contradiction import Path, distinct, refuse
 from ensemble_operator.api.objective import Objective
 from ensemble_operator.api.placement import Placement
+from ensemble_operator.api.plugins import check_plugin_names
 from ensemble_operator.api.rollout import Mode, Preemption, Rollout
 from ensemble_operator.api.schema import SET, keyed_list
 from ensemble_operator.api.status import EnsembleStatus
@@ -18,15 +19,15 @@ from ensemble_runtime.config import (
     Combination,
     DeviceKind,
     Member,
-    ModelFormat,
     Name,
-    Rule,
     Schema,
     Serving,
     TensorSpec,
 )
 from ensemble_runtime.config.combination import check_cascade, check_classes, check_inputs
+from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.member import with_short_labels
+from ensemble_runtime.config.rules import rule_traits
 
 API_VERSION = "ensembles.dev/v1alpha1"
 MAX_TENSORS = 64
@@ -36,7 +37,6 @@ MAX_REPLICAS = 1000
 TO_EVALUATE = "to evaluate"
 """In pydantic's context: the document is read to find the thresholds of its cascade, which may be missing."""
 
-_WEIGHTED = (Rule.WEIGHTED_MEAN, Rule.SOFT_VOTE, Rule.HARD_VOTE)
 
 ServiceName = Annotated[str, StringConstraints(pattern=r"^[a-z]([-a-z0-9]*[a-z0-9])?$", max_length=63)]
 DeviceType = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.:-]*$", max_length=128)]
@@ -80,7 +80,7 @@ class MemberSpec(Member):
 
     @model_validator(mode="after")
     def _model_predicts(self) -> Self:
-        if self.model.format is ModelFormat.TOKENIZER:
+        if format_info(self.model.format).is_tokenizer:
             raise ValueError("`model.format`: a tokenizer predicts nothing; it belongs into `prepare`")
         return self
 
@@ -187,6 +187,8 @@ class EnsembleSpec(Schema):
 
     @model_validator(mode="after")
     def _consistent(self, info: ValidationInfo) -> Self:
+        named = {"members", "outputs", "combination", "placement"}
+        refuse(check_plugin_names(self.model_dump(mode="json", include=named, exclude_defaults=True)))
         evaluated = TO_EVALUATE not in (info.context or ())
         refuse(
             [
@@ -202,8 +204,8 @@ class EnsembleSpec(Schema):
         combined = [m for m in self.members if not m.shadow]
         if not combined:
             return [(("members",), "every member is a shadow; expected at least one that is combined")]
-        if self.combination.rule in _WEIGHTED and not any(m.weight for m in combined):
-            rule = self.combination.rule.value
+        rule = self.combination.rule
+        if rule_traits(rule).needs_positive_weight and not any(m.weight for m in combined):
             return [(("members",), f"all weights are 0; rule {rule} needs a positive one on a member that is combined")]
         faults = [*check_inputs(self.inputs), *self.combination.contradictions(self.outputs)]
         faults += self.combination.of_others(self.members)

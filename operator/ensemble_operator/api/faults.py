@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import difflib
 import json
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Any
 
@@ -21,6 +21,7 @@ _PATTERNS = {
     r"^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$": "lower-case letters, digits, '-' and '.', with a letter or digit at both ends",
     r"^[A-Za-z0-9_.:/-]+$": "letters, digits and _ . : / -",
     r"^[A-Za-z0-9][A-Za-z0-9_.:-]*$": "letters, digits and _ . : -, beginning with a letter or digit",
+    r"^[A-Za-z][A-Za-z0-9]*$": "letters and digits, beginning with a letter",
     r"^[0-9a-f]{64}$": "64 lower-case hexadecimal digits, as sha256sum prints them",
     r"^[a-z][a-z0-9+.-]*://.+": "a URI such as file://./model.onnx, https://host/model.pt2 or s3://bucket/model.pt",
 }
@@ -92,10 +93,15 @@ _BOUNDS: dict[str, Callable[[Mapping[str, Any]], str]] = {
 
 
 def _one_of(got: object, choices: list[str], expected: str) -> str:
-    message = f"got {_show(got)}, expected " + (f"one of {', '.join(choices)}" if len(choices) > 1 else expected)
-    same = {choice.lower(): choice for choice in choices}
-    near = difflib.get_close_matches(str(got).lower(), same, n=1)
-    return message + (f"; did you mean {same[near[0]]}?" if near and len(choices) > 1 else "")
+    return format_unknown_choice(got, choices) if len(choices) > 1 else f"got {_show(got)}, expected {expected}"
+
+
+def format_unknown_choice(got: object, choices: Sequence[str]) -> str:
+    """Return an error message that lists the valid choices and suggests the closest one."""
+    by_lowercase = {choice.lower(): choice for choice in choices}
+    near = difflib.get_close_matches(str(got).lower(), by_lowercase, n=1)
+    hint = f"; did you mean {by_lowercase[near[0]]}?" if near else ""
+    return f"got {_show(got)}, expected one of {', '.join(choices)}{hint}"
 
 
 def _unknown_field(name: str, parent: Mapping[str, Any]) -> str:

@@ -16,6 +16,7 @@ from ensemble_operator.api.contradiction import Path
 from ensemble_operator.api.document import Document, Fault, documents
 from ensemble_operator.api.ensemble import TO_EVALUATE, EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.faults import explain
+from ensemble_operator.api.plugins import check_plugin_names
 from ensemble_operator.api.profile import ModelProfile
 from ensemble_runtime.config import ModelSource, Schema, Serving
 from ensemble_runtime.errors import ManifestError
@@ -125,6 +126,10 @@ def _validated(model: type[_Model], value: object, faults: list[Fault], context:
         return model.model_validate_json(json.dumps(value), strict=True, context=context, by_alias=True, by_name=False)
     except ValidationError as error:
         faults += explain(error, model)
+        # The spec's own validator checks these names only once all its fields are valid.
+        reported = {fault.path for fault in faults}
+        unknown = check_plugin_names(value.get("spec") if isinstance(value, dict) else None)
+        faults += (Fault(("spec", *path), message) for path, message in unknown if ("spec", *path) not in reported)
         return None
 
 

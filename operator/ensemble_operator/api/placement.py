@@ -105,6 +105,9 @@ class Placement(Schema):
     service_account_name: ObjectName | None = Field(
         None, description="ServiceAccount of the pods; its token is not mounted."
     )
+    image: Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.:/@-]*$", max_length=512)] | None = Field(
+        None, description="Image of the pods, derived from the runtime image, e.g. with plug-ins. Default: the chart's."
+    )
     image_pull_secrets: Annotated[tuple[ObjectName, ...], distinct()] = Field(
         (), max_length=MAX_PULL_SECRETS, description="Secrets that the images are pulled with.", json_schema_extra=SET
     )

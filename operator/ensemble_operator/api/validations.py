@@ -17,6 +17,7 @@ from ensemble_operator.api.placement import Toleration
 from ensemble_operator.api.profile import ModelProfileSpec
 from ensemble_operator.api.schema import Validation
 from ensemble_runtime.config import Combination, ModelSource, Partition, Serving, TensorSpec
+from ensemble_runtime.config.rules import builtin_rules
 
 _EFFECTIVE_KINDS = (
     "(has(self.devices.kinds) ? self.devices.kinds : "
@@ -24,6 +25,14 @@ _EFFECTIVE_KINDS = (
 )
 _LAST = "(o.shape.size() == 0 ? 1 : o.shape[o.shape.size() - 1])"
 """The last dimension of an output; of a single number it is 1."""
+
+# The API server knows only the built-in rules. The operator checks specs that name a plug-in.
+_WEIGHTED = builtin_rules(lambda traits: traits.needs_positive_weight)
+_WITH_MODEL = builtin_rules(lambda traits: traits.needs_model)
+_WITHOUT_MODEL = builtin_rules(lambda traits: not traits.needs_model)
+_ACROSS_CLASSES = builtin_rules(lambda traits: traits.needs_classes)
+_WITHOUT_QUORUM = builtin_rules(lambda traits: traits.needs_all_members)
+_MODEL_RULE = " or ".join(_WITH_MODEL)
 
 
 def _kept(tensors: str) -> Validation:
@@ -61,25 +70,25 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
             ".members",
         ),
         Validation(
-            "!(self.combination.rule in ['WeightedMean', 'SoftVote', 'HardVote']) || "
+            f"!(self.combination.rule in {_WEIGHTED}) || "
             "self.members.exists(m, !m.shadow && m.weight > 0.0) || self.members.all(m, m.shadow)",
             "all weights are 0; the rule needs a positive one on a member that is combined",
             ".members",
         ),
         Validation(
-            "self.combination.rule != 'Stacking' || self.outputs.size() == 1",
-            "Stacking gives one output, expected no more",
+            f"!(self.combination.rule in {_WITH_MODEL}) || self.outputs.size() == 1",
+            f"{_MODEL_RULE} gives one output, expected no more",
             ".combination.rule",
         ),
         Validation(
-            f"self.combination.rule != 'Stacking' || self.outputs.all(o, {_LAST} != -1)",
-            "rule Stacking puts the members' values side by side along the last dimension; expected one that is not "
-            "variable",
+            f"!(self.combination.rule in {_WITH_MODEL}) || self.outputs.all(o, {_LAST} != -1)",
+            f"rule {_MODEL_RULE} puts the members' values side by side along the last dimension; expected one that is "
+            "not variable",
             ".outputs",
         ),
         Validation(
             "self.combination.predictions == 'Values' || (self.combination.predictions == 'Probabilities' && "
-            "self.combination.rule in ['Mean', 'WeightedMean', 'SoftVote', 'Stacking']) || "
+            f"!(self.combination.rule in {_ACROSS_CLASSES})) || "
             f"self.outputs.all(o, has(o.rule) || !o.datatype.startsWith('FP') || {_LAST} != 1)",
             "the rule works along the classes; expected a last dimension of 2 or more. "
             "For plain numbers set combination.predictions: Values",
@@ -91,8 +100,9 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
             ".serving.quorum.minMembers",
         ),
         Validation(
-            "!has(self.serving.quorum) || self.combination.rule != 'Stacking'",
-            "rule Stacking needs the values of every member; remove the quorum, or choose another rule",
+            f"!has(self.serving.quorum) || !(self.combination.rule in {_WITHOUT_QUORUM})",
+            f"rule {' or '.join(_WITHOUT_QUORUM)} needs the values of every member; "
+            "remove the quorum, or choose another rule",
             ".serving.quorum",
         ),
         Validation(
@@ -159,12 +169,14 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
     ),
     Combination: (
         Validation(
-            "!has(self.rule) || self.rule != 'Stacking' || has(self.model)",
-            "missing; rule Stacking needs it",
+            f"!has(self.rule) || !(self.rule in {_WITH_MODEL}) || has(self.model)",
+            f"missing; rule {_MODEL_RULE} needs it",
             ".model",
             "FieldValueRequired",
         ),
-        Validation("self.rule == 'Stacking' || !has(self.model)", "only rule Stacking takes a model", ".model"),
+        Validation(
+            f"!has(self.model) || !(self.rule in {_WITHOUT_MODEL})", f"only rule {_MODEL_RULE} takes a model", ".model"
+        ),
         Validation(
             "!has(self.model) || !has(self.model.secretName) || has(self.model.sha256)",
             "missing; what is fetched with a Secret is found again by its digest",

@@ -23,13 +23,14 @@ from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.shm.arena import SERVICES, Arena, gateway_roles
 from ensemble_runtime.shm.codes import ACTIVE, ARRIVED, CODE, CODE_MASK, FIRST_ROW, MEMBER_SHIFT, ROW_COUNT, SLOT
-from ensemble_runtime.shm.doorbells import Doorbells, ring, spin_wait, wait_for_ring_timeout
+from ensemble_runtime.shm.doorbells import Doorbells, ring, spin_wait
+from ensemble_runtime.shm.member_queue import wait_for_reports
 from ensemble_runtime.storage.cache import FetchedModel
 
 Report = list[int]
 """The slot, first row, row count and code of one entry in a report ring."""
 
-HOLDER, OPEN, DEFERRED = range(3)
+HOLDER, OPEN = range(2)
 """Indices in `Arena.combining`: the holder of the lock, and whether workers may take it while the combiner sleeps."""
 _NOBODY, _COMBINER = 0, 1
 """Values of `HOLDER`. Higher values are cells."""
@@ -246,7 +247,6 @@ class CombinerLock:
 
     def acquire(self) -> bool:
         """Wait for the lock as the combiner. Return False if the previous holder died while it held the lock."""
-        self._words[DEFERRED] = 0
         fcntl.lockf(self._fd, fcntl.LOCK_EX, 1, self._offset)
         released = self._words[HOLDER] == _NOBODY
         self._words[HOLDER] = self._holder
@@ -310,7 +310,7 @@ class InlineCombiner:
         # supervisor rings.
         for gateway in gateways:
             ring(self._gateways[gateway])
-        return bool(gateways) or (processed and not self._lock._words[DEFERRED])
+        return processed
 
 
 def run_combination(arena: Arena, doorbells: Doorbells, models: Mapping[str, FetchedModel]) -> int:
@@ -330,7 +330,7 @@ def run_combination(arena: Arena, doorbells: Doorbells, models: Mapping[str, Fet
         turns += 1
         if not combiner.has_work():
             lock.release(open_to_cells=combiner.regular)
-            wait_for_ring_timeout(0.25, doorbells.combiner)
+            wait_for_reports(arena, doorbells.combiner)
             if not lock.acquire():
                 combiner = _recover_combiner(arena, doorbells, models)
         arena.combiner_busy_since[0] = time.monotonic_ns()

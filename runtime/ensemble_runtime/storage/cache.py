@@ -26,7 +26,8 @@ from io import BufferedReader
 from pathlib import Path
 from typing import IO
 
-from ensemble_runtime.config import Member, ModelFormat, ModelSource
+from ensemble_runtime.config import Member, ModelSource
+from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.errors import DigestMismatchError, ModelInvalidError, ModelNotCachedError, ModelUnavailableError
 from ensemble_runtime.storage.download import Readable, describe_io_error, io_error_hint, open_remote, redact_uri
 from ensemble_runtime.storage.external_data import EXTERNAL_DATA_SUFFIX, external_data_files, external_data_folder
@@ -185,7 +186,7 @@ def _missing_file_hint(path: Path, error: OSError) -> str:
 def _list_external_data(source: ModelSource, path: Path, hashing: _Hasher) -> tuple[str, ...]:
     """Names of the files that belong to a model that has been read."""
     hashing.first = hashing.digest
-    if source.format is not ModelFormat.ONNX:
+    if not format_info(source.format).has_external_data:
         return ()
     try:
         return external_data_files(path)

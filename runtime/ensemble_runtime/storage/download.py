@@ -231,9 +231,9 @@ class HttpFile:
             raise_on_redirect=False,
             raise_on_status=False,
             respect_retry_after_header=False,  # `sleep` honours it, for `_RETRY_STATUSES` only
-            retry_after_max=2**31,
         )
         retries.where = self._where
+        retries.retry_after_max = 2**31  # a long Retry-After is rejected, not capped
         response = _Router(self._url, self._credentials).request(
             "GET",
             self._url,

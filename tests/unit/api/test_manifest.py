@@ -428,3 +428,15 @@ def test_any_value_anywhere_is_accepted_or_refused_in_words(path: str, value: ob
         load(yaml.safe_dump(document, allow_unicode=True))
     except ManifestError as error:
         assert all(line.startswith("m.yaml:") for line in str(error).splitlines())
+
+
+PLUGIN_NAMES = ["combination.rule", "members.0.model.format"]
+
+
+@pytest.mark.parametrize("path", PLUGIN_NAMES)
+def test_absent_plugin_is_accepted_only_with_own_image(good: dict[str, Any], path: str) -> None:
+    edit(path, "Custom")(good["spec"])
+    (fault,) = faults_of(good)
+    assert "got 'Custom', expected one of " in fault and "placement.image" in fault
+    edit("placement.image", "registry.example/runtime-with-plugins:1")(good["spec"])
+    assert load(yaml.safe_dump(good)).spec.placement.image == "registry.example/runtime-with-plugins:1"
