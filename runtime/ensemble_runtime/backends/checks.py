@@ -11,9 +11,9 @@ from numpy.typing import NDArray
 
 from ensemble_runtime.backends.base import Array, Model, dtype_of
 from ensemble_runtime.config import TensorSpec
-from ensemble_runtime.config.synthetic_texts import synthetic_texts
 from ensemble_runtime.devices.cuda import is_gpu_unavailable
 from ensemble_runtime.errors import DeviceUnavailableError, EnsembleError, ModelInvalidError, OutOfMemoryError
+from ensemble_runtime.util.synthetic_texts import synthetic_texts
 
 _MAX_COMPARED_VALUES = 100_000
 """Maximum number of values compared per output."""

@@ -27,7 +27,6 @@ from ensemble_runtime.config.model_description import (
     Signature,
     TensorSignature,
 )
-from ensemble_runtime.config.synthetic_texts import synthetic_texts
 from ensemble_runtime.errors import EnsembleError, ModelInvalidError
 from ensemble_runtime.storage.cache import fetch
 from ensemble_runtime.tools.hub_metadata import (
@@ -37,6 +36,7 @@ from ensemble_runtime.tools.hub_metadata import (
     with_audio_length,
     with_classes,
 )
+from ensemble_runtime.util.synthetic_texts import synthetic_texts
 
 _PROBE_LENGTHS = (1024, 512, 256, 128, 64, 32, 16, 8)
 """Lengths to try for a variable dimension, longest first."""

@@ -182,7 +182,7 @@ def random_rows(server: ServedModel, rows: int, seed: int = 0) -> dict[str, NDAr
     """Generate deterministic synthetic inputs: floats, words, or 0 and 1, which are valid as any index."""
     import numpy as np
 
-    from ensemble_runtime.config.synthetic_texts import synthetic_texts
+    from ensemble_runtime.util.synthetic_texts import synthetic_texts
 
     random = np.random.default_rng(seed)
     arrays: dict[str, NDArray[np.generic]] = {}
