@@ -48,19 +48,19 @@ spec:
               message: all weights are 0; the rule needs a positive one on a member that is combined
               reason: FieldValueInvalid
               fieldPath: .members
-            - rule: self.combination.rule != 'Stacking' || self.outputs.size() == 1
+            - rule: '!(self.combination.rule in [''Stacking'']) || self.outputs.size() == 1'
               message: Stacking gives one output, expected no more
               reason: FieldValueInvalid
               fieldPath: .combination.rule
-            - rule: 'self.combination.rule != ''Stacking'' || self.outputs.all(o, (o.shape.size() == 0 ? 1 : o.shape[o.shape.size()
+            - rule: '!(self.combination.rule in [''Stacking'']) || self.outputs.all(o, (o.shape.size() == 0 ? 1 : o.shape[o.shape.size()
                 - 1]) != -1)'
               message: rule Stacking puts the members' values side by side along the last dimension; expected one that is
                 not variable
               reason: FieldValueInvalid
               fieldPath: .outputs
-            - rule: 'self.combination.predictions == ''Values'' || (self.combination.predictions == ''Probabilities'' && self.combination.rule
-                in [''Mean'', ''WeightedMean'', ''SoftVote'', ''Stacking'']) || self.outputs.all(o, has(o.rule) || !o.datatype.startsWith(''FP'')
-                || (o.shape.size() == 0 ? 1 : o.shape[o.shape.size() - 1]) != 1)'
+            - rule: 'self.combination.predictions == ''Values'' || (self.combination.predictions == ''Probabilities'' && !(self.combination.rule
+                in [''HardVote'', ''Median'', ''TrimmedMean'', ''GeometricMean'', ''Maximum''])) || self.outputs.all(o, has(o.rule)
+                || !o.datatype.startsWith(''FP'') || (o.shape.size() == 0 ? 1 : o.shape[o.shape.size() - 1]) != 1)'
               message: 'the rule works along the classes; expected a last dimension of 2 or more. For plain numbers set combination.predictions:
                 Values'
               reason: FieldValueInvalid
@@ -69,7 +69,7 @@ spec:
               message: expected at most as many as there are members that are combined
               reason: FieldValueInvalid
               fieldPath: .serving.quorum.minMembers
-            - rule: '!has(self.serving.quorum) || self.combination.rule != ''Stacking'''
+            - rule: '!has(self.serving.quorum) || !(self.combination.rule in [''Stacking''])'
               message: rule Stacking needs the values of every member; remove the quorum, or choose another rule
               reason: FieldValueInvalid
               fieldPath: .serving.quorum
@@ -137,7 +137,7 @@ spec:
                       pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
                       type: string
                     model:
-                      description: Where a model file is and what it must be.
+                      description: The location, format and digest of a model file.
                       type: object
                       x-kubernetes-validations:
                       - rule: '!self.uri.startsWith(''file://.'')'
@@ -161,15 +161,12 @@ spec:
                           pattern: ^[a-z][a-z0-9+.-]*://.+
                           type: string
                         format:
-                          description: How the file is to be read; Tokenizer only of `prepare`.
-                          enum:
-                          - TorchExport
-                          - TorchScript
-                          - ONNX
-                          - Tokenizer
+                          description: ONNX, TorchExport, TorchScript or a plug-in's name; in `prepare`, ONNX or Tokenizer.
+                          maxLength: 63
+                          pattern: ^[A-Za-z][A-Za-z0-9]*$
                           type: string
                         sha256:
-                          description: Digest of the file; checked before a byte is parsed.
+                          description: SHA-256 digest of the file, verified before it is parsed.
                           pattern: ^[0-9a-f]{64}$
                           type: string
                         allowPickle:
@@ -177,7 +174,7 @@ spec:
                           description: Permit formats whose loading can run code from the file.
                           type: boolean
                         secretName:
-                          description: 'In a cluster: the Secret whose keys are environment variables where the file is fetched.'
+                          description: In a cluster, a Secret whose keys become environment variables for the download.
                           maxLength: 253
                           pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                           type: string
@@ -186,12 +183,12 @@ spec:
                       - format
                     weight:
                       default: 1.0
-                      description: Share in weighted rules and votes.
+                      description: Weight in weighted rules and votes.
                       minimum: 0
                       type: number
                     precision:
                       default: FP32
-                      description: Floating-point type to compute in; FP32 permits a GPU to use TF32, FP32Strict none.
+                      description: Compute precision; FP32 allows TF32 on a GPU, and FP32Strict does not.
                       enum:
                       - FP32
                       - FP32Strict
@@ -200,11 +197,11 @@ spec:
                       type: string
                     shadow:
                       default: false
-                      description: Predicts on every request and is compared with the answer; never combined, never waited
-                        for.
+                      description: Run on every request and compare with the response, without contributing to it or delaying
+                        it.
                       type: boolean
                     partition:
-                      description: Permit that one cell of it stands on two devices.
+                      description: Allow a cell of this member to span two devices.
                       type: object
                       x-kubernetes-validations:
                       - rule: self.objective != 'Memory' || has(self.latencyMs)
@@ -213,14 +210,13 @@ spec:
                         fieldPath: .latencyMs
                       properties:
                         objective:
-                          description: 'Latency: the least time of a batch. Memory: the least on the scarce device within
-                            `latencyMs`.'
+                          description: Minimize batch Latency, or Memory on the scarce device subject to `latencyMs`.
                           enum:
                           - Latency
                           - Memory
                           type: string
                         latencyMs:
-                          description: Bound of a batch's time; Memory needs it.
+                          description: Batch latency limit; required by Memory.
                           exclusiveMinimum: true
                           maximum: 3600000
                           minimum: 0
@@ -233,19 +229,18 @@ spec:
                         minLength: 1
                         type: string
                       default: {}
-                      description: The model's names of the ensemble's inputs, by the latter's, where they are not the same.
+                      description: Maps ensemble input names to the model's input names where they differ.
                       maxProperties: 64
                       type: object
                     outputs:
                       additionalProperties:
                         x-kubernetes-int-or-string: true
                       default: {}
-                      description: 'The model''s outputs that the ensemble''s stand for: a name each, or a place, counted
-                        from 0.'
+                      description: Maps ensemble output names to the model's output names or zero-based indices.
                       maxProperties: 64
                       type: object
                     predictions:
-                      description: What this member puts out, where that is not what `combination.predictions` says.
+                      description: This member's kind of output, if it differs from `combination.predictions`.
                       enum:
                       - Probabilities
                       - Logits
@@ -253,8 +248,7 @@ spec:
                       type: string
                     classes:
                       default: []
-                      description: Its classes in its own order, where that is another; a missing one counts as probability
-                        0.
+                      description: The member's class order, if it differs; a missing class gets probability 0.
                       maxItems: 65536
                       type: array
                       items:
@@ -263,12 +257,11 @@ spec:
                         type: string
                     rowsInteract:
                       default: false
-                      description: The answer to a row may depend on the rows beside it; without this it is computed alone.
+                      description: Allow batching even if a row's output depends on other rows in the batch.
                       type: boolean
                     prepare:
-                      description: An ONNX graph that runs before the model on the same device, e.g. one that resizes and
-                        normalises images, or the tokenizer of a language model; the model takes what it puts out. Both files
-                        are pinned by their digests.
+                      description: 'A preprocessing step that runs before the model on the same device: an ONNX graph (e.g.
+                        to resize and normalize images) or a tokenizer. Both files must be pinned by `sha256`.'
                       type: object
                       x-kubernetes-validations:
                       - rule: '!self.uri.startsWith(''file://.'')'
@@ -292,15 +285,12 @@ spec:
                           pattern: ^[a-z][a-z0-9+.-]*://.+
                           type: string
                         format:
-                          description: How the file is to be read; Tokenizer only of `prepare`.
-                          enum:
-                          - TorchExport
-                          - TorchScript
-                          - ONNX
-                          - Tokenizer
+                          description: ONNX, TorchExport, TorchScript or a plug-in's name; in `prepare`, ONNX or Tokenizer.
+                          maxLength: 63
+                          pattern: ^[A-Za-z][A-Za-z0-9]*$
                           type: string
                         sha256:
-                          description: Digest of the file; checked before a byte is parsed.
+                          description: SHA-256 digest of the file, verified before it is parsed.
                           pattern: ^[0-9a-f]{64}$
                           type: string
                         allowPickle:
@@ -308,7 +298,7 @@ spec:
                           description: Permit formats whose loading can run code from the file.
                           type: boolean
                         secretName:
-                          description: 'In a cluster: the Secret whose keys are environment variables where the file is fetched.'
+                          description: In a cluster, a Secret whose keys become environment variables for the download.
                           maxLength: 253
                           pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                           type: string
@@ -381,7 +371,7 @@ spec:
                       pattern: ^[A-Za-z0-9_.:/-]+$
                       type: string
                     datatype:
-                      description: Element type, in the words of the Open Inference Protocol.
+                      description: Element type, as named by the Open Inference Protocol.
                       enum:
                       - BOOL
                       - UINT8
@@ -413,13 +403,13 @@ spec:
                       minimum: 1
                       type: integer
                     maxBytes:
-                      description: 'Of BYTES: bytes of the longest text; by default 4096, and 256 of an output.'
+                      description: For BYTES, the maximum string size; by default 4096, or 256 for an output.
                       maximum: 16777216
                       minimum: 1
                       type: integer
                     examples:
                       default: []
-                      description: 'Of an input of BYTES: texts that the models take, for the places of a made-up row in turn.'
+                      description: For a BYTES input, valid texts that fill the elements of synthetic rows in rotation.
                       maxItems: 1024
                       type: array
                       items:
@@ -427,7 +417,7 @@ spec:
                         minLength: 1
                         type: string
                     rule:
-                      description: 'Of an output: how it is combined, where not by `combination.rule`; labels are voted on.'
+                      description: For an output, a rule that overrides `combination.rule`; labels are voted on.
                       enum:
                       - Mean
                       - WeightedMean
@@ -441,7 +431,7 @@ spec:
                       type: string
                     classes:
                       default: []
-                      description: 'Of an output: what the places of its last dimension stand for; told to clients that ask.'
+                      description: For an output, the class names along its last dimension, which clients can query.
                       maxItems: 65536
                       type: array
                       items:
@@ -475,7 +465,7 @@ spec:
                       pattern: ^[A-Za-z0-9_.:/-]+$
                       type: string
                     datatype:
-                      description: Element type, in the words of the Open Inference Protocol.
+                      description: Element type, as named by the Open Inference Protocol.
                       enum:
                       - BOOL
                       - UINT8
@@ -507,13 +497,13 @@ spec:
                       minimum: 1
                       type: integer
                     maxBytes:
-                      description: 'Of BYTES: bytes of the longest text; by default 4096, and 256 of an output.'
+                      description: For BYTES, the maximum string size; by default 4096, or 256 for an output.
                       maximum: 16777216
                       minimum: 1
                       type: integer
                     examples:
                       default: []
-                      description: 'Of an input of BYTES: texts that the models take, for the places of a made-up row in turn.'
+                      description: For a BYTES input, valid texts that fill the elements of synthetic rows in rotation.
                       maxItems: 1024
                       type: array
                       items:
@@ -521,7 +511,7 @@ spec:
                         minLength: 1
                         type: string
                     rule:
-                      description: 'Of an output: how it is combined, where not by `combination.rule`; labels are voted on.'
+                      description: For an output, a rule that overrides `combination.rule`; labels are voted on.
                       enum:
                       - Mean
                       - WeightedMean
@@ -535,7 +525,7 @@ spec:
                       type: string
                     classes:
                       default: []
-                      description: 'Of an output: what the places of its last dimension stand for; told to clients that ask.'
+                      description: For an output, the class names along its last dimension, which clients can query.
                       maxItems: 65536
                       type: array
                       items:
@@ -551,11 +541,12 @@ spec:
                 description: How the members' predictions become one.
                 type: object
                 x-kubernetes-validations:
-                - rule: '!has(self.rule) || self.rule != ''Stacking'' || has(self.model)'
+                - rule: '!has(self.rule) || !(self.rule in [''Stacking'']) || has(self.model)'
                   message: missing; rule Stacking needs it
                   reason: FieldValueRequired
                   fieldPath: .model
-                - rule: self.rule == 'Stacking' || !has(self.model)
+                - rule: '!has(self.model) || !(self.rule in [''Mean'', ''WeightedMean'', ''SoftVote'', ''HardVote'', ''Median'',
+                    ''TrimmedMean'', ''GeometricMean'', ''Maximum''])'
                   message: only rule Stacking takes a model
                   reason: FieldValueInvalid
                   fieldPath: .model
@@ -566,17 +557,10 @@ spec:
                 properties:
                   rule:
                     default: Mean
-                    description: How the members' predictions become one.
-                    enum:
-                    - Mean
-                    - WeightedMean
-                    - SoftVote
-                    - HardVote
-                    - Median
-                    - TrimmedMean
-                    - GeometricMean
-                    - Maximum
-                    - Stacking
+                    description: 'Combination rule: Mean, WeightedMean, SoftVote, HardVote, Median, TrimmedMean, GeometricMean,
+                      Maximum, Stacking, or the name of a plug-in.'
+                    maxLength: 63
+                    pattern: ^[A-Za-z][A-Za-z0-9]*$
                     type: string
                   predictions:
                     default: Probabilities
@@ -620,15 +604,12 @@ spec:
                         pattern: ^[a-z][a-z0-9+.-]*://.+
                         type: string
                       format:
-                        description: How the file is to be read; Tokenizer only of `prepare`.
-                        enum:
-                        - TorchExport
-                        - TorchScript
-                        - ONNX
-                        - Tokenizer
+                        description: ONNX, TorchExport, TorchScript or a plug-in's name; in `prepare`, ONNX or Tokenizer.
+                        maxLength: 63
+                        pattern: ^[A-Za-z][A-Za-z0-9]*$
                         type: string
                       sha256:
-                        description: Digest of the file; checked before a byte is parsed.
+                        description: SHA-256 digest of the file, verified before it is parsed.
                         pattern: ^[0-9a-f]{64}$
                         type: string
                       allowPickle:
@@ -636,7 +617,7 @@ spec:
                         description: Permit formats whose loading can run code from the file.
                         type: boolean
                       secretName:
-                        description: 'In a cluster: the Secret whose keys are environment variables where the file is fetched.'
+                        description: In a cluster, a Secret whose keys become environment variables for the download.
                         maxLength: 253
                         pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                         type: string
@@ -1185,6 +1166,11 @@ spec:
                     description: ServiceAccount of the pods; its token is not mounted.
                     maxLength: 253
                     pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                    type: string
+                  image:
+                    description: 'Image of the pods, derived from the runtime image, e.g. with plug-ins. Default: the chart''s.'
+                    maxLength: 512
+                    pattern: ^[A-Za-z0-9][A-Za-z0-9_.:/@-]*$
                     type: string
                   imagePullSecrets:
                     default: []

@@ -80,13 +80,13 @@ spec:
                   fieldPath: .latencyMs
                 properties:
                   objective:
-                    description: 'Latency: the least time of a batch. Memory: the least on the scarce device within `latencyMs`.'
+                    description: Minimize batch Latency, or Memory on the scarce device subject to `latencyMs`.
                     enum:
                     - Latency
                     - Memory
                     type: string
                   latencyMs:
-                    description: Bound of a batch's time; Memory needs it.
+                    description: Batch latency limit; required by Memory.
                     exclusiveMinimum: true
                     maximum: 3600000
                     minimum: 0
