@@ -1,1 +1,38 @@
-"""Who runs where: from devices and profiles to an allocation matrix, its rate and the reasons. Pure."""
+"""The allocation solver: places members on devices and chooses their batch sizes, from measured profiles.
+
+Build a `Problem`, and call `make_plan` to get a `Plan`. The package does no I/O, and imports SciPy only when it solves.
+The functions `explain.explain` and `saving.saving` share their modules' names, so import them from those modules.
+"""
+
+from ensemble_operator.planner.campaign import Progress
+from ensemble_operator.planner.explain import Explanation, OneMore, curve, one_more, what_if
+from ensemble_operator.planner.folds import with_folds
+from ensemble_operator.planner.given import given_plan
+from ensemble_operator.planner.open_stages import OpenStages
+from ensemble_operator.planner.pairs import with_pairs
+from ensemble_operator.planner.plan import Plan
+from ensemble_operator.planner.problem import Fold, PlanMember, Problem
+from ensemble_operator.planner.saving import Saving
+from ensemble_operator.planner.solve import candidates, make_plan
+from ensemble_operator.planner.staging import with_loads
+
+__all__ = [
+    "Explanation",
+    "Fold",
+    "OneMore",
+    "OpenStages",
+    "Plan",
+    "PlanMember",
+    "Problem",
+    "Progress",
+    "Saving",
+    "candidates",
+    "curve",
+    "given_plan",
+    "make_plan",
+    "one_more",
+    "what_if",
+    "with_folds",
+    "with_loads",
+    "with_pairs",
+]

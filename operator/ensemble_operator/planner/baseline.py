@@ -1,4 +1,4 @@
-"""The baseline of a plan: one worker a member, where packing puts it, at the best batch sizes."""
+"""The baseline allocation: one worker per member, placed by bin packing, at the best batch sizes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from ensemble_operator.planner.knapsack import refit
 
 
 def baseline(instance: Instance, packed: Matrix) -> Matrix:
-    """Every member stays where packing put it, with as many rows a batch as make its device's turn the shortest."""
+    """Keep the packed placement and choose the batch sizes that minimize each device's time per row."""
     matrix = packed.copy()
     for device in range(len(matrix)):
         refit(instance, matrix, device, np.ones(matrix.shape[1]))

@@ -1,4 +1,4 @@
-"""One search: its starting points, its methods by problem size, and when it stops."""
+"""Multi-start search: initial solutions, the choice of method by problem size, and the stopping rule."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from ensemble_operator.planner.search import Budget, bounded_greedy, local_searc
 from ensemble_runtime.errors import OutOfMemoryError
 
 LARGE = 32
-"""Above so many devices a start is only mended: the neighbourhoods of the other searches are too large."""
+"""Device count above which only `mend` runs, because the other searches' neighborhoods are too large."""
 GOOD_ENOUGH = 1e-3
 """The search ends when the rate is within this fraction of the bound."""
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """Where the search stands: matrices evaluated of how many, the best rate and the bound in rows per second."""
+    """Search progress: matrices evaluated, the evaluation budget, and the best rate and its bound in rows/s."""
 
     evaluated: int
     of: int
@@ -36,28 +36,31 @@ class Progress:
 
 
 def begin(whole: Instance) -> tuple[Ints, list[Matrix]]:
-    """The devices that are worth crossing to, all of them where the members do not fit into those, and starts there."""
+    """Return the devices to search on, and the initial matrices for them.
+
+    These are the devices of the nodes that justify their cost, or all devices if the members do not fit on those.
+    """
     devices = worthwhile(whole)
     instance = restrict(whole, devices)
     try:
-        return devices, _starts(instance)
+        return devices, _initial_matrices(instance)
     except OutOfMemoryError:
-        return np.arange(len(whole.type_of)), _starts(whole)
+        return np.arange(len(whole.type_of)), _initial_matrices(whole)
 
 
-def _starts(instance: Instance) -> list[Matrix]:
-    """Where to begin: what runs, the rounded relaxation, and packings at every batch size."""
+def _initial_matrices(instance: Instance) -> list[Matrix]:
+    """Return the initial matrices: the running plan, the rounded relaxation, and a packing per batch size."""
     starts = [baseline(instance, pack(instance))]
     if (ideal := rounded(instance, relaxed(instance))) is not None:
         starts.insert(0, ideal)
-    if instance.problem.running and (kept := _kept(instance)) is not None:
+    if instance.problem.running and (kept := _repair_running(instance)) is not None:
         starts.insert(0, kept)
     levels = range(1, int(instance.options.max()))
     return starts + [packed for level in levels if (packed := worst_fit(instance, level=level)) is not None]
 
 
-def _kept(instance: Instance) -> Matrix | None:
-    """What runs, less the devices that it does not fit any more, with a cell for each member that was lost."""
+def _repair_running(instance: Instance) -> Matrix | None:
+    """Return the running matrix with overcommitted devices cleared and their members placed again, if they fit."""
     matrix = np.maximum(instance.running, 0)
     matrix[instance.bytes_used(matrix) > instance.capacity[instance.type_of]] = 0
     return matrix if serve_the_rest(instance, matrix) else None
@@ -71,36 +74,36 @@ def campaign(
     random: np.random.Generator,
     progress: Callable[[Progress], None],
 ) -> list[Scored]:
-    """Descents from every start, then from shaken copies of the best; all their ends."""
+    """Run a descent from each start, then from perturbations of the best result, and return all local optima."""
     ends: list[Scored] = []
     large = len(instance.type_of) > LARGE
 
     def best() -> Scored:
         return max(ends, key=lambda end: (end.score, end.slack))
 
-    def enough(end: Scored) -> bool:
-        still = not instance.problem.running or moves(instance, end.matrix) == 0
-        return still and end.steady.rate >= bound * (1 - GOOD_ENOUGH)
+    def is_good_enough(end: Scored) -> bool:
+        unchanged = not instance.problem.running or moves(instance, end.matrix) == 0
+        return unchanged and end.steady.rate >= bound * (1 - GOOD_ENOUGH)
 
-    def told(end: Scored) -> None:
+    def record(end: Scored) -> None:
         ends.append(end)
         progress(Progress(budget.spent, budget.evaluations, best().steady.rate, bound))
 
     for start in starts:
-        at = mend(instance, score(instance, start), budget, enough)
-        if not large and not enough(at):
+        at = mend(instance, score(instance, start), budget, is_good_enough)
+        if not large and not is_good_enough(at):
             ends.append(bounded_greedy(instance, at.matrix, budget))
             at = local_search(instance, ends[-1], budget, random)
-        told(at)
-        if enough(best()) or not budget.left():
+        record(at)
+        if is_good_enough(best()) or not budget.left():
             return ends
-    while not large and budget.left() and not enough(best()):
+    while not large and budget.left() and not is_good_enough(best()):
         budget.spend()
-        told(local_search(instance, shake(instance, best(), random, 1 + int(random.integers(4))), budget, random))
+        record(local_search(instance, shake(instance, best(), random, 1 + int(random.integers(4))), budget, random))
     return ends
 
 
 def settled(instance: Instance, found: Scored) -> Scored:
-    """The same rows on the devices where they cost the fewest nodes and moves."""
+    """Permute rows among identical devices to minimize the nodes used and the cells moved."""
     settled = score(instance, settle(instance, found.matrix))
     return settled if settled.score >= found.score - 1e-12 else found

@@ -1,9 +1,9 @@
-"""The allocation problem as a mixed-integer program: the optimum of small instances, an upper bound for any.
+"""Allocation as a mixed-integer program: the optimum for small instances, and an upper bound for all.
 
-For each device d, member m and option k: a binary says whether the cell is there, a real number which share of the
-device's time it takes. Memory bounds the first, time the second, and the rate is what the worst-served member gets.
-Where interference is measured the time to share depends on who is together; the programs here then grant every device
-its type's best factor, so that their value stays an upper bound.
+For each device d, member m and option k, a binary variable selects the cell and a continuous variable holds its share
+of the device's time. Memory constrains the former and time the latter. The rate is that of the slowest member. With
+measured interference, a device's time capacity depends on the co-located members, so these programs give every device
+the best factor of its type and remain upper bounds.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from ensemble_operator.planner.instance import Floats, Instance, Ints, Matrix
 
 @dataclass(frozen=True, slots=True)
 class Exact:
-    """What the integer program found within its node limit."""
+    """The result of the integer program within its node limit."""
 
     matrix: Matrix | None
     bound: float
-    """No matrix has a higher rate, in rows per second."""
+    """Upper bound on the rate, in rows per second."""
 
 
 def most_room(instance: Instance) -> Floats:
-    """(T,) the most time that a device of the type can have to share, whatever it hosts."""
+    """Return the maximum time capacity of each device type over all co-locations, shape (T,)."""
     upper = np.triu(instance.factor, 1)
     best: Floats = np.maximum(1.0, upper.reshape(len(upper), -1).max(axis=1))
     return best
@@ -34,64 +34,64 @@ def most_room(instance: Instance) -> Floats:
 
 @dataclass(frozen=True, slots=True)
 class Relaxed:
-    """The linear relaxation: cells may be fractions, devices of one type are taken together. Quick at any size."""
+    """The LP relaxation, with fractional cells and devices aggregated by type. It is fast at any size."""
 
     bound: float
-    """No matrix has a higher rate, in rows per second."""
+    """Upper bound on the rate, in rows per second."""
     time: Floats
-    """(T, M) devices of the type that the member would keep busy."""
+    """(T, M) number of devices of each type that each member keeps busy."""
 
 
 def relaxed(instance: Instance) -> Relaxed:
-    """Solve the linear relaxation of the integer program.
+    """Solve the LP relaxation of the integer program.
 
     Raises:
-        ValueError: Even in fractions the members do not fit into the memory.
+        ValueError: The members do not fit in memory even with fractional cells.
     """
     t, m, k = (a.ravel() for a in np.indices(instance.seconds.shape))
-    there = (k < instance.options[t, m]) & (instance.counts[t] > 0)
-    result = _program(
+    valid = (k < instance.options[t, m]) & (instance.counts[t] > 0)
+    result = _build_milp(
         instance,
-        kind=t[there],
-        group=t[there],
-        member=m[there],
-        option=k[there],
+        kind=t[valid],
+        group=t[valid],
+        member=m[valid],
+        option=k[valid],
         count=instance.counts.astype(np.float64),
         room=most_room(instance) * instance.counts,
     ).solve(integral=False, node_limit=0, gap=0.0)
     if result.x is None:
         raise ValueError("the relaxation has no solution")
     time = np.zeros(instance.options.shape)
-    n = int(there.sum())
-    np.add.at(time, (t[there], m[there]), result.x[n : 2 * n])
+    n = int(valid.sum())
+    np.add.at(time, (t[valid], m[valid]), result.x[n : 2 * n])
     return Relaxed(float(-result.fun), time)
 
 
-_EACH = 1e-3
-"""What a device counts for beside the dearest one's price: of equal prices fewer devices win."""
+_DEVICE_TIE_BREAK = 1e-3
+"""Cost added per device, relative to the highest price, so that fewer devices win at equal price."""
 
 
 def fewest(instance: Instance, rate: float) -> Ints | None:
-    """(T,) the fewest devices, by type, on which the relaxed problem has the rate; None where it never has.
+    """Return the smallest device counts by type, shape (T,), at which the relaxation reaches `rate`, or None.
 
-    Where devices have prices, the cheapest. No plan has the rate with fewer in all, or for less; whether one has it
-    with these is for a search to say.
+    If devices have prices, the total price is minimized instead. The result is a lower bound: a search must confirm
+    that a plan reaches the rate on these devices.
     """
     from scipy.optimize import Bounds, LinearConstraint, milp
     from scipy.sparse import coo_array, hstack
 
     t, m, k = (a.ravel() for a in np.indices(instance.seconds.shape))
-    there = (k < instance.options[t, m]) & (instance.counts[t] > 0)
-    t, m, k = t[there], m[there], k[there]
+    valid = (k < instance.options[t, m]) & (instance.counts[t] > 0)
+    t, m, k = t[valid], m[valid], k[valid]
     types, ones = len(instance.counts), np.ones(len(instance.counts))
-    model = _program(instance, kind=t, group=t, member=m, option=k, count=ones, room=most_room(instance))
-    # Memory, time and cells of a pair are bounded by what one device offers, times the number of devices.
+    model = _build_milp(instance, kind=t, group=t, member=m, option=k, count=ones, room=most_room(instance))
+    # Per-device limits on memory, time and cells per (type, member) scale with the device count.
     pairs = np.unique(t * instance.shape[1] + m) // instance.shape[1]
     kind = np.concatenate([np.arange(types), np.arange(types), pairs])
     offered = coo_array((-model.upper[: len(kind)], (np.arange(len(kind)), kind)), shape=(len(model.upper), types))
     upper = np.concatenate([np.zeros(len(kind)), model.upper[len(kind) :]])
-    dearest = float(instance.price.max(initial=0.0))
-    weights = instance.price / dearest + _EACH if dearest else ones
+    max_price = float(instance.price.max(initial=0.0))
+    weights = instance.price / max_price + _DEVICE_TIE_BREAK if max_price else ones
     width, least = len(model.cost), np.zeros(len(model.cost) + types)
     least[width - 1] = rate / model.scale
     result = milp(
@@ -107,18 +107,18 @@ def exact(instance: Instance, *, node_limit: int, gap: float = 1e-4) -> Exact:
     """Solve the integer program.
 
     Args:
-        instance: The problem; its node and move costs play no part.
-        node_limit: Branch-and-bound nodes; with fewer than needed the bound is above the optimum.
+        instance: The problem. Its node and move costs are ignored.
+        node_limit: Maximum branch-and-bound nodes. If it is reached, the bound may exceed the optimum.
         gap: Relative gap at which a solution counts as optimal.
 
     Returns:
-        The best matrix found, and a bound.
+        The best matrix found, and an upper bound.
     """
     kinds = instance.type_of
     d, m, k = (a.ravel() for a in np.indices((len(kinds), *instance.seconds.shape[1:])))
-    there = k < instance.options[kinds[d], m]
-    d, m, k = d[there], m[there], k[there]
-    result = _program(
+    valid = k < instance.options[kinds[d], m]
+    d, m, k = d[valid], m[valid], k[valid]
+    result = _build_milp(
         instance,
         kind=kinds[d],
         group=d,
@@ -137,7 +137,7 @@ def exact(instance: Instance, *, node_limit: int, gap: float = 1e-4) -> Exact:
 
 
 @dataclass(frozen=True)
-class _Model:
+class _Milp:
     cost: Floats
     rows: Any
     lower: Floats
@@ -147,7 +147,7 @@ class _Model:
     scale: float
 
     def solve(self, *, integral: bool, node_limit: int, gap: float) -> Any:
-        """Minimise; objective and dual bound are given in rows per second."""
+        """Solve the program and scale its objective and dual bound to rows per second."""
         from scipy.optimize import Bounds, LinearConstraint, milp
 
         options: dict[str, float] = {"mip_rel_gap": gap, "node_limit": node_limit} if integral else {}
@@ -164,10 +164,13 @@ class _Model:
         return result
 
 
-def _program(
+def _build_milp(
     instance: Instance, *, kind: Ints, group: Ints, member: Ints, option: Ints, count: Floats, room: Floats
-) -> _Model:
-    """Columns: cells there (N), their time (N), the rate. Groups are devices, or types with `count` devices each."""
+) -> _Milp:
+    """Build the program, with N cell indicators, N time shares and the rate as variables.
+
+    A group is one device, or a type with `count` devices.
+    """
     from scipy.sparse import coo_array, vstack
 
     n, groups, members = len(group), len(count), instance.shape[1]
@@ -206,7 +209,7 @@ def _program(
     upper = np.concatenate([np.broadcast_to(high, h) for (_, _, high), h in zip(blocks, heights, strict=True)])
     cost = np.zeros(width)
     cost[-1] = -1.0
-    return _Model(
+    return _Milp(
         cost=cost,
         rows=vstack([b for b, _, _ in blocks]).tocsr(),
         lower=lower,

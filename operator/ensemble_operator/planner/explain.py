@@ -19,29 +19,28 @@ from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.planner.throughput import Steady, steady
 from ensemble_runtime.errors import ManifestError, OutOfMemoryError
 
-_ALTERNATIVES = 24
-"""Devices to try a cell on when its place is explained."""
+_MAX_ALTERNATIVES = 24
+"""Maximum number of alternative devices evaluated to explain a cell's placement."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeviceUse:
-    """What a device's time and memory go to."""
+    """The time and memory utilization of a device."""
 
     node: str
     name: str
     type: str
     time: float
-    """Share of its time that it is busy; above 1 where co-located members were measured to overlap."""
+    """Busy fraction; above 1 if co-located members were measured to overlap."""
     memory_mib: int
     of_mib: int
     worth: float
-    """Fraction by which the rate rises for each further fraction of this device's time; 0 where it has time to
-    spare."""
+    """Shadow price: the relative rate gain per unit of extra device time; 0 if the device has idle time."""
 
 
 @dataclass(frozen=True, slots=True)
 class CellReason:
-    """Why a cell is where it is."""
+    """The reason for a cell's placement."""
 
     device: str
     member: str
@@ -49,13 +48,13 @@ class CellReason:
     time: float
     """Share of the device's time."""
     rate: float
-    """Rows per second that it does."""
+    """Throughput of the cell, in rows per second."""
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """A plan's reasons."""
+    """A plan's bottleneck, device utilization and placement reasons."""
 
     bottleneck: str
     devices: tuple[DeviceUse, ...]
@@ -64,25 +63,27 @@ class Explanation:
 
 @dataclass(frozen=True, slots=True)
 class OneMore:
-    """What one more device of a type would bring."""
+    """The effect of adding one device of a type."""
 
     type: str
     rate: float
-    """Rows per second with it."""
+    """Rows per second with the extra device."""
     gain: float
-    """That rate over the plan's."""
+    """Ratio of that rate to the plan's rate."""
 
 
 def explain(plan: Plan, *, cells: int | None = None) -> Explanation:
-    """Say what limits a plan, what each device is used for, and why each cell is where it is.
+    """Report a plan's bottleneck, the utilization of each device, and the reason for each cell's placement.
 
     Args:
         plan: The plan.
-        cells: Only of so many, the first ones: each reason is a search of its own.
+        cells: Maximum number of cells to explain. Each needs its own search.
     """
     if plan.problem.folded:
         found = explain(with_one_column_each(plan), cells=cells)
-        return dataclasses.replace(found, cells=tuple(islice(_of_each(found.cells, plan.problem.folded), cells)))
+        return dataclasses.replace(
+            found, cells=tuple(islice(_expand_fused_cells(found.cells, plan.problem.folded), cells))
+        )
     instance = build(plan.problem, every_batch=True)
     matrix = instance.matrix(plan.matrix)
     state = steady(instance, matrix)
@@ -99,11 +100,15 @@ def explain(plan: Plan, *, cells: int | None = None) -> Explanation:
         )
         for i, device in enumerate(instance.devices)
     ]
-    return Explanation(_bottleneck(instance, state), tuple(uses), tuple(islice(_cells(instance, matrix, state), cells)))
+    return Explanation(
+        _describe_bottleneck(instance, state),
+        tuple(uses),
+        tuple(islice(_explain_cells(instance, matrix, state), cells)),
+    )
 
 
-def _of_each(cells: Sequence[CellReason], folds: Sequence[Sequence[str]]) -> Iterator[CellReason]:
-    """The cells of folds once for each member, with its share of the time."""
+def _expand_fused_cells(cells: Sequence[CellReason], folds: Sequence[Sequence[str]]) -> Iterator[CellReason]:
+    """Expand each fused cell into one cell per member, with an equal share of the time."""
     members = {", ".join(fold): fold for fold in folds}
     for cell in cells:
         fold = members.get(cell.member, (cell.member,))
@@ -111,30 +116,32 @@ def _of_each(cells: Sequence[CellReason], folds: Sequence[Sequence[str]]) -> Ite
 
 
 def one_more(plan: Plan, *, evaluations: int = 500, stop: Callable[[], bool] = lambda: False) -> tuple[OneMore, ...]:
-    """Plan again, from the plan on, with one more device of each type on a node that has one; best first.
+    """Replan with one extra device of each type, starting from `plan`, and return the results, best first.
 
     Args:
-        plan: The plan.
-        evaluations: Most matrices to evaluate for a type.
-        stop: Asked often; once true, the searches end with what they have, and types that were not begun are left out.
+        plan: The plan. The extra device is added to a node that already has its type.
+        evaluations: Maximum matrices to evaluate per type.
+        stop: Polled often. Once true, the current search returns its best result and other types are skipped.
     """
     outcomes = []
-    there = {(device.node, device.name, member): batch for device, member, batch in plan.cells}
+    running = {(device.node, device.name, member): batch for device, member, batch in plan.cells}
     for type_ in sorted({d.type for d in plan.problem.devices}):
         if stop():
             break
-        question = dataclasses.replace(what_if(plan.problem, {type_: 1}), running=there, move_cost=0.0)
-        richer = make_plan(question, evaluations=evaluations, stop=stop)
+        extended = dataclasses.replace(what_if(plan.problem, {type_: 1}), running=running, move_cost=0.0)
+        richer = make_plan(extended, evaluations=evaluations, stop=stop)
         rate = max(richer.rate, plan.rate)
         outcomes.append(OneMore(type_, rate, rate / plan.rate))
     return tuple(sorted(outcomes, key=lambda o: -o.rate))
 
 
 def what_if(problem: Problem, change: Mapping[str, int]) -> Problem:
-    """The problem with more (+) or fewer (-) devices of a type: copies of one that is there, or the last ones removed.
+    """Return the problem with devices added (+) or removed (-) by type.
+
+    Added devices are copies of an existing one. The last devices of a type are removed first.
 
     Raises:
-        ManifestError: There is no device of the type, or not as many to remove.
+        ManifestError: There is no device of the type, or too few to remove.
     """
     devices = list(problem.devices)
     for type_, count in change.items():
@@ -151,9 +158,9 @@ def what_if(problem: Problem, change: Mapping[str, int]) -> Problem:
 
 
 def curve(problem: Problem, *, points: int = 8, evaluations: int = 300) -> tuple[tuple[int, float], ...]:
-    """Rate against devices: (devices, rows per second), for growing parts of the devices in canonical order.
+    """Return (device count, rows per second) for growing subsets of the devices.
 
-    Numbers of devices into which the members do not fit are left out.
+    Device counts at which the members do not fit are omitted.
     """
     instance = build(problem)
     count = len(instance.devices)
@@ -161,7 +168,7 @@ def curve(problem: Problem, *, points: int = 8, evaluations: int = 300) -> tuple
     out: list[tuple[int, float]] = []
     for size in sizes:
         try:
-            part = dataclasses.replace(problem, devices=_spread(instance.devices, size))
+            part = dataclasses.replace(problem, devices=_sample_devices(instance.devices, size))
             rate = make_plan(part, evaluations=evaluations).rate
         except (OutOfMemoryError, ManifestError):
             continue
@@ -169,46 +176,46 @@ def curve(problem: Problem, *, points: int = 8, evaluations: int = 300) -> tuple
     return tuple(out)
 
 
-def _spread(devices: tuple[Device, ...], size: int) -> tuple[Device, ...]:
-    """So many devices, every type in proportion."""
+def _sample_devices(devices: tuple[Device, ...], size: int) -> tuple[Device, ...]:
+    """Select `size` devices, preserving the proportions of the types."""
     return tuple(devices[i] for i in sorted({i * len(devices) // size for i in range(size)}))
 
 
-def _name(instance: Instance, member: int) -> str:
+def _member_name(instance: Instance, member: int) -> str:
     return instance.problem.members[instance.member_order[member]].name
 
 
-def _bottleneck(instance: Instance, state: Steady) -> str:
+def _describe_bottleneck(instance: Instance, state: Steady) -> str:
     worth = np.bincount(instance.type_of, weights=state.device_price, minlength=len(instance.capacity))
     names = [(float(worth[t]), instance.devices[int(np.argmax(instance.type_of == t))].type) for t in range(len(worth))]
-    members = [(float(p) / state.seconds, _name(instance, m)) for m, p in enumerate(state.member_price)]
+    members = [(float(p) / state.seconds, _member_name(instance, m)) for m, p in enumerate(state.member_price)]
     time = ", ".join(f"{name} {share:.0%}" for share, name in sorted(names, reverse=True) if share >= 0.005)
     rows = ", ".join(f"{name} {share:.0%}" for share, name in sorted(members, reverse=True)[:3] if share >= 0.005)
     return f"device time that limits the rate: {time}; members that it goes to: {rows}"
 
 
-def _cells(instance: Instance, matrix: Matrix, state: Steady) -> Iterator[CellReason]:
+def _explain_cells(instance: Instance, matrix: Matrix, state: Steady) -> Iterator[CellReason]:
     known: dict[tuple[int, bytes, int], str] = {}
     for device, member, busy, work in zip(state.cell_device, state.cell_member, state.busy, state.work, strict=True):
         d, m = int(device), int(member)
         like = (int(instance.type_of[d]), matrix[d].tobytes(), m)
         if like not in known:
-            known[like] = _reason(instance, matrix, state, d, m)
+            known[like] = _placement_reason(instance, matrix, state, d, m)
         batch = int(instance.batch[instance.type_of[d], m, matrix[d, m] - 1])
         name = instance.devices[d].name
         rate = float(work) * state.rate * instance.problem.members[instance.member_order[m]].load
-        yield CellReason(name, _name(instance, m), batch, float(busy), rate, known[like])
+        yield CellReason(name, _member_name(instance, m), batch, float(busy), rate, known[like])
 
 
-def _reason(instance: Instance, matrix: Matrix, state: Steady, d: int, m: int) -> str:
-    """What the rate would be without the cell, or with it on the best other device."""
+def _placement_reason(instance: Instance, matrix: Matrix, state: Steady, d: int, m: int) -> str:
+    """Describe the rate without the cell, or with the cell moved to the best other device."""
     without = matrix.copy()
     without[d, m] = 0
     if without[:, m].any():
         lost = 1 - steady(instance, without).rate / state.rate
         return f"without it the rate falls by {lost:.1%}" if lost > 5e-4 else "spare: the rate does not need it"
     rates = []
-    for e in _one_of_each(instance, matrix):
+    for e in _representative_devices(instance, matrix):
         if e == d or not instance.options[instance.type_of[e], m]:
             continue
         moved = without.copy()
@@ -223,6 +230,6 @@ def _reason(instance: Instance, matrix: Matrix, state: Steady, d: int, m: int) -
     return f"on '{other}', the next best, the rate falls by {1 - rate / state.rate:.1%}"
 
 
-def _one_of_each(instance: Instance, matrix: Matrix) -> list[int]:
+def _representative_devices(instance: Instance, matrix: Matrix) -> list[int]:
     keyed = np.column_stack([instance.type_of, matrix])
-    return sorted(np.unique(keyed, axis=0, return_index=True)[1].tolist())[:_ALTERNATIVES]
+    return sorted(np.unique(keyed, axis=0, return_index=True)[1].tolist())[:_MAX_ALTERNATIVES]

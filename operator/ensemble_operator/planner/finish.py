@@ -10,19 +10,19 @@ from ensemble_operator.planner.score import Scored
 
 
 def finish(instance: Instance, best: Scored, baseline_rate: float, bound: float) -> Plan:
-    """Make a plan of a scored matrix."""
+    """Build the plan for a scored matrix."""
     problem, state = instance.problem, best.steady
     at = np.asarray(instance.device_order)[state.cell_device], np.asarray(instance.member_order)[state.cell_member]
     member = int(np.argmax(state.member_price))
-    hosts = state.cell_device[state.cell_member == member]  # of several that limit alike, one that runs the member
+    hosts = state.cell_device[state.cell_member == member]  # break ties in favor of a device that runs the member
     device = int(hosts[np.argmax(state.device_price[hosts])])
     shares, work = np.zeros(instance.shape), np.zeros(instance.shape)
     shares[at], work[at] = state.busy, state.work
     return Plan(
         problem=problem,
         matrix=instance.batches(best.matrix),
-        shares=_rounded(shares),
-        work=_rounded(work),
+        shares=_round_matrix(shares),
+        work=_round_matrix(work),
         rate=state.rate,
         bound=max(bound, state.rate),
         baseline_rate=baseline_rate,
@@ -31,6 +31,6 @@ def finish(instance: Instance, best: Scored, baseline_rate: float, bound: float)
     )
 
 
-def _rounded(values: Floats) -> tuple[tuple[float, ...], ...]:
-    """Nine digits: what is beyond is rounding, and would make like plans differ."""
+def _round_matrix(values: Floats) -> tuple[tuple[float, ...], ...]:
+    """Round to nine significant digits, so that floating-point noise does not make equal plans differ."""
     return tuple(tuple(float(f"{value:.9g}") for value in row) for row in values.tolist())

@@ -1,7 +1,7 @@
-"""Members of one architecture that are planned as one, where that is better.
+"""Planning with model fusion: members of one architecture are fused into a group (a fold) if the plan improves.
 
-A fold is a single column: its cells stand on one device each, and serve all its members. In the plan each of these has
-its column all the same, with its share of what the fold costs, so that whoever reads a plan need not know of folds.
+The search treats a fused group as one column, whose cells each serve all of its members on one device. The resulting
+plan still has a column per member, with an equal share of the group's cost, so consumers of a plan can ignore fusion.
 """
 
 from __future__ import annotations
@@ -19,56 +19,58 @@ from ensemble_runtime.errors import EnsembleError
 
 Solve = Callable[[Problem], list[Plan]]
 
-_AS_GOOD = 0.98
-"""A fold is preferred where it has so much of the rate: it also spares queues and wake-ups, which no profile has."""
+_MIN_FUSED_RATE = 0.98
+"""Fraction of the unfused rate at which fusion wins: it also saves queueing and wake-ups, which profiles omit."""
 
 
 def compete(problem: Problem, solve: Solve) -> list[Plan]:
-    """Plans of the problem, folds against members on their own, the best first.
+    """Plan with and without fusion and return the plans, best first.
 
     Args:
-        problem: With folds that are possible.
-        solve: Plans a problem without.
+        problem: A problem with candidate fused groups.
+        solve: Solves a problem that has no candidates.
 
     Raises:
-        EnsembleError: Nothing fits, or no plan meets the objective.
+        EnsembleError: The members do not fit, or no plan meets the objective.
     """
-    return _better_of(problem, to_try(problem, columns_of(problem.running)), solve)
+    return _compare_fusion(problem, to_try(problem, columns_of(problem.running)), solve)
 
 
-def _better_of(problem: Problem, groups: Sequence[Sequence[Fold]], solve: Solve) -> list[Plan]:
-    """Plans without any fold, and with all that gain.
+def _compare_fusion(problem: Problem, groups: Sequence[Sequence[Fold]], solve: Solve) -> list[Plan]:
+    """Return the unfused plans and those that fuse every architecture that benefits, best first.
 
     Args:
-        problem: The planner's question.
-        groups: The folds of each architecture.
+        problem: The problem.
+        groups: The candidate fused groups of each architecture.
         solve: See `compete`.
     """
 
-    def with_these(some: Sequence[Sequence[Fold]]) -> list[Plan]:
+    def solve_fused(some: Sequence[Sequence[Fold]]) -> list[Plan]:
         folds = tuple(fold for group in some for fold in group)
-        return _tried(with_folds(dataclasses.replace(problem, folds=folds)), solve)[0] if folds else []
+        return _try_solve(with_folds(dataclasses.replace(problem, folds=folds)), solve)[0] if folds else []
 
-    apart, refusal = _tried(dataclasses.replace(problem, folds=()), solve)
-    if apart and len(groups) > 1:  # one architecture may lose what another gains
-        groups = [group for group in groups if (alone := with_these([group])) and _better(alone[0], apart[0])]
-    folded = with_these(groups)
-    if not folded or (apart and not _better(folded[0], apart[0])):
-        if refusal is not None:
-            raise refusal
-        return [*apart, *folded]
-    if apart:
-        base, bound = apart[0].baseline_rate, max(apart[0].bound, folded[0].bound)
+    unfused, failure = _try_solve(dataclasses.replace(problem, folds=()), solve)
+    if unfused and len(groups) > 1:  # fusion may help one architecture and hurt another
+        groups = [
+            group for group in groups if (alone := solve_fused([group])) and _is_fusion_better(alone[0], unfused[0])
+        ]
+    folded = solve_fused(groups)
+    if not folded or (unfused and not _is_fusion_better(folded[0], unfused[0])):
+        if failure is not None:
+            raise failure
+        return [*unfused, *folded]
+    if unfused:
+        base, bound = unfused[0].baseline_rate, max(unfused[0].bound, folded[0].bound)
         folded = [dataclasses.replace(plan, baseline_rate=base, bound=bound) for plan in folded]
-    return [*folded, *apart]
+    return [*folded, *unfused]
 
 
 def with_folds(problem: Problem, names: Collection[Sequence[str]] | None = None) -> Problem:
-    """The problem with folds for a fact: each member has its share of the costs.
+    """Return the problem with the groups fused, each member bearing an equal share of its group's cost.
 
     Args:
-        problem: With folds that are possible.
-        names: The members of those that are wanted, which may be parts of these; None: all.
+        problem: A problem with candidate fused groups.
+        names: The members of each group to fuse, possibly a subset of a candidate. None selects all candidates.
     """
     whole = {fold.members: fold for fold in problem.folds}
     parts = whole if names is None else map(tuple, names)
@@ -77,12 +79,12 @@ def with_folds(problem: Problem, names: Collection[Sequence[str]] | None = None)
     return dataclasses.replace(
         problem,
         members=tuple(
-            dataclasses.replace(member, profiles=_shares(of_member[member.name]))
+            dataclasses.replace(member, profiles=_per_member_profiles(of_member[member.name]))
             if member.name in of_member
             else member
             for member in problem.members
         ),
-        # Members that are computed as one do not get into each other's way.
+        # Members of one fused group do not interfere with each other.
         interference={
             (kind, a, b): factor
             for (kind, a, b), factor in problem.interference.items()
@@ -94,34 +96,34 @@ def with_folds(problem: Problem, names: Collection[Sequence[str]] | None = None)
 
 
 def judged(problem: Problem, cells: Mapping[tuple[str, str, str], int], judge: Callable[[Problem], Plan]) -> Plan:
-    """The plan that given cells are, computed as one or not: that follows from them, so that nobody has to remember it.
+    """Evaluate given cells as a plan. Fusion is derived from the cells, so it does not need to be stored.
 
     Args:
-        problem: With folds that are possible.
+        problem: A problem with candidate fused groups.
         cells: (node, device, member) -> batch size.
-        judge: Gives the cells as a plan of a problem without.
+        judge: Evaluates the cells for a problem that has no candidates.
     """
     columns = columns_of(cells)
     like = [
         [fold for fold in group if all(columns.get(name) == columns.get(fold.members[0]) for name in fold.members)]
         for group in to_try(problem, columns)
     ]
-    return _better_of(problem, list(filter(None, like)), lambda one: [judge(one)])[0]
+    return _compare_fusion(problem, list(filter(None, like)), lambda one: [judge(one)])[0]
 
 
 def solved(problem: Problem, solve: Solve) -> list[Plan]:
-    """Plans of a problem in which some members are folded."""
+    """Solve a problem whose fused groups are already chosen."""
     first = {name: fold[0] for fold in problem.folded for name in fold}
-    joined = _with_one_member_each(problem)
+    joined = _collapse_groups(problem)
     columns = [member.name for member in joined.members]
     places = [columns.index(first.get(member.name, member.name)) for member in problem.members]
-    size = [len(_fold_of(problem, member.name) or (member,)) for member in problem.members]
-    return [_expanded(plan, problem, places, size) for plan in solve(joined)]
+    size = [len(_group_of(problem, member.name) or (member,)) for member in problem.members]
+    return [_expand_plan(plan, problem, places, size) for plan in solve(joined)]
 
 
 def with_one_column_each(plan: Plan) -> Plan:
-    """The plan with folds as single members, whose names are those of all: to see what depends on what."""
-    problem, named = _with_one_member_each(plan.problem), {fold[0]: ", ".join(fold) for fold in plan.problem.folded}
+    """Collapse each fused group into one column named after all its members, for sensitivity analysis."""
+    problem, named = _collapse_groups(plan.problem), {fold[0]: ", ".join(fold) for fold in plan.problem.folded}
     first = {member.name for member in problem.members}
     places = [i for i, member in enumerate(plan.problem.members) if member.name in first]
     members = (dataclasses.replace(member, name=named.get(member.name, member.name)) for member in problem.members)
@@ -135,48 +137,48 @@ def with_one_column_each(plan: Plan) -> Plan:
     )
 
 
-def _with_one_member_each(problem: Problem) -> Problem:
-    """The problem with each fold as one member, under the name of its first."""
-    behind = {name for fold in problem.folded for name in fold[1:]}
+def _collapse_groups(problem: Problem) -> Problem:
+    """Collapse each fused group into one member, named after its first member."""
+    absorbed = {name for fold in problem.folded for name in fold[1:]}
     members = (
-        _joined(problem, fold) if (fold := _fold_of(problem, member.name)) else member
+        _group_as_member(problem, fold) if (fold := _group_of(problem, member.name)) else member
         for member in problem.members
-        if member.name not in behind
+        if member.name not in absorbed
     )
-    return dataclasses.replace(problem, members=tuple(members), running=_running(problem), folded=())
+    return dataclasses.replace(problem, members=tuple(members), running=_collapse_running(problem), folded=())
 
 
-def _running(problem: Problem) -> dict[tuple[str, str, str], int]:
-    """The cells that run, those of a fold under the name of its first, which may be new."""
+def _collapse_running(problem: Problem) -> dict[tuple[str, str, str], int]:
+    """Return the running cells, keying those of a fused group by its first member, which may be new."""
     first = {name: fold[0] for fold in problem.folded for name in fold}
     return {
         (node, device, first.get(name, name)): size for (node, device, name), size in sorted(problem.running.items())
     }
 
 
-def _tried(problem: Problem, solve: Solve) -> tuple[list[Plan], EnsembleError | None]:
+def _try_solve(problem: Problem, solve: Solve) -> tuple[list[Plan], EnsembleError | None]:
     try:
         return solve(problem), None
     except EnsembleError as error:
         return [], error
 
 
-def _better(folded: Plan, apart: Plan) -> bool:
-    ours, theirs = worth(folded), worth(apart)
+def _is_fusion_better(folded: Plan, unfused: Plan) -> bool:
+    ours, theirs = worth(folded), worth(unfused)
     if folded.problem.objective.goal is Goal.THROUGHPUT:
-        return ours[0] >= _AS_GOOD * theirs[0]
+        return ours[0] >= _MIN_FUSED_RATE * theirs[0]
     return ours >= theirs
 
 
-def _fold_of(problem: Problem, name: str) -> tuple[str, ...] | None:
+def _group_of(problem: Problem, name: str) -> tuple[str, ...] | None:
     return next((fold for fold in problem.folded if name in fold), None)
 
 
-def _shares(fold: Fold) -> Mapping[str, Profile]:
-    return {type_: _scaled(profile, 1 / len(fold.members)) for type_, profile in fold.profiles.items()}
+def _per_member_profiles(fold: Fold) -> Mapping[str, Profile]:
+    return {type_: _scale_profile(profile, 1 / len(fold.members)) for type_, profile in fold.profiles.items()}
 
 
-def _scaled(profile: Profile, share: float) -> Profile:
+def _scale_profile(profile: Profile, share: float) -> Profile:
     points = tuple(
         Point(
             point.batch_size,
@@ -191,15 +193,15 @@ def _scaled(profile: Profile, share: float) -> Profile:
     return dataclasses.replace(profile, points=points)
 
 
-def _joined(problem: Problem, fold: Sequence[str]) -> PlanMember:
-    """The fold as one member again, under the name of its first."""
+def _group_as_member(problem: Problem, fold: Sequence[str]) -> PlanMember:
+    """Return a fused group as one member, named after its first member."""
     member = next(member for member in problem.members if member.name == fold[0])
-    profiles = {type_: _scaled(own, len(fold)) for type_, own in member.profiles.items()}
+    profiles = {type_: _scale_profile(own, len(fold)) for type_, own in member.profiles.items()}
     return dataclasses.replace(member, profiles=profiles)
 
 
-def _expanded(plan: Plan, problem: Problem, places: Sequence[int], size: Sequence[int]) -> Plan:
-    """The plan with a column for each member."""
+def _expand_plan(plan: Plan, problem: Problem, places: Sequence[int], size: Sequence[int]) -> Plan:
+    """Expand the plan to one column per member."""
     return dataclasses.replace(
         plan,
         problem=problem,

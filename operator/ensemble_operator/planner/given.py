@@ -20,16 +20,15 @@ from ensemble_runtime.errors import ManifestError
 
 
 def given_plan(problem: Problem, cells: Mapping[tuple[str, str, str], int]) -> Plan:
-    """The plan that these cells are.
+    """Evaluate the given cells as a plan.
 
     Args:
         problem: Devices and members.
         cells: (node, device, member) -> batch size.
 
     Raises:
-        ManifestError: A cell is of no device or member of the problem or has a batch size without a profile, or a
-            member has no cell.
-        OutOfMemoryError: The members do not fit into the devices, as they are known now.
+        ManifestError: A cell has an unknown device or member or an unprofiled batch size, or a member has no cell.
+        OutOfMemoryError: The members do not fit on the current devices.
     """
     if problem.open_stages is not None:
         return best_for(problem, lambda staged: given_plan(staged, cells))
@@ -40,20 +39,20 @@ def given_plan(problem: Problem, cells: Mapping[tuple[str, str, str], int]) -> P
     batches = [[0] * len(columns) for _ in places]
     for (node, device, member), size in cells.items():
         row, column = places.get((node, device)), columns.get(member)
-        if row is None or column is None or size not in _sizes(problem, row, column):
+        if row is None or column is None or size not in _valid_batch_sizes(problem, row, column):
             raise ManifestError(f"the cell of '{member}' at batch size {size} on {node}/{device} has no profile here")
         batches[row][column] = size
-    if lacking := [name for name, column in columns.items() if not any(row[column] for row in batches)]:
-        raise ManifestError(f"no cell serves {', '.join(lacking)}")
+    if unserved := [name for name, column in columns.items() if not any(row[column] for row in batches)]:
+        raise ManifestError(f"no cell serves {', '.join(unserved)}")
     instance, whole = build(problem, every_batch=True), build(problem)
     base = score(whole, baseline(whole, pack(whole)))
     end = score(instance, instance.matrix(batches))
     plan = finish(instance, end, base.steady.rate, relaxed(whole).bound)
-    answer = evaluate(instance, end)
-    return dataclasses.replace(plan, p99_seconds=answer.p99_seconds, goodput=answer.goodput)
+    result = evaluate(instance, end)
+    return dataclasses.replace(plan, p99_seconds=result.p99_seconds, goodput=result.goodput)
 
 
-def _sizes(problem: Problem, row: int, column: int) -> set[int]:
+def _valid_batch_sizes(problem: Problem, row: int, column: int) -> set[int]:
     device = problem.devices[row]
     profile = problem.members[column].profiles.get(device.type)
     points = profile.points if profile else ()

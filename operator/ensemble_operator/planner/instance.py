@@ -1,6 +1,6 @@
-"""A problem as numbers: what every algorithm of the planner works on.
+"""The array representation of a problem, which all planner algorithms use.
 
-Devices and members are put into one canonical order, so that the order in which they were listed cannot change a plan.
+Devices and members are sorted into a canonical order, so that their input order cannot change a plan.
 """
 
 from __future__ import annotations
@@ -31,10 +31,11 @@ _RANK = {DeviceKind.GPU: 0, DeviceKind.SIMULATED: 1, DeviceKind.CPU: 2}
 
 @dataclass(frozen=True)
 class Instance:
-    """The numbers of a problem. T device types (devices alike but for name and node), M members, K options.
+    """A problem as arrays, over D devices, T device types, M members and K options.
 
-    An option of a member on a type is a batch size; options rise in memory and fall in seconds per row, for a batch
-    size that costs more memory and is no faster is never worth having when rows per second count.
+    Devices of one type differ only in name and node. An option is a batch size of a member on a type. Options increase
+    in memory and decrease in seconds per row: a batch size that needs more memory and is no faster cannot raise
+    throughput.
     """
 
     problem: Problem
@@ -45,58 +46,62 @@ class Instance:
     node_of: Ints
     """(D,) the node of each device."""
     capacity: Ints
-    """(T,) bytes of a device of the type, without a process's context."""
+    """(T,) memory of a device in bytes, excluding one process context."""
     is_cpu: npt.NDArray[np.bool_]
-    """(T,) whether the type is a set of CPU cores: packing turns to these last."""
+    """(T,) whether the type is a CPU set. Packing uses CPUs last."""
     options: Ints
-    """(T, M) how many options there are; 0: the type cannot run the member."""
+    """(T, M) number of options; 0 if the type cannot run the member."""
     batch: Ints
-    """(T, M, K) rows of a batch."""
+    """(T, M, K) batch size."""
     seconds: Floats
-    """(T, M, K) seconds of the device for each row of the ensemble, at full batches; infinite beyond the options. Of a
-    member that sees a part of the rows only, that part of what a row costs there."""
+    """(T, M, K) device seconds per ensemble row at full batches, scaled by the member's load; infinite for unused
+    options.
+    """
     memory: Ints
-    """(T, M, K) bytes of the cell, without the context that it shares."""
+    """(T, M, K) memory of the cell in bytes, excluding the shared context."""
     factor: Floats
-    """(T, M, M) interference factors; 1 where none was measured, and where `lost` has it."""
+    """(T, M, M) interference factors; 1 if unmeasured or modeled by `lost`."""
     lost: Floats
-    """(T, M, M) seconds that a batch of the one takes longer after a batch of the other. Cores run one batch at a time:
-    what it costs to change, in caches and between processes, is the same whatever the size of the batches."""
+    """(T, M, M) extra seconds of one member's batch after another's.
+
+    A CPU device runs one batch at a time, and the cost of switching processes and refilling caches does not depend on
+    the batch size.
+    """
     price: Floats = field(default_factory=lambda: np.zeros(0))
-    """(T,) what a device of the type costs an hour; 0, or none at all, where the objective does not ask."""
+    """(T,) hourly price of a device; zero or empty if the objective ignores prices."""
     copying: Floats | None = None
-    """(T, M, K) seconds of a full batch beyond those of its device, which does others meanwhile; None: no time."""
+    """(T, M, K) transfer seconds of a full batch that overlap with other batches on the device; None means zero."""
     load: Floats = field(default_factory=lambda: np.ones(1))
-    """(M,) share of the ensemble's rows that each member sees."""
+    """(M,) fraction of the ensemble's rows that reach each member."""
 
     @property
     def shape(self) -> tuple[int, int]:
-        """Devices and members."""
+        """The number of devices and of members."""
         return len(self.device_order), len(self.member_order)
 
     @cached_property
     def counts(self) -> Ints:
-        """(T,) devices of each type."""
+        """(T,) number of devices of each type."""
         return np.bincount(self.type_of, minlength=len(self.capacity))
 
     @cached_property
     def nodes(self) -> int:
-        """How many nodes the devices are on."""
+        """The number of nodes."""
         return int(self.node_of.max()) + 1
 
     @cached_property
     def interferes(self) -> bool:
-        """Whether any factor differs from 1."""
+        """Whether any interference factor differs from 1."""
         return bool((self.factor != 1).any())
 
     @cached_property
     def loses(self) -> bool:
-        """Whether a change between members costs anything."""
+        """Whether switching between members has a cost."""
         return bool(self.lost.any())
 
     @cached_property
     def running(self) -> Matrix:
-        """The running cells as a matrix; a batch size that is no option any more counts as another one (-1)."""
+        """The running cells as a matrix, with -1 for a batch size that is not among the options."""
         matrix = np.zeros(self.shape, np.int16)
         if not self.problem.running:
             return matrix
@@ -117,17 +122,17 @@ class Instance:
         return tuple(self.problem.devices[i] for i in self.device_order)
 
     def bytes_used(self, matrix: Matrix) -> Ints:
-        """(D,) bytes that the cells of each device take."""
+        """Return the bytes allocated on each device, shape (D,)."""
         rows, columns = np.nonzero(matrix)
         held = self.memory[self.type_of[rows], columns, matrix[rows, columns] - 1]
         return np.bincount(rows, weights=held, minlength=len(matrix)).astype(np.int64)
 
     def fits(self, matrix: Matrix) -> bool:
-        """Whether no device is over its memory and every member has a cell."""
+        """Return whether every member has a cell and no device exceeds its memory."""
         return bool((self.bytes_used(matrix) <= self.capacity[self.type_of]).all() and (matrix != 0).any(axis=0).all())
 
     def batches(self, matrix: Matrix) -> tuple[tuple[int, ...], ...]:
-        """The matrix with batch sizes for options, in the order in which the problem lists devices and members."""
+        """Convert option indices to batch sizes, in the problem's order of devices and members."""
         out = np.zeros(self.shape, np.int64)
         rows, columns = np.nonzero(matrix)
         sizes = self.batch[self.type_of[rows], columns, matrix[rows, columns] - 1]
@@ -135,7 +140,7 @@ class Instance:
         return tuple(tuple(row) for row in out.tolist())
 
     def matrix(self, batches: Sequence[Sequence[int]]) -> Matrix:
-        """The inverse of `batches`."""
+        """Convert batch sizes to option indices; the inverse of `batches`."""
         out = np.zeros(self.shape, np.int16)
         sizes = np.asarray(batches, np.int64)[np.ix_(self.device_order, self.member_order)]
         for d, m in zip(*np.nonzero(sizes), strict=True):
@@ -144,33 +149,34 @@ class Instance:
 
 
 def build(problem: Problem, *, every_batch: bool = False) -> Instance:
-    """Put a problem into numbers.
+    """Convert a problem to arrays.
 
     Args:
         problem: Devices, members and their profiles.
-        every_batch: Keep batch sizes that cost memory and raise no throughput; latency can want them.
+        every_batch: Keep batch sizes that are dominated in throughput, since they may lower latency.
 
     Returns:
         The instance, in canonical order.
 
     Raises:
-        ManifestError: A member has no profile on any of the devices, or a profile makes no sense.
+        ManifestError: A member has no profile on any device, or a profile is invalid.
         OutOfMemoryError: A member is larger than every device that could run it.
     """
     devices = sorted(range(len(problem.devices)), key=lambda i: _device_key(problem.devices[i]))
     ordered = [problem.devices[i] for i in devices]
     members = sorted(range(len(problem.members)), key=lambda i: problem.members[i].name)
-    kinds: dict[_Type, int] = {}
+    kinds: dict[_DeviceType, int] = {}
     by_price = problem.objective.goal is Goal.LOWEST_COST
-    types = [_type(device, by_price) for device in ordered]
+    types = [_device_type(device, by_price) for device in ordered]
     for type_of in types:
         kinds.setdefault(type_of, len(kinds))
     points = [
-        [_options(problem.members[j], type_, memory, every_batch) for j in members] for _, type_, memory, _ in kinds
+        [_select_options(problem.members[j], type_, memory, every_batch) for j in members]
+        for _, type_, memory, _ in kinds
     ]
     for column, j in enumerate(members):
         if not any(row[column] for row in points):
-            _refuse(problem.members[j], ordered)
+            _raise_unplaceable(problem.members[j], ordered)
     nodes = {node: i for i, node in enumerate(sorted({d.node for d in problem.devices}))}
     most = max(len(p) for row in points for p in row)
     shape = (len(kinds), len(members), most)
@@ -183,7 +189,7 @@ def build(problem: Problem, *, every_batch: bool = False) -> Instance:
                 batch[t, m, k], memory[t, m, k] = point.batch_size, point.memory_bytes - contexts[t]
                 seconds[t, m, k] = point.device_seconds / point.batch_size
                 copying[t, m, k] = point.whole_seconds - point.device_seconds
-    factor, lost = _factors(problem, list(kinds), members)
+    factor, lost = _interference_arrays(problem, list(kinds), members)
     load = np.array([problem.members[j].load for j in members])
     return Instance(
         problem=problem,
@@ -205,11 +211,11 @@ def build(problem: Problem, *, every_batch: bool = False) -> Instance:
     )
 
 
-_Type = tuple[str, str, int, float]
+_DeviceType = tuple[str, str, int, float]
 """Kind, name, bytes and price."""
 
 
-def _type(device: Device, by_price: bool) -> _Type:
+def _device_type(device: Device, by_price: bool) -> _DeviceType:
     return device.kind.value, device.type, device.memory_bytes, device.price if by_price else 0.0
 
 
@@ -217,7 +223,7 @@ def _device_key(device: Device) -> tuple[int, str, int, str, str]:
     return _RANK[device.kind], device.type, -device.memory_bytes, device.node, device.name
 
 
-def _options(member: PlanMember, type_: str, memory: int, every_batch: bool) -> list[Point]:
+def _select_options(member: PlanMember, type_: str, memory: int, every_batch: bool) -> list[Point]:
     profile = member.profiles.get(type_)
     points = profile.points if profile else ()
     for point in points:
@@ -225,21 +231,23 @@ def _options(member: PlanMember, type_: str, memory: int, every_batch: bool) -> 
             raise ManifestError(
                 f"profile of member '{member.name}' on '{type_}': {point} makes no sense; measure it again"
             )
-    fitting = sorted((p for p in points if p.memory_bytes <= memory), key=lambda p: (p.memory_bytes, _per_row(p)))
+    fitting = sorted(
+        (p for p in points if p.memory_bytes <= memory), key=lambda p: (p.memory_bytes, _seconds_per_row(p))
+    )
     if every_batch:
         return fitting
     kept: list[Point] = []
     for point in fitting:
-        if not kept or _per_row(point) < _per_row(kept[-1]):
+        if not kept or _seconds_per_row(point) < _seconds_per_row(kept[-1]):
             kept.append(point)
     return kept
 
 
-def _per_row(point: Point) -> float:
+def _seconds_per_row(point: Point) -> float:
     return point.device_seconds / point.batch_size
 
 
-def _refuse(member: PlanMember, devices: list[Device]) -> NoReturn:
+def _raise_unplaceable(member: PlanMember, devices: list[Device]) -> NoReturn:
     able = [d for d in devices if d.type in member.profiles and member.profiles[d.type].points]
     if not able:
         types = ", ".join(sorted({d.type for d in devices}))
@@ -257,12 +265,12 @@ def _refuse(member: PlanMember, devices: list[Device]) -> NoReturn:
 
 
 def mib(count: int) -> int:
-    """Bytes in whole MiB, rounded up."""
+    """Convert bytes to MiB, rounding up."""
     return -(-count // 2**20)
 
 
-def _factors(problem: Problem, kinds: list[_Type], order: list[int]) -> tuple[Floats, Floats]:
-    """Factors, and of cores that members slow down for each other what a batch loses."""
+def _interference_arrays(problem: Problem, kinds: list[_DeviceType], order: list[int]) -> tuple[Floats, Floats]:
+    """Return the interference factors and, for members that slow each other on CPU, the switching costs."""
     factor = np.ones((len(kinds), len(order), len(order)))
     lost = np.zeros(factor.shape)
     members = [problem.members[j] for j in order]

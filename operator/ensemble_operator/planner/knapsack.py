@@ -1,6 +1,6 @@
-"""Batch sizes of the members that share one device: least time under its memory.
+"""Chooses batch sizes for the members on one device, minimizing time within its memory.
 
-A multiple-choice knapsack, solved over the frontier of (bytes, time) pairs that no other pair beats in both.
+This multiple-choice knapsack problem is solved over the Pareto frontier of (bytes, time).
 """
 
 from __future__ import annotations
@@ -11,22 +11,21 @@ import numpy as np
 
 from ensemble_operator.planner.instance import Floats, Instance, Matrix
 
-_FRONTIER = 48
-"""Longer frontiers are thinned: exact for a few members, within a hair for many."""
+_MAX_FRONTIER = 48
+"""Longer frontiers are subsampled, so the result is exact for a few members and near-optimal for many."""
 
 
 def best_options(instance: Instance, kind: int, members: Sequence[int], work: Floats) -> list[int] | None:
-    """Choose an option for each member of one device.
+    """Choose an option for each member on one device.
 
     Args:
         instance: The problem.
         kind: The device's type.
-        members: Who is there.
-        work: (M,) rows of each member that the device does for a row of the ensemble.
+        members: The members on the device.
+        work: (M,) rows of each member that the device processes per ensemble row.
 
     Returns:
-        An option for each of `members`, or None where even the least memory is too much or the type cannot run one of
-        them.
+        An option for each of `members`, or None if they do not fit or the type cannot run one of them.
     """
     capacity = instance.capacity[kind]
     bytes_, time = np.zeros(1, np.int64), np.zeros(1)
@@ -44,8 +43,8 @@ def best_options(instance: Instance, kind: int, members: Sequence[int], work: Fl
         order = order[: int(np.searchsorted(total[order], capacity - rest, side="right"))]
         falling = spent[order]
         order = order[np.concatenate([[True], falling[1:] < np.minimum.accumulate(falling)[:-1]])]
-        if len(order) > _FRONTIER:
-            order = order[np.linspace(0, len(order) - 1, _FRONTIER).astype(np.int64)]
+        if len(order) > _MAX_FRONTIER:
+            order = order[np.linspace(0, len(order) - 1, _MAX_FRONTIER).astype(np.int64)]
         bytes_, time = total[order], spent[order]
         steps.append((order, n))
     at = len(time) - 1
@@ -57,7 +56,7 @@ def best_options(instance: Instance, kind: int, members: Sequence[int], work: Fl
 
 
 def refit(instance: Instance, matrix: Matrix, device: int, work: Floats) -> bool:
-    """Choose the batch sizes of one row anew, in place; False, and nothing changed, where its members do not fit."""
+    """Re-optimize one device's batch sizes in place. Return False, changing nothing, if its members do not fit."""
     members = np.flatnonzero(matrix[device])
     options = best_options(instance, int(instance.type_of[device]), members.tolist(), work)
     if options is None:

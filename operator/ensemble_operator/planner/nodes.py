@@ -1,4 +1,4 @@
-"""How many nodes to use: each further one must raise the rate by `node_cost`."""
+"""Node selection: each additional node must raise the rate by `node_cost`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ensemble_operator.planner.instance import Floats, Instance, Ints, Matrix
 
 
 def restrict(instance: Instance, devices: Ints) -> Instance:
-    """The same problem with some of the devices only, given by their places in canonical order."""
+    """Restrict the instance to the devices with the given canonical indices."""
     return dataclasses.replace(
         instance,
         device_order=tuple(instance.device_order[d] for d in devices),
@@ -22,19 +22,19 @@ def restrict(instance: Instance, devices: Ints) -> Instance:
 
 
 def widen(instance: Instance, devices: Ints, matrix: Matrix) -> Matrix:
-    """A matrix of the restricted problem as one of the whole."""
+    """Embed a matrix of the restricted instance into the full instance."""
     whole = np.zeros(instance.shape, np.int16)
     whole[devices] = matrix
     return whole
 
 
 def worthwhile(instance: Instance) -> Ints:
-    """The devices of the nodes that are worth crossing to, by the relaxed rate of growing sets of nodes."""
+    """Return the devices of the nodes that justify their cost, judged by the relaxed rate of growing node sets."""
     every = np.arange(len(instance.type_of))
     cost = instance.problem.node_cost
     if instance.nodes == 1 or cost == 0:
         return every
-    value = _value(instance)
+    value = _relative_speed(instance)
     nodes = np.argsort(-np.bincount(instance.node_of, weights=value[instance.type_of]), kind="stable")
     best, kept = -math.inf, every
     for count in sorted({max(1, round(len(nodes) * 0.8**i)) for i in range(24)}):
@@ -46,8 +46,8 @@ def worthwhile(instance: Instance) -> Ints:
     return kept
 
 
-def _value(instance: Instance) -> Floats:
-    """(T,) speed of a device of the type, averaged over the members, each against its fastest type."""
+def _relative_speed(instance: Instance) -> Floats:
+    """Return each type's speed relative to the fastest type, averaged over members, shape (T,)."""
     speed = 1.0 / instance.seconds.min(axis=2)
     value: Floats = (speed / speed.max(axis=0)).mean(axis=1)
     return value

@@ -1,6 +1,6 @@
-"""Plans for other goals than throughput: the least p99, the most goodput, the fewest or the cheapest devices.
+"""Planning for goals other than throughput: Latency, Goodput, FewestDevices and LowestCost.
 
-The search looks through the queueing model; the figures that a plan prints come from the simulation.
+The search uses the queueing model. The figures reported in a plan come from the simulation.
 """
 
 from __future__ import annotations
@@ -26,21 +26,21 @@ from ensemble_operator.planner.simulate import poisson
 from ensemble_runtime.errors import EnsembleError, OutOfMemoryError
 
 SPARING = (Goal.FEWEST_DEVICES, Goal.LOWEST_COST)
-"""Goals that take no more devices than the rate needs."""
+"""Goals that minimize the devices needed for a given rate."""
 SIMULATED_REQUESTS = 8_000
-_TUNED = 150
-"""Matrices to score by latency; each takes as long as some ten of a search by rate."""
-_SELDOM = 0.01
-"""Of all requests: what a p99 leaves out."""
+_MAX_LATENCY_EVALUATIONS = 150
+"""Maximum matrices scored by latency. Each costs about ten throughput evaluations."""
+_P99_TAIL = 0.01
+"""Fraction of requests that a p99 ignores."""
 
 
 @dataclass(frozen=True)
 class Search:
-    """What a search for any goal needs."""
+    """The inputs and shared state of a search for any goal."""
 
     whole: Instance
     fine: Instance
-    """The same with every batch size, those that only latency can want included."""
+    """The instance with all batch sizes, including those that only help latency."""
     bound: float
     budget: Budget
     random: np.random.Generator
@@ -49,7 +49,7 @@ class Search:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """A matrix and what it achieves."""
+    """A matrix and its predicted performance."""
 
     instance: Instance
     end: Scored
@@ -59,74 +59,74 @@ class Answer:
 
 
 def responsive(search: Search) -> Answer:
-    """Latency and Goodput: tune plans without the cells that are too slow for one request; the simulation chooses.
+    """Solve for Latency or Goodput: tune plans without cells that are too slow, and select one by simulation.
 
     Raises:
-        EnsembleError: No matrix carries the rate, or keeps the p99 at any rate.
+        EnsembleError: No matrix sustains the rate, or meets the p99 at any rate.
     """
-    answers = [answer for cap in _caps(search) if (answer := _within(search, cap)) is not None]
+    results = [result for cap in _latency_caps(search) if (result := _solve_with_cap(search, cap)) is not None]
     objective = search.whole.problem.objective
     if objective.goal is Goal.LATENCY:
-        carrying = [a for a in answers if a.end.steady.rate > (objective.rate or 0.0)]
-        if not carrying:
+        feasible = [a for a in results if a.end.steady.rate > (objective.rate or 0.0)]
+        if not feasible:
             raise EnsembleError(
                 f"objective.rate: no plan carries {objective.rate:g} rows/s; the devices carry at most "
                 f"{search.bound:.1f}. Lower the rate or add devices"
             )
-        return min(carrying, key=lambda a: a.p99_seconds or 0.0)
-    best = max(answers, key=lambda a: a.goodput or 0.0, default=None)
+        return min(feasible, key=lambda a: a.p99_seconds or 0.0)
+    best = max(results, key=lambda a: a.goodput or 0.0, default=None)
     if best is None or not best.goodput:
-        quickest = _one_request(search.fine, objective.request_rows).min(axis=0).max()
+        fastest = _single_request_seconds(search.fine, objective.request_rows).min(axis=0).max()
         raise EnsembleError(
             f"objective.p99Ms: no plan was found that keeps {objective.p99_ms:g} ms at any rate; a request alone takes "
-            f"{quickest * 1000:.1f} ms on the fastest devices. Allow more time, or add faster devices"
+            f"{fastest * 1000:.1f} ms on the fastest devices. Allow more time, or add faster devices"
         )
     return best
 
 
-def _caps(search: Search) -> list[float]:
-    """Most seconds that a cell may take for a request alone, from lenient to strict."""
+def _latency_caps(search: Search) -> list[float]:
+    """Return caps on a cell's single-request latency in seconds, from lenient to strict."""
     objective = search.whole.problem.objective
     if objective.goal is Goal.LATENCY:
-        quickest = float(_one_request(search.fine, objective.request_rows).min(axis=0).max())
-        return [math.inf, 6 * quickest, 2 * quickest]
+        fastest = float(_single_request_seconds(search.fine, objective.request_rows).min(axis=0).max())
+        return [math.inf, 6 * fastest, 2 * fastest]
     limit = (objective.p99_ms or 0.0) / 1000
     return [limit, limit / 3]
 
 
-def _within(search: Search, cap: float) -> Answer | None:
-    """The best plan whose cells take no longer than `cap` for a request alone; None where there is none."""
-    quick = _without_slow(search, cap)
+def _solve_with_cap(search: Search, cap: float) -> Answer | None:
+    """Return the best plan whose cells serve a single request within `cap` seconds, or None."""
+    quick = _drop_slow_cells(search, cap)
     if quick is None:
         return None
-    ends = _ends(quick, np.arange(len(quick.whole.type_of)), quick.budget.evaluations // 3)
+    ends = _local_optima(quick, np.arange(len(quick.whole.type_of)), quick.budget.evaluations // 3)
     if not ends:
         return None
-    return evaluate(search.fine, _tuned(quick, ends))
+    return evaluate(search.fine, _tune_latency(quick, ends))
 
 
 def evaluate(fine: Instance, end: Scored) -> Answer:
-    """A matrix with what it achieves by the objective, if that has a latency in it."""
+    """Simulate a matrix's p99 and goodput if the objective involves latency."""
     objective = fine.problem.objective
     limit = (objective.p99_ms or 0.0) / 1000
     if objective.goal is Goal.LATENCY or (objective.goal in SPARING and limit):
-        return Answer(fine, end, p99_seconds=_simulated(fine, end, objective.rate or 0.0))
+        return Answer(fine, end, p99_seconds=_simulated_p99(fine, end, objective.rate or 0.0))
     if objective.goal is not Goal.GOODPUT:
         return Answer(fine, end)
-    goodput = _highest(lambda rate: _simulated(fine, end, rate) <= limit, end.steady.rate, steps=8)
-    p99 = _simulated(fine, end, goodput) if goodput > 0 else None
+    goodput = _max_rate(lambda rate: _simulated_p99(fine, end, rate) <= limit, end.steady.rate, steps=8)
+    p99 = _simulated_p99(fine, end, goodput) if goodput > 0 else None
     return Answer(fine, end, p99_seconds=p99, goodput=goodput)
 
 
-def _one_request(fine: Instance, rows: int) -> Floats:
-    """(T, M) seconds of a request alone, at the largest batch size; infinite where the type cannot run the member.
+def _single_request_seconds(fine: Instance, rows: int) -> Floats:
+    """Return the single-request latency in seconds, shape (T, M); infinite if the type cannot run the member.
 
-    Of a cascade, of the rows that come to the member; no time where so few requests come that a p99 shows none of them.
+    In a cascade, only the rows that reach the member count, and a member reached too rarely to affect the p99 takes 0.
     """
     out = np.full(fine.options.shape, math.inf)
     loads = np.broadcast_to(fine.load, fine.options.shape[1])
     for t, m in zip(*np.nonzero(fine.options), strict=True):
-        if 1 - (1 - loads[m]) ** rows < _SELDOM:
+        if 1 - (1 - loads[m]) ** rows < _P99_TAIL:
             out[t, m] = 0.0
             continue
         n = int(fine.options[t, m])
@@ -138,15 +138,15 @@ def _one_request(fine: Instance, rows: int) -> Floats:
     return out
 
 
-def _without_slow(search: Search, cap: float) -> Search | None:
-    """The search without the cells that take longer than `cap` for a request alone."""
-    slow = _one_request(search.fine, search.whole.problem.objective.request_rows) > cap
+def _drop_slow_cells(search: Search, cap: float) -> Search | None:
+    """Remove cells whose single-request latency exceeds `cap`. Return None if a member has none left."""
+    slow = _single_request_seconds(search.fine, search.whole.problem.objective.request_rows) > cap
     if (slow | (search.fine.options == 0)).all(axis=0).any():
         return None
-    return dataclasses.replace(search, whole=_masked(search.whole, slow), fine=_masked(search.fine, slow))
+    return dataclasses.replace(search, whole=_mask_options(search.whole, slow), fine=_mask_options(search.fine, slow))
 
 
-def _masked(instance: Instance, out: npt.NDArray[np.bool_]) -> Instance:
+def _mask_options(instance: Instance, out: npt.NDArray[np.bool_]) -> Instance:
     return dataclasses.replace(
         instance,
         options=np.where(out, 0, instance.options),
@@ -156,14 +156,14 @@ def _masked(instance: Instance, out: npt.NDArray[np.bool_]) -> Instance:
 
 
 def fewest_devices(search: Search) -> Answer:
-    """The fewest devices (for LowestCost the cheapest) that carry the rate, and keep the p99 where one is asked for.
+    """Find the fewest devices (for LowestCost, the cheapest) that sustain the rate and meet the p99, if any.
 
     Raises:
-        EnsembleError: Not even all devices do.
+        EnsembleError: The objective cannot be met even with all devices.
     """
     objective = search.whole.problem.objective
     rate, limit = objective.rate or 0.0, objective.p99_ms
-    search = (_without_slow(search, limit / 1000) if limit is not None else None) or search
+    search = (_drop_slow_cells(search, limit / 1000) if limit is not None else None) or search
     whole = search.whole
     cheapest = objective.goal is Goal.LOWEST_COST
     least: int | None = None
@@ -174,13 +174,13 @@ def fewest_devices(search: Search) -> Answer:
             continue
         least = int(counts.sum()) if least is None and not cheapest else least
         tried.add(counts.tobytes())
-        devices = _chosen(whole, counts)
-        end = _carrying(search, devices)
+        devices = _select_devices(whole, counts)
+        end = _best_on_devices(search, devices)
         if end is None or end.steady.rate < rate:
             continue
         if limit is None:
             return Answer(whole, end, fewest_devices=least)
-        p99 = _simulated(search.fine, end, rate)
+        p99 = _simulated_p99(search.fine, end, rate)
         if p99 * 1000 <= limit:
             return Answer(search.fine, end, p99_seconds=p99, fewest_devices=least)
     within = f" within {limit:g} ms" if limit is not None else ""
@@ -190,16 +190,16 @@ def fewest_devices(search: Search) -> Answer:
     )
 
 
-def _carrying(search: Search, devices: Ints) -> Scored | None:
-    """The best matrix on some of the devices; None where the members do not fit there."""
-    ends = _ends(search, devices, search.budget.evaluations // 4)
+def _best_on_devices(search: Search, devices: Ints) -> Scored | None:
+    """Return the best matrix on the given devices, or None if the members do not fit."""
+    ends = _local_optima(search, devices, search.budget.evaluations // 4)
     if ends and search.whole.problem.objective.p99_ms is not None:
-        return _tuned(search, ends, devices)
+        return _tune_latency(search, ends, devices)
     return prune(search.whole, max(ends, key=lambda s: s.steady.rate)) if ends else None
 
 
-def _ends(search: Search, devices: Ints, evaluations: int) -> list[Scored]:
-    """Matrices of a search by rate on some of the devices; none where the members do not fit there."""
+def _local_optima(search: Search, devices: Ints, evaluations: int) -> list[Scored]:
+    """Return the local optima of a throughput search on the given devices; empty if the members do not fit."""
     part = restrict(search.whole, devices)
     try:
         kept, starts = begin(part)
@@ -210,12 +210,12 @@ def _ends(search: Search, devices: Ints, evaluations: int) -> list[Scored]:
     return [score(search.whole, widen(search.whole, devices, widen(part, kept, end.matrix))) for end in ends]
 
 
-def _chosen(instance: Instance, counts: Ints) -> Ints:
-    """So many devices of each type, on few nodes."""
+def _select_devices(instance: Instance, counts: Ints) -> Ints:
+    """Select `counts` devices of each type, on few nodes."""
     left, free = counts.copy(), set(range(instance.nodes))
     chosen: list[int] = []
     while left.any():
-        offers = {n: _offer(instance, n, left) for n in sorted(free)}
+        offers = {n: _devices_on_node(instance, n, left) for n in sorted(free)}
         node = max(offers, key=lambda n: (len(offers[n]), -n))
         free.remove(node)
         chosen += offers[node]
@@ -223,24 +223,26 @@ def _chosen(instance: Instance, counts: Ints) -> Ints:
     return np.array(sorted(chosen))
 
 
-def _offer(instance: Instance, node: int, left: Ints) -> list[int]:
+def _devices_on_node(instance: Instance, node: int, left: Ints) -> list[int]:
     here = np.flatnonzero(instance.node_of == node)
     return [int(d) for t in range(len(left)) for d in here[instance.type_of[here] == t][: left[t]]]
 
 
-def _tuned(search: Search, found: list[Scored], devices: Ints | None = None) -> Scored:
-    """Descend by one-cell changes, every batch size allowed, from the best of what was found."""
+def _tune_latency(search: Search, found: list[Scored], devices: Ints | None = None) -> Scored:
+    """Improve the best matrix for latency by single-cell changes, allowing all batch sizes."""
     fine, whole = search.fine, search.whole
     value_of = _latency_score(fine)
     likely = sorted(found, key=lambda s: -s.score)[:8]
     starts = [score(fine, fine.matrix(whole.batches(prune(whole, end).matrix))) for end in likely]
     at = max(starts, key=lambda s: value_of(s, -math.inf))
     best = value_of(at, -math.inf)
-    left = min(_TUNED, search.budget.evaluations)
+    left = min(_MAX_LATENCY_EVALUATIONS, search.budget.evaluations)
     improved = True
     while improved and left > 0 and not search.budget.stop():
         improved = False
-        changes = [m for m in one_cell_changes(fine, at.matrix) if devices is None or not _strays(m, devices)]
+        changes = [
+            m for m in one_cell_changes(fine, at.matrix) if devices is None or not _uses_other_devices(m, devices)
+        ]
         for i in search.random.permutation(len(changes)):
             if left <= 0 or search.budget.stop():
                 break
@@ -253,20 +255,20 @@ def _tuned(search: Search, found: list[Scored], devices: Ints | None = None) -> 
     return at
 
 
-def _strays(matrix: Matrix, devices: Ints) -> bool:
+def _uses_other_devices(matrix: Matrix, devices: Ints) -> bool:
     outside = np.ones(len(matrix), bool)
     outside[devices] = False
     return bool(matrix[outside].any())
 
 
 def _latency_score(instance: Instance) -> Callable[[Scored, float], float]:
-    """A matrix's worth for the objective, in logarithms, higher is better; exact only where it beats `best`."""
+    """Return the objective's log-scale score function. Higher is better; scores below `best` may be inexact."""
     objective = instance.problem.objective
     rows, rate, limit = objective.request_rows, objective.rate, (objective.p99_ms or 0.0) / 1000
 
     def latency(end: Scored, best: float) -> float:
         assert rate is not None
-        p99 = _modelled(instance, end, rate, rows)
+        p99 = _modeled_p99(instance, end, rate, rows)
         if math.isinf(p99):
             return -1e6 + math.log(end.steady.rate)
         return -math.log(p99) - costs(instance, end.matrix)
@@ -274,17 +276,17 @@ def _latency_score(instance: Instance) -> Callable[[Scored, float], float]:
     def goodput(end: Scored, best: float) -> float:
         cost = costs(instance, end.matrix)
         floor = math.exp(best + cost) if best > -1e5 else 0.0
-        if floor and (floor >= end.steady.rate or _modelled(instance, end, floor * 1.002, rows) > limit):
+        if floor and (floor >= end.steady.rate or _modeled_p99(instance, end, floor * 1.002, rows) > limit):
             return -math.inf
-        most = _highest(lambda r: _modelled(instance, end, r, rows) <= limit, end.steady.rate, steps=9)
-        quick = _modelled(instance, end, end.steady.rate * 0.001, rows) if most <= 0 else 0.0
+        most = _max_rate(lambda r: _modeled_p99(instance, end, r, rows) <= limit, end.steady.rate, steps=9)
+        quick = _modeled_p99(instance, end, end.steady.rate * 0.001, rows) if most <= 0 else 0.0
         return math.log(most) - cost if most > 0 else -1e6 - quick
 
     return goodput if objective.goal is Goal.GOODPUT else latency
 
 
-def _highest(good: Callable[[float], bool], top: float, *, steps: int) -> float:
-    """The highest rate that is good, to within top / 2**steps; 0 where none is."""
+def _max_rate(good: Callable[[float], bool], top: float, *, steps: int) -> float:
+    """Bisect for the highest rate that satisfies `good`, to within top / 2**steps; 0 if there is none."""
     low, high = 0.0, top
     for _ in range(steps):
         middle = (low + high) / 2
@@ -292,11 +294,11 @@ def _highest(good: Callable[[float], bool], top: float, *, steps: int) -> float:
     return low
 
 
-def _modelled(instance: Instance, end: Scored, rate: float, rows: int) -> float:
+def _modeled_p99(instance: Instance, end: Scored, rate: float, rows: int) -> float:
     return quantile(pipeline(instance, end.matrix, end.steady), rate=rate, request_rows=rows)
 
 
-def _simulated(instance: Instance, end: Scored, rate: float) -> float:
+def _simulated_p99(instance: Instance, end: Scored, rate: float) -> float:
     drawn = pipeline(instance, end.matrix, end.steady)
     rows = instance.problem.objective.request_rows
     return poisson(drawn, rate=rate, request_rows=rows, requests=SIMULATED_REQUESTS).quantile(0.99)

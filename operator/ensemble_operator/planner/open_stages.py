@@ -9,10 +9,10 @@ from ensemble_runtime.config import Rule
 
 @dataclass(frozen=True, slots=True)
 class OpenStages:
-    """What is known of it: members with most of the weight are asked first, then the others."""
+    """A two-stage cascade whose first stage holds most of the weight. The planner assigns the members."""
 
     rule: Rule
     weights: tuple[float, ...]
-    """Of the members, in the problem's order."""
+    """Member weights, in the problem's order."""
     further: float
-    """The share of the rows that goes on to the second stage, whichever members come first."""
+    """Fraction of rows that reach the second stage, assumed independent of the members in the first."""

@@ -1,8 +1,7 @@
-"""Packing: a first matrix in which every member has one cell and no device is over its memory.
+"""Bin packing: an initial matrix with one cell per member and no device over its memory.
 
-Worst-fit-decreasing, as in the paper: the largest member first, onto the device with the most free memory, GPUs before
-CPUs. It can fail although everything fits; then an integer program packs exactly, and says by how many MiB it falls
-short if nothing does.
+Worst-fit decreasing, as in the paper, puts the largest member first on the device with the most free memory, GPUs
+before CPUs. If that heuristic fails, an integer program finds a packing or reports the shortfall in MiB.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ EXACT_PACK_NODES = 20_000
 
 
 def pack(instance: Instance) -> Matrix:
-    """A matrix with one cell a member, at the least memory, that fits whenever anything does.
+    """Return a matrix with one cell per member at its smallest option, if any packing exists.
 
     Raises:
         OutOfMemoryError: The members do not fit; the message states the shortfall.
@@ -26,15 +25,15 @@ def pack(instance: Instance) -> Matrix:
 
 
 def worst_fit(instance: Instance, *, level: int = 0) -> Matrix | None:
-    """Worst-fit-decreasing at each member's `level`-th option (or its largest), the least memory first.
+    """Pack by worst-fit decreasing, at each member's option `level` or its largest option.
 
     Returns:
-        The matrix, or None where this order of packing does not fit.
+        The matrix, or None if the heuristic fails.
     """
     matrix = np.zeros(instance.shape, np.int16)
     free = instance.capacity[instance.type_of].copy()
     cpu = instance.is_cpu[instance.type_of]
-    size, option = _sizes(instance, level)
+    size, option = _option_sizes(instance, level)
     able = size < 2**62
     for m in np.argsort(-np.where(able, size, 0).max(axis=0), kind="stable"):
         need = size[instance.type_of, m]
@@ -49,22 +48,22 @@ def worst_fit(instance: Instance, *, level: int = 0) -> Matrix | None:
     return matrix
 
 
-def _sizes(instance: Instance, level: int) -> tuple[Ints, Ints]:
-    """(T, M) bytes at the level's option, and the option; 2**62 bytes where the type cannot run the member."""
+def _option_sizes(instance: Instance, level: int) -> tuple[Ints, Ints]:
+    """Return the bytes and the option at `level`, both (T, M); 2**62 bytes if the type cannot run the member."""
     option = np.clip(instance.options - 1, 0, level)
     return np.take_along_axis(instance.memory, option[..., None], axis=2)[..., 0], option
 
 
 def exact_fit(instance: Instance) -> Matrix:
-    """Pack by integer programming: least bytes over the devices' memory; 0 means that everything fits.
+    """Pack with an integer program that minimizes the memory overcommitment.
 
     Raises:
-        OutOfMemoryError: It does not fit; the message states the shortfall in MiB.
+        OutOfMemoryError: The members do not fit; the message states the shortfall in MiB.
     """
     from scipy.optimize import Bounds, LinearConstraint, milp
     from scipy.sparse import coo_array, hstack
 
-    size, option = _sizes(instance, 0)
+    size, option = _option_sizes(instance, 0)
     rows, columns = np.nonzero(instance.options[instance.type_of] > 0)
     need = np.array([mib(int(b)) for b in size[instance.type_of[rows], columns]], np.float64)
     devices, members = instance.shape
@@ -96,7 +95,7 @@ def exact_fit(instance: Instance) -> Matrix:
 
 
 def serve_the_rest(instance: Instance, matrix: Matrix) -> bool:
-    """Give members without a cell one at the least memory, where that is fastest; False if one fits nowhere."""
+    """Place each member without a cell on the fastest device that fits its smallest option; False if none does."""
     for m in np.flatnonzero((matrix == 0).all(axis=0)):
         free = instance.capacity[instance.type_of] - instance.bytes_used(matrix)
         fits = instance.memory[instance.type_of, m, 0] <= free

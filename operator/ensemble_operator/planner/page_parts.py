@@ -1,6 +1,6 @@
-"""What the pages that commands write are made of; each is one file without scripts or outside resources.
+"""Building blocks of the HTML reports, which are single files without scripts or external resources.
 
-Their colours are those of the page that a server has. Whatever is given as text stays text.
+The colors match the server's web UI. Text arguments are escaped.
 """
 
 from __future__ import annotations
@@ -13,22 +13,22 @@ from html import escape
 def html_page(
     title: str, intro: str, sections: Iterable[tuple[str, str]], remarks: Iterable[str] = (), style: str = ""
 ) -> str:
-    """A page.
+    """Render a complete page.
 
     Args:
-        title: Its name.
-        intro: One line below it.
-        sections: Heading and HTML of each.
-        remarks: What a reader has to know first.
-        style: CSS of its own.
+        title: The title.
+        intro: A line below the title.
+        sections: The heading and HTML of each section.
+        remarks: Notes shown before the sections.
+        style: Additional CSS.
     """
     body = "".join(f"<section><h2>{escape(head)}</h2>{part}</section>" for head, part in sections)
-    told = "".join(f"<p>{escape(remark)}</p>" for remark in remarks)
-    return _PAGE.format(title=escape(title), intro=escape(intro), remarks=told, body=body, style=_STYLE + style)
+    markup = "".join(f"<p>{escape(remark)}</p>" for remark in remarks)
+    return _PAGE.format(title=escape(title), intro=escape(intro), remarks=markup, body=body, style=_STYLE + style)
 
 
 def figures(entries: Iterable[tuple[str, str, str]]) -> str:
-    """Name, value and more of each figure, side by side."""
+    """Render key figures side by side, each given as (name, value, detail)."""
     parts = (
         f"<div><dt>{escape(name)}</dt><dd>{escape(value)}<small>{escape(more)}</small></dd></div>"
         for name, value, more in entries
@@ -37,44 +37,46 @@ def figures(entries: Iterable[tuple[str, str, str]]) -> str:
 
 
 def table(heads: Sequence[str], lines: Iterable[Sequence[str]], caption: str = "") -> str:
-    """A table of HTML cells, whose first column names the rows."""
+    """Render a table of HTML cells, with row headers in the first column."""
     head = "".join(f'<th scope="col">{escape(name)}</th>' for name in heads)
     body = "".join(
         f'<tr><th scope="row">{first}</th>{"".join(f"<td>{cell}</td>" for cell in rest)}</tr>' for first, *rest in lines
     )
-    told = f"<caption>{escape(caption)}</caption>" if caption else ""
-    return _wide(f"<table>{told}<thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>", caption or heads[0])
+    markup = f"<caption>{escape(caption)}</caption>" if caption else ""
+    return _scrollable(
+        f"<table>{markup}<thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>", caption or heads[0]
+    )
 
 
-def _wide(part: str, label: str) -> str:
-    """What may be wider than the window: it scrolls by itself, with the keyboard, too."""
+def _scrollable(part: str, label: str) -> str:
+    """Wrap wide content in a region that scrolls horizontally and is keyboard-accessible."""
     return f'<div class="wide" tabindex="0" role="region" aria-label="{escape(label)}">{part}</div>'
 
 
 def bar(share: float, text: str) -> str:
-    """A share as text, with a bar below it."""
+    """Render a fraction as a label above a bar."""
     width = f"{100 * min(max(share, 0.0), 1.0):.1f}%"
     return f'{escape(text)}<span class="bar" aria-hidden="true"><i style="width:{width}"></i></span>'
 
 
 def svg(wide: int, high: int, parts: Iterable[str], label: str, width: int | None = None) -> str:
-    """A drawing on a page, which scrolls where the window is too narrow for it."""
-    return _wide(drawing(wide, high, parts, label, width), label)
+    """Render an SVG drawing in a scrollable region."""
+    return _scrollable(drawing(wide, high, parts, label, width), label)
 
 
 def drawing(wide: int, high: int, parts: Iterable[str], label: str, width: int | None = None) -> str:
-    """An SVG that is as wide as there is room, up to `width`, but not so narrow that its words cannot be read."""
-    size = f"max-width:{width or wide}px;min-width:{round(_LEAST_SCALE * wide)}px"
-    told = f'role="img" aria-label="{escape(label)}"'
-    return f'<svg viewBox="0 0 {wide} {high}" style="{size}" {told}>{"".join(parts)}</svg>'
+    """Render an SVG that scales up to `width`, and down only while its text stays legible."""
+    size = f"max-width:{width or wide}px;min-width:{round(_MIN_SCALE * wide)}px"
+    markup = f'role="img" aria-label="{escape(label)}"'
+    return f'<svg viewBox="0 0 {wide} {high}" style="{size}" {markup}>{"".join(parts)}</svg>'
 
 
 def natural(name: str) -> list[int | str]:
-    """A key that sorts names as people count: sim2 before sim10."""
+    """Return a natural sort key, which puts sim2 before sim10."""
     return [int(part) if place % 2 else part for place, part in enumerate(re.split(r"(\d+)", name))]
 
 
-_LEAST_SCALE = 0.8
+_MIN_SCALE = 0.8
 
 _STYLE = """
 :root{color-scheme:light dark;--paper:#fff;--ink:#1b263b;--soft:#52606d;--line:#cbd2d9;--fill:#1d4e89;--pale:#e4ecf4;

@@ -1,9 +1,9 @@
-"""Members that stand on two devices: a GPU, or any device, and a set of cores beside it.
+"""Planning for members that are partitioned over two devices: a GPU or other device, and a CPU set.
 
-A pair of devices is planned as one device of a type of its own, `A100:cpu-1`: it has the first one's memory, and a
-batch keeps both busy until it is done, which is at least as long as it really does. So a partitioned cell offers less
-memory for more time, and competes with whole cells by the rate of the whole plan: the problem is solved with no member
-partitioned, with all that can be, and from there with one fewer at a time as long as that is better.
+A pair is planned as one device of a composite type such as `A100:cpu-1`. It has the first device's memory, and a batch
+conservatively occupies both devices until it completes. A partitioned cell thus trades time for memory, and competes
+with unpartitioned cells on the quality of the whole plan. The problem is solved with no member partitioned, then with
+all eligible members, and then with one fewer at a time while the plan improves.
 """
 
 from __future__ import annotations
@@ -22,55 +22,55 @@ Solve = Callable[[Problem], list[Plan]]
 
 
 def pair_type(first: str, second: str) -> str:
-    """What profiles of a member on a pair are keyed by."""
+    """Return the composite device type that keys the profiles of a pair."""
     return f"{first}:{second}"
 
 
 def is_pair(type_: str) -> bool:
-    """Whether a type is that of pairs."""
+    """Return whether a device type is the composite type of a pair."""
     return ":cpu-" in type_
 
 
 def pair_types(devices: Sequence[Device]) -> tuple[str, ...]:
-    """The types of all pairs that these devices make."""
-    return tuple(dict.fromkeys(pair_type(a.type, b.type) for a, b in _paired(devices)))
+    """Return the types of the pairs that these devices form."""
+    return tuple(dict.fromkeys(pair_type(a.type, b.type) for a, b in _form_pairs(devices)))
 
 
 def possible_pair_types(devices: Sequence[Device]) -> tuple[str, ...]:
-    """The types of pairs that devices of these types could make, whichever nodes they are on."""
+    """Return the pair types that these device types could form, ignoring nodes."""
     cores = [device.type for device in devices if device.kind is DeviceKind.CPU]
     scarce = [device.type for device in devices if device.kind is not DeviceKind.CPU]
     return tuple(dict.fromkeys(pair_type(a, b) for a in scarce or cores for b in cores))
 
 
 def pair_of(devices: Sequence[Device], type_: str) -> tuple[Device, Device]:
-    """The first pair of a type."""
-    return next(pair for pair in _paired(devices) if pair_type(pair[0].type, pair[1].type) == type_)
+    """Return the first pair of the given type."""
+    return next(pair for pair in _form_pairs(devices) if pair_type(pair[0].type, pair[1].type) == type_)
 
 
 def compete(problem: Problem, solve: Solve) -> list[Plan]:
-    """Plans of the problem, partitioned members and whole ones against each other, the best first.
+    """Plan with and without partitioning and return the plans, best first.
 
     Args:
-        problem: Members that can be partitioned have profiles on types of pairs.
-        solve: Plans a problem in which pairs are devices like any other.
+        problem: A problem whose partitionable members have profiles for pair types.
+        solve: Solves a problem in which pairs are ordinary devices.
 
     Raises:
-        EnsembleError: Nothing fits, or no plan meets the objective.
+        EnsembleError: The members do not fit, or no plan meets the objective.
     """
-    able = [member.name for member in problem.members if member.pairs]
-    alone = dataclasses.replace(problem, members=tuple(_whole(member) for member in problem.members))
+    eligible = [member.name for member in problem.members if member.pairs]
+    unpartitioned = dataclasses.replace(problem, members=tuple(_without_pairs(member) for member in problem.members))
     failure: EnsembleError | None = None
     found: list[Plan] = []
     try:
-        found += solve(alone)
+        found += solve(unpartitioned)
     except EnsembleError as error:
         failure = error
-    split = frozenset(able)
-    best = _solved(problem, split, solve)
+    split = frozenset(eligible)
+    best = _solve_partitioned(problem, split, solve)
     found += best
     while best and len(split) > 1:
-        fewer = [(_solved(problem, split - {name}, solve), split - {name}) for name in sorted(split)]
+        fewer = [(_solve_partitioned(problem, split - {name}, solve), split - {name}) for name in sorted(split)]
         plans, rest = max(((p, s) for p, s in fewer if p), key=lambda pair: worth(pair[0][0]), default=([], split))
         if not plans or worth(plans[0]) <= worth(best[0]):
             break
@@ -84,23 +84,23 @@ def compete(problem: Problem, solve: Solve) -> list[Plan]:
     return [dataclasses.replace(plan, bound=bound) for plan in ranked]
 
 
-def _solved(problem: Problem, split: frozenset[str], solve: Solve) -> list[Plan]:
-    """Plans with some members partitioned; none where they do not fit or miss the objective."""
+def _solve_partitioned(problem: Problem, split: frozenset[str], solve: Solve) -> list[Plan]:
+    """Return the plans with the `split` members partitioned; empty if they do not fit or miss the objective."""
     paired = with_pairs(problem, split)
     if paired is None:
         return []
     try:
-        return [plan for plan in solve(paired) if _companions_hold(plan)]
+        return [plan for plan in solve(paired) if _fits_second_devices(plan)]
     except EnsembleError:
         return []
 
 
 def with_pairs(problem: Problem, split: frozenset[str]) -> Problem | None:
-    """The problem with pairs for devices; None where there is no pair that any of these members has a profile on."""
+    """Return the problem with pairs as devices, or None if no `split` member has a profile for any pair."""
     wanted = {type_ for member in problem.members if member.name in split for type_ in member.pairs}
     pairs = {
         (first.node, first.name): (first, second)
-        for first, second in _paired(problem.devices)
+        for first, second in _form_pairs(problem.devices)
         if pair_type(first.type, second.type) in wanted
     }
     if not pairs:
@@ -118,15 +118,15 @@ def with_pairs(problem: Problem, split: frozenset[str]) -> Problem | None:
     return dataclasses.replace(
         problem,
         devices=devices,
-        members=tuple(_member(member, member.name in split, whole_type) for member in problem.members),
+        members=tuple(_with_pair_profiles(member, member.name in split, whole_type) for member in problem.members),
         interference=interference,
         companions={key: second for key, (_, second) in pairs.items()},
         split=split,
     )
 
 
-def _paired(devices: Sequence[Device]) -> Iterator[tuple[Device, Device]]:
-    """Each device that is scarce with cores of its own beside it; cores are scarce where there is nothing else."""
+def _form_pairs(devices: Sequence[Device]) -> Iterator[tuple[Device, Device]]:
+    """Pair each accelerator with a CPU set on its node. On a node without accelerators, pair CPU sets."""
     for node in dict.fromkeys(device.node for device in devices):
         here = [device for device in devices if device.node == node]
         cores = [device for device in here if device.kind is DeviceKind.CPU]
@@ -136,12 +136,12 @@ def _paired(devices: Sequence[Device]) -> Iterator[tuple[Device, Device]]:
         yield from zip(scarce, cores, strict=False)
 
 
-def _whole(member: PlanMember) -> PlanMember:
+def _without_pairs(member: PlanMember) -> PlanMember:
     return dataclasses.replace(member, pairs={})
 
 
-def _member(member: PlanMember, split: bool, whole_type: Mapping[str, str]) -> PlanMember:
-    """A member with profiles on pairs: its own, or as if the second device were not there."""
+def _with_pair_profiles(member: PlanMember, split: bool, whole_type: Mapping[str, str]) -> PlanMember:
+    """Give a member profiles for the pair types: partitioned ones if `split`, else those of the first device."""
     profiles: dict[str, Profile] = dict(member.profiles)
     for type_, first in whole_type.items():
         if split and type_ in member.pairs:
@@ -151,8 +151,8 @@ def _member(member: PlanMember, split: bool, whole_type: Mapping[str, str]) -> P
     return dataclasses.replace(member, profiles=profiles, pairs={})
 
 
-def _companions_hold(plan: Plan) -> bool:
-    """Whether the cores' memory is enough for what partitioned cells keep there."""
+def _fits_second_devices(plan: Plan) -> bool:
+    """Return whether each second device has enough memory for its partitioned cells."""
     problem = plan.problem
     members = {member.name: member for member in problem.members}
     for key, second in problem.companions.items():

@@ -1,4 +1,4 @@
-"""The runtime's pipeline in a few arrays: what the latency model and the simulation both look at."""
+"""A model of the runtime's pipeline, shared by the queueing model and the simulation."""
 
 from __future__ import annotations
 
@@ -13,45 +13,45 @@ from ensemble_operator.planner.throughput import Steady, lost, room
 
 @dataclass(frozen=True)
 class Cell:
-    """A worker: it takes what its member's queue holds, up to `limit` rows, then waits for its device's turn."""
+    """A worker, which batches up to `limit` rows from its member's queue and shares its device with other cells."""
 
     device: int
     member: int
     limit: int
     share: float
-    """Part of the member's rows that the plan gives to this cell."""
+    """Fraction of the member's rows that the plan assigns to this cell."""
     seconds: Floats
-    """(limit + 1,) seconds of a batch of so many rows; between measured batch sizes in proportion."""
+    """(limit + 1,) batch duration by row count, interpolated between the profiled batch sizes."""
     copying: float = 0.0
-    """Seconds that a full batch takes beyond those, during which its device does others."""
+    """Additional transfer seconds of a full batch, during which the device runs other batches."""
 
 
 @dataclass(frozen=True)
 class Pipeline:
-    """Cells of one matrix; every request goes to the queue of each member, in a cascade stage by stage."""
+    """The cells of one matrix. A request is queued for every member, stage by stage in a cascade."""
 
     cells: tuple[Cell, ...]
     devices: int
     members: int
     loads: tuple[float, ...] = ()
-    """The share of all rows that each member sees; by default 1."""
+    """Fraction of all rows that reach each member; 1 by default."""
 
     @cached_property
     def stages(self) -> tuple[tuple[float, frozenset[int]], ...]:
-        """The members that are asked together, with the share of the rows that reaches them; it falls."""
+        """The cascade stages in order, each as (fraction of rows that reach it, members)."""
         loads = self.loads or (1.0,) * self.members
-        return tuple((load, _where(loads, load)) for load in sorted(set(loads), reverse=True))
+        return tuple((load, _members_with_load(loads, load)) for load in sorted(set(loads), reverse=True))
 
 
-def _where(loads: tuple[float, ...], load: float) -> frozenset[int]:
+def _members_with_load(loads: tuple[float, ...], load: float) -> frozenset[int]:
     return frozenset(member for member, own in enumerate(loads) if own == load)
 
 
 def pipeline(instance: Instance, matrix: Matrix, state: Steady) -> Pipeline:
-    """The pipeline of a matrix in its steady state; an instance with every batch size shows small batches best.
+    """Build the pipeline of a matrix in its steady state.
 
-    Where co-located members were measured to help or hinder each other, their batches are shortened or stretched by
-    that.
+    Batch durations are scaled by the measured interference between co-located members. Small batches are most accurate
+    if the instance was built with `every_batch`.
     """
     copying = np.zeros(instance.seconds.shape) if instance.copying is None else instance.copying
     share, later = room(instance, matrix), lost(instance, matrix, instance.type_of)

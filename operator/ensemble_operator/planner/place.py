@@ -1,4 +1,4 @@
-"""Assigns rows of the matrix to equal devices, with few nodes crossed and few cells moved."""
+"""Assigns matrix rows to identical devices, minimizing the nodes used or the cells moved."""
 
 from __future__ import annotations
 
@@ -8,33 +8,33 @@ from ensemble_operator.planner.instance import Instance, Ints, Matrix
 
 
 def settle(instance: Instance, matrix: Matrix) -> Matrix:
-    """Exchange whole rows between devices of one type: few moves from the running cells, else few nodes.
+    """Permute rows among devices of one type to minimize moves from the running cells, or else the node count.
 
-    From a cold start, nodes are taken one by one, always the one that takes the most of the rows left, and rows that
+    On a cold start, nodes are filled greedily, starting with the one that holds the most remaining rows. Rows that
     serve the same members go to the same node.
     """
     settled = np.zeros_like(matrix)
     for kind in range(len(instance.capacity)):
         rows = np.flatnonzero(instance.type_of == kind)
         if instance.problem.running:
-            settled[rows] = matrix[rows][_least_moves(matrix[rows], instance.running[rows])]
-    return settled if instance.problem.running else _gather(instance, matrix)
+            settled[rows] = matrix[rows][_minimize_moves(matrix[rows], instance.running[rows])]
+    return settled if instance.problem.running else _consolidate_nodes(instance, matrix)
 
 
-def _least_moves(rows: Matrix, running: Matrix) -> Ints:
-    """For each device the row that it takes: an assignment problem."""
+def _minimize_moves(rows: Matrix, running: Matrix) -> Ints:
+    """Solve the assignment problem and return the row for each device."""
     from scipy.optimize import linear_sum_assignment
 
     cost = np.array([((rows != 0) & (rows != now)).sum(axis=1) for now in running])
-    # Of equal assignments the one that leaves a row where the search put it.
+    # Break ties in favor of leaving a row where the search put it.
     cost = cost * (len(rows) + 1) - np.eye(len(rows), dtype=np.int64)
     return np.asarray(linear_sum_assignment(cost)[1])
 
 
-def _gather(instance: Instance, matrix: Matrix) -> Matrix:
+def _consolidate_nodes(instance: Instance, matrix: Matrix) -> Matrix:
     used = np.flatnonzero((matrix != 0).any(axis=1))
     waiting = {
-        kind: sorted((d for d in used if instance.type_of[d] == kind), key=lambda d: _likeness(matrix[d]))
+        kind: sorted((d for d in used if instance.type_of[d] == kind), key=lambda d: _row_key(matrix[d]))
         for kind in range(len(instance.capacity))
     }
     places: dict[int, dict[int, list[int]]] = {}
@@ -49,6 +49,6 @@ def _gather(instance: Instance, matrix: Matrix) -> Matrix:
     return settled
 
 
-def _likeness(row: Matrix) -> tuple[int, ...]:
-    """Rows that serve the same members are neighbours in this order."""
+def _row_key(row: Matrix) -> tuple[int, ...]:
+    """Return a sort key that makes rows with the same members adjacent."""
     return (*np.flatnonzero(row).tolist(), -1, *row[row != 0].tolist())

@@ -1,4 +1,4 @@
-"""The planner's answer."""
+"""The planner's output."""
 
 from __future__ import annotations
 
@@ -16,41 +16,40 @@ from ensemble_operator.planner.problem import Problem
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """An allocation matrix with what it promises. Rows and columns are in the problem's order."""
+    """An allocation matrix and its predicted performance. Rows and columns are in the problem's order."""
 
     problem: Problem
     matrix: tuple[tuple[int, ...], ...]
     """Devices x members: the cell's batch size; 0 = no worker."""
     shares: tuple[tuple[float, ...], ...]
-    """Devices x members: the share of its time that the cell is busy at full rate."""
+    """Devices x members: the fraction of time that the cell is busy at the full rate."""
     work: tuple[tuple[float, ...], ...]
-    """Devices x members: the share of the member's rows that the cell takes; each column sums to 1."""
+    """Devices x members: the fraction of the member's rows that the cell processes; each column sums to 1."""
     rate: float
     """Rows per second that every member sustains."""
     bound: float
-    """No matrix whatever has a higher rate."""
+    """Upper bound on the rate of any matrix."""
     baseline_rate: float
-    """The rate with one worker a member, where packing puts it, at the best batch sizes."""
+    """The rate with one worker per member, placed by bin packing, at the best batch sizes."""
     bottleneck: str
-    """Name of the device whose time is worth the most: the place to add hardware first."""
+    """Name of the device with the highest shadow price, where more hardware helps most."""
     bottleneck_member: str
-    """Name of the member that takes the largest part of the time per row, at the prices of the devices' time."""
+    """Name of the member with the largest share of the time per row, weighted by the devices' shadow prices."""
     p99_seconds: float | None = None
-    """Predicted p99 at the objective's rate (for Goodput: at `goodput`); None where the objective has no latency in
-    it."""
+    """Predicted p99 at the objective's rate (for Goodput, at `goodput`); None if the objective ignores latency."""
     goodput: float | None = None
-    """Goodput only: the arrival rate, rows per second, up to which p99 stays under the objective's."""
+    """Goodput only: the highest arrival rate, in rows per second, that meets the objective's p99."""
     fewest_devices: int | None = None
-    """FewestDevices only: no plan meets the rate with fewer."""
+    """FewestDevices only: a lower bound on the number of devices that sustain the rate."""
 
     @property
     def gap(self) -> float:
-        """How far from the best the rate can be at the most, as a fraction of the bound."""
+        """The optimality gap, as a fraction of the bound."""
         return max(0.0, 1.0 - self.rate / self.bound)
 
     @property
     def gain(self) -> float:
-        """The rate over the baseline's."""
+        """The ratio of the rate to the baseline rate."""
         return self.rate / self.baseline_rate
 
     @property
@@ -65,7 +64,7 @@ class Plan:
 
     @property
     def devices(self) -> tuple[Device, ...]:
-        """The devices that it uses, as the inventory has them; of a pair both where a partitioned cell uses both."""
+        """The inventory devices in use, including the second device of each partitioned cell."""
         if not self.problem.companions:
             return tuple(d for d, row in zip(self.problem.devices, self.matrix, strict=True) if any(row))
         found: dict[tuple[str, str], Device] = {}
@@ -79,24 +78,24 @@ class Plan:
         return tuple(found.values())
 
     def second(self, device: Device, member: str) -> Device | None:
-        """The cores that a member's cell on a device uses as well; None unless it is partitioned."""
+        """Return the second device of a member's cell, or None if the cell is not partitioned."""
         return self.problem.companions.get((device.node, device.name)) if member in self.problem.split else None
 
     @property
     def members_per_row(self) -> float:
-        """How many members a row sees on average: fewer than all in a cascade."""
+        """The mean number of members that process a row, which is less than all in a cascade."""
         return sum(member.load for member in self.problem.members)
 
     @property
     def stages(self) -> tuple[tuple[float, tuple[str, ...]], ...]:
-        """The share of the rows that comes to each stage, and who is asked there; without a cascade there is one."""
+        """The cascade stages, each as (fraction of rows that reach it, members). Without a cascade there is one."""
         members = self.problem.members
         shares = sorted({member.load for member in members}, reverse=True)
         return tuple((share, tuple(m.name for m in members if m.load == share)) for share in shares)
 
     @property
     def seconds_per_row(self) -> dict[str, float]:
-        """What a row takes of the devices in each member that it comes to."""
+        """The device seconds that each member spends per row that reaches it."""
         costs = dict.fromkeys((member.name for member in self.problem.members), 0.0)
         for device, batches, work in zip(self.problem.devices, self.matrix, self.work, strict=True):
             for member, batch, share in zip(self.problem.members, batches, work, strict=True):
@@ -108,19 +107,19 @@ class Plan:
 
     @property
     def price(self) -> float:
-        """What its devices cost an hour, where that is stated."""
+        """The hourly price of the devices in use, counting unpriced devices as 0."""
         return sum(device.price for device in self.devices)
 
     @property
     def digest(self) -> str:
-        """Hash of who runs where at which batch size, 16 hexadecimal digits; prediction and order play no part.
+        """A hash of the placements and batch sizes, as 16 hex digits. Predictions and ordering do not affect it.
 
-        A GPU is told by its UUID where that is known: under its name there may be another one tomorrow. A device of a
-        node to come is told by its slot and type: the plan is the same once the node has come as it was thought.
+        A GPU is identified by its UUID if known, because its name can be reused. A device on a node that is not
+        provisioned yet is identified by slot and type, so the digest stays the same when the node appears as expected.
         """
         cells = sorted(
             (
-                _place(device),
+                _location_key(device),
                 device.uuid or device.name,
                 member,
                 batch,
@@ -131,7 +130,7 @@ class Plan:
         return hashlib.sha256(json.dumps(cells, separators=(",", ":")).encode()).hexdigest()[:16]
 
     def document(self) -> dict[str, Any]:
-        """The plan as plain data, rates in rows per second, for `-o json` and status."""
+        """Return the plan as plain data for `-o json` and the status, with rates in rows per second."""
         figures = {
             "rate": self.rate,
             "bound": self.bound,
@@ -162,12 +161,12 @@ class Plan:
         }
 
     def canonical_json(self) -> str:
-        """The document as text, byte for byte the same for the same plan."""
+        """Return the document as JSON that is byte-identical for equal plans."""
         return json.dumps(self.document(), sort_keys=True, separators=(",", ":"))
 
 
 def worth(plan: Plan) -> tuple[float, ...]:
-    """How good a plan is by its objective; more is better."""
+    """Return a sort key that ranks plans by their objective; higher is better."""
     goal = plan.problem.objective.goal
     if goal is Goal.LOWEST_COST:
         return -plan.price, -float(len(plan.devices)), plan.rate
@@ -181,7 +180,7 @@ def worth(plan: Plan) -> tuple[float, ...]:
     return (plan.rate,)
 
 
-def _place(device: Device) -> str:
+def _location_key(device: Device) -> str:
     where = get_pod_group(device)
     return where if where == device.node else f"{where}:{device.type}"
 

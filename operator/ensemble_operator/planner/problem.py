@@ -17,20 +17,20 @@ MAX_DEVICES = 4096
 
 @dataclass(frozen=True, slots=True)
 class PlanMember:
-    """A member as the planner sees it: its cost on each device type that it may run on."""
+    """A member and its cost on each device type that it may run on."""
 
     name: str
     profiles: Mapping[str, Profile]
-    """By device type; a type that is absent cannot run the member. Points hold only permitted batch sizes."""
+    """Profiles by device type, with permitted batch sizes only. An absent type cannot run the member."""
     pairs: Mapping[str, Profile] = field(default_factory=dict)
-    """By type of a pair of devices that it can be partitioned over (see `pairs`)."""
+    """Profiles by type of device pair that the member can be partitioned over (see `pairs`)."""
     load: float = 1.0
-    """The share of the ensemble's rows that it sees; in a cascade, members of one load are asked together."""
+    """Fraction of the ensemble's rows that reach the member. Members with equal load form a cascade stage."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fold:
-    """Members of one architecture, and what they cost as one on each device type; see `folds`."""
+    """A fused group: members of one architecture, and their combined cost on each device type (see `folds`)."""
 
     members: tuple[str, ...]
     profiles: Mapping[str, Profile]
@@ -38,33 +38,34 @@ class Fold:
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """Devices (rows) and members (columns) of the allocation matrix, and what the plan is to be best at."""
+    """The devices (rows) and members (columns) of the allocation matrix, and the objective."""
 
     devices: tuple[Device, ...]
     members: tuple[PlanMember, ...]
     objective: Objective = field(default_factory=Objective)
     interference: Mapping[tuple[str, str, str], float] = field(default_factory=dict)
-    """(device type, member, member) -> measured rate of the two side by side over their rate one after the other, each
-    at the middle of its batch sizes."""
+    """(device type, member, member) -> ratio of the measured co-located rate to the sequential rate, with each member
+    at its middle batch size.
+    """
     node_cost: float = 0.001
-    """The fraction by which each further node must raise the rate to be worth crossing to."""
+    """The fraction by which each additional node must raise the rate to be used."""
     running: Mapping[tuple[str, str, str], int] = field(default_factory=dict)
-    """Cells that run now: (node, device, member) -> batch size. Empty: a cold start."""
+    """Running cells: (node, device, member) -> batch size. Empty on a cold start."""
     move_cost: float = 0.01
     """With `running`: the fraction by which each started or changed cell must raise the rate."""
 
     companions: Mapping[tuple[str, str], Device] = field(default_factory=dict)
-    """(node, device) -> the cores that are one device with it; they are not among the devices."""
+    """(node, device) -> the CPU set that is paired with it. Paired CPU sets are not listed in `devices`."""
     split: frozenset[str] = frozenset()
     """Members that use both devices of a pair."""
     open_stages: OpenStages | None = None
-    """Of a cascade whose members' loads are for the planner to choose."""
+    """Set for a cascade whose stages the planner chooses."""
     folds: tuple[Fold, ...] = ()
-    """Members that can be computed as one."""
+    """Candidate fused groups."""
     folded: tuple[tuple[str, ...], ...] = ()
-    """Members that are: they have like columns, and each has its share of the costs for its own."""
+    """Chosen fused groups. Their members have identical columns, and profiles that hold their share of the cost."""
     fixed: bool = False
-    """Evaluate the running cells, and search for no other plan."""
+    """Evaluate the running cells without searching for another plan."""
 
     def __post_init__(self) -> None:
         if not 1 <= len(self.devices) <= MAX_DEVICES:

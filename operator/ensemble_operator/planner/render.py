@@ -1,4 +1,4 @@
-"""A plan to look at: a heat map for a rich terminal, one self-contained HTML page. Strings only; others print them."""
+"""Renders a plan to strings: a heat map for the terminal, or a self-contained HTML page."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.saving import Saving
 
 _COLD, _HOT = (27, 38, 59), (168, 67, 11)
-"""White is legible on both, and on all between them."""
-_MOST_LINES = 500
+"""White text is legible on both colors and on every blend of them."""
+_MAX_TABLE_ROWS = 500
 
 
 def heat(share: float) -> str:
-    """A colour between cold and hot, as #rrggbb, for a share of time."""
+    """Return the heat-map color of a utilization, as #rrggbb."""
     part = min(max(share, 0.0), 1.0)
     return "#" + "".join(f"{round(c + (h - c) * part):02x}" for c, h in zip(_COLD, _HOT, strict=True))
 
 
 def rows(plan: Plan) -> list[tuple[tuple[str, str, str], list[tuple[str, float]], int]]:
-    """The matrix as text: ((node, device, type), a (batch, share) for each member, how many devices do the same).
+    """Return the display rows: ((node, device, type), a (batch, share) per member, device count).
 
-    Devices of one type that do the same are one row once there are more than 32 devices.
+    With more than 32 devices, those of one type with identical cells are merged into one row.
     """
     together = len(plan.matrix) > 32
     seen: dict[object, int] = {}
@@ -44,20 +44,20 @@ def rows(plan: Plan) -> list[tuple[tuple[str, str, str], list[tuple[str, float]]
 
 
 def terminal(plan: Plan) -> str:
-    """The matrix in rich's markup: batch sizes on the colour of their share of the device's time."""
+    """Render the matrix in Rich markup, with batch sizes colored by their share of the device's time."""
     body = rows(plan)
     names = [m.name for m in plan.problem.members]
     heads = [f"{name} ({type_})" + (f" ×{count}" if count > 1 else "") for (_, name, type_), _, count in body]
     left = max(map(len, heads))
     width = max(5, *(min(len(n), 12) for n in names)) + 1
-    lines = [" " * left + " " + "".join(_literal(f"{n[: width - 1]:>{width}}") for n in names)]
+    lines = [" " * left + " " + "".join(_escape_markup(f"{n[: width - 1]:>{width}}") for n in names)]
     for head, (_, cells, _) in zip(heads, body, strict=True):
         drawn = "".join(f"[#ffffff on {heat(s)}]{b or '·':>{width}}[/]" for b, s in cells)
-        lines.append(f"{_literal(f'{head:<{left}}')} {drawn} {sum(s for _, s in cells):4.0%}")
+        lines.append(f"{_escape_markup(f'{head:<{left}}')} {drawn} {sum(s for _, s in cells):4.0%}")
     return "\n".join(lines)
 
 
-def _literal(text: str) -> str:
+def _escape_markup(text: str) -> str:
     return text.replace("[", r"\[")
 
 
@@ -71,21 +71,21 @@ def html(
     change: Mapping[str, int] = MappingProxyType({}),
     saving: Saving | None = None,
 ) -> str:
-    """One page without scripts or outside resources: figures, matrix, time and memory bars, reasons, the curve.
+    """Render a self-contained HTML report with key figures, the matrix, utilization, reasons and the scaling curve.
 
     Args:
         plan: The plan.
-        explanation: Its reasons.
-        more: What one more device of each type would bring.
-        points: Rates by numbers of devices.
-        measured: Rows per second that the plan was seen to reach.
-        change: Devices, by type, that the plan has or lacks beside those that are there.
-        saving: What a cascade gains.
+        explanation: The plan's explanation.
+        more: The effect of one more device of each type.
+        points: Rates by device count.
+        measured: The measured throughput in rows per second.
+        change: Hypothetical devices added or removed, by type.
+        saving: The gain from the cascade.
     """
     sections = [
-        ("Who runs where", _matrix(plan)),
-        ("Devices", _devices(explanation)),
-        ("Why", _reasons(explanation)),
+        ("Who runs where", _matrix_table(plan)),
+        ("Devices", _device_table(explanation)),
+        ("Why", _reason_table(explanation)),
     ]
     if saving is not None:
         stages = [(escape(", ".join(names)), bar(share, f"{share:.1%}")) for share, names in saving.stages]
@@ -94,18 +94,18 @@ def html(
         lines = [(escape(one.type), f"{one.rate:,.1f}", f"{one.gain - 1:+.1%}") for one in more]
         sections.append(("One more device", table(["type", "rows/s with it", "gain"], lines)))
     if len(points) > 1:
-        sections.append(("Throughput against devices", _curve(points)))
+        sections.append(("Throughput against devices", _scaling_chart(points)))
     intro = f"{len(plan.problem.members)} members on {len(plan.problem.devices)} devices, plan {plan.digest}"
     remarks = [f"Bottleneck: {explanation.bottleneck}."]
     if change:
         changes = ", ".join(f"{abs(n)} {'more' if n > 0 else 'fewer'} {type_}" for type_, n in change.items())
         remarks.insert(0, f"What if there were {changes}? These are not the devices that are there.")
     return html_page(
-        "Allocation plan", intro, [("Figures", figures(_figures(plan, measured, saving))), *sections], remarks
+        "Allocation plan", intro, [("Figures", figures(_key_figures(plan, measured, saving))), *sections], remarks
     )
 
 
-def _figures(plan: Plan, measured: float | None, saving: Saving | None) -> Iterator[tuple[str, str, str]]:
+def _key_figures(plan: Plan, measured: float | None, saving: Saving | None) -> Iterator[tuple[str, str, str]]:
     yield "predicted", f"{plan.rate:,.1f} rows/s", f"no plan can be more than {plan.gap:.2%} better"
     if measured is not None:
         yield "measured", f"{measured:,.1f} rows/s", f"{measured / plan.rate:.0%} of the prediction"
@@ -118,7 +118,7 @@ def _figures(plan: Plan, measured: float | None, saving: Saving | None) -> Itera
     yield "gain", f"{plan.gain:.2f}×", f"over {plan.baseline_rate:,.1f} rows/s with one worker a member"
 
 
-def _matrix(plan: Plan) -> str:
+def _matrix_table(plan: Plan) -> str:
     lines = []
     for (node, name, type_), cells, count in rows(plan):
         many = f" ×{count}" if count > 1 else ""
@@ -128,7 +128,7 @@ def _matrix(plan: Plan) -> str:
     return table(["device", *(member.name for member in plan.problem.members)], lines, caption)
 
 
-def _devices(explanation: Explanation) -> str:
+def _device_table(explanation: Explanation) -> str:
     devices = sorted(explanation.devices, key=lambda device: (natural(device.node), natural(device.name)))
     lines = [
         (
@@ -137,25 +137,25 @@ def _devices(explanation: Explanation) -> str:
             bar(d.time, f"{d.time:.0%}"),
             bar(d.memory_mib / max(d.of_mib, 1), f"{d.memory_mib:,} of {d.of_mib:,} MiB"),
         )
-        for d in devices[:_MOST_LINES]
+        for d in devices[:_MAX_TABLE_ROWS]
     ]
-    return table(["device", "type", "busy", "memory"], lines) + _rest(len(devices), "devices")
+    return table(["device", "type", "busy", "memory"], lines) + _truncation_note(len(devices), "devices")
 
 
-def _reasons(explanation: Explanation) -> str:
+def _reason_table(explanation: Explanation) -> str:
     lines = [
         (escape(c.device), escape(c.member), str(c.batch_size), f"{c.rate:,.1f}", escape(c.reason))
-        for c in sorted(explanation.cells, key=lambda cell: natural(cell.device))[:_MOST_LINES]
+        for c in sorted(explanation.cells, key=lambda cell: natural(cell.device))[:_MAX_TABLE_ROWS]
     ]
     heads = ["device", "member", "rows of a batch", "rows/s", "why"]
-    return table(heads, lines) + _rest(len(explanation.cells), "workers")
+    return table(heads, lines) + _truncation_note(len(explanation.cells), "workers")
 
 
-def _rest(count: int, what: str) -> str:
-    return f"<p>and {count - _MOST_LINES:,} more {what}</p>" if count > _MOST_LINES else ""
+def _truncation_note(count: int, what: str) -> str:
+    return f"<p>and {count - _MAX_TABLE_ROWS:,} more {what}</p>" if count > _MAX_TABLE_ROWS else ""
 
 
-def _curve(points: Sequence[tuple[int, float]]) -> str:
+def _scaling_chart(points: Sequence[tuple[int, float]]) -> str:
     width, height, most, top = 560, 220, points[-1][0], max(r for _, r in points)
     at = [(40 + 480 * n / most, height - 30 - (height - 60) * r / top) for n, r in points]
     line = " ".join(f"{x:.1f},{y:.1f}" for x, y in at)

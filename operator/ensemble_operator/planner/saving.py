@@ -1,4 +1,4 @@
-"""What a cascade saves by its plan."""
+"""Compares a cascade's plan with the best plan without the cascade."""
 
 from __future__ import annotations
 
@@ -15,30 +15,30 @@ from ensemble_runtime.errors import EnsembleError
 
 @dataclass(frozen=True, slots=True)
 class Saving:
-    """A cascade beside the best plan that asks every member for every row."""
+    """A comparison of a cascade with the best plan that runs every member on every row."""
 
     members: float
-    """That a row sees on average."""
+    """Mean number of members that process a row."""
     of: int
     stages: tuple[tuple[float, tuple[str, ...]], ...]
-    """The share of the rows that reaches each, and its members."""
+    """Each stage as (fraction of rows that reach it, members)."""
     what: str
-    """What the objective asks of a plan, with its unit."""
+    """Label and unit of the objective's metric."""
     value: float
     without: float | None
-    """The same of the other plan; None: no plan meets the objective."""
+    """The metric without the cascade; None if no such plan meets the objective."""
     gain: float | None
-    """How many times better the value is."""
+    """Improvement factor of `value` over `without`."""
 
     @property
     def told(self) -> str:
-        """The comparison in a line."""
+        """A one-line summary of the comparison."""
         if self.gain is None or self.without is None:
             return "no plan meets the objective that asks every member for every row"
-        return f"{self.gain:.2f}x over all members for every row, which is {_short(self.without)} {self.what}"
+        return f"{self.gain:.2f}x over all members for every row, which is {_format_number(self.without)} {self.what}"
 
     def document(self) -> dict[str, Any]:
-        """As plain data."""
+        """Return the comparison as plain data."""
         return {
             "membersPerRow": round(self.members, 4),
             "members": self.of,
@@ -50,30 +50,30 @@ class Saving:
 
 
 def saving(plan: Plan, *, evaluations: int = 500, stop: Callable[[], bool] = lambda: False) -> Saving | None:
-    """Plan again without the cascade; None where every member sees all rows.
+    """Replan without the cascade and compare. Return None if every member processes all rows.
 
     Args:
-        plan: With the loads of its members.
-        evaluations: Most matrices to evaluate.
-        stop: Asked often; once true, the search ends with what it has.
+        plan: A plan whose members have loads.
+        evaluations: Maximum matrices to evaluate.
+        stop: Polled often. Once true, the search returns its best result.
     """
     members = plan.problem.members
     if all(member.load == 1 for member in members):
         return None
-    what, value = _asked_of(plan)
+    what, value = _objective_metric(plan)
     without: float | None = None
     try:
         whole = with_loads(plan.problem, (1.0,) * len(members))
-        without = _asked_of(make_plan(whole, evaluations=evaluations, stop=stop))[1]
+        without = _objective_metric(make_plan(whole, evaluations=evaluations, stop=stop))[1]
     except EnsembleError:
         pass  # only the cascade meets the objective
-    less = plan.problem.objective.goal in (Goal.LATENCY, Goal.FEWEST_DEVICES, Goal.LOWEST_COST)
-    gain = None if not without or not value else without / value if less else value / without
+    lower_is_better = plan.problem.objective.goal in (Goal.LATENCY, Goal.FEWEST_DEVICES, Goal.LOWEST_COST)
+    gain = None if not without or not value else without / value if lower_is_better else value / without
     return Saving(plan.members_per_row, len(members), plan.stages, what, value, without, gain)
 
 
-def _asked_of(plan: Plan) -> tuple[str, float]:
-    """What the objective asks of a plan, and how much of it there is."""
+def _objective_metric(plan: Plan) -> tuple[str, float]:
+    """Return the label and value of the objective's metric."""
     match plan.problem.objective.goal:
         case Goal.GOODPUT:
             return "rows/s in time", plan.goodput or 0.0
@@ -86,5 +86,5 @@ def _asked_of(plan: Plan) -> tuple[str, float]:
     return "rows/s", plan.rate
 
 
-def _short(value: float) -> str:
+def _format_number(value: float) -> str:
     return f"{value:,.1f}" if value % 1 else f"{value:,.0f}"

@@ -1,7 +1,7 @@
-"""A first matrix for many devices: the linear relaxation, rounded.
+"""An initial matrix for many devices, obtained by rounding the LP relaxation.
 
-The relaxation says how many devices of each type a member would keep busy. Whole devices are given to one member each,
-at its best batch size; what is left over, less than one device a member and type, is packed together into the rest.
+The relaxation gives the number of devices of each type that a member keeps busy. The integer part becomes dedicated
+devices at the member's best batch size. The fractional remainders are packed onto the remaining devices.
 """
 
 from __future__ import annotations
@@ -15,11 +15,7 @@ from ensemble_operator.planner.pack import serve_the_rest
 
 
 def rounded(instance: Instance, ideal: Relaxed) -> Matrix | None:
-    """Round the relaxation to whole cells.
-
-    Returns:
-        A matrix, or None where the leftovers do not fit into the devices left.
-    """
+    """Round the relaxation to a matrix, or return None if the remainders do not fit on the remaining devices."""
     matrix = np.zeros(instance.shape, np.int16)
     left = ideal.time - np.floor(ideal.time + 1e-9)
     for kind in range(len(instance.capacity)):
@@ -27,12 +23,12 @@ def rounded(instance: Instance, ideal: Relaxed) -> Matrix | None:
         whole = np.floor(ideal.time[kind] + 1e-9).astype(np.int64)
         owners = np.repeat(np.arange(len(whole)), whole)[: len(devices)]
         matrix[devices[: len(owners)], owners] = instance.options[kind, owners]
-        _share_out(instance, matrix, devices[len(owners) :], left[kind], kind)
+        _pack_remainders(instance, matrix, devices[len(owners) :], left[kind], kind)
     return matrix if serve_the_rest(instance, matrix) else None
 
 
-def _share_out(instance: Instance, matrix: Matrix, devices: Ints, left: Floats, kind: int) -> None:
-    """Put fractions of devices together, the largest first; what exceeds the time left on a device is split off."""
+def _pack_remainders(instance: Instance, matrix: Matrix, devices: Ints, left: Floats, kind: int) -> None:
+    """Pack fractional devices, largest first, splitting any that exceeds a device's remaining time."""
     if not len(devices):
         return
     time, space = np.ones(len(devices)), np.full(len(devices), instance.capacity[kind])
@@ -40,7 +36,7 @@ def _share_out(instance: Instance, matrix: Matrix, devices: Ints, left: Floats, 
     for m in np.argsort(-left, kind="stable"):
         rest, need = float(left[m]), instance.memory[kind, m, 0]
         while rest > 1e-3:
-            # Where it fits whole, the fullest such device leaves the emptier ones to larger shares.
+            # Best fit: the fullest device that holds the whole share leaves emptier ones for larger shares.
             fits = (space >= need) & (time > 1e-3) & (work[:, m] == 0)
             if not fits.any():
                 break
@@ -52,6 +48,6 @@ def _share_out(instance: Instance, matrix: Matrix, devices: Ints, left: Floats, 
             space[d] -= need
     for i, d in enumerate(devices):
         matrix[d] = work[i] > 0
-        # Shares of time at the best batch size are proportional to rows times its seconds.
+        # At the best batch size, the time share is proportional to rows times seconds per row.
         fastest = instance.seconds[kind, np.arange(len(left)), np.maximum(instance.options[kind] - 1, 0)]
         refit(instance, matrix, int(d), np.where(work[i] > 0, work[i] / fastest, 0.0))

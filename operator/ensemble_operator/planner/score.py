@@ -1,4 +1,4 @@
-"""How good a matrix is, in logarithms, so that every cost is a fraction of the rate."""
+"""Scores matrices on a log scale, so that every penalty is a fraction of the rate."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from ensemble_operator.planner.instance import Instance, Matrix
 from ensemble_operator.planner.throughput import Steady, steady
 
 CELL_WORTH = 1e-3
-"""Dropping cells may cost this fraction of the rate in all."""
+"""Total fraction of the rate that pruning may give up."""
 MOST_TO_PRUNE = 32
-"""Above so many devices only idle cells are dropped."""
+"""Device count above which only idle cells are pruned."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,17 +24,17 @@ class Scored:
     steady: Steady
     score: float
     slack: float
-    """Device time left over: of two equal scores the one with more of it is nearer to a better one."""
+    """Negated total busy time. It breaks ties, since more idle time leaves more scope for improvement."""
 
     def beats(self, other: Scored) -> bool:
-        """Whether it is better, by more than rounding, or as good with more time to spare."""
+        """Return whether the score is higher beyond rounding error, or equal with more slack."""
         if abs(self.score - other.score) > 1e-9:
             return self.score > other.score
         return self.slack > other.slack + 1e-6
 
 
 def costs(instance: Instance, matrix: Matrix) -> float:
-    """What nodes and moves take off the logarithm of the rate."""
+    """Return the penalty for nodes and moves, which is subtracted from the log rate."""
     cost = 0.0
     if instance.nodes > 1:
         used = np.bincount(instance.node_of[(matrix != 0).any(axis=1)], minlength=1)
@@ -45,15 +45,14 @@ def costs(instance: Instance, matrix: Matrix) -> float:
 
 
 def moves(instance: Instance, matrix: Matrix) -> int:
-    """Cells that would have to be started or changed."""
+    """Count the cells that would have to be started or changed."""
     return int(((matrix != 0) & (matrix != instance.running)).sum())
 
 
 def prune(instance: Instance, found: Scored) -> Scored:
-    """Drop the cells that are not worth their memory: idle ones at once, then those whose loss costs next to nothing.
+    """Remove idle cells, then cells that contribute almost nothing to the rate.
 
-    An idle cell is worse than useless: cells pull work by themselves, so it would take turns from its device's other
-    cells.
+    An idle cell is harmful: workers pull their own work, so it would take device time from the other cells.
     """
     matrix, idle = found.matrix.copy(), found.steady.busy < 1e-6
     matrix[found.steady.cell_device[idle], found.steady.cell_member[idle]] = 0

@@ -1,8 +1,8 @@
-"""The search for a better matrix: the paper's bounded greedy over one-cell changes, then a local search beyond it.
+"""Matrix search: the paper's bounded greedy over single-cell changes, followed by iterated local search.
 
-The local search moves, copies, drops and exchanges cells, chooses the batch sizes of every device that it touches anew,
-and shakes the best matrix when nothing improves it. Weak duality prunes: with the prices of the current steady state a
-changed matrix can be bounded in microseconds, and most changes cannot help.
+The local search moves, copies, drops and swaps cells, re-optimizes the batch sizes of each affected device, and
+perturbs the best matrix at a local optimum. Weak duality prunes most moves: the dual prices of the current steady state
+bound a changed matrix's score in microseconds.
 """
 
 from __future__ import annotations
@@ -21,32 +21,32 @@ from ensemble_operator.planner.throughput import room
 
 @dataclass
 class Budget:
-    """How long to search: a number of evaluated matrices, and whatever `stop` says."""
+    """A search budget: a number of matrix evaluations, and a `stop` callback."""
 
     evaluations: int
     stop: Callable[[], bool] = lambda: False
     spent: int = field(default=0, init=False)
 
     def left(self) -> bool:
-        """Whether there is any left."""
+        """Return whether the search may continue."""
         return self.spent < self.evaluations and not self.stop()
 
     def spend(self) -> None:
-        """One matrix more was evaluated."""
+        """Count one evaluation."""
         self.spent += 1
 
 
 def bounded_greedy(instance: Instance, start: Matrix, budget: Budget, *, neighbours: int = 512) -> Scored:
-    """Paper A's second step: the best of the one-cell changes, again and again, until none raises the rate.
+    """Apply the best single-cell change until none raises the rate (the second step of paper A).
 
     Args:
         instance: The problem.
-        start: A matrix that fits.
-        budget: How long to go on.
-        neighbours: Most changes to evaluate in one round, the most promising first.
+        start: A feasible matrix.
+        budget: The search budget.
+        neighbours: Maximum changes to evaluate per round, most promising first.
 
     Returns:
-        The last matrix, never worse than `start`.
+        The final matrix, which is never worse than `start`.
     """
     best = score(instance, start)
     while budget.left():
@@ -65,7 +65,7 @@ def bounded_greedy(instance: Instance, start: Matrix, budget: Budget, *, neighbo
 
 
 def one_cell_changes(instance: Instance, matrix: Matrix) -> Iterator[Matrix]:
-    """Every matrix that differs in one cell, fits, and still serves every member."""
+    """Yield every feasible matrix that differs in one cell."""
     free = instance.capacity[instance.type_of] - instance.bytes_used(matrix)
     alone = (matrix != 0).sum(axis=0) == 1
     for d, m in np.ndindex(*matrix.shape):
@@ -79,7 +79,7 @@ def one_cell_changes(instance: Instance, matrix: Matrix) -> Iterator[Matrix]:
 
 
 def promise(instance: Instance, at: Scored, matrix: Matrix) -> float:
-    """An upper bound on a matrix's score from the prices of another one: weak duality."""
+    """Bound a matrix's score from above by weak duality, using the dual prices of `at`."""
     price = at.steady.device_price
     rows, columns = np.nonzero(matrix)
     cost = instance.seconds[instance.type_of[rows], columns, matrix[rows, columns] - 1] * price[rows]
@@ -94,14 +94,14 @@ def local_search(instance: Instance, start: Scored, budget: Budget, random: np.r
     """Descend by first improvement until no move helps."""
     at = start
     while budget.left():
-        better = _improve(instance, at, budget, random)
+        better = _first_improvement(instance, at, budget, random)
         if better is None:
             return at
         at = better
     return at
 
 
-def _improve(instance: Instance, at: Scored, budget: Budget, random: np.random.Generator) -> Scored | None:
+def _first_improvement(instance: Instance, at: Scored, budget: Budget, random: np.random.Generator) -> Scored | None:
     work = np.zeros(instance.shape)
     work[at.steady.cell_device, at.steady.cell_member] = at.steady.work
     seen: set[bytes] = set()
@@ -109,14 +109,14 @@ def _improve(instance: Instance, at: Scored, budget: Budget, random: np.random.G
     for i in random.permutation(len(moves)):
         if not budget.left():
             return None
-        matrix, touched = _seat(instance, at.matrix, moves[i])
+        matrix, touched = _apply_move(instance, at.matrix, moves[i])
         if promise(instance, at, matrix) <= at.score:
             continue
-        # Where memory is tight most changes do not fit; finding that out takes as long as an evaluation.
+        # With tight memory most moves do not fit, and checking that costs as much as an evaluation.
         budget.spend()
-        if not _fit(instance, matrix, touched, work, moves[i]):
+        if not _refit_devices(instance, matrix, touched, work, moves[i]):
             continue
-        key = _key(instance, matrix)
+        key = _symmetry_key(instance, matrix)
         if key in seen or promise(instance, at, matrix) <= at.score:
             continue
         seen.add(key)
@@ -156,8 +156,8 @@ def _moves(instance: Instance, matrix: Matrix) -> Iterator[Move]:
                 yield Move(((d, m), (e, n)), ((d, n), (e, m)))
 
 
-def _seat(instance: Instance, matrix: Matrix, move: Move) -> tuple[Matrix, list[int]]:
-    """The matrix after a move, and the devices touched: at their fastest batch sizes, which may not fit."""
+def _apply_move(instance: Instance, matrix: Matrix, move: Move) -> tuple[Matrix, list[int]]:
+    """Apply a move. Return the matrix and the affected devices, set to their fastest options, which may not fit."""
     changed = matrix.copy()
     for d, m in move.drop:
         changed[d, m] = 0
@@ -169,8 +169,8 @@ def _seat(instance: Instance, matrix: Matrix, move: Move) -> tuple[Matrix, list[
     return changed, touched
 
 
-def _fit(instance: Instance, seated: Matrix, touched: list[int], work: Floats, move: Move) -> bool:
-    """Choose the batch sizes of the touched devices anew, in place; False where it does not fit."""
+def _refit_devices(instance: Instance, seated: Matrix, touched: list[int], work: Floats, move: Move) -> bool:
+    """Re-optimize the affected devices' batch sizes in place, and return whether they fit."""
     share = work.copy()
     for d, m in move.seat:
         given = sum(work[e, m] for e, n in move.drop if n == m)
@@ -178,21 +178,21 @@ def _fit(instance: Instance, seated: Matrix, touched: list[int], work: Floats, m
     return all(refit(instance, seated, d, np.maximum(share[d], 1e-3)) for d in touched)
 
 
-def _key(instance: Instance, matrix: Matrix) -> bytes:
-    """The same for matrices that differ only in which of several like devices on a node does what."""
+def _symmetry_key(instance: Instance, matrix: Matrix) -> bytes:
+    """Return a key that is invariant under permutations of identical devices on a node."""
     order = np.lexsort((*matrix.T, instance.node_of, instance.type_of))
     return matrix[order].tobytes()
 
 
 def shake(instance: Instance, at: Scored, random: np.random.Generator, strength: int) -> Scored:
-    """A matrix some random moves away."""
+    """Perturb the matrix with `strength` random moves."""
     matrix = at.matrix
     for _ in range(strength):
         moves = list(_moves(instance, matrix))
         for i in random.permutation(len(moves))[:50]:
             work = (matrix != 0) / np.count_nonzero(matrix, axis=0)
-            changed, touched = _seat(instance, matrix, moves[i])
-            if _fit(instance, changed, touched, work, moves[i]):
+            changed, touched = _apply_move(instance, matrix, moves[i])
+            if _refit_devices(instance, changed, touched, work, moves[i]):
                 matrix = changed
                 break
     return score(instance, matrix)

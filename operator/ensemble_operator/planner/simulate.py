@@ -1,4 +1,4 @@
-"""A discrete-event simulation of the pipeline, which the latency model is checked against."""
+"""A discrete-event simulation of the pipeline, against which the latency model is validated."""
 
 from __future__ import annotations
 
@@ -14,96 +14,98 @@ from ensemble_operator.planner.pipeline import Pipeline
 
 @dataclass(frozen=True)
 class Played:
-    """What came out of a simulation; the first tenth of the requests, in which queues fill, is left out."""
+    """The result of a simulation, excluding the first tenth of the requests as warm-up."""
 
     latencies: Floats
-    """Seconds from arrival to the last member's last row, by request."""
+    """Latency of each request in seconds, from arrival until its last member finishes."""
     rate: float
-    """Rows per second that were answered."""
+    """Throughput in rows per second."""
 
     def quantile(self, part: float) -> float:
-        """Seconds within which that part of the requests was answered."""
+        """Return a latency quantile in seconds."""
         return float(np.quantile(self.latencies, part))
 
 
 def poisson(pipeline: Pipeline, *, rate: float, request_rows: int, requests: int, seed: int = 0) -> Played:
-    """Requests arrive as a Poisson stream.
+    """Simulate an open loop with Poisson arrivals.
 
     Args:
         pipeline: Cells and devices.
-        rate: Rows per second.
-        request_rows: Rows of each request.
-        requests: How many requests to play.
-        seed: Of the arrivals.
+        rate: Arrival rate in rows per second.
+        request_rows: Rows per request.
+        requests: Number of requests to simulate.
+        seed: Random seed.
     """
     random = np.random.default_rng(seed)
     arrivals = np.cumsum(random.exponential(request_rows / rate, requests))
-    return _Play(pipeline, request_rows, random).play(arrivals.tolist(), clients=0)
+    return _Simulation(pipeline, request_rows, random).run(arrivals.tolist(), clients=0)
 
 
 def saturated(pipeline: Pipeline, *, clients: int, request_rows: int, requests: int, seed: int = 0) -> Played:
-    """So many clients, each of which sends its next request when the last one is answered."""
+    """Simulate a closed loop, in which each client sends its next request when it receives a response."""
     random = np.random.default_rng(seed)
-    return _Play(pipeline, request_rows, random).play([0.0] * min(clients, requests), clients=requests)
+    return _Simulation(pipeline, request_rows, random).run([0.0] * min(clients, requests), clients=requests)
 
 
-class _Play:
-    """State of one simulation: a device does one batch at a time, for the member that is furthest behind.
+class _Simulation:
+    """The state of one simulation. A device runs one batch at a time, for the member with the longest queue.
 
-    Of a cascade, which of a request's rows go on from stage to stage is drawn by chance.
+    In a cascade, the number of a request's rows that reach the next stage is drawn at random.
     """
 
     def __init__(self, pipeline: Pipeline, request_rows: int, random: np.random.Generator) -> None:
         self.cells, self.rows, self.stages, self.random = pipeline.cells, request_rows, pipeline.stages, random
         self.of_device: list[list[int]] = [[] for _ in range(pipeline.devices)]
         self.segment = segment = [request_rows] * pipeline.members
-        """The most rows of one entry in each member's queue."""
+        """Maximum rows per entry in each member's queue."""
         for i, cell in enumerate(self.cells):
             self.of_device[cell.device].append(i)
             segment[cell.member] = min(segment[cell.member], cell.limit)
         self.queue: list[deque[tuple[int, int]]] = [deque() for _ in segment]
         self.waiting = [0] * pipeline.members
         self.idle = dict.fromkeys(device for device, cells in enumerate(self.of_device) if cells)
-        """Devices without a batch, the one that has been so for longest first."""
+        """Idle devices, longest idle first."""
         self.held: list[list[tuple[int, int]]] = [[] for _ in self.cells]
         self.left: list[int] = []
-        """By request, the rows that members have still to do in its stage."""
+        """By request: rows still pending in its current stage, summed over members."""
         self.at: list[tuple[int, int]] = []
-        """By request, its next stage, and the rows that were in the last one."""
+        """By request: its next stage, and the row count of the previous stage."""
         self.ends: list[tuple[float, int]] = []
-        """Moments at which cells' batches end."""
+        """Heap of (completion time, cell) for the running batches."""
 
-    def play(self, arrivals: list[float], *, clients: int) -> Played:
-        """Run until every request is answered; with `clients` each answer brings the next, up to so many requests."""
-        came, gone = list(arrivals), [0.0] * len(arrivals)
-        coming = 0
-        while coming < len(came) or self.ends:
-            if coming < len(came) and (not self.ends or came[coming] <= self.ends[0][0]):
-                now, copying, done = came[coming], 0.0, [coming]
+    def run(self, arrivals: list[float], *, clients: int) -> Played:
+        """Run until all requests complete. Each completion issues a new request until there are `clients` in total."""
+        arrived, completed = list(arrivals), [0.0] * len(arrivals)
+        next_arrival = 0
+        while next_arrival < len(arrived) or self.ends:
+            if next_arrival < len(arrived) and (not self.ends or arrived[next_arrival] <= self.ends[0][0]):
+                now, copying, done = arrived[next_arrival], 0.0, [next_arrival]
                 self.left.append(0)
                 self.at.append((0, self.rows))
-                coming += 1
+                next_arrival += 1
             else:
                 now, cell = heapq.heappop(self.ends)
-                copying, done = self.cells[cell].copying, self._finish(cell)
+                copying, done = self.cells[cell].copying, self._complete_batch(cell)
             for request in done:
-                gone[request] += copying
-                if not self._ask(request):
-                    gone[request] += now
-                    if len(came) < clients:
-                        came.append(now)
-                        gone.append(0.0)
-            if coming == len(came) or came[coming] > now:  # requests that arrive at the same moment are queued first
+                completed[request] += copying
+                if not self._enqueue(request):
+                    completed[request] += now
+                    if len(arrived) < clients:
+                        arrived.append(now)
+                        completed.append(0.0)
+            if (
+                next_arrival == len(arrived) or arrived[next_arrival] > now
+            ):  # requests that arrive at the same moment are queued first
                 for device in list(self.idle):
-                    self._begin(now, device)
-        first = len(came) // 10
-        ends = np.array(gone)
+                    self._start_batch(now, device)
+        first = len(arrived) // 10
+        ends = np.array(completed)
         spent = float(ends.max()) - float(np.sort(ends)[first])
-        rate = (len(came) - first) * self.rows / spent if spent > 0 else float("inf")
-        return Played(ends[first:] - np.array(came)[first:], rate)
+        rate = (len(arrived) - first) * self.rows / spent if spent > 0 else float("inf")
+        return Played(ends[first:] - np.array(arrived)[first:], rate)
 
-    def _ask(self, request: int) -> bool:
-        """Queue a request for the next stage that any of its rows comes to; False where there is none."""
+    def _enqueue(self, request: int) -> bool:
+        """Queue a request for its next stage. Return False if none of its rows reaches another stage."""
         stage, rows = self.at[request]
         if stage == len(self.stages):
             return False
@@ -121,22 +123,22 @@ class _Play:
             self.waiting[member] += left
         return True
 
-    def _begin(self, now: float, device: int) -> None:
-        """An idle device starts a batch of the member that most rows wait for, if any wait for it."""
+    def _start_batch(self, now: float, device: int) -> None:
+        """Start a batch on an idle device, for the member with the most queued rows, if any."""
         able = [c for c in self.of_device[device] if self.waiting[self.cells[c].member]]
         if able:
             cell = max(able, key=lambda c: self.waiting[self.cells[c].member])
-            self._take(cell)
+            self._fill_batch(cell)
             del self.idle[device]
             rows = sum(taken for _, taken in self.held[cell])
             heapq.heappush(self.ends, (now + float(self.cells[cell].seconds[rows]), cell))
 
-    def _take(self, cell: int) -> None:
-        """The cell takes what is there up to its limit, and leaves their part to others that are idle."""
+    def _fill_batch(self, cell: int) -> None:
+        """Fill the cell's batch up to its limit, leaving a fair share for the member's other idle cells."""
         worker = self.cells[cell]
         queue, held, space = self.queue[worker.member], self.held[cell], worker.limit
-        takers = sum(any(self.cells[c].member == worker.member for c in self.of_device[d]) for d in self.idle)
-        for _ in range(-(-len(queue) // takers)):
+        idle_cells = sum(any(self.cells[c].member == worker.member for c in self.of_device[d]) for d in self.idle)
+        for _ in range(-(-len(queue) // idle_cells)):
             if queue[0][1] > space:
                 return
             request, rows = queue.popleft()
@@ -144,8 +146,8 @@ class _Play:
             space -= rows
             self.waiting[worker.member] -= rows
 
-    def _finish(self, cell: int) -> list[int]:
-        """The batch is done and its device idle; requests whose stage is complete are returned."""
+    def _complete_batch(self, cell: int) -> list[int]:
+        """Complete a batch and return the requests that have finished their stage."""
         complete = []
         for request, rows in self.held[cell]:
             self.left[request] -= rows

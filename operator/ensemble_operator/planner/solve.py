@@ -37,16 +37,16 @@ def make_plan(
     stop: Callable[[], bool] = lambda: False,
     progress: Callable[[Progress], None] = lambda _: None,
 ) -> Plan:
-    """Find the best matrix for a problem; the same input gives the same plan, byte for byte.
+    """Find the best matrix for a problem. The result is deterministic.
 
     Args:
         problem: Devices, members with their profiles, and the objective.
-        seed: Of the search's random choices.
-        evaluations: Most matrices to evaluate.
-        exact_nodes: Above 0, finish with the integer program over so many branch-and-bound nodes: small problems are
-            then solved to the optimum, and the bound of any becomes tighter.
-        stop: Asked often; once true, the best plan so far is returned (for a time limit or Ctrl-C).
-        progress: Told after each descent.
+        seed: Random seed of the search.
+        evaluations: Maximum matrices to evaluate.
+        exact_nodes: If positive, finish with the integer program, limited to this many branch-and-bound nodes. This
+            solves small problems optimally and tightens the bound of larger ones.
+        stop: Polled often. Once true, the best plan so far is returned (for a time limit or Ctrl-C).
+        progress: Called after each descent.
 
     Returns:
         The plan.
@@ -71,10 +71,10 @@ def candidates(
     stop: Callable[[], bool] = lambda: False,
     progress: Callable[[Progress], None] = lambda _: None,
 ) -> list[Plan]:
-    """The best few different plans, best first, for measuring them live; arguments as in `make_plan`."""
+    """Return up to `count` distinct plans, best first, for live measurement. See `make_plan` for the arguments."""
     if problem.fixed:
         return [given_plan(problem, problem.running)]
-    again = partial(
+    recurse = partial(
         candidates,
         count=count,
         seed=seed,
@@ -84,13 +84,13 @@ def candidates(
         progress=progress,
     )
     if problem.open_stages is not None:
-        return in_stages(problem, again, _as_planned)[:count]
+        return in_stages(problem, recurse, _reevaluate)[:count]
     if problem.folds:
-        return folds.compete(problem, again)[:count]
+        return folds.compete(problem, recurse)[:count]
     if problem.folded:
-        return folds.solved(problem, again)
+        return folds.solved(problem, recurse)
     if any(member.pairs for member in problem.members):
-        return compete(problem, again)[:count]
+        return compete(problem, recurse)[:count]
     whole = build(problem)
     base = score(whole, baseline(whole, pack(whole)))
     bound = relaxed(whole).bound
@@ -99,9 +99,9 @@ def candidates(
     search = objectives.Search(whole, build(problem, every_batch=True), bound, budget, random, progress)
     goal = problem.objective.goal
     if goal in objectives.SPARING:
-        return [_plan(base, bound, objectives.fewest_devices(search))]
+        return [_to_plan(base, bound, objectives.fewest_devices(search))]
     if goal is not Goal.THROUGHPUT:
-        return [_plan(base, bound, objectives.responsive(search))]
+        return [_to_plan(base, bound, objectives.responsive(search))]
     devices, starts = begin(whole)
     ends = campaign(restrict(whole, devices), starts, bound, budget, random, progress)
     found = [base, *(score(whole, widen(whole, devices, end.matrix)) for end in ends)]
@@ -110,18 +110,18 @@ def candidates(
         bound = min(bound, proven.bound)
         found += [score(whole, proven.matrix)] if proven.matrix is not None else []
     likely = sorted(found, key=lambda s: (-s.score, -s.slack, s.matrix.tobytes()))[: 4 * count]
-    tidy = (settled(whole, prune(whole, end)) for end in likely)
-    distinct = {end.matrix.tobytes(): end for end in (*tidy, base)}.values()
+    pruned = (settled(whole, prune(whole, end)) for end in likely)
+    distinct = {end.matrix.tobytes(): end for end in (*pruned, base)}.values()
     best = sorted(distinct, key=lambda s: (-s.score, -s.slack, s.matrix.tobytes()))
     return [finish(whole, end, base.steady.rate, bound) for end in best[:count]]
 
 
-def _plan(base: Scored, bound: float, answer: objectives.Answer) -> Plan:
-    plan = finish(answer.instance, answer.end, base.steady.rate, bound)
+def _to_plan(base: Scored, bound: float, result: objectives.Answer) -> Plan:
+    plan = finish(result.instance, result.end, base.steady.rate, bound)
     return dataclasses.replace(
-        plan, p99_seconds=answer.p99_seconds, goodput=answer.goodput, fewest_devices=answer.fewest_devices
+        plan, p99_seconds=result.p99_seconds, goodput=result.goodput, fewest_devices=result.fewest_devices
     )
 
 
-def _as_planned(problem: Problem, plan: Plan) -> Plan:
+def _reevaluate(problem: Problem, plan: Plan) -> Plan:
     return given_plan(problem, {(device.node, device.name, member): size for device, member, size in plan.cells})

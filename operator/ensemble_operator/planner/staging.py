@@ -1,8 +1,8 @@
-"""The stages of a cascade, chosen together with the matrix where the manifest leaves them open.
+"""Chooses cascade stages jointly with the matrix, if the manifest does not fix them.
 
-Who is asked first should cost the least, and what a member costs depends on where it is: the time of a device that has
-some to spare is worth nothing. So stages follow from a matrix, and the matrix from the stages: a few of both are
-compared by what their plans achieve. It is assumed that the same share of the rows goes on whoever is asked first.
+The first stage should hold the cheapest members, but a member's cost depends on its placement, because time on an
+underused device is free. Stages and matrix thus depend on each other, and a few combinations are compared by their
+plans. The fraction of rows that reach the second stage is assumed to be independent of the first stage's members.
 """
 
 from __future__ import annotations
@@ -19,25 +19,25 @@ from ensemble_runtime.config.combination import default_stages
 from ensemble_runtime.errors import EnsembleError
 
 Loads = tuple[float, ...]
-"""Of the members, in the problem's order."""
+"""Member loads, in the problem's order."""
 
 
 def in_stages(
     problem: Problem, solve: Callable[[Problem], list[Plan]], evaluate: Callable[[Problem, Plan], Plan]
 ) -> list[Plan]:
-    """Plans of a problem with open stages, the best first.
+    """Solve a problem with open stages and return the plans, best first.
 
     Args:
-        problem: With `open_stages`.
-        solve: Plans a problem whose members have their loads.
-        evaluate: Gives the cells of a plan as one of another problem.
+        problem: A problem with `open_stages`.
+        solve: Solves a problem with fixed member loads.
+        evaluate: Evaluates a plan's cells for another problem.
 
     Raises:
-        EnsembleError: There is no plan, whoever is asked first.
+        EnsembleError: No choice of stages has a plan.
     """
     found: list[Plan] = []
     failure: EnsembleError | None = None
-    for loads in _at_first(problem):
+    for loads in _initial_stagings(problem):
         try:
             found = found or solve(with_loads(problem, loads))
         except EnsembleError as error:
@@ -46,29 +46,29 @@ def in_stages(
         assert failure is not None, "a problem without a plan says why"
         raise failure
     first = found[0]
-    # Folds are of one stage: with other stages they are others.
-    open_ = problem if first.problem.folded else _open(first, problem)
+    # A fused group lies within one stage, so different stages need different groups.
+    open_ = problem if first.problem.folded else _reopen_stages(first, problem)
     better = _loads(best_for(open_, lambda staged: evaluate(staged, first)))
     if better != _loads(first):
-        found = [*found, *_attempt(with_loads(problem, better), solve)]
+        found = [*found, *_try_solve(with_loads(problem, better), solve)]
     distinct: dict[str, Plan] = {}
     for plan in sorted(found, key=worth, reverse=True):
         distinct.setdefault(plan.digest, plan)
-    return [dataclasses.replace(plan, problem=_open(plan, problem)) for plan in distinct.values()]
+    return [dataclasses.replace(plan, problem=_reopen_stages(plan, problem)) for plan in distinct.values()]
 
 
 def best_for(problem: Problem, evaluate: Callable[[Problem], Plan]) -> Plan:
-    """Cells that are given, with the stages that suit them best; `evaluate` gives their plan for members' loads."""
-    whole = evaluate(with_loads(problem, _everybody(problem)))
-    stagings = dict.fromkeys((*_suited(problem, whole), *_at_first(problem)))
+    """Choose the best stages for fixed cells. `evaluate` returns their plan for given member loads."""
+    whole = evaluate(with_loads(problem, _single_stage(problem)))
+    stagings = dict.fromkeys((*_stagings_for_plan(problem, whole), *_initial_stagings(problem)))
     plans = [evaluate(with_loads(problem, loads)) for loads in stagings]
     limit = problem.objective.p99_ms
-    in_time = [plan for plan in plans if limit is None or (plan.p99_seconds or 0.0) * 1000 <= limit]
-    best = max(in_time or plans, key=worth)
-    return dataclasses.replace(best, problem=_open(best, problem))
+    within_p99 = [plan for plan in plans if limit is None or (plan.p99_seconds or 0.0) * 1000 <= limit]
+    best = max(within_p99 or plans, key=worth)
+    return dataclasses.replace(best, problem=_reopen_stages(best, problem))
 
 
-def _attempt(problem: Problem, solve: Callable[[Problem], list[Plan]]) -> list[Plan]:
+def _try_solve(problem: Problem, solve: Callable[[Problem], list[Plan]]) -> list[Plan]:
     try:
         return solve(problem)
     except EnsembleError:
@@ -80,13 +80,13 @@ def _loads(plan: Plan) -> Loads:
 
 
 def with_loads(problem: Problem, loads: Sequence[float]) -> Problem:
-    """The problem with stages that are settled."""
+    """Return the problem with its stages fixed by the given member loads."""
     members = (dataclasses.replace(m, load=load) for m, load in zip(problem.members, loads, strict=True))
     return dataclasses.replace(problem, members=tuple(members), open_stages=None)
 
 
-def _suited(problem: Problem, plan: Plan) -> Iterator[Loads]:
-    """Stages by what members cost where a plan has them: in device time, and in what that time is worth."""
+def _stagings_for_plan(problem: Problem, plan: Plan) -> Iterator[Loads]:
+    """Yield stagings based on the members' costs in a plan: by device time, and by dual price."""
     yield _cheapest_first(problem, plan.seconds_per_row)
     instance = build(plan.problem, every_batch=True)
     prices = steady(instance, instance.matrix(plan.matrix)).member_price
@@ -94,8 +94,8 @@ def _suited(problem: Problem, plan: Plan) -> Iterator[Loads]:
     yield _cheapest_first(problem, dict(zip(names, prices.tolist(), strict=True)))
 
 
-def _at_first(problem: Problem) -> Iterator[Loads]:
-    """Stages before there is any plan: the quickest members first; where latency counts also all at once."""
+def _initial_stagings(problem: Problem) -> Iterator[Loads]:
+    """Yield the initial stagings: the fastest members first and, if latency matters, a single stage."""
     costs = {
         member.name: min(
             point.device_seconds / point.batch_size
@@ -106,10 +106,10 @@ def _at_first(problem: Problem) -> Iterator[Loads]:
     }
     yield _cheapest_first(problem, costs)
     if problem.objective.goal is Goal.LATENCY or problem.objective.p99_ms is not None:
-        yield _everybody(problem)
+        yield _single_stage(problem)
 
 
-def _everybody(problem: Problem) -> Loads:
+def _single_stage(problem: Problem) -> Loads:
     return (1.0,) * len(problem.members)
 
 
@@ -121,6 +121,6 @@ def _cheapest_first(problem: Problem, costs: dict[str, float]) -> Loads:
     return tuple(1.0 if member.name in first else stages.further for member in problem.members)
 
 
-def _open(plan: Plan, problem: Problem) -> Problem:
-    """The problem of a plan, whose stages further plans may choose anew."""
+def _reopen_stages(plan: Plan, problem: Problem) -> Problem:
+    """Return the plan's problem with its stages reopened for later planning."""
     return dataclasses.replace(plan.problem, open_stages=problem.open_stages)

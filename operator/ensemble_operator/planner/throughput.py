@@ -1,19 +1,17 @@
-"""The rate that an allocation matrix can sustain: the optimum of its steady state.
+"""Computes the steady-state throughput of an allocation matrix.
 
-Every member must do one unit of work per row; a cell (d, m) spends p[d, m] seconds of its device on it, less where a
-cascade asks the member for a part of the rows only. With w the share of member m's work that the cell takes, the least
-time T per row is the linear program
+Every member does one unit of work per row. Cell (d, m) spends p[d, m] device seconds on it, scaled by the member's load
+in a cascade. With w the cell's share of member m's work, the minimum time T per row solves the linear program
 
     minimise T   such that   sum_d w[d, m] = 1 for each member,   sum_m p[d, m] * w[d, m] <= f[d] * T for each device,
 
-and the rate is 1 / T. f is 1, or the measured interference factor where cells are co-located, or the number of devices
-where identical ones are taken together. No cell can be busier than its whole time, whatever f. On cores p includes what
-a batch loses after one of another member. Where batches are copied while others compute, p is the longest of upload,
-computation and download: with a batch in each, a cell keeps up with its device.
+and the rate is 1 / T. The capacity f is 1, the measured interference factor of co-located cells, or the device count of
+a group of identical devices. Regardless of f, no cell is busy more than all of the time. On CPU, p includes the cost of
+switching between members. If transfers overlap with compute, p is the longest of upload, compute and download.
 
-Solved by a primal simplex over a condensed dictionary: one cell of each member is expressed through the others, which
-leaves cells - members + 1 columns, some ten or twenty; a solve takes a fraction of a millisecond where a call of a
-general solver takes several. Its dual prices tell the search which changes can help at all.
+The solver is a primal simplex on a condensed dictionary. One cell per member is eliminated, which leaves cells -
+members + 1 columns, typically 10 to 20. A solve takes a fraction of a millisecond, compared with several for a general
+solver. The search uses the dual prices to prune moves.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from ensemble_operator.planner.instance import Floats, Instance, Ints, Matrix
 
 _EPS = 1e-11
 _GROUP_FROM = 33
-"""Devices from which on it pays to look for like rows."""
+"""Device count above which it pays to aggregate identical rows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,16 +32,15 @@ class Steady:
     """The steady state of a matrix. N cells in row-major order of the matrix, D devices (or groups), M members."""
 
     seconds: float
-    """Least time per row; the rate is its inverse."""
+    """Minimum time per row; the rate is its inverse."""
     cell_device: Ints
     cell_member: Ints
     work: Floats
-    """(N,) share of the member's rows that the cell takes; sums to 1 for each member."""
+    """(N,) fraction of the member's rows that the cell processes; sums to 1 for each member."""
     busy: Floats
-    """(N,) share of its time that the cell is busy."""
+    """(N,) fraction of time that the cell is busy."""
     device_price: Floats
-    """(D,) fraction of the time per row that one more unit of the device's time would save; 0 where it has time to
-    spare."""
+    """(D,) dual price: the fraction of the time per row saved by one more unit of device time; 0 if not saturated."""
     member_price: Floats
     """(M,) seconds per row that the member accounts for; sums to `seconds`."""
 
@@ -54,27 +51,27 @@ class Steady:
 
 
 def room(instance: Instance, matrix: Matrix) -> Floats:
-    """(D,) the time that a device has to share: 1, or the mean factor over the pairs of members that it co-locates."""
+    """Return each device's time capacity, shape (D,): 1, or the mean interference factor of its member pairs."""
     if not instance.interferes:
         return np.ones(len(matrix))
-    there = (matrix != 0).astype(np.float64)
-    pairs = np.einsum("dm,dmn,dn->d", there, instance.factor[instance.type_of], there)
-    count = there.sum(axis=1)
-    own = np.einsum("dm,dmm->d", there, instance.factor[instance.type_of])
+    occupied = (matrix != 0).astype(np.float64)
+    pairs = np.einsum("dm,dmn,dn->d", occupied, instance.factor[instance.type_of], occupied)
+    count = occupied.sum(axis=1)
+    own = np.einsum("dm,dmm->d", occupied, instance.factor[instance.type_of])
     with np.errstate(invalid="ignore", divide="ignore"):
         return np.where(count > 1, (pairs - own) / (count * (count - 1)), 1.0)
 
 
 def lost(instance: Instance, matrix: Matrix, kinds: Ints) -> Floats:
-    """(D, M) seconds that a batch takes longer for its device's other members, any of which may have gone before it."""
-    there = (matrix != 0).astype(np.float64)
-    others: Floats = np.maximum(there.sum(axis=1, keepdims=True) - 1, 1)
-    mean: Floats = np.einsum("dmn,dn->dm", instance.lost[kinds], there) / others
+    """Return the mean switching cost per batch in seconds, over the device's other members, shape (D, M)."""
+    occupied = (matrix != 0).astype(np.float64)
+    others: Floats = np.maximum(occupied.sum(axis=1, keepdims=True) - 1, 1)
+    mean: Floats = np.einsum("dmn,dn->dm", instance.lost[kinds], occupied) / others
     return mean
 
 
-def _seconds(instance: Instance, matrix: Matrix, kinds: Ints) -> Floats:
-    """(N,) seconds per row of each cell; `kinds` are the rows' types."""
+def _cell_seconds(instance: Instance, matrix: Matrix, kinds: Ints) -> Floats:
+    """Return each cell's seconds per row, shape (N,). `kinds` holds the device type of each matrix row."""
     rows, columns = np.nonzero(matrix)
     at = kinds[rows], columns, matrix[rows, columns] - 1
     alone: Floats = instance.seconds[at]
@@ -85,22 +82,22 @@ def _seconds(instance: Instance, matrix: Matrix, kinds: Ints) -> Floats:
 
 
 def steady(instance: Instance, matrix: Matrix) -> Steady:
-    """The steady state of a matrix in which every member has a cell."""
+    """Solve the steady state of a matrix in which every member has a cell."""
     if len(matrix) > _GROUP_FROM:
-        return _grouped(instance, matrix)
+        return _solve_grouped(instance, matrix)
     rows, columns = np.nonzero(matrix)
-    cost = _seconds(instance, matrix, instance.type_of)
+    cost = _cell_seconds(instance, matrix, instance.type_of)
     return solve(rows, columns, cost, room(instance, matrix), np.ones(len(matrix)), matrix.shape[1])
 
 
-def _grouped(instance: Instance, matrix: Matrix) -> Steady:
-    """The same with like devices that do the same taken as one: by symmetry they share alike."""
+def _solve_grouped(instance: Instance, matrix: Matrix) -> Steady:
+    """Solve the steady state with identical devices aggregated; by symmetry they share work equally."""
     keyed = np.ascontiguousarray(np.column_stack([instance.type_of.astype(np.int16), matrix]))
     whole = keyed.view(np.dtype((np.void, keyed.dtype.itemsize * keyed.shape[1])))[:, 0]
     _, first, group, count = np.unique(whole, return_index=True, return_inverse=True, return_counts=True)
     rows, columns = np.nonzero(matrix[first])
     kinds = instance.type_of[first]
-    cost = _seconds(instance, matrix[first], kinds)
+    cost = _cell_seconds(instance, matrix[first], kinds)
     share = room(instance, matrix)[first] * count
     small = solve(rows, columns, cost, share, count.astype(np.float64), matrix.shape[1])
     work, busy = np.zeros(matrix[first].shape), np.zeros(matrix[first].shape)
@@ -117,23 +114,23 @@ def solve(device: Ints, member: Ints, cost: Floats, share: Floats, count: Floats
     Args:
         device: (N,) device, or group of identical devices, of each cell.
         member: (N,) member of each cell; each member has at least one.
-        cost: (N,) seconds per row of the cell.
-        share: (D,) time that the device, or the whole group, has to share.
-        count: (D,) devices in the group; no cell of it can be busy for more than that.
-        members: How many members there are.
+        cost: (N,) seconds per row of each cell.
+        share: (D,) time capacity of each device or group.
+        count: (D,) number of devices in each group, which caps the busy time of each of its cells.
+        members: Number of members.
 
     Returns:
-        The optimum with its prices.
+        The optimum and its dual prices.
     """
-    key = _keys(device, member, cost, share, members)
+    key = _initial_basis(device, member, cost, share, members)
     tight = np.flatnonzero(share[device] > count[device] * (1 + 1e-9))
-    table, basis, ids = _dictionary(device, member, cost, share, count, key, tight)
-    top = _optimise(table, basis, ids)
-    return _read(table, basis, ids, top, (device, member, cost, share, tight), members)
+    table, basis, ids = _build_dictionary(device, member, cost, share, count, key, tight)
+    top = _run_simplex(table, basis, ids)
+    return _read_solution(table, basis, ids, top, (device, member, cost, share, tight), members)
 
 
-def _keys(device: Ints, member: Ints, cost: Floats, share: Floats, members: int) -> Ints:
-    """One cell of each member, such that no device is needlessly loaded: the heaviest member chooses first."""
+def _initial_basis(device: Ints, member: Ints, cost: Floats, share: Floats, members: int) -> Ints:
+    """Choose each member's initial basic cell by greedy load balancing, slowest member first."""
     fastest = np.full(members, np.inf)
     np.minimum.at(fastest, member, cost)
     order = np.lexsort((cost, member))
@@ -149,13 +146,13 @@ def _keys(device: Ints, member: Ints, cost: Floats, share: Floats, members: int)
     return key
 
 
-def _dictionary(
+def _build_dictionary(
     device: Ints, member: Ints, cost: Floats, share: Floats, count: Floats, key: Ints, tight: Ints
 ) -> tuple[Floats, Ints, Ints]:
-    """Basic variables as affine functions of the non-basic ones, constant first.
+    """Express the basic variables as affine functions of the non-basic ones, constant first.
 
-    Variables: 0..N-1 the cells' work, N..N+D-1 the devices' slack, then a slack for each cell that its own time limits,
-    then T.
+    The variables are the cells' work (0..N-1), the devices' slack (N..N+D-1), a slack for each cell limited by its own
+    time, and T.
     """
     cells, devices, members = len(device), len(share), len(key)
     free = np.setdiff1d(np.arange(cells), key)
@@ -182,19 +179,19 @@ def _dictionary(
     return table, basis, ids
 
 
-def _optimise(table: Floats, basis: Ints, ids: Ints) -> int:
-    """Bring T into the basis at the least feasible value, then pivot until no column lowers it; returns T's row."""
+def _run_simplex(table: Floats, basis: Ints, ids: Ints) -> int:
+    """Bring T into the basis at its smallest feasible value, pivot to the optimum, and return T's row."""
     needs = np.where(table[:, 1] > 0, -table[:, 0] / np.where(table[:, 1] > 0, table[:, 1], 1.0), -np.inf)
     top = int(np.argmax(needs))
     _pivot(table, basis, ids, top, 1)
-    for turn in range(50 * len(table)):
+    for iteration in range(50 * len(table)):
         gain = table[top, 1:]
-        if turn < 5 * len(table):
+        if iteration < 5 * len(table):
             column = int(np.argmin(gain)) + 1
             if gain[column - 1] >= -_EPS * abs(table[top, 0]):
                 break
         else:
-            # Long runs only happen where pivots make no headway; Bland's rule cannot cycle.
+            # Long runs result from degenerate pivots; Bland's rule prevents cycling.
             falling = np.flatnonzero(gain < -_EPS * abs(table[top, 0]))
             if not len(falling):
                 break
@@ -207,7 +204,7 @@ def _optimise(table: Floats, basis: Ints, ids: Ints) -> int:
         ratio = np.where(down, np.maximum(table[:, 0], 0.0) / np.where(down, -slope, 1.0), np.inf)
         least = ratio.min()
         ties = np.flatnonzero(ratio <= least * (1 + 1e-12))
-        row = int(ties[np.argmin(basis[ties])]) if turn >= 5 * len(table) else int(ties[np.argmin(slope[ties])])
+        row = int(ties[np.argmin(basis[ties])]) if iteration >= 5 * len(table) else int(ties[np.argmin(slope[ties])])
         _pivot(table, basis, ids, row, column)
     return top
 
@@ -222,7 +219,7 @@ def _pivot(table: Floats, basis: Ints, ids: Ints, row: int, column: int) -> None
     basis[row], ids[column - 1] = ids[column - 1], basis[row]
 
 
-def _read(
+def _read_solution(
     table: Floats, basis: Ints, ids: Ints, top: int, cells: tuple[Ints, Ints, Floats, Floats, Ints], members: int
 ) -> Steady:
     device, member, cost, share, tight = cells

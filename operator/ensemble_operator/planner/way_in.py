@@ -1,4 +1,4 @@
-"""How many gateways a plan needs: what its devices compute has to be read first."""
+"""Gateway capacity: the number of gateway processes needed to feed a plan's devices."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ import math
 from ensemble_runtime.config.serving import MAX_GATEWAYS
 
 GATEWAY_REQUESTS = 30_000
-"""Small requests that a gateway reads and answers a second, by `benchmarks/gateway_floor.py`; see docs/manifest.md."""
+"""Small requests per second of one gateway, measured by `benchmarks/gateway_floor.py`; see docs/manifest.md."""
 GATEWAY_BYTES = 3.9e9
-"""Bytes of large bodies that it reads a second, by the same."""
+"""Bytes per second of large request bodies that one gateway reads, from the same benchmark."""
 
 
 def carried(row_bytes: int, request_rows: int) -> float:
-    """Rows a second that one gateway carries, so many of which come in each request."""
+    """Return the rows per second that one gateway sustains with `request_rows` rows per request."""
     return min(GATEWAY_REQUESTS * request_rows, GATEWAY_BYTES / row_bytes)
 
 
 def gateways_needed(rate: float, row_bytes: int, request_rows: int) -> int:
-    """So many that they are not what limits the rate, as far as there may be as many."""
+    """Return the number of gateways that sustain `rate`, capped at the supported maximum."""
     return max(1, min(MAX_GATEWAYS, math.ceil(rate / carried(row_bytes, request_rows))))

@@ -21,38 +21,38 @@ def plan(draw: Callable[..., Problem]) -> Plan:
 
 
 @pytest.fixture(scope="module")
-def why(plan: Plan) -> Explanation:
+def explanation(plan: Plan) -> Explanation:
     return explain(plan)
 
 
-def test_accounts_for_every_cell_and_device(plan: Plan, why: Explanation) -> None:
-    assert {(c.device, c.member, c.batch_size) for c in why.cells} == {(d.name, m, b) for d, m, b in plan.cells}
-    assert all(c.reason for c in why.cells)
-    assert len(why.devices) == len(plan.problem.devices)
-    assert all(0 <= d.memory_mib <= d.of_mib for d in why.devices)
+def test_explanation_covers_every_cell_and_device(plan: Plan, explanation: Explanation) -> None:
+    assert {(c.device, c.member, c.batch_size) for c in explanation.cells} == {(d.name, m, b) for d, m, b in plan.cells}
+    assert all(c.reason for c in explanation.cells)
+    assert len(explanation.devices) == len(plan.problem.devices)
+    assert all(0 <= d.memory_mib <= d.of_mib for d in explanation.devices)
     for member in plan.problem.members:
-        assert sum(c.rate for c in why.cells if c.member == member.name) == pytest.approx(plan.rate, rel=1e-6)
+        assert sum(c.rate for c in explanation.cells if c.member == member.name) == pytest.approx(plan.rate, rel=1e-6)
 
 
-def test_the_worth_of_all_devices_together_is_the_rate(why: Explanation) -> None:
-    # Twice the time of every device is twice the rate.
-    assert sum(d.worth for d in why.devices) == pytest.approx(1)
+def test_shadow_prices_sum_to_one(explanation: Explanation) -> None:
+    # Doubling every device's time doubles the rate.
+    assert sum(d.worth for d in explanation.devices) == pytest.approx(1)
 
 
-def test_one_more_device_never_costs(plan: Plan) -> None:
+def test_extra_device_never_lowers_rate(plan: Plan) -> None:
     more = one_more(plan, evaluations=100)
     assert {m.type for m in more} == {d.type for d in plan.problem.devices}
     assert all(m.gain >= 1 for m in more)
     assert max(m.gain for m in more) > 1.05
 
 
-def test_a_large_plan_is_explained_in_part(plan: Plan, why: Explanation) -> None:
-    assert explain(plan, cells=2).cells == why.cells[:2]
-    looks = iter([False] * 20)
-    assert 1 <= len(one_more(plan, stop=lambda: next(looks, True))) < len({d.type for d in plan.problem.devices})
+def test_explanation_can_be_truncated(plan: Plan, explanation: Explanation) -> None:
+    assert explain(plan, cells=2).cells == explanation.cells[:2]
+    polls = iter([False] * 20)
+    assert 1 <= len(one_more(plan, stop=lambda: next(polls, True))) < len({d.type for d in plan.problem.devices})
 
 
-def test_what_if_adds_and_removes(plan: Plan) -> None:
+def test_what_if_adds_and_removes_devices(plan: Plan) -> None:
     count = len(plan.problem.devices)
     assert len(what_if(plan.problem, {"fast-40g": 2}).devices) == count + 2
     assert len(what_if(plan.problem, {"fast-40g": -1}).devices) == count - 1
@@ -60,13 +60,13 @@ def test_what_if_adds_and_removes(plan: Plan) -> None:
         what_if(plan.problem, {"fast-41g": 1})
 
 
-def test_the_curve_rises(plan: Plan) -> None:
+def test_scaling_curve_is_monotonic(plan: Plan) -> None:
     points = curve(plan.problem, points=4, evaluations=100)
     assert [n for n, _ in points] == sorted({n for n, _ in points})
     assert [r for _, r in points] == sorted(r for _, r in points)
 
 
-def test_the_heat_map_shows_every_batch_size(plan: Plan) -> None:
+def test_heat_map_shows_every_batch_size(plan: Plan) -> None:
     console = Console(width=200, record=True, file=io.StringIO())
     console.print(terminal(plan))
     text = console.export_text()
@@ -74,8 +74,8 @@ def test_the_heat_map_shows_every_batch_size(plan: Plan) -> None:
         assert any(device.name in line and str(batch) in line for line in text.splitlines())
 
 
-def test_the_page_is_well_formed_and_self_contained(plan: Plan, why: Explanation) -> None:
-    page = html(plan, why, points=((1, 10.0), (2, 18.0)))
+def test_html_is_well_formed_and_self_contained(plan: Plan, explanation: Explanation) -> None:
+    page = html(plan, explanation, points=((1, 10.0), (2, 18.0)))
     open_, seen = [], set()
 
     class Reader(HTMLParser):
@@ -98,6 +98,6 @@ def test_the_page_is_well_formed_and_self_contained(plan: Plan, why: Explanation
     assert all(member.name in page for member in plan.problem.members)
 
 
-def test_heat_runs_from_cold_to_hot() -> None:
+def test_heat_colors_differ_and_saturate() -> None:
     assert heat(0) != heat(0.5) != heat(1)
     assert heat(1) == heat(1.4)

@@ -1,4 +1,4 @@
-"""What runs, judged as a plan."""
+"""Evaluation of running cells as a plan."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ensemble_runtime.errors import ManifestError
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_plan_that_runs_is_the_plan_that_was_made(draw: Callable[..., Problem], seed: int) -> None:
+def test_evaluating_planned_cells_reproduces_plan(draw: Callable[..., Problem], seed: int) -> None:
     problem = draw(seed, max_devices=6, max_members=4)
     plan = make_plan(problem, evaluations=100)
     again = given_plan(problem, {(d.node, d.name, member): batch for d, member, batch in plan.cells})
@@ -22,7 +22,7 @@ def test_a_plan_that_runs_is_the_plan_that_was_made(draw: Callable[..., Problem]
     assert again.bottleneck == plan.bottleneck
 
 
-def test_cells_that_nothing_is_known_of_are_told(draw: Callable[..., Problem]) -> None:
+def test_unknown_or_missing_cells_are_rejected(draw: Callable[..., Problem]) -> None:
     problem = draw(0, max_devices=4, max_members=3)
     cells = {(d.node, d.name, m): b for d, m, b in make_plan(problem, evaluations=50).cells}
     one = next(iter(cells))

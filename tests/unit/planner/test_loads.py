@@ -1,4 +1,4 @@
-"""Members that see a part of the rows only, as in a cascade, cost that part."""
+"""A member that processes a fraction of the rows, as in a cascade, costs that fraction."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SHARES = (1.0, 0.4, 0.1)
 
 
 def staged(problem: Problem, seed: int) -> Problem:
-    """The problem as a cascade of up to three stages, whose first has a member at least."""
+    """Turn the problem into a cascade of up to three stages, with a non-empty first stage."""
     stages = np.random.default_rng(seed).integers(0, len(SHARES), len(problem.members))
     stages[0] = 0
     loads = [SHARES[stage] for stage in stages]
@@ -44,8 +44,8 @@ def with_loads(problem: Problem, loads: list[float]) -> Problem:
     return dataclasses.replace(problem, members=tuple(members))
 
 
-def quicker(member: PlanMember) -> PlanMember:
-    """A member that sees all rows, and is as much quicker as the other sees fewer."""
+def equivalent_member(member: PlanMember) -> PlanMember:
+    """Return an equivalent member that processes all rows proportionally faster."""
     profiles = {
         type_: dataclasses.replace(
             profile, points=tuple(dataclasses.replace(p, seconds=p.seconds * member.load) for p in profile.points)
@@ -63,10 +63,10 @@ def drawn(plan: Plan) -> Pipeline:
 
 @settings(max_examples=15, deadline=None)
 @given(st.integers(0, 10**6))
-def test_a_part_of_the_rows_costs_that_part(draw: Draw, seed: int) -> None:
-    """So that a load of 1 changes nothing, and all that holds for plans holds for those with loads."""
+def test_load_scales_member_cost(draw: Draw, seed: int) -> None:
+    """A load of 1 therefore changes nothing, and all properties of plans carry over to cascades."""
     problem = staged(draw(seed, max_devices=4, max_members=5), seed)
-    alike = dataclasses.replace(problem, members=tuple(map(quicker, problem.members)))
+    alike = dataclasses.replace(problem, members=tuple(map(equivalent_member, problem.members)))
     try:
         plan, expected = make_plan(problem, evaluations=100), make_plan(alike, evaluations=100)
     except OutOfMemoryError:
@@ -80,7 +80,7 @@ def test_a_part_of_the_rows_costs_that_part(draw: Draw, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_the_exact_reference_is_not_beaten(draw: Draw, seed: int) -> None:
+def test_cascade_plan_is_near_exact_optimum(draw: Draw, seed: int) -> None:
     problem = staged(draw(seed, max_devices=4, max_members=4), seed)
     try:
         plan = make_plan(problem, evaluations=400)
@@ -91,45 +91,45 @@ def test_the_exact_reference_is_not_beaten(draw: Draw, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_the_simulated_cascade_reaches_the_rate_of_its_plan(draw: Draw, seed: int) -> None:
+def test_simulated_cascade_throughput_matches_plan(draw: Draw, seed: int) -> None:
     problem = staged(draw(seed, max_devices=6), seed)
     plan = make_plan(problem, evaluations=200)
-    played = saturated(drawn(plan), clients=1024, request_rows=16, requests=16_000)
-    assert played.rate == pytest.approx(plan.rate, rel=0.08)
+    simulated = saturated(drawn(plan), clients=1024, request_rows=16, requests=16_000)
+    assert simulated.rate == pytest.approx(plan.rate, rel=0.08)
 
 
 @pytest.mark.parametrize("rows", [1, 16])
 @pytest.mark.parametrize("part", [0.2, 0.6])
 @pytest.mark.parametrize("seed", [1, 3, 5])
-def test_the_latency_model_is_near_the_simulation(draw: Draw, seed: int, part: float, rows: int) -> None:
+def test_cascade_latency_model_approximates_simulation(draw: Draw, seed: int, part: float, rows: int) -> None:
     plan = make_plan(staged(draw(seed, max_devices=6, max_members=6), seed), evaluations=100)
     line = drawn(plan)
-    played = poisson(line, rate=part * plan.rate, request_rows=rows, requests=8_000)
-    assert quantile(line, rate=part * plan.rate, request_rows=rows) == pytest.approx(played.quantile(0.99), rel=0.5)
+    simulated = poisson(line, rate=part * plan.rate, request_rows=rows, requests=8_000)
+    assert quantile(line, rate=part * plan.rate, request_rows=rows) == pytest.approx(simulated.quantile(0.99), rel=0.5)
 
 
-def test_an_answer_takes_as_long_as_the_stages_that_it_comes_to() -> None:
-    """One device each: 10 and 30 ms in the first stage, 20 ms in the second, to which 4 of 10 rows go on."""
+def test_latency_sums_stages_reached() -> None:
+    """Each member has its own device: 10 and 30 ms in stage one, and 20 ms in stage two, which 40% of rows reach."""
     seconds = (0.01, 0.03, 0.02)
     cells = tuple(Cell(i, i, 8, 1.0, np.full(9, each)) for i, each in enumerate(seconds))
     line = Pipeline(cells, 3, 3, (1.0, 1.0, 0.4))
-    played = poisson(line, rate=0.01, request_rows=1, requests=2_000)
+    simulated = poisson(line, rate=0.01, request_rows=1, requests=2_000)
     for part, expected in ((0.5, 0.03), (0.7, 0.05)):
-        assert played.quantile(part) == pytest.approx(expected)
+        assert simulated.quantile(part) == pytest.approx(expected)
         assert quantile(line, rate=0.01, request_rows=1, part=part) == pytest.approx(expected, rel=0.02)
-    assert float((played.latencies > 0.04).mean()) == pytest.approx(0.4, abs=0.04)
+    assert float((simulated.latencies > 0.04).mean()) == pytest.approx(0.4, abs=0.04)
     many = poisson(line, rate=0.01, request_rows=8, requests=500)
     assert many.quantile(0.1) == pytest.approx(0.05), "of 8 rows one at least goes on"
 
 
-def test_every_objective_counts_loads(draw: Draw) -> None:
+def test_all_objectives_account_for_loads(draw: Draw) -> None:
     problem = draw(2)
     loads = [1.0 if i < 2 else 0.1 for i in range(len(problem.members))]
     fastest = make_plan(problem, evaluations=100)
     cells = {(device.node, device.name, member): size for device, member, size in fastest.cells}
 
-    def both(goal: Goal, **asked: float) -> tuple[Problem, Problem]:
-        plain = dataclasses.replace(problem, objective=Objective(goal=goal, **asked))
+    def both(goal: Goal, **requested: float) -> tuple[Problem, Problem]:
+        plain = dataclasses.replace(problem, objective=Objective(goal=goal, **requested))
         return plain, with_loads(plain, loads)
 
     plain, less = (given_plan(one, cells) for one in both(Goal.GOODPUT, p99_ms=400))
@@ -140,13 +140,13 @@ def test_every_objective_counts_loads(draw: Draw) -> None:
     assert len(less.devices) < len(plain.devices)
 
 
-def test_a_member_that_hardly_any_request_comes_to_may_take_longer_than_a_p99() -> None:
+def test_rarely_reached_member_may_exceed_p99_limit() -> None:
     def member(name: str, seconds: float, load: float) -> PlanMember:
         return PlanMember(name, {"t": Profile(name, "t", "FP32", (Point(1, seconds, 1),))}, load=load)
 
     devices = tuple(Device(f"d{i}", "n", DeviceKind.SIMULATED, "t", 2**30) for i in range(2))
-    asked = Objective(goal=Goal.FEWEST_DEVICES, rate=5, p99_ms=50)
-    seldom = Problem(devices, (member("quick", 0.01, 1), member("slow", 0.1, 0.001)), asked)
+    requested = Objective(goal=Goal.FEWEST_DEVICES, rate=5, p99_ms=50)
+    seldom = Problem(devices, (member("quick", 0.01, 1), member("slow", 0.1, 0.001)), requested)
     plan = make_plan(seldom, evaluations=20)
     assert plan.p99_seconds is not None and plan.p99_seconds < 0.05
     with pytest.raises(EnsembleError, match="within 50 ms"):
@@ -154,6 +154,6 @@ def test_a_member_that_hardly_any_request_comes_to_may_take_longer_than_a_p99() 
 
 
 @pytest.mark.parametrize("load", [0.0, -0.5, 1.5, float("nan")])
-def test_a_load_that_is_no_share_is_refused(draw: Draw, load: float) -> None:
+def test_load_outside_unit_interval_is_rejected(draw: Draw, load: float) -> None:
     with pytest.raises(ManifestError, match="expected a share"):
         with_loads(draw(1, max_members=1), [load])

@@ -1,5 +1,4 @@
-"""Each kind of move on an instance where it is the one that is needed: with it the search ends at the best matrix there
-is, found by trying all of them, and without it the search does not."""
+"""Each type of move is necessary: on a tailored instance, the search finds the brute-force optimum only with it."""
 
 from __future__ import annotations
 
@@ -28,7 +27,7 @@ Costs = Mapping[str, Mapping[str, Sequence[tuple[int, float, int]]]]
 
 
 def make_instance(devices: Sequence[tuple[str, int, str]], costs: Costs, **problem: Any) -> Instance:
-    """Devices are (type, bytes, node)."""
+    """Build an instance from devices given as (type, bytes, node)."""
     there = tuple(Device(f"d{i}", node, DeviceKind.GPU, kind, size) for i, (kind, size, node) in enumerate(devices))
     members = tuple(
         PlanMember(
@@ -44,7 +43,7 @@ def make_instance(devices: Sequence[tuple[str, int, str]], costs: Costs, **probl
 
 
 def best(instance: Instance) -> float:
-    """The best score of all matrices."""
+    """Return the optimal score by brute force."""
     options = [range(int(instance.options[instance.type_of[d], m]) + 1) for d, m in np.ndindex(*instance.shape)]
     found = -math.inf
     for choice in itertools.product(*options):
@@ -77,19 +76,19 @@ def one(seconds: float, size: int = 1) -> list[tuple[int, float, int]]:
 
 
 def swapped() -> tuple[Instance, Start]:
-    """Full devices, each with the member that the other is good at."""
+    """Both devices are full, and each holds the member that is faster on the other."""
     costs = {"a": {"s": one(1), "t": one(3)}, "b": {"s": one(3), "t": one(1)}}
     return make_instance([("s", 1, "n"), ("t", 1, "n")], costs), ((0, 1), (1, 0))
 
 
 def misplaced() -> tuple[Instance, Start]:
-    """The better device is on another node, and to be on both costs more than it brings."""
+    """The faster device is on another node, and using both nodes costs more than it gains."""
     costs = {"a": {"slow": one(3), "fast": one(2)}}
     return make_instance([("slow", 1, "m"), ("fast", 1, "n")], costs, node_cost=1.0), ((1,), (0,))
 
 
 def misplaced_replica() -> tuple[Instance, Start]:
-    """Two copies are worth their second node, but one of them is on the wrong one."""
+    """Two cells justify a second node, but one of them is on the wrong node."""
     costs = {"a": {"slow": one(1.0), "fast": one(1 / 1.2)}}
     devices = [("slow", 1, "l"), ("slow", 1, "m"), ("fast", 1, "n")]
     return make_instance(devices, costs, node_cost=0.55), ((1,), (1,), (0,))
@@ -102,12 +101,12 @@ def taken() -> tuple[Instance, Start]:
 
 
 def idle() -> tuple[Instance, Start]:
-    """A device does nothing."""
+    """One device is idle."""
     return make_instance([("t", 1, "n")] * 2, {"a": {"t": one(1)}}), ((1,), (0,))
 
 
 def crowded() -> tuple[Instance, Start]:
-    """A copy that its neighbour suffers from more than it brings."""
+    """A redundant cell causes more interference than it adds throughput."""
     costs = {"a": {"s": one(1), "t": one(1)}, "b": {"s": one(1)}}
     instance = make_instance([("s", 2, "n"), ("t", 1, "n")], costs, interference={("s", "a", "b"): 0.5})
     return instance, ((1, 1), (1, 0))
@@ -124,7 +123,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_a_move_that_alone_leads_on_is_made(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_move_type_is_necessary(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
     instance, start = CASES[case]()
     optimum = best(instance)
     assert searched(instance, start).score == pytest.approx(optimum)
@@ -137,7 +136,7 @@ def test_a_move_that_alone_leads_on_is_made(case: str, monkeypatch: pytest.Monke
     assert searched(instance, start).score < optimum - 0.01
 
 
-def test_a_batch_size_that_alone_leads_on_is_changed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batch_size_change_is_necessary(monkeypatch: pytest.MonkeyPatch) -> None:
     points = [(1, 2.0, 1), (8, 1.0, 2)]
     instance = make_instance([("t", 2, "n")], {"a": {"t": points}})
     start, optimum = instance.matrix(((1,),)), best(instance)
@@ -151,8 +150,8 @@ def test_a_batch_size_that_alone_leads_on_is_changed(monkeypatch: pytest.MonkeyP
     assert bounded_greedy(instance, start, Budget(100)).score < optimum - 0.01
 
 
-def test_a_move_that_fits_only_at_other_batch_sizes_is_made(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The second member fits beside the first if that makes do with smaller batches."""
+def test_move_can_shrink_batches_to_fit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The second member fits next to the first only if the first uses smaller batches."""
     points = [(1, 1.2, 1), (8, 1.0, 3)]
     costs = {"a": {"t": points}, "b": {"t": points}}
     instance = make_instance([("t", 3, "n"), ("t", 3, "n"), ("t", 3, "n")], costs)
@@ -167,7 +166,7 @@ def test_a_move_that_fits_only_at_other_batch_sizes_is_made(monkeypatch: pytest.
 
 
 def stuck() -> tuple[Instance, Start]:
-    """Three members on three devices, where no single move leads on from the start, and yet it is not the best."""
+    """Three members on three devices, starting from a local optimum that is not global."""
     costs = {
         "a": {"s": one(6, 2), "t": one(4)},
         "b": {"s": one(2), "t": one(1)},
@@ -181,7 +180,7 @@ def campaigned(instance: Instance, starts: list[Matrix]) -> float:
     return max(end.score for end in ends)
 
 
-def test_a_search_that_is_stuck_begins_again_from_a_shaken_matrix(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_perturbation_escapes_local_optimum(monkeypatch: pytest.MonkeyPatch) -> None:
     instance, start = stuck()
     starts, optimum = [instance.matrix(start)], best(instance)
     assert campaigned(instance, starts) == pytest.approx(optimum)
@@ -189,7 +188,7 @@ def test_a_search_that_is_stuck_begins_again_from_a_shaken_matrix(monkeypatch: p
     assert campaigned(instance, starts) < optimum - 0.01
 
 
-def test_a_search_that_is_stuck_begins_again_from_another_packing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restart_from_other_packing_escapes_local_optimum(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(campaigns, "shake", lambda instance, at, random, strength: at)
     instance, start = stuck()
     first, optimum = instance.matrix(start), best(instance)

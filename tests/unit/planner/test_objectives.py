@@ -28,14 +28,14 @@ def fastest(problem: Problem) -> Plan:
     return make_plan(problem)
 
 
-def test_less_load_means_less_latency(problem: Problem, fastest: Plan) -> None:
+def test_lower_rate_gives_lower_latency(problem: Problem, fastest: Plan) -> None:
     calm = planned(problem, goal=Goal.LATENCY, rate=0.2 * fastest.rate)
     busy = planned(problem, goal=Goal.LATENCY, rate=0.7 * fastest.rate)
     assert calm.p99_seconds and busy.p99_seconds
     assert calm.p99_seconds < busy.p99_seconds
 
 
-def test_goodput_keeps_the_limit_and_grows_with_it(problem: Problem, fastest: Plan) -> None:
+def test_goodput_meets_limit_and_grows_with_it(problem: Problem, fastest: Plan) -> None:
     strict = planned(problem, goal=Goal.GOODPUT, p99_ms=150)
     lenient = planned(problem, goal=Goal.GOODPUT, p99_ms=1000)
     for plan, limit in ((strict, 0.15), (lenient, 1.0)):
@@ -45,7 +45,7 @@ def test_goodput_keeps_the_limit_and_grows_with_it(problem: Problem, fastest: Pl
     assert strict.goodput < lenient.goodput
 
 
-def test_takes_the_fewest_devices_that_carry_the_rate(draw: Draw) -> None:
+def test_fewest_devices_sustain_rate(draw: Draw) -> None:
     problem = draw(2)
     whole = make_plan(problem)
     some = planned(problem, goal=Goal.FEWEST_DEVICES, rate=0.5 * whole.rate)
@@ -55,10 +55,10 @@ def test_takes_the_fewest_devices_that_carry_the_rate(draw: Draw) -> None:
     assert some.fewest_devices <= len(used) < len(problem.devices)
 
 
-def test_the_cheapest_devices_that_carry_the_rate_are_taken(draw: Draw) -> None:
+def test_lowest_cost_selects_cheapest_devices(draw: Draw) -> None:
     plain = draw(2)
-    dear = max(plain.devices, key=lambda d: d.memory_bytes).type
-    devices = tuple(dataclasses.replace(d, price=8.0 if d.type == dear else 1.0) for d in plain.devices)
+    expensive = max(plain.devices, key=lambda d: d.memory_bytes).type
+    devices = tuple(dataclasses.replace(d, price=8.0 if d.type == expensive else 1.0) for d in plain.devices)
     problem = dataclasses.replace(plain, devices=devices)
     rate = 0.2 * make_plan(problem).rate
     cheapest = planned(problem, goal=Goal.LOWEST_COST, rate=rate)
@@ -69,7 +69,7 @@ def test_the_cheapest_devices_that_carry_the_rate_are_taken(draw: Draw) -> None:
     assert len(planned(same_price, goal=Goal.LOWEST_COST, rate=rate).devices) == len(fewest.devices)
 
 
-def test_fewest_devices_keep_the_limit_too(problem: Problem) -> None:
+def test_fewest_devices_meet_p99(problem: Problem) -> None:
     plan = planned(problem, goal=Goal.FEWEST_DEVICES, rate=40.0, p99_ms=400)
     assert plan.p99_seconds is not None
     assert plan.p99_seconds <= 0.4
@@ -83,6 +83,6 @@ def test_fewest_devices_keep_the_limit_too(problem: Problem) -> None:
         ({"goal": Goal.FEWEST_DEVICES, "rate": 1e6}, "carries 1e.06 rows/s"),
     ],
 )
-def test_says_what_cannot_be(problem: Problem, objective: dict[str, object], field: str) -> None:
+def test_infeasible_objective_names_field(problem: Problem, objective: dict[str, object], field: str) -> None:
     with pytest.raises(EnsembleError, match=field):
         planned(problem, **objective)

@@ -31,20 +31,20 @@ def crowd(device_mib: list[int], member_mib: list[int], kinds: str = "") -> Prob
     return Problem(devices, members)
 
 
-def test_the_largest_member_goes_to_the_freest_device() -> None:
+def test_largest_member_goes_to_device_with_most_free_memory() -> None:
     matrix = worst_fit(build(crowd([100, 90], [50, 45, 40])))
     assert matrix is not None
     assert matrix.tolist() == [[1, 0, 1], [0, 1, 0]]
 
 
-def test_cpus_come_last() -> None:
+def test_cpus_are_used_last() -> None:
     matrix = worst_fit(build(crowd([1000, 60], [50, 40], kinds="cg")))
     assert matrix is not None
     gpu, cpu = matrix.tolist()  # the canonical order has GPUs first
     assert (gpu, cpu) == ([1, 0], [0, 1])
 
 
-def test_packs_exactly_where_worst_fit_fails() -> None:
+def test_exact_packing_succeeds_where_worst_fit_fails() -> None:
     # Worst-fit-decreasing ends with {5, 3} and {4, 4}, and a 3 that fits nowhere; {4, 3, 3} and {5, 4, 1} fill both.
     instance = build(crowd([10, 10], [5, 4, 4, 3, 3, 1]))
     assert worst_fit(instance) is None
@@ -52,17 +52,17 @@ def test_packs_exactly_where_worst_fit_fails() -> None:
 
 
 @pytest.mark.parametrize(("devices", "members", "short"), [([10], [6, 7], 3), ([10, 10], [7, 7, 7], 4)])
-def test_states_the_shortfall(devices: list[int], members: list[int], short: int) -> None:
+def test_packing_error_reports_shortfall(devices: list[int], members: list[int], short: int) -> None:
     with pytest.raises(OutOfMemoryError, match=rf"short of {short} MiB"):
         pack(build(crowd(devices, members)))
 
 
-def test_names_the_member_that_is_larger_than_any_device() -> None:
+def test_oversized_member_is_named_in_error() -> None:
     with pytest.raises(OutOfMemoryError, match=re.escape("member 'm1' needs 30 MiB")):
         build(crowd([10, 20], [5, 30]))
 
 
-def test_names_the_member_without_a_profile() -> None:
+def test_member_without_profile_is_named_in_error() -> None:
     problem = crowd([10], [5])
     with pytest.raises(ManifestError, match="member 'bare': no profile on any of the device types t"):
         build(Problem(problem.devices, (*problem.members, PlanMember("bare", {}))))
@@ -70,7 +70,7 @@ def test_names_the_member_without_a_profile() -> None:
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.integers(5, 40), min_size=1, max_size=4), st.data())
-def test_whatever_was_cut_from_the_devices_fits_back(devices: list[int], data: st.DataObject) -> None:
+def test_perfect_packing_is_always_found(devices: list[int], data: st.DataObject) -> None:
     members: list[int] = []
     for size in devices:
         cuts = sorted(data.draw(st.sets(st.integers(1, size - 1), max_size=3)))

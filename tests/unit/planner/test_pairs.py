@@ -36,7 +36,7 @@ def profile(type_: str, seconds: float, mib: int, second_mib: int = 0) -> Profil
 def member(
     name: str, *, whole: tuple[float, int] | None = (0.01, 600), pair: tuple[float, int, int] | None = None
 ) -> PlanMember:
-    """Seconds and MiB on the GPU, and on the pair; nothing runs on cores alone."""
+    """Return a member with (seconds, MiB) on the GPU and on the pair, and no CPU-only profile."""
     return PlanMember(
         name,
         {"A100": profile("A100", *whole)} if whole else {},
@@ -49,7 +49,7 @@ def split_cells(plan: Plan) -> list[tuple[str, str]]:
     return [(d.name, m) for d, m, _ in plan.cells if (d.node, d.name) in companions and m in plan.problem.split]
 
 
-def test_an_ensemble_that_does_not_fit_its_gpu_fits_by_moving_operators_to_cores() -> None:
+def test_partitioning_fits_ensemble_that_exceeds_gpu() -> None:
     one, other = member("one"), member("other", pair=(0.015, 150, 450))
     whole = Problem((gpu(0), cores(0)), (one, replace(other, pairs={})))
     with pytest.raises(OutOfMemoryError):
@@ -60,7 +60,7 @@ def test_an_ensemble_that_does_not_fit_its_gpu_fits_by_moving_operators_to_cores
     assert plan.problem.companions == {("n", "gpu0"): cores(0)}
 
 
-def test_whole_cells_win_where_they_fit_and_are_faster() -> None:
+def test_faster_unpartitioned_cells_win() -> None:
     members = (member("one"), member("other", pair=(0.015, 150, 450)))
     plan = make_plan(Problem((gpu(0), gpu(1), cores(0), cores(1)), members))
     assert split_cells(plan) == []
@@ -68,34 +68,34 @@ def test_whole_cells_win_where_they_fit_and_are_faster() -> None:
     assert plan.rate == pytest.approx(100)
 
 
-def test_a_partition_that_is_faster_wins_although_the_whole_fits() -> None:
+def test_faster_partition_wins_even_if_whole_model_fits() -> None:
     plan = make_plan(Problem((gpu(0), cores(0)), (member("one", pair=(0.006, 400, 200)),)))
     assert split_cells(plan) == [("gpu0", "one")]
     assert plan.rate == pytest.approx(1 / 0.006)
 
 
-def test_what_runs_is_explained_as_what_was_planned_with_partitions_and_without() -> None:
+def test_running_cells_are_evaluated_with_and_without_partitions() -> None:
     for pair, seconds in (((0.006, 400, 200), 0.006), (None, 0.01)):
         problem = Problem((gpu(0), cores(0)), (member("one", pair=pair),))
         cells = {(d.node, d.name, name): size for d, name, size in make_plan(problem).cells}
         assert reconstruct_plan(problem, cells).rate == pytest.approx(1 / seconds)
 
 
-def test_no_more_members_are_split_than_is_worth_it() -> None:
-    # Two of three have to give way for the third; who is split is slower.
+def test_only_necessary_members_are_partitioned() -> None:
+    # Two of the three members must be partitioned for all to fit, and partitioning makes them slower.
     members = tuple(member(name, whole=(0.01, 400), pair=(0.02, 150, 250)) for name in ("a", "b", "c"))
     plan = make_plan(Problem((gpu(0), cores(0)), members))
     assert len(split_cells(plan)) == 1
     assert plan.rate == pytest.approx(1 / 0.04)
 
 
-def test_cores_that_cannot_hold_their_part_are_no_way_out() -> None:
+def test_partition_needs_memory_on_second_device() -> None:
     members = (member("one"), member("other", pair=(0.015, 150, 450)))
     with pytest.raises(OutOfMemoryError, match="do not fit"):
         make_plan(Problem((gpu(0), cores(0, mib=300)), members))
 
 
-def test_cores_are_of_one_pair_only_and_of_the_same_node() -> None:
+def test_cpu_set_joins_one_pair_on_its_own_node() -> None:
     devices = (gpu(0), gpu(1), cores(0), gpu(0, node="m"), cores(0, node="m"))
     plan = make_plan(Problem(devices, (member("one", whole=None, pair=(0.01, 100, 100)),)))
     assert plan.problem.companions == {("n", "gpu0"): cores(0), ("m", "gpu0"): cores(0, node="m")}
@@ -103,7 +103,7 @@ def test_cores_are_of_one_pair_only_and_of_the_same_node() -> None:
     assert not any(d.kind is DeviceKind.CPU for d in plan.problem.devices)
 
 
-def test_two_sets_of_cores_make_a_pair_where_there_is_nothing_else() -> None:
+def test_cpu_sets_pair_up_without_accelerators() -> None:
     both = (cores(0), cores(1), cores(2))
     assert pair_types(both) == ("cpu-1:cpu-1",)
     assert pair_of(both, "cpu-1:cpu-1") == (cores(0), cores(1))
@@ -111,14 +111,14 @@ def test_two_sets_of_cores_make_a_pair_where_there_is_nothing_else() -> None:
     assert pair_types((gpu(0),)) == ()
 
 
-def test_latency_takes_the_pair_that_is_quicker() -> None:
+def test_latency_goal_selects_faster_partition() -> None:
     objective = Objective(goal=Goal.LATENCY, rate=10)
     plan = make_plan(Problem((gpu(0), cores(0)), (member("one", pair=(0.006, 400, 200)),), objective))
     assert split_cells(plan) == [("gpu0", "one")]
     assert plan.p99_seconds is not None and plan.p99_seconds < 0.012
 
 
-def test_candidates_are_of_both_kinds_the_best_first() -> None:
+def test_candidates_include_both_kinds_best_first() -> None:
     plans = candidates(Problem((gpu(0), cores(0)), (member("one", pair=(0.006, 400, 200)),)), 3)
     assert [bool(plan.problem.companions) for plan in plans] == [True, False]
     assert plans[0].rate > plans[1].rate
@@ -135,7 +135,7 @@ def test_candidates_are_of_both_kinds_the_best_first() -> None:
     st.integers(1, 3),
     st.integers(0, 3),
 )
-def test_permission_to_split_never_makes_a_plan_worse_and_memory_holds(
+def test_allowing_partitions_never_worsens_plan_or_exceeds_memory(
     drawn: list[tuple[int, float, float, int, bool]], gpus: int, core_sets: int
 ) -> None:
     members = tuple(

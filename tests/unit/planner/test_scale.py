@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import time
 from types import ModuleType
 
 import numpy as np
@@ -11,22 +10,21 @@ from ensemble_operator.planner.solve import make_plan
 from ensemble_operator.planner.throughput import solve, steady
 
 
-def test_plans_a_data_centre_close_to_the_bound(cases: ModuleType) -> None:
+def test_large_cluster_plan_is_close_to_bound(cases: ModuleType) -> None:
+    """`benchmarks/planner_scale.py` measures the planning time."""
     random = np.random.default_rng(0)
     kinds = ("fast-40g", "middle-24g", "slow-16g")
     types = [kinds[k] for k in random.integers(0, 3, 200) for _ in range(5)]
     problem = Problem(cases.devices(types, per_node=5), cases.members(random, random.uniform(1, 14, 100).tolist()))
-    start = time.process_time()
     plan = make_plan(problem)
     assert plan.gap < 0.02
-    assert time.process_time() - start < 30  # 10 s is the aim; see benchmarks/planner_scale.py
     assert build(problem).fits(build(problem).matrix(plan.matrix))
-    # Shards are few: a member's cells are on fewer nodes than a scattered placement would put them.
+    # Shards are few: each member's cells span fewer nodes than with a scattered placement.
     spans = len({(device.node, member) for device, member, _ in plan.cells})
     assert spans < 0.5 * len(plan.cells)
 
 
-def test_like_devices_taken_together_have_the_same_steady_state(cases: ModuleType) -> None:
+def test_aggregating_identical_devices_preserves_steady_state(cases: ModuleType) -> None:
     random = np.random.default_rng(1)
     problem = Problem(cases.devices(["fast-40g"] * 25 + ["slow-16g"] * 15), cases.members(random, [2.0] * 6))
     instance = build(problem)

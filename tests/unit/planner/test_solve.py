@@ -38,7 +38,7 @@ def memory_used(plan: Plan) -> list[int]:
 
 @settings(max_examples=25, deadline=None)
 @given(seeds)
-def test_every_plan_keeps_its_promises(draw: Draw, seed: int) -> None:
+def test_plan_is_feasible_and_consistent(draw: Draw, seed: int) -> None:
     plan = plan_or_skip(draw(seed, max_devices=5, max_members=6), evaluations=200)
     assert all(used <= d.memory_bytes for used, d in zip(memory_used(plan), plan.problem.devices, strict=True))
     assert all(any(row[m] for row in plan.matrix) for m in range(len(plan.problem.members)))
@@ -50,7 +50,7 @@ def test_every_plan_keeps_its_promises(draw: Draw, seed: int) -> None:
     assert any(row[members.index(plan.bottleneck_member)] for row in slowest), "the bottleneck runs the member"
     shares = np.array(plan.shares)
     assert (shares.sum(axis=1) <= 1 + 1e-6).all()
-    # The time shares that the plan prints do bring the rate that it prints.
+    # The reported time shares yield the reported rate.
     for m, member in enumerate(plan.problem.members):
         served = 0.0
         for d, device in enumerate(plan.problem.devices):
@@ -61,7 +61,7 @@ def test_every_plan_keeps_its_promises(draw: Draw, seed: int) -> None:
 
 @settings(max_examples=10, deadline=None)
 @given(seeds, st.randoms(use_true_random=False))
-def test_the_order_of_the_lists_plays_no_part(draw: Draw, seed: int, random) -> None:
+def test_input_order_does_not_affect_plan(draw: Draw, seed: int, random) -> None:
     problem = draw(seed, max_devices=5, max_members=5)
     plan = plan_or_skip(problem, evaluations=100)
     devices, members = list(problem.devices), list(problem.members)
@@ -72,14 +72,14 @@ def test_the_order_of_the_lists_plays_no_part(draw: Draw, seed: int, random) -> 
     assert shuffled.rate == plan.rate
 
 
-def test_the_same_input_gives_the_same_bytes(draw: Draw) -> None:
+def test_plan_is_deterministic(draw: Draw) -> None:
     one, other = make_plan(draw(0), evaluations=200), make_plan(draw(0), evaluations=200)
     assert one.canonical_json() == other.canonical_json()
 
 
 @settings(max_examples=4, deadline=None)
 @given(seeds)
-def test_more_devices_or_memory_never_hurt(draw: Draw, seed: int) -> None:
+def test_more_devices_or_memory_never_lower_rate(draw: Draw, seed: int) -> None:
     problem = draw(seed, max_devices=3, max_members=4)
     rate = plan_or_skip(problem, evaluations=50, exact_nodes=300).rate
     more = dataclasses.replace(problem.devices[0], name="more")
@@ -90,7 +90,7 @@ def test_more_devices_or_memory_never_hurt(draw: Draw, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_is_within_one_percent_of_the_optimum(draw: Draw, seed: int) -> None:
+def test_plan_is_within_one_percent_of_optimum(draw: Draw, seed: int) -> None:
     problem = draw(seed, max_devices=4, max_members=4)
     try:
         found = make_plan(problem, evaluations=500)
@@ -101,27 +101,27 @@ def test_is_within_one_percent_of_the_optimum(draw: Draw, seed: int) -> None:
     assert found.rate >= 0.99 * best.rate
 
 
-def test_stops_when_told_and_keeps_the_best_so_far(draw: Draw) -> None:
+def test_stop_returns_best_plan_so_far(draw: Draw) -> None:
     problem = draw(4)
-    told: list[int] = []
+    reports: list[int] = []
 
     def stop() -> bool:
-        told.append(1)
-        return len(told) > 5
+        reports.append(1)
+        return len(reports) > 5
 
     plan = make_plan(problem, stop=stop)
     assert plan.rate >= plan.baseline_rate
-    assert len(told) < 60
+    assert len(reports) < 60
 
 
-def test_progress_never_goes_back(draw: Draw) -> None:
+def test_progress_is_monotonic(draw: Draw) -> None:
     rates: list[float] = []
     plan = make_plan(draw(1), evaluations=500, progress=lambda p: rates.append(p.rate))
     assert rates == sorted(rates)
     assert plan.rate >= rates[-1] * (1 - 1e-9)
 
 
-def test_candidates_differ_and_come_best_first(draw: Draw) -> None:
+def test_candidates_are_distinct_and_sorted(draw: Draw) -> None:
     plans = candidates(draw(0), 3, evaluations=600)
     assert len({p.digest for p in plans}) == len(plans) == 3
     assert [p.rate for p in plans] == sorted((p.rate for p in plans), reverse=True)

@@ -17,7 +17,7 @@ from ensemble_runtime.config import DeviceKind
 
 
 def general_solver(device, member, cost, share, count, members) -> float:
-    """The same linear program, as scipy solves it."""
+    """Solve the same linear program with SciPy."""
     cells, groups = len(device), len(share)
     time = np.zeros((groups, cells + 1))
     np.add.at(time, (device, np.arange(cells)), cost)
@@ -43,7 +43,7 @@ def random_cells(seed: int):
     there[random.integers(0, devices, members), np.arange(members)] = True
     device, member = np.nonzero(there)
     cost = 10 ** random.uniform(-5, 0, len(device))
-    if random.random() < 0.3:  # ties and like devices: where a simplex could cycle
+    if random.random() < 0.3:  # ties and identical devices, on which a simplex could cycle
         cost = np.round(cost * 3 + 1)
     count = random.integers(1, 4, devices).astype(float)
     share = np.where(random.random(devices) < 0.4, random.uniform(0.8, 1.9, devices), 1.0) * count
@@ -52,14 +52,14 @@ def random_cells(seed: int):
 
 @settings(max_examples=150, deadline=None)
 @given(st.integers(0, 10**6))
-def test_equals_a_general_solver(seed: int) -> None:
+def test_simplex_matches_scipy(seed: int) -> None:
     cells = random_cells(seed)
     assert solve(*cells).seconds == pytest.approx(general_solver(*cells), rel=1e-6)
 
 
 @settings(max_examples=150, deadline=None)
 @given(st.integers(0, 10**6))
-def test_the_solution_is_feasible_and_its_prices_prove_it_optimal(seed: int) -> None:
+def test_solution_is_feasible_and_dual_prices_prove_optimality(seed: int) -> None:
     device, member, cost, share, count, members = random_cells(seed)
     found = solve(device, member, cost, share, count, members)
     assert np.bincount(member, weights=found.work) == pytest.approx(np.ones(members))
@@ -73,28 +73,28 @@ def one(cost, device, member, devices) -> Steady:
     return solve(np.array(device), np.array(member), np.array(cost), ones, ones, max(member) + 1)
 
 
-def test_a_lone_member_adds_up_the_rates_of_its_devices() -> None:
+def test_single_member_sums_device_rates() -> None:
     assert one([0.01, 0.02], [0, 1], [0, 0], 2).rate == pytest.approx(100 + 50)
 
 
-def test_co_located_members_share_the_time() -> None:
+def test_colocated_members_share_device_time() -> None:
     found = one([0.01, 0.03], [0, 0], [0, 1], 1)
     assert found.rate == pytest.approx(25)
     assert found.busy == pytest.approx([0.25, 0.75])
 
 
-def test_the_slowest_member_sets_the_rate_and_has_the_price() -> None:
+def test_slowest_member_sets_rate_and_price() -> None:
     found = one([0.01, 0.05], [0, 1], [0, 1], 2)
     assert found.rate == pytest.approx(20)
     assert found.device_price == pytest.approx([0, 1])
 
 
 SECONDS = {1: 0.02, 4: 0.05, 16: 0.16}
-"""Of a batch on one core, of each member; pairs are measured at 4 rows."""
+"""Seconds of each member on one core, by batch size. Interference is measured at 4 rows."""
 
 
-def beside_each_other(factor: float, *batches: int, devices: int = 1, kind: DeviceKind = DeviceKind.CPU) -> Steady:
-    """Members a, b, ... on each of some cores, at these batch sizes."""
+def colocated(factor: float, *batches: int, devices: int = 1, kind: DeviceKind = DeviceKind.CPU) -> Steady:
+    """Solve for members a, b, ... co-located on every device at the given batch sizes."""
     names = "abc"[: len(batches)]
     profile = Profile("x", "cpu-1", "FP32", tuple(Point(size, seconds, 1) for size, seconds in SECONDS.items()))
     problem = Problem(
@@ -107,28 +107,28 @@ def beside_each_other(factor: float, *batches: int, devices: int = 1, kind: Devi
 
 
 @pytest.mark.parametrize("devices", [1, 40])
-def test_a_pair_on_a_core_loses_what_was_measured_at_the_sizes_where_it_was(devices: int) -> None:
-    assert beside_each_other(0.8, 4, 4, devices=devices).rate == pytest.approx(devices * 0.8 * 4 / (2 * 0.05))
+def test_cpu_interference_matches_measurement_at_measured_batch_size(devices: int) -> None:
+    assert colocated(0.8, 4, 4, devices=devices).rate == pytest.approx(devices * 0.8 * 4 / (2 * 0.05))
 
 
-def test_on_a_core_a_change_costs_the_same_time_at_any_batch_size() -> None:
-    change = 2 * 0.05 * (1 / 0.8 - 1) / 2  # seconds that each batch loses
+def test_cpu_switching_cost_is_independent_of_batch_size() -> None:
+    change = 2 * 0.05 * (1 / 0.8 - 1) / 2  # extra seconds per batch
     for size, seconds in SECONDS.items():
-        assert beside_each_other(0.8, size, size).seconds == pytest.approx(2 * (seconds + change) / size)
-    mixed = beside_each_other(0.8, 1, 16).seconds
+        assert colocated(0.8, size, size).seconds == pytest.approx(2 * (seconds + change) / size)
+    mixed = colocated(0.8, 1, 16).seconds
     assert mixed == pytest.approx(SECONDS[1] + change + (SECONDS[16] + change) / 16)
 
 
-def test_three_on_a_core_lose_no_more_a_batch_than_two() -> None:
-    assert beside_each_other(0.8, 4, 4, 4).rate == pytest.approx(0.8 * 4 / (3 * 0.05))
+def test_third_member_adds_no_switching_cost_per_batch() -> None:
+    assert colocated(0.8, 4, 4, 4).rate == pytest.approx(0.8 * 4 / (3 * 0.05))
 
 
-def test_one_alone_on_a_core_loses_nothing() -> None:
-    assert beside_each_other(0.8, 4).rate == pytest.approx(4 / 0.05)
+def test_single_member_has_no_switching_cost() -> None:
+    assert colocated(0.8, 4).rate == pytest.approx(4 / 0.05)
 
 
 @pytest.mark.parametrize(("factor", "kind"), [(0.8, DeviceKind.GPU), (1.25, DeviceKind.GPU), (1.25, DeviceKind.CPU)])
-def test_what_overlaps_or_gains_does_so_in_proportion(factor: float, kind: DeviceKind) -> None:
+def test_gpu_interference_and_cpu_speedup_scale_proportionally(factor: float, kind: DeviceKind) -> None:
     for size, seconds in SECONDS.items():
         expected = factor * size / (2 * seconds)
-        assert beside_each_other(factor, size, size, kind=kind).rate == pytest.approx(expected)
+        assert colocated(factor, size, size, kind=kind).rate == pytest.approx(expected)

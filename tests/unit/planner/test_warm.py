@@ -1,4 +1,4 @@
-"""Plans that start from a running one, nodes that cost, and members that disturb each other."""
+"""Warm starts from a running plan, node costs, and interference between members."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def running(plan: Plan) -> dict[tuple[str, str, str], int]:
 
 
 def moved(before: Plan, after: Plan) -> int:
-    """Cells of the later plan that were not there, or had another batch size."""
+    """Count the cells of the later plan that are new or have a different batch size."""
     return len(set(running(after).items()) - set(running(before).items()))
 
 
@@ -36,13 +36,13 @@ def cluster(cases: ModuleType) -> Problem:
     return Problem(there, cases.members(random, [6.0] * 5))
 
 
-def test_nothing_moves_when_nothing_changed(cluster: Problem) -> None:
+def test_unchanged_problem_moves_no_cells(cluster: Problem) -> None:
     plan = make_plan(cluster)
     again = make_plan(dataclasses.replace(cluster, running=running(plan)))
     assert again.digest == plan.digest
 
 
-def test_a_lost_device_moves_few_cells(cluster: Problem) -> None:
+def test_lost_device_moves_few_cells(cluster: Problem) -> None:
     plan = make_plan(cluster)
     rest = dataclasses.replace(cluster, devices=cluster.devices[:-1])
     cold = make_plan(rest)
@@ -56,7 +56,7 @@ def test_a_lost_device_moves_few_cells(cluster: Problem) -> None:
     assert warm.rate >= cold.rate * (1 - cluster.move_cost) ** moved(plan, cold)
 
 
-def test_an_added_device_leaves_the_others_alone_if_moves_are_dear(cluster: Problem) -> None:
+def test_added_device_moves_no_cells_if_moves_are_expensive(cluster: Problem) -> None:
     plan = make_plan(dataclasses.replace(cluster, devices=cluster.devices[:-1]))
     warm = make_plan(dataclasses.replace(cluster, running=running(plan), move_cost=1.0))
     assert moved(plan, warm) == 0
@@ -64,7 +64,7 @@ def test_an_added_device_leaves_the_others_alone_if_moves_are_dear(cluster: Prob
     assert eager.rate > warm.rate
 
 
-def test_dear_nodes_are_not_crossed_to(cluster: Problem) -> None:
+def test_high_node_cost_reduces_node_count(cluster: Problem) -> None:
     nodes = [
         len({device.node for device, _, _ in make_plan(dataclasses.replace(cluster, node_cost=cost)).cells})
         for cost in (0.0, 1.0)
@@ -73,20 +73,20 @@ def test_dear_nodes_are_not_crossed_to(cluster: Problem) -> None:
 
 
 def two_and_two(factor: float) -> Problem:
-    """Two members, two devices; each member is equally fast everywhere, alone or not."""
+    """Return two members on two devices, with equal speed everywhere and the given interference factor."""
     devices = tuple(Device(f"d{i}", "n", DeviceKind.GPU, "t", 2**30) for i in range(2))
     profile = Profile("x", "t", "FP32", (Point(8, 0.08, 2**20),))
     members = tuple(PlanMember(name, {"t": profile}) for name in ("a", "b"))
     return Problem(devices, members, interference={("t", "a", "b"): factor})
 
 
-def test_members_that_disturb_each_other_are_kept_apart() -> None:
+def test_interfering_members_are_separated() -> None:
     plan = make_plan(two_and_two(0.8))
     assert plan.rate == pytest.approx(100)
     assert all(sum(b > 0 for b in row) == 1 for row in plan.matrix)
 
 
-def test_members_that_overlap_well_are_put_together() -> None:
+def test_overlapping_members_are_colocated() -> None:
     plan = make_plan(two_and_two(1.6))
     assert plan.rate == pytest.approx(160)
     assert all(all(row) for row in plan.matrix)
