@@ -1,4 +1,4 @@
-"""One recurrent member over a GPU and a core: the way over CUDA, on CUDA."""
+"""A recurrent member partitioned over a real GPU and a CPU core."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def devices(gpu: Device, core: Device) -> tuple[Device, Device]:
 @pytest.mark.parametrize("kind", ["LSTM", "GRU"])
 @pytest.mark.parametrize("build", BUILDS)
 @pytest.mark.parametrize("steps", [0, 5])
-def test_every_batch_is_computed_on_its_own_rows(
+def test_random_placement_matches_reference_on_every_batch(
     recurrent_models: ModuleType, whole: Whole, devices: tuple[Device, Device], kind: str, build: str, steps: int
 ) -> None:
     model = BUILDS[build](recurrent_models, kind)
@@ -51,8 +51,8 @@ def test_every_batch_is_computed_on_its_own_rows(
                 np.testing.assert_allclose(found, alone.run(None, {"x": x})[0], rtol=1e-5, atol=1e-5)
 
 
-def test_lengths_are_read_on_the_host(devices: tuple[Device, Device], whole: Whole) -> None:
-    """The lengths of the rows, made by either device, and read by an LSTM on the GPU and by the core."""
+def test_sequence_lengths_are_read_in_host_memory(devices: tuple[Device, Device], whole: Whole) -> None:
+    """Either device produces the lengths, and both an LSTM on the GPU and the CPU read them."""
     rng = np.random.default_rng(0)
     weights = {name: rng.normal(size=(1, 16, 4)).astype(np.float32) for name in "WR"}
     for lengths_from in (0, 1):
@@ -82,8 +82,8 @@ def test_lengths_are_read_on_the_host(devices: tuple[Device, Device], whole: Who
             for i, x in enumerate(batches(4, (3,), 5, 4)):
                 feeds = {"x": x.transpose(1, 0, 2), "given": np.array([5, 1 + i, -2], np.int32)}
                 found = both.compute([feeds[name] for name in graph.inputs])
-                for answer, right in zip(found, whole(model).run(list(graph.outputs), feeds), strict=True):
-                    np.testing.assert_allclose(answer, right, rtol=1e-5, atol=1e-5)
+                for actual, expected in zip(found, whole(model).run(list(graph.outputs), feeds), strict=True):
+                    np.testing.assert_allclose(actual, expected, rtol=1e-5, atol=1e-5)
 
 
 @pytest.mark.parametrize("steps", [0, 1])
@@ -97,8 +97,8 @@ def test_backend_case(devices: tuple[Device, Device], case: Any, first: int, ste
         device = {x.name: (first + i) % 2 for i, x in enumerate(changed.operators)}
         with closing(PartitionExecutor(changed, Placement(device), devices)) as both:
             found = both.compute([feeds[name] for name in changed.inputs])
-        for expected, answer in zip(outputs, found, strict=True):
-            np.testing.assert_allclose(answer, expected, rtol=max(case.rtol, 1e-4), atol=max(case.atol, 1e-5))
+        for expected, actual in zip(outputs, found, strict=True):
+            np.testing.assert_allclose(actual, expected, rtol=max(case.rtol, 1e-4), atol=max(case.atol, 1e-5))
 
 
 def test_both_devices_are_measured(recurrent_models: ModuleType, devices: tuple[Device, Device]) -> None:
@@ -112,7 +112,7 @@ def test_both_devices_are_measured(recurrent_models: ModuleType, devices: tuple[
 
 
 @pytest.mark.parametrize("objective", list(PartitionObjective))
-def test_a_member_is_measured_planned_and_split(
+def test_member_is_measured_planned_and_partitioned(
     case: Callable[..., Any], devices: tuple[Device, Device], objective: PartitionObjective
 ) -> None:
     member, path, inputs, outputs = case(objective=objective, latency_ms=60_000 if objective is MEMORY else None)
@@ -127,7 +127,7 @@ def test_a_member_is_measured_planned_and_split(
         model.close()
 
 
-def test_layers_in_turn_agree_with_the_whole_model(
+def test_alternating_layers_match_reference(
     case: Callable[..., Any], recurrent_models: ModuleType, devices: tuple[Device, Device]
 ) -> None:
     member, path, inputs, outputs = case(hidden=256, layers=4, steps=32)
@@ -140,10 +140,8 @@ def test_layers_in_turn_agree_with_the_whole_model(
         assert all(model.held_bytes)
 
 
-def test_a_model_that_its_part_of_the_gpu_has_no_room_for_is_served_in_parts(
-    case: Callable[..., Any], devices: tuple[Device, Device]
-) -> None:
-    """Four layers of 64 MiB, on a GPU as one whole layer takes it twice: weights, and those of cuDNN."""
+def test_model_over_gpu_budget_is_partitioned(case: Callable[..., Any], devices: tuple[Device, Device]) -> None:
+    """Four layers of 64 MiB. The GPU stores each layer twice, once in cuDNN's layout."""
     member, path, inputs, outputs = case(hidden=1448, layers=4, steps=4, objective=PartitionObjective.LATENCY)
     booked = 3 * 64 * 2**20
     model = load_partitioned(member, path, inputs, outputs, devices, 2, booked)
@@ -155,7 +153,7 @@ def test_a_model_that_its_part_of_the_gpu_has_no_room_for_is_served_in_parts(
             np.testing.assert_allclose(model.predict([x])[0], alone.predict([x])[0], rtol=1e-4, atol=1e-4)
 
 
-def test_lack_of_memory_on_the_gpu_is_told_as_such(
+def test_gpu_out_of_memory_raises_out_of_memory_error(
     case: Callable[..., Any], recurrent_models: ModuleType, devices: tuple[Device, Device]
 ) -> None:
     gpu, core = devices

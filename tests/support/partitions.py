@@ -1,4 +1,4 @@
-"""What is spread over two devices, and how, for tests of cores, of a GPU that is there, and of one that is not."""
+"""Models, placements and batches shared by the partition tests on CPUs, real GPUs and the fake GPU."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from ensemble_runtime.partition.graph.operator_graph import Graph, Placement
 
 
 def spread(graph: Graph, seed: int) -> Placement:
-    """Any device for any operator."""
+    """Place each operator on a random device."""
     rng = random.Random(seed)
     return Placement({x.name: rng.randrange(2) for x in graph.operators})
 
 
 def batches(count: int, rows: tuple[int, ...], *shape: int) -> Iterator[np.ndarray]:
-    """Different rows each time, also where their number is the same."""
+    """Yield batches with different values, cycling through the sizes in `rows`."""
     rng = np.random.default_rng(7)
     for i in range(count):
         yield rng.normal(size=(rows[i % len(rows)], *shape)).astype(np.float32)
@@ -38,7 +38,7 @@ BUILDS = {
 
 
 def backend_cases() -> list[Any]:
-    # Importing a module of cases collects them; `collect_testcases` would compute those of all operators.
+    # Importing a module registers its cases; `collect_testcases` would generate those of all operators.
     for module in ("gru", "lstm", "rnn"):
         importlib.import_module(f"onnx.backend.test.case.node.{module}")
     recurrent = ("LSTM", "GRU", "RNN")
@@ -48,7 +48,7 @@ def backend_cases() -> list[Any]:
 
 
 def with_weights(model: onnx.ModelProto, inputs: list[Any]) -> tuple[onnx.ModelProto, dict[str, Any]]:
-    """The case with its weights inside the model, where a real model has them."""
+    """Return the case's model with its weights as initializers, and the remaining inputs."""
     given = {x.name: value for x, value in zip(model.graph.input, inputs, strict=True)}
     node = model.graph.node[0]
     weights = {name for i, name in enumerate(node.input) if i in (1, 2, 3, 7) and name}

@@ -1,1 +1,1 @@
-"""Where tensors run: NVIDIA GPUs through NVML, CPU core sets, simulated devices with stated costs."""
+"""Device discovery and binding: NVIDIA GPUs (NVML and the CUDA driver), CPU sets, and simulated devices."""

@@ -1,4 +1,4 @@
-"""Binds a prediction process to its device, before any library can choose another."""
+"""Binds worker processes and threads to their device, before any library selects another one."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ _THREAD_VARIABLES = ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS
 
 
 def thread_count(device: Device) -> int:
-    """Threads that a model on this device computes with: as many as a core set has cores, one beside a GPU."""
+    """Return the intra-op thread count for a device: one per core of a CPU set, otherwise 1."""
     if device.kind is DeviceKind.CPU:
         return len(device.cores) or core_count(device.type)
     return 1
 
 
 def bind(device: Device) -> str:
-    """Bind this process; the first thing that a prediction process does.
+    """Bind this process to a device. A worker process calls this first.
 
     Returns:
-        The device that was found, e.g. ``GPU-0e3f... 00000000:65:00.0`` or ``cores 0,1``; ``any 2 cores`` where the
-        process shares its cores with others (see `slots`).
+        A description of the device, e.g. ``GPU-0e3f... 00000000:65:00.0`` or ``cores 0,1``; ``any 2 cores`` if the
+        process is not pinned (see `discovery`).
 
     Raises:
-        DeviceUnavailableError: the device is not on this machine, or it is too late to bind to it.
+        DeviceUnavailableError: The device is not on this machine, or torch is already imported.
     """
     for variable in _THREAD_VARIABLES:
         os.environ[variable] = str(thread_count(device))
@@ -47,33 +47,33 @@ def bind(device: Device) -> str:
 
 
 class SchedBatchPolicy:
-    """Whether this thread, when it wakes up, leaves its core to whoever is at work there."""
+    """Switches the calling thread to SCHED_BATCH, under which it does not preempt others when it wakes up."""
 
     def __init__(self) -> None:
-        """It does not, as usual."""
-        self._shown = False
+        """Start with the default policy."""
+        self._enabled = False
 
     def set_enabled(self, wanted: bool) -> None:
-        """Have it wait, or not, from the next time on that it sleeps.
+        """Enable or disable SCHED_BATCH.
 
-        While many requests come, gateway and combiner had better go first: they are awake for microseconds, and the
-        next batch fills up meanwhile. A few requests would wait for milliseconds where a neighbour keeps the core busy.
+        Under load, the gateway and the combiner should run first: they need microseconds, and the next batch fills
+        meanwhile. At low load, SCHED_BATCH would delay requests by milliseconds if another process keeps the core busy.
         """
-        if wanted is not self._shown:
-            self._shown = wanted
+        if wanted is not self._enabled:
+            self._enabled = wanted
             with contextlib.suppress(OSError):  # a sandbox may forbid it
                 os.sched_setscheduler(0, os.SCHED_BATCH if wanted else os.SCHED_OTHER, os.sched_param(0))
 
 
 def release_cores(first: Device, second: Device) -> set[int]:
-    """Keep this thread, and those that it starts, off the cores of a partition's second device.
+    """Keep this thread, and threads that it starts, off the cores of a partition's second device.
 
-    A process that has a GPU is bound to no core, and spins while it waits for the other one: it must not do so where
-    that one computes, nor, if it may run elsewhere, on the other hardware thread of such a core, which it would slow
-    down as well. Where it may run nowhere else, it stays. A process that is bound to cores has its own.
+    A GPU worker is not pinned, and busy-waits for the second process. It must therefore avoid that process's cores and,
+    if possible, their SMT siblings. The affinity is unchanged if no other core is available, or if the first device is
+    not a GPU.
 
     Returns:
-        The cores that are left to the second device, which this thread might use before.
+        The cores that were removed from this thread's affinity.
     """
     before = os.sched_getaffinity(0)
     if first.kind is not DeviceKind.GPU:
@@ -87,10 +87,10 @@ def release_cores(first: Device, second: Device) -> set[int]:
 
 
 def _with_smt_siblings(cores: Iterable[int]) -> set[int]:
-    """Some cores with those that the kernel calls their siblings: threads of the same piece of hardware."""
+    """Return the cores together with their SMT siblings."""
     found = set(cores)
     for core in cores:
-        with contextlib.suppress(OSError, ValueError):  # not every kernel tells
+        with contextlib.suppress(OSError, ValueError):  # not every kernel exposes the topology
             for part in (_TOPOLOGY / f"cpu{core}/topology/thread_siblings_list").read_text().split(","):
                 first, _, last = part.partition("-")
                 found.update(range(int(first), int(last or first) + 1))
@@ -98,21 +98,21 @@ def _with_smt_siblings(cores: Iterable[int]) -> set[int]:
 
 
 def reclaim_cores(cores: set[int]) -> None:
-    """Let all threads of this process run on these cores as well, as the second device does not need them."""
+    """Add cores to the affinity of all threads of this process, undoing `release_cores`."""
     for thread in Path("/proc/self/task").iterdir() if cores else ():
-        with contextlib.suppress(ProcessLookupError):  # it has ended
+        with contextlib.suppress(ProcessLookupError):  # the thread has exited
             os.sched_setaffinity(int(thread.name), os.sched_getaffinity(int(thread.name)) | cores)
 
 
 def _bind_gpu(device: Device) -> str:
-    # CUDA reads the variable once, when it starts; with torch imported it may be too late without any sign of it.
+    # CUDA reads CUDA_VISIBLE_DEVICES once, at initialization, which torch may already have triggered.
     if "torch" in sys.modules:
         raise DeviceUnavailableError(
             f"{device.name}: torch is imported already; bind the process before it loads a model"
         )
     if device.uuid is None:
         raise DeviceUnavailableError(f"{device.name}: a GPU needs its `uuid` (GPU-... or MIG-...)")
-    from ensemble_runtime.devices import nvidia  # imported here: a machine without GPUs needs no NVML bindings
+    from ensemble_runtime.devices import nvidia  # NVML bindings are optional
 
     gpu = nvidia.find_gpu(device.uuid)
     os.environ["CUDA_DEVICE_ORDER"] = "PCI_BUS_ID"
@@ -131,10 +131,11 @@ def _bind_cores(device: Device) -> str:
             f"{device.name}: cannot pin to cores {_format_cores(wanted)}: {error.strerror}; "
             f"this process may use {_format_cores(os.sched_getaffinity(0))}"
         ) from error
-    # The kernel drops cores that the cpuset forbids and reports success if any is left.
+    # The kernel silently drops cores outside the cpuset, as long as one remains.
     if (bound := os.sched_getaffinity(0)) != wanted:
         raise DeviceUnavailableError(
-            f"{device.name}: cores {_format_cores(wanted - bound)} are not available; this process may use {_format_cores(bound)}"
+            f"{device.name}: cores {_format_cores(wanted - bound)} are not available; "
+            f"this process may use {_format_cores(bound)}"
         )
     return f"cores {_format_cores(wanted)}"
 
@@ -144,33 +145,33 @@ def _format_cores(cores: set[int]) -> str:
 
 
 class DeviceThread:
-    """A thread that is bound to a device: costs are measured in it."""
+    """A thread bound to a device, for taking measurements."""
 
     def __init__(self, device: Device) -> None:
-        """Start it, and bind it if the device is a set of cores."""
+        """Start the thread, and pin it if the device is a CPU set."""
         self.device = device
         self._executor = ThreadPoolExecutor(1)
-        if device.kind is DeviceKind.CPU and device.cores:  # under a quota it has none of its own
+        if device.kind is DeviceKind.CPU and device.cores:  # a device under a CPU quota has no cores
             self.call(os.sched_setaffinity, 0, device.cores).result()
 
     def call(self, work: Any, *arguments: object) -> Future[Any]:
-        """Have the thread do something."""
+        """Run a function on the thread."""
         return self._executor.submit(work, *arguments)
 
     def close(self) -> None:
-        """End the thread."""
+        """Stop the thread."""
         self._executor.shutdown(cancel_futures=True)
 
 
 def measure_concurrently(
     threads: Sequence[DeviceThread], measures: Sequence[Callable[[int, Barrier], Any]], rounds: int
 ) -> list[Any]:
-    """Have both devices measure at once, round by round."""
+    """Run one measurement per thread concurrently, with a barrier before each round."""
     barrier = Barrier(len(threads))
-    both = [thread.call(measure, rounds, barrier) for thread, measure in zip(threads, measures, strict=True)]
-    for future in both:  # a thread that fails must not leave the other one waiting for the next round
+    futures = [thread.call(measure, rounds, barrier) for thread, measure in zip(threads, measures, strict=True)]
+    for future in futures:  # a failed thread must not leave the other one waiting at the barrier
         future.add_done_callback(lambda done: barrier.abort() if done.exception() else None)
-    errors = [error for each in both if (error := each.exception())]
-    for error in sorted(errors, key=lambda x: isinstance(x, BrokenBarrierError)):  # which only tells of the other's
+    errors = [error for each in futures if (error := each.exception())]
+    for error in sorted(errors, key=lambda x: isinstance(x, BrokenBarrierError)):  # root cause first
         raise error
-    return [each.result() for each in both]
+    return [each.result() for each in futures]

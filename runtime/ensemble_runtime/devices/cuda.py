@@ -1,7 +1,7 @@
-"""A minimal binding of CUDA's driver: streams, events, copies, and pinned memory.
+"""A minimal ctypes binding of the CUDA driver API (streams, events, copies, pinned memory), and CUDA error parsing.
 
-It is the driver's, which every machine with a GPU has, whichever CUDA the libraries were built for; all work in the
-device's primary context, and the libraries compute on streams that are made here. What is called here is described in
+The driver API is available on every GPU machine, whichever CUDA version the frameworks were built for. All work uses
+the device's primary context, and the frameworks compute on streams created here. See
 https://docs.nvidia.com/cuda/cuda-driver-api.
 """
 
@@ -52,29 +52,27 @@ _FUNCTIONS: dict[str, tuple[Any, ...]] = {
 
 
 class CudaError(DeviceUnavailableError):
-    """CUDA refuses or fails."""
+    """A CUDA driver call failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemoryCopy:
-    """Some bytes that cross between the device's memory and the host's."""
+    """The addresses and size of a copy between host and device memory."""
 
-    there: int
-    """Address on the device."""
-    here: int
-    """Address on the host."""
+    device_address: int
+    host_address: int
     size: int
 
 
 class CudaContext:
-    """The first visible GPU, by the calls that are needed of it; a thread has to `make_current` before it uses anything."""
+    """The primary context of the first visible GPU. Each thread must call `make_current` before using it."""
 
     def __init__(self) -> None:
-        """Retain the device's primary context, which lives as long as the process.
+        """Retain the primary context for the lifetime of the process.
 
         Raises:
-            DeviceUnavailableError: there is no driver, or no GPU.
-            OutOfMemoryError: there is no room for a context.
+            DeviceUnavailableError: There is no driver or no GPU.
+            OutOfMemoryError: The GPU has no memory for a context.
         """
         try:
             self._library = ctypes.CDLL(LIBRARY)
@@ -82,7 +80,7 @@ class CudaContext:
             raise DeviceUnavailableError(f"{LIBRARY} is not there: {error}; install NVIDIA's driver") from error
         device, context = c_int(), c_void_p()
         try:
-            self.calls = {name: self._function(name, types) for name, types in _FUNCTIONS.items()}
+            self.calls = {name: self._load_function(name, types) for name, types in _FUNCTIONS.items()}
             self.calls["cuInit"](0)
             self.calls["cuDeviceGet"](byref(device), 0)
             self.calls["cuDevicePrimaryCtxRetain"](byref(context), device)
@@ -92,80 +90,79 @@ class CudaContext:
             raise DeviceUnavailableError(f"CUDA does not start: {error}; check the driver with nvidia-smi") from error
 
     def make_current(self) -> None:
-        """Have this thread use the device."""
+        """Make the context current on the calling thread."""
         self.calls["cuCtxSetCurrent"](self._context)
 
-    def _function(self, name: str, types: tuple[Any, ...]) -> Callable[..., int]:
-        """A function of the driver, which raises `CudaError` or `OutOfMemoryError` unless it succeeds."""
+    def _load_function(self, name: str, types: tuple[Any, ...]) -> Callable[..., int]:
+        """Return a driver function that raises `CudaError` or `OutOfMemoryError` on failure."""
         permitted = {0, _NOT_READY} if name == "cuEventQuery" else {0}
 
         def checked(result: int, *_: object) -> int:
             if result == _OUT_OF_MEMORY:
                 raise OutOfMemoryError(f"the GPU is out of memory ({name})")
             if result not in permitted:
-                raise CudaError(f"{name}: {self._name(result)}")
+                raise CudaError(f"{name}: {self._error_name(result)}")
             return result
 
         found = getattr(self._library, name)
         found.argtypes, found.restype, found.errcheck = types, c_int, checked
         return cast(Callable[..., int], found)
 
-    def _name(self, result: int) -> str:
+    def _error_name(self, result: int) -> str:
         name = c_char_p()
         self._library.cuGetErrorName(c_int(result), byref(name))
         return name.value.decode() if name.value else f"error {result}"
 
 
 class Stream:
-    """Work of the device that is done in the order in which it was given.
+    """A CUDA stream.
 
-    It lives as long as the process: there is no notice of when the last session of ONNX Runtime that computes on it is
-    gone.
+    It is never destroyed, because ONNX Runtime does not report when the last session that uses it is gone.
     """
 
     def __init__(self, cuda: CudaContext) -> None:
-        """Make one that does not wait for the default stream, nor that for it."""
+        """Create a stream that does not synchronize with the default stream."""
         handle = c_void_p()
         cuda.calls["cuStreamCreate"](byref(handle), _NON_BLOCKING)
         assert handle.value is not None, "made"
         self.handle = handle.value
-        self._after = cuda.calls["cuStreamWaitEvent"]
-        self._up = cuda.calls["cuMemcpyHtoDAsync_v2"]
-        self._down = cuda.calls["cuMemcpyDtoHAsync_v2"]
-        self._within = cuda.calls["cuMemcpyDtoDAsync_v2"]
-        self._set = cuda.calls["cuMemsetD8Async"]
-        self._finish = cuda.calls["cuStreamSynchronize"]
+        self._wait_event = cuda.calls["cuStreamWaitEvent"]
+        self._upload = cuda.calls["cuMemcpyHtoDAsync_v2"]
+        self._download = cuda.calls["cuMemcpyDtoHAsync_v2"]
+        self._copy_on_device = cuda.calls["cuMemcpyDtoDAsync_v2"]
+        self._memset = cuda.calls["cuMemsetD8Async"]
+        self._synchronize = cuda.calls["cuStreamSynchronize"]
 
     def wait_event(self, event: Event) -> None:
-        """Go on only once an event has passed that was recorded before."""
-        self._after(self.handle, event.handle, 0)
+        """Make later work wait for a previously recorded event."""
+        self._wait_event(self.handle, event.handle, 0)
 
     def upload(self, copy: MemoryCopy) -> None:
-        """Copy from the host."""
-        self._up(copy.there, copy.here, copy.size, self.handle)
+        """Enqueue a host-to-device copy."""
+        self._upload(copy.device_address, copy.host_address, copy.size, self.handle)
 
     def download(self, copy: MemoryCopy) -> None:
-        """Copy to the host."""
-        self._down(copy.here, copy.there, copy.size, self.handle)
+        """Enqueue a device-to-host copy."""
+        self._download(copy.host_address, copy.device_address, copy.size, self.handle)
 
     def copy_on_device(self, to: int, source: int, size: int) -> None:
-        """Copy from one address on the device to another."""
-        self._within(to, source, size, self.handle)
+        """Enqueue a device-to-device copy."""
+        self._copy_on_device(to, source, size, self.handle)
 
     def clear(self, address: int, size: int) -> None:
-        """Fill some of the device's memory with zeros."""
-        self._set(address, 0, size, self.handle)
+        """Enqueue a zero fill of device memory."""
+        self._memset(address, 0, size, self.handle)
 
     def synchronize(self) -> None:
-        """Wait until all is done that was given."""
-        self._finish(self.handle)
+        """Wait for all enqueued work."""
+        self._synchronize(self.handle)
 
 
 class Event:
-    """A place in a stream, anew each time that it is recorded."""
+    """A reusable CUDA event."""
 
     def __init__(self, cuda: CudaContext, *, timed: bool = False, blocking: bool = False) -> None:
-        """Make one; `blocking`: a thread that waits for it blocks instead of spinning, and wakes up a little later."""
+        """Create an event. With `blocking`, a waiting thread sleeps instead of spinning, and wakes slightly later."""
         handle = c_void_p()
         cuda.calls["cuEventCreate"](
             byref(handle), (0 if timed else _DISABLE_TIMING) | (_BLOCKING_SYNC if blocking else 0)
@@ -175,36 +172,36 @@ class Event:
         self._record = cuda.calls["cuEventRecord"]
         self._query = cuda.calls["cuEventQuery"]
         self._wait = cuda.calls["cuEventSynchronize"]
-        self._since = cuda.calls["cuEventElapsedTime"]
+        self._elapsed = cuda.calls["cuEventElapsedTime"]
         _release_on_finalize(self, cuda, "cuEventDestroy_v2", self.handle)
 
     def record(self, stream: Stream) -> None:
-        """Be the place behind all that the stream was given so far."""
+        """Record the event after the work enqueued on `stream` so far."""
         self._record(self.handle, stream.handle)
 
-    def passed(self) -> bool:
-        """Whether the stream has come here."""
+    def is_complete(self) -> bool:
+        """Return whether the recorded work has completed."""
         return self._query(self.handle) == 0
 
     def wait(self) -> None:
-        """Wait until it has."""
+        """Wait for the recorded work."""
         self._wait(self.handle)
 
-    def since(self, other: Event) -> float:
-        """Seconds from another event to this one; both are timed and have passed."""
+    def seconds_since(self, other: Event) -> float:
+        """Return the seconds from `other` to this event. Both must be timed and complete."""
         milliseconds = c_float()
-        self._since(byref(milliseconds), other.handle, self.handle)
+        self._elapsed(byref(milliseconds), other.handle, self.handle)
         return milliseconds.value / 1000
 
 
 class DeviceBuffer:
-    """Some of the device's memory, undefined, until the object is gone."""
+    """Uninitialized device memory, freed when the object is garbage-collected."""
 
     def __init__(self, cuda: CudaContext, size: int) -> None:
-        """Allocate.
+        """Allocate `size` bytes.
 
         Raises:
-            OutOfMemoryError: there is no room.
+            OutOfMemoryError: The GPU is out of memory.
         """
         address = c_uint64()
         cuda.calls["cuMemAlloc_v2"](byref(address), max(1, size))
@@ -214,31 +211,31 @@ class DeviceBuffer:
 
 
 class PinnedMemory:
-    """Some of the host's memory that the device reads and writes by itself, until the object is gone.
+    """Page-locked host memory for asynchronous copies, unpinned when the object is garbage-collected.
 
-    What is not pinned crosses all the same, but by way of a buffer of the driver's, and the calling thread blocks.
+    Copies of pageable memory also work, but go through a staging buffer and block the calling thread.
     """
 
     def __init__(self, cuda: CudaContext, address: int, size: int) -> None:
-        """Pin whole pages, which must stay where they are.
+        """Pin a page-aligned range, which must stay mapped.
 
         Raises:
-            CudaError, OutOfMemoryError: the driver refuses.
+            CudaError, OutOfMemoryError: The driver cannot pin the range.
         """
         cuda.calls["cuMemHostRegister_v2"](address, size, _PORTABLE)
         _release_on_finalize(self, cuda, "cuMemHostUnregister", address)
 
 
-def _release_on_finalize(owner: object, cuda: CudaContext, give_back: str, what: int) -> None:
-    def given_back() -> None:
-        with suppress(CudaError, OutOfMemoryError):  # a device that has failed gives everything back with the process
-            cuda.make_current()  # whichever thread it is
-            cuda.calls[give_back](what)
+def _release_on_finalize(owner: object, cuda: CudaContext, release_function: str, handle: int) -> None:
+    def release() -> None:
+        with suppress(CudaError, OutOfMemoryError):  # after a device failure, process exit releases it
+            cuda.make_current()  # finalizers run on any thread
+            cuda.calls[release_function](handle)
 
-    weakref.finalize(owner, given_back).atexit = False
+    weakref.finalize(owner, release).atexit = False
 
 
-# What CUDA and its libraries say in the exceptions of torch and ONNX Runtime, which have no classes for it.
+# Torch and ONNX Runtime have no exception classes for CUDA errors, so their messages are parsed.
 
 
 _LIBRARY_PATTERN = r"\bcu(?:da|dnn|blas|fft|rand|sparse|solver)"
@@ -249,19 +246,20 @@ _CUDA_ERROR = re.compile(
 _MODEL_ERROR = re.compile(
     r"assert|illegal|misaligned|invalid(?! device)|launch|bad_param|not_supported|execution_failed", re.IGNORECASE
 )
-"""In errors that follow from what a model asks for, rather than from the state that the GPU is in."""
+"""Matches errors that the model causes, as opposed to the state of the GPU."""
 
 
 def find_cuda_error(error: BaseException) -> str | None:
-    """What CUDA, or a library of its own, says in an exception; None: it is none of theirs.
+    """Return the message of CUDA or one of its libraries in an exception, or None.
 
-    It is the last line that names them: before it TorchScript shows the model's code, and behind it is torch's advice.
+    The last matching line is used, because TorchScript prints the model's code before it and torch adds advice after
+    it.
     """
     lines = [line.strip() for line in str(error).splitlines() if _CUDA_ERROR.search(line)]
     return lines[-1][:500] if lines else None
 
 
 def is_gpu_unavailable(error: BaseException) -> bool:
-    """Whether a GPU could not be used at all: another process has it, it is lost, or its driver does not fit."""
+    """Return whether an error means that the GPU is unusable: busy, lost, or with an incompatible driver."""
     found = find_cuda_error(error)
     return found is not None and _MODEL_ERROR.search(found) is None

@@ -1,12 +1,12 @@
-"""From the devices that a plan asks for to those that this process has.
+"""Discovers this machine's devices, and resolves the device slots of a plan to them.
 
-In a cluster it is not known beforehand which GPU or which cores a pod will get, so its configuration lists slots:
-devices without identity. The i-th slot of a type becomes the i-th device of that type, GPUs in the order of their PCI
-bus ids. All devices of a type on a node are alike to the plan, so any such match is as good as any other.
+In a cluster, a pod's GPUs and cores are not known in advance, so its configuration lists slots: devices without an
+identity. The i-th slot of a type gets the i-th device of that type, with GPUs in PCI bus order. The plan treats devices
+of one type on a node as interchangeable.
 
-A CPU slot gets cores of its own only where the process has them to itself (the kubelet's static CPU manager, or a
-machine without quotas). Under a quota that pays for a part of the cores that the process may run on, other pods run on
-the same ones: pinned processes would all crowd onto the lowest. Then a slot only says how many threads compute.
+A CPU slot is pinned only if the process has exclusive cores (the kubelet's static CPU manager, or no quota). If a quota
+covers only part of the allowed cores, other pods share them, and pinned processes would all crowd onto the lowest ones.
+The slot then only sets the thread count.
 """
 
 from __future__ import annotations
@@ -26,15 +26,12 @@ if TYPE_CHECKING:
     from ensemble_runtime.devices.nvidia import Gpu
 
 
-# Finds the devices of this machine: GPUs and MIG instances, and sets of CPU cores.
-
-
 logger = logging.getLogger(__name__)
 
 GPU_RESERVE_BYTES = 512 * 2**20
-"""Left free on each GPU: the driver's own needs and fragmentation. CUDA contexts count as part of the cells."""
+"""Memory reserved on each GPU for the driver and fragmentation. CUDA contexts are accounted to the cells."""
 CPU_RESERVE_BYTES = 2**30
-"""Left free of main memory, at most a quarter: the arena, and the interpreter and libraries that all cells share."""
+"""Host memory reserved for the arena and for the interpreter and libraries that all cells share."""
 
 
 def discover(
@@ -42,18 +39,19 @@ def discover(
     gpu_reserve_bytes: int = GPU_RESERVE_BYTES,
     cpu_reserve_bytes: int = CPU_RESERVE_BYTES,
 ) -> tuple[Device, ...]:
-    """All devices that this process may use: gpu0, gpu1, ... by PCI bus id, then cpu0, cpu1, ... by core.
+    """Return the usable devices: gpu0, gpu1, ... by PCI bus ID, then cpu0, cpu1, ... by core.
 
-    A GPU that computes in main memory shares it with the cores: half of it is for such GPUs.
+    Integrated GPUs share half of the host memory.
 
     Args:
-        cores_per_device: Cores of a CPU device; cores that do not fill one are left over for the other processes.
-            None, or more than there are: one device of all cores.
-        gpu_reserve_bytes: Kept back from the free memory of each GPU.
-        cpu_reserve_bytes: Kept back from the available memory, at most a quarter of it; CPU devices share the rest.
+        cores_per_device: Cores per CPU device. Leftover cores remain for other processes. With None, or more than are
+            available, one device has all cores.
+        gpu_reserve_bytes: Subtracted from each GPU's free memory.
+        cpu_reserve_bytes: Subtracted from the available host memory, capped at a quarter of it. CPU devices share the
+            rest.
 
     Raises:
-        DeviceUnavailableError: the NVIDIA driver is there, but broken.
+        DeviceUnavailableError: The NVIDIA driver is installed but not working.
     """
     if cores_per_device is not None and cores_per_device < 1:
         raise DeviceUnavailableError(f"cores per device: {cores_per_device}, expected at least 1")
@@ -61,8 +59,8 @@ def discover(
     main = available - min(cpu_reserve_bytes, available // 4)
     found = _discover_gpus()
     integrated = sum(gpu.integrated for gpu in found)
-    of_each = main // 2 // max(1, integrated)
-    memory = [of_each if gpu.integrated else gpu.free_bytes - gpu_reserve_bytes for gpu in found]
+    integrated_share = main // 2 // max(1, integrated)
+    memory = [integrated_share if gpu.integrated else gpu.free_bytes - gpu_reserve_bytes for gpu in found]
     for gpu, size in zip(found, memory, strict=True):
         if size <= 0:
             free, kept = max(0, gpu.free_bytes) >> 20, gpu_reserve_bytes >> 20
@@ -72,19 +70,19 @@ def discover(
         for i, (gpu, size) in enumerate(zip(found, memory, strict=True))
         if size > 0
     )
-    return (*gpus, *_cpu_devices(cores_per_device, main - integrated * of_each))
+    return (*gpus, *_cpu_devices(cores_per_device, main - integrated * integrated_share))
 
 
 def _discover_gpus() -> tuple[Gpu, ...]:
     try:
-        from ensemble_runtime.devices import nvidia  # imported here: the bindings are optional
+        from ensemble_runtime.devices import nvidia  # NVML bindings are optional
     except ImportError:
         return ()
     return nvidia.available_gpus()
 
 
 def _cpu_devices(size: int | None, memory: int) -> list[Device]:
-    """All cores that fill a set, which share the memory."""
+    """Group the usable cores into CPU devices of `size` cores, with proportional shares of `memory`."""
     cores = usable_cores()
     size = min(size or len(cores), len(cores))
     share = memory * size // len(cores)
@@ -101,7 +99,7 @@ def _cpu_devices(size: int | None, memory: int) -> list[Device]:
 
 
 def usable_cores() -> list[int]:
-    """Cores that this process may run on, as many as its quota of processor time pays for; at least one."""
+    """Return the cores in this process's affinity, limited to its CPU quota but at least one."""
     cores = sorted(os.sched_getaffinity(0))
     return cores[: max(1, int(min(len(cores), resources.core_quota())))]
 
@@ -110,22 +108,21 @@ MIB = 2**20
 
 
 def resolve_slots(devices: Sequence[Device], needs: Mapping[str, int] = MappingProxyType({})) -> tuple[Device, ...]:
-    """The devices with all slots filled; those that have an identity are checked and stay as they are.
+    """Assign a device to each slot, and validate the devices that already have an identity.
 
     Args:
-        devices: As planned.
-        needs: What is to be free of a GPU's memory, by the device's name; all that was planned with of others.
+        devices: The planned devices.
+        needs: Required free GPU memory by device name. The default is the device's planned memory.
 
     Raises:
-        DeviceUnavailableError: There are fewer devices than slots, or with less memory than was planned, or a planned
-            GPU is not among those that this process has.
+        DeviceUnavailableError: There are too few devices, they have too little memory, or a planned GPU is not visible.
     """
     filled = {d.name: d for d in (*_assign_gpus(devices, needs), *_assign_cores(devices))}
     return tuple(filled.get(device.name, device) for device in devices)
 
 
 def required_memory(config: RuntimeConfig) -> dict[str, int]:
-    """What the cells of each device take of it, where the plan counts that for all of them."""
+    """Return the total planned bytes of each device, omitting devices with a cell of unknown size."""
     planned: dict[str, list[int | None]] = {}
     for cell in config.cells:
         planned.setdefault(cell.device, []).append(cell.scarce_bytes)
@@ -143,7 +140,7 @@ def _assign_gpus(devices: Sequence[Device], needs: Mapping[str, int]) -> list[De
     found = _available_gpus()
     left = list(found)
     taken: dict[str, Gpu] = {}
-    for device in sorted(wanted, key=lambda device: device.uuid is None):  # slots take what the others leave
+    for device in sorted(wanted, key=lambda device: device.uuid is None):  # GPUs named by UUID go first
         gpu = _gpu_by_uuid(device, left) if device.uuid else _gpu_by_type(device, left)
         if gpu is None:
             planned = device.uuid or f"{len(wanted)} GPUs"
@@ -164,7 +161,7 @@ def _identity_fields(gpu: Gpu) -> dict[str, object]:
 
 def _available_gpus() -> tuple[Gpu, ...]:
     try:
-        from ensemble_runtime.devices import nvidia  # imported here: a machine without GPUs needs no NVML bindings
+        from ensemble_runtime.devices import nvidia  # NVML bindings are optional
     except ImportError:
         return ()
     return nvidia.available_gpus()
@@ -183,13 +180,13 @@ def _gpu_by_uuid(device: Device, gpus: Sequence[Gpu]) -> Gpu | None:
 
 
 def _gpu_by_type(device: Device, gpus: Sequence[Gpu]) -> Gpu | None:
-    alike = next((gpu for gpu in gpus if gpu.product == device.type), None)
-    if alike is None and gpus:
+    same_type = next((gpu for gpu in gpus if gpu.product == device.type), None)
+    if same_type is None and gpus:
         logger.warning(
             "a GPU of another type than was planned",
             extra={"device": device.name, "planned": device.type, "got": gpus[0].product},
         )
-    return alike or next(iter(gpus), None)
+    return same_type or next(iter(gpus), None)
 
 
 def _assign_cores(devices: Sequence[Device]) -> list[Device]:
@@ -200,10 +197,10 @@ def _assign_cores(devices: Sequence[Device]) -> list[Device]:
     wanted, have = sum(core_count(slot.type) for slot in slots), min(float(len(allowed)), quota)
     if wanted > have:
         raise DeviceUnavailableError(f"{_format_names(slots)}: planned {wanted} cores, got {have:g}")
-    promised, left = sum(slot.memory_bytes for slot in slots), resources.available_memory()
-    if promised > left:
+    planned, left = sum(slot.memory_bytes for slot in slots), resources.available_memory()
+    if planned > left:
         raise DeviceUnavailableError(
-            f"{_format_names(slots)}: planned with {promised // MIB} MiB of memory, got {left // MIB} MiB"
+            f"{_format_names(slots)}: planned with {planned // MIB} MiB of memory, got {left // MIB} MiB"
         )
     if quota < len(allowed):
         return slots

@@ -1,4 +1,4 @@
-"""NVIDIA GPUs and MIG instances, as NVML tells of them."""
+"""Enumerates NVIDIA GPUs and MIG instances through NVML, honoring ``CUDA_VISIBLE_DEVICES``."""
 
 from __future__ import annotations
 
@@ -17,23 +17,20 @@ from ensemble_runtime.config.base import device_type
 from ensemble_runtime.devices import resources
 from ensemble_runtime.errors import DeviceUnavailableError
 
-# ``CUDA_VISIBLE_DEVICES``: which GPUs a person, or Slurm, leaves to this process and those that it starts.
-#
-# Read as CUDA reads it: the list ends at the first entry that names no GPU, so that an empty one, ``-1`` or
-# ``NoDevFiles`` leaves none; one that is named twice leaves none either. Numbers are those of nvidia-smi.
-
-
 VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
 _UUID_PREFIXES = ("GPU-", "MIG-")
 _INDEX = re.compile(r"\+?\d+")
 
 
 def parse_visible_devices(wanted: str, gpus: Sequence[Sequence[str]]) -> list[str]:
-    """The UUIDs of the devices that are left, in the order of the list.
+    """Return the UUIDs that a ``CUDA_VISIBLE_DEVICES`` value selects, in its order.
+
+    As in CUDA, the list ends at the first invalid entry, so an empty value, ``-1`` or ``NoDevFiles`` selects nothing.
+    So does a duplicate entry. Indices are those of nvidia-smi.
 
     Args:
         wanted: The variable's value.
-        gpus: For each GPU by its number: its UUID, then those of its MIG instances. Empty: it does not answer.
+        gpus: For each GPU index, its UUID followed by those of its MIG instances; empty if the GPU is unusable.
     """
     found: list[str] = []
     entries = [entry.strip() for entry in wanted.split(",")]
@@ -48,18 +45,18 @@ def parse_visible_devices(wanted: str, gpus: Sequence[Sequence[str]]) -> list[st
 
 
 def _entry_kind(entry: str) -> str:
-    """Numbers, UUIDs of GPUs and those of instances do not go together."""
+    """Classify an entry. Indices, GPU UUIDs and MIG UUIDs cannot be mixed."""
     return entry[:4] if entry.startswith(_UUID_PREFIXES) else ""
 
 
 def _resolve_entry(entry: str, gpus: Sequence[Sequence[str]]) -> list[str]:
-    """What an entry names: one GPU, which in MIG mode counts as its instances, or one instance."""
-    if number := _INDEX.match(entry):  # CUDA takes what an entry begins with, too
+    """Return the UUIDs that an entry selects. A GPU in MIG mode resolves to its instances."""
+    if number := _INDEX.match(entry):  # CUDA also accepts trailing characters
         index = int(number[0])
         return _usable_uuids(gpus[index]) if index < len(gpus) else []
     if not entry.startswith(_UUID_PREFIXES):
         return []
-    # The beginning of a UUID is enough, if it is that of one alone.
+    # A unique prefix of a UUID is sufficient.
     matching = [(gpu, uuid) for gpu in gpus for uuid in gpu if uuid.startswith(entry)]
     if len(matching) != 1:
         return []
@@ -79,34 +76,33 @@ class Gpu:
     """A whole GPU, or one MIG instance of one."""
 
     uuid: str
-    """GPU-... or MIG-..., as CUDA_VISIBLE_DEVICES takes it."""
+    """GPU-... or MIG-..., as used in CUDA_VISIBLE_DEVICES."""
     product: str
-    """As `device_type` spells it, e.g. NVIDIA-A100-SXM4-40GB."""
+    """The product name, normalized by `device_type`, e.g. NVIDIA-A100-SXM4-40GB."""
     pci_bus_id: str
-    """Of the physical GPU, e.g. 00000000:65:00.0."""
+    """Bus ID of the physical GPU, e.g. 00000000:65:00.0."""
     free_bytes: int
     integrated: bool = False
-    """Whether this is the machine's main memory, which cores use as well."""
+    """Whether the GPU shares the host's memory."""
     exclusive: bool = False
-    """Whether it admits one process at a time."""
+    """Whether the compute mode allows only one process."""
     taken: bool = False
-    """Whether it does, and has one."""
+    """Whether the GPU is exclusive and already has a process."""
 
 
 def gpus() -> tuple[Gpu, ...]:
-    """All devices that this process may use, by PCI bus id; a GPU in MIG mode counts as its instances.
+    """Return the visible devices by PCI bus ID, listing a GPU in MIG mode as its instances.
 
-    Those that ``CUDA_VISIBLE_DEVICES`` leaves out are not among them, nor any that does not answer: the log names it.
-    Empty where NVML is missing.
+    GPUs that do not respond are logged and skipped. The result is empty if NVML is not installed.
 
     Raises:
-        DeviceUnavailableError: NVML is there but fails: a broken driver is not a machine without GPUs.
+        DeviceUnavailableError: NVML is installed but fails. A broken driver must not pass for a machine without GPUs.
     """
     with _nvml() as present:
         if not present:
             return ()
         cards = [_query_gpu(index) for index in range(pynvml.nvmlDeviceGetCount())]
-    # Numbers of GPUs are places in this order, in which one that does not answer keeps its own.
+    # GPU indices follow this order, and an unresponsive GPU keeps its index.
     known = iter(sorted((card for card in cards if card), key=lambda card: card.pci_bus_id))
     ordered = [next(known) if card else None for card in cards]
     found = [gpu for card in ordered if card for gpu in card.parts]
@@ -117,10 +113,10 @@ def gpus() -> tuple[Gpu, ...]:
 
 
 def available_gpus() -> tuple[Gpu, ...]:
-    """Those of `gpus` that admit another process; the log names the others.
+    """Return the visible devices that accept another process, and log the others.
 
     Raises:
-        DeviceUnavailableError: as of `gpus`.
+        DeviceUnavailableError: See `gpus`.
     """
     found = gpus()
     for gpu in found:
@@ -130,10 +126,10 @@ def available_gpus() -> tuple[Gpu, ...]:
 
 
 def find_gpu(uuid: str) -> Gpu:
-    """The device with this UUID.
+    """Return the visible device with this UUID.
 
     Raises:
-        DeviceUnavailableError: no such device; the message names those that are there.
+        DeviceUnavailableError: There is no such device; the message lists the visible ones.
     """
     found = gpus()
     for gpu in found:
@@ -145,7 +141,7 @@ def find_gpu(uuid: str) -> Gpu:
 
 
 def format_gpus(found: Sequence[Gpu]) -> str:
-    """GPUs for a message; where there is none, the variable that may be why."""
+    """Format GPUs for an error message. If there are none, include ``CUDA_VISIBLE_DEVICES`` as a likely cause."""
     if found:
         return ", ".join(f"{gpu.uuid} ({gpu.product})" for gpu in found)
     wanted = os.environ.get(VISIBLE_DEVICES)
@@ -154,7 +150,7 @@ def format_gpus(found: Sequence[Gpu]) -> str:
 
 @contextmanager
 def _nvml() -> Iterator[bool]:
-    """NVML for the time of the block; False where its library or its driver is not installed."""
+    """Initialize NVML for the block. Yield False if its library or driver is not installed."""
     try:
         pynvml.nvmlInit()
     except (pynvml.NVMLError_LibraryNotFound, pynvml.NVMLError_DriverNotLoaded):
@@ -178,12 +174,12 @@ class _PhysicalGpu:
 
     pci_bus_id: str
     uuids: tuple[str, ...]
-    """Its own, then those of its MIG instances."""
+    """The GPU's UUID, followed by those of its MIG instances."""
     parts: tuple[Gpu, ...]
 
 
 def _query_gpu(index: int) -> _PhysicalGpu | None:
-    """A GPU by NVML's number; None where it does not answer, or may not be used: that is its own concern."""
+    """Query a GPU by NVML index. Return None if it does not respond or its compute mode is Prohibited."""
     try:
         handle = pynvml.nvmlDeviceGetHandleByIndex(index)
         mode = _compute_mode(handle)
@@ -197,7 +193,7 @@ def _query_gpu(index: int) -> _PhysicalGpu | None:
         return _PhysicalGpu(bus, tuple(uuids), tuple(_query_device(part, bus, exclusive=exclusive) for part in parts))
     except _DRIVER_ERRORS:
         raise
-    except pynvml.NVMLError as error:  # one that has fallen off the bus must not take the others along
+    except pynvml.NVMLError as error:  # a GPU that fell off the bus must not hide the others
         logger.warning("GPU %d is left out: %s", index, error)
         return None
 
@@ -207,12 +203,12 @@ _DRIVER_ERRORS = (
     pynvml.NVMLError_DriverNotLoaded,
     pynvml.NVMLError_LibRmVersionMismatch,
 )
-"""Errors that are no single GPU's."""
+"""Errors that affect all GPUs."""
 
 
 _EXCLUSIVE_MODES = (pynvml.NVML_COMPUTEMODE_EXCLUSIVE_PROCESS, pynvml.NVML_COMPUTEMODE_EXCLUSIVE_THREAD)
 _MPS_CONTROL = Path(os.environ.get("CUDA_MPS_PIPE_DIRECTORY", "/tmp/nvidia-mps")) / "control"  # noqa: S108  # where MPS has it
-"""There while MPS runs: then its server is the one process, and serves all others."""
+"""Exists while MPS runs. Its server is then the exclusive process, and serves all others."""
 
 
 def _compute_mode(handle: Any) -> int:
@@ -223,7 +219,7 @@ def _compute_mode(handle: Any) -> int:
 
 
 def _mig_instances(handle: Any) -> list[Any] | None:
-    """The MIG instances of a GPU in MIG mode; None of any other."""
+    """Return a GPU's MIG instances, or None if it is not in MIG mode."""
     try:
         current, _pending = pynvml.nvmlDeviceGetMigMode(handle)
     except pynvml.NVMLError_NotSupported:
@@ -253,7 +249,7 @@ def _query_device(part: Any, bus: str, *, exclusive: bool) -> Gpu:
 
 
 def _free_bytes(part: Any) -> int | None:
-    """None of a GPU that computes in the machine's main memory, as a GB10 does."""
+    """Return the free memory, or None for an integrated GPU such as the GB10."""
     try:
         return int(pynvml.nvmlDeviceGetMemoryInfo(part).free)
     except pynvml.NVMLError_NotSupported:

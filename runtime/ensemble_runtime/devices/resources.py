@@ -1,6 +1,6 @@
-"""Reads the limits of this process's control groups on memory and processor time. Versions 1 and 2.
+"""Host resources of this process: cgroup (v1 and v2) limits on memory and CPU, and glibc malloc tuning.
 
-A container sees the whole machine's memory and cores in the usual places; its limits stand only here.
+Inside a container, /proc reports the whole machine, and only the cgroup files show the limits.
 """
 
 from __future__ import annotations
@@ -17,27 +17,27 @@ _MOUNT = Path("sys/fs/cgroup")
 
 
 def available_memory(root: Path = Path("/")) -> int:
-    """Bytes that this process can still allocate: the least of what the machine and each of its groups have left.
+    """Return the bytes that this process can still allocate: the minimum over the host and its cgroups.
 
     Args:
-        root: Where ``proc`` and ``sys`` are found.
+        root: The directory that contains ``proc`` and ``sys``.
     """
-    left = [_host_available_memory(root)]
+    available = [_host_available_memory(root)]
     for folder in _cgroup_directories(root, "memory"):
         for limit, usage, cache in (
             ("memory.max", "memory.current", "inactive_file"),
-            ("memory.high", "memory.current", "inactive_file"),  # beyond it the kernel slows processes down to a crawl
+            ("memory.high", "memory.current", "inactive_file"),  # the kernel throttles heavily above this
             ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
         ):
-            most, used = _read_int(folder / limit), _read_int(folder / usage)
-            if most is not None and used is not None:
-                # The kernel drops inactive file pages before it refuses memory.
-                left.append(max(0, most - used + _read_stat(folder / "memory.stat", cache)))
-    return min(left)
+            maximum, used = _read_int(folder / limit), _read_int(folder / usage)
+            if maximum is not None and used is not None:
+                # The kernel reclaims inactive file pages before it denies an allocation.
+                available.append(max(0, maximum - used + _read_stat(folder / "memory.stat", cache)))
+    return min(available)
 
 
 def core_quota(root: Path = Path("/")) -> float:
-    """Cores' worth of processor time that this process may use; infinite without a limit."""
+    """Return the CPU quota in cores, or infinity if there is none."""
     quota = math.inf
     for folder in _cgroup_directories(root, "cpu"):
         if text := _read_text(folder / "cpu.max"):  # version 2: "200000 100000" or "max 100000"
@@ -50,10 +50,10 @@ def core_quota(root: Path = Path("/")) -> float:
 
 
 def _cgroup_directories(root: Path, controller: str) -> Iterator[Path]:
-    """The folders of this process's group and all above it, of one controller.
+    """Yield the directories of this process's cgroup and its ancestors for one controller.
 
-    A container may see its own group as the root of the mount while the path still tells the host's; folders that do
-    not exist are left out, and the mount's root comes last in any case.
+    A container may have its own cgroup mounted as the root while /proc still shows the host's path. Missing directories
+    are therefore skipped, and the mount's root always comes last.
     """
     for line in _read_text(root / _PROC).splitlines():
         _, controllers, path = line.split(":", 2)
@@ -91,25 +91,22 @@ def _read_text(file: Path) -> str:
         return ""
 
 
-# Working memory that a process keeps from batch to batch, and that of loading, which it does not.
-
-
 _M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD = -1, -2, -3
 
 
 def retain_freed_memory() -> None:
-    """Let glibc keep freed memory: tensors come and go with every batch, and page faults cost more than they do."""
+    """Make glibc retain freed memory. Every batch reallocates its tensors, and page faults would dominate that cost."""
     _configure_malloc(mmap=2**25, trim=2**30, pad=2**24)
 
 
 def release_memory_eagerly() -> None:
-    """Let glibc give large pieces back once they are freed: weights are copied on their way into a session."""
+    """Make glibc return large blocks as soon as they are freed, such as temporary copies of weights."""
     _configure_malloc(mmap=2**20, trim=2**24, pad=2**20)
 
 
 def trim_heap() -> None:
-    """Give back what is free by now: loading a model takes several times its weights, in pieces that glibc keeps."""
-    gc.collect()  # torch's graphs refer to themselves
+    """Return free heap memory to the kernel. Loading a model leaves several times its size in glibc's free lists."""
+    gc.collect()  # torch's graphs contain reference cycles
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if trim is not None:
         trim(0)
@@ -117,7 +114,7 @@ def trim_heap() -> None:
 
 @contextmanager
 def eager_memory_release() -> Iterator[None]:
-    """Have glibc give memory back meanwhile, and keep it from then on."""
+    """Release memory eagerly inside the block, and retain it afterwards."""
     release_memory_eagerly()
     try:
         yield

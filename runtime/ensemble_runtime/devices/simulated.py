@@ -1,4 +1,4 @@
-"""Simulated devices: the time that a batch takes, from the seconds stated in the configuration."""
+"""Batch durations of simulated devices, interpolated from the configuration."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from ensemble_runtime.config import Device
 from ensemble_runtime.errors import ManifestError
 
 STAGES = ("upload_seconds", "seconds", "download_seconds")
-"""What a batch goes through on a device, by the field that states its time: only computing takes some in any case."""
+"""The `Device` fields that give the duration of each stage of a batch. Only `seconds` is required."""
 
 
 class SimulatedClock:
-    """How long a member's batches take on a simulated device, or how long their way there or back takes.
+    """The duration of one stage of a member's batches on a simulated device.
 
-    Linear between the stated points. Beyond the last point the last slope goes on, never downhill. Below the first
-    point its time holds: what a batch of the smallest measured size costs is mostly fixed. Never falls while the points
-    do not.
+    Durations are linear between the configured points, and extrapolated with the last slope, clamped at zero. Below the
+    first point they are constant, because the cost of a small batch is mostly fixed. A single point scales in
+    proportion to larger batches. The result is monotonic if the points are.
     """
 
     def __init__(self, device: Device, member: str, stage: str = "seconds") -> None:
-        """Read what is stated of a member; `stage` is one of `STAGES`.
+        """Read a member's points for `stage`, which is one of `STAGES`.
 
         Raises:
-            ManifestError: it makes no sense, or how long the member computes is not stated.
+            ManifestError: A point is invalid, or the member has no compute time.
         """
         where = f"devices[{device.name}].{to_camel(stage)}"
         stated: dict[str, dict[int, float]] = getattr(device, stage)
@@ -40,7 +40,7 @@ class SimulatedClock:
         self._seconds = [seconds for _, seconds in points]
 
     def seconds(self, batch: int) -> float:
-        """Seconds of one batch of so many rows."""
+        """Return the duration of a batch of `batch` rows."""
         sizes, seconds = self._sizes, self._seconds
         if batch <= sizes[0] or len(sizes) == 1:
             return seconds[0] * max(1.0, batch / sizes[0])

@@ -1,1 +1,1 @@
-"""One recurrent model over two devices: its graph, its schedule, and how it is run."""
+"""Partitions one recurrent ONNX model over two devices: graph analysis, rewriting, scheduling and execution."""

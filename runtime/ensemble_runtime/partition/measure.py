@@ -1,12 +1,11 @@
-"""What each operator costs on each of two devices, and a tensor between them.
+"""Measures the cost of each operator on two devices, and of transfers between them.
 
-A device computes the whole graph as it would be served, call by call, in one thread that is bound to it: so caches are
-as warm as they will be. A second pass, in which each operator is a call of its own, tells how a call's time is shared
-among its operators. Two devices are also measured both busy at once: cores share caches and memory, and the thread that
-feeds a GPU takes time of a core.
+Each device runs the whole graph as in serving, call by call on a bound thread, so its caches are realistically warm. A
+separate pass with one call per operator apportions each call's time among its operators. The devices are also measured
+concurrently, because cores share caches and memory bandwidth, and feeding a GPU takes CPU time.
 
-Once it is known which device computes what, that is measured again: a core whose caches hold half of the weights is
-faster, and two that read the same weights are slower, than the first measurement tells.
+A chosen placement is measured again: a core that caches only half of the weights is faster than first measured, and two
+cores that read the same weights are slower.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ from ensemble_runtime.partition.schedule.scheduling_problem import Link, Seconds
 logger = logging.getLogger(__name__)
 
 MIN_ROUNDS, MAX_ROUNDS, ROUND_SECONDS = 5, 200, 0.25
-"""The graph is computed so often, within about so many seconds if that is enough."""
+"""Bounds on the number of timing rounds, and their target total duration."""
 
 
 @dataclass(frozen=True)
@@ -57,30 +56,30 @@ class OperatorTimes:
 
     alone: Seconds
     busy: Seconds
-    """With the other device computing as well; the same as `alone` where the GPU is too small for all at once."""
+    """Seconds while the other device also computes; equal to `alone` if the graph does not fit on the GPU."""
 
 
-def measure_operators(graph: Graph, devices: Sequence[Device], room: float = math.inf) -> tuple[OperatorTimes, ...]:
-    """Measure a graph on each of one or two devices.
+def measure_operators(graph: Graph, devices: Sequence[Device], budget: float = math.inf) -> tuple[OperatorTimes, ...]:
+    """Measure a graph's operators on one or two devices.
 
     Args:
-        graph: What to compute.
-        devices: Where.
-        room: Bytes of a GPU that may be taken.
+        graph: The graph.
+        devices: The devices.
+        budget: The GPU memory budget in bytes.
 
     Returns:
-        For each device; an operator that it refuses, or has no room for, has no seconds there.
+        The times for each device, omitting operators that it does not support or has no memory for.
 
     Raises:
-        ModelInvalidError: ONNX Runtime fails at a part of it.
-        DeviceUnavailableError: A device cannot be had.
+        ModelInvalidError: ONNX Runtime fails on a subgraph.
+        DeviceUnavailableError: A device is unavailable.
     """
     threads = [DeviceThread(device) for device in devices]
     try:
-        # One after the other: what is copied on the way into a session takes several times its room.
-        benches = [thread.call(_create_benchmark, graph, thread.device, room).result() for thread in threads]
-        alone = [thread.call(bench.seconds).result() for thread, bench in zip(threads, benches, strict=True)]
-        together = [bench for bench in benches if isinstance(bench, _GraphBenchmark)]
+        # Open the sessions sequentially, because loading temporarily takes several times their memory.
+        benchmarks = [thread.call(_create_benchmark, graph, thread.device, budget).result() for thread in threads]
+        alone = [thread.call(bench.seconds).result() for thread, bench in zip(threads, benchmarks, strict=True)]
+        together = [bench for bench in benchmarks if isinstance(bench, _GraphBenchmark)]
         if len(together) < 2:
             return tuple(OperatorTimes(found, found) for found in alone)
         busy = measure_concurrently(
@@ -95,24 +94,24 @@ def measure_operators(graph: Graph, devices: Sequence[Device], room: float = mat
 def measure_placement(
     graph: Graph, placement: Placement, devices: tuple[Device, Device], shares: Seconds
 ) -> tuple[Seconds, Seconds]:
-    """Measure two sets of cores, each with its own operators, both busy at once; neither waits for the other.
+    """Measure each of two CPU devices on its own operators, concurrently and without synchronization.
 
     Args:
-        graph: What to compute.
-        placement: Where.
-        devices: Two sets of cores.
-        shares: How the time of a call is shared among its operators; those that are not in there share alike.
+        graph: The graph.
+        placement: The device of each operator.
+        devices: Two CPU sets.
+        shares: Weights that apportion a call's time among its operators; 1 for those not listed.
 
     Returns:
-        Seconds of the operators of each device.
+        The seconds of each device's operators.
 
     Raises:
-        ModelInvalidError: ONNX Runtime refuses a part of it.
-        DeviceUnavailableError: A device cannot be had.
+        ModelInvalidError: ONNX Runtime rejects a subgraph.
+        DeviceUnavailableError: A device is unavailable.
     """
     served = build_program(graph, placement)
     tensors = {name: _tensor_info(x) for name, x in graph.tensors.items()}
-    # One memory, as in serving: what one core writes the other one reads.
+    # The devices share their buffers, as in serving.
     memory = HostMemory(tensors, served, random_inputs(graph) | evaluate_prelude(graph, served.prelude, tensors))
     threads = [DeviceThread(device) for device in devices]
     try:
@@ -130,16 +129,16 @@ def measure_placement(
             thread.close()
 
 
-def _create_benchmark(graph: Graph, device: Device, room: float) -> _GraphBenchmark | _PerOperatorBenchmark:
-    """A graph on a device; on a GPU that is too small for all of it, one kind of operators at a time."""
+def _create_benchmark(graph: Graph, device: Device, budget: float) -> _GraphBenchmark | _PerOperatorBenchmark:
+    """Create a benchmark of the whole graph, or a per-operator one if the graph does not fit on the GPU."""
     if device.kind is not DeviceKind.GPU:
         return _GraphBenchmark(graph, device)
-    fits = _gpu_bytes(graph, [operator.name for operator in graph.operators]) <= room
-    return (_try_benchmark(graph, device) if fits else None) or _PerOperatorBenchmark(graph, device, room)
+    fits = _gpu_bytes(graph, [operator.name for operator in graph.operators]) <= budget
+    return (_try_benchmark(graph, device) if fits else None) or _PerOperatorBenchmark(graph, device, budget)
 
 
 def _try_benchmark(graph: Graph, device: Device) -> _GraphBenchmark | None:
-    """A graph on a device that has room for it, and for what it computes with; else nothing of it is left there."""
+    """Create and run a whole-graph benchmark. If memory runs out, release it and return None."""
     try:
         bench = _GraphBenchmark(graph, device)
         bench.seconds(1)
@@ -150,12 +149,10 @@ def _try_benchmark(graph: Graph, device: Device) -> _GraphBenchmark | None:
 
 
 class _PerOperatorBenchmark:
-    """A graph on a GPU that is too small for it: what each kind of operators takes by itself."""
+    """Times each group of identical operators separately, for a GPU that cannot hold the whole graph."""
 
-    def __init__(self, graph: Graph, device: Device, room: float) -> None:
-        prelude = shape_only_operators(
-            graph
-        )  # known before any batch, and wanted as it is: there may be shapes among it
+    def __init__(self, graph: Graph, device: Device, budget: float) -> None:
+        prelude = shape_only_operators(graph)  # evaluated exactly, since their outputs may be shapes
         kinds: dict[Subgraph, list[str]] = {}
         for operator in graph.operators:
             if operator.name not in prelude:
@@ -165,21 +162,21 @@ class _PerOperatorBenchmark:
             graph, [x.name for x in graph.operators if x.name in prelude], tensors
         )
         self._seconds = dict.fromkeys(prelude, 0.0)
-        for alike in kinds.values():
+        for identical in kinds.values():
             try:
-                if (size := _gpu_bytes(graph, alike)) > room:
-                    raise OutOfMemoryError(f"{size} bytes, and there is room for {room}")
-                self._seconds |= _time_operator_group(graph, alike, own, device)
+                if (size := _gpu_bytes(graph, identical)) > budget:
+                    raise OutOfMemoryError(f"{size} bytes, and there is room for {budget}")
+                self._seconds |= _time_operator_group(graph, identical, own, device)
             except (ModelInvalidError, OutOfMemoryError) as error:
-                logger.info("%s computes no %s: %s", device.name, alike[0], error)
+                logger.info("%s computes no %s: %s", device.name, identical[0], error)
 
     def seconds(self) -> Seconds:
-        """Of each operator that has room."""
+        """Return the seconds of each operator that fits."""
         return self._seconds
 
 
 def _gpu_bytes(graph: Graph, names: Sequence[str]) -> int:
-    """Bytes of a GPU that some operators take while they are measured: weights, all tensors, and workspace."""
+    """Return the GPU bytes needed to measure some operators: weights, all tensors, and workspace."""
     chosen = [graph.by_name[name] for name in names]
     weights = {weight for operator in chosen for weight in operator.weights}
     tensors = {x for operator in chosen for x in (*operator.inputs, *operator.outputs)}
@@ -192,7 +189,7 @@ def _gpu_bytes(graph: Graph, names: Sequence[str]) -> int:
 
 
 def _time_operator_group(graph: Graph, names: Sequence[str], own: Mapping[str, Array], device: Device) -> Seconds:
-    """Seconds of operators that one session computes, which is closed then."""
+    """Time operators that share one session, and close the session."""
     program = Program(tuple(_single_operator_run(graph, name) for name in names), (), {})
     tensors = {name: _tensor_info(x) for name, x in graph.tensors.items()}
     chain = _TimedProgram(graph, program, HostMemory(tensors, program, own), device)
@@ -202,7 +199,7 @@ def _time_operator_group(graph: Graph, names: Sequence[str], own: Mapping[str, A
 def _apportion_seconds(
     graph: Graph, placement: Placement, device: int, runs: Sequence[Run], seconds: Sequence[float], shares: Seconds
 ) -> Seconds:
-    """The time of each run, shared among its operators; what is in no run takes none."""
+    """Divide each run's time among its operators. Operators in no run take no time."""
     found = {x.name: 0.0 for x in graph.operators if placement.device[x.name] == device}
     for run, spent in zip(runs, seconds, strict=True):
         weights = {name: shares.get(name, 1.0) for name in run.operators}
@@ -212,35 +209,37 @@ def _apportion_seconds(
 
 
 def _round_count(seconds: float) -> int:
-    """How often a graph that takes so long is computed, for a reliable median in a short time."""
+    """Return enough rounds for a reliable median within a short time, given the seconds per round."""
     return min(MAX_ROUNDS, max(MIN_ROUNDS, round(ROUND_SECONDS / max(seconds, 1e-6))))
 
 
 class _GraphBenchmark:
-    """A graph on one device: as calls that would be served, and operator by operator."""
+    """Times a graph on one device, both as it would be served and operator by operator."""
 
     def __init__(self, graph: Graph, device: Device) -> None:
         served = build_program(graph, Placement({operator.name: 0 for operator in graph.operators}))
         working = [x.name for x in graph.operators if x.name not in served.prelude]
-        apart = Program(tuple(_single_operator_run(graph, name) for name in working), (), {})
+        per_operator = Program(tuple(_single_operator_run(graph, name) for name in working), (), {})
         tensors = {name: _tensor_info(x) for name, x in graph.tensors.items()}
         known = random_inputs(graph) | evaluate_prelude(graph, served.prelude, tensors)
-        self._served = _TimedProgram(graph, apart, HostMemory(tensors, apart, known), device, refusals=True)
+        self._served = _TimedProgram(
+            graph, per_operator, HostMemory(tensors, per_operator, known), device, skip_unsupported=True
+        )
         names = [run.operators[0] for run in self._served.runs]
         self._shares = dict(zip(names, self._served.seconds(3), strict=True))
         self._free = dict.fromkeys(served.prelude, 0.0)
         if len(self._shares) < len(working):
-            return  # not to be served as a whole: what it does compute is timed call by call
-        del self._served  # there may not be room for both
+            return  # some operators are unsupported, so the others are timed one by one
+        del self._served  # both may not fit in memory
         self._served = _TimedProgram(graph, served, HostMemory(tensors, served, known), device)
 
     @property
     def rounds(self) -> int:
-        """How often the graph is to be computed."""
+        """The number of timing rounds."""
         return _round_count(sum(self._shares.values()))
 
     def seconds(self, rounds: int = 0, barrier: Barrier | None = None) -> Seconds:
-        """Of each operator that the device computes; with a barrier while the other one is busy with the same."""
+        """Return the seconds of each supported operator. A barrier runs the rounds in step with the other device."""
         shares = self._shares
         found = self._free | dict.fromkeys(shares, 0.0)
         for run, seconds in zip(self._served.runs, self._served.seconds(rounds or self.rounds, barrier), strict=True):
@@ -251,16 +250,16 @@ class _GraphBenchmark:
 
 
 class _TimedProgram:
-    """The calls of a program in order, bound to their tensors.
+    """A program's runs, bound to their buffers for timing.
 
-    Those of a GPU are measured with all tensors in its memory: what crosses, crosses at the cost of the link.
+    GPU runs are timed with all tensors in device memory, since the link model accounts for transfers.
     """
 
     def __init__(
-        self, graph: Graph, program: Program, memory: HostMemory, device: Device, *, refusals: bool = False
+        self, graph: Graph, program: Program, memory: HostMemory, device: Device, *, skip_unsupported: bool = False
     ) -> None:
-        """Open the sessions; with `refusals` the runs that ONNX Runtime refuses are left out."""
-        self._memory = memory  # kept for as long as calls are bound to it
+        """Open the sessions. With `skip_unsupported`, omit the runs that ONNX Runtime rejects."""
+        self._memory = memory  # the bindings point into it
         calls = [extract_subgraph(graph, run.operators) for run in program.runs]
         wanted: dict[Subgraph, dict[str, None]] = {}
         for run, call in zip(program.runs, calls, strict=True):
@@ -269,17 +268,17 @@ class _TimedProgram:
         sessions = {}
         for subgraph, names in wanted.items():
             try:
-                with subgraph.written(graph, names) as model:
+                with subgraph.as_memfd(graph, names) as model:
                     sessions[subgraph] = open_session(
-                        descriptor_path(model), device, gpu.computing.handle if gpu else None
+                        descriptor_path(model), device, gpu.compute_stream.handle if gpu else None
                     )
             except ModelInvalidError as error:
-                if not refusals:
+                if not skip_unsupported:
                     raise
                 logger.info("%s computes no %s: %s", device.name, subgraph.op_type, error)
-        able = [(run, call) for run, call in zip(program.runs, calls, strict=True) if call.subgraph in sessions]
-        self.runs = tuple(run for run, _ in able)
-        bound = [(sessions[call.subgraph], call.names) for _, call in able]
+        supported = [(run, call) for run, call in zip(program.runs, calls, strict=True) if call.subgraph in sessions]
+        self.runs = tuple(run for run, _ in supported)
+        bound = [(sessions[call.subgraph], call.names) for _, call in supported]
         self._times: Callable[[], list[float]]
         if gpu:
             _, there = bind_gpu_runs(self.runs, bound, memory, gpu, given=(), taken=())
@@ -289,7 +288,7 @@ class _TimedProgram:
             self._times = partial(_time_steps, steps)
 
     def seconds(self, rounds: int, barrier: Barrier | None = None) -> list[float]:
-        """The median seconds of each call; with a barrier every round begins with one of the other device."""
+        """Return the median seconds of each run. A barrier starts each round together with the other device."""
         self._round()
         times = []
         for _ in range(rounds):
@@ -323,9 +322,11 @@ def _single_operator_run(graph: Graph, name: str) -> Run:
 
 
 def random_inputs(graph: Graph) -> dict[str, Array]:
-    """Inputs of a graph by name, on which it can be computed."""
+    """Return valid inputs for a graph by name, with random values for floats."""
     random = np.random.default_rng(0)
-    found = sample_inputs(graph.light, {name: _tensor_info(graph.tensors[name]) for name in graph.inputs}, graph.large)
+    found = sample_inputs(
+        graph.stripped, {name: _tensor_info(graph.tensors[name]) for name in graph.inputs}, graph.large
+    )
     return {
         name: random.standard_normal(array.shape).astype(array.dtype) if array.dtype.kind == "f" else array
         for name, array in found.items()
@@ -340,43 +341,44 @@ _SMALL_COPY, _LARGE_COPY = 4 * 2**10, 16 * 2**20
 _ROUND_TRIPS = 200
 
 
-def measure_links(devices: tuple[Device, Device], room: float = math.inf) -> tuple[Link, Link]:
-    """The links from the first device to the second, and back; they are bound as the executor's are.
+def measure_links(devices: tuple[Device, Device], budget: float = math.inf) -> tuple[Link, Link]:
+    """Measure the link from the first device to the second and back, bound as in the executor.
 
     Args:
-        devices: The scarce one first.
-        room: Bytes that may be taken of a GPU.
+        devices: The devices, with the scarce one first.
+        budget: The GPU memory budget in bytes.
     """
     if any(device.kind is DeviceKind.GPU for device in devices):
-        # The cores see what comes from the GPU, and the GPU copies what comes from them, once they are told.
-        told = _measure_signal_latency(devices)
+        # Each transfer also waits for a flag.
+        signal_latency = _measure_signal_latency(devices)
         to_gpu, from_gpu = (
-            replace(link, latency=link.latency + told) for link in _measure_copies(int(min(_LARGE_COPY, room)))
+            replace(link, latency=link.latency + signal_latency)
+            for link in _measure_copies(int(min(_LARGE_COPY, budget)))
         )
         return (from_gpu, to_gpu) if devices[0].kind is DeviceKind.GPU else (to_gpu, from_gpu)
-    # A tensor is passed within a thread: what it costs is that the other process sees it. The consumer's reads from the
-    # producer's cache are part of the consumer's time.
+    # CPU devices share memory, so a handover costs only the flag. Reads from the producer's cache count toward the
+    # consumer's time.
     link = Link(_measure_signal_latency(devices), 0.0)
     return link, link
 
 
 def _measure_signal_latency(devices: tuple[Device, Device]) -> float:
-    """Seconds from setting a flag until the other process has seen it."""
+    """Return the seconds from setting a flag until the other process observes it."""
     turns = range(2 * _ROUND_TRIPS)
     memory = SharedMemory(CACHE_LINE * len(turns))
     flags = flag_view(memory.map, memory.size)
-    answers = tuple(RemoteRun(i, None, (), (), i + 1) for i in turns[::2])
+    replies = tuple(RemoteRun(i, None, (), (), i + 1) for i in turns[::2])
     before = os.sched_getaffinity(0)
-    os.sched_setaffinity(0, devices[0].cores or before)  # of this thread
+    os.sched_setaffinity(0, devices[0].cores or before)  # affects only this thread
     second = SecondProcessClient(devices[1])
     try:
-        turn = second.start(second.bind(memory, memory.size, answers))
+        sequence = second.start(second.bind(memory, memory.size, replies))
         times = []
         for i in turns[::2]:
-            asked = time.perf_counter()
-            second.channel.open(flags, i, turn)
-            second.channel.wait(flags, i + 1, turn)
-            times.append(time.perf_counter() - asked)
+            started = time.perf_counter()
+            second.channel.set_flag(flags, i, sequence)
+            second.channel.wait(flags, i + 1, sequence)
+            times.append(time.perf_counter() - started)
         second.synchronize()
         return statistics.median(times) / 2
     finally:
@@ -385,7 +387,7 @@ def _measure_signal_latency(devices: tuple[Device, Device]) -> float:
 
 
 def _measure_copies(large: int) -> tuple[Link, Link]:
-    """Latency and bandwidth of copies to the GPU and from it, made as `gpu` makes them, of so many bytes at most."""
+    """Measure the latency and bandwidth of uploads and downloads, with pinned copies of up to `large` bytes."""
     gpu, large = GpuResources(), max(large, 2 * _SMALL_COPY)
     host = mmap.mmap(-1, large)
     address = np.frombuffer(host, np.uint8).ctypes.data
@@ -395,20 +397,20 @@ def _measure_copies(large: int) -> tuple[Link, Link]:
         copy = MemoryCopy(block.address, address, size)
         to, back = [], []
         for _ in range(20):
-            moments = [time.perf_counter()]
+            timestamps = [time.perf_counter()]
             gpu.upload.upload(copy)
             gpu.upload.synchronize()
-            moments.append(time.perf_counter())
+            timestamps.append(time.perf_counter())
             gpu.download.download(copy)
             gpu.download.synchronize()
-            moments.append(time.perf_counter())
-            to.append(moments[1] - moments[0])
-            back.append(moments[2] - moments[1])
+            timestamps.append(time.perf_counter())
+            to.append(timestamps[1] - timestamps[0])
+            back.append(timestamps[2] - timestamps[1])
         seconds[size] = statistics.median(to), statistics.median(back)
-    del pinned  # before the memory that it pins
+    del pinned  # unpin before unmapping
     found = []
     for direction in (0, 1):
-        little, much = seconds[_SMALL_COPY][direction], seconds[large][direction]
-        per_byte = max(0.0, (much - little) / (large - _SMALL_COPY))
-        found.append(Link(max(0.0, little - _SMALL_COPY * per_byte), per_byte))
+        small_seconds, large_seconds = seconds[_SMALL_COPY][direction], seconds[large][direction]
+        per_byte = max(0.0, (large_seconds - small_seconds) / (large - _SMALL_COPY))
+        found.append(Link(max(0.0, small_seconds - _SMALL_COPY * per_byte), per_byte))
     return found[0], found[1]

@@ -1,14 +1,15 @@
-"""Loads a member on two devices."""
+"""Loads a member on two devices, using autotuning to choose among its partitions and the unpartitioned model."""
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
-from functools import cached_property, partial
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -16,8 +17,12 @@ from ensemble_runtime.backends.base import Array, Model, cast_output
 from ensemble_runtime.backends.checks import random_rows, summarize_error
 from ensemble_runtime.backends.onnx.graph import read_graph_with_weights
 from ensemble_runtime.backends.onnx.model import OnnxModel
-from ensemble_runtime.config import Device, DeviceKind, Member, ModelFormat, Partition, PartitionObjective, TensorSpec
+from ensemble_runtime.config import Device, DeviceKind, Member, Partition, PartitionObjective, TensorSpec
+from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.devices.resources import eager_memory_release
+from ensemble_runtime.engines.autotune import Benchmark, autotune, sole_result
+from ensemble_runtime.engines.base import Candidate, Engine
+from ensemble_runtime.engines.registry import load_engine
 from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.partition.execute.executor import PartitionExecutor
 from ensemble_runtime.partition.graph.operator_graph import Graph, parse_graph
@@ -44,323 +49,22 @@ from ensemble_runtime.partition.trial import (
 
 logger = logging.getLogger(__name__)
 
-
-@eager_memory_release()
-def load_partitioned(
-    member: Member,
-    path: Path,
-    inputs: tuple[TensorSpec, ...],
-    outputs: tuple[TensorSpec, ...],
-    devices: tuple[Device, Device],
-    batch_size: int,
-    booked: int | None = None,
-) -> Model:
-    """Load a model on both devices, in the fastest way that was found: see `load_split` and `load_multithreaded`.
-
-    Args and errors as of `load_split`.
-    """
-    best = load_split(member, path, inputs, outputs, devices, batch_size, booked)
-    wanted = member.partition or _MIN_LATENCY
-    if wanted.objective is not PartitionObjective.LATENCY:
-        return best
-    rows = [random_rows(spec, batch_size, 1, np.random.default_rng(0)) for spec in inputs]
-    if are_pinned_cpus(devices):
-        with _skip_on_failure(member, devices, "what both devices' threads compute"):
-            threads = load_multithreaded(member, path, inputs, outputs, devices)
-            best = _quicker(threads, best, rows)
-            if best is threads:
-                logger.info("member on both devices' threads", extra=_log_fields(member, devices))
-    if wanted.latency_ms is not None and (took := 1000 * time_models([best], rows)[0]) > wanted.latency_ms:
-        told = "a batch takes %.3g ms, latencyMs permits %.3g"
-        logger.warning(told, took, wanted.latency_ms, extra=_log_fields(member, devices))
-    return best
-
-
-def load_split(
-    member: Member,
-    path: Path,
-    inputs: tuple[TensorSpec, ...],
-    outputs: tuple[TensorSpec, ...],
-    devices: tuple[Device, Device],
-    batch_size: int,
-    booked: int | None = None,
-) -> Model:
-    """Measure a model's operators on both devices, place them, and load the model so.
-
-    What was planned comes up, also where it is slower now than `latencyMs`. What does not answer as the whole model
-    does is not served: that is then computed whole on the first device, or by the cores where a GPU has no room for it.
-    What cannot be split is computed whole as well where the least time is looked for.
-
-    Args:
-        member: A member in ONNX; without a `partition` the least time of a batch is looked for.
-        path: The file, its digest already checked.
-        inputs: The manifest's inputs.
-        outputs: The manifest's outputs.
-        devices: The scarce one, to which this process is bound, and a set of cores.
-        batch_size: Rows of a full batch, for which the partition is made; others are computed all the same.
-        booked: Bytes that the plan counts on the first device; for the least time they bind on a GPU only.
-
-    Raises:
-        ModelInvalidError: as `members.loading.load`; also other formats, and inputs of variable length.
-        OutOfMemoryError: it has no room.
-    """
-    if member.model.format is not ModelFormat.ONNX:
-        raise ModelInvalidError(
-            f"member '{member.name}': only ONNX is computed on two devices, not {member.model.format}"
-        )
-    if not all(spec.fixed for spec in inputs):
-        raise ModelInvalidError(f"member '{member.name}': inputs of variable length are not computed on two devices")
-    case = _LoadRequest(member, path, inputs, outputs, devices, batch_size)
-    try:
-        best = _select_model(case, booked)
-    except (ModelInvalidError, OutOfMemoryError) as error:
-        raise type(error)(f"member '{member.name}': {error}") from error
-    if isinstance(best, PartitionedModel):
-        more = {"chunk_steps": best.steps, "weight_bytes": best.held_bytes}
-        logger.info("member partitioned", extra=_log_fields(member, devices) | more)
-    return best
-
-
-@dataclass(frozen=True)
-class _LoadRequest:
-    """What is loaded, and where."""
-
-    member: Member
-    path: Path
-    inputs: tuple[TensorSpec, ...]
-    outputs: tuple[TensorSpec, ...]
-    devices: tuple[Device, Device]
-    batch_size: int
-
-    @property
-    def wanted(self) -> Partition:
-        return self.member.partition or _MIN_LATENCY
-
-    @property
-    def small(self) -> bool:
-        """Whether the objective is Memory."""
-        return self.wanted.objective is PartitionObjective.MEMORY
-
-    @property
-    def on_gpu(self) -> bool:
-        return self.devices[0].kind is DeviceKind.GPU
-
-    @cached_property
-    def rows(self) -> list[Array]:
-        """A full batch."""
-        return [random_rows(spec, self.batch_size, 1, np.random.default_rng(0)) for spec in self.inputs]
-
-    def whole(self, device: Device) -> OnnxModel:
-        """The model on one device."""
-        return OnnxModel(self.member, self.path, self.inputs, self.outputs, device)
-
-    def warn(self, what: str) -> None:
-        _warn(self.member, self.devices, what)
-
-
-InParts = Callable[[Proposal], "PartitionedModel | None"]
-"""Opens a proposal: see `_load_proposal`."""
-
-
-def _select_model(case: _LoadRequest, booked: int | None) -> Model:
-    """What serves. No more copies of a model are held at a time than it takes: a GPU may have room for a part only."""
-    names, batches = _load_reference(case)
-    in_parts = partial(_load_proposal, case, names, batches)
-    proposals = _generate_proposals(case, names, booked if case.small or case.on_gpu else None)
-    if case.small:
-        return _select_for_memory(case, proposals, in_parts)
-    return (
-        _select_for_gpu_latency(case, proposals, in_parts)
-        if case.on_gpu
-        else _select_for_cpu_latency(case, proposals, in_parts)
-    )
-
-
-def _select_for_memory(case: _LoadRequest, proposals: Iterable[Proposal], in_parts: InParts) -> Model:
-    """The plan for the fewest bytes; with fewer yet if the first device lacks room for it.
-
-    Raises:
-        OutOfMemoryError: There is no room for any plan.
-    """
-    lacking = ""
-    for proposal in proposals:
-        try:
-            model = in_parts(proposal)
-        except OutOfMemoryError as error:
-            lacking = str(error)
-            case.warn(f"planned again with less room: {lacking}")
-            continue
-        return model or case.whole(case.devices[case.on_gpu and proposal.saves])
-    if lacking:
-        raise OutOfMemoryError(lacking)
-    return case.whole(case.devices[SCARCE])
-
-
-def _select_for_gpu_latency(case: _LoadRequest, proposals: Iterator[Proposal], in_parts: InParts) -> Model:
-    """The plan where it saves time or has to; at no time are two ways of computing on the GPU."""
-    gpu, cores = case.devices
-    proposal = next(proposals, None)
-    if proposal is None:
-        return case.whole(gpu)
-    alone = math.inf if proposal.saves else _seconds_alone(case)
-    return _in_parts_within(case, proposal, in_parts, alone) or case.whole(gpu if math.isfinite(alone) else cores)
-
-
-def _in_parts_within(
-    case: _LoadRequest, proposal: Proposal, in_parts: InParts, alone: float
-) -> PartitionedModel | None:
-    """A proposal, if it takes less time than the whole model does alone."""
-    with _skip_on_failure(case.member, case.devices, "a partition"), ExitStack() as unused:
-        model = in_parts(proposal)
-        if model is not None:
-            unused.callback(model.close)
-            if time_models([model], case.rows)[0] < _MAX_TIME_RATIO * alone:
-                unused.pop_all()
-                return model
-    return None
-
-
-def _select_for_cpu_latency(case: _LoadRequest, proposals: Iterable[Proposal], in_parts: InParts) -> Model:
-    """The quickest of the proposals and of the whole model on the first set of cores."""
-    best: Model | None = None
-    for proposal in proposals:
-        best = best or case.whole(case.devices[SCARCE])
-        with _skip_on_failure(case.member, case.devices, "a partition"):
-            model = in_parts(proposal)
-            best = best if model is None else _quicker(model, best, case.rows)
-    return best or case.whole(case.devices[SCARCE])
-
-
-def _load_proposal(
-    case: _LoadRequest, names: TensorNames, batches: Sequence[ReferenceBatch], proposal: Proposal
-) -> PartitionedModel | None:
-    """A model in parts; None, and nothing of it is left on a device, where it does not answer as the whole one.
-
-    Raises:
-        ModelInvalidError: It cannot be computed so.
-        OutOfMemoryError: It has no room.
-    """
-    with ExitStack() as unused:
-        model = PartitionedModel(names, proposal, case.outputs, case.devices)
-        unused.callback(model.close)
-        why = mismatch(model, batches, output_tolerance(case.member.precision, case.devices))
-        if why is None:
-            unused.pop_all()
-            return model
-    case.warn(f"a partition answers otherwise than the whole model, and is not used: {why}")
-    return None
-
-
-def _seconds_alone(case: _LoadRequest) -> float:
-    """Of a batch of the whole model on the first device, closed then; infinite where it has no room, or fails."""
-    with _skip_on_failure(case.member, case.devices, "the whole model"):
-        return time_models([case.whole(case.devices[SCARCE])], case.rows)[0]
-    return math.inf
-
-
-def _load_reference(case: _LoadRequest) -> tuple[TensorNames, tuple[ReferenceBatch, ...]]:
-    """Names of the whole model's tensors, and its answers: on cores, as a GPU may have no room for it."""
-    try:
-        whole = case.whole(case.devices[case.on_gpu])
-    except ModelInvalidError:  # as an LSTM in half precision is on cores
-        whole = case.whole(case.devices[SCARCE])
-    return TensorNames(whole.input_names, whole.output_names), reference_batches(whole, case.inputs, case.batch_size)
-
-
-def _quicker(model: Model, best: Model, rows: Sequence[Array]) -> Model:
-    """One of two; the other is closed.
-
-    Raises:
-        EnsembleError: One of them fails; the first is closed.
-    """
-    loser = model
-    try:
-        seconds, so_far = time_models([model, best], rows)
-        if seconds < (so_far if isinstance(best, PartitionedModel) else _MAX_TIME_RATIO * so_far):
-            loser = best
-    finally:
-        if isinstance(loser, PartitionedModel):
-            loser.close()
-    return model if loser is best else best
-
-
-@contextmanager
-def _skip_on_failure(member: Member, devices: tuple[Device, Device], what: str) -> Iterator[None]:
-    """Log a way of computing that fails, and go on with the others."""
-    try:
-        yield
-    except (ModelInvalidError, OutOfMemoryError) as error:
-        _warn(member, devices, f"{what} is left out: {error}")
-
-
-def _generate_proposals(case: _LoadRequest, names: TensorNames, booked: int | None) -> Iterator[Proposal]:
-    """The candidates: the plan, and for the least time also layers that alternate between two devices of one kind.
-
-    The plan's operators are measured where they are placed, but not how they wait for each other. For the fewest bytes
-    further plans follow, each with less room.
-    """
-    try:
-        graph, costs = _read_graph(case, names), CostModel(case.devices, booked=booked)
-        measured = measure_variants(graph, costs)
-        yield from _planned_proposals(
-            measured, case.wanted if case.small else _MIN_LATENCY, costs, 1 + MAX_REPLANS * case.small
-        )
-    except ModelInvalidError as error:
-        if case.small:
-            raise
-        case.warn(f"served whole: {error}")
-        return
-    if case.small or case.on_gpu:
-        return
-    for steps in chunk_lengths(graph):
-        with suppress(ModelInvalidError):  # which the plan has warned of
-            yield from _alternating_proposals(graph, steps)
-
-
-def _alternating_proposals(graph: Graph, steps: int | None) -> Iterator[Proposal]:
-    """Layers that alternate between two devices."""
-    changed = graph if steps is None else split_recurrent(graph, select_splits(graph, steps))
-    placement = alternate_layers(changed)
-    if any(placement.device.values()):
-        yield Proposal(changed, placement, steps)
-
-
-def _planned_proposals(
-    measured: Sequence[GraphVariant], wanted: Partition, costs: CostModel, times: int
-) -> Iterator[Proposal]:
-    """The plan, and plans with less and less room."""
-    for _ in range(times):
-        choice = replan(measured, wanted, costs)
-        if choice.variant.steps is None and not choice.beside:
-            return
-        everything = choice.variant.busy.scarce_bytes((SCARCE,) * len(choice.schedule.device))
-        yield Proposal(choice.variant.graph, choice.placement, choice.variant.steps, everything > costs.room)
-        costs.lower(choice)
-
-
-def _log_fields(member: Member, devices: tuple[Device, Device]) -> dict[str, object]:
-    return {"member": member.name, "devices": [device.name for device in devices]}
-
-
-def _warn(member: Member, devices: tuple[Device, Device], what: str) -> None:
-    logger.warning(what, extra=_log_fields(member, devices))
-
-
+_SPLIT_ENGINE, _THREADS_ENGINE = "onnx.partition.split", "onnx.partition.threads"
 _MAX_TIME_RATIO = 0.95
-"""Of the whole model's time; a partition that saves less may be slower in a while."""
+"""A candidate must beat the unpartitioned model by this ratio, because a smaller gain may not last."""
 _MIN_LATENCY = Partition(objective=PartitionObjective.LATENCY)
 
 
 @dataclass(frozen=True)
 class TensorNames:
-    """What a model calls its inputs and outputs, in the manifest's order."""
+    """A model's own input and output names, in the manifest's order."""
 
     input_names: Sequence[str]
     output_names: Sequence[str]
 
 
 class PartitionedModel:
-    """A model whose operators are spread over two devices."""
+    """A model whose operators are placed on two devices."""
 
     def __init__(
         self,
@@ -369,7 +73,7 @@ class PartitionedModel:
         outputs: tuple[TensorSpec, ...],
         devices: tuple[Device, Device],
     ) -> None:
-        """Open the sessions; see `load_partitioned`."""
+        """Start the executor for a proposal; see `PartitionExecutor`."""
         graph, self.steps = proposal.graph, proposal.steps
         self._executor = PartitionExecutor(graph, proposal.placement, devices)
         self._inputs = [names.input_names.index(name) for name in graph.inputs]
@@ -383,19 +87,338 @@ class PartitionedModel:
         return self._executor.held_bytes
 
     def close(self) -> None:
-        """End the second device's process."""
+        """Stop the second device's process."""
         self._executor.close()
 
     def predict(self, inputs: Sequence[Array]) -> list[Array]:
         """See `Model.predict`."""
-        answers = self._executor.compute([inputs[i] for i in self._inputs])
-        return [cast_output(answers[i], spec) for i, spec in self._outputs]
+        outputs = self._executor.compute([inputs[i] for i in self._inputs])
+        return [cast_output(outputs[i], spec) for i, spec in self._outputs]
 
 
-def _read_graph(case: _LoadRequest, names: TensorNames) -> Graph:
+@dataclass(frozen=True)
+class PartitionTarget:
+    """A member and the two devices to load it on. See `load_split` for the fields."""
+
+    member: Member
+    path: Path
+    inputs: tuple[TensorSpec, ...]
+    outputs: tuple[TensorSpec, ...]
+    devices: tuple[Device, Device]
+    batch_size: int
+
+    @property
+    def partition(self) -> Partition:
+        """The member's partition settings, which default to minimizing latency."""
+        return self.member.partition or _MIN_LATENCY
+
+    @property
+    def minimizes_memory(self) -> bool:
+        """Whether the objective is Memory."""
+        return self.partition.objective is PartitionObjective.MEMORY
+
+    @property
+    def is_on_gpu(self) -> bool:
+        """Whether the first device is a GPU."""
+        return self.devices[0].kind is DeviceKind.GPU
+
+    @property
+    def log_fields(self) -> dict[str, object]:
+        """The structured fields of log records about this target."""
+        return {"member": self.member.name, "devices": [device.name for device in self.devices]}
+
+    @cached_property
+    def full_batch(self) -> list[Array]:
+        """Synthetic inputs for timing."""
+        return [random_rows(spec, self.batch_size, 1, np.random.default_rng(0)) for spec in self.inputs]
+
+    def load_whole(self, device: Device) -> OnnxModel:
+        """Load the unpartitioned model on one device."""
+        return OnnxModel(self.member, self.path, self.inputs, self.outputs, device)
+
+    def warn(self, message: str) -> None:
+        """Log a warning about this target."""
+        logger.warning(message, extra=self.log_fields)
+
+
+@dataclass(frozen=True)
+class SplitTarget:
+    """A member and one proposed placement of its operators."""
+
+    base: PartitionTarget
+    names: TensorNames
+    proposal: Proposal
+
+
+class SplitEngine(Engine[SplitTarget, Model]):
+    """Executes a placement of a model's operators on two devices."""
+
+    def applies(self, target: SplitTarget) -> bool:
+        """Return whether the second device is a CPU set, as its process requires."""
+        return target.base.devices[1].kind is DeviceKind.CPU
+
+    def build(self, target: SplitTarget) -> Model:
+        """See `Engine.build`."""
+        return PartitionedModel(target.names, target.proposal, target.base.outputs, target.base.devices)
+
+    def close(self, result: Model) -> None:
+        """Stop the second device's process."""
+        _close(result)
+
+
+class MultithreadedEngine(Engine[PartitionTarget, Model]):
+    """Executes the unpartitioned model with ONNX Runtime's intra-op threads on the cores of both devices."""
+
+    def applies(self, target: PartitionTarget) -> bool:
+        """Return whether both devices are pinned CPU sets."""
+        return are_pinned_cpus(target.devices)
+
+    def build(self, target: PartitionTarget) -> Model:
+        """See `Engine.build`."""
+        return load_multithreaded(target.member, target.path, target.inputs, target.outputs, target.devices)
+
+
+@eager_memory_release()
+def load_partitioned(
+    member: Member,
+    path: Path,
+    inputs: tuple[TensorSpec, ...],
+    outputs: tuple[TensorSpec, ...],
+    devices: tuple[Device, Device],
+    batch_size: int,
+    reserved_bytes: int | None = None,
+) -> Model:
+    """Load a member with `load_split`, and for the Latency objective also try `MultithreadedEngine`.
+
+    The arguments and errors are those of `load_split`.
+    """
+    best = load_split(member, path, inputs, outputs, devices, batch_size, reserved_bytes)
+    target = PartitionTarget(member, path, inputs, outputs, devices, batch_size)
+    if target.minimizes_memory:
+        return best
+    if (engine := load_engine(_THREADS_ENGINE)).applies(target):
+        # It runs the unmodified model, so there is nothing to verify.
+        winner = _PartitionBenchmark(target, ()).challenge(best, engine.bind(target))
+        if winner is not None:
+            best = winner
+            logger.info("member on both devices' threads", extra=target.log_fields)
+    limit = target.partition.latency_ms
+    if limit is not None and (took := 1000 * time_models([best], target.full_batch)[0]) > limit:
+        logger.warning("a batch takes %.3g ms, latencyMs permits %.3g", took, limit, extra=target.log_fields)
+    return best
+
+
+def load_split(
+    member: Member,
+    path: Path,
+    inputs: tuple[TensorSpec, ...],
+    outputs: tuple[TensorSpec, ...],
+    devices: tuple[Device, Device],
+    batch_size: int,
+    reserved_bytes: int | None = None,
+) -> Model:
+    """Measure a model's operators on both devices, place them, and load the result.
+
+    A planned member is loaded even if it has become slower than `latencyMs`. If a partition's outputs do not match,
+    the unpartitioned model serves on the first device, or on the CPU if it does not fit on the GPU. For the Latency
+    objective, it also serves if the model cannot be partitioned or is not slower.
+
+    Args:
+        member: An ONNX member. Without `partition` settings, latency is minimized.
+        path: The model file, with its digest already verified.
+        inputs: The manifest's inputs.
+        outputs: The manifest's outputs.
+        devices: The scarce device, to which this process is bound, and a CPU set.
+        batch_size: The batch size to optimize for. Other sizes also work.
+        reserved_bytes: The plan's reservation on the first device. For Latency, it limits only a GPU.
+
+    Raises:
+        ModelInvalidError: The model cannot be loaded, has another format, or has variable-length inputs.
+        OutOfMemoryError: The model does not fit.
+    """
+    if not format_info(member.model.format).supports_partitioning:
+        raise ModelInvalidError(
+            f"member '{member.name}': only ONNX is computed on two devices, not {member.model.format}"
+        )
+    if not all(spec.fixed for spec in inputs):
+        raise ModelInvalidError(f"member '{member.name}': inputs of variable length are not computed on two devices")
+    target = PartitionTarget(member, path, inputs, outputs, devices, batch_size)
     try:
-        model = read_graph_with_weights(case.path)
+        best = _select_model(target, reserved_bytes)
+    except (ModelInvalidError, OutOfMemoryError) as error:
+        raise type(error)(f"member '{member.name}': {error}") from error
+    if isinstance(best, PartitionedModel):
+        fields = {"chunk_steps": best.steps, "weight_bytes": best.held_bytes}
+        logger.info("member partitioned", extra=target.log_fields | fields)
+    return best
+
+
+@dataclass
+class _PartitionBenchmark(Benchmark[Any]):
+    """Verifies candidates against recorded outputs, since the reference model may not fit next to them."""
+
+    target: PartitionTarget
+    batches: Sequence[ReferenceBatch]
+    reference_seconds: float = math.inf
+    """The time of the unpartitioned model, which stands in for it when it is not loaded."""
+
+    def __post_init__(self) -> None:
+        self.sizes = (self.target.batch_size,)
+
+    def verify(self, result: Model, tolerance: float | None) -> str | None:
+        """See `Benchmark.verify`."""
+        return mismatch(result, self.batches, output_tolerance(self.target.member.precision, self.target.devices))
+
+    def time(self, best: Model | None, challenger: Model, size: int) -> Sequence[float]:
+        """See `Benchmark.time`."""
+        if best is None:
+            return self.reference_seconds, *time_models([challenger], self.target.full_batch)
+        return time_models([challenger, best], self.target.full_batch)[::-1]
+
+    def challenge(self, best: Model | None, candidate: Candidate[Model]) -> Model | None:
+        """Autotune one candidate against `best`. If the candidate wins, close `best` and return the new model.
+
+        Each candidate gets its own `autotune` call, so that a beaten reference is released before the next is built.
+        """
+        ratio = 1.0 if isinstance(best, PartitionedModel) else _MAX_TIME_RATIO
+        subject = f"member '{self.target.member.name}'"
+        choices = autotune(subject, best, [candidate], self, reference_ratio=ratio, on_reject=self._on_reject)
+        winner: Model | None = sole_result(choices)
+        if winner is best:
+            return None
+        _close(best)
+        return winner
+
+    def _on_reject(self, engine: str, reason: str | Exception) -> None:
+        if isinstance(reason, str):
+            self.target.warn(f"a partition answers otherwise than the whole model, and is not used: {reason}")
+        elif self.target.minimizes_memory or not isinstance(reason, (ModelInvalidError, OutOfMemoryError)):
+            raise reason
+        else:
+            label = "a partition" if engine == _SPLIT_ENGINE else "what both devices' threads compute"
+            self.target.warn(f"{label} is left out: {reason}")
+
+
+def _close(model: Model | None) -> None:
+    if isinstance(model, PartitionedModel):
+        model.close()
+
+
+_BoundProposals = Iterator[tuple[Proposal, Candidate[Model]]]
+
+
+def _select_model(target: PartitionTarget, reserved_bytes: int | None) -> Model:
+    """Return the model to serve, keeping as few copies loaded as possible, since a GPU may hold only part of one."""
+    names, batches = _load_reference(target)
+    budget = reserved_bytes if target.minimizes_memory or target.is_on_gpu else None
+    engine = load_engine(_SPLIT_ENGINE)
+    splits = (SplitTarget(target, names, proposal) for proposal in _generate_proposals(target, names, budget))
+    candidates = ((split.proposal, engine.bind(split)) for split in splits if engine.applies(split))
+    benchmark = _PartitionBenchmark(target, batches)
+    if target.minimizes_memory:
+        return _select_for_memory(target, candidates, benchmark)
+    if target.is_on_gpu:
+        return _select_for_gpu_latency(target, candidates, benchmark)
+    best: Model | None = None
+    for _, candidate in candidates:
+        best = best or target.load_whole(target.devices[SCARCE])
+        best = benchmark.challenge(best, candidate) or best
+    return best or target.load_whole(target.devices[SCARCE])
+
+
+def _select_for_memory(target: PartitionTarget, candidates: _BoundProposals, benchmark: _PartitionBenchmark) -> Model:
+    """Load the first proposal that fits, without timing it.
+
+    Raises:
+        OutOfMemoryError: No proposal fits.
+    """
+    memory_error = ""
+    for proposal, candidate in candidates:
+        try:
+            model = benchmark.challenge(None, replace(candidate, max_time_ratio=None, propagates_out_of_memory=True))
+        except OutOfMemoryError as error:
+            memory_error = str(error)
+            target.warn(f"planned again with less room: {memory_error}")
+            continue
+        return model or target.load_whole(target.devices[target.is_on_gpu and proposal.exceeds_budget])
+    if memory_error:
+        raise OutOfMemoryError(memory_error)
+    return target.load_whole(target.devices[SCARCE])
+
+
+def _select_for_gpu_latency(
+    target: PartitionTarget, candidates: _BoundProposals, benchmark: _PartitionBenchmark
+) -> Model:
+    """Load the partition if it is faster or the whole model does not fit. The two are never on the GPU together."""
+    gpu, cpu = target.devices
+    first = next(candidates, None)
+    if first is None:
+        return target.load_whole(gpu)
+    proposal, candidate = first
+    if not proposal.exceeds_budget:
+        try:
+            (benchmark.reference_seconds,) = time_models([target.load_whole(gpu)], target.full_batch)
+        except (ModelInvalidError, OutOfMemoryError) as error:
+            target.warn(f"the whole model is left out: {error}")
+    fallback = gpu if math.isfinite(benchmark.reference_seconds) else cpu
+    return benchmark.challenge(None, candidate) or target.load_whole(fallback)
+
+
+def _load_reference(target: PartitionTarget) -> tuple[TensorNames, tuple[ReferenceBatch, ...]]:
+    """Record the unpartitioned model's tensor names and outputs, on the CPU because it may not fit on the GPU."""
+    try:
+        whole = target.load_whole(target.devices[target.is_on_gpu])
+    except ModelInvalidError:  # for example, the CPU does not support FP16 LSTMs
+        whole = target.load_whole(target.devices[SCARCE])
+    names = TensorNames(whole.input_names, whole.output_names)
+    return names, reference_batches(whole, target.inputs, target.batch_size)
+
+
+def _generate_proposals(target: PartitionTarget, names: TensorNames, budget: int | None) -> Iterator[Proposal]:
+    """Yield the planned placement, followed by alternatives.
+
+    For Memory, the alternatives are plans with shrinking budgets. For Latency on two CPU sets, they are alternating
+    layers, because planning measures the operators but not how the devices wait for each other.
+    """
+    try:
+        graph, costs = _read_graph(target, names), CostModel(target.devices, reserved_bytes=budget)
+        variants = measure_variants(graph, costs)
+        if target.minimizes_memory:
+            yield from _planned_proposals(variants, target.partition, costs, 1 + MAX_REPLANS)
+        else:
+            yield from _planned_proposals(variants, _MIN_LATENCY, costs, 1)
+    except ModelInvalidError as error:
+        if target.minimizes_memory:
+            raise
+        target.warn(f"served whole: {error}")
+        return
+    if target.minimizes_memory or target.is_on_gpu:
+        return
+    for steps in chunk_lengths(graph):
+        with suppress(ModelInvalidError):  # planning has already logged it
+            rewritten = graph if steps is None else split_recurrent(graph, select_splits(graph, steps))
+            placement = alternate_layers(rewritten)
+            if any(placement.device.values()):
+                yield Proposal(rewritten, placement, steps)
+
+
+def _planned_proposals(
+    variants: Sequence[GraphVariant], partition: Partition, costs: CostModel, count: int
+) -> Iterator[Proposal]:
+    """Yield up to `count` plans, shrinking the memory budget after each."""
+    for _ in range(count):
+        choice = replan(variants, partition, costs)
+        if choice.variant.steps is None and not choice.uses_second_device:
+            return
+        whole_bytes = choice.variant.busy.scarce_bytes((SCARCE,) * len(choice.schedule.device))
+        yield Proposal(choice.variant.graph, choice.placement, choice.variant.steps, whole_bytes > costs.budget)
+        costs.shrink_budget(choice)
+
+
+def _read_graph(target: PartitionTarget, names: TensorNames) -> Graph:
+    try:
+        model = read_graph_with_weights(target.path)
     except Exception as error:  # protobuf's errors have no common base
         raise ModelInvalidError(f"cannot be read: {summarize_error(error)}") from error
-    shapes = zip(names.input_names, case.inputs, strict=True)
-    return parse_graph(model, {name: (case.batch_size, *spec.shape) for name, spec in shapes})
+    shapes = zip(names.input_names, target.inputs, strict=True)
+    return parse_graph(model, {name: (target.batch_size, *spec.shape) for name, spec in shapes})

@@ -1,7 +1,7 @@
-"""Measures the peak memory of a partitioned worker, loading included, from outside a subprocess that loads one.
+"""Measures a partitioned worker's peak memory, including loading, by observing a subprocess that loads it.
 
-Imports of the partition wait until they are needed: a worker's process has imported only its format's libraries when it
-begins to load, and this one has to start from the same footprint.
+The partition code is imported late: a worker has imported only its format's libraries when it starts loading, and the
+subprocess must start from the same footprint.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from ensemble_runtime.util.process import crash_hint, describe_exit, die_with_sp
 _POLL_SECONDS = 0.02
 _BATCHES = 4
 _HEADROOM_DIVISOR = 8
-"""One part of so many is added: which way of computing wins a trial may be another one the next time."""
+"""Headroom of 1/8 is added, because autotuning may select another variant next time."""
 _MAX_LOADS = 4
-"""At most; the second one is the last, as a rule."""
+"""Maximum number of loads; two usually suffice."""
 
 
 @dataclass(frozen=True)
 class PartitionedCell:
-    """A cell on two devices, as a plan has it."""
+    """A planned cell on two devices."""
 
     member: Member
     path: Path
@@ -42,55 +42,58 @@ class PartitionedCell:
     outputs: tuple[TensorSpec, ...]
     devices: tuple[Device, Device]
     batch_size: int
-    booked: int
-    """Bytes of the first device."""
+    reserved_bytes: int
+    """Bytes reserved on the first device."""
 
 
 @dataclass(frozen=True)
 class PeakMemory:
-    """The most that a cell took."""
+    """A cell's peak memory use."""
 
     main_bytes: int
-    """Of main memory: anonymous memory of both processes, and what they share. Beside a GPU the libraries as well, of
-    which other cells share what their processes had before they were forked."""
+    """Host memory: the anonymous and shared memory of both processes.
+
+    With a GPU this includes the libraries, which other cells share with their fork server.
+    """
     gpu_bytes: int
-    """Of the first device if that is a GPU, the context of its process included."""
+    """Memory on the first device if it is a GPU, including the CUDA context."""
 
 
 def measure_peak_memory(cell: PartitionedCell) -> PeakMemory:
-    """Load a cell in a process of its own, compute some batches, and end it.
+    """Load a cell in a subprocess, run some batches, and return its peak memory.
 
-    What it takes of a GPU will be booked for it, and with more booked it may take more: measure its operators all at
-    once, or try the whole model. So it is loaded again with that, until it takes no more.
+    The measured GPU memory becomes the cell's reservation, and with a larger one the cell may use more, by measuring
+    all operators at once or trying the whole model. It is therefore reloaded until it stays within its reservation.
 
     Raises:
-        EnsembleError: It cannot be loaded, or not so; OutOfMemoryError where the process does not survive it.
+        EnsembleError: The cell cannot be loaded. The error is an OutOfMemoryError if the process is killed.
     """
-    most, booked = PeakMemory(0, 0), cell.booked
+    peak, reserved_bytes = PeakMemory(0, 0), cell.reserved_bytes
     for _ in range(_MAX_LOADS):
-        booked = max(booked, most.gpu_bytes)
-        found = _measure_load(replace(cell, booked=booked))
-        most = PeakMemory(max(most.main_bytes, found.main_bytes), max(most.gpu_bytes, found.gpu_bytes))
-        if found.gpu_bytes <= booked:
+        reserved_bytes = max(reserved_bytes, peak.gpu_bytes)
+        found = _measure_load(replace(cell, reserved_bytes=reserved_bytes))
+        peak = PeakMemory(max(peak.main_bytes, found.main_bytes), max(peak.gpu_bytes, found.gpu_bytes))
+        if found.gpu_bytes <= reserved_bytes:
             break
-    return most
+    return peak
 
 
 def _measure_load(cell: PartitionedCell) -> PeakMemory:
     first = cell.devices[0]
-    # This process has its own context by now. What the other one takes is seen from here: it closes sessions again.
+    # This process already has its context. GPU memory is sampled from here, because the child closes sessions while it
+    # loads.
     meter = GpuMemoryMeter(first) if first.kind is DeviceKind.GPU else None
     context: Any = multiprocessing.get_context("spawn")
-    pipe, theirs = context.Pipe()
-    process = context.Process(target=_load_and_predict, args=(theirs, cell), daemon=True)
+    pipe, child_pipe = context.Pipe()
+    process = context.Process(target=_load_and_predict, args=(child_pipe, cell), daemon=True)
     process.start()
-    theirs.close()
+    child_pipe.close()
     try:
         before = _receive(pipe, process, cell)
-        most, gpu_bytes = _poll_peak(pipe, process.pid, meter)
+        peak, gpu_bytes = _poll_peak(pipe, process.pid, meter)
         _receive(pipe, process, cell)
-        most -= before
-        return PeakMemory(most + most // _HEADROOM_DIVISOR, gpu_bytes)
+        peak -= before
+        return PeakMemory(peak + peak // _HEADROOM_DIVISOR, gpu_bytes)
     finally:
         process.kill()
         process.join()
@@ -98,11 +101,11 @@ def _measure_load(cell: PartitionedCell) -> PeakMemory:
 
 
 def _poll_peak(pipe: Connection, process: int, meter: GpuMemoryMeter | None) -> tuple[int, int]:
-    """Bytes of main memory and of a GPU that are taken at once until there is an answer."""
+    """Sample host and GPU memory until the child replies, and return their peaks in bytes."""
     main_bytes = gpu_bytes = 0
-    answered = False
-    while not answered:
-        answered = pipe.poll(_POLL_SECONDS)
+    replied = False
+    while not replied:
+        replied = pipe.poll(_POLL_SECONDS)
         main_bytes = max(main_bytes, _peak_host_bytes(process))
         gpu_bytes = max(gpu_bytes, meter.peak_bytes() if meter else 0)
     return main_bytes, gpu_bytes
@@ -110,7 +113,7 @@ def _poll_peak(pipe: Connection, process: int, meter: GpuMemoryMeter | None) -> 
 
 def _receive(pipe: Connection, process: Any, cell: PartitionedCell) -> int:
     try:
-        answer = pipe.recv()
+        reply = pipe.recv()
     except (EOFError, ConnectionResetError):
         process.join()
         where = f"member '{cell.member.name}' on {' and '.join(device.name for device in cell.devices)}"
@@ -118,17 +121,17 @@ def _receive(pipe: Connection, process: Any, cell: PartitionedCell) -> int:
             raise OutOfMemoryError(f"{where}: the loading process was killed, most likely for lack of memory") from None
         code = process.exitcode or 0
         raise ModelInvalidError(f"{where}: the loading process {describe_exit(code)}{crash_hint(code)}") from None
-    if isinstance(answer, EnsembleError):
-        raise answer
-    return int(answer)
+    if isinstance(reply, EnsembleError):
+        raise reply
+    return int(reply)
 
 
 def _peak_host_bytes(process: int) -> int:
-    """Bytes of main memory that a process and its children took at most since this was last asked."""
+    """Return the peak host memory of a process and its children since the previous call."""
     anonymous = 0
     shared: dict[int, int] = {}
     for one in (process, *_child_pids(process)):
-        with contextlib.suppress(OSError, KeyError):  # a process that has ended takes nothing
+        with contextlib.suppress(OSError, KeyError):  # the process has exited
             found = read_process_memory(one)
             anonymous += found["RssAnon"] + max(0, found["VmHWM"] - found["VmRSS"])
             _reset_peak(one)
@@ -137,7 +140,7 @@ def _peak_host_bytes(process: int) -> int:
 
 
 def _child_pids(process: int) -> list[int]:
-    """Those that are there, whichever of its threads has started them."""
+    """Return the children of all threads of a process."""
     found: list[int] = []
     with contextlib.suppress(OSError):
         for thread in Path(f"/proc/{process}/task").iterdir():
@@ -146,12 +149,12 @@ def _child_pids(process: int) -> list[int]:
 
 
 def _reset_peak(process: int) -> None:
-    with contextlib.suppress(OSError):  # where it is forbidden, a peak counts from then on
+    with contextlib.suppress(OSError):  # if this is denied, the peak is never reset
         Path(f"/proc/{process}/clear_refs").write_text("5")
 
 
 def _memfd_sizes(descriptors: Iterable[Path]) -> Iterable[tuple[int, int]]:
-    """Bytes of each piece of memory that has a descriptor."""
+    """Yield the inode and allocated bytes of each memfd."""
     for descriptor in descriptors:
         with contextlib.suppress(OSError):
             if str(descriptor.readlink()).startswith("/memfd:"):
@@ -160,7 +163,7 @@ def _memfd_sizes(descriptors: Iterable[Path]) -> Iterable[tuple[int, int]]:
 
 
 def _load_and_predict(pipe: Connection, cell: PartitionedCell) -> None:
-    os.dup2(2, 1)  # what libraries print must not get between the records of the command
+    os.dup2(2, 1)  # keep library output out of the command's records on stdout
     die_with_spawner()
     name, first = cell.member.name, cell.devices[0]
     try:
@@ -172,7 +175,7 @@ def _load_and_predict(pipe: Connection, cell: PartitionedCell) -> None:
         from ensemble_runtime.partition.partitioned_model import PartitionedModel, load_partitioned
 
         specs = cell.inputs, cell.outputs
-        model = load_partitioned(cell.member, cell.path, *specs, cell.devices, cell.batch_size, cell.booked)
+        model = load_partitioned(cell.member, cell.path, *specs, cell.devices, cell.batch_size, cell.reserved_bytes)
         if not isinstance(model, PartitionedModel):
             reclaim_cores(left)
         compute = SyntheticBatches(name, model, *specs, cell.batch_size).batch(cell.batch_size)

@@ -1,7 +1,7 @@
-"""Plans a partition: which device computes which operator, and in which order.
+"""Plans a partition: the device and execution order of each operator.
 
-Recurrent operators are opened into chunks of several lengths, each is measured and scheduled, and the best by its
-prediction is taken; the graph as it is, on either device, is always among them.
+Recurrent operators are split into chunks of several lengths. Each variant is measured and scheduled, and the best
+predicted schedule wins. The unmodified graph on either device is always a candidate.
 """
 
 from __future__ import annotations
@@ -50,39 +50,41 @@ from ensemble_runtime.partition.schedule.scheduling_problem import (
 logger = logging.getLogger(__name__)
 
 MIN_CHUNK_STEPS = 4
-"""Shorter chunks spend more on their calls than they overlap."""
+"""Shorter chunks lose more to call overhead than they gain from overlap."""
 
 GEMM_BLOCK = 6
-"""ONNX Runtime multiplies the inputs of all steps of a chunk at once, in blocks of 6 (AVX2) or 12 (AVX-512) of them: a
-layer of 256 units takes 16 us longer than twice 6 steps for twice 8."""
+"""ONNX Runtime multiplies the inputs of a chunk's steps in blocks of 6 (AVX2) or 12 (AVX-512).
+
+For a layer of 256 units, two chunks of 8 steps take 16 us longer than two of 6.
+"""
 
 MARGIN = 0.05
-"""Predictions are inexact: a partition must promise so much less time than one device."""
+"""Predictions are inexact, so a partition must be predicted to beat one device by this fraction."""
 
 MAX_REPLANS = 3
-"""So often less is aimed at than is permitted, where the fewest bytes turn out to take longer, or not to fit."""
+"""Maximum retries with a tighter target, if a schedule turns out too slow or too large."""
 
 BUDGET_SHRINK = 0.75
-"""Of the bytes that a choice was counted with, where a device had no room for it."""
+"""After running out of memory, the budget becomes this fraction of the candidate's predicted bytes."""
 
 
 @dataclass(frozen=True)
 class GraphVariant:
-    """A graph, opened in one way, as a scheduling problem."""
+    """A graph split at one chunk length, with its scheduling problems."""
 
     graph: Graph
     steps: int | None
-    """Time steps of a chunk; 0: opened by direction only; None: not opened."""
+    """Time steps per chunk; 0 if split by direction only; None if not split."""
     groups: Groups
     busy: SchedulingProblem
-    """A task for each group; seconds while both devices compute."""
+    """One task per group, timed while both devices compute."""
     alone: SchedulingProblem
-    """The same; seconds while only one does."""
+    """The same tasks, timed while the other device is idle."""
     shares: Seconds
-    """Of each operator, as first measured: how the time of a call is shared."""
+    """Each operator's initial measurement, used to apportion the time of a call."""
 
     def placement(self, schedule: Schedule) -> Placement:
-        """A schedule of this problem, operator by operator."""
+        """Convert a schedule of task groups to a placement of operators."""
         names = [operator.name for operator in self.graph.operators]
         order = [(names[i], schedule.device[task]) for task in schedule.sequence for i in self.groups[task]]
         return Placement(dict(order), tuple(name for name, _ in order))
@@ -90,14 +92,14 @@ class GraphVariant:
 
 @dataclass(frozen=True)
 class Candidate:
-    """A schedule, and what it is a schedule of."""
+    """A graph variant and a schedule for it."""
 
     variant: GraphVariant
     schedule: Schedule
 
     @property
     def placement(self) -> Placement:
-        """What the executor wants to know, together with the opened graph."""
+        """The executor's placement for the variant's graph."""
         return self.variant.placement(self.schedule)
 
     @property
@@ -106,8 +108,8 @@ class Candidate:
         return len(set(self.schedule.device)) > 1
 
     @property
-    def beside(self) -> bool:
-        """Whether the second device computes anything: then it has a process."""
+    def uses_second_device(self) -> bool:
+        """Whether the second device computes anything, and thus needs a process."""
         return any(self.schedule.device)
 
 
@@ -117,50 +119,50 @@ class PartitionPlan:
 
     choice: Candidate
     baselines: tuple[Candidate | None, Candidate | None]
-    """Everything on one device, as it is; None where that is too small, or does not compute all of it."""
+    """The unmodified graph on each device; None if it does not fit or has unsupported operators."""
     curve: tuple[Candidate, ...]
-    """By rising makespan, falling bytes on the scarce device."""
+    """The Pareto front, by increasing makespan and decreasing bytes on the scarce device."""
     proof: Proof | None
-    """The best schedule of the chosen opening, where it is small enough to tell."""
+    """The exact solver's result for the chosen variant, if it is small enough."""
     simulated: bool
 
 
 class CostModel:
-    """Measures what graphs cost on two devices."""
+    """Measures the cost of graphs on two devices."""
 
     def __init__(
-        self, devices: tuple[Device, Device], simulated: SimulatedGpu | None = None, booked: int | None = None
+        self, devices: tuple[Device, Device], simulated: SimulatedGpu | None = None, reserved_bytes: int | None = None
     ) -> None:
-        """Measure the link.
+        """Measure the links between the devices.
 
         Args:
-            devices: The scarce one first. With `simulated` only the second is there.
-            simulated: What the first device would cost.
-            booked: Bytes of the scarce device that nothing is to exceed; of a GPU no more than it has.
+            devices: The devices, with the scarce one first. With `simulated`, only the second must exist.
+            simulated: The cost model of a simulated first device.
+            reserved_bytes: The memory budget on the scarce device in bytes, capped at a GPU's memory.
 
         Raises:
-            DeviceUnavailableError: A device cannot be had.
+            DeviceUnavailableError: A device is unavailable.
         """
         self.devices = devices
         self.simulated = simulated
         own = devices[0].memory_bytes if devices[0].kind is DeviceKind.GPU else math.inf
-        self.room = min(own, math.inf if booked is None else booked)
-        """Bytes of the scarce device."""
-        self.links = (simulated.link, simulated.link) if simulated else measure_links(devices, self.room)
-        # A GPU's inputs come from the host; with two sets of cores the caller's thread is the first one's.
+        self.budget = min(own, math.inf if reserved_bytes is None else reserved_bytes)
+        """The memory budget on the scarce device, in bytes."""
+        self.links = (simulated.link, simulated.link) if simulated else measure_links(devices, self.budget)
+        # A GPU's inputs start on the host. With two CPU sets, they start on the first, which runs the caller.
         self._on_gpu = devices[0].kind is DeviceKind.GPU and not simulated
         self._home = OTHER if simulated or self._on_gpu else SCARCE
 
     def of(self, graph: Graph, steps: int | None) -> GraphVariant:
-        """Open a graph and measure it."""
+        """Split a graph into chunks of `steps` time steps, and measure it."""
         graph = graph if steps is None else split_recurrent(graph, select_splits(graph, steps))
         if self.simulated:
-            # One measuring thread on the cores, none beside it: the simulated device needs no core.
+            # The simulated device uses no core, so only the CPU device is measured.
             (here,) = measure_operators(graph, (self.devices[1],))
             there = self.simulated.seconds(graph, here.alone)
             seconds = ((there, here.alone),) * 2
         else:
-            first, second = measure_operators(graph, self.devices, self.room)
+            first, second = measure_operators(graph, self.devices, self.budget)
             seconds = ((first.busy, second.busy), (first.alone, second.alone))
         busy, alone = (build_problem(graph, pair, self.links, self._home, on_gpu=self._on_gpu) for pair in seconds)
         groups = coarsen(busy, max(link.latency for link in self.links))
@@ -168,90 +170,92 @@ class CostModel:
             graph, steps, groups, merge_groups(busy, groups), merge_groups(alone, groups), seconds[1][1]
         )
 
-    def in_place(self, choice: Candidate) -> Candidate:
-        """A choice with the seconds that its operators take where it puts them, beside each other."""
+    def remeasure(self, choice: Candidate) -> Candidate:
+        """Re-measure a candidate with its actual placement, if it uses two CPU devices."""
         if not (self.cores and choice.split):
             return choice
-        way = choice.variant
-        seconds = measure_placement(way.graph, choice.placement, self.devices, way.shares)
-        busy = merge_groups(build_problem(way.graph, seconds, self.links, self._home, on_gpu=self._on_gpu), way.groups)
-        return Candidate(way, replace(choice.schedule, instance=busy))
+        variant = choice.variant
+        seconds = measure_placement(variant.graph, choice.placement, self.devices, variant.shares)
+        busy = merge_groups(
+            build_problem(variant.graph, seconds, self.links, self._home, on_gpu=self._on_gpu), variant.groups
+        )
+        return Candidate(variant, replace(choice.schedule, instance=busy))
 
-    def fit(self, choice: Candidate) -> bool:
-        """Whether the scarce device has room for a choice."""
-        return choice.schedule.scarce_bytes <= self.room
+    def fits(self, choice: Candidate) -> bool:
+        """Return whether a candidate is within the memory budget."""
+        return choice.schedule.scarce_bytes <= self.budget
 
-    def lower(self, choice: Candidate) -> None:
-        """Assume less room from now on, as there was none for a choice."""
-        self.room = int(BUDGET_SHRINK * choice.schedule.scarce_bytes)
+    def shrink_budget(self, choice: Candidate) -> None:
+        """Reduce the memory budget after a candidate ran out of memory."""
+        self.budget = int(BUDGET_SHRINK * choice.schedule.scarce_bytes)
 
     @property
     def cores(self) -> bool:
-        """Whether both devices are sets of cores that are there."""
+        """Whether both devices are real CPU sets."""
         return not self.simulated and all(device.kind is DeviceKind.CPU for device in self.devices)
 
 
 def plan_partition(graph: Graph, wanted: Partition, costs: CostModel, *, chart: bool = True) -> PartitionPlan:
-    """Measure a graph, and find the best placement: see `measure_variants` and `chosen`."""
+    """Measure a graph and find its best placement; see `measure_variants` and `choose_plan`."""
     return choose_plan(measure_variants(graph, costs), wanted, costs, chart=chart)
 
 
 def choose_plan(
-    ways: Sequence[GraphVariant], wanted: Partition, costs: CostModel, *, chart: bool = True
+    variants: Sequence[GraphVariant], wanted: Partition, costs: CostModel, *, chart: bool = True
 ) -> PartitionPlan:
-    """Find the best placement.
+    """Find the best placement among measured variants.
 
     Args:
-        ways: Of the graph.
+        variants: The graph's variants.
         wanted: The objective.
-        costs: Of the two devices.
-        chart: Also find the whole curve, and a proof where the graph is small.
+        costs: The devices' cost model.
+        chart: Also compute the Pareto front and, for a small graph, the exact optimum.
 
     Raises:
-        NoScheduleError: Nothing that was found is as quick as `latencyMs`, or fits.
+        NoScheduleError: No schedule was found that fits and meets `latencyMs`.
         EnsembleError: The graph cannot be measured.
     """
-    found = _find_candidates(ways, wanted, costs)
+    found = _find_candidates(variants, wanted, costs)
     best = _select_candidate(found, wanted, costs)
-    points = filter(costs.fit, _pareto_front(ways, found, best, wanted.objective)) if chart else (best,)
+    points = filter(costs.fits, _pareto_front(variants, found, best, wanted.objective)) if chart else (best,)
     proof = _prove_candidate(best, wanted) if chart else None
-    alone = _single_device_candidate(ways[0], SCARCE, costs), _single_device_candidate(ways[0], OTHER, costs)
+    alone = _single_device_candidate(variants[0], SCARCE, costs), _single_device_candidate(variants[0], OTHER, costs)
     return PartitionPlan(best, alone, tuple(points), proof, costs.simulated is not None)
 
 
-def replan(ways: Sequence[GraphVariant], wanted: Partition, costs: CostModel) -> Candidate:
-    """The best choice for a worker whose plan is fixed, even if it is slower than planned.
+def replan(variants: Sequence[GraphVariant], wanted: Partition, costs: CostModel) -> Candidate:
+    """Return the best candidate for a worker that is already planned, even if it misses `latencyMs`.
 
-    Beside neighbours that compute everything takes longer than when it was measured for the plan.
+    Co-located workers can make everything slower than when the plan was profiled.
 
     Args:
-        ways: Of the graph.
+        variants: The graph's variants.
         wanted: The objective.
-        costs: Of the two devices; what takes more bytes than are booked there is chosen only where all does.
+        costs: The devices' cost model. A candidate over its budget is chosen only if all are.
 
     Raises:
         EnsembleError: The graph cannot be measured.
     """
     try:
-        return _select_candidate(_find_candidates(ways, wanted, costs), wanted, costs)
+        return _select_candidate(_find_candidates(variants, wanted, costs), wanted, costs)
     except NoScheduleError as error:
-        why = str(error)
-    found = [choice for way in ways for choice in _pareto_candidates(way)]
-    within = [choice for choice in found if costs.fit(choice)]
+        reason = str(error)
+    found = [choice for variant in variants for choice in _pareto_candidates(variant)]
+    within = [choice for choice in found if costs.fits(choice)]
     best = min(within, key=_latency_key) if within else min(found, key=_memory_key)
-    logger.warning("%s; what takes %.3g ms serves", why, best.schedule.makespan * 1000)
+    logger.warning("%s; what takes %.3g ms serves", reason, best.schedule.makespan * 1000)
     return best
 
 
 def measure_variants(
-    graph: Graph, costs: CostModel, tell: Callable[[int, int], None] = lambda *_: None
+    graph: Graph, costs: CostModel, on_progress: Callable[[int, int], None] = lambda *_: None
 ) -> list[GraphVariant]:
-    """Measure a graph as it is, and opened in the ways that can be computed.
+    """Measure the unmodified graph and each split that can be executed.
 
     Args:
-        graph: As it is.
-        costs: Of the two devices.
-        tell: Gets how many ways are measured, and of how many.
+        graph: The unmodified graph.
+        costs: The devices' cost model.
+        on_progress: Called with the number of measured variants and their total.
 
     Raises:
         EnsembleError: The graph cannot be measured.
@@ -260,43 +264,45 @@ def measure_variants(
     first, *others = chunk_lengths(graph)
     found = [costs.of(graph, first)]
     for done, steps in enumerate(others, start=1):
-        tell(done, 1 + len(others))
+        on_progress(done, 1 + len(others))
         try:
             found.append(costs.of(graph, steps))
         except ModelInvalidError as error:
             logger.warning("not opened into chunks of %s time steps: %s", steps, error)
-    tell(1 + len(others), 1 + len(others))
+    on_progress(1 + len(others), 1 + len(others))
     return found
 
 
-def _find_candidates(ways: Sequence[GraphVariant], wanted: Partition, costs: CostModel) -> list[Candidate]:
-    """By what was first measured, everything on either device and the best of each way of opening; all of it fits."""
+def _find_candidates(variants: Sequence[GraphVariant], wanted: Partition, costs: CostModel) -> list[Candidate]:
+    """Return the single-device candidates and each variant's best, limited to those within the budget."""
     found = [
-        choice for device in (SCARCE, OTHER) if (choice := _single_device_candidate(ways[0], device, costs)) is not None
+        choice
+        for device in (SCARCE, OTHER)
+        if (choice := _single_device_candidate(variants[0], device, costs)) is not None
     ]
     if wanted.objective is PartitionObjective.MEMORY:
-        found += [choice for way in ways for choice in _smallest_candidates(way, _latency_limit(wanted))]
-        return [choice for choice in found if costs.fit(choice)]
-    for way in ways:
-        found += _fastest_candidates(way, costs)
-        found += [Candidate(way, schedule) for schedule in _alternating_schedules(way)] if costs.cores else []
-    return [choice for choice in found if costs.fit(choice)]
+        found += [choice for variant in variants for choice in _smallest_candidates(variant, _latency_limit(wanted))]
+        return [choice for choice in found if costs.fits(choice)]
+    for variant in variants:
+        found += _fastest_candidates(variant, costs)
+        found += [Candidate(variant, schedule) for schedule in _alternating_schedules(variant)] if costs.cores else []
+    return [choice for choice in found if costs.fits(choice)]
 
 
-def _fastest_candidates(way: GraphVariant, costs: CostModel) -> list[Candidate]:
-    """The quickest of a way of opening; where that does not fit, the quickest of the curve that does."""
-    best = Candidate(way, minimize_makespan(way.busy))
-    return [best] if costs.fit(best) else sorted(filter(costs.fit, _pareto_candidates(way)), key=_latency_key)[:1]
+def _fastest_candidates(variant: GraphVariant, costs: CostModel) -> list[Candidate]:
+    """Return a variant's fastest schedule or, if that does not fit, the fastest Pareto point that does."""
+    best = Candidate(variant, minimize_makespan(variant.busy))
+    return [best] if costs.fits(best) else sorted(filter(costs.fits, _pareto_candidates(variant)), key=_latency_key)[:1]
 
 
-def _pareto_candidates(way: GraphVariant) -> Iterator[Candidate]:
-    for schedule in pareto_curve(way.busy):
-        yield Candidate(way, schedule)
+def _pareto_candidates(variant: GraphVariant) -> Iterator[Candidate]:
+    for schedule in pareto_curve(variant.busy):
+        yield Candidate(variant, schedule)
 
 
-def _smallest_candidates(way: GraphVariant, seconds: float) -> Iterator[Candidate]:
+def _smallest_candidates(variant: GraphVariant, seconds: float) -> Iterator[Candidate]:
     with suppress(NoScheduleError):
-        yield Candidate(way, minimize_bytes_refined(way.busy, seconds))
+        yield Candidate(variant, minimize_bytes_refined(variant.busy, seconds))
 
 
 def _latency_limit(wanted: Partition) -> float:
@@ -304,14 +310,15 @@ def _latency_limit(wanted: Partition) -> float:
 
 
 def _select_candidate(found: list[Candidate], wanted: Partition, costs: CostModel) -> Candidate:
-    """The best choice by what it takes in place; only those are measured so that may be it.
+    """Return the best candidate after re-measuring those that could win.
 
-    The fewest bytes fill the time that is permitted. Where they turn out to take longer, less is aimed at.
+    A minimum-memory schedule uses all of the permitted latency. If it is measured to be slower, the target is
+    tightened.
     """
-    small = wanted.objective is PartitionObjective.MEMORY
-    key, limit = _memory_key if small else _latency_key, _latency_limit(wanted)
+    minimize_memory = wanted.objective is PartitionObjective.MEMORY
+    key, limit = _memory_key if minimize_memory else _latency_key, _latency_limit(wanted)
     best: Candidate | None = None
-    quickest = math.inf
+    fastest = math.inf
     waiting = list(found)
     tries: Counter[int] = Counter()
     while waiting:
@@ -319,41 +326,41 @@ def _select_candidate(found: list[Candidate], wanted: Partition, costs: CostMode
         choice = waiting.pop(0)
         if best is not None and key(best) <= key(choice):
             break
-        predicted, way = choice.schedule.makespan, choice.variant
+        predicted, variant = choice.schedule.makespan, choice.variant
         if predicted <= limit:
             try:
-                choice = costs.in_place(choice)
+                choice = costs.remeasure(choice)
             except ModelInvalidError as error:
                 logger.warning("a placement is left out: %s", error)
                 continue
-        taken = choice.schedule.makespan
-        quickest = min(quickest, taken)
-        if taken <= limit and (best is None or key(choice) < key(best)):
+        measured = choice.schedule.makespan
+        fastest = min(fastest, measured)
+        if measured <= limit and (best is None or key(choice) < key(best)):
             best = choice
-        if small and predicted <= limit < taken and tries[id(way)] < MAX_REPLANS:
-            tries[id(way)] += 1
-            waiting += _smallest_candidates(way, limit * predicted / taken)
+        if minimize_memory and predicted <= limit < measured and tries[id(variant)] < MAX_REPLANS:
+            tries[id(variant)] += 1
+            waiting += _smallest_candidates(variant, limit * predicted / measured)
     if not found:
-        raise NoScheduleError(f"no schedule takes as few as {costs.room} bytes of {costs.devices[SCARCE].name}")
+        raise NoScheduleError(f"no schedule takes as few as {costs.budget} bytes of {costs.devices[SCARCE].name}")
     if best is None:
         raise NoScheduleError(
-            f"the quickest schedule takes {quickest * 1000:.3g} ms, latencyMs permits {limit * 1000:.3g}"
+            f"the quickest schedule takes {fastest * 1000:.3g} ms, latencyMs permits {limit * 1000:.3g}"
         )
     return best
 
 
-def _alternating_schedules(way: GraphVariant) -> Iterator[Schedule]:
-    """Layers in turn on either device, each with all its chunks, so that none is read by both."""
-    placed = alternate_layers(way.graph).device
-    names = [operator.name for operator in way.graph.operators]
-    heaviest = [max(group, key=lambda i: way.shares.get(names[i], 0.0)) for group in way.groups]
+def _alternating_schedules(variant: GraphVariant) -> Iterator[Schedule]:
+    """Yield the schedule that alternates whole layers between the devices, so that they share no weights."""
+    placed = alternate_layers(variant.graph).device
+    names = [operator.name for operator in variant.graph.operators]
+    heaviest = [max(group, key=lambda i: variant.shares.get(names[i], 0.0)) for group in variant.groups]
     device = tuple(placed[names[i]] for i in heaviest)
-    if len(set(device)) > 1 and all(way.busy.able(task, d) for task, d in enumerate(device)):
-        yield schedule_assignment(way.busy, device)
+    if len(set(device)) > 1 and all(variant.busy.can_run(task, d) for task, d in enumerate(device)):
+        yield schedule_assignment(variant.busy, device)
 
 
 def chunk_lengths(graph: Graph) -> list[int | None]:
-    """Chunk lengths that are worth trying, the graph as it is first."""
+    """Return the chunk lengths worth trying, starting with None for the unmodified graph."""
     steps = max(splittable_operators(graph).values(), default=0)
     if not steps or not select_splits(graph, max(1, steps // 2)):
         return [None]
@@ -364,13 +371,13 @@ def chunk_lengths(graph: Graph) -> list[int | None]:
     return [None, *(lengths or [0])]
 
 
-def _single_device_candidate(way: GraphVariant, device: int, costs: CostModel) -> Candidate | None:
-    """Everything on one device, if it fits there; timed as it is while the other device is idle."""
-    assignment = way.alone.whole(device)
+def _single_device_candidate(variant: GraphVariant, device: int, costs: CostModel) -> Candidate | None:
+    """Return the candidate that runs everything on one device while the other is idle, if it fits."""
+    assignment = variant.alone.whole(device)
     if assignment is None:
         return None
-    choice = Candidate(way, Schedule(way.alone, assignment, tuple(range(len(assignment)))))
-    return choice if costs.fit(choice) else None
+    choice = Candidate(variant, Schedule(variant.alone, assignment, tuple(range(len(assignment)))))
+    return choice if costs.fits(choice) else None
 
 
 def _latency_key(choice: Candidate) -> tuple[float, ...]:
@@ -382,19 +389,19 @@ def _memory_key(choice: Candidate) -> tuple[float, ...]:
 
 
 def _pareto_front(
-    ways: Sequence[GraphVariant], found: list[Candidate], best: Candidate, objective: PartitionObjective
+    variants: Sequence[GraphVariant], found: list[Candidate], best: Candidate, objective: PartitionObjective
 ) -> Iterator[Candidate]:
-    """What no other choice beats in both seconds and bytes."""
+    """Yield the candidates that are Pareto-optimal in latency and memory."""
     front = ParetoFront()
-    way_of: dict[int, GraphVariant] = {}
-    # What promised to be quicker than the quickest was measured in place, and is not.
+    variant_of: dict[int, GraphVariant] = {}
+    # Candidates predicted to beat the best one were re-measured and found slower.
     least = best.schedule.makespan if objective is PartitionObjective.LATENCY else 0.0
-    for choice in (best, *found, *(choice for way in ways for choice in _pareto_candidates(way))):
+    for choice in (best, *found, *(choice for variant in variants for choice in _pareto_candidates(variant))):
         if choice.schedule.makespan >= least:
-            way_of[id(choice.schedule)] = choice.variant
+            variant_of[id(choice.schedule)] = choice.variant
             front.add(choice.schedule)
     for schedule in front.best:
-        yield Candidate(way_of[id(schedule)], schedule)
+        yield Candidate(variant_of[id(schedule)], schedule)
 
 
 def _prove_candidate(choice: Candidate, wanted: Partition) -> Proof | None:
@@ -403,6 +410,6 @@ def _prove_candidate(choice: Candidate, wanted: Partition) -> Proof | None:
         return None
     if wanted.objective is PartitionObjective.LATENCY:
         return prove_makespan(problem)
-    with suppress(NoScheduleError):  # an order that search does not find keeps the time
+    with suppress(NoScheduleError):  # the heuristic search may miss the only feasible order
         return prove_bytes(problem, _latency_limit(wanted))
     return None

@@ -1,4 +1,4 @@
-"""Describes a partition as plain data, for the planner and for `ensemblectl partition`."""
+"""Reports a partition as plain data, for the planner and for `ensemblectl partition`."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from ensemble_runtime.config import (
     Device,
     DeviceKind,
     Member,
-    ModelFormat,
     Partition,
     PartitionObjective,
     Schema,
     TensorSpec,
 )
+from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.sizes import GPU_CELL_BYTES
 from ensemble_runtime.devices.binding import bind, release_cores
 from ensemble_runtime.devices.resources import release_memory_eagerly
@@ -52,13 +52,13 @@ from ensemble_runtime.storage.cache import fetch
 logger = logging.getLogger(__name__)
 
 PROFILE_KEYS = ("digest", "deviceType", "precision", "batchSize", "seconds", "memoryBytes", "secondBytes")
-"""What a profile keeps of a record."""
+"""The keys of a record that are stored in a profile."""
 MAX_BARS = 2000
-"""Most operators in a chart; the placement has all of them."""
+"""Maximum operators in a chart. The placement lists all of them."""
 
 
 class PartitionRequest(Schema):
-    """Which model to split over which devices, and at which batch sizes."""
+    """A request to partition a model over two devices, at several batch sizes."""
 
     member: Member
     batch_sizes: tuple[BatchSize, ...] = Field((1,), min_length=1)
@@ -72,21 +72,20 @@ class PartitionRequest(Schema):
 
 
 def report_partitions(
-    request: PartitionRequest, cache: Path, tell: Callable[[int, int], None] = lambda *_: None
+    request: PartitionRequest, cache: Path, on_progress: Callable[[int, int], None] = lambda *_: None
 ) -> Iterator[dict[str, Any]]:
-    """Measure and schedule a model at each batch size; `tell` as in `planning.ways`.
+    """Measure and schedule a model at each batch size. See `planning.measure_variants` for `on_progress`.
 
     Yields:
-        One record a batch size, in camelCase; see docs/partition.md. What a profile of the pair holds is in it as
-            `PROFILE_KEYS` names it. Sizes from the first for which no schedule is as quick as it is to be are left out.
+        One record per batch size, with camelCase keys (see docs/partition.md) that include `PROFILE_KEYS`. The records
+        stop at the first batch size that has no feasible schedule.
 
     Raises:
-        EnsembleError: The model or a device cannot be used, or not even for the first size there is a schedule as
-            quick as it is to be.
+        EnsembleError: The model or a device is unusable, or the first batch size has no feasible schedule.
     """
-    if request.member.model.format is not ModelFormat.ONNX:
+    if not format_info(request.member.model.format).supports_partitioning:
         raise ManifestError(f"member '{request.member.name}': only ONNX models can be partitioned")
-    release_memory_eagerly()  # to the cell that is loaded beside this process
+    release_memory_eagerly()  # leave memory for the subprocess that loads the cell
     wanted = request.member.partition or Partition(objective=PartitionObjective.LATENCY)
     found = fetch(request.member.model, cache)
     try:
@@ -103,35 +102,35 @@ def report_partitions(
     if request.devices[1].kind is not DeviceKind.CPU:
         raise ManifestError(f"{request.devices[1].name}: the second device has to be a set of cores")
     costs = CostModel(request.devices, request.simulated)
-    if gpu is not None:  # by now the context of a process is there, as it will be beside a cell
-        costs.room = min(costs.room, _free_bytes(gpu))
+    if gpu is not None:  # this process now has a CUDA context, as a worker will
+        costs.budget = min(costs.budget, _free_bytes(gpu))
     for rows in request.batch_sizes:
         graph = parse_graph(model, _input_shapes(model, request, rows))
         try:
-            planned, ran, threads = _plan_with_retries(graph, wanted, costs, request, tell)
-        except OutOfMemoryError as error:  # or there is no schedule as quick
+            planned, ran, threads = _plan_with_retries(graph, wanted, costs, request, on_progress)
+        except OutOfMemoryError as error:  # includes NoScheduleError
             if rows == request.batch_sizes[0]:
                 raise
             logger.warning("%s rows: %s; larger batches are not measured", rows, error)
             return
-        # What is still taken when no session is left: the context, which every process has of its own.
+        # With all sessions closed, the memory still in use is the per-process CUDA context.
         fixed = max(0, before - _free_bytes(gpu)) if gpu is not None else 0
-        answer = plan_record(planned, wanted, request.devices, chart=request.chart)
+        record = plan_record(planned, wanted, request.devices, chart=request.chart)
         if ran is not None:
-            answer["measuredMs"] = 1000 * ran
+            record["measuredMs"] = 1000 * ran
         if threads is not None:
-            answer["threadsMs"] = 1000 * threads
+            record["threadsMs"] = 1000 * threads
         profiled = _profile_fields(request, fixed, _predict_serving(planned, wanted, ran, threads))
         if not request.chart and request.simulated is None:
             cell = _to_cell(request, found.path, graph, rows, profiled["memoryBytes"])
             profiled |= _peak_memory_fields(profiled, measure_peak_memory(cell), gpu is not None)
-        yield {"digest": found.sha256, "batchSize": rows, "fixedBytes": fixed, **profiled, **answer}
+        yield {"digest": found.sha256, "batchSize": rows, "fixedBytes": fixed, **profiled, **record}
 
 
-def _to_cell(request: PartitionRequest, path: Path, graph: Graph, rows: int, booked: int) -> PartitionedCell:
-    """What the plan would make of a record. A request does not tell the outputs, and leaves inputs open."""
+def _to_cell(request: PartitionRequest, path: Path, graph: Graph, rows: int, reserved_bytes: int) -> PartitionedCell:
+    """Build the cell that a plan would create. Specs come from the graph, since the request may omit them."""
     inputs, outputs = (tuple(_to_spec(graph.tensors[name]) for name in x) for x in (graph.inputs, graph.outputs))
-    return PartitionedCell(request.member, path, inputs, outputs, request.devices, rows, booked)
+    return PartitionedCell(request.member, path, inputs, outputs, request.devices, rows, reserved_bytes)
 
 
 def _to_spec(tensor: Tensor) -> TensorSpec:
@@ -142,50 +141,57 @@ def _to_spec(tensor: Tensor) -> TensorSpec:
 
 
 def _peak_memory_fields(planned: Mapping[str, Any], found: PeakMemory, on_gpu: bool) -> dict[str, int]:
-    """The bytes of a record, of which a cell takes more while it loads: that is of the cores' memory."""
+    """Raise a record's memory figures to the measured peak, charging load-time overhead to host memory."""
     first = max(planned["memoryBytes"], found.gpu_bytes)
     counted = first + GPU_CELL_BYTES if on_gpu else first
     return {"memoryBytes": first, "secondBytes": max(planned["secondBytes"], found.main_bytes - counted)}
 
 
 def _plan_with_retries(
-    graph: Graph, wanted: Partition, costs: CostModel, request: PartitionRequest, tell: Callable[[int, int], None]
+    graph: Graph,
+    wanted: Partition,
+    costs: CostModel,
+    request: PartitionRequest,
+    on_progress: Callable[[int, int], None],
 ) -> tuple[PartitionPlan, float | None, float | None]:
-    """A plan that has room and keeps `latencyMs` also when it is run; the seconds that it takes, and those of threads.
+    """Find a plan that fits and meets `latencyMs` when executed, shrinking the budget if memory runs out.
+
+    Returns:
+        The plan, its measured seconds, and those of the multithreaded session. Each is None if it was not run.
 
     Raises:
-        NoScheduleError: Nothing that was found is as quick.
-        OutOfMemoryError: Memory runs out, with less than was counted, too.
+        NoScheduleError: No schedule meets the latency.
+        OutOfMemoryError: Memory runs out even with a smaller budget.
         EnsembleError: The graph cannot be measured.
     """
-    measured, costs, lacking = measure_variants(graph, costs, tell), copy(costs), ""
+    measured, costs, memory_error = measure_variants(graph, costs, on_progress), copy(costs), ""
     for _ in range(1 + MAX_REPLANS):
         try:
             return _plan_and_measure(measured, wanted, costs, request)
         except NoScheduleError:
-            if not lacking:
+            if not memory_error:
                 raise
             break
         except OutOfMemoryError as error:
-            lacking = str(error)
-            logger.warning("planned again with less room: %s", lacking)
-    raise OutOfMemoryError(lacking)
+            memory_error = str(error)
+            logger.warning("planned again with less room: %s", memory_error)
+    raise OutOfMemoryError(memory_error)
 
 
 def _plan_and_measure(
     measured: Sequence[GraphVariant], wanted: Partition, costs: CostModel, request: PartitionRequest
 ) -> tuple[PartitionPlan, float | None, float | None]:
-    """The same by the bytes that are counted; where memory runs out all the same there is less room from then on."""
+    """Make one attempt of `_plan_with_retries`. If memory runs out, reduce the budget and re-raise."""
     limit = math.inf if wanted.latency_ms is None else wanted.latency_ms / 1000
 
     def run(planned: PartitionPlan) -> float | None:
         choice = planned.choice
-        if not choice.beside or request.simulated:
+        if not choice.uses_second_device or request.simulated:
             return None
         try:
             return time_partitioned(choice.variant.graph, choice.placement, request.devices)
         except OutOfMemoryError:
-            costs.lower(choice)
+            costs.shrink_budget(choice)
             raise
 
     if wanted.objective is PartitionObjective.LATENCY:
@@ -197,17 +203,17 @@ def _plan_and_measure(
                 raise
             logger.warning("a partition is left out: %s", error)
             planned, ran = replace(planned, choice=whole), None
-        quick = not request.simulated and are_pinned_cpus(request.devices)
-        threads = time_multithreaded(measured[0].graph, request.devices) if quick else None
+        pinned = not request.simulated and are_pinned_cpus(request.devices)
+        threads = time_multithreaded(measured[0].graph, request.devices) if pinned else None
         least = _predict_serving(planned, wanted, ran, threads)[0]
         if least > limit:
             raise _latency_error(least, limit)
         return planned, ran, threads
-    aim, least = limit, math.inf
+    target, least = limit, math.inf
     for _ in range(1 + MAX_REPLANS):
         try:
             planned = choose_plan(
-                measured, wanted.model_copy(update={"latency_ms": 1000 * aim}), costs, chart=request.chart
+                measured, wanted.model_copy(update={"latency_ms": 1000 * target}), costs, chart=request.chart
             )
         except NoScheduleError:
             if least is math.inf:
@@ -216,7 +222,7 @@ def _plan_and_measure(
         ran = run(planned)
         if ran is None or ran <= limit:
             return planned, ran, None
-        aim, least = limit * planned.choice.schedule.makespan / ran, min(least, ran)
+        target, least = limit * planned.choice.schedule.makespan / ran, min(least, ran)
     raise _latency_error(least, limit)
 
 
@@ -229,36 +235,36 @@ def _latency_error(seconds: float, limit: float) -> NoScheduleError:
 def _predict_serving(
     planned: PartitionPlan, wanted: Partition, ran: float | None, threads: float | None
 ) -> tuple[float, Schedule, bool]:
-    """What a cell will be by its trial: its seconds, its schedule, and whether it has a second process.
+    """Predict the outcome of a cell's autotuning: its seconds, its schedule, and whether it has a second process.
 
     Args:
         planned: The plan.
-        wanted: For the least time, the whole model may serve as well.
-        ran: Seconds that it took as it would be served; None where it was not run.
-        threads: Seconds that the whole model took on the threads of both devices; None where it is not tried.
+        wanted: The objective. For Latency, the unpartitioned model also competes.
+        ran: The plan's measured seconds, or None if it was not run.
+        threads: The multithreaded session's seconds, or None if it was not run.
     """
     choice, whole = planned.choice, planned.baselines[SCARCE]
-    found = [(choice.schedule.makespan if ran is None else ran, choice.schedule, choice.beside)]
+    found = [(choice.schedule.makespan if ran is None else ran, choice.schedule, choice.uses_second_device)]
     if whole is not None and wanted.objective is PartitionObjective.LATENCY:
         alone = [whole.schedule.makespan, *([] if threads is None else [threads])]
         found += [(seconds, whole.schedule, False) for seconds in alone]
-    return min(found, key=lambda way: way[0])
+    return min(found, key=lambda option: option[0])
 
 
 def _profile_fields(request: PartitionRequest, fixed: int, served: tuple[float, Schedule, bool]) -> dict[str, Any]:
-    """What a cell costs on the pair by the plan, its second process included."""
-    seconds, schedule, beside = served
+    """Return a cell's predicted cost on the device pair, including its second process."""
+    seconds, schedule, uses_second_device = served
     return {
         "deviceType": ":".join(device.type for device in request.devices),
         "precision": request.member.precision.value,
         "seconds": seconds,
         "memoryBytes": schedule.scarce_bytes + fixed,
-        "secondBytes": schedule.other_bytes + PROCESS_BYTES * beside,
+        "secondBytes": schedule.other_bytes + PROCESS_BYTES * uses_second_device,
     }
 
 
 def _free_bytes(gpu: Device) -> int:
-    from ensemble_runtime.devices import nvidia  # here: the bindings are optional
+    from ensemble_runtime.devices import nvidia  # NVML bindings are optional
 
     return nvidia.find_gpu(str(gpu.uuid)).free_bytes
 
@@ -266,7 +272,7 @@ def _free_bytes(gpu: Device) -> int:
 def plan_record(
     planned: PartitionPlan, wanted: Partition, devices: tuple[Device, Device], *, chart: bool
 ) -> dict[str, Any]:
-    """What was found, as plain data."""
+    """Return a plan as plain data."""
     choice = planned.choice
     placement = choice.placement
     found: dict[str, Any] = {
@@ -310,7 +316,7 @@ def _candidate_record(choice: Candidate) -> dict[str, Any]:
     }
     return {
         "timeSteps": choice.variant.steps,
-        "byGates": False,  # a key of released answers
+        "byGates": False,  # part of the released output format
         "makespanMs": schedule.makespan * 1000,
         "scarceBytes": schedule.scarce_bytes,
         "scarceWeightBytes": sum(schedule.instance.weights[name] for name in held),
@@ -347,7 +353,7 @@ def _transfer_records(choice: Candidate) -> list[dict[str, Any]]:
 
 
 def _input_shapes(model: onnx.ModelProto, request: PartitionRequest, rows: int) -> Mapping[str, tuple[int, ...]]:
-    """The shape of each input, the rows included."""
+    """Return the shape of each input, including the batch dimension."""
     weights = {x.name for x in model.graph.initializer}
     inputs = [x for x in model.graph.input if x.name not in weights]
     if request.inputs and len(request.inputs) != len(inputs):

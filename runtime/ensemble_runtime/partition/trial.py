@@ -1,7 +1,7 @@
-"""Tries ways to compute a member on two devices: whether they answer as the whole model does, and how fast.
+"""Verification and timing primitives for autotuning a member on two devices, and the multithreaded candidate.
 
-One way splits nothing: a single session over two sets of cores, whose threads share each operator. They poll for each
-other's work, with no Python in between, so that even a step of 10 us can be halved.
+That candidate does not partition the graph: one session runs on both CPU sets, and its intra-op threads share each
+operator. They busy-wait for each other without Python in between, so even a step of 10 us can be halved.
 """
 
 from __future__ import annotations
@@ -29,42 +29,43 @@ from ensemble_runtime.partition.graph.operator_graph import Graph, Placement
 from ensemble_runtime.partition.measure import random_inputs
 
 _ROUNDS = 9
-_SECONDS = 0.03
-"""Of a model in a round, but one batch at least."""
+_TURN_SECONDS = 0.03
+"""Duration of each model's turn in a round, which runs at least one batch."""
 
 
 @dataclass(frozen=True)
 class Proposal:
-    """A way to spread a model over two devices."""
+    """A proposed partition of a model over two devices."""
 
     graph: Graph
-    """Variant."""
+    """The rewritten graph."""
     placement: Placement
     steps: int | None
-    """Time steps of a chunk; 0: opened by direction only; None: not opened."""
-    saves: bool = False
-    """Whether the whole model would take more of the first device than there is."""
+    """Time steps per chunk; 0 if split by direction only; None if not split."""
+    exceeds_budget: bool = False
+    """Whether the unpartitioned model would exceed the first device's memory budget."""
 
 
 def time_models(models: Sequence[Model], inputs: Sequence[Array]) -> list[float]:
-    """Seconds of a batch of each model: the median of some rounds, in which all take turns.
+    """Return each model's seconds per batch, as the median over interleaved rounds.
 
-    Not the least: devices that wait for each other have lucky rounds, and long chunks have luckier ones than short.
+    The minimum would mislead: devices that wait for each other have lucky rounds, especially with long chunks.
 
     Raises:
-        ModelInvalidError: One of them fails; OutOfMemoryError for lack of memory.
+        ModelInvalidError: A model fails.
+        OutOfMemoryError: A model runs out of memory.
     """
-    with _failures():
+    with _convert_errors():
         for model in models:
             model.predict(inputs)
-        return _medians([partial(model.predict, inputs) for model in models])
+        return _median_seconds([partial(model.predict, inputs) for model in models])
 
 
 def time_partitioned(graph: Graph, placement: Placement, devices: tuple[Device, Device]) -> float:
-    """Seconds of a batch of a placed graph as it would be served, as `on_trial` has them.
+    """Return the seconds per batch of a placed graph, executed as in serving and timed as in `time_models`.
 
     Raises:
-        EnsembleError: As of `PartitionExecutor`; ModelInvalidError also where ONNX Runtime fails at it.
+        EnsembleError: See `PartitionExecutor`. An ONNX Runtime failure is a ModelInvalidError.
     """
     given = random_inputs(graph)
     inputs = [given[name] for name in graph.inputs]
@@ -72,9 +73,9 @@ def time_partitioned(graph: Graph, placement: Placement, devices: tuple[Device, 
     try:
         executor = thread.call(PartitionExecutor, graph, placement, devices).result()
         try:
-            with _failures():
+            with _convert_errors():
                 thread.call(executor.compute, inputs).result()
-                (seconds,) = thread.call(_medians, [partial(executor.compute, inputs)]).result()
+                (seconds,) = thread.call(_median_seconds, [partial(executor.compute, inputs)]).result()
             return float(seconds)
         finally:
             executor.close()
@@ -83,7 +84,7 @@ def time_partitioned(graph: Graph, placement: Placement, devices: tuple[Device, 
 
 
 def time_multithreaded(graph: Graph, devices: tuple[Device, Device]) -> float:
-    """The same of the whole graph on ONNX Runtime's own threads, on two sets of cores (see `together`)."""
+    """Return the seconds per batch of the whole graph in one multithreaded session on both CPU sets."""
     given = random_inputs(graph)
     model, both = graph.model.SerializeToString(), merge_cpu_devices(devices)
     thread = DeviceThread(devices[0])
@@ -93,18 +94,18 @@ def time_multithreaded(graph: Graph, devices: tuple[Device, Device]) -> float:
             return create_session(model, both, session_options(both, spins=True))
 
     try:
-        with _failures():
+        with _convert_errors():
             session = thread.call(open_session).result()
             batch = partial(session.run, list(graph.outputs), {name: given[name] for name in graph.inputs})
-            (seconds,) = thread.call(_medians, [batch]).result()
+            (seconds,) = thread.call(_median_seconds, [batch]).result()
         return float(seconds)
     finally:
         thread.close()
 
 
 @contextmanager
-def _failures() -> Iterator[None]:
-    """ONNX Runtime raises a dozen classes without a common base."""
+def _convert_errors() -> Iterator[None]:
+    """Convert ONNX Runtime's exceptions, which have no common base class, to `EnsembleError`."""
     try:
         yield
     except EnsembleError:
@@ -113,15 +114,15 @@ def _failures() -> Iterator[None]:
         raise classify_error(error, f"cannot be computed: {summarize_error(error)}") from error
 
 
-def _medians(batches: Sequence[Callable[[], object]]) -> list[float]:
-    """Of some rounds, in which all take turns."""
-    rounds = [[_seconds(batch) for batch in batches] for _ in range(_ROUNDS)]
+def _median_seconds(batches: Sequence[Callable[[], object]]) -> list[float]:
+    """Return each callable's median seconds over interleaved rounds."""
+    rounds = [[_time_turn(batch) for batch in batches] for _ in range(_ROUNDS)]
     return [median(times) for times in zip(*rounds, strict=True)]
 
 
-def _seconds(batch: Callable[[], object]) -> float:
+def _time_turn(batch: Callable[[], object]) -> float:
     found: list[float] = []
-    until = time.perf_counter() + _SECONDS
+    until = time.perf_counter() + _TURN_SECONDS
     while not found or time.perf_counter() < until:
         started = time.perf_counter()
         batch()
@@ -129,38 +130,38 @@ def _seconds(batch: Callable[[], object]) -> float:
     return median(found)
 
 
-_RELATIVE = 1e-5
-"""What parts in FP32 are held to."""
-_ROUNDING = 1e-4
-"""Tolerance relative to an output's largest number, for sums in another order."""
-_COARSE = 2e-2
-"""The same where a device computes with 11 bits of a number: in FP16, or a GPU that multiplies FP32 as TF32."""
-_DRAWS = 2
-"""Different rows each time: a part that reads what stood there the first time is right once."""
+_ELEMENT_TOLERANCE = 1e-5
+"""Tolerance relative to each element."""
+_FP32_TOLERANCE = 1e-4
+"""Tolerance relative to an output's largest magnitude, which allows for a different summation order."""
+_HALF_TOLERANCE = 2e-2
+"""The same tolerance for 11-bit significands: FP16, or a GPU that multiplies FP32 as TF32."""
+_FULL_BATCHES = 2
+"""Number of distinct full batches, which exposes a partition that reads stale inputs."""
 
 
 @dataclass(frozen=True)
 class ReferenceBatch:
-    """A batch of made-up rows, and what the whole model answers."""
+    """A batch of synthetic inputs, and the unpartitioned model's outputs."""
 
     batch: Sequence[Array]
     expected: Sequence[Array]
 
 
 def reference_batches(whole: Model, inputs: Sequence[TensorSpec], rows: int) -> tuple[ReferenceBatch, ...]:
-    """What a model in parts is to be asked: the whole one need not be there any more by then.
+    """Record batches for verification, so that the unpartitioned model can be released first.
 
     Args:
-        whole: On one device.
-        inputs: The manifest's.
-        rows: Of a batch.
+        whole: The unpartitioned model.
+        inputs: The manifest's inputs.
+        rows: The batch size.
 
     Raises:
-        ModelInvalidError: It fails.
-        OutOfMemoryError: It fails for lack of memory.
+        ModelInvalidError: The model fails.
+        OutOfMemoryError: The model runs out of memory.
     """
     random = np.random.default_rng(1)
-    sizes = [rows] * _DRAWS + [1] * (rows > 1)  # of one row, parts begin where they do for no full batch
+    sizes = [rows] * _FULL_BATCHES + [1] * (rows > 1)  # one row gives different tensor offsets than a full batch
     batches = [[random_rows(spec, size, 1, random) for spec in inputs] for size in sizes]
     try:
         return tuple(ReferenceBatch(batch, whole.predict(batch)) for batch in batches)
@@ -170,46 +171,46 @@ def reference_batches(whole: Model, inputs: Sequence[TensorSpec], rows: int) -> 
         raise classify_error(error, f"fails on made-up rows: {summarize_error(error)}") from error
 
 
-def mismatch(parts: Model, batches: Sequence[ReferenceBatch], tolerance: float) -> str | None:
-    """Why a model in parts must not serve; None if it answers as the whole one.
+def mismatch(model: Model, batches: Sequence[ReferenceBatch], tolerance: float) -> str | None:
+    """Describe how a model's outputs differ from the recorded ones, or return None if they match.
 
     Args:
-        parts: In parts.
-        batches: What to ask.
-        tolerance: By which a number may differ, of the largest of its output.
+        model: The partitioned model.
+        batches: The recorded batches.
+        tolerance: The allowed error, relative to each output's largest magnitude.
 
     Raises:
-        OutOfMemoryError: There is no room to compute it.
+        OutOfMemoryError: The model runs out of memory.
     """
     for count, batch in enumerate(batches, 1):
         try:
-            found = parts.predict(batch.batch)
+            found = model.predict(batch.batch)
         except Exception as error:  # ONNX Runtime raises a dozen classes without a common base
             if is_out_of_memory(error):
                 raise classify_error(error, f"has no room: {summarize_error(error)}") from error
             return f"it fails where the whole one does not: {summarize_error(error)}"
-        for i, (right, answer) in enumerate(zip(batch.expected, found, strict=True)):
-            if (excess := _excess(answer, right, tolerance)) is not None:
+        for i, (expected, actual) in enumerate(zip(batch.expected, found, strict=True)):
+            if (excess := _relative_error(actual, expected, tolerance)) is not None:
                 most = f"by up to {excess:.2g} of its largest number"
                 return f"output {i} differs {most} in batch {count} of {len(batches)}"
     return None
 
 
 def output_tolerance(precision: Precision, devices: Sequence[Device]) -> float:
-    """By how much parts may differ from the whole, of an output's largest number."""
+    """Return a partition's allowed error, relative to each output's largest magnitude."""
     exact = precision.full and all(device.kind is DeviceKind.CPU for device in devices)
-    return _ROUNDING if exact else _COARSE
+    return _FP32_TOLERANCE if exact else _HALF_TOLERANCE
 
 
-def _excess(found: Array, right: Array, tolerance: float) -> float | None:
-    """The largest difference, of the largest number; None if it is small enough."""
-    if found.shape != right.shape:
+def _relative_error(found: Array, expected: Array, tolerance: float) -> float | None:
+    """Return the largest error relative to the largest magnitude, or None if it is within tolerance."""
+    if found.shape != expected.shape:
         return np.inf
-    if right.dtype.kind != "f":
-        return None if np.array_equal(found, right) else 1.0
-    exact = right.astype(np.float64)
+    if expected.dtype.kind != "f":
+        return None if np.array_equal(found, expected) else 1.0
+    exact = expected.astype(np.float64)
     scale = float(np.max(np.abs(exact), initial=0.0, where=np.isfinite(exact)))
-    if np.allclose(found, exact, rtol=_RELATIVE, atol=tolerance * scale, equal_nan=True):
+    if np.allclose(found, exact, rtol=_ELEMENT_TOLERANCE, atol=tolerance * scale, equal_nan=True):
         return None
     difference = float(np.max(np.abs(found - exact), initial=0.0))
     return difference / scale if scale else np.inf
@@ -219,12 +220,12 @@ Devices = tuple[Device, Device]
 
 
 def are_pinned_cpus(devices: Devices) -> bool:
-    """Whether both devices are cores of their own: threads that wait for each other must not wait for others."""
+    """Return whether both devices are pinned CPU sets, which busy-waiting threads require."""
     return all(device.kind is DeviceKind.CPU and device.cores for device in devices)
 
 
 def merge_cpu_devices(devices: Devices) -> Device:
-    """The cores of both as one device."""
+    """Return one device with the cores of both."""
     first, second = devices
     cores = (*first.cores, *second.cores)
     return Device(
@@ -238,7 +239,7 @@ def merge_cpu_devices(devices: Devices) -> Device:
 
 @contextmanager
 def pin_new_threads(device: Device) -> Iterator[None]:
-    """Bind threads that are started meanwhile to all cores but the first, which is the caller's."""
+    """Pin threads started inside the block to the device's cores, except the first, which is the caller's."""
     own = os.sched_getaffinity(0)
     os.sched_setaffinity(0, device.cores[1:])
     try:
@@ -250,10 +251,10 @@ def pin_new_threads(device: Device) -> Iterator[None]:
 def load_multithreaded(
     member: Member, path: Path, inputs: tuple[TensorSpec, ...], outputs: tuple[TensorSpec, ...], devices: Devices
 ) -> OnnxModel:
-    """Load a model on both devices; see `members.loading.load`. The caller's thread is the first of them.
+    """Load a model as one multithreaded session on both devices. The calling thread uses the first core.
 
     Raises:
-        ModelInvalidError: As of `members.loading.load`.
+        ModelInvalidError: The model cannot be loaded.
     """
     both = merge_cpu_devices(devices)
     with pin_new_threads(both):

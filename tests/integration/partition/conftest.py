@@ -1,4 +1,4 @@
-"""Two devices, and models to spread over them."""
+"""Fixtures for partition tests: two CPU devices, a fake GPU, and reference sessions."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from support.gpu.fake_gpu import AbsentGpu, install
 
 @pytest.fixture(scope="session")
 def driver(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The stub of CUDA's driver."""
+    """Compile the stub CUDA driver."""
     library = tmp_path_factory.mktemp("cuda") / "libcuda.so"
     source = Path(__file__).parents[2] / "support" / "gpu" / "stub_cuda.c"
     flags = ("-shared", "-fPIC", "-pthread", "-Wall", "-Wextra", "-Werror")
@@ -29,8 +29,8 @@ def driver(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def gpu(monkeypatch: pytest.MonkeyPatch, driver: Path, tmp_path: Path) -> Iterator[AbsentGpu]:
-    """A GPU that is not there, in this process's ONNX Runtime; no session on it is closed as would end the process."""
-    # A copy of its own: what one test breaks is whole for the next.
+    """Install a fake GPU, and check afterwards that no session was closed unsafely and no run used stale memory."""
+    # Each test loads its own copy, so that injected faults do not leak.
     found = install(monkeypatch, Path(shutil.copy(driver, tmp_path)))
     yield found
     gc.collect()
@@ -39,7 +39,7 @@ def gpu(monkeypatch: pytest.MonkeyPatch, driver: Path, tmp_path: Path) -> Iterat
 
 @pytest.fixture
 def two_devices() -> Iterator[tuple[Device, Device]]:
-    """Two cores, this thread being bound to the first; the same core twice where there is but one."""
+    """Two single-core devices, with this thread pinned to the first. They share a core if only one is available."""
     before = os.sched_getaffinity(0)
     cores = sorted(before)
     os.sched_setaffinity(0, {cores[0]})
@@ -56,7 +56,7 @@ def session(model: onnx.ModelProto) -> onnxruntime.InferenceSession:
 
 @pytest.fixture(scope="session")
 def whole() -> object:
-    """ONNX Runtime on a model as it is."""
+    """A factory of reference sessions for unmodified models."""
     return session
 
 

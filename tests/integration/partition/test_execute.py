@@ -1,4 +1,4 @@
-"""Models on two devices give the numbers of ONNX Runtime on one, however their operators are spread."""
+"""For any placement, the partition executor matches ONNX Runtime on one device."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ Whole = Callable[[onnx.ModelProto], Any]
 
 
 def spread(graph: Graph, seed: int) -> Placement:
-    """Any device for any operator, in any topological order."""
+    """Return a random placement in a random topological order."""
     rng = random.Random(seed)
     waiting = {x.name: len(graph.predecessors[x.name]) for x in graph.operators}
     order = []
@@ -61,7 +61,7 @@ BUILDS: dict[str, Callable[[ModuleType, str], onnx.ModelProto]] = {
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("build", BUILDS)
 @pytest.mark.parametrize("steps", [5, *(pytest.param(n, marks=pytest.mark.slow) for n in (0, 1))])
-def test_recurrent_models(
+def test_random_placement_matches_reference(
     recurrent_models: ModuleType, whole: Whole, two_devices: Devices, kind: str, build: str, steps: int
 ) -> None:
     model = BUILDS[build](recurrent_models, kind)
@@ -78,7 +78,7 @@ def test_recurrent_models(
 
 @pytest.mark.parametrize("seed", range(3))
 def test_silero_vad(whole: Whole, two_devices: Devices, seed: int) -> None:
-    """A real model: convolutions, an LSTM over the whole recording, its states in and out."""
+    """A real model: convolutions, and an LSTM over the whole recording with state inputs and outputs."""
     path = Path(str(distribution("silero-vad").locate_file("silero_vad/data/silero_vad_16k_sequence.onnx")))
     model = onnx.load(path)
     rng = np.random.default_rng(seed)
@@ -99,7 +99,7 @@ def test_silero_vad(whole: Whole, two_devices: Devices, seed: int) -> None:
     [("silero_vad.onnx", 16000, 576), ("silero_vad.onnx", 8000, 288), ("silero_vad_16k_op15.onnx", 16000, 576)],
 )
 def test_silero_vad_with_branches(whole: Whole, two_devices: Devices, file: str, rate: int, samples: int) -> None:
-    """Each branch stays one operator; in the first file all of the model is in branches, one for each sampling rate."""
+    """Each If stays one operator. In the first file, the whole model is inside one branch per sampling rate."""
     path = Path(str(distribution("silero-vad").locate_file(f"silero_vad/data/{file}")))
     model = onnx.load(path)
     feeds = {
@@ -111,8 +111,8 @@ def test_silero_vad_with_branches(whole: Whole, two_devices: Devices, file: str,
     assert "If" in {x.op_type for x in graph.operators}
     for seed in range(4):
         with executor(graph, spread(graph, seed), two_devices) as both:
-            answers = both.compute([feeds[x] for x in graph.inputs])
-        for found, expected in zip(answers, whole(model).run(list(graph.outputs), feeds), strict=True):
+            outputs = both.compute([feeds[x] for x in graph.inputs])
+        for found, expected in zip(outputs, whole(model).run(list(graph.outputs), feeds), strict=True):
             np.testing.assert_allclose(found, expected, rtol=1e-5, atol=1e-6)
 
 
@@ -126,7 +126,7 @@ def test_chunks_of_a_layer_share_one_session(recurrent_models: ModuleType, two_d
         assert both.held_bytes[0] + both.held_bytes[1] <= sum(changed.weights.values())
 
 
-def test_one_device_may_have_nothing_to_do(recurrent_models: ModuleType, whole: Whole, two_devices: Devices) -> None:
+def test_placement_may_leave_one_device_idle(recurrent_models: ModuleType, whole: Whole, two_devices: Devices) -> None:
     model = recurrent_models.stacked("GRU", 8, 1, 4)
     graph = parse_graph(model, {"x": (2, 4, 8)})
     x = np.ones((2, 4, 8), np.float32)
@@ -135,8 +135,8 @@ def test_one_device_may_have_nothing_to_do(recurrent_models: ModuleType, whole: 
             np.testing.assert_allclose(both.compute([x])[0], whole(model).run(None, {"x": x})[0], rtol=1e-5)
 
 
-def test_no_thread_or_process_is_created_for_a_batch(recurrent_models: ModuleType, two_devices: Devices) -> None:
-    """One process comes with the executor, and goes with it."""
+def test_batches_create_no_threads_or_processes(recurrent_models: ModuleType, two_devices: Devices) -> None:
+    """The executor starts one process and stops it on close."""
     model = recurrent_models.stacked("LSTM", 8, 2, 8)
     graph = parse_graph(model, {"x": (2, 8, 8)})
     own = psutil.Process()
@@ -152,10 +152,8 @@ def test_no_thread_or_process_is_created_for_a_batch(recurrent_models: ModuleTyp
     assert {x.pid for x in own.children()} == before
 
 
-def test_without_its_second_process_an_executor_ends_its_own(
-    recurrent_models: ModuleType, two_devices: Devices
-) -> None:
-    """What that held is lost: their parent has to restart both."""
+def test_executor_exits_when_second_process_dies(recurrent_models: ModuleType, two_devices: Devices) -> None:
+    """The second process's sessions are lost, so the supervisor must restart both."""
     model = recurrent_models.stacked("LSTM", 8, 2, 8)
     graph = parse_graph(model, {"x": (2, 8, 8)})
     own = psutil.Process()
@@ -169,8 +167,8 @@ def test_without_its_second_process_an_executor_ends_its_own(
 
 
 @pytest.mark.parametrize("halted", [False, True])
-def test_a_second_process_goes_with_the_first_also_while_it_is_stopped(two_devices: Devices, halted: bool) -> None:
-    """However the first one ends; but not with the thread that started it."""
+def test_second_process_exits_with_parent_even_if_suspended(two_devices: Devices, halted: bool) -> None:
+    """It exits however the parent dies, but outlives the thread that started it."""
     started = subprocess.Popen(
         [sys.executable, "-c", _HOLDER, two_devices[1].model_dump_json(by_alias=True)],
         stdin=subprocess.PIPE,
@@ -189,10 +187,10 @@ _HOLDER = """
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from ensemble_runtime.config import Device
-from ensemble_runtime.partition.execute.executor import SecondProcessClient as SecondDevice, SharedMemory
+from ensemble_runtime.partition.execute.executor import SecondProcessClient, SharedMemory
 device = Device.model_validate_json(sys.argv[1])
 with ThreadPoolExecutor(1) as pool:
-    second = pool.submit(SecondDevice, device).result()
+    second = pool.submit(SecondProcessClient, device).result()
 second.bind(SharedMemory(64), 64, ())
 print(second._process.pid, flush=True)
 sys.stdin.read()
@@ -200,7 +198,7 @@ sys.stdin.read()
 
 
 def failing_model() -> onnx.ModelProto:
-    """Looks up rows of a table on one side while the other side has work of its own; an index too large raises."""
+    """Return a model that gathers table rows and raises for an out-of-range index."""
     graph = helper.make_graph(
         [
             helper.make_node("Gather", ["table", "i"], ["rows"], name="look-up"),
@@ -217,7 +215,7 @@ def failing_model() -> onnx.ModelProto:
 
 
 @pytest.mark.parametrize("fails_on", [0, 1])
-def test_a_failure_ends_the_batch_and_not_the_executor(two_devices: Devices, fails_on: int) -> None:
+def test_executor_survives_failed_batch(two_devices: Devices, fails_on: int) -> None:
     graph = parse_graph(failing_model(), {"i": (2,)})
     other = 1 - fails_on
     device = {"look-up": fails_on, "left": other, "right": fails_on, "sum": other}
@@ -229,7 +227,7 @@ def test_a_failure_ends_the_batch_and_not_the_executor(two_devices: Devices, fai
 
 
 def shared_bytes() -> int:
-    """Of memory that this process has for sharing."""
+    """Return the total size of this process's partition memfds."""
     files = {}
     for link in Path("/proc/self/fd").iterdir():
         with suppress(FileNotFoundError):
@@ -238,7 +236,7 @@ def shared_bytes() -> int:
     return sum(files.values())
 
 
-def test_every_number_of_rows_is_bound_once_in_the_memory_of_a_full_batch(
+def test_each_batch_size_is_bound_once_and_shares_memory(
     recurrent_models: ModuleType, whole: Whole, two_devices: Devices, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     model = recurrent_models.stacked("LSTM", 8, 2, 32)
@@ -263,7 +261,7 @@ def test_every_number_of_rows_is_bound_once_in_the_memory_of_a_full_batch(
         assert shared_bytes() - before < 3 * full, "40 states that begin as zeros, not 40 times everything"
 
 
-def test_more_shapes_than_are_kept(
+def test_shape_cache_overflow_keeps_results_correct(
     recurrent_models: ModuleType, whole: Whole, two_devices: Devices, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ensemble_runtime.partition.execute.executor._MAX_CACHED_SHAPES", 3)
@@ -276,7 +274,7 @@ def test_more_shapes_than_are_kept(
             np.testing.assert_allclose(both.compute([x])[0], alone.run(None, {"x": x})[0], rtol=1e-5, atol=1e-6)
 
 
-def test_shapes_that_do_not_fit(recurrent_models: ModuleType, two_devices: Devices) -> None:
+def test_mismatched_shape_is_rejected(recurrent_models: ModuleType, two_devices: Devices) -> None:
     graph = parse_graph(recurrent_models.stacked("LSTM", 8, 2, 6), {"x": (1, 6, 8)})
     changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), 2))
     with executor(changed, spread(changed, 0), two_devices) as both:
@@ -285,7 +283,7 @@ def test_shapes_that_do_not_fit(recurrent_models: ModuleType, two_devices: Devic
         assert both.compute([np.ones((1, 6, 8), np.float32)])[0].shape == (1, 8)
 
 
-def test_a_placement_must_know_all_operators(recurrent_models: ModuleType, two_devices: Devices) -> None:
+def test_incomplete_or_misordered_placement_is_rejected(recurrent_models: ModuleType, two_devices: Devices) -> None:
     graph = parse_graph(recurrent_models.stacked("LSTM", 8, 1, 6), {"x": (1, 6, 8)})
     with pytest.raises(ModelInvalidError, match="no device"):
         PartitionExecutor(graph, Placement({}), two_devices)

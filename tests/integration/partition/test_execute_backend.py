@@ -1,4 +1,4 @@
-"""ONNX's own cases for LSTM, GRU and RNN, opened and on two devices."""
+"""ONNX's backend test cases for LSTM, GRU and RNN, split and executed on two devices."""
 
 from __future__ import annotations
 
@@ -29,5 +29,5 @@ def test_backend_case(two_devices: tuple[Device, Device], case: Any, first: int,
         device = {x.name: (first + i) % 2 for i, x in enumerate(changed.operators)}
         with closing(PartitionExecutor(changed, Placement(device), two_devices)) as both:
             found = both.compute([feeds[name] for name in changed.inputs])
-        for expected, answer in zip(outputs, found, strict=True):
-            np.testing.assert_allclose(answer, expected, rtol=case.rtol, atol=case.atol)
+        for expected, actual in zip(outputs, found, strict=True):
+            np.testing.assert_allclose(actual, expected, rtol=case.rtol, atol=case.atol)

@@ -1,4 +1,4 @@
-"""Gates between two processes: nothing passes early, nothing is lost, whether the waiting one looks or sleeps."""
+"""Flags between two processes: no wait returns early and no wake-up is lost, whether spinning or sleeping."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from ensemble_runtime.partition.execute.second_process import CACHE_LINE, FlagCh
 TURNS = 50
 
 
-class Two:
-    """This process and a child that share some flags; the child computes something, and ends."""
+class ProcessPair:
+    """A flag channel between this process and a child that runs one function and exits."""
 
     def __init__(self, child: Callable[[FlagChannel, memoryview], None], flags: int = 2) -> None:
         shared = mmap.mmap(-1, flags * CACHE_LINE)
@@ -42,89 +42,94 @@ class Two:
 
 
 @pytest.mark.parametrize("pause", [0.0, 0.0002, 0.0009, 0.02])
-def test_turns_alternate(pause: float) -> None:
-    """With pauses shorter and longer than the time for which a flag is watched, and about as long."""
+def test_processes_alternate_on_flags(pause: float) -> None:
+    """The pauses are shorter than, close to, and longer than the spin time."""
 
     def other(channel: FlagChannel, flags: memoryview) -> None:
-        for turn in range(1, TURNS + 1):
-            channel.wait(flags, 0, turn)
+        for sequence in range(1, TURNS + 1):
+            channel.wait(flags, 0, sequence)
             time.sleep(pause)
-            channel.open(flags, 1, turn)
+            channel.set_flag(flags, 1, sequence)
 
-    two = Two(other)
-    for turn in range(1, TURNS + 1):
-        assert two.flags[1] == turn - 1, "nothing passes before it is let"
+    two = ProcessPair(other)
+    for sequence in range(1, TURNS + 1):
+        assert two.flags[1] == sequence - 1, "nothing passes before it is let"
         time.sleep(pause)
-        two.channel.open(two.flags, 0, turn)
-        two.channel.wait(two.flags, 1, turn)
+        two.channel.set_flag(two.flags, 0, sequence)
+        two.channel.wait(two.flags, 1, sequence)
     two.end()
 
 
-def test_a_gate_is_open_for_one_turn() -> None:
-    two = Two(lambda channel, flags: channel.wait(flags, 0, 2))
-    two.channel.open(two.flags, 0, 1)
-    assert not two.channel.passed(two.flags, 0, 2)
+def test_flag_is_set_for_one_sequence_number() -> None:
+    two = ProcessPair(lambda channel, flags: channel.wait(flags, 0, 2))
+    two.channel.set_flag(two.flags, 0, 1)
+    assert not two.channel.spin(two.flags, 0, 2)
     time.sleep(0.05)
     assert os.waitpid(two.pid, os.WNOHANG) == (0, 0), "the child still waits"
-    two.channel.open(two.flags, 0, 2)
+    two.channel.set_flag(two.flags, 0, 2)
     two.end()
 
 
-def test_what_is_written_before_a_gate_opens_is_seen_behind_it() -> None:
-    """Many words, each turn others, summed by the other process."""
+def test_writes_before_flag_are_visible_after_it() -> None:
+    """The other process sums many words that change in every round."""
 
     found, first = CACHE_LINE // 4 + 1, 2 * CACHE_LINE // 4
 
     def other(channel: FlagChannel, flags: memoryview) -> None:
         assert isinstance(flags.obj, mmap.mmap)
         words = memoryview(flags.obj).cast("I")
-        for turn in range(1, TURNS + 1):
-            channel.wait(flags, 0, turn)
+        for sequence in range(1, TURNS + 1):
+            channel.wait(flags, 0, sequence)
             words[found] = sum(words[first:])
-            channel.open(flags, 1, turn)
+            channel.set_flag(flags, 1, sequence)
 
-    two = Two(other, flags=66)
-    for turn in range(1, TURNS + 1):
+    two = ProcessPair(other, flags=66)
+    for sequence in range(1, TURNS + 1):
         for i in range(first, len(two.words)):
-            two.words[i] = turn
-        two.channel.open(two.flags, 0, turn)
-        two.channel.wait(two.flags, 1, turn)
-        assert two.words[found] == turn * 64 * CACHE_LINE // 4
+            two.words[i] = sequence
+        two.channel.set_flag(two.flags, 0, sequence)
+        two.channel.wait(two.flags, 1, sequence)
+        assert two.words[found] == sequence * 64 * CACHE_LINE // 4
     two.end()
 
 
 @pytest.mark.parametrize("after", [0.0, 0.05])
-def test_who_waits_for_a_process_that_ends_hears_of_it(after: float) -> None:
-    two = Two(lambda channel, flags: time.sleep(after))
+def test_wait_exits_when_peer_dies(after: float) -> None:
+    two = ProcessPair(lambda channel, flags: time.sleep(after))
     with pytest.raises(SystemExit):
         two.channel.wait(two.flags, 1, 1)
     two.end()
 
 
-def test_what_was_opened_before_the_end_is_still_passed() -> None:
-    two = Two(lambda channel, flags: channel.open(flags, 1, 1))
+def test_flag_set_before_peer_exit_is_observed() -> None:
+    two = ProcessPair(lambda channel, flags: channel.set_flag(flags, 1, 1))
     two.end()
     two.channel.wait(two.flags, 1, 1)
 
 
-def test_a_gate_whose_opening_was_not_seen_at_once_is_passed() -> None:
-    """Both ends may look in the same moment: the other one rings no bell then, and its write comes a little later."""
+def test_no_wake_up_is_lost_when_both_sides_sleep_without_spinning() -> None:
+    """Sleeps have no timeout, so a lost wake-up would hang this test."""
+    rounds = 20_000
 
-    class Late:
-        def poll(self, patience: int | None) -> list[tuple[int, int]]:
-            assert patience is not None, "it would sleep for ever"
-            two.flags[0] = 1
-            return []
+    def sleep_until_set(channel: FlagChannel, flags: memoryview, flag: int, sequence: int) -> None:
+        while not channel.is_set(flags, flag, sequence):
+            channel.sleep(flags, flag, sequence)
 
-    two = Two(lambda channel, flags: None)
-    two.channel._poll = Late()
-    assert not two.channel.sleep(two.flags, 0, 1)
-    assert two.channel.passed(two.flags, 0, 1)
+    def other(channel: FlagChannel, flags: memoryview) -> None:
+        for sequence in range(1, rounds + 1):
+            sleep_until_set(channel, flags, 0, sequence)
+            channel.set_flag(flags, 1, sequence)
+
+    two = ProcessPair(other)
+    for sequence in range(1, rounds + 1):
+        two.channel.set_flag(two.flags, 0, sequence)
+        sleep_until_set(two.channel, two.flags, 1, sequence)
     two.end()
+    assert two.flags[1] == rounds
 
 
-def test_turns_are_never_zero() -> None:
-    """Which is what flags hold before they are first opened."""
+def test_sequence_numbers_skip_zero() -> None:
+    """Zero is the initial value of a flag."""
     assert next_sequence(0) == 1
     assert next_sequence(1) == 2
     assert next_sequence(2**32 - 1) == 1

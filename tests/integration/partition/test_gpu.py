@@ -1,7 +1,4 @@
-"""A GPU and a core: every batch is computed on its own rows, and what crosses between them crosses once.
-
-The GPU is not there (`absent_gpu`); the core has its process.
-"""
+"""Partitions over a fake GPU (`fake_gpu`) and a CPU process: correct outputs, and no redundant transfers."""
 
 from __future__ import annotations
 
@@ -56,7 +53,7 @@ def devices(gpu: AbsentGpu, two_devices: Devices) -> Devices:
 @pytest.mark.parametrize("kind", ["LSTM", "GRU"])
 @pytest.mark.parametrize("build", BUILDS)
 @pytest.mark.parametrize("steps", [0, 5])
-def test_every_batch_is_computed_on_its_own_rows(
+def test_random_placement_matches_reference_without_duplicate_transfers(
     recurrent_models: ModuleType, whole: Any, gpu: AbsentGpu, devices: Devices, kind: str, build: str, steps: int
 ) -> None:
     model = BUILDS[build](recurrent_models, kind)
@@ -73,10 +70,10 @@ def test_every_batch_is_computed_on_its_own_rows(
                 assert twice(gpu.up) == twice(gpu.down) == 0
 
 
-def test_a_stack_hands_over_the_chunks_of_a_layer_and_nothing_else(
+def test_stacked_layers_transfer_only_input_and_chunks(
     recurrent_models: ModuleType, devices: Devices, gpu: AbsentGpu
 ) -> None:
-    """The input goes up in one piece, each chunk of the lower layer comes down; states stay on the GPU."""
+    """The input is uploaded in one copy and each chunk of the lower layer is downloaded. States stay on the GPU."""
     graph = parse_graph(recurrent_models.stacked("LSTM", 24, 2, 12), {"x": (2, 12, 24)})
     changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), 3))
     row = 2 * 24 * 4
@@ -91,10 +88,10 @@ def test_a_stack_hands_over_the_chunks_of_a_layer_and_nothing_else(
 
 
 @pytest.mark.parametrize("kind", ["LSTM", "GRU"])
-def test_chunks_of_odd_sizes_begin_where_kernels_want_them(
+def test_odd_sized_chunks_are_aligned_on_gpu(
     recurrent_models: ModuleType, whole: Any, devices: Devices, gpu: AbsentGpu, kind: str
 ) -> None:
-    """A step of one row has 36 bytes here: what lies close together on the host has places of its own on the GPU."""
+    """A step has 36 bytes per row, so chunks that are contiguous on the host need separate GPU allocations."""
     model = recurrent_models.stacked(kind, 9, 3, 12)
     graph = parse_graph(model, {"x": (1, 12, 9)})
     changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), 5))
@@ -107,7 +104,7 @@ def test_chunks_of_odd_sizes_begin_where_kernels_want_them(
     assert not gpu.odd
 
 
-def test_another_number_of_rows_takes_no_more_of_the_gpu_than_what_never_changes(
+def test_new_batch_size_allocates_only_constants(
     recurrent_models: ModuleType, devices: Devices, gpu: AbsentGpu, whole: Any
 ) -> None:
     model = recurrent_models.stacked("LSTM", 24, 2, 12)
@@ -123,13 +120,11 @@ def test_another_number_of_rows_takes_no_more_of_the_gpu_than_what_never_changes
                 assert gpu.held - before == sum(size for _, size in gpu.up) - x.nbytes
 
 
-def test_what_both_read_comes_down_once_and_what_two_runs_read_goes_up_once(
-    devices: Devices, whole: Any, gpu: AbsentGpu
-) -> None:
+def test_tensor_with_several_consumers_is_transferred_once(devices: Devices, whole: Any, gpu: AbsentGpu) -> None:
     nodes = [
-        helper.make_node("Tanh", ["x"], ["a"], name="first"),  # the GPU's, read by both
+        helper.make_node("Tanh", ["x"], ["a"], name="first"),  # runs on the GPU; both devices read it
         helper.make_node("Neg", ["a"], ["b"], name="core"),
-        helper.make_node("Relu", ["b"], ["c"], name="one"),  # two runs of the GPU read what the core has made
+        helper.make_node("Relu", ["b"], ["c"], name="one"),  # two GPU runs read the CPU's output
         helper.make_node("Abs", ["c"], ["d"], name="core again"),
         helper.make_node("Add", ["b", "d"], ["e"], name="two"),
         helper.make_node("Add", ["a", "e"], ["y"], name="last"),
@@ -146,8 +141,8 @@ def test_what_both_read_comes_down_once_and_what_two_runs_read_goes_up_once(
             assert twice(gpu.up) == twice(gpu.down) == 0
 
 
-def test_what_goes_up_does_so_as_soon_as_it_is_known_to_be_there() -> None:
-    """Inputs when the batch begins; what the core has made with the first flag behind it, for any run."""
+def test_uploads_are_enqueued_as_early_as_possible() -> None:
+    """Inputs are uploaded at batch start, and CPU outputs after the first flag that covers them."""
     runs = [
         Run(1, ("core",), ("x",), ("a",)),
         Run(1, ("core again",), ("x",), ("b",), feeds=True),
@@ -158,15 +153,15 @@ def test_what_goes_up_does_so_as_soon_as_it_is_known_to_be_there() -> None:
     ]
     a, b, c, d, w, y, z = (ByteRange(name, 0, 64) for name in "abcdwyz")
     found = plan_transfers(runs, lambda name: ByteRange(name, 0, 64), {2: (), 4: (), 5: ()}, given="xzw", taken="y")
-    assert (found.up, found.begin) == ((z, w, b, a, d), 2)
-    first, second, last = found.visits[2], found.visits[4], found.visits[5]
-    assert (first.before, first.needs, first.behind, first.down) == (3, 3, 4, (c,))
-    assert (second.before, second.needs, second.behind, second.down) == (4, 0, 4, ())
-    assert (last.before, last.needs, last.behind, last.down) == (5, 5, 5, (y,))
+    assert (found.upload, found.initial_count) == ((z, w, b, a, d), 2)
+    first, second, last = found.by_run[2], found.by_run[4], found.by_run[5]
+    assert (first.queued_before, first.required, first.queued_after, first.download) == (3, 3, 4, (c,))
+    assert (second.queued_before, second.required, second.queued_after, second.download) == (4, 0, 4, ())
+    assert (last.queued_before, last.required, last.queued_after, last.download) == (5, 5, 5, (y,))
 
 
 @pytest.mark.parametrize(("offset", "fits"), [(64, True), (36, False)])
-def test_a_part_that_begins_oddly_within_what_is_read_as_a_whole_is_not_for_a_gpu(offset: int, fits: bool) -> None:
+def test_misaligned_overlapping_view_is_rejected(offset: int, fits: bool) -> None:
     spans = {
         "x": ByteRange("x", 0, 128),
         "part": ByteRange("all", offset, 128),
@@ -184,8 +179,8 @@ def test_a_part_that_begins_oddly_within_what_is_read_as_a_whole_is_not_for_a_gp
             plan_transfers(runs, spans.__getitem__, {1: ()}, given=(), taken="y")
 
 
-def test_parts_of_one_buffer_that_both_devices_write(devices: Devices, whole: Any, gpu: AbsentGpu) -> None:
-    """A join along the first axis is no copy: of its bytes only the core's go up, and only the GPU's come down."""
+def test_shared_concat_buffer_transfers_only_remote_parts(devices: Devices, whole: Any, gpu: AbsentGpu) -> None:
+    """A concat along the first axis is a view: only the CPU's part is uploaded, and only the GPU's are downloaded."""
     nodes = [
         helper.make_node("Tanh", ["x"], ["a"], name="gpu left"),
         helper.make_node("Neg", ["x"], ["b"], name="core"),
@@ -200,15 +195,15 @@ def test_parts_of_one_buffer_that_both_devices_write(devices: Devices, whole: An
     with closing(PartitionExecutor(graph, Placement(device), devices)) as both:
         for x in batches(4, (3,), 4):
             gpu.clear()
-            for found, right in zip(both.compute([x]), alone.run(["y", "z"], {"x": x}), strict=True):
-                np.testing.assert_allclose(found, right, rtol=1e-5)
+            for found, expected in zip(both.compute([x]), alone.run(["y", "z"], {"x": x}), strict=True):
+                np.testing.assert_allclose(found, expected, rtol=1e-5)
             assert sorted(size for _, size in gpu.up) == [x.nbytes, x.nbytes], "x, and the core's part"
             assert sorted(size for _, size in gpu.down) == [x.nbytes, x.nbytes, 3 * x.nbytes], "both parts, and y"
 
 
 @pytest.mark.parametrize("lengths_from", [0, 1])
-def test_what_an_operator_reads_on_the_host_is_as_new(devices: Devices, whole: Any, lengths_from: int) -> None:
-    """The lengths of the rows, made by either device, and read by an LSTM on the GPU and by the core."""
+def test_inputs_read_in_host_memory_are_not_stale(devices: Devices, whole: Any, lengths_from: int) -> None:
+    """Either device produces the lengths, and both an LSTM on the GPU and the CPU read them."""
     rng = np.random.default_rng(0)
     weights = {name: rng.normal(size=(1, 16, 4)).astype(np.float32) for name in "WR"}
     nodes = [
@@ -224,11 +219,11 @@ def test_what_an_operator_reads_on_the_host_is_as_new(devices: Devices, whole: A
         for i, x in enumerate(batches(4, (3,), 5, 4)):
             feeds = {"x": x.transpose(1, 0, 2), "given": np.array([5, 1 + i, -2], np.int32)}
             found = both.compute([feeds[name] for name in graph.inputs])
-            for answer, right in zip(found, whole(model).run(list(graph.outputs), feeds), strict=True):
-                np.testing.assert_allclose(answer, right, rtol=1e-5, atol=1e-6)
+            for actual, expected in zip(found, whole(model).run(list(graph.outputs), feeds), strict=True):
+                np.testing.assert_allclose(actual, expected, rtol=1e-5, atol=1e-6)
 
 
-def test_costs_hold_no_copy_for_links_have_them(recurrent_models: ModuleType, devices: Devices, gpu: AbsentGpu) -> None:
+def test_operator_times_exclude_transfers(recurrent_models: ModuleType, devices: Devices, gpu: AbsentGpu) -> None:
     graph = parse_graph(recurrent_models.stacked("LSTM", 24, 2, 12), {"x": (2, 12, 24)})
     changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), 6))
     there, here = measure_operators(changed, devices)
@@ -242,10 +237,8 @@ def test_costs_hold_no_copy_for_links_have_them(recurrent_models: ModuleType, de
     assert to_cores.latency > 0 and to_gpu.latency > 0
 
 
-def test_a_member_is_split_over_a_gpu_and_a_core(
-    recurrent_models: ModuleType, devices: Devices, tmp_path: Path
-) -> None:
-    """Measured, planned, compared with the whole model, served."""
+def test_member_is_partitioned_over_gpu_and_cpu(recurrent_models: ModuleType, devices: Devices, tmp_path: Path) -> None:
+    """Covers measurement, planning, verification and serving."""
     wanted = Partition(objective=PartitionObjective.MEMORY, latency_ms=60_000)
     member, path, inputs, outputs = _member(recurrent_models, tmp_path, wanted)
     model = load_split(member, path, inputs, outputs, devices, 2)
@@ -257,7 +250,7 @@ def test_a_member_is_split_over_a_gpu_and_a_core(
 
 
 @pytest.mark.parametrize("copies", [True, False])
-def test_a_gpu_that_keeps_what_it_saw_first_does_not_agree(
+def test_verification_detects_dropped_uploads(
     recurrent_models: ModuleType, devices: Devices, gpu: AbsentGpu, tmp_path: Path, copies: bool
 ) -> None:
     member, path, inputs, outputs = _member(recurrent_models, tmp_path)
@@ -271,7 +264,7 @@ def test_a_gpu_that_keeps_what_it_saw_first_does_not_agree(
     assert (why is None) == copies
 
 
-def test_a_member_is_served_whole_where_an_old_onnx_runtime_does_not_tell_where_it_reads(
+def test_old_onnx_runtime_falls_back_to_whole_model(
     recurrent_models: ModuleType, devices: Devices, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: Any
 ) -> None:
     monkeypatch.delattr(Session, "get_input_memory_infos")
@@ -281,10 +274,10 @@ def test_a_member_is_served_whole_where_an_old_onnx_runtime_does_not_tell_where_
 
 
 @pytest.mark.parametrize("refuses", [None, RuntimeError("CUDA failure 35: driver version is insufficient")])
-def test_an_onnx_runtime_that_cannot_start_cuda_is_told_and_nothing_is_computed_elsewhere(
+def test_cuda_initialization_failure_raises_without_cpu_fallback(
     recurrent_models: ModuleType, devices: Devices, gpu: AbsentGpu, tmp_path: Path, refuses: Exception | None
 ) -> None:
-    """It would go on without the GPU, and write to the GPU's addresses as if they were the host's."""
+    """After a silent fallback, ONNX Runtime would write to GPU addresses as if they were host memory."""
     gpu.starts, gpu.refuses = False, refuses
     graph = parse_graph(recurrent_models.stacked("LSTM", 8, 2, 8), {"x": (2, 8, 8)})
     with pytest.raises(DeviceUnavailableError, match="gpu0: ONNX Runtime cannot start CUDA here"):
@@ -293,7 +286,7 @@ def test_an_onnx_runtime_that_cannot_start_cuda_is_told_and_nothing_is_computed_
         OnnxModel(*_member(recurrent_models, tmp_path), devices[0])
 
 
-def test_a_gpu_without_room_for_anything_is_told_as_such(
+def test_link_measurement_on_full_gpu_raises_out_of_memory(
     recurrent_models: ModuleType, devices: Devices, gpu: AbsentGpu, tmp_path: Path
 ) -> None:
     gpu.limit(64)
@@ -301,7 +294,7 @@ def test_a_gpu_without_room_for_anything_is_told_as_such(
         measure_links(devices)
 
 
-def test_lack_of_memory_on_the_gpu_is_told_as_such(
+def test_binding_on_full_gpu_raises_out_of_memory(
     recurrent_models: ModuleType, devices: Devices, gpu: AbsentGpu
 ) -> None:
     graph = parse_graph(recurrent_models.stacked("LSTM", 8, 2, 8), {"x": (2, 8, 8)})
@@ -311,10 +304,8 @@ def test_lack_of_memory_on_the_gpu_is_told_as_such(
             both.compute([np.ones((2, 8, 8), np.float32)])
 
 
-def test_runs_are_queued_while_the_gpu_computes_and_none_is_awaited(
-    devices: Devices, whole: Any, gpu: AbsentGpu
-) -> None:
-    """The GPU is held up: all of its runs but the last, for which the core has to do something, come to its queue."""
+def test_gpu_runs_are_enqueued_asynchronously(devices: Devices, whole: Any, gpu: AbsentGpu) -> None:
+    """While the GPU is blocked, all runs are enqueued except the last, which depends on the CPU."""
     nodes = [
         helper.make_node("Tanh", ["x"], ["a"], name="first"),
         helper.make_node("Neg", ["a"], ["b"], name="core"),
@@ -329,21 +320,21 @@ def test_runs_are_queued_while_the_gpu_computes_and_none_is_awaited(
         both.compute([x])  # binds
         queued, ups = gpu.queued, len(gpu.up)
         with ThreadPoolExecutor(1) as thread, gpu.held_up():
-            answer = thread.submit(both.compute, [-x])
+            actual = thread.submit(both.compute, [-x])
             until(lambda: gpu.queued == queued + 2)
             until(lambda: len(gpu.up) == ups + 1)
-            assert not answer.done()
+            assert not actual.done()
             gpu.let_go()
-            np.testing.assert_allclose(answer.result(60)[0], whole(graph.model).run(None, {"x": -x})[0], rtol=1e-6)
+            np.testing.assert_allclose(actual.result(60)[0], whole(graph.model).run(None, {"x": -x})[0], rtol=1e-6)
     assert gpu.queued == queued + 3
     assert not gpu.awaited
 
 
 @pytest.mark.parametrize("at_once", [False, True])
-def test_what_recurrent_runs_leave_in_onnx_runtime_is_given_back_in_time(
+def test_async_run_buffers_are_flushed(
     recurrent_models: ModuleType, devices: Devices, gpu: AbsentGpu, at_once: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Now and then, and before a session is closed, also where runs fail (`gpu` sees to that in the end)."""
+    """They are flushed periodically and before a session closes, even after failures (checked by the `gpu` fixture)."""
     graph = parse_graph(recurrent_models.stacked("LSTM", 8, 2, 8), {"x": (2, 8, 8)})
     changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), 2))
     gpu.at_once = at_once
@@ -361,7 +352,7 @@ def test_what_recurrent_runs_leave_in_onnx_runtime_is_given_back_in_time(
             both.compute([np.ones((2, 8, 8), np.float32)])
 
 
-def test_a_run_of_which_the_host_computes_a_part_is_awaited(devices: Devices, whole: Any, gpu: AbsentGpu) -> None:
+def test_run_with_cpu_fallback_operator_is_synchronous(devices: Devices, whole: Any, gpu: AbsentGpu) -> None:
     gpu.host_only = {"Softplus"}
     nodes = [
         helper.make_node("Tanh", ["x"], ["a"], name="first"),
@@ -377,10 +368,8 @@ def test_a_run_of_which_the_host_computes_a_part_is_awaited(devices: Devices, wh
     assert (gpu.queued, gpu.awaited) == (6, 3)
 
 
-def test_no_run_begins_before_the_host_has_done_its_part_of_the_one_before(
-    devices: Devices, whole: Any, gpu: AbsentGpu
-) -> None:
-    """Of the same session, which has one place for what the host makes (`gpu` sees to it)."""
+def test_runs_with_cpu_fallback_do_not_overlap(devices: Devices, whole: Any, gpu: AbsentGpu) -> None:
+    """Runs of one session share the buffer for CPU outputs (checked by the `gpu` fixture)."""
     gpu.host_only = {"Softplus"}
     nodes = [
         helper.make_node("Neg", ["x"], ["a"], name="core"),
@@ -399,7 +388,7 @@ def test_no_run_begins_before_the_host_has_done_its_part_of_the_one_before(
 
 
 @pytest.mark.parametrize("permitted", [True, False])
-def test_what_crosses_is_pinned_where_the_driver_permits_it(
+def test_transfers_use_pinned_memory_if_permitted(
     recurrent_models: ModuleType, whole: Any, devices: Devices, gpu: AbsentGpu, caplog: Any, permitted: bool
 ) -> None:
     gpu.stub.stub_let_pin(permitted)
@@ -408,7 +397,7 @@ def test_what_crosses_is_pinned_where_the_driver_permits_it(
     changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), 5))
     with closing(PartitionExecutor(changed, alternate_layers(changed), devices)) as both:
         for x in batches(2, (3, 1), 12, 24):
-            both.compute([x])  # what never changes goes up first
+            both.compute([x])  # the first batches upload the constants
         gpu.clear()
         for x in batches(2, (3, 1), 12, 24):
             np.testing.assert_allclose(both.compute([x])[0], whole(model).run(None, {"x": x})[0], rtol=1e-5, atol=1e-6)
@@ -418,8 +407,8 @@ def test_what_crosses_is_pinned_where_the_driver_permits_it(
     assert not gpu.pinned, "the next owner of the memory may pin it"
 
 
-def test_one_thread_opens_and_others_compute(recurrent_models: ModuleType, devices: Devices, whole: Any) -> None:
-    """Each has to say which device it uses, and so has the one that gives the memory back."""
+def test_executor_can_be_used_from_another_thread(recurrent_models: ModuleType, devices: Devices, whole: Any) -> None:
+    """Every thread must make the context current, including the one that frees the memory."""
     model = recurrent_models.stacked("GRU", 24, 2, 12)
     graph = parse_graph(model, {"x": (3, 12, 24)})
     with ThreadPoolExecutor(1) as opening, ThreadPoolExecutor(1) as computing:
@@ -430,10 +419,10 @@ def test_one_thread_opens_and_others_compute(recurrent_models: ModuleType, devic
                 np.testing.assert_allclose(found, whole(model).run(None, {"x": x})[0], rtol=1e-5, atol=1e-6)
 
 
-def test_a_gpu_that_is_lost_ends_the_process_and_the_core_gets_through(
+def test_lost_gpu_exits_process_without_blocking_cpu(
     recurrent_models: ModuleType, devices: Devices, gpu: AbsentGpu
 ) -> None:
-    """Every call to CUDA would fail from now on; a new process begins anew."""
+    """All later CUDA calls would fail, so only a new process can recover."""
     graph = parse_graph(recurrent_models.stacked("LSTM", 24, 3, 12), {"x": (2, 12, 24)})
     changed = split_recurrent(graph, dict.fromkeys(splittable_operators(graph), 3))
     x = np.ones((2, 12, 24), np.float32)
@@ -446,7 +435,7 @@ def test_a_gpu_that_is_lost_ends_the_process_and_the_core_gets_through(
 
 
 @pytest.mark.parametrize("fails_on", [0, 1])
-def test_a_failure_ends_the_batch_and_not_the_executor(devices: Devices, gpu: AbsentGpu, fails_on: int) -> None:
+def test_executor_survives_failed_batch(devices: Devices, gpu: AbsentGpu, fails_on: int) -> None:
     gpu.at_once = True
     nodes = [
         helper.make_node("Gather", ["table", "i"], ["rows"], name="look-up"),
@@ -465,8 +454,8 @@ def test_a_failure_ends_the_batch_and_not_the_executor(devices: Devices, gpu: Ab
             np.testing.assert_array_equal(both.compute([np.array([0, 2], np.int32)])[0], np.zeros((2, 4)))
 
 
-def test_the_real_onnx_runtime_binds_addresses_and_copies_what_is_elsewhere_at_once(whole: Any) -> None:
-    """What `absent_gpu` is made after, as far as a build without CUDA shows it."""
+def test_real_onnx_runtime_matches_fake_binding_behavior(whole: Any) -> None:
+    """Checks the assumptions of `fake_gpu`, as far as a build without CUDA allows."""
     neg = _model([helper.make_node("Neg", ["x"], ["y"], name="n")], {"x": ["rows"]}, ["y"])
     session = whole(neg)
     memory = np.arange(8, dtype=np.float32)
@@ -481,7 +470,7 @@ def test_the_real_onnx_runtime_binds_addresses_and_copies_what_is_elsewhere_at_o
         binding.bind_input("x", "cuda", 0, np.float32, (8,), memory.ctypes.data)
     found = np.zeros(8, np.float32)
     binding.bind_output("y", "cpu", 0, np.float32, (8,), found.ctypes.data)
-    queued = make_run_callable(session, binding, ahead=True)
+    queued = make_run_callable(session, binding, asynchronous=True)
     for _ in range(2):
         memory += 1
         queued()
@@ -520,7 +509,7 @@ def _model(
 
 
 @pytest.mark.parametrize("precision", ["FP32", "FP32Strict"])
-def test_onnx_runtime_may_use_tf32_unless_the_member_forbids_it(
+def test_tf32_is_enabled_unless_precision_is_strict(
     recurrent_models: ModuleType, gpu: AbsentGpu, tmp_path: Path, precision: str
 ) -> None:
     path = tmp_path / "m.onnx"

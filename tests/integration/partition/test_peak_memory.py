@@ -1,4 +1,4 @@
-"""What a profile of a pair says that a cell takes is what one takes, its loading included."""
+"""The profile of a device pair covers a cell's peak memory, including loading."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ from ensemble_runtime.config import (
 )
 from ensemble_runtime.config.sizes import GPU_CELL_BYTES
 from ensemble_runtime.errors import ModelInvalidError
-from ensemble_runtime.partition import peak_memory as looking
-from ensemble_runtime.partition import report as answer
+from ensemble_runtime.partition import peak_memory as peak_memory
+from ensemble_runtime.partition import report as report
 from ensemble_runtime.partition.execute.executor import PROCESS_BYTES
 from ensemble_runtime.partition.graph.operator_graph import parse_graph
 from ensemble_runtime.partition.peak_memory import PartitionedCell, PeakMemory, measure_peak_memory
@@ -67,11 +67,11 @@ model.predict([np.zeros((cell.batch_size, *cell.inputs[0].shape), np.float32)])
 print("ready", flush=True)
 sys.stdin.readline()
 """
-"""Bound, with its format's libraries, before it loads."""
+"""A worker that binds its device and imports its format's libraries before it loads the model."""
 
 
 def private(process: psutil.Process) -> int:
-    """Bytes that a process and its children share with no other."""
+    """Return the unique set size of a process and its children."""
     found = 0
     for one in (process, *process.children()):
         with suppress(psutil.Error):
@@ -79,7 +79,7 @@ def private(process: psutil.Process) -> int:
     return found
 
 
-def test_a_cell_stays_within_what_its_profile_says(
+def test_cell_stays_within_profiled_memory(
     recurrent_models: ModuleType, two_devices: tuple[Device, Device], tmp_path: Path
 ) -> None:
     request = request_of(recurrent_models, tmp_path, two_devices, HIDDEN)
@@ -89,7 +89,7 @@ def test_a_cell_stays_within_what_its_profile_says(
     assert size > 30 * MIB and profiled > record["choice"]["otherBytes"] + PROCESS_BYTES + size
 
     graph = parse_graph(onnx.load(tmp_path / "model.onnx"), {"x": (ROWS, STEPS, HIDDEN)})
-    cell = answer._to_cell(request, tmp_path / "model.onnx", graph, ROWS, record["memoryBytes"])
+    cell = report._to_cell(request, tmp_path / "model.onnx", graph, ROWS, record["memoryBytes"])
     with Popen([sys.executable, "-c", CELL], stdin=PIPE, stdout=PIPE) as process:
         assert process.stdin is not None and process.stdout is not None
         try:
@@ -109,12 +109,12 @@ def test_a_cell_stays_within_what_its_profile_says(
     assert profiled / 3 < most <= profiled
 
 
-def test_a_cell_that_cannot_be_loaded_says_why(
+def test_load_failure_is_reported(
     recurrent_models: ModuleType, two_devices: tuple[Device, Device], tmp_path: Path
 ) -> None:
     request = request_of(recurrent_models, tmp_path, two_devices, 8)
     graph = parse_graph(onnx.load(tmp_path / "model.onnx"), {"x": (ROWS, STEPS, 8)})
-    cell = answer._to_cell(request, tmp_path / "model.onnx", graph, ROWS, 0)
+    cell = report._to_cell(request, tmp_path / "model.onnx", graph, ROWS, 0)
     (tmp_path / "model.onnx").write_bytes(b"no model")
     with pytest.raises(ModelInvalidError, match="member 'm': cannot be loaded by ONNX Runtime"):
         measure_peak_memory(cell)
@@ -127,24 +127,24 @@ def test_a_cell_that_cannot_be_loaded_says_why(
         ((100, 70), PeakMemory(main_bytes=150, gpu_bytes=0), (100, 70)),
     ],
 )
-def test_what_the_first_cores_are_not_planned_with_is_the_second_ones(
+def test_unplanned_host_memory_is_charged_to_second_device(
     planned: tuple[int, int], found: PeakMemory, kept: tuple[int, int]
 ) -> None:
     record = dict(zip(("memoryBytes", "secondBytes"), planned, strict=True))
-    assert tuple(answer._peak_memory_fields(record, found, on_gpu=False).values()) == kept
+    assert tuple(report._peak_memory_fields(record, found, on_gpu=False).values()) == kept
 
 
-def test_beside_a_gpu_a_pod_asks_for_the_rest_itself() -> None:
-    """For a process on a GPU, and once more for what passes through main memory on its way there."""
+def test_gpu_worker_overhead_is_not_charged_twice() -> None:
+    """The pod already requests host memory for a GPU process and for staging its weights."""
     record = {"memoryBytes": 100, "secondBytes": 70}
     found = PeakMemory(main_bytes=GPU_CELL_BYTES + 1000, gpu_bytes=300)
-    assert answer._peak_memory_fields(record, found, on_gpu=True) == {"memoryBytes": 300, "secondBytes": 700}
+    assert report._peak_memory_fields(record, found, on_gpu=True) == {"memoryBytes": 300, "secondBytes": 700}
     small = PeakMemory(main_bytes=GPU_CELL_BYTES, gpu_bytes=20)
-    assert answer._peak_memory_fields(record, small, on_gpu=True) == record
+    assert report._peak_memory_fields(record, small, on_gpu=True) == record
 
 
 class Meter(GpuMemoryMeter):
-    """Of a GPU on which sessions are opened and closed; the cell is ready with the last look."""
+    """A meter that replays GPU readings, and signals that the cell is ready at the last one."""
 
     def __init__(self, seen: list[int], ready: Callable[[], None]) -> None:
         self._seen, self._ready = seen, ready
@@ -155,30 +155,30 @@ class Meter(GpuMemoryMeter):
         return self._seen.pop(0) if len(self._seen) > 1 else self._seen[0]
 
 
-def test_the_most_that_a_cell_takes_of_a_gpu_is_not_what_is_left_when_it_has_loaded() -> None:
+def test_gpu_peak_includes_transient_allocations() -> None:
     ours, theirs = multiprocessing.Pipe()
-    main_bytes, gpu_bytes = looking._poll_peak(ours, os.getpid(), Meter([10, 900, 40, 300], lambda: theirs.send(0)))
+    main_bytes, gpu_bytes = peak_memory._poll_peak(ours, os.getpid(), Meter([10, 900, 40, 300], lambda: theirs.send(0)))
     assert gpu_bytes == 900 and main_bytes > 0
 
 
 @pytest.mark.parametrize("most", [300, 700])
-def test_a_cell_is_looked_at_with_what_will_be_booked_for_it(
+def test_cell_is_remeasured_with_its_final_reservation(
     recurrent_models: ModuleType,
     two_devices: tuple[Device, Device],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     most: int,
 ) -> None:
-    """Where the whole model has room it is measured at once, and takes more than one kind of operators at a time."""
+    """With enough memory the whole graph is measured at once, which uses more than per-operator measurement."""
     loads: list[int] = []
 
     def loaded(cell: PartitionedCell) -> PeakMemory:
-        loads.append(cell.booked)
-        return PeakMemory(main_bytes=1000 - cell.booked, gpu_bytes=300 if cell.booked < 250 else most)
+        loads.append(cell.reserved_bytes)
+        return PeakMemory(main_bytes=1000 - cell.reserved_bytes, gpu_bytes=300 if cell.reserved_bytes < 250 else most)
 
-    monkeypatch.setattr(looking, "_measure_load", loaded)
+    monkeypatch.setattr(peak_memory, "_measure_load", loaded)
     request = request_of(recurrent_models, tmp_path, two_devices, 8)
     graph = parse_graph(onnx.load(tmp_path / "model.onnx"), {"x": (ROWS, STEPS, 8)})
-    found = measure_peak_memory(answer._to_cell(request, tmp_path / "model.onnx", graph, ROWS, 200))
+    found = measure_peak_memory(report._to_cell(request, tmp_path / "model.onnx", graph, ROWS, 200))
     assert found == PeakMemory(main_bytes=800, gpu_bytes=most)
     assert loads == ([200, 300] if most == 300 else [200, 300, 700])

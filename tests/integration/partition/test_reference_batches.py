@@ -1,4 +1,4 @@
-"""A partition serves only if it answers as the whole model does."""
+"""A partition serves only if its outputs match those of the unpartitioned model."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ INPUTS = (TensorSpec(name="x", datatype=Datatype.FP32, shape=(4,)),)
 
 
 @dataclass
-class Computing:
+class FunctionModel:
     """A model that computes a function of its only input."""
 
     function: Callable[[Array], Array]
@@ -44,8 +44,8 @@ class Computing:
 
 
 @dataclass
-class Stale:
-    """A model that keeps to the first rows that it was given."""
+class StaleModel:
+    """A model that always predicts on its first batch."""
 
     first: list[Sequence[Array]] = field(default_factory=list)
 
@@ -54,73 +54,73 @@ class Stale:
         return [np.tanh(self.first[0][0])]
 
 
-WHOLE = Computing(np.tanh)
+WHOLE = FunctionModel(np.tanh)
 
 
-def test_parts_that_are_wrong_for_one_row_alone_do_not_agree() -> None:
-    """Whose tensors begin elsewhere than those of a full batch."""
-    parts = Computing(lambda x: np.tanh(x) + (len(x) == 1))
-    why = mismatch(parts, reference_batches(WHOLE, INPUTS, 8), 1e-4)
-    assert why is not None and "batch 3 of 3" in why
+def test_mismatch_on_single_row_is_detected() -> None:
+    """With one row, tensors have different offsets than in a full batch."""
+    parts = FunctionModel(lambda x: np.tanh(x) + (len(x) == 1))
+    reason = mismatch(parts, reference_batches(WHOLE, INPUTS, 8), 1e-4)
+    assert reason is not None and "batch 3 of 3" in reason
 
 
-def test_parts_that_answer_alike_may_serve() -> None:
-    rounded = Computing(lambda x: np.tanh(x) + np.float32(1e-6))
+def test_rounding_error_is_accepted() -> None:
+    rounded = FunctionModel(lambda x: np.tanh(x) + np.float32(1e-6))
     assert mismatch(rounded, reference_batches(WHOLE, INPUTS, 3), 1e-4) is None
 
 
-def test_what_stood_there_first_is_right_once() -> None:
-    why = mismatch(Stale(), reference_batches(WHOLE, INPUTS, 3), 2e-2)
-    assert why is not None and "batch 2 of 3" in why
+def test_stale_inputs_are_detected() -> None:
+    reason = mismatch(StaleModel(), reference_batches(WHOLE, INPUTS, 3), 2e-2)
+    assert reason is not None and "batch 2 of 3" in reason
 
 
-def test_a_wrong_number_in_one_place_is_found() -> None:
+def test_single_wrong_element_is_detected() -> None:
     def off(x: Array) -> Array:
-        answer = np.tanh(x)
-        answer[-1, -1] += 0.01
-        return answer
+        output = np.tanh(x)
+        output[-1, -1] += 0.01
+        return output
 
-    why = mismatch(Computing(off), reference_batches(WHOLE, INPUTS, 3), 1e-4)
-    assert why is not None and "output 0" in why
-    assert mismatch(Computing(off), reference_batches(WHOLE, INPUTS, 3), 2e-2) is None
-
-
-def test_numbers_that_are_none_and_other_shapes_are_found() -> None:
-    assert mismatch(Computing(lambda x: x * np.nan), reference_batches(WHOLE, INPUTS, 3), 2e-2) is not None
-    assert mismatch(Computing(lambda x: np.tanh(x[:1])), reference_batches(WHOLE, INPUTS, 3), 2e-2) is not None
+    reason = mismatch(FunctionModel(off), reference_batches(WHOLE, INPUTS, 3), 1e-4)
+    assert reason is not None and "output 0" in reason
+    assert mismatch(FunctionModel(off), reference_batches(WHOLE, INPUTS, 3), 2e-2) is None
 
 
-def test_whole_numbers_have_to_be_equal() -> None:
-    labels = Computing(lambda x: x.argmax(axis=1))
+def test_nan_and_wrong_shape_are_detected() -> None:
+    assert mismatch(FunctionModel(lambda x: x * np.nan), reference_batches(WHOLE, INPUTS, 3), 2e-2) is not None
+    assert mismatch(FunctionModel(lambda x: np.tanh(x[:1])), reference_batches(WHOLE, INPUTS, 3), 2e-2) is not None
+
+
+def test_integer_outputs_must_match_exactly() -> None:
+    labels = FunctionModel(lambda x: x.argmax(axis=1))
     assert mismatch(labels, reference_batches(labels, INPUTS, 3), 1e-4) is None
-    assert mismatch(Computing(lambda x: x.argmin(axis=1)), reference_batches(labels, INPUTS, 3), 2e-2) is not None
+    assert mismatch(FunctionModel(lambda x: x.argmin(axis=1)), reference_batches(labels, INPUTS, 3), 2e-2) is not None
 
 
-def test_parts_that_fail_do_not_serve() -> None:
+def test_failing_candidate_is_rejected() -> None:
     def failing(x: Array) -> Array:
         raise RuntimeError("no such address")
 
-    why = mismatch(Computing(failing), reference_batches(WHOLE, INPUTS, 3), 1e-4)
-    assert why is not None and "no such address" in why
+    reason = mismatch(FunctionModel(failing), reference_batches(WHOLE, INPUTS, 3), 1e-4)
+    assert reason is not None and "no such address" in reason
 
 
-def test_parts_that_have_no_room_are_not_wrong() -> None:
+def test_out_of_memory_is_not_a_mismatch() -> None:
     def crowded(x: Array) -> Array:
         raise RuntimeError("Failed to allocate memory")
 
     with pytest.raises(OutOfMemoryError, match="has no room"):
-        mismatch(Computing(crowded), reference_batches(WHOLE, INPUTS, 3), 1e-4)
+        mismatch(FunctionModel(crowded), reference_batches(WHOLE, INPUTS, 3), 1e-4)
 
 
-def test_a_whole_model_that_fails_is_told_of_in_one_line() -> None:
+def test_reference_failure_is_reported_in_one_line() -> None:
     def failing(x: Array) -> Array:
         raise RuntimeError("no such\naddress")
 
     with pytest.raises(ModelInvalidError, match=r"^fails on made-up rows: RuntimeError: no such$"):
-        reference_batches(Computing(failing), INPUTS, 3)
+        reference_batches(FunctionModel(failing), INPUTS, 3)
 
 
-def test_a_gpu_and_half_precision_are_held_to_less(two_devices: tuple[Device, Device]) -> None:
+def test_gpu_and_fp16_have_looser_tolerance(two_devices: tuple[Device, Device]) -> None:
     gpu = Device(name="gpu0", kind=DeviceKind.GPU, type="some-gpu", memory_bytes=2**30, uuid="GPU-0")
     exact = output_tolerance(Precision.FP32, two_devices)
     assert exact < output_tolerance(Precision.FP32, (gpu, two_devices[1]))
@@ -128,7 +128,7 @@ def test_a_gpu_and_half_precision_are_held_to_less(two_devices: tuple[Device, De
 
 
 @pytest.mark.parametrize("wrong", [False, True])
-def test_a_member_is_served_whole_where_its_parts_disagree(
+def test_mismatching_partition_falls_back_to_whole_model(
     recurrent_models: ModuleType,
     two_devices: tuple[Device, Device],
     tmp_path: Path,
@@ -156,8 +156,8 @@ def test_a_member_is_served_whole_where_its_parts_disagree(
         model = load_split(member, path, inputs, outputs, two_devices, 2)
     try:
         assert isinstance(model, OnnxModel if wrong else PartitionedModel)
-        said = [record.getMessage() for record in caplog.records]
-        assert [bool("batch 2 of 3" in text) for text in said] == [True] * wrong
+        messages = [record.getMessage() for record in caplog.records]
+        assert [bool("batch 2 of 3" in text) for text in messages] == [True] * wrong
         x = np.random.default_rng(0).normal(size=(2, 16, 16)).astype(np.float32)
         alone = OnnxModel(member, path, inputs, outputs, two_devices[0])
         np.testing.assert_allclose(model.predict([x])[0], alone.predict([x])[0], rtol=1e-5, atol=1e-6)

@@ -1,4 +1,4 @@
-"""A trial keeps the model that is the quicker one as a rule."""
+"""Timing of candidates on two devices."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ensemble_runtime.partition import trial
 
 
 class Clock:
-    """Time that only models take."""
+    """A clock that only the fake models advance."""
 
     now = 0.0
 
@@ -21,8 +21,8 @@ class Clock:
         return self.now
 
 
-class Made:
-    """A model whose batches take so many seconds, one round after the other; the first batch is no part of them."""
+class ScriptedModel:
+    """A model with a scripted duration for each round, after one warm-up batch."""
 
     def __init__(self, clock: Clock, rounds: Sequence[float]) -> None:
         self._clock = clock
@@ -33,11 +33,11 @@ class Made:
         return [inputs[0]]
 
 
-def test_a_lucky_round_does_not_win(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_timing_uses_median_not_best_round(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock()
     monkeypatch.setattr(trial.time, "perf_counter", clock)
-    lucky = Made(clock, [1.0, 4.0, 4.0, 4.0, 1.0, 4.0, 4.0, 4.0, 4.0])
-    steady = Made(clock, [3.0, 3.0, 3.0, 9.0, 3.0, 3.0, 3.0, 3.0, 3.0])
+    lucky = ScriptedModel(clock, [1.0, 4.0, 4.0, 4.0, 1.0, 4.0, 4.0, 4.0, 4.0])
+    steady = ScriptedModel(clock, [3.0, 3.0, 3.0, 9.0, 3.0, 3.0, 3.0, 3.0, 3.0])
     assert trial.time_models([lucky, steady], [np.zeros((1, 1), np.float32)]) == [4.0, 3.0]
 
 
@@ -50,12 +50,12 @@ class Failing:
 
 
 @pytest.mark.parametrize(
-    ("message", "told"),
+    ("message", "expected"),
     [
         ("Failed to allocate memory for requested buffer of size 64", OutOfMemoryError),
         ("no such operator", ModelInvalidError),
     ],
 )
-def test_lack_of_memory_in_a_trial_is_told_as_such(message: str, told: type[EnsembleError]) -> None:
-    with pytest.raises(told, match=message):
+def test_timing_failure_is_classified(message: str, expected: type[EnsembleError]) -> None:
+    with pytest.raises(expected, match=message):
         trial.time_models([Failing(message)], [np.zeros((1, 1), np.float32)])

@@ -1,4 +1,4 @@
-"""A partitioned member is a cell like any other: it answers, is killed, comes back, and ends with its runtime."""
+"""A partitioned member behaves like any other cell: it serves, restarts after a crash, and stops with the runtime."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ STEPS, FEATURES, HIDDEN = 16, 24, 32
 CORES = sorted(os.sched_getaffinity(0))
 ROLE = f"stack@core-{CORES[0]}"
 SECOND_ONLY = {"objective": "Memory", "latencyMs": 0.001}
-"""With no bytes booked on the first device, all is on the second."""
+"""With no bytes reserved on the first device, all operators run on the second."""
 
 pytestmark = pytest.mark.skipif(len(CORES) < 2, reason="two devices need two cores")
 
 
 @pytest.fixture
 def stack(tmp_path: Path) -> Path:
-    """Two LSTM layers over rows of (steps, features), of which the last step is the answer."""
+    """Save a model with two LSTM layers over (steps, features), whose output is the last step."""
     random = np.random.default_rng(0)
     weights = {"last": np.array(-1), "one": np.array([1])}
     nodes = [helper.make_node("Transpose", ["x"], ["s0"], perm=[1, 0, 2])]
@@ -79,23 +79,23 @@ def check(server: Any, whole: onnxruntime.InferenceSession) -> None:
 
 
 @pytest.mark.parametrize("partition", [{"objective": "Latency"}, SECOND_ONLY])
-def test_a_partitioned_member_serves(serve: Serve, stack: Path, partition: dict[str, Any]) -> None:
-    """Also one that is slower than it was to be, as beside neighbours that compute: with the bytes that are booked."""
+def test_partitioned_member_serves_and_restarts(serve: Serve, stack: Path, partition: dict[str, Any]) -> None:
+    """A member that misses its latency, as it may next to busy workers, still serves within its reservation."""
     server = serve(on_two_cores(stack, partition))
     whole = onnxruntime.InferenceSession(str(stack), providers=["CPUExecutionProvider"])
     check(server, whole)
     if partition == SECOND_ONLY:
         lines = [json.loads(line) for line in server.log.read_text().splitlines() if line.startswith("{")]
-        (told,) = (line for line in lines if line["message"] == "member partitioned")
-        assert told["weight_bytes"][0] == 0
+        (event,) = (line for line in lines if line["message"] == "member partitioned")
+        assert event["weight_bytes"][0] == 0
     for victim in ("the cell", "its second process"):
         pid = server.pid(ROLE)
         second = next(iter(psutil.Process(pid).children()), None)
         if victim == "the cell":
             os.kill(pid, signal.SIGKILL)
-        elif second is not None:  # so small a model may be quicker without
+        elif second is not None:  # such a small model may be faster unpartitioned
             second.kill()
-            with suppress(Exception):  # which is seen when it is needed
+            with suppress(Exception):  # the next request detects the crash
                 server.infer(np.zeros((1, STEPS, FEATURES), np.float32))
         else:
             assert partition["objective"] == "Latency"
@@ -109,7 +109,7 @@ def test_a_partitioned_member_serves(serve: Serve, stack: Path, partition: dict[
     server.assert_gone()
 
 
-def test_a_partitioned_member_gives_the_predictions_that_the_ensemble_combines(serve: Serve, stack: Path) -> None:
+def test_partitioned_member_outputs_are_converted_for_combination(serve: Serve, stack: Path) -> None:
     config = on_two_cores(stack, SECOND_ONLY)
     config["members"][0]["predictions"] = "Logits"
     config["combination"]["predictions"] = "Probabilities"
@@ -119,25 +119,25 @@ def test_a_partitioned_member_gives_the_predictions_that_the_ensemble_combines(s
     np.testing.assert_allclose(serve(config).infer(x), expected, rtol=1e-5)
 
 
-def test_a_cell_whose_second_process_hangs_is_replaced_and_never_by_another_file(serve: Serve, stack: Path) -> None:
+def test_hung_second_process_restarts_cell_with_same_file(serve: Serve, stack: Path) -> None:
     server = serve(on_two_cores(stack, SECOND_ONLY) | {"serving": {"memberTimeoutMs": 1000}})
-    right = stack.read_bytes()
-    whole = onnxruntime.InferenceSession(right, providers=["CPUExecutionProvider"])
+    original = stack.read_bytes()
+    whole = onnxruntime.InferenceSession(original, providers=["CPUExecutionProvider"])
     check(server, whole)
     pid = server.pid(ROLE)
     (second,) = psutil.Process(pid).children()
     second.suspend()
-    check(server, whole)  # late, by the cell that has taken its place
+    check(server, whole)  # served late, by the replacement cell
     assert server.pid(ROLE) not in (None, pid)
     assert not psutil.pid_exists(pid)
     server.until(lambda: not second.is_running())
 
-    other = right.replace(b"stack", b"stock")  # the graph's name
+    other = original.replace(b"stack", b"stock")  # the graph's name
     stack.write_bytes(other)
     pid = server.pid(ROLE)
     os.kill(pid, signal.SIGKILL)
     server.until(lambda: "was overwritten" in server.ready()[1])
-    assert all(hashlib.sha256(content).hexdigest() in server.ready()[1] for content in (right, other))
-    stack.write_bytes(right)
+    assert all(hashlib.sha256(content).hexdigest() in server.ready()[1] for content in (original, other))
+    stack.write_bytes(original)
     server.until(lambda: server.ready()[0])
     check(server, whole)

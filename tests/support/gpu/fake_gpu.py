@@ -1,25 +1,22 @@
-"""An ONNX Runtime with a CUDA device that is not there: its memory is kept apart, what it computes a core does, later.
+"""A fake CUDA provider for ONNX Runtime, with separate device memory and deferred execution on the CPU.
 
-The driver below it is a library that the tests compile (`stub_cuda.c`), under the real bindings: what is queued is done
-late, in the order of its stream, so that a reader that does not wait for it finds the old content. ONNX Runtime behaves
-as the real one where a partition depends on it, which is told by its sources:
+The real driver bindings load a stub library (`stub_cuda.c`) that executes queued work late and in stream order, so a
+reader that does not synchronize sees stale data. The fake reproduces the ONNX Runtime behavior that partitions rely on,
+according to these sources:
 
-- `core/session/IOBinding.cc`: an input is copied, when it is bound, to the device whose operator reads it, unless it
-  is there. Only what is bound where it is read is read anew by every run.
-- `core/providers/cuda/cuda_execution_provider.cc`, `user_compute_stream`: runs are queued in that stream, and wait for
-  it unless their options say `disable_synchronize_execution_providers`.
-- `core/providers/cuda/rnn/cudnn_rnn_base.cc`: weights of recurrent operators are there twice, and the lengths of their
-  rows go up in every run, from memory that is given back behind the next run that is to be awaited: all are but those
-  whose options say `disable_synchronize_execution_providers`.
-- `core/providers/cuda/cuda_stream_handle.cc`: a session that is closed before aborts the process.
-- `core/providers/cuda/cuda_graph.cc`: with `enable_cuda_graph` each run is captured, unless its options name the
-  graph -1, once for each name and thread, and may take no more memory meanwhile. From then on it is computed as it was
-  bound at first, and leaves nothing behind.
-- What an operator on the host makes within a run is copied from memory that the session's next run uses again.
-- Lengths, shapes and the like are read on the host, when the run is queued, by operators that compute on the GPU.
+- `core/session/IOBinding.cc`: binding copies an input to the device that reads it, unless it is already there. Only
+  inputs bound on that device are re-read by every run.
+- `core/providers/cuda/cuda_execution_provider.cc`, `user_compute_stream`: runs are enqueued on that stream and
+  synchronize with it, unless their options set `disable_synchronize_execution_providers`.
+- `core/providers/cuda/rnn/cudnn_rnn_base.cc`: recurrent weights are stored twice. Every run uploads the sequence
+  lengths from a buffer that is freed after the next synchronous run.
+- `core/providers/cuda/cuda_stream_handle.cc`: closing a session before that aborts the process.
+- `core/providers/cuda/cuda_graph.cc`: with `enable_cuda_graph`, runs are captured once per graph ID and thread, unless
+  the ID is -1, and must not allocate during capture. Replays use the first binding and leave no buffers.
+- The output of a CPU operator inside a run is copied from memory that the session's next run reuses.
+- GPU operators read lengths and shapes in host memory when the run is enqueued.
 
-Memory of the device begins as NaN, and whatever is read of the host's as if it were the device's, or the other way
-round, is an error.
+Device memory is initialized to NaN. Using a host address as a device address, or the reverse, is an error.
 """
 
 from __future__ import annotations
@@ -55,12 +52,12 @@ READ_ON_HOST = {
     "Reshape": (1,),
     "Slice": (1, 2, 3, 4),
 }
-"""Inputs, by operator."""
+"""Indices of the inputs that are read in host memory, by operator type."""
 
 DEVICE = Device(name="gpu0", kind=DeviceKind.GPU, type="absent", memory_bytes=2**30, uuid="GPU-0")
 
 LATE = 0.0002
-"""Seconds that a run waits before it computes."""
+"""Delay of each run, in seconds."""
 
 Bytes = tuple[int, int]
 """Address and size."""
@@ -69,7 +66,7 @@ Queued = ctypes.CFUNCTYPE(None, ctypes.c_void_p)
 
 
 class Crossed(ctypes.Structure):
-    """A copy."""
+    """A recorded copy between host and device."""
 
     _fields_ = (
         ("device", ctypes.c_uint64),
@@ -87,7 +84,7 @@ def at(address: int, size: int) -> np.ndarray:
 
 
 class AbsentGpu:
-    """The device's memory, and what has crossed."""
+    """The fake device's state, fault injection, and recorded transfers."""
 
     def __init__(self, library: Path) -> None:
         self.stub = ctypes.CDLL(str(library))
@@ -98,35 +95,35 @@ class AbsentGpu:
         self.stub.cuLaunchHostFunc.argtypes = (ctypes.c_void_p, Queued, ctypes.c_void_p)
         self.stub.cuStreamSynchronize.argtypes = (ctypes.c_void_p,)
         self.odd: list[Bytes] = []
-        """Tensors that runs were bound to, and that do not begin as ONNX Runtime's own do."""
+        """Bound tensors that are not 16-byte aligned."""
         self.awaited = 0
-        """Runs that were to be."""
+        """Number of synchronous runs."""
         self.starts = True
-        """Whether CUDA does; where it does not, ONNX Runtime warns and goes on without it."""
+        """Whether CUDA initializes. If not, ONNX Runtime warns and falls back to the CPU."""
         self.told: dict[str, Any] = {}
-        """Options that the provider was last made with."""
+        """The options of the most recently created provider."""
         self.refuses: Exception | None = None
-        """What the provider's constructor raises."""
+        """An exception for the provider's constructor to raise."""
         self.host_only: set[str] = set()
-        """Kinds of operators that only the host computes, within a run of the device."""
+        """Operator types that fall back to the CPU inside a GPU run."""
         self.at_once = False
-        """Whether a run computes when it is queued, and so fails there if it does."""
+        """Whether runs execute, and thus fail, as soon as they are enqueued."""
         self.fails = False
-        """Whether such a run does."""
+        """Whether such immediate runs fail."""
         self.failures: list[BaseException] = []
         self.left = 0
-        """The most that a session had to give back so far, in runs."""
+        """The largest number of runs with unfreed buffers in any session so far."""
         self.aborts = 0
-        """So often a session was closed that had."""
+        """Number of sessions closed with unfreed buffers."""
         self.lost = False
         self.stray = 0
-        """Runs on memory that was freed, or that the host wrote before a copy had been made."""
+        """Number of runs on freed memory, or on memory that the host overwrote before it was copied."""
         self.queued = 0
-        """Runs so far."""
+        """Number of runs enqueued so far."""
         self.kept: list[Any] = []
-        """What is queued."""
+        """References to the enqueued callbacks."""
         self.captures = 0
-        """CUDA graphs so far."""
+        """Number of captured CUDA graphs."""
         self._free = threading.Event()
         self._free.set()
 
@@ -139,36 +136,36 @@ class AbsentGpu:
 
     @property
     def up(self) -> list[Bytes]:
-        """Where to on the device."""
+        """The device ranges of all uploads."""
         return [(x.device, x.size) for x in self.crossed if not x.down]
 
     @property
     def down(self) -> list[Bytes]:
-        """Where from on the device."""
+        """The device ranges of all downloads."""
         return [(x.device, x.size) for x in self.crossed if x.down]
 
     @property
     def held(self) -> int:
-        """Bytes that are taken, weights included."""
+        """Allocated bytes, including weights."""
         return int(self.stub.stub_held())
 
     @property
     def most_held(self) -> int:
-        """At once, so far."""
+        """Peak allocated bytes."""
         return int(self.stub.stub_most_held())
 
     def limit(self, size: int) -> None:
-        """Have so many bytes of memory."""
+        """Set the device's memory size."""
         self.stub.stub_limit(size)
 
     @property
     def pinned(self) -> int:
-        """Pieces of the host's memory."""
+        """Number of pinned host ranges."""
         return int(self.stub.stub_pinned())
 
     @contextmanager
     def held_up(self) -> Iterator[None]:
-        """Have runs wait before they compute, until `let_go`."""
+        """Block runs from executing until `let_go`."""
         self._free.clear()
         try:
             yield
@@ -179,7 +176,7 @@ class AbsentGpu:
         self._free.set()
 
     def free(self) -> None:
-        """Wait until no run is held up."""
+        """Wait until runs are unblocked."""
         self._free.wait()
 
     def check(self, kind: str, address: int, size: int) -> None:
@@ -187,12 +184,12 @@ class AbsentGpu:
         assert owned == (kind == "cuda"), f"{size} bytes are not in the memory of {kind}"
 
     def lose(self) -> None:
-        """Fail as a device does whose code reads where nothing is."""
+        """Simulate an illegal memory access."""
         self.lost = True
         self.stub.stub_break()
 
     def closed(self, leaves: list[int]) -> None:
-        """A session is, which leaves something from so many runs."""
+        """Record the closing of a session, given its runs with unfreed buffers."""
         self.aborts += bool(leaves)
 
 
@@ -203,7 +200,7 @@ class Binding:
         self.outputs: dict[str, np.ndarray] = {}
         self.plain_runs = 0
         self.there: list[Bytes] = []
-        """Where these are, of the device's memory."""
+        """The bound ranges of device memory."""
 
     @property
     def _iobinding(self) -> Binding:
@@ -220,7 +217,7 @@ class Binding:
         self.outputs[name] = self._tensor(kind, dtype, shape, address)
 
     def synchronize_outputs(self) -> None:
-        """They are there: runs of a session without a stream are synchronous."""
+        """Do nothing, because a session without a stream runs synchronously."""
 
     def _tensor(self, kind: str, dtype: Any, shape: Sequence[int], address: int) -> np.ndarray:
         size = int(np.prod(shape, dtype=np.int64)) * np.dtype(dtype).itemsize
@@ -234,22 +231,22 @@ class Binding:
 
 @dataclass
 class Work:
-    """What a session has the device do: not the session itself, which may be closed before that is done."""
+    """A session's enqueued work, which can outlive the session."""
 
     gpu: AbsentGpu
     real: Any
     under_way: int = 0
     left: list[int] = field(default_factory=list)
-    """The runs that have left something to be given back."""
+    """The runs with unfreed buffers."""
 
     def compute(self, binding: Binding, given: dict[str, np.ndarray], awaited: bool) -> None:
         time.sleep(LATE)
         if self.gpu.at_once and self.gpu.fails:
             raise RuntimeError("this run fails")
         self.gpu.free()
-        answers = self.real.run(list(binding.outputs), given)
-        for answer, array in zip(answers, binding.outputs.values(), strict=True):
-            array[...] = answer
+        results = self.real.run(list(binding.outputs), given)
+        for result, array in zip(results, binding.outputs.values(), strict=True):
+            array[...] = result
         self.under_way -= 1
         if awaited:
             self.left.clear()
@@ -262,12 +259,12 @@ class Work:
                 self.gpu.failures.append(error)
                 self.gpu.lose()
 
-        self.gpu.kept.append(Queued(work))  # the library only has its address
+        self.gpu.kept.append(Queued(work))  # the library holds only a pointer
         assert self.gpu.stub.cuLaunchHostFunc(stream, self.gpu.kept[-1], None) in {0, 700}
 
 
 class Session:
-    """On the device that is not there."""
+    """A session on the fake device."""
 
     def __init__(self, gpu: AbsentGpu, real: Any, model: onnx.ModelProto, stream: int | None, recorded: bool) -> None:
         self._gpu, self._stream, self._recorded, self._work = gpu, stream, recorded, Work(gpu, real)
@@ -307,7 +304,7 @@ class Session:
         return there + (here if self._gpu.host_only & self._op_types else [])
 
     def with_graphs(self) -> Session:
-        """Capture its runs."""
+        """Enable CUDA graph capture."""
         if self._gpu.host_only & self._op_types:
             raise Fail("This session cannot use the CUDA Graph feature as requested by the user")
         plain, self._graphs = self.run, {}
@@ -371,7 +368,7 @@ def on(entry: Callable[[str], str], key: str) -> bool:
 
 
 def install(patch: pytest.MonkeyPatch, library: Path) -> AbsentGpu:
-    """Put the device into this process's ONNX Runtime, with the driver in the library."""
+    """Patch the fake device into this process's ONNX Runtime, with `library` as the driver."""
     gpu = AbsentGpu(library)
     real = onnxruntime.InferenceSession
 
@@ -400,7 +397,7 @@ def install(patch: pytest.MonkeyPatch, library: Path) -> AbsentGpu:
 
 
 def twice(crossings: Sequence[Bytes]) -> int:
-    """How many bytes have crossed more than once."""
+    """Count the bytes that were transferred more than once."""
     seen: set[int] = set()
     again = 0
     for address, size in crossings:
@@ -411,7 +408,7 @@ def twice(crossings: Sequence[Bytes]) -> int:
 
 
 def until(holds: Callable[[], bool]) -> None:
-    """Wait until something is so."""
+    """Wait until a condition holds."""
     last = time.monotonic() + 60
     while not holds():
         assert time.monotonic() < last

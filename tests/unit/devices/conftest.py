@@ -1,4 +1,4 @@
-"""NVML made of a stub library that the tests compile; the real pynvml loads it, in a process of its own."""
+"""A compiled NVML stub, which the real pynvml loads in a subprocess."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Finished = subprocess.CompletedProcess[str]
 
 @pytest.fixture(scope="session")
 def stub_nvml(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder that holds a libnvidia-ml.so.1."""
+    """Compile the stub and return the directory of its libnvidia-ml.so.1."""
     folder = tmp_path_factory.mktemp("nvml")
     source = Path(__file__).parents[2] / "support" / "gpu" / "stub_nvml.c"
     subprocess.run(
@@ -28,7 +28,7 @@ def stub_nvml(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def with_stub(stub_nvml: Path) -> Callable[..., Finished]:
-    """Runs Python code with the stub in place of the driver's library; settings are STUB_NVML_*."""
+    """A function that runs Python code against the stub, passing settings as STUB_NVML_* variables."""
 
     def run(code: str, **settings: str) -> Finished:
         variables = {f"STUB_NVML_{name.upper()}": value for name, value in settings.items()}
@@ -42,7 +42,7 @@ def with_stub(stub_nvml: Path) -> Callable[..., Finished]:
 
 @pytest.fixture
 def discovered(with_stub: Callable[..., Finished]) -> Callable[..., list[dict[str, Any]]]:
-    """The devices that a process with the stub finds."""
+    """A function that returns the devices discovered against the stub."""
     code = (
         "import json; from ensemble_runtime.devices.discovery import discover;"
         "print(json.dumps([d.model_dump(mode='json') for d in discover()]))"

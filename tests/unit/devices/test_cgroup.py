@@ -1,4 +1,4 @@
-"""Limits of control groups, from made-up /proc and /sys trees of both versions."""
+"""cgroup v1 and v2 limits, read from synthetic /proc and /sys trees."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ UNLIMITED_V1 = 9223372036854771712
 
 @pytest.fixture
 def tree(tmp_path):
-    """Writes files below a root that has 64 GiB available."""
+    """A function that writes files under a root with 64 GiB of available memory."""
 
     def write(**files: object) -> Path:
         for name, text in {"proc/meminfo": f"MemTotal: 1 kB\nMemAvailable: {64 * GIB // 1024} kB\n", **files}.items():
@@ -31,20 +31,20 @@ def v2(path: str, **files: object) -> dict[str, object]:
     return {f"sys/fs/cgroup{path}/{name.replace('__', '.')}": text for name, text in files.items()}
 
 
-def test_without_groups_the_machine_decides(tree):
+def test_host_limits_apply_without_cgroups(tree):
     root = tree()
     assert available_memory(root) == 64 * GIB
     assert core_quota(root) == math.inf
 
 
-def test_version_2_inside_a_container(tree):
+def test_v2_limits_inside_container(tree):
     limits = v2("", memory__max=4 * GIB, memory__current=GIB, cpu__max="150000 100000")
     root = tree(**{"proc/self/cgroup": "0::/"}, **limits)
     assert available_memory(root) == 3 * GIB
     assert core_quota(root) == 1.5
 
 
-def test_version_2_the_tightest_of_all_groups_counts(tree):
+def test_v2_tightest_ancestor_limit_applies(tree):
     root = tree(
         **{"proc/self/cgroup": "0::/a/b"},
         **v2("/a", memory__max=2 * GIB, memory__current=GIB, cpu__max="100000 100000"),
@@ -54,23 +54,23 @@ def test_version_2_the_tightest_of_all_groups_counts(tree):
     assert core_quota(root) == 1.0
 
 
-def test_file_pages_that_the_kernel_can_drop_are_available(tree):
+def test_inactive_file_pages_count_as_available(tree):
     usage = {"memory__max": 4 * GIB, "memory__current": 4 * GIB, "memory__stat": f"anon 5\ninactive_file {GIB}"}
     root = tree(**{"proc/self/cgroup": "0::/"}, **v2("", **usage))
     assert available_memory(root) == GIB
 
 
-def test_what_slows_a_group_down_is_a_limit_as_well(tree):
+def test_memory_high_is_a_limit(tree):
     limits = v2("", memory__max=4 * GIB, memory__high=2 * GIB, memory__current=GIB)
     assert available_memory(tree(**{"proc/self/cgroup": "0::/"}, **limits)) == GIB
 
 
-def test_a_group_above_its_limit_leaves_nothing(tree):
+def test_usage_above_limit_leaves_zero(tree):
     root = tree(**{"proc/self/cgroup": "0::/"}, **v2("", memory__max=GIB, memory__current=2 * GIB))
     assert available_memory(root) == 0
 
 
-def test_version_1(tree):
+def test_v1_limits(tree):
     root = tree(
         **{
             "proc/self/cgroup": "4:memory:/pod\n1:cpu,cpuacct:/pod\n0::/",
@@ -89,7 +89,7 @@ def test_version_1(tree):
     assert core_quota(root) == 2.5
 
 
-def test_a_path_of_the_host_that_the_container_cannot_see_falls_back_to_the_mount(tree):
+def test_invisible_host_path_falls_back_to_mount_root(tree):
     root = tree(
         **{
             "proc/self/cgroup": "4:memory:/kubepods/burstable/pod1",

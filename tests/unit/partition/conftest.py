@@ -1,4 +1,4 @@
-"""Two devices and the models of the benchmarks, for partitions."""
+"""Fixtures for partition tests: two CPU devices and the benchmarks' models."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ def recurrent_models() -> ModuleType:
     spec = importlib.util.spec_from_file_location("recurrent_models", path)
     assert spec and spec.loader
     module = importlib.util.module_from_spec(spec)
-    sys.modules[spec.name] = module  # its dataclasses look themselves up there
+    sys.modules[spec.name] = module  # dataclasses resolve their module there
     spec.loader.exec_module(module)
     return module
 
 
 @pytest.fixture(scope="session")
 def two_cores() -> tuple[Device, Device]:
-    """Two sets of one core; the same one where there is no other."""
+    """Two single-core devices, which share a core if only one is available."""
     cores = sorted(os.sched_getaffinity(0))
     one, other = (
         Device(name=f"cpu{i}", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=2**30, cores=(core,))
@@ -39,5 +39,5 @@ def two_cores() -> tuple[Device, Device]:
 
 @pytest.fixture
 def small_stack(recurrent_models: ModuleType) -> Graph:
-    """Two layers of LSTM over 16 steps."""
+    """Two LSTM layers over 16 steps."""
     return parse_graph(recurrent_models.stacked("LSTM", 64, 2, 16), {"x": (1, 16, 64)})

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.measures
 LATENCY, MEMORY = PartitionObjective.LATENCY, PartitionObjective.MEMORY
 
 
-def test_every_operator_has_its_seconds_and_recurrent_ones_the_most(
+def test_all_operators_are_timed_and_recurrent_ones_dominate(
     small_stack: Graph, two_cores: tuple[Device, Device]
 ) -> None:
     graph = split_recurrent(small_stack, select_splits(small_stack, 4))
@@ -32,7 +32,7 @@ def test_every_operator_has_its_seconds_and_recurrent_ones_the_most(
             assert min(seconds.values()) >= 0
 
 
-def test_weights_count_once_however_many_chunks_share_them(small_stack: Graph) -> None:
+def test_weights_shared_by_chunks_count_once(small_stack: Graph) -> None:
     graph = split_recurrent(small_stack, select_splits(small_stack, 4))
     seconds = dict.fromkeys((x.name for x in graph.operators), 0.001)
     problem = build_problem(graph, (seconds, seconds), (Link(0, 0), Link(0, 0)), None)
@@ -47,28 +47,26 @@ def test_weights_count_once_however_many_chunks_share_them(small_stack: Graph) -
     assert there.device_bytes((1,) * len(graph.operators), 1) == problem.device_bytes((1,) * len(graph.operators), 1)
 
 
-def test_gates_of_all_steps_are_workspace(small_stack: Graph) -> None:
+def test_recurrent_workspace_holds_gates_of_all_steps(small_stack: Graph) -> None:
     lstm = next(x.name for x in small_stack.operators if x.op_type == "LSTM")
     assert workspace_bytes(small_stack, lstm) == 16 * 1 * 64 * 4 * 4
     assert workspace_bytes(small_stack, next(x.name for x in small_stack.operators if x.op_type == "MatMul")) == 0
 
 
-def test_waking_the_other_thread_takes_time_but_not_long(two_cores: tuple[Device, Device]) -> None:
+def test_cpu_link_is_symmetric_with_small_latency(two_cores: tuple[Device, Device]) -> None:
     there, back = measure_links(two_cores)
     assert there == back
     assert 0 < there.latency < 0.1
 
 
-def test_chunks_divide_the_time_steps_and_nothing_is_opened_that_is_not_recurrent(recurrent_models: ModuleType) -> None:
+def test_chunk_lengths_apply_only_to_stacked_layers(recurrent_models: ModuleType) -> None:
     stack = parse_graph(recurrent_models.stacked("GRU", 8, 2, 24), {"x": (1, 24, 8)})
     assert chunk_lengths(stack) == [None, 12, 6]
     single = parse_graph(recurrent_models.stacked("GRU", 8, 1, 24), {"x": (1, 24, 8)})
     assert chunk_lengths(single) == [None]
 
 
-def test_no_plan_is_worse_than_one_device_by_its_own_prediction(
-    small_stack: Graph, two_cores: tuple[Device, Device]
-) -> None:
+def test_plan_is_predicted_no_slower_than_one_device(small_stack: Graph, two_cores: tuple[Device, Device]) -> None:
     planned = plan_partition(small_stack, Partition(objective=LATENCY), CostModel(two_cores))
     alone = [base.schedule.makespan for base in planned.baselines if base is not None]
     assert planned.choice.schedule.makespan <= min(alone)
@@ -77,12 +75,14 @@ def test_no_plan_is_worse_than_one_device_by_its_own_prediction(
     assert planned.curve[-1].schedule.scarce_bytes == 0
 
 
-def test_memory_leaves_a_simulated_gpu_within_the_latency(small_stack: Graph, two_cores: tuple[Device, Device]) -> None:
+def test_memory_objective_offloads_simulated_gpu_within_latency(
+    small_stack: Graph, two_cores: tuple[Device, Device]
+) -> None:
     gpu = Device(name="gpu0", kind=DeviceKind.SIMULATED, type="gpu", memory_bytes=2**30)
     costs = CostModel((gpu, two_cores[1]), SimulatedGpu(speedup=4, launch_us=0, latency_us=1))
-    quick = plan_partition(small_stack, Partition(objective=LATENCY), costs, chart=False)
-    fast = quick.choice.schedule.makespan * 1000
-    (gpu_alone, cpu_alone) = quick.baselines
+    fastest = plan_partition(small_stack, Partition(objective=LATENCY), costs, chart=False)
+    fast = fastest.choice.schedule.makespan * 1000
+    (gpu_alone, cpu_alone) = fastest.baselines
     assert gpu_alone is not None and cpu_alone is not None
     assert gpu_alone.schedule.makespan < cpu_alone.schedule.makespan / 2
     tight = plan_partition(small_stack, Partition(objective=MEMORY, latency_ms=fast * 2), costs, chart=False)
@@ -91,13 +91,13 @@ def test_memory_leaves_a_simulated_gpu_within_the_latency(small_stack: Graph, tw
         plan_partition(small_stack, Partition(objective=MEMORY, latency_ms=fast / 100), costs, chart=False)
 
 
-def test_a_simulated_gpu_is_as_fast_as_stated(small_stack: Graph) -> None:
+def test_simulated_gpu_applies_speedup_and_launch_time(small_stack: Graph) -> None:
     seconds = {x.name: 0.008 if x.op_type == "LSTM" else 0.0 for x in small_stack.operators}
     there = SimulatedGpu(speedups={"LSTM": 2.0}, launch_us=100).seconds(small_stack, seconds)
     assert sorted(set(there.values())) == pytest.approx([0.0, 0.0041])
 
 
-def test_a_request_is_answered_in_plain_data(
+def test_report_has_consistent_record_per_batch_size(
     tmp_path: Path, two_cores: tuple[Device, Device], recurrent_models: ModuleType
 ) -> None:
     import onnx
@@ -120,32 +120,32 @@ def test_a_request_is_answered_in_plain_data(
         next(report_partitions(request.model_copy(update={"shapes": {"z": (1,)}}), tmp_path / "cache"))
 
 
-def test_batches_that_no_schedule_is_quick_enough_for_are_left_out(
+def test_batch_sizes_over_latency_limit_are_omitted(
     tmp_path: Path, two_cores: tuple[Device, Device], recurrent_models: ModuleType
 ) -> None:
-    """As a profile does; only where not even the first is quick enough, that is an error."""
+    """As in a profile, it is an error only if the first batch size misses the limit."""
     import onnx
 
     onnx.save(recurrent_models.stacked("LSTM", 16, 2, 16), tmp_path / "model.onnx")
     source = ModelSource(uri=(tmp_path / "model.onnx").as_uri(), format=ModelFormat.ONNX)
     gpu = Device(name="gpu0", kind=DeviceKind.SIMULATED, type="gpu", memory_bytes=2**30)
 
-    def asked(milliseconds: float) -> PartitionRequest:
+    def make_request(milliseconds: float) -> PartitionRequest:
         wanted = Partition(objective=MEMORY, latency_ms=milliseconds)
         member = Member(name="m", model=source, partition=wanted)
         costs = SimulatedGpu(speedup=1, launch_us=0)
         both = (gpu, two_cores[1])
         return PartitionRequest(member=member, devices=both, batch_sizes=(1, 2048), simulated=costs, chart=False)
 
-    (roomy,) = report_partitions(asked(1e5).model_copy(update={"batch_sizes": (1,)}), tmp_path)
-    found = list(report_partitions(asked(10 * roomy["baselines"][1]["makespanMs"]), tmp_path))
+    (unconstrained,) = report_partitions(make_request(1e5).model_copy(update={"batch_sizes": (1,)}), tmp_path)
+    found = list(report_partitions(make_request(10 * unconstrained["baselines"][1]["makespanMs"]), tmp_path))
     assert [record["batchSize"] for record in found] == [1]
     assert {"deviceType": "gpu:cpu-1", "precision": "FP32"}.items() <= found[0].items()
     with pytest.raises(NoScheduleError):
-        list(report_partitions(asked(0.001), tmp_path))
+        list(report_partitions(make_request(0.001), tmp_path))
 
 
-def test_the_second_device_is_a_set_of_cores(
+def test_second_device_must_be_cpu(
     tmp_path: Path, two_cores: tuple[Device, Device], recurrent_models: ModuleType
 ) -> None:
     import onnx

@@ -1,4 +1,4 @@
-"""Any ONNX graph as operators with shapes, bytes and weights."""
+"""Parsing of ONNX models into operator graphs with shapes, sizes and weights."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def model_of(
     return helper.make_model(graph, opset_imports=[helper.make_opsetid("", 17)], ir_version=8)
 
 
-def test_shapes_bytes_and_neighbours() -> None:
+def test_graph_has_shapes_sizes_and_edges() -> None:
     nodes = [
         helper.make_node("MatMul", ["x", "w"], ["a"], name="first"),
         helper.make_node("Relu", ["a"], ["b"], name="left"),
@@ -46,7 +46,7 @@ def test_shapes_bytes_and_neighbours() -> None:
     assert (graph.inputs, graph.outputs) == (("x",), ("y",))
 
 
-def test_a_shared_weight_is_one_weight() -> None:
+def test_shared_weight_is_listed_once() -> None:
     nodes = [
         helper.make_node("MatMul", ["x", "w"], ["a"], name="first"),
         helper.make_node("MatMul", ["a", "w"], ["y"], name="second"),
@@ -69,7 +69,7 @@ def test_constants_are_weights_and_names_are_unique() -> None:
     assert [x.name for x in graph.operators] == [node.name for node in graph.model.graph.node]
 
 
-def test_what_no_output_needs_is_gone() -> None:
+def test_dead_nodes_are_removed() -> None:
     nodes = [
         helper.make_node("Relu", ["x"], ["y"]),
         helper.make_node("MatMul", ["x", "w"], ["unread"]),
@@ -79,7 +79,7 @@ def test_what_no_output_needs_is_gone() -> None:
     assert graph.weights == {}
 
 
-def test_control_flow_is_one_operator_that_reads_what_its_branches_read() -> None:
+def test_control_flow_operator_reads_captured_tensors() -> None:
     then = helper.make_graph(
         [helper.make_node("MatMul", ["a", "w"], ["t"])], "then", [], [helper.make_tensor_value_info("t", 1, None)]
     )
@@ -103,8 +103,8 @@ def test_control_flow_is_one_operator_that_reads_what_its_branches_read() -> Non
     assert set(graph.predecessors["branch"]) == {"compare", "before"}
 
 
-def test_shapes_that_inference_cannot_tell_come_from_a_run() -> None:
-    """The shape of a reshape by a computed shape is known only once that is computed."""
+def test_uninferable_shapes_come_from_a_run() -> None:
+    """A Reshape with a computed shape has a known output shape only after that computation."""
     nodes = [
         helper.make_node("Shape", ["x"], ["s"]),
         helper.make_node("ReduceProd", ["s"], ["n"], keepdims=1),
@@ -119,8 +119,8 @@ def test_shapes_that_inference_cannot_tell_come_from_a_run() -> None:
 
 
 @pytest.mark.parametrize(("width", "columns"), [(3, 5), (4, 6)])
-def test_the_branch_that_fits_the_shapes_tells_them(width: int, columns: int) -> None:
-    """Each branch multiplies by a matrix of its own height, and the input `kind` says which of them is meant."""
+def test_shapes_come_from_matching_branch(width: int, columns: int) -> None:
+    """Each branch multiplies by a matrix of a different height, and the input `kind` selects the branch."""
     branches = {
         f"{name}_branch": helper.make_graph(
             [helper.make_node("MatMul", ["x", name], [f"{name}_y"])],
@@ -142,13 +142,13 @@ def test_the_branch_that_fits_the_shapes_tells_them(width: int, columns: int) ->
     assert graph.by_name["branch"].weights == ("else", "then")
 
 
-def test_an_input_without_a_shape_is_named() -> None:
+def test_input_without_shape_is_named_in_error() -> None:
     model = model_of([helper.make_node("Add", ["x", "z"], ["y"])], {"x": [2], "z": [2]}, ["y"])
     with pytest.raises(ModelInvalidError, match="input z"):
         parse_graph(model, {"x": (2,)})
 
 
-def test_shapes_that_contradict_the_model() -> None:
+def test_incompatible_input_shape_is_rejected() -> None:
     model = model_of(
         [helper.make_node("MatMul", ["x", "w"], ["y"])], {"x": [2, 3]}, ["y"], w=np.zeros((3, 3), np.float32)
     )

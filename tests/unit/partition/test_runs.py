@@ -1,4 +1,4 @@
-"""How a placed graph is cut into runs: what is computed by whom, what is only a view, what waits for what."""
+"""Splitting of a placed graph into runs, views and cross-device waits."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from ensemble_runtime.partition.rewrite.recurrent import alternate_layers, split
 
 
 def layers(count: int, steps: int, chunk: int) -> Graph:
-    """A stack of LSTM layers, rows first, in chunks."""
+    """Return a chunked stack of LSTM layers with a batch-first input."""
     random = np.random.default_rng(0)
     weights = {"one": np.array([1])}
     nodes = [helper.make_node("Transpose", ["x"], ["s0"], name="turn", perm=[1, 0, 2])]
@@ -52,8 +52,8 @@ def needed_before(graph: Graph) -> dict[str, set[str]]:
     return before
 
 
-def test_only_recurrent_chunks_are_computed() -> None:
-    """Turning, cutting, squeezing and zeros cost no call; the last operator has one."""
+def test_view_and_shape_operators_need_no_run() -> None:
+    """Only the LSTM chunks and the final operator have runs; transpose, split, squeeze and zeros do not."""
     graph = layers(2, 12, 4)
     found = build_program(graph, by_layer(graph))
     computed = [run.operators for run in found.runs]
@@ -62,10 +62,10 @@ def test_only_recurrent_chunks_are_computed() -> None:
     assert {graph.by_name[x].op_type for names in computed if names not in chunks for x in names} == {"Relu"}
     assert {graph.by_name[name].op_type for name in found.prelude} == {"Shape", "Gather", "Concat", "ConstantOfShape"}
     assert root_tensor(found.views, "s0/cut0x3/1") == "s0"
-    assert found.turned["x"].name == "s0"
+    assert found.transposed["x"].name == "s0"
 
 
-def test_a_chunk_waits_for_its_own_predecessor_on_the_other_device_only() -> None:
+def test_chunk_waits_only_for_its_predecessor_on_other_device() -> None:
     graph = layers(2, 12, 4)
     runs = build_program(graph, by_layer(graph)).runs
     index = {name: i for i, run in enumerate(runs) for name in run.operators}
@@ -77,8 +77,8 @@ def test_a_chunk_waits_for_its_own_predecessor_on_the_other_device_only() -> Non
 
 @settings(max_examples=60, deadline=None)
 @given(st.integers(1, 3), st.integers(1, 6), st.integers(0, 2**32))
-def test_whatever_the_placement_nothing_runs_before_what_it_reads(count: int, chunk: int, bits: int) -> None:
-    """Played with each device going as far as it can, every operator's predecessors have ended before it begins."""
+def test_any_placement_respects_dependencies(count: int, chunk: int, bits: int) -> None:
+    """When each device runs as far ahead as its waits allow, no operator starts before its predecessors finish."""
     graph = layers(count, 6, chunk)
     placement = Placement({x.name: bits >> (i % 33) & 1 for i, x in enumerate(graph.operators)})
     found = build_program(graph, placement)
@@ -100,7 +100,7 @@ def test_whatever_the_placement_nothing_runs_before_what_it_reads(count: int, ch
     assert {i for i, run in enumerate(found.runs) if run.feeds} == set(waited)
 
 
-def test_alike_chunks_are_equal_pieces() -> None:
+def test_chunks_of_a_layer_have_equal_subgraphs() -> None:
     graph = layers(2, 12, 4)
     runs = build_program(graph, by_layer(graph)).runs
     subgraphs = {extract_subgraph(graph, run.operators).subgraph for run in runs if "layer0" in run.operators[0]}
@@ -108,7 +108,7 @@ def test_alike_chunks_are_equal_pieces() -> None:
 
 
 @pytest.mark.skipif("CUDAExecutionProvider" in onnxruntime.get_available_providers(), reason="has CUDA")
-def test_a_gpu_without_cuda_is_named() -> None:
+def test_gpu_session_without_cuda_names_device() -> None:
     graph = layers(1, 6, 2)
     model: onnx.ModelProto = extract_subgraph(graph, ["layer0/0"]).subgraph.model(graph, ["tensor/3"])
     gpu = Device(name="gpu0", kind=DeviceKind.GPU, type="some-gpu", memory_bytes=2**30, uuid="GPU-0")
@@ -116,7 +116,7 @@ def test_a_gpu_without_cuda_is_named() -> None:
         open_session(model, gpu)
 
 
-def test_layers_alternate_with_all_their_chunks() -> None:
+def test_alternation_keeps_chunks_of_a_layer_together() -> None:
     device = alternate_layers(layers(3, 12, 4)).device
     assert [{device[f"layer{i}/{k}"] for k in range(3)} for i in range(3)] == [{0}, {1}, {0}]
     assert set(alternate_layers(layers(1, 12, 4)).device.values()) == {0}

@@ -38,7 +38,7 @@ from ensemble_runtime.partition.schedule.scheduling_problem import (
 Generator = Callable[..., SchedulingProblem]
 seeds = st.integers(0, 10_000)
 LATENCY_SEEDS, MEMORY_SEEDS = 4, 2
-"""Random graphs of each size up to the largest that is proven; `benchmarks/partition_planning.py` has more."""
+"""Random graphs per size, up to the exact solver's limit. `benchmarks/partition_planning.py` runs more."""
 
 
 def _cases() -> ModuleType:
@@ -55,8 +55,8 @@ random_graph: Generator = CASES.random_graph
 stacked: Generator = CASES.stacked
 
 
-def assert_possible(schedule: Schedule) -> None:
-    """Inputs are there before a task starts, and a device does one thing at a time."""
+def assert_feasible(schedule: Schedule) -> None:
+    """Assert that tasks start after their inputs arrive and do not overlap on a device."""
     instance, starts = schedule.instance, schedule.starts
     assert sorted(schedule.sequence) == list(range(len(instance.tasks)))
     for i, flow in enumerate(instance.flows):
@@ -76,10 +76,10 @@ def assert_possible(schedule: Schedule) -> None:
 
 @settings(max_examples=12, deadline=None)
 @given(seeds, st.integers(1, 12))
-def test_every_schedule_can_be_run_and_is_no_worse_than_one_device(seed: int, count: int) -> None:
+def test_schedule_is_feasible_and_no_worse_than_one_device(seed: int, count: int) -> None:
     instance = random_graph(seed, count)
     best = minimize_makespan(instance)
-    assert_possible(best)
+    assert_feasible(best)
     for device in (0, 1):
         alone = schedule_assignment(instance, (device,) * count)
         assert best.makespan <= alone.makespan
@@ -88,7 +88,7 @@ def test_every_schedule_can_be_run_and_is_no_worse_than_one_device(seed: int, co
 
 @settings(max_examples=30, deadline=None, derandomize=True)
 @given(seeds, st.integers(1, 8))
-def test_the_search_is_within_five_percent_of_the_proven_best(seed: int, count: int) -> None:
+def test_search_is_within_five_percent_of_optimum(seed: int, count: int) -> None:
     instance = random_graph(seed, count)
     best = minimize_makespan(instance)
     proof = prove_makespan(instance)
@@ -101,8 +101,8 @@ def test_the_search_is_within_five_percent_of_the_proven_best(seed: int, count: 
 
 
 @pytest.mark.parametrize("count", [9, 10, *(pytest.param(n, marks=pytest.mark.slow) for n in range(11, MAX_TASKS + 1))])
-def test_the_search_is_within_five_percent_of_the_proven_best_of_larger_graphs(count: int) -> None:
-    """Nothing is looked for that is better by less, which takes a tenth of the steps."""
+def test_search_is_within_five_percent_of_optimum_on_larger_graphs(count: int) -> None:
+    """A 5% tolerance cuts the exact solver's node count to a tenth."""
     for seed in range(LATENCY_SEEDS):
         instance = random_graph(seed, count)
         best = minimize_makespan(instance)
@@ -117,7 +117,7 @@ def test_the_search_is_within_five_percent_of_the_proven_best_of_larger_graphs(c
 
 @settings(max_examples=20, deadline=None)
 @given(seeds, st.integers(1, 5))
-def test_the_proof_agrees_with_trying_everything(seed: int, count: int) -> None:
+def test_branch_and_bound_matches_brute_force(seed: int, count: int) -> None:
     from itertools import permutations, product
 
     instance = random_graph(seed, count)
@@ -134,7 +134,7 @@ def test_the_proof_agrees_with_trying_everything(seed: int, count: int) -> None:
 
 
 @pytest.mark.parametrize(("layers", "chunks", "speed"), [(2, 7, 1.0), (7, 2, 1.0), (2, 6, 3.0), (3, 4, 1.0)])
-def test_recurrent_stacks_are_within_five_percent_of_the_proven_best(layers: int, chunks: int, speed: float) -> None:
+def test_recurrent_stacks_are_within_five_percent_of_optimum(layers: int, chunks: int, speed: float) -> None:
     instance = stacked(layers, chunks, speed=speed)
     assert len(instance.tasks) <= MAX_TASKS
     proof = prove_makespan(instance)
@@ -149,7 +149,7 @@ def test_recurrent_stacks_are_within_five_percent_of_the_proven_best(layers: int
         pytest.param(95, id="three tasks change places at once"),
     ],
 )
-def test_few_bytes_are_found_that_simpler_moves_miss(seed: int) -> None:
+def test_memory_search_finds_optimum_that_needs_compound_moves(seed: int) -> None:
     instance = random_graph(seed, 10)
     limit = 1.3 * minimize_makespan(instance).makespan
     smallest = prove_bytes(instance, limit)
@@ -159,14 +159,14 @@ def test_few_bytes_are_found_that_simpler_moves_miss(seed: int) -> None:
 
 
 @pytest.mark.parametrize(("seed", "count"), [(7, 6), pytest.param(41, 14, marks=pytest.mark.slow)])
-def test_where_the_search_misses_the_fewest_bytes_the_proof_finds_them(seed: int, count: int) -> None:
-    """The placement keeps the latency only in an order that is not among those that the search tries."""
+def test_branch_and_bound_improves_on_memory_search(seed: int, count: int) -> None:
+    """The best placement meets the latency only in an order that the local search does not try."""
     instance = random_graph(seed, count)
     limit = 1.3 * minimize_makespan(instance).makespan
     found = minimize_bytes_refined(instance, limit)
     assert found.scarce_bytes < minimize_bytes(instance, limit).scarce_bytes / 1.05
     assert found.makespan <= limit * (1 + 1e-9)
-    if count <= 10:  # for more, a second proof takes as long as the first
+    if count <= 10:  # for larger graphs, a second proof would double the test's time
         smallest = prove_bytes(instance, limit, tolerance=PLANNING_TOLERANCE)
         assert smallest is not None and smallest.complete and found.scarce_bytes <= 1.05 * smallest.bound
 
@@ -177,8 +177,8 @@ def test_layers_overlap_as_a_wavefront() -> None:
     assert work / best.makespan > 1.7
 
 
-def test_the_memory_pattern_moves_whole_layers() -> None:
-    # Three times faster, device 0 alone takes a third of the time. Half again as much time lets some layers leave.
+def test_memory_objective_moves_whole_layers() -> None:
+    # Device 0 is three times faster. Allowing 1.5 times its makespan lets some layers move off it.
     instance = stacked(8, 4, speed=3.0)
     alone = schedule_assignment(instance, (0,) * 32)
     small = minimize_bytes(instance, 1.5 * alone.makespan)
@@ -188,7 +188,7 @@ def test_the_memory_pattern_moves_whole_layers() -> None:
     assert all(len(devices) == 1 for devices in held), "a split layer would hold its weights twice"
 
 
-def test_shared_weights_count_once_on_each_device_that_holds_them() -> None:
+def test_shared_weights_count_once_per_device() -> None:
     instance = stacked(1, 4)
     tensors = instance.scarce_bytes((0, 0, 0, 0)) - 1_000_000
     assert 0 < tensors < 50_000
@@ -196,7 +196,7 @@ def test_shared_weights_count_once_on_each_device_that_holds_them() -> None:
     assert instance.scarce_bytes((1, 1, 1, 1)) == 0
 
 
-def test_tensors_count_while_they_are_wanted() -> None:
+def test_tensors_count_only_while_live() -> None:
     tasks = tuple(Task(name, (1.0, 1.0), (), 10 if name == "b" else 0) for name in "abc")
     flows = (Flow("x", 100, None, (0,)), Flow("ab", 30, 0, (1,)), Flow("bc", 7, 1, (2,)), Flow("y", 1, 2, (), True))
     instance = SchedulingProblem(tasks, flows, {}, home=1)
@@ -205,14 +205,14 @@ def test_tensors_count_while_they_are_wanted() -> None:
     assert instance.scarce_bytes((1, 1, 0)) == 7 + 1
 
 
-def test_the_curve_falls_from_the_quickest_to_the_smallest() -> None:
+def test_pareto_curve_is_monotonic() -> None:
     points = pareto_curve(stacked(6, 6, speed=2.0))
     assert all(a.makespan < b.makespan and a.scarce_bytes > b.scarce_bytes for a, b in pairwise(points))
     assert points[-1].scarce_bytes == 0
     assert len(points) >= 6
 
 
-def test_what_a_device_cannot_run_stays_on_the_other() -> None:
+def test_unsupported_tasks_stay_on_other_device() -> None:
     instance = stacked(2, 3)
     bound = replace(
         instance, tasks=tuple(replace(t, seconds=(None, 0.001)) for t in instance.tasks[:3]) + instance.tasks[3:]
@@ -222,12 +222,12 @@ def test_what_a_device_cannot_run_stays_on_the_other() -> None:
     assert bound.whole(0) is None
 
 
-def test_a_latency_that_cannot_be_kept_is_refused_with_the_least() -> None:
+def test_infeasible_latency_error_reports_fastest_schedule() -> None:
     with pytest.raises(NoScheduleError, match=r"the quickest schedule takes .* ms, 0.001 ms are permitted"):
         minimize_bytes(stacked(2, 2), 1e-6)
 
 
-def test_nonsense_is_refused() -> None:
+def test_invalid_problems_are_rejected() -> None:
     with pytest.raises(ModelInvalidError, match="read before it is made"):
         SchedulingProblem((Task("a", (1.0, 1.0)), Task("b", (1.0, 1.0))), (Flow("x", 1, 1, (0,)),))
     with pytest.raises(ModelInvalidError, match="no finite time"):
@@ -236,14 +236,14 @@ def test_nonsense_is_refused() -> None:
         minimize_makespan(SchedulingProblem((), ()))
 
 
-def test_the_same_question_gets_the_same_answer() -> None:
+def test_search_is_deterministic() -> None:
     one, other = (minimize_makespan(random_graph(7, 20)) for _ in range(2))
     assert (one.device, one.sequence) == (other.device, other.sequence)
 
 
 @settings(max_examples=40, deadline=None)
 @given(seeds, st.integers(1, 30), st.data())
-def test_every_order_respects_the_graph(seed: int, count: int, data: st.DataObject) -> None:
+def test_candidate_orders_are_topological(seed: int, count: int, data: st.DataObject) -> None:
     instance = random_graph(seed, count)
     device = data.draw(st.lists(st.integers(0, 1), min_size=count, max_size=count))
     for order in candidate_orders(instance, device):
@@ -254,19 +254,19 @@ def test_every_order_respects_the_graph(seed: int, count: int, data: st.DataObje
 
 @settings(max_examples=60, deadline=None)
 @given(seeds, st.integers(1, 30), st.floats(0.1, 3.0))
-def test_fusing_keeps_all_work_and_closes_no_cycle(seed: int, count: int, cheap: float) -> None:
+def test_coarsening_preserves_work_and_acyclicity(seed: int, count: int, cheap: float) -> None:
     instance = random_graph(seed, count)
     instance = replace(instance, weights=dict.fromkeys(instance.weights, 0), home=None)
     groups = coarsen(instance, cheap)
     assert sorted(task for group in groups for task in group) == list(range(count))
-    smaller = merge_groups(instance, groups)  # would refuse an order in which something is read before it is made
+    smaller = merge_groups(instance, groups)  # raises if the groups are not in topological order
     for device in (0, 1):
         assert sum(s[device] for s in smaller.seconds) == pytest.approx(sum(s[device] for s in instance.seconds))
         alone = schedule_assignment(smaller, (device,) * len(groups))
         assert alone.makespan == pytest.approx(schedule_assignment(instance, (device,) * count).makespan)
 
 
-def test_chains_of_cheap_operators_become_one_and_heavy_weights_stay_apart() -> None:
+def test_coarsening_merges_cheap_chains_but_not_large_weights() -> None:
     tasks = (Task("table", (1e-6, 1e-6), ("table",)), *(Task(f"t{i}", (1e-6, 1e-6)) for i in range(3)))
     slow = Task("slow", (1.0, 1.0), ("w",))
     flows = [Flow(f"f{i}", 4, i, (i + 1,)) for i in range(4)]
@@ -275,14 +275,14 @@ def test_chains_of_cheap_operators_become_one_and_heavy_weights_stay_apart() -> 
     assert coarsen(instance, 1e-9) == ((0,), (1,), (2,), (3,), (4,))
 
 
-def test_two_thousand_operators_are_planned() -> None:
+def test_search_scales_to_two_thousand_operators() -> None:
     instance = stacked(20, 100)
     best = minimize_makespan(instance)
-    assert_possible(best)
+    assert_feasible(best)
     assert 2000 * 0.001 / best.makespan > 1.8
 
 
-def test_links_cost_by_direction() -> None:
+def test_transfer_cost_depends_on_direction() -> None:
     tasks = (Task("a", (1.0, None)), Task("b", (None, 1.0)), Task("c", (1.0, None)))
     flows = (Flow("ab", 10, 0, (1,)), Flow("bc", 10, 1, (2,)), Flow("y", 10, 2, (), True))
     instance = SchedulingProblem(tasks, flows, {}, (Link(0.5, 0.1), Link(0.25, 0.0)), home=1)

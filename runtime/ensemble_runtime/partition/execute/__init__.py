@@ -1,1 +1,1 @@
-"""Runs a graph as it was placed, on two devices at once."""
+"""Executes a placed graph on two devices concurrently."""

@@ -1,8 +1,8 @@
-"""Computes a placed graph on two devices at once.
+"""Executes a placed graph on two devices concurrently.
 
-The caller's own thread computes the runs of the first device, a process that lives as long as the executor those of the
-second. Each keeps to its order and waits only where it needs something that the other has not finished yet. Tensors and
-bindings are made once for each shape of the inputs: to compute another batch, nothing is allocated, looked up or bound.
+The calling thread executes the first device's runs, and a subprocess those of the second. Each follows its own order
+and waits only for tensors that the other has not produced yet. Buffers and I/O bindings are created once per input
+shape, so later batches allocate and bind nothing.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from ensemble_runtime.partition.execute.second_process import (
     CONTROL_BYTES,
     DONE,
     FAILED,
-    PLAN,
+    PROGRAM,
     STARTED,
     FlagChannel,
     RemoteRun,
@@ -52,37 +52,39 @@ from ensemble_runtime.partition.graph.operator_graph import Graph, Placement
 from ensemble_runtime.partition.graph.shapes import can_infer_all_shapes, resolve_shapes
 
 _MIN_CACHED_SHAPES, _MAX_CACHED_SHAPES = 32, 256
-"""Shapes of inputs whose bindings are kept: as many as a full batch has rows, but no fewer and no more than so many. A
-shape that is not among them costs a batch milliseconds; one that is holds a descriptor in each process."""
+"""Bounds on the number of cached input shapes, which otherwise equals the batch size.
+
+A cache miss costs milliseconds, and each entry holds a file descriptor in both processes.
+"""
 
 
 def _drop_session_weights(graph: Graph, prelude: Sequence[str]) -> Graph:
-    """The graph without the weights that only sessions need, which have their own copies."""
+    """Return the graph without the weights that only the sessions need, since they hold their own copies."""
     keep = {weight for name in prelude for weight in graph.by_name[name].weights}
     shapes = {name: graph.tensors[name].shape for name in graph.inputs}
-    if not can_infer_all_shapes(graph.light, shapes):
+    if not can_infer_all_shapes(graph.stripped, shapes):
         return graph
-    # Copied one by one: each that is kept as it is would keep the whole model.
+    # Copy each weight, because a reference to a protobuf submessage keeps the whole model alive.
     return replace(graph, large={x: copy.deepcopy(y) for x, y in graph.large.items() if x in keep}, parts={})
 
 
 class PartitionExecutor:
-    """A placed graph, ready to compute."""
+    """Executes batches of a placed graph."""
 
     def __init__(self, graph: Graph, placement: Placement, devices: tuple[Device, Device]) -> None:
-        """Open the sessions.
+        """Start the second device's process and open the sessions.
 
-        The caller's thread is bound to the first device; the executor starts a process on the second.
+        The calling thread must be bound to the first device.
 
         Args:
-            graph: What to compute.
-            placement: Where.
-            devices: A GPU or a set of cores, and a set of cores.
+            graph: The graph.
+            placement: The device and order of each operator.
+            devices: A GPU or a CPU set, and a CPU set.
 
         Raises:
-            ModelInvalidError: the placement does not fit the graph, or ONNX Runtime refuses a part of it.
-            DeviceUnavailableError: the second device's cores cannot be had, or ONNX Runtime has no CUDA.
-            SystemExit: as of `compute`.
+            ModelInvalidError: The placement does not match the graph, or ONNX Runtime rejects a subgraph.
+            DeviceUnavailableError: The second device's cores are unavailable, or ONNX Runtime has no CUDA support.
+            SystemExit: See `compute`.
         """
         self._graph = graph
         self._program = build_program(graph, placement)
@@ -91,10 +93,10 @@ class PartitionExecutor:
         self._subgraphs = {
             (run.device, call.subgraph) for run, call in zip(self._program.runs, self._calls, strict=True)
         }
-        self._plans: dict[tuple[tuple[int, ...], ...], BoundProgram] = {}
+        self._programs: dict[tuple[tuple[int, ...], ...], BoundProgram] = {}
         self._second = SecondProcessClient(devices[1])
         try:
-            sessions = self._open(devices)
+            sessions = self._open_sessions(devices)
         except BaseException:
             self._second.close()
             raise
@@ -106,138 +108,140 @@ class PartitionExecutor:
 
     @property
     def held_bytes(self) -> tuple[int, int]:
-        """Bytes of weights on each device; one that several sessions read counts once for each of them."""
+        """Bytes of weights on each device, counting a weight once per session that reads it."""
         held = [0, 0]
         for device, subgraph in self._subgraphs:
             held[device] += sum(self._graph.weights[name] for name in subgraph.weights)
         return held[0], held[1]
 
     def compute(self, inputs: Sequence[Array]) -> list[Array]:
-        """Compute one batch.
+        """Execute one batch.
 
         Args:
-            inputs: In the graph's order, datatypes and number of time steps; any number of rows.
+            inputs: Arrays with the graph's order, datatypes and sequence length, and any number of rows.
 
         Returns:
-            The graph's outputs, overwritten by the next call.
+            The graph's outputs, which the next call overwrites.
 
         Raises:
-            ModelInvalidError: the shapes do not fit the graph.
-            SystemExit: the second device's process is gone, and this one has to end as well.
-            Exception: whatever ONNX Runtime raises on these rows.
+            ModelInvalidError: The shapes do not match the graph.
+            SystemExit: The second device's process has died, so this one must exit too.
+            Exception: Any error that ONNX Runtime raises for these inputs.
         """
-        plan = self._plan(tuple(x.shape for x in inputs))
-        for buffer, given in zip(plan.inputs, inputs, strict=True):
+        bound = self._program_for(tuple(x.shape for x in inputs))
+        for buffer, given in zip(bound.inputs, inputs, strict=True):
             buffer[...] = given
-        flags, channel = plan.memory.flags, self._second.channel
-        if plan.plan is None:
-            error, other = plan.walk(channel, flags, 1), None
+        flags, channel = bound.memory.flags, self._second.channel
+        if bound.remote_id is None:
+            error, other = bound.run_first(channel, flags, 1), None
         else:
-            turn = self._second.start(plan.plan)
-            error = plan.walk(channel, flags, turn)
+            sequence = self._second.start(bound.remote_id)
+            error = bound.run_first(channel, flags, sequence)
             other = self._second.synchronize()
         if failure := error or other:
             raise failure
-        return list(plan.outputs)
+        return list(bound.outputs)
 
     def close(self) -> None:
-        """End the second device's process."""
+        """Stop the second device's process."""
         self._second.close()
 
-    def _plan(self, shapes: tuple[tuple[int, ...], ...]) -> BoundProgram:
-        plan = self._plans.get(shapes)
-        if plan is not None:
-            return plan
+    def _program_for(self, shapes: tuple[tuple[int, ...], ...]) -> BoundProgram:
+        bound = self._programs.get(shapes)
+        if bound is not None:
+            return bound
         full = tuple(self._graph.tensors[name].shape for name in self._graph.inputs)
         rows = max((shape[0] for shape in full if shape), default=1)
-        if len(self._plans) >= min(max(_MIN_CACHED_SHAPES, rows), _MAX_CACHED_SHAPES):
-            self._forget()
-        if not self._plans:
-            self._plans[full] = self._bind(full)  # the others find room where it has
-        if shapes not in self._plans:
-            self._plans[shapes] = self._bind(shapes)
-        return self._plans[shapes]
+        if len(self._programs) >= min(max(_MIN_CACHED_SHAPES, rows), _MAX_CACHED_SHAPES):
+            self._clear_cache()
+        if not self._programs:
+            self._programs[full] = self._bind(full)  # smaller shapes reuse its memory
+        if shapes not in self._programs:
+            self._programs[shapes] = self._bind(shapes)
+        return self._programs[shapes]
 
-    def _forget(self) -> None:
-        for plan in self._plans.values():
-            if plan.plan is not None:
-                self._second.drop(plan.plan)
-        self._plans.clear()
+    def _clear_cache(self) -> None:
+        for bound in self._programs.values():
+            if bound.remote_id is not None:
+                self._second.drop(bound.remote_id)
+        self._programs.clear()
         self._pool = SharedMemoryPool()
 
     def _bind(self, shapes: tuple[tuple[int, ...], ...]) -> BoundProgram:
         graph = self._graph
         if len(shapes) != len(graph.inputs):
             raise ModelInvalidError(f"{len(shapes)} inputs, expected {len(graph.inputs)}")
-        found = resolve_shapes(graph.light, dict(zip(graph.inputs, shapes, strict=True)), graph.large)
+        found = resolve_shapes(graph.stripped, dict(zip(graph.inputs, shapes, strict=True)), graph.large)
         own = evaluate_prelude(graph, self._program.prelude, found)
-        plan = _bind_program(
+        bound = _bind_program(
             graph, self._program, self._sessions, HostMemory(found, self._program, own, self._pool), self._gpu
         )
-        if not plan.parts:
-            return plan
-        return replace(plan, plan=self._second.bind(plan.memory.shared, plan.memory.flag_bytes, plan.parts))
+        if not bound.remote_runs:
+            return bound
+        return replace(
+            bound, remote_id=self._second.bind(bound.memory.shared, bound.memory.flag_bytes, bound.remote_runs)
+        )
 
-    def _open(self, devices: tuple[Device, Device]) -> dict[tuple[int, Subgraph], Any]:
-        """A session, or its number, for each device and subgraph, with all the outputs that any of its runs has."""
+    def _open_sessions(self, devices: tuple[Device, Device]) -> dict[tuple[int, Subgraph], Any]:
+        """Open a session per device and subgraph, with the outputs of all its runs. Remote sessions are IDs."""
         wanted: dict[tuple[int, Subgraph], dict[str, None]] = {}
         for run, cut in zip(self._program.runs, self._calls, strict=True):
             names = (cut.names[output] for output in run.outputs)
             wanted.setdefault((run.device, cut.subgraph), {}).update(dict.fromkeys(names))
         found = {}
         for (device, subgraph), outputs in wanted.items():
-            with subgraph.written(self._graph, outputs) as model:
-                found[device, subgraph] = self._opened(model, device, devices)
+            with subgraph.as_memfd(self._graph, outputs) as model:
+                found[device, subgraph] = self._open_session(model, device, devices)
         return found
 
-    def _opened(self, model: int, device: int, devices: tuple[Device, Device]) -> Any:
+    def _open_session(self, model: int, device: int, devices: tuple[Device, Device]) -> Any:
         if device:
             return self._second.open(model)
-        return open_session(descriptor_path(model), devices[0], self._gpu.computing.handle if self._gpu else None)
+        return open_session(descriptor_path(model), devices[0], self._gpu.compute_stream.handle if self._gpu else None)
 
 
 BatchRunner = Callable[[FlagChannel, memoryview, int], BaseException | None]
-"""Computes one device's runs of a batch, by its channel, the flags and the turn; returns what went wrong."""
+"""Executes one device's runs, given the channel, the flags and the sequence number. Returns any error."""
 
 
 @dataclass(frozen=True)
 class BoundProgram:
-    """A program with its tensors in place."""
+    """A program bound to buffers for one input shape."""
 
     inputs: tuple[Array, ...]
     outputs: tuple[Array, ...]
-    walk: BatchRunner
-    """What the first device does."""
-    parts: tuple[RemoteRun, ...]
-    """What the second one does."""
+    run_first: BatchRunner
+    """Executes the first device's runs."""
+    remote_runs: tuple[RemoteRun, ...]
+    """The second device's runs."""
     memory: HostMemory
-    """Kept for as long as bindings point there."""
-    plan: int | None = None
-    """The number under which the second device knows it; None where that has nothing to do."""
+    """Kept alive because the bindings point into it."""
+    remote_id: int | None = None
+    """The program's ID in the second process; None if the second device has no runs."""
 
 
 def _bind_program(
     graph: Graph, program: Program, sessions: Sessions, memory: HostMemory, gpu: GpuResources | None
 ) -> BoundProgram:
-    """Bind a program's runs to its tensors.
+    """Bind a program's runs to their buffers.
 
     Args:
-        graph: The program's.
-        program: What is computed.
-        sessions: Of each run; of the second device's its number there.
-        memory: For this shape.
-        gpu: The first device if that is one.
+        graph: The program's graph.
+        program: The program.
+        sessions: The session of each run, or its ID for a run on the second device.
+        memory: The buffers for this shape.
+        gpu: The first device, if it is a GPU.
     """
-    parts = []
+    remote_runs = []
     for i, (run, (session, names)) in enumerate(zip(program.runs, sessions, strict=True)):
         if run.device:
             inputs, outputs = (tuple(memory.at(x, names[x]) for x in found) for found in (run.inputs, run.outputs))
-            parts.append(RemoteRun(run.waits, session, inputs, outputs, _signal_flag(i, run)))
+            remote_runs.append(RemoteRun(run.waits, session, inputs, outputs, _signal_flag(i, run)))
     return BoundProgram(
         inputs=tuple(_input_buffer(program, memory, name) for name in graph.inputs),
         outputs=tuple(memory.array(name) for name in graph.outputs),
-        walk=_gpu_runner(graph, program, sessions, memory, gpu) if gpu else _cpu_runner(program, sessions, memory),
-        parts=tuple(parts),
+        run_first=_gpu_runner(graph, program, sessions, memory, gpu) if gpu else _cpu_runner(program, sessions, memory),
+        remote_runs=tuple(remote_runs),
         memory=memory,
     )
 
@@ -245,7 +249,7 @@ def _bind_program(
 def _gpu_runner(
     graph: Graph, program: Program, sessions: Sessions, memory: HostMemory, gpu: GpuResources
 ) -> BatchRunner:
-    given = [program.turned[name].name if name in program.turned else name for name in graph.inputs]
+    given = [program.transposed[name].name if name in program.transposed else name for name in graph.inputs]
     uploads, computations = bind_gpu_runs(program.runs, sessions, memory, gpu, given, graph.outputs)
     runs = ((i, program.runs[i], computation) for i, computation in computations.items())
     steps = tuple(GpuStep(run.waits, computation, _signal_flag(i, run)) for i, run, computation in runs)
@@ -259,26 +263,26 @@ def _cpu_runner(program: Program, sessions: Sessions, memory: HostMemory) -> Bat
 
 
 def _signal_flag(index: int, run: Run) -> int | None:
-    """The flag that a run opens."""
+    """Return the flag that a run sets on completion, if any."""
     return index if run.feeds else None
 
 
 def _input_buffer(program: Program, memory: HostMemory, name: str) -> Array:
-    """Where an input is copied to, in its own order of axes."""
-    turned = program.turned.get(name)
-    if turned is None:
+    """Return the view that an input is copied into, in the input's own axis order."""
+    transposed = program.transposed.get(name)
+    if transposed is None:
         return memory.array(name)
-    return memory.array(turned.name).transpose(np.argsort(turned.axes))
+    return memory.array(transposed.name).transpose(np.argsort(transposed.axes))
 
 
 def bind_cpu_run(session: Any, names: Mapping[str, str], run: Run, memory: HostMemory) -> Callable[[], None]:
-    """A session bound to a run's tensors, ready to compute.
+    """Bind a session to a run's host buffers and return a function that executes it.
 
     Args:
-        session: Of the run's operators.
-        names: What the session calls the graph's tensors.
-        run: Which of them.
-        memory: Where they are.
+        session: The session of the run's operators.
+        names: The session's tensor names, by graph tensor name.
+        run: The run.
+        memory: The buffers.
     """
     binding = session.io_binding()
     for name in run.inputs:
@@ -289,93 +293,93 @@ def bind_cpu_run(session: Any, names: Mapping[str, str], run: Run, memory: HostM
 
 
 PROCESS_BYTES = 48 * 2**20
-"""Of anonymous memory that the process takes before it has opened a session; 37 MiB as measured."""
+"""Anonymous memory budgeted for the second process before it opens a session (measured: 37 MiB)."""
 _EXIT_TIMEOUT = 5.0
-"""Seconds that the process has to end by itself."""
+"""Seconds to wait for the process to exit before killing it."""
 
 
 class SecondProcessClient:
-    """The process of the second device. For one thread at a time."""
+    """Starts and controls the second device's process. Not thread-safe."""
 
     def __init__(self, device: Device) -> None:
-        """Start it.
+        """Start the process.
 
         Raises:
-            DeviceUnavailableError: The device cannot be had.
+            DeviceUnavailableError: The device is unavailable.
         """
-        ours, theirs = socket.socketpair()
+        parent_socket, child_socket = socket.socketpair()
         own, other = os.eventfd(0), os.eventfd(0)
         self._memory = SharedMemory(CONTROL_BYTES)
-        # The kernel closes this pipe when this process ends, and kills the other one then.
-        theirs_of_life, self._life = os.pipe()
+        # When this process exits, the kernel closes the pipe and kills the child.
+        child_lifeline, self._lifeline = os.pipe()
         # Each process reads the eventfd that the other one writes.
-        descriptors = (theirs.fileno(), other, own, self._memory.descriptor, theirs_of_life)
+        descriptors = (child_socket.fileno(), other, own, self._memory.descriptor, child_lifeline)
         self._process = subprocess.Popen(
             [sys.executable, "-P", "-m", "ensemble_runtime.partition.execute.second_process", *map(str, descriptors)],
             pass_fds=descriptors,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
         )
-        theirs.close()
-        os.close(theirs_of_life)
-        self._peer = Connection(ours.detach())
+        child_socket.close()
+        os.close(child_lifeline)
+        self._peer = Connection(parent_socket.detach())
         self._descriptors = [own, other]
         self._control = flag_view(self._memory.map, CONTROL_BYTES)
         self.channel = FlagChannel(own, other, self._peer.fileno(), sleep_flags(self._control, 0))
-        self._turn = 0
-        self._sessions = self._plans = 0
+        self._sequence = 0
+        self._sessions = self._programs = 0
         try:
-            self._ask("begin", device)
+            self._call("begin", device)
         except BaseException:
             self.close()
             raise
 
     def open(self, model: int) -> int:
-        """Open a session there, of what a descriptor leads to; returns its number.
+        """Open a remote session for the model behind a file descriptor, and return its ID.
 
         Raises:
-            ModelInvalidError: ONNX Runtime refuses the model.
+            ModelInvalidError: ONNX Runtime rejects the model.
         """
         self._sessions += 1
-        self._ask("open", self._sessions, sends=model)
+        self._call("open", self._sessions, descriptor=model)
         return self._sessions
 
-    def bind(self, memory: SharedMemory, flags: int, parts: tuple[RemoteRun, ...]) -> int:
-        """Send a plan: what to compute, and where; returns the plan's number.
+    def bind(self, memory: SharedMemory, flags: int, remote_runs: tuple[RemoteRun, ...]) -> int:
+        """Bind runs to shared memory in the second process, and return the bound program's ID.
 
         Args:
-            memory: Shared; the flags come first in it.
-            flags: Bytes of them.
-            parts: In order.
+            memory: Shared memory that starts with the flags.
+            flags: Size of the flags in bytes.
+            remote_runs: The runs, in order.
         """
-        self._plans += 1
-        self._ask("bind", self._plans, memory.size, flags, parts, sends=memory.descriptor)
-        return self._plans
+        self._programs += 1
+        self._call("bind", self._programs, memory.size, flags, remote_runs, descriptor=memory.descriptor)
+        return self._programs
 
-    def drop(self, plan: int) -> None:
-        """Forget a plan."""
-        self._ask("drop", plan)
+    def drop(self, program_id: int) -> None:
+        """Release a bound program."""
+        self._call("drop", program_id)
 
-    def start(self, plan: int) -> int:
-        """Start computing a batch by a plan; returns the batch's number. Call `synchronize` next."""
-        self._turn = next_sequence(self._turn)
-        self._control[PLAN] = plan
-        self.channel.open(self._control, STARTED, self._turn)
-        return self._turn
+    def start(self, program_id: int) -> int:
+        """Start a batch of a bound program and return its sequence number. Call `synchronize` next."""
+        self._sequence = next_sequence(self._sequence)
+        self._control[PROGRAM] = program_id
+        self.channel.set_flag(self._control, STARTED, self._sequence)
+        return self._sequence
 
     def synchronize(self) -> Exception | None:
-        """Wait until it has finished; returns its error, if any."""
-        self.channel.wait(self._control, DONE, self._turn)
-        if self._control[FAILED] != self._turn:
+        """Wait for the batch to finish and return its error, if any."""
+        self.channel.wait(self._control, DONE, self._sequence)
+        if self._control[FAILED] != self._sequence:
             return None
         try:
-            self._ask("why")
+            self._call("raise_failure")
         except Exception as error:
             return error
         return None
 
     def close(self) -> None:
-        """End the process."""
+        """Stop the process."""
         self._peer.close()
         while self._descriptors:
             os.close(self._descriptors.pop())
@@ -385,15 +389,15 @@ class SecondProcessClient:
             self._process.kill()
             self._process.wait()
         finally:
-            os.close(self._life)
+            os.close(self._lifeline)
 
-    def _ask(self, *order: object, sends: int | None = None) -> None:
+    def _call(self, *command: object, descriptor: int | None = None) -> None:
         try:
-            self._peer.send(order)
-            if sends is not None:
-                send_handle(self._peer, sends, self._process.pid)
-            answer = self._peer.recv()
+            self._peer.send(command)
+            if descriptor is not None:
+                send_handle(self._peer, descriptor, self._process.pid)
+            error_reply = self._peer.recv()
         except (EOFError, ConnectionError) as error:
             raise SystemExit("the process of the other device is gone") from error
-        if answer is not None:
-            raise answer
+        if error_reply is not None:
+            raise error_reply

@@ -1,9 +1,8 @@
-"""Runs on a GPU: its own memory, ONNX Runtime bound to it, and transfers, all queued ahead of time.
+"""Executes runs on a GPU: device buffers, ONNX Runtime I/O bindings and transfers, all enqueued asynchronously.
 
-Three streams compute, upload and download. A run is queued behind the copies that it needs, a copy behind the run that
-it is of; so both proceed while other runs compute. The process waits for the cores only where a run needs their
-tensors. A tensor for the cores is ready when its copy has arrived: the process polls for that, and then sets the
-tensor's flag.
+Three streams compute, upload and download. Events order each run after its uploads and each download after its run, so
+transfers overlap with other runs. The process waits for the CPU device only when a run needs its tensors. It polls for
+the completion of each download, and then sets the tensor's flag.
 """
 
 from __future__ import annotations
@@ -36,68 +35,71 @@ from ensemble_runtime.partition.execute.shared_tensors import (
 logger = logging.getLogger(__name__)
 
 Sessions = Sequence[tuple[Any, Mapping[str, str]]]
-"""Of each run its session, and what that calls the graph's tensors."""
+"""Each run's session, and the session's tensor names by graph tensor name."""
 
 
 class GpuResources:
-    """A GPU's streams, and its memory for a program at several shapes, of which only one is computed at a time."""
+    """A GPU's streams, and device memory that all input shapes of a program share, one at a time."""
 
     def __init__(self) -> None:
-        """Use the first GPU that this process sees.
+        """Create streams on the first visible GPU.
 
         Raises:
-            DeviceUnavailableError: there is none.
-            OutOfMemoryError: there is no room for a context.
+            DeviceUnavailableError: There is no GPU.
+            OutOfMemoryError: The GPU has no memory for a context.
         """
         self.cuda = CudaContext()
-        self.computing, self.upload, self.download = (Stream(self.cuda) for _ in range(3))
-        self.async_runs = AsyncRuns(self.cuda, self.computing)
-        self._room: DeviceBuffer | None = None
+        self.compute_stream, self.upload, self.download = (Stream(self.cuda) for _ in range(3))
+        self.async_runs = AsyncRuns(self.cuda, self.compute_stream)
+        self._shared_buffer: DeviceBuffer | None = None
         self._batches = 0
 
-    def room(self, size: int) -> DeviceBuffer:
-        """So many bytes, undefined, for any shape; the first is best the largest."""
-        if self._room is None or size > self._room.size:
-            self._room = DeviceBuffer(self.cuda, size)
-        return self._room
+    def shared_buffer(self, size: int) -> DeviceBuffer:
+        """Return a shared uninitialized buffer of at least `size` bytes. Request the largest size first."""
+        if self._shared_buffer is None or size > self._shared_buffer.size:
+            self._shared_buffer = DeviceBuffer(self.cuda, size)
+        return self._shared_buffer
 
     def synchronize(self) -> None:
-        """Wait until all of a batch is done that was queued."""
-        for stream in (self.upload, self.computing, self.download):
+        """Wait for all enqueued work of a batch."""
+        for stream in (self.upload, self.compute_stream, self.download):
             stream.synchronize()
         self._batches += 1
         if self._batches % _FLUSH_INTERVAL == 0:
-            self.async_runs.settle()
+            self.async_runs.flush()
 
 
 _FLUSH_INTERVAL = 256
-"""After so many batches the memory that they leave in ONNX Runtime, some 256 bytes a recurrent run, is freed, at the
-cost of a run of each session: seldom enough not to affect the 99th percentile."""
+"""Batches between flushes of `AsyncRuns`.
+
+A flush frees about 256 bytes per recurrent run and costs one run of each session, so it must be rare enough not to
+affect the p99.
+"""
 
 
 class UploadQueue:
-    """The copies to the GPU in a batch, in order."""
+    """The host-to-device copies of a batch, in order."""
 
-    def __init__(self, gpu: GpuResources, copies: Sequence[MemoryCopy], found: TransferPlan) -> None:
-        """Hold it."""
+    def __init__(self, gpu: GpuResources, copies: Sequence[MemoryCopy], plan: TransferPlan) -> None:
+        """Create an event for each copy that a run waits for."""
         self._stream = gpu.upload
-        needed = {visit.needs for visit in found.visits.values()}
+        needed = {transfers.required for transfers in plan.by_run.values()}
         self._copies = [(x, Event(gpu.cuda) if i in needed else None) for i, x in enumerate(copies, 1)]
-        self._begin = found.begin
+        self._begin = plan.initial_count
 
     def begin(self) -> None:
-        """Queue what a batch begins with."""
+        """Enqueue the copies that are ready when a batch starts."""
         self.queue(0, self._begin)
 
     def queue(self, start: int, stop: int) -> None:
-        """Queue some of the copies."""
+        """Enqueue a range of the copies."""
         for copy, arrived in self._copies[start:stop]:
             self._stream.upload(copy)
             if arrived is not None:
                 arrived.record(self._stream)
 
     def arrived(self, count: int) -> Event | None:
-        """Behind the first so many copies; None for none."""
+        """Return the event that follows the first `count` copies, or None if `count` is 0."""
         return self._copies[count - 1][1] if count else None
 
 
@@ -108,77 +110,77 @@ class GpuRun:
         self,
         gpu: GpuResources,
         run: Callable[[], None],
-        visit: RunTransfers,
+        transfers: RunTransfers,
         memory: GpuMemory,
         uploads: UploadQueue,
         queued: int,
     ) -> None:
-        """Hold it.
+        """Prepare the run's copies and events.
 
         Args:
-            gpu: Where it computes.
-            run: Has it computed there.
-            visit: What crosses.
-            memory: To which it is bound.
-            uploads: Of the batch.
-            queued: How many of these the runs before it have queued.
+            gpu: The GPU.
+            run: Enqueues the session's kernels.
+            transfers: The run's transfers.
+            memory: The buffers that the run is bound to.
+            uploads: The batch's uploads.
+            queued: Number of uploads that earlier runs enqueue.
         """
-        self._gpu, self._run, self._visit, self._memory = gpu, run, visit, memory
-        self._uploads, self._queued, self._needed = uploads, queued, uploads.arrived(visit.needs)
-        self._down = memory.copies(visit.download)
-        self._computed, self.left = Event(gpu.cuda), Event(gpu.cuda)
-        """The latter behind the last copy to the host so far."""
+        self._gpu, self._run, self._transfers, self._memory = gpu, run, transfers, memory
+        self._uploads, self._queued, self._needed = uploads, queued, uploads.arrived(transfers.required)
+        self._downloads = memory.copies(transfers.download)
+        self._computed, self.downloaded = Event(gpu.cuda), Event(gpu.cuda)
+        """The second event follows the last download enqueued so far."""
 
     def queue(self) -> None:
-        """Queue the run and its transfers; waits only for tensors that it reads on the host."""
-        gpu, visit = self._gpu, self._visit
-        self._uploads.queue(self._queued, visit.before)
-        if visit.reads_host:
+        """Enqueue the run and its transfers. Blocks only for inputs that the run reads in host memory."""
+        gpu, transfers = self._gpu, self._transfers
+        self._uploads.queue(self._queued, transfers.queued_before)
+        if transfers.reads_host:
             gpu.download.synchronize()
         if self._needed is not None:
-            gpu.computing.wait_event(self._needed)
+            gpu.compute_stream.wait_event(self._needed)
         self._run()
-        self._uploads.queue(visit.before, visit.behind)
-        if self._down:
-            self._computed.record(gpu.computing)
+        self._uploads.queue(transfers.queued_before, transfers.queued_after)
+        if self._downloads:
+            self._computed.record(gpu.compute_stream)
             gpu.download.wait_event(self._computed)
-            for copy in self._down:
+            for copy in self._downloads:
                 gpu.download.download(copy)
-        self.left.record(gpu.download)
+        self.downloaded.record(gpu.download)
 
 
 class GpuMemory:
     """The buffers that runs on a GPU read and write."""
 
-    def __init__(self, host: HostMemory, found: TransferPlan, gpu: GpuResources) -> None:
-        """Allocate; what is in there is undefined.
+    def __init__(self, host: HostMemory, plan: TransferPlan, gpu: GpuResources) -> None:
+        """Allocate uninitialized buffers.
 
         Args:
-            host: The same buffers in the host's memory.
-            found: Which bytes need a place, and which of them never change.
-            gpu: With a room for all that does.
+            host: The corresponding host buffers.
+            plan: The byte ranges to allocate, and which of them are constant.
+            gpu: Provides the shared buffer for non-constant ranges.
         """
         self._host = host
-        fixed = {span.buffer for span in found.once}
-        shared = [place for place in found.places if place.buffer not in fixed]
+        fixed = {span.buffer for span in plan.constants}
+        shared = [place for place in plan.places if place.buffer not in fixed]
         starts = [0, *accumulate(-(-place.size // _ALIGNMENT) * _ALIGNMENT for place in shared)]
-        self._common = gpu.room(starts[-1])
-        self._own = [(place, DeviceBuffer(gpu.cuda, place.size)) for place in found.places if place.buffer in fixed]
+        self._common = gpu.shared_buffer(starts[-1])
+        self._own = [(place, DeviceBuffer(gpu.cuda, place.size)) for place in plan.places if place.buffer in fixed]
         self._at: dict[str, list[tuple[ByteRange, int]]] = {}
         for place, address in (
             *((place, self._common.address + start) for place, start in zip(shared, starts, strict=False)),
             *((place, block.address) for place, block in self._own),
         ):
             self._at.setdefault(place.buffer, []).append((place, address))
-        download = (span for visit in found.visits.values() for span in visit.download)
-        self._pinned = pin_pages(gpu.cuda, self.copies((*found.upload, *found.once, *download)))
+        download = (span for transfers in plan.by_run.values() for span in transfers.download)
+        self._pinned = pin_pages(gpu.cuda, self.copies((*plan.upload, *plan.constants, *download)))
 
     def bind(self, name: str) -> BindingArguments:
-        """A tensor for an I/O binding."""
+        """Return a tensor's I/O binding arguments."""
         return self._host.bind(name, self._address(self._host.span(name)))
 
     def copies(self, spans: Iterable[ByteRange]) -> tuple[MemoryCopy, ...]:
-        """Parts of this memory with their places in the host's."""
+        """Return the copies between host and device for some byte ranges."""
         return tuple(MemoryCopy(self._address(s), self._host.address(s), s.size) for s in spans)
 
     def _address(self, span: ByteRange) -> int:
@@ -188,7 +190,7 @@ class GpuMemory:
 
 
 _ALIGNMENT = 256
-"""Bytes; as CUDA aligns what it allocates."""
+"""Alignment of CUDA allocations, in bytes."""
 
 
 def bind_gpu_runs(
@@ -199,22 +201,22 @@ def bind_gpu_runs(
     given: Iterable[str],
     taken: Iterable[str],
 ) -> tuple[UploadQueue, dict[int, GpuRun]]:
-    """Bind the runs on a GPU, ready to compute, and copy there what never changes.
+    """Bind the GPU's runs and upload the constants.
 
     Args:
-        runs: All of a program's; those of the other device are only looked at.
-        sessions: Of each; those on the GPU compute on its stream.
-        memory: The host's.
-        gpu: Where to.
-        given: As of `crossings`.
-        taken: As of `crossings`.
+        runs: All runs of a program. The other device's runs only determine the transfers.
+        sessions: The session of each run. GPU sessions must use the GPU's compute stream.
+        memory: The host buffers.
+        gpu: The GPU.
+        given: See `plan_transfers`.
+        taken: See `plan_transfers`.
 
     Returns:
-        What goes up, and the computations by run.
+        The uploads, and the bound runs by index.
 
     Raises:
-        ModelInvalidError: ONNX Runtime does not bind them, or does not tell where an input is read.
-        OutOfMemoryError: There is no room for them.
+        ModelInvalidError: ONNX Runtime cannot bind the runs, or does not report where it reads an input.
+        OutOfMemoryError: The GPU is out of memory.
         DeviceUnavailableError: The GPU fails.
     """
     try:
@@ -235,17 +237,17 @@ def _bind_runs(
 ) -> tuple[UploadQueue, dict[int, GpuRun]]:
     gpu.cuda.make_current()
     own = [i for i, run in enumerate(runs) if run.device == GPU]
-    found = plan_transfers(runs, memory.span, {i: _host_inputs(runs[i], *sessions[i]) for i in own}, given, taken)
-    there = GpuMemory(memory, found, gpu)
-    for copy in there.copies(found.once):
+    plan = plan_transfers(runs, memory.span, {i: _host_inputs(runs[i], *sessions[i]) for i in own}, given, taken)
+    device_memory = GpuMemory(memory, plan, gpu)
+    for copy in device_memory.copies(plan.constants):
         gpu.upload.upload(copy)
     gpu.synchronize()
-    uploads, queued = UploadQueue(gpu, there.copies(found.upload), found), found.begin
+    uploads, queued = UploadQueue(gpu, device_memory.copies(plan.upload), plan), plan.initial_count
     computations = {}
-    for i, visit in found.visits.items():
-        run = _bind_run(runs[i], *sessions[i], memory, there, visit.on_host, gpu)
-        computations[i] = GpuRun(gpu, run, visit, there, uploads, queued)
-        queued = visit.behind
+    for i, transfers in plan.by_run.items():
+        run = _bind_run(runs[i], *sessions[i], memory, device_memory, transfers.on_host, gpu)
+        computations[i] = GpuRun(gpu, run, transfers, device_memory, uploads, queued)
+        queued = transfers.queued_after
     return uploads, computations
 
 
@@ -265,18 +267,18 @@ def _bind_run(
         binding.bind_output(names[name], *memory.bind(name))
     if _is_fully_on_gpu(session):
         return gpu.async_runs.run(session, binding, memory)
-    return partial(_run_and_synchronize, make_run_callable(session, binding), gpu.computing)
+    return partial(_run_and_synchronize, make_run_callable(session, binding), gpu.compute_stream)
 
 
 def _run_and_synchronize(run: Callable[[], None], stream: Stream) -> None:
     run()
-    stream.synchronize()  # ONNX Runtime does not, of a stream that is not its own
+    stream.synchronize()  # ONNX Runtime does not synchronize a user-provided stream
 
 
 def _is_fully_on_gpu(session: Any) -> bool:
-    """Whether all of a session's operators compute on the GPU, so that a run has done its part when it is queued.
+    """Return whether all of a session's operators run on the GPU, which makes asynchronous runs safe.
 
-    What an operator on the host has made is copied from memory that ONNX Runtime uses again when the run is over.
+    The output of a CPU operator is copied from memory that ONNX Runtime reuses as soon as the call returns.
     """
     if not hasattr(session, "get_provider_graph_assignment_info"):
         return False
@@ -284,29 +286,29 @@ def _is_fully_on_gpu(session: Any) -> bool:
 
 
 def _host_inputs(run: Run, session: Any, names: Mapping[str, str]) -> frozenset[str]:
-    """The inputs of a run that its session wants in the host's memory, as some operators want shapes and lengths."""
+    """Return the inputs that a run's session reads in host memory, such as shapes and sequence lengths."""
     if not hasattr(session, "get_input_memory_infos"):
         raise LookupError("this ONNX Runtime does not tell where inputs are read; take onnxruntime-gpu 1.27 or newer")
     places = zip(session.get_inputs(), session.get_input_memory_infos(), strict=True)
-    there = {x.name for x, place in places if place.name == "Cpu"}
-    return frozenset(name for name in run.inputs if names[name] in there)
+    host_names = {x.name for x, place in places if place.name == "Cpu"}
+    return frozenset(name for name in run.inputs if names[name] in host_names)
 
 
 def time_gpu_runs(gpu: GpuResources, computations: Sequence[GpuRun]) -> list[float]:
-    """Seconds of each run where all are queued one behind the other, as in serving.
+    """Return the seconds of each run when all are enqueued back to back, as in serving.
 
     Raises:
-        CudaError: the GPU fails.
-        Exception: whatever ONNX Runtime raises.
+        CudaError: The GPU fails.
+        Exception: Any error from ONNX Runtime.
     """
     marks = [Event(gpu.cuda, timed=True) for _ in range(len(computations) + 1)]
     gpu.cuda.make_current()
-    marks[0].record(gpu.computing)
+    marks[0].record(gpu.compute_stream)
     for computation, mark in zip(computations, marks[1:], strict=True):
         computation.queue()
-        mark.record(gpu.computing)
+        mark.record(gpu.compute_stream)
     gpu.synchronize()
-    return [wait_event.since(before) for before, wait_event in pairwise(marks)]
+    return [end.seconds_since(start) for start, end in pairwise(marks)]
 
 
 class GpuStep(NamedTuple):
@@ -315,8 +317,8 @@ class GpuStep(NamedTuple):
     wait: int | None
     """The flag to wait for."""
     computation: GpuRun
-    tell: int | None
-    """The flag to open when what the run has made is in the host's memory."""
+    notify: int | None
+    """The flag to set once the run's outputs are in host memory."""
 
 
 def queue_steps(
@@ -325,32 +327,32 @@ def queue_steps(
     gpu: GpuResources,
     channel: FlagChannel,
     flags: memoryview,
-    turn: int,
+    sequence: int,
 ) -> BaseException | None:
-    """Have the GPU compute its runs in order; returns when all is done, with what went wrong.
+    """Execute the GPU's runs in order, wait for them, and return any error.
 
-    After a failure nothing more is queued, but every flag is opened, so that the other device gets through. A GPU that
-    has failed itself is of no more use to this process: that failure is a SystemExit.
+    After an error nothing more is enqueued, but all flags are still set so that the other device finishes. If the GPU
+    itself has failed, the process cannot recover, and the error is a SystemExit.
     """
-    leaving = _PendingDownloads(channel, flags, turn)
+    downloads = _PendingDownloads(channel, flags, sequence)
     failure: BaseException | None = None
     try:
         gpu.cuda.make_current()
         uploads.begin()
     except CudaError as error:
         failure = error
-    for wait, computation, tell in steps:
-        leaving.look()
+    for wait, computation, notify in steps:
+        downloads.poll()
         if wait is not None:
-            leaving.wait(wait)
+            downloads.wait(wait)
         if failure is None:
             try:
                 computation.queue()
             except Exception as error:  # ONNX Runtime raises a dozen classes without a common base
                 failure = error
-        if tell is not None:
-            leaving.add(computation.left, tell)
-    leaving.synchronize()
+        if notify is not None:
+            downloads.add(computation.downloaded, notify)
+    downloads.synchronize()
     try:
         gpu.synchronize()
     except CudaError as error:
@@ -359,44 +361,44 @@ def queue_steps(
 
 
 class _PendingDownloads:
-    """Flags that are set as copies to the host arrive, which they do in the order in which they were queued."""
+    """Sets flags as downloads complete, which happens in the order in which they were enqueued."""
 
-    def __init__(self, channel: FlagChannel, flags: memoryview, turn: int) -> None:
-        self._channel, self._flags, self._turn = channel, flags, turn
+    def __init__(self, channel: FlagChannel, flags: memoryview, sequence: int) -> None:
+        self._channel, self._flags, self._turn = channel, flags, sequence
         self._waiting: deque[tuple[Event, int]] = deque()
 
     def add(self, event: Event, flag: int) -> None:
-        """Open a flag once an event has passed. Of a run that was not queued it has: it is that of an earlier batch."""
+        """Set a flag once an event completes. For a skipped run, the event is from an earlier batch and complete."""
         self._waiting.append((event, flag))
 
-    def look(self) -> None:
-        """Open the flags whose events have passed."""
+    def poll(self) -> None:
+        """Set the flags of completed downloads."""
         while self._waiting and _is_complete(self._waiting[0][0]):
-            self._open()
+            self._set_next_flag()
 
     def wait(self, flag: int) -> None:
-        """Wait for a flag of the other device, which may itself wait for these."""
-        while self._waiting and not self._channel.seen(self._flags, flag, self._turn):
-            self.look()
+        """Wait for the other device's flag while polling, since that device may be waiting for a download."""
+        while self._waiting and not self._channel.is_set(self._flags, flag, self._turn):
+            self.poll()
         self._channel.wait(self._flags, flag, self._turn)
 
     def synchronize(self) -> None:
-        """Open all of them, each in its time."""
+        """Wait for each remaining download and set its flag."""
         while self._waiting:
             _wait_for(self._waiting[0][0])
-            self._open()
+            self._set_next_flag()
 
-    def _open(self) -> None:
-        self._channel.open(self._flags, self._waiting.popleft()[1], self._turn)
+    def _set_next_flag(self) -> None:
+        self._channel.set_flag(self._flags, self._waiting.popleft()[1], self._turn)
 
 
 def _is_complete(event: Event) -> bool:
     try:
-        return event.passed()
-    except CudaError:  # nothing arrives any more; what has failed is told in the end
+        return event.is_complete()
+    except CudaError:  # the final synchronize reports the error
         return True
 
 
 def _wait_for(event: Event) -> None:
-    with suppress(CudaError):  # as above
+    with suppress(CudaError):  # the final synchronize reports the error
         event.wait()

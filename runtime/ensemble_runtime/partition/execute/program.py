@@ -1,11 +1,11 @@
-"""Splits a placed graph into runs: the longest sequences of operators on one device, each one call of ONNX Runtime.
+"""Splits a placed graph into runs: maximal operator sequences on one device, each executed by one ONNX Runtime call.
 
-Three kinds of operators are in no run. Those that only rename bytes (a squeeze, a split or a join along the first axis)
-are views of one buffer. Those that turn the axes of an input are done where the input is copied to its buffer. Those
-that depend on nothing but shapes are computed once for each number of rows.
+Three kinds of operator belong to no run. Those that only reinterpret bytes (squeeze, or split and concat along the
+first axis) become views of one buffer. Transposes of an input are applied when the input is copied to its buffer.
+Operators that depend only on shapes are evaluated once per batch size.
 
-What is left is cut where a device has to wait for the other, or the other waits for it, so that tensors cross as early
-as they can; and around operators that share weights, such as the chunks of a layer, so that one session computes all.
+The remaining operators are split at every cross-device dependency, so that tensors are handed over as early as
+possible, and around operators that share weights, such as the chunks of a layer, so that one session serves them all.
 """
 
 from __future__ import annotations
@@ -22,79 +22,81 @@ from ensemble_runtime.partition.graph.operator_graph import Graph, Operator, Pla
 
 _VIEW_OPS = {"Flatten", "Identity", "Reshape", "Squeeze", "Unsqueeze"}
 _MIN_SHARED_WEIGHT_BYTES = 4096
-"""Bytes; sharing a smaller weight is no reason to share a session."""
+"""Smaller shared weights do not justify a shared session."""
 
 
 @dataclass(frozen=True)
 class View:
-    """A tensor that is a part of another one's bytes, or all of them."""
+    """A tensor that aliases part or all of another tensor's bytes."""
 
     of: str
     before: tuple[str, ...] = ()
-    """Tensors whose bytes come first in there."""
+    """The tensors that precede it in that buffer."""
 
 
 @dataclass(frozen=True)
 class Transposed:
-    """A tensor that is an input with its axes in another order."""
+    """A transposed graph input."""
 
     name: str
     axes: tuple[int, ...]
-    """Of the input, in the tensor's order."""
+    """The permutation of the input's axes."""
 
 
 @dataclass(frozen=True)
 class Run:
-    """Operators of one device, computed by one call."""
+    """Operators on one device that are executed by one call."""
 
     device: int
     operators: tuple[str, ...]
     inputs: tuple[str, ...]
     outputs: tuple[str, ...]
-    """What is read outside of the run, or is the model's answer."""
+    """Tensors that are read outside the run or are graph outputs."""
     waits: int | None = None
-    """The run of the other device, counted in the whole program, that must have ended before."""
+    """Index in the program of the other device's run that must finish first."""
     feeds: bool = False
     """Whether a run of the other device waits for this one."""
 
 
 @dataclass(frozen=True)
 class Program:
-    """All that is computed for one batch."""
+    """The runs and views that compute one batch."""
 
     runs: tuple[Run, ...]
-    """In an order in which one device alone could compute them."""
+    """The runs in topological order."""
     prelude: tuple[str, ...]
     """Operators that depend on shapes only."""
     views: Mapping[str, View]
-    turned: Mapping[str, Transposed] = field(default_factory=dict)
-    """Inputs that are read only in another order of axes."""
+    transposed: Mapping[str, Transposed] = field(default_factory=dict)
+    """Inputs that are read only through a transpose."""
 
 
 def build_program(graph: Graph, placement: Placement) -> Program:
-    """Cut a placed graph into runs.
+    """Split a placed graph into runs.
 
     Args:
         graph: The graph.
-        placement: A device for each of its operators.
+        placement: The device of each operator.
 
     Raises:
-        ModelInvalidError: the placement leaves out an operator, or its order is not topological.
+        ModelInvalidError: The placement omits an operator, or its order is not topological.
     """
     order = _order_operators(graph, placement)
     prelude = shape_only_operators(graph)
-    views, renaming = _find_views(graph, prelude)
-    turned = _find_transposed_inputs(graph)
-    renaming |= {graph.producers[x.name] for x in turned.values()}
-    needs = _find_dependencies(graph, prelude, renaming)
-    working = [x for x in order if x.name not in prelude and x.name not in renaming]
+    views, view_operators = _find_views(graph, prelude)
+    transposed = _find_transposed_inputs(graph)
+    view_operators |= {graph.producers[x.name] for x in transposed.values()}
+    needs = _find_dependencies(graph, prelude, view_operators)
+    working = [x for x in order if x.name not in prelude and x.name not in view_operators]
     groups = _group_operators(graph, placement, working, needs)
-    runs = tuple(_build_run(graph, placement, group, renaming, needs) for group in groups)
-    return Program(_add_synchronization(runs, needs), tuple(x.name for x in order if x.name in prelude), views, turned)
+    runs = tuple(_build_run(graph, placement, group, view_operators, needs) for group in groups)
+    return Program(
+        _add_synchronization(runs, needs), tuple(x.name for x in order if x.name in prelude), views, transposed
+    )
 
 
 def root_tensor(views: Mapping[str, View], name: str) -> str:
-    """The tensor whose buffer holds a tensor's bytes."""
+    """Return the tensor whose buffer holds a tensor's bytes."""
     while name in views:
         name = views[name].of
     return name
@@ -115,9 +117,9 @@ def _order_operators(graph: Graph, placement: Placement) -> list[Operator]:
 
 
 def _find_views(graph: Graph, prelude: set[str]) -> tuple[dict[str, View], set[str]]:
-    """The tensors that need no computing, and the operators that make them; the same for any number of rows."""
+    """Return the views and the operators that they replace. The result holds for any batch size."""
     views: dict[str, View] = {}
-    renaming: set[str] = set()
+    view_operators: set[str] = set()
     for operator in graph.operators:
         found = {} if operator.name in prelude else _operator_views(graph, graph.nodes[operator.name], operator, views)
         in_place = operator.op_type != "Concat" or all(
@@ -125,8 +127,8 @@ def _find_views(graph: Graph, prelude: set[str]) -> tuple[dict[str, View], set[s
         )
         if found and in_place:
             views |= found
-            renaming.add(operator.name)
-    return views, renaming
+            view_operators.add(operator.name)
+    return views, view_operators
 
 
 def _find_transposed_inputs(graph: Graph) -> dict[str, Transposed]:
@@ -145,7 +147,7 @@ def _find_transposed_inputs(graph: Graph) -> dict[str, Transposed]:
 def _operator_views(
     graph: Graph, node: onnx.NodeProto, operator: Operator, views: Mapping[str, View]
 ) -> dict[str, View]:
-    """What an operator makes views of: its outputs, or, where it joins, what its inputs are views of."""
+    """Return the views that replace an operator: its outputs or, for a concat, the roots of its inputs."""
     data = node.input[0] if node.input else ""
     along_first = next((x.i for x in node.attribute if x.name == "axis"), 0) == 0
     if data not in graph.tensors:
@@ -157,46 +159,46 @@ def _operator_views(
     if operator.op_type == "Concat" and along_first and not operator.weights:
         parts = tuple(node.input)
         roots = {part: root_tensor(views, part) for part in parts}
-        # A part that has its place in something larger cannot have another one.
+        # A tensor that is already part of a larger buffer cannot be placed in a second one.
         whole = all(graph.tensors[part].bytes == graph.tensors[own].bytes for part, own in roots.items())
         if whole and len(set(roots.values())) == len(parts):
             return {roots[part]: View(operator.outputs[0], parts[:i]) for i, part in enumerate(parts)}
     return {}
 
 
-def _find_dependencies(graph: Graph, prelude: set[str], renaming: set[str]) -> dict[str, frozenset[str]]:
-    """The operators in runs that must have ended before an operator, seen through views."""
+def _find_dependencies(graph: Graph, prelude: set[str], view_operators: set[str]) -> dict[str, frozenset[str]]:
+    """Return the computing operators that each operator depends on, resolving views."""
     needs: dict[str, frozenset[str]] = {}
     for operator in graph.operators:
         near = [x for x in graph.predecessors[operator.name] if x not in prelude]
-        found = {x for x in near if x not in renaming}
-        needs[operator.name] = frozenset(found.union(*(needs[x] for x in near if x in renaming)))
+        found = {x for x in near if x not in view_operators}
+        needs[operator.name] = frozenset(found.union(*(needs[x] for x in near if x in view_operators)))
     return needs
 
 
 def _group_operators(
     graph: Graph, placement: Placement, working: Sequence[Operator], needs: Mapping[str, frozenset[str]]
 ) -> list[list[str]]:
-    """Operators that are computed in one go, in the order in which one device alone could compute the groups."""
+    """Group the operators into runs, in topological order."""
     position = {operator.name: i for i, operator in enumerate(working)}
     device = placement.device
     feeding = {other for x in working for other in needs[x.name] if device[other] != device[x.name]}
-    alone = _weight_sharing_operators(graph, working)
-    turned = _transposed_matmuls(device, working, needs, alone)
+    isolated = _weight_sharing_operators(graph, working)
+    transposed = _transposed_matmuls(device, working, needs, isolated)
     groups: list[list[str]] = []
     open_groups: dict[int, list[str] | None] = {0: None, 1: None}
-    known = {0: -1, 1: -1}  # how far each device knows the other one to be
+    known = {0: -1, 1: -1}  # the other device's latest position that each device has waited for
     for operator in working:
         own = device[operator.name]
         latest = max((position[x] for x in needs[operator.name] if device[x] != own), default=-1)
         group = open_groups[own]
-        if group is None or latest > known[own] or operator.name in alone:
+        if group is None or latest > known[own] or operator.name in isolated:
             group = []
             groups.append(group)
         group.append(operator.name)
         known[own] = max(known[own], latest)
-        ends = operator.name in alone or operator.name in turned.values()
-        open_groups[own] = None if operator.name in feeding or (ends and operator.name not in turned) else group
+        ends = operator.name in isolated or operator.name in transposed.values()
+        open_groups[own] = None if operator.name in feeding or (ends and operator.name not in transposed) else group
     return groups
 
 
@@ -214,25 +216,29 @@ def _weight_sharing_operators(graph: Graph, working: Sequence[Operator]) -> set[
 
 
 def _transposed_matmuls(
-    device: Mapping[str, int], working: Sequence[Operator], needs: Mapping[str, frozenset[str]], alone: set[str]
+    device: Mapping[str, int], working: Sequence[Operator], needs: Mapping[str, frozenset[str]], isolated: set[str]
 ) -> dict[str, str]:
-    """The products, of those that share weights, whose only reader is a transposition; with that."""
+    """Map each weight-sharing MatMul whose only consumer is a Transpose to that Transpose."""
     readers = Counter(other for x in working for other in needs[x.name])
     found = {}
     for own in (0, 1):
-        for product, turn in pairwise(x for x in working if device[x.name] == own):
-            kinds = product.op_type, turn.op_type
-            only = needs[turn.name] == {product.name} and readers[product.name] == 1
-            if only and kinds == ("MatMul", "Transpose") and product.name in alone:
-                found[product.name] = turn.name
+        for product, transpose in pairwise(x for x in working if device[x.name] == own):
+            kinds = product.op_type, transpose.op_type
+            only = needs[transpose.name] == {product.name} and readers[product.name] == 1
+            if only and kinds == ("MatMul", "Transpose") and product.name in isolated:
+                found[product.name] = transpose.name
     return found
 
 
 def _build_run(
-    graph: Graph, placement: Placement, group: Sequence[str], renaming: set[str], needs: Mapping[str, frozenset[str]]
+    graph: Graph,
+    placement: Placement,
+    group: Sequence[str],
+    view_operators: set[str],
+    needs: Mapping[str, frozenset[str]],
 ) -> Run:
     own = set(group)
-    inside = sorted(own | _internal_views(graph, own, renaming, needs), key=graph.positions.__getitem__)
+    inside = sorted(own | _internal_views(graph, own, view_operators, needs), key=graph.positions.__getitem__)
     operators = [graph.by_name[name] for name in inside]
     made = {output for operator in operators for output in operator.outputs}
     outputs = [y for x in operators if x.name in own for y in x.outputs]
@@ -244,20 +250,22 @@ def _build_run(
     )
 
 
-def _internal_views(graph: Graph, group: set[str], renaming: set[str], needs: Mapping[str, frozenset[str]]) -> set[str]:
-    """Views that a group reads of its own tensors: while it runs, these are in no buffer yet."""
+def _internal_views(
+    graph: Graph, group: set[str], view_operators: set[str], needs: Mapping[str, frozenset[str]]
+) -> set[str]:
+    """Return view operators between a group's own operators. They must execute, since their data has no buffer yet."""
     found: set[str] = set()
     ahead = list(group)
     while ahead:
         for before in graph.predecessors[ahead.pop()]:
-            if before in renaming and before not in found and needs[before] & group:
+            if before in view_operators and before not in found and needs[before] & group:
                 found.add(before)
                 ahead.append(before)
     return found
 
 
 def _add_synchronization(runs: Sequence[Run], needs: Mapping[str, frozenset[str]]) -> tuple[Run, ...]:
-    """The runs with what they wait for on the other device, as far as it is not known from an earlier run."""
+    """Add each run's cross-device wait, unless an earlier wait implies it."""
     run_of = {name: i for i, run in enumerate(runs) for name in run.operators if name in needs}
     known = {0: -1, 1: -1}
     waits: list[int | None] = []

@@ -1,7 +1,7 @@
-"""The process of the second device: opens its sessions, and runs its part of each batch when the first run begins.
+"""The second device's process, and the shared-memory flags through which both processes synchronize.
 
-The processes tell each other by flags in shared memory that a tensor is ready, within a microsecond or two. This one
-ends with the process that started it.
+The process opens its sessions and executes its runs of each batch. A flag signals within 1 to 2 us that a tensor is
+ready. The process exits with its parent.
 """
 
 from __future__ import annotations
@@ -28,41 +28,38 @@ from ensemble_runtime.partition.execute.sessions import descriptor_path, make_ru
 from ensemble_runtime.util.process import die_with_pipe
 
 CACHE_LINE = 64
-"""Bytes of a flag: a cache line of its own, since one process writes what the other one watches."""
+"""Bytes per flag. Each has its own cache line to avoid false sharing."""
 _SPINS = range(20_000)
-"""At a word; one takes about 50 ns."""
+"""Iterations of a busy wait, each about 50 ns."""
 _SEQUENCE_LIMIT = 2**32
-_RECHECK_MS = 1
-"""Milliseconds."""
 _TOTAL_STORE_ORDER = platform.machine() in {"x86_64", "AMD64"}
-"""Whether this processor shows what it writes, and reads what others write, in the program's order."""
+"""Whether the CPU keeps stores in order with stores, and loads with loads."""
 
 
 def flag_view(shared: mmap.mmap, size: int) -> memoryview:
-    """The flags at the beginning of shared memory: a word of each of its cache lines."""
+    """Return the flags at the start of shared memory: one word per cache line."""
     return memoryview(shared)[:size].cast("I")[:: CACHE_LINE // 4]
 
 
-def next_sequence(turn: int) -> int:
-    """The turn after a turn; never 0, which is what flags hold at first."""
-    return turn % (_SEQUENCE_LIMIT - 1) + 1
+def next_sequence(sequence: int) -> int:
+    """Return the next batch sequence number, skipping 0, which is the initial value of a flag."""
+    return sequence % (_SEQUENCE_LIMIT - 1) + 1
 
 
 class FlagChannel:
-    """One process's end: it sets flags for the other one, and waits for those that the other one sets.
+    """One end of the channel: sets flags for the other process, and waits for that process's flags.
 
-    A flag holds the number of the batch for which it was set, so it need not be reset.
+    A flag holds the sequence number of the batch that it was set for, so it never needs a reset.
     """
 
     def __init__(self, own: int, other: int, peer: int, asleep: tuple[memoryview, memoryview]) -> None:
-        """An end.
+        """Create one end.
 
         Args:
-            own: An eventfd that the other process writes to.
-            other: The one that it reads.
-            peer: A socket that the other process holds the far end of; it is readable only if something was said, or
-                if the process is gone.
-            asleep: A word of shared memory in which this process says that it sleeps, and one for the other.
+            own: The eventfd that the other process writes to.
+            other: The eventfd that the other process reads.
+            peer: A socket to the other process, which becomes readable on a message or when that process exits.
+            asleep: Shared words that mark this process and the other one as sleeping.
         """
         self._own, self._other, self._peer = own, other, peer
         self._asleep, self._other_asleep = asleep
@@ -72,84 +69,79 @@ class FlagChannel:
         self._lock = Lock()
         self._lock.acquire()
 
-    def open(self, flags: memoryview, flag: int, turn: int) -> None:
-        """Set a flag, and wake the other process if it sleeps.
-
-        Both devices wait for this between chunks: a process that goes to sleep checks twice, which saves a fence here.
+    def set_flag(self, flags: memoryview, flag: int, sequence: int) -> None:
+        """Set a flag, and wake the other process if it is sleeping.
 
         Args:
-            flags: Of `flag_view`.
-            flag: Which one.
-            turn: For which turn.
+            flags: The result of `flag_view`.
+            flag: The flag's index.
+            sequence: The batch's sequence number.
         """
         if not _TOTAL_STORE_ORDER:
             self._fence()
-        flags[flag] = turn
+        flags[flag] = sequence
+        # Pairs with the fence in `sleep`: either the sleeper sees the flag, or this process sees its marker.
+        self._fence()
         if self._other_asleep[0]:
             os.eventfd_write(self._other, 1)
 
-    def seen(self, flags: memoryview, flag: int, turn: int) -> bool:
-        """Whether a flag is open."""
-        if flags[flag] != turn:
+    def is_set(self, flags: memoryview, flag: int, sequence: int) -> bool:
+        """Return whether a flag is set."""
+        if flags[flag] != sequence:
             return False
         if not _TOTAL_STORE_ORDER:
             self._fence()
         return True
 
-    def passed(self, flags: memoryview, flag: int, turn: int) -> bool:
-        """Whether a flag is open, or becomes so within about 1 ms."""
+    def spin(self, flags: memoryview, flag: int, sequence: int) -> bool:
+        """Busy-wait for a flag for about 1 ms, and return whether it is set."""
         for _ in _SPINS:
-            if flags[flag] == turn:
+            if flags[flag] == sequence:
                 if not _TOTAL_STORE_ORDER:
                     self._fence()
                 return True
         return False
 
-    def sleep(self, flags: memoryview, flag: int, turn: int) -> bool:
-        """Sleep until a flag is set, or woken for another reason; returns whether there is a message."""
+    def sleep(self, flags: memoryview, flag: int, sequence: int) -> bool:
+        """Sleep until the flag is set or another wake-up occurs. Return whether the peer socket is readable."""
         self._asleep[0] = 1
         self._fence()
-        ready: set[int] = set()
         try:
-            # The process that sets the flag at this moment may not have seen yet that this one sleeps, nor this one
-            # what was written to the flag; a millisecond later it has long arrived.
-            for patience in (_RECHECK_MS, None):
-                if flags[flag] == turn:
-                    return False
-                ready = {descriptor for descriptor, _ in self._poll.poll(patience)}
-                if ready:
-                    break
+            if self.is_set(flags, flag, sequence):
+                return False
+            ready = {descriptor for descriptor, _ in self._poll.poll()}
         finally:
             self._asleep[0] = 0
         if self._own in ready:
             os.eventfd_read(self._own)
         return self._peer in ready
 
-    def wait(self, flags: memoryview, flag: int, turn: int) -> None:
+    def wait(self, flags: memoryview, flag: int, sequence: int) -> None:
         """Wait until a flag is set.
 
         Raises:
-            SystemExit: The other process is gone; what it held is lost, and this one has to begin anew.
+            SystemExit: The other process has died. Its sessions are lost, so this process must restart.
         """
-        while not self.passed(flags, flag, turn):
-            if self.sleep(flags, flag, turn) and flags[flag] != turn:
+        while not self.spin(flags, flag, sequence):
+            if self.sleep(flags, flag, sequence) and flags[flag] != sequence:
                 raise SystemExit("the process of the other device is gone")
 
     def _fence(self) -> None:
-        """A memory barrier between earlier and later writes."""
+        """Issue a full memory barrier, through the atomic operations of a lock."""
         self._lock.release()
         self._lock.acquire()
 
 
-STARTED, PLAN, DONE, FAILED, *ASLEEP = range(6)
-"""Lines of the memory that both processes always share: the turn that the first one has begun, the number of the plan
-that it goes by, the turn that the second one is through, the turn in which something failed, and who sleeps."""
+STARTED, PROGRAM, DONE, FAILED, *ASLEEP = range(6)
+"""Indices of the control flags: the batch that the first process has started, its program's ID, the batch that the
+second process has finished, the last batch that failed, and each process's sleep marker.
+"""
 CONTROL_BYTES = 6 * CACHE_LINE
 
 
 @dataclass(frozen=True)
 class TensorLocation:
-    """Where in shared memory a tensor is, and what a session calls it."""
+    """A tensor's location in shared memory, and its name in the session."""
 
     name: str
     datatype: str
@@ -164,87 +156,87 @@ class RemoteRun:
     wait: int | None
     """The flag to wait for."""
     session: int | None
-    """None: nothing to compute."""
+    """The session's ID, or None for a run that only synchronizes."""
     inputs: tuple[TensorLocation, ...]
     outputs: tuple[TensorLocation, ...]
-    tell: int | None
-    """The flag to open."""
+    notify: int | None
+    """The flag to set."""
 
 
 class Step(NamedTuple):
-    """A bound run; a tuple, since it is unpacked between any two runs."""
+    """A bound run. It is a tuple because it is unpacked on the hot path."""
 
     wait: int | None
     compute: Callable[[], None] | None
-    tell: int | None
+    notify: int | None
 
 
-def run_steps(steps: Sequence[Step], channel: FlagChannel, flags: memoryview, turn: int) -> BaseException | None:
-    """Compute one device's runs in order; after a failure only wait and tell, so that the other device gets through."""
+def run_steps(steps: Sequence[Step], channel: FlagChannel, flags: memoryview, sequence: int) -> BaseException | None:
+    """Execute one device's runs in order. After an error, only wait and set flags, so the other device finishes."""
     failure: BaseException | None = None
-    for wait, compute, tell in steps:
+    for wait, compute, notify in steps:
         if wait is not None:
-            channel.wait(flags, wait, turn)
+            channel.wait(flags, wait, sequence)
         if failure is None and compute is not None:
             try:
                 compute()
             except Exception as error:
                 failure = error
-        if tell is not None:
-            channel.open(flags, tell, turn)
+        if notify is not None:
+            channel.set_flag(flags, notify, sequence)
     return failure
 
 
 def sleep_flags(control: memoryview, device: int) -> tuple[memoryview, memoryview]:
-    """Where the process of a device says that it sleeps, and where the other one does."""
+    """Return the sleep markers of a device's process and of the other process."""
     here, there = (control[line:] for line in (ASLEEP[device], ASLEEP[1 - device]))
     return here, there
 
 
 class _SecondProcess:
-    """What the process holds."""
+    """The second process's sessions, bound programs and command handlers."""
 
     def __init__(self, peer: Connection, channel: FlagChannel, control: memoryview) -> None:
         self._peer = peer
         self._channel = channel
         self._control = control
         self._sessions: dict[int, Any] = {}
-        self._plans: dict[int, tuple[list[Step], memoryview]] = {}
+        self._programs: dict[int, tuple[list[Step], memoryview]] = {}
         self._device: Device | None = None
         self._failure: Exception | None = None
 
-    def live(self) -> None:
+    def serve(self) -> None:
         """Serve batches and commands until the first process closes its socket."""
-        turn = 1
+        sequence = 1
         while True:
-            if self._channel.passed(self._control, STARTED, turn):
-                steps, flags = self._plans[self._control[PLAN]]
-                failure = run_steps(steps, self._channel, flags, turn)
+            if self._channel.spin(self._control, STARTED, sequence):
+                steps, flags = self._programs[self._control[PROGRAM]]
+                failure = run_steps(steps, self._channel, flags, sequence)
                 if failure is not None:
                     self._failure = failure if isinstance(failure, Exception) else None
-                    self._control[FAILED] = turn
-                self._channel.open(self._control, DONE, turn)
-                turn = next_sequence(turn)
-            elif self._channel.sleep(self._control, STARTED, turn):
+                    self._control[FAILED] = sequence
+                self._channel.set_flag(self._control, DONE, sequence)
+                sequence = next_sequence(sequence)
+            elif self._channel.sleep(self._control, STARTED, sequence):
                 try:
-                    order, *arguments = self._peer.recv()
+                    command, *arguments = self._peer.recv()
                 except (EOFError, ConnectionError):
                     return
-                self._peer.send(self._answered(order, arguments))
+                self._peer.send(self._dispatch(command, arguments))
 
-    def _answered(self, order: str, arguments: list[Any]) -> Exception | None:
+    def _dispatch(self, command: str, arguments: list[Any]) -> Exception | None:
         try:
-            getattr(self, order)(*arguments)
+            getattr(self, command)(*arguments)
         except EnsembleError as error:
             return error
-        except Exception as error:  # whatever it is, the first process has to hear of it, and may not know its class
+        except Exception as error:  # the parent must get every error, but may be unable to unpickle its class
             return RuntimeError(str(error))
         return None
 
     def begin(self, device: Device) -> None:
         """Bind to a device."""
         self._device = device
-        if device.kind is DeviceKind.CPU and device.cores:  # under a quota it has none of its own
+        if device.kind is DeviceKind.CPU and device.cores:  # a device under a CPU quota has no cores
             try:
                 os.sched_setaffinity(0, device.cores)
             except OSError as error:
@@ -259,15 +251,15 @@ class _SecondProcess:
         finally:
             os.close(descriptor)
 
-    def bind(self, number: int, size: int, flags: int, parts: tuple[RemoteRun, ...]) -> None:
-        """Bind runs to memory that is shared; by now all sessions are open."""
+    def bind(self, number: int, size: int, flags: int, remote_runs: tuple[RemoteRun, ...]) -> None:
+        """Bind runs to shared memory. All sessions are open at this point."""
         retain_freed_memory()
         descriptor = recv_handle(self._peer)
         shared = mmap.mmap(descriptor, size)
         os.close(descriptor)
         base = np.frombuffer(shared, np.uint8).ctypes.data
         steps = []
-        for part in parts:
+        for part in remote_runs:
             compute = None
             if part.session is not None:
                 session = self._sessions[part.session]
@@ -277,27 +269,27 @@ class _SecondProcess:
                 for at in part.outputs:
                     binding.bind_output(at.name, "cpu", 0, np.dtype(at.datatype), at.shape, base + at.offset)
                 compute = make_run_callable(session, binding)
-            steps.append(Step(part.wait, compute, part.tell))
-        self._plans[number] = (steps, flag_view(shared, flags))
+            steps.append(Step(part.wait, compute, part.notify))
+        self._programs[number] = (steps, flag_view(shared, flags))
 
     def drop(self, number: int) -> None:
-        """Forget a plan."""
-        del self._plans[number]
+        """Release a bound program."""
+        del self._programs[number]
 
-    def why(self) -> None:
-        """Raise what failed in the last turn."""
+    def raise_failure(self) -> None:
+        """Raise the error of the last failed batch."""
         assert self._failure is not None, "asked only after a failure"
         raise self._failure
 
 
-def main(peer: int, own: int, other: int, shared: int, life: int) -> None:
-    """Run the process of the second device over these descriptors."""
-    for number in (signal.SIGINT, signal.SIGTERM):  # the first process decides when to end
+def main(peer: int, own: int, other: int, shared: int, lifeline: int) -> None:
+    """Run the second device's process on the inherited file descriptors."""
+    for number in (signal.SIGINT, signal.SIGTERM):  # the parent controls shutdown
         signal.signal(number, signal.SIG_IGN)
-    die_with_pipe(life)
+    die_with_pipe(lifeline)
     release_memory_eagerly()
     control = flag_view(mmap.mmap(shared, CONTROL_BYTES), CONTROL_BYTES)
-    _SecondProcess(Connection(peer), FlagChannel(own, other, peer, sleep_flags(control, 1)), control).live()
+    _SecondProcess(Connection(peer), FlagChannel(own, other, peer, sleep_flags(control, 1)), control).serve()
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""Operators of a graph as a model of their own, and the ONNX Runtime session that computes it.
+"""Extracts subgraphs as ONNX models, and opens and runs their ONNX Runtime sessions.
 
-Runs that are alike but for the names of their tensors, such as the chunks of a layer, share one session: ONNX Runtime
-keeps its own packed copy of the weights in each.
+Runs that differ only in tensor names, such as the chunks of a layer, share one session, because each session keeps its
+own packed copy of the weights.
 """
 
 from __future__ import annotations
@@ -30,37 +30,37 @@ from ensemble_runtime.partition.graph.shapes import Array, TensorInfo
 
 @dataclass(frozen=True)
 class Subgraph:
-    """Some operators of a graph, its tensors renamed by their order: alike pieces are equal."""
+    """Operators with canonical tensor names, so that structurally identical subgraphs compare equal."""
 
     nodes: tuple[bytes, ...]
-    """Serialised."""
+    """The serialized nodes."""
     inputs: tuple[tuple[str, str], ...]
-    """Name and datatype of each tensor that is read."""
+    """Name and datatype of each input."""
     weights: tuple[str, ...]
-    """Names in the graph."""
+    """The weights' names in the graph."""
 
     @property
     def op_type(self) -> str:
-        """Of its first operator."""
+        """The type of the first operator."""
         return str(onnx.NodeProto.FromString(self.nodes[0]).op_type)
 
     def model(self, graph: Graph, outputs: Sequence[str]) -> onnx.ModelProto:
-        """A model that puts out some of its tensors.
+        """Build an ONNX model of the subgraph.
 
         Args:
-            graph: Where the weights are.
-            outputs: Names inside of this subgraph.
+            graph: The graph that holds the weights.
+            outputs: Output names within the subgraph.
         """
         model = self._without_weights(graph, outputs)
         model.graph.initializer.extend(graph.weight(name) for name in self.weights)
         return model
 
     @contextmanager
-    def written(self, graph: Graph, outputs: Iterable[str]) -> Iterator[int]:
-        """The same in memory that has a descriptor.
+    def as_memfd(self, graph: Graph, outputs: Iterable[str]) -> Iterator[int]:
+        """Write the model to a memfd and yield its descriptor.
 
-        Of what is opened by a path ONNX Runtime makes three copies fewer than of bytes. It is written weight by weight:
-        messages that follow each other are one message.
+        ONNX Runtime makes three fewer copies when it loads from a path than from bytes. The weights are written one by
+        one, since concatenated protobuf messages parse as one.
         """
         with os.fdopen(os.memfd_create("model"), "wb") as file:
             file.write(self._without_weights(graph, list(outputs)).SerializeToString())
@@ -72,7 +72,7 @@ class Subgraph:
             yield file.fileno()
 
     def _without_weights(self, graph: Graph, outputs: Sequence[str]) -> onnx.ModelProto:
-        given = graph.light
+        given = graph.stripped
         model = onnx.ModelProto(ir_version=given.ir_version)
         model.opset_import.extend(given.opset_import)
         model.functions.extend(given.functions)
@@ -87,7 +87,7 @@ class Subgraph:
 
 @dataclass(frozen=True)
 class SubgraphCall:
-    """A subgraph, and which tensors of the graph its own names stand for."""
+    """A subgraph, and the mapping of graph tensors to its canonical names."""
 
     subgraph: Subgraph
     names: dict[str, str]
@@ -95,18 +95,18 @@ class SubgraphCall:
 
 
 def extract_subgraph(graph: Graph, operators: Sequence[str]) -> SubgraphCall:
-    """The subgraph that some operators make.
+    """Extract the subgraph of some operators.
 
     Args:
         graph: The graph.
-        operators: Names, in a topological order.
+        operators: Operator names in topological order.
     """
     chosen = [graph.by_name[name] for name in operators]
     nodes = [graph.nodes[name] for name in operators]
     made = {output for operator in chosen for output in operator.outputs}
     read = tuple(dict.fromkeys(x for operator in chosen for x in operator.inputs if x not in made))
     weights = tuple(sorted({x for operator in chosen for x in operator.weights}))
-    # Names inside of branches and bodies are left as they are, so that nothing in there has to be rewritten.
+    # With control flow, names are kept, so that nested graphs need no rewriting.
     plain = not any(True for node in nodes for _ in node_subgraphs(node))
     outputs = [output for operator in chosen for output in operator.outputs]
     names = {name: f"tensor/{i}" if plain else name for i, name in enumerate((*read, *outputs))}
@@ -121,22 +121,22 @@ def extract_subgraph(graph: Graph, operators: Sequence[str]) -> SubgraphCall:
 
 
 def descriptor_path(descriptor: int) -> str:
-    """Of what this process has open."""
+    """Return a path that opens one of this process's file descriptors."""
     return f"/proc/self/fd/{descriptor}"
 
 
 def open_session(model: bytes | str, device: Device, stream: int | None = None) -> Any:
-    """A session of ONNX Runtime on a device; to be opened by a thread that is bound to it.
+    """Open an ONNX Runtime session. The calling thread must be bound to the device.
 
     Args:
-        model: Serialised, or its path.
-        device: Where it computes.
-        stream: The CUDA stream on which it does so.
+        model: The serialized model, or its path.
+        device: The device.
+        stream: The CUDA stream to compute on.
 
     Raises:
-        ModelInvalidError: ONNX Runtime refuses it.
-        OutOfMemoryError: it has no room on the device.
-        DeviceUnavailableError: a GPU, and this ONNX Runtime has no CUDA, or cannot start it.
+        ModelInvalidError: ONNX Runtime rejects the model.
+        OutOfMemoryError: The device is out of memory.
+        DeviceUnavailableError: The device is a GPU, and ONNX Runtime lacks CUDA support or cannot initialize it.
     """
     try:
         chosen = session_options(device)
@@ -149,24 +149,24 @@ def open_session(model: bytes | str, device: Device, stream: int | None = None) 
         raise classify_error(error, f"cannot be computed in parts: {summarize_error(error)}") from error
 
 
-def make_run_callable(session: Any, binding: Any, *, ahead: bool = False) -> Callable[[], None]:
-    """A session's run of what is bound, as one call into ONNX Runtime; with `ahead` it does not wait for its stream.
+def make_run_callable(session: Any, binding: Any, *, asynchronous: bool = False) -> Callable[[], None]:
+    """Return a function that runs a bound session in one native call. With `asynchronous`, it does not synchronize.
 
-    Its wrapper in Python looks every time whether a WebGPU captures a graph, and pybind11 tries twice where there are
-    no options. Between two chunks both devices wait for that: 0.7 us of the 1.8 that a call takes.
+    This bypasses the Python wrapper's check for WebGPU graph capture, and pybind11's second overload attempt when
+    options are omitted. They take 0.7 us of the 1.8 us per call, during which both devices wait.
     """
     options = onnxruntime.RunOptions()
-    if ahead:
+    if asynchronous:
         options.add_run_config_entry("disable_synchronize_execution_providers", "1")
     return partial(session._sess.run_with_iobinding, binding._iobinding, options)
 
 
 def evaluate_prelude(graph: Graph, prelude: Sequence[str], found: Mapping[str, TensorInfo]) -> dict[str, Array]:
-    """What some operators put out that depend on shapes only, computed on the host.
+    """Evaluate the shape-only operators on the host and return their outputs.
 
     Args:
         graph: The graph.
-        prelude: Names of the operators.
+        prelude: The operators' names.
         found: The shape of every tensor.
     """
     if not prelude:
@@ -176,12 +176,12 @@ def evaluate_prelude(graph: Graph, prelude: Sequence[str], found: Mapping[str, T
     wanted = [y for y in outputs if y in graph.outputs or not inside.issuperset(graph.readers.get(y, ()))]
     model = call.subgraph.model(graph, [call.names[y] for y in wanted])
     feeds = {call.names[x]: np.zeros(found[x].shape, found[x].datatype) for x in call.names if x not in set(outputs)}
-    answers = open_session(model.SerializeToString(), _HOST).run([call.names[y] for y in wanted], feeds)
-    return dict(zip(wanted, answers, strict=True))
+    results = open_session(model.SerializeToString(), _HOST).run([call.names[y] for y in wanted], feeds)
+    return dict(zip(wanted, results, strict=True))
 
 
 _HOST = Device(name="host", kind=DeviceKind.CPU, type="cpu-1", memory_bytes=1, cores=(0,))
-"""Where shapes are computed; one thread, whichever core it is on."""
+"""The device that evaluates shapes: one thread on any core."""
 
 
 def _serialize_renamed(node: onnx.NodeProto, names: dict[str, str], index: int) -> bytes:
@@ -199,57 +199,57 @@ def _onnx_element_type(datatype: str) -> int:
 
 
 _PendingRuns = dict[int, tuple[Callable[[], None], object]]
-"""By session, its last run that was not awaited, to be done again, with the session and what this reads and writes."""
+"""By session: a synchronous replay of its last asynchronous run, and the objects that the replay needs."""
 
 
 class AsyncRuns:
-    """Asynchronous runs of ONNX Runtime on a GPU, and the synchronous run that each session needs now and then.
+    """Asynchronous ONNX Runtime runs on a GPU, and the periodic synchronous run that each session needs.
 
-    A recurrent operator copies the lengths of its rows to the GPU in every run, from memory of its own, which ONNX
-    Runtime frees only after a synchronous run (`core/framework/device_stream_collection.cc`, CleanUp). Until then it
-    grows; if a session is closed before, it is freed within a callback of CUDA's, where CUDA permits no such call, and
-    the process is aborted (`core/providers/cuda/cuda_stream_handle.cc`; seen on an H200 with ONNX Runtime 1.31). So the
-    last run of each session is repeated synchronously: now and then, and before the session can be closed. ONNX Runtime
-    does not synchronise a stream that is not its own; that is done here.
+    On every run, a recurrent operator copies its sequence lengths to the GPU from a buffer that ONNX Runtime frees only
+    after a synchronous run (`core/framework/device_stream_collection.cc`, CleanUp). These buffers accumulate until
+    then. If the session is closed first, they are freed inside a CUDA callback, which CUDA forbids, and the process
+    aborts (`core/providers/cuda/cuda_stream_handle.cc`; seen on an H200 with ONNX Runtime 1.31). Each session's last
+    run is therefore replayed synchronously, periodically and before the session can be closed. ONNX Runtime does not
+    synchronize a user-provided stream, so this class does.
     """
 
     def __init__(self, cuda: CudaContext, stream: Stream) -> None:
-        """Have none yet; they compute on a stream."""
+        """Track the runs on one stream."""
         self._calls: _PendingRuns = {}
-        self._settle = partial(_flush_runs, self._calls, cuda, stream)
-        # It holds sessions and memory, and so comes first, also where the process ends.
-        weakref.finalize(self, self._settle)
+        self._flush = partial(_flush_runs, self._calls, cuda, stream)
+        # The finalizer keeps sessions and memory alive, so it runs before they are freed, even at exit.
+        weakref.finalize(self, self._flush)
 
     def run(self, session: Any, binding: Any, memory: object) -> Callable[[], None]:
-        """A session's run of what is bound, as `make_run_callable`, that is queued and not awaited.
+        """Return a function that enqueues a bound session's run without waiting for it.
 
         Args:
-            session: All of whose operators compute on the GPU.
-            binding: Its inputs and outputs.
-            memory: Where these are; kept for as long as the run may be done again.
+            session: A session whose operators all run on the GPU.
+            binding: Its I/O binding.
+            memory: The bound buffers, kept alive for the replay.
         """
         calls, key = self._calls, id(session)
-        again = make_run_callable(session, binding), (session, memory)
-        ahead = make_run_callable(session, binding, ahead=True)
+        replay = make_run_callable(session, binding), (session, memory)
+        asynchronous = make_run_callable(session, binding, asynchronous=True)
 
         def queue() -> None:
-            calls[key] = again  # also if it fails: then it has copied, too
-            ahead()
+            calls[key] = replay  # a failed run has also copied its lengths
+            asynchronous()
 
         return queue
 
-    def settle(self) -> None:
-        """Do the last run of each session again, and wait for it."""
-        self._settle()
+    def flush(self) -> None:
+        """Replay the last run of each session, and wait for it."""
+        self._flush()
 
 
 def _flush_runs(calls: _PendingRuns, cuda: CudaContext, stream: Stream) -> None:
     if not calls:
         return
-    for again, _ in calls.values():
-        with suppress(Exception):  # what has failed fails again; it is told of elsewhere
-            again()
+    for replay, _ in calls.values():
+        with suppress(Exception):  # a failed run fails again, and was already reported
+            replay()
     with suppress(CudaError):
-        cuda.make_current()  # whichever thread it is
+        cuda.make_current()  # finalizers run on any thread
         stream.synchronize()
     calls.clear()

@@ -1,4 +1,4 @@
-"""Where each tensor lies in host memory that both processes share, and when it is copied between that and a GPU's."""
+"""The layout of tensors in shared host memory, and the plan of their transfers to and from a GPU."""
 
 from __future__ import annotations
 
@@ -27,29 +27,29 @@ logger = logging.getLogger(__name__)
 Array = NDArray[Any]
 
 BindingArguments = tuple[str, int, Any, tuple[int, ...], int]
-"""What an I/O binding wants to know: kind of device, its number, element type, shape, address."""
+"""The arguments of an I/O binding: device type, device ID, element type, shape and address."""
 
 
 class SharedMemory:
-    """Memory that another process can be given."""
+    """A memfd mapping that can be passed to another process."""
 
     def __init__(self, size: int, before: SharedMemory | None = None) -> None:
-        """Zeros; or another piece of memory, with zeros behind it."""
+        """Create zeroed memory, or extend `before` with zeros."""
         self.size = max(size, CACHE_LINE)
-        # Closed with the last object that has it.
+        # The file is closed when the last mapping that shares it is released.
         self._file: FileIO = before._file if before else os.fdopen(os.memfd_create("partition"), "r+b", buffering=0)
         self._file.truncate(self.size)
         self.map = mmap.mmap(self.descriptor, self.size)
 
     @property
     def descriptor(self) -> int:
-        """What the other process maps."""
+        """The file descriptor for the other process to map."""
         return self._file.fileno()
 
 
 @dataclass(frozen=True)
 class ByteRange:
-    """Some bytes of a buffer."""
+    """A byte range of a buffer."""
 
     buffer: str
     start: int
@@ -57,22 +57,22 @@ class ByteRange:
 
     @property
     def size(self) -> int:
-        """How many."""
+        """The size in bytes."""
         return self.stop - self.start
 
 
 class SharedMemoryPool:
-    """What the memories of one program at several shapes have in common, for only one of them is computed at a time."""
+    """Memory that a program's input shapes share, which is safe because only one batch executes at a time."""
 
     def __init__(self) -> None:
-        """Empty."""
+        """Create an empty pool."""
         self._last: SharedMemory | None = None
         self._common = 0
 
-    def room(self, common: int, own: int) -> SharedMemory:
-        """Memory that begins with so many bytes for any shape, and ends with so many for one.
+    def allocate(self, common: int, own: int) -> SharedMemory:
+        """Return memory that starts with `common` bytes shared by all shapes and ends with `own` private bytes.
 
-        The first shape is best the largest: a larger one cannot use what is there.
+        Request the largest shape first, because a larger one cannot reuse existing memory.
         """
         if self._last is None or common > self._common:
             self._last, self._common = SharedMemory(common + own), common
@@ -82,10 +82,9 @@ class SharedMemoryPool:
 
 
 class HostMemory:
-    """The buffers of a program's tensors, and a flag for each of its runs.
+    """The host buffers of a program's tensors, and a flag for each run.
 
-    A buffer that only a GPU touches has its place here as well, but no page: the kernel gives one where something is
-    written.
+    Buffers that only the GPU uses take address space but no pages, since they are never written.
     """
 
     def __init__(
@@ -95,13 +94,13 @@ class HostMemory:
         own: Mapping[str, Array],
         pool: SharedMemoryPool | None = None,
     ) -> None:
-        """Allocate.
+        """Allocate the buffers.
 
         Args:
             found: Datatype and shape of each tensor.
-            program: Says which tensors are parts of others.
-            own: Tensors whose elements are known.
-            pool: Of the same program at other shapes, of which none is computed meanwhile.
+            program: The program, which defines the views.
+            own: The values of constant tensors.
+            pool: Memory shared with the program's other shapes.
         """
         self._found = found
         self._program = program
@@ -114,7 +113,7 @@ class HostMemory:
             if name not in own:
                 self._at[name] = size
                 size += sizes[name]
-        self.shared = (pool or SharedMemoryPool()).room(size, sum(sizes[name] for name in fixed))
+        self.shared = (pool or SharedMemoryPool()).allocate(size, sum(sizes[name] for name in fixed))
         end = self.shared.size
         for name in reversed(fixed):
             self._at[name] = end = end - sizes[name]
@@ -125,37 +124,37 @@ class HostMemory:
 
     @cached_property
     def flags(self) -> memoryview:
-        """By run."""
+        """The flags, indexed by run."""
         return flag_view(self.shared.map, self.flag_bytes)
 
     def array(self, name: str) -> Array:
-        """A tensor, as a view of its buffer."""
+        """Return a tensor as a view of its buffer."""
         at = self._found[name]
         return self.bytes(self.span(name)).view(at.datatype).reshape(at.shape)
 
     def bytes(self, span: ByteRange) -> NDArray[np.uint8]:
-        """Some bytes, as a view of their buffer."""
+        """Return a byte range as a view of its buffer."""
         base = self._at[span.buffer]
         return self._buffer[base + span.start : base + span.stop]
 
     def span(self, name: str) -> ByteRange:
-        """Which bytes a tensor is."""
+        """Return a tensor's byte range."""
         start = self._offset(name)
         return ByteRange(root_tensor(self._program.views, name), start, start + self._bytes(name))
 
     def bind(self, name: str, address: int | None = None) -> BindingArguments:
-        """A tensor for an I/O binding: here, or at an address of a GPU's memory."""
+        """Return a tensor's I/O binding arguments, for host memory or for a GPU `address`."""
         at = self._found[name]
         if address is not None:
             return "cuda", 0, np.dtype(at.datatype), at.shape, address
         return "cpu", 0, np.dtype(at.datatype), at.shape, self.address(self.span(name))
 
     def address(self, span: ByteRange) -> int:
-        """Where some bytes begin."""
+        """Return the host address of a byte range."""
         return int(self._buffer.ctypes.data) + self._at[span.buffer] + span.start
 
     def at(self, name: str, called: str) -> TensorLocation:
-        """A tensor for another process, whose session has a name of its own for it."""
+        """Return a tensor's location for the second process, whose session names it `called`."""
         at, base = self._found[name], root_tensor(self._program.views, name)
         return TensorLocation(called, at.datatype, at.shape, self._at[base] + self._offset(name))
 
@@ -172,41 +171,41 @@ class HostMemory:
 
 
 GPU = 0
-"""The device whose runs are looked at; the other one's memory is the host's."""
+"""The index of the GPU. The other device uses host memory."""
 
 
 @dataclass(frozen=True)
 class RunTransfers:
-    """A run on the GPU."""
+    """The transfers around one GPU run."""
 
     on_host: frozenset[str]
-    """The inputs that are read in the host's memory; all others, and all outputs, are in the GPU's."""
+    """Inputs that are read in host memory. All other inputs and all outputs are in device memory."""
     reads_host: bool
-    """Whether a run on the GPU makes one of these, which has to have come down before."""
-    before: int
-    """How many of all copies to the GPU are queued before it."""
-    needs: int
-    """How many of them must have arrived; 0: no more than for the runs before it."""
-    behind: int
-    """How many are queued right behind it: what came with it, and is for later runs."""
+    """Whether an earlier GPU run produces one of those inputs, whose download must complete first."""
+    queued_before: int
+    """Number of the batch's uploads that are enqueued before the run."""
+    required: int
+    """Number of uploads that must be complete; 0 if earlier runs already waited for them."""
+    queued_after: int
+    """Number of uploads enqueued by the end of the run, including those prefetched for later runs."""
     download: tuple[ByteRange, ...]
-    """To be copied to the host afterwards."""
+    """Ranges to download after the run."""
 
 
 @dataclass(frozen=True)
 class TransferPlan:
     """The transfers of a program."""
 
-    visits: Mapping[int, RunTransfers]
-    """By run."""
+    by_run: Mapping[int, RunTransfers]
+    """Transfers by run index."""
     upload: tuple[ByteRange, ...]
-    """To be copied to the GPU in each batch, in this order."""
-    begin: int
-    """How many of these when a batch begins."""
-    once: tuple[ByteRange, ...]
-    """What never changes, to be copied to the GPU before the first batch."""
+    """Ranges to upload in each batch, in order."""
+    initial_count: int
+    """Number of uploads enqueued when a batch starts."""
+    constants: tuple[ByteRange, ...]
+    """Constant ranges, uploaded before the first batch."""
     places: tuple[ByteRange, ...]
-    """What has to lie together in the GPU's memory; no byte is in two of them."""
+    """Disjoint ranges that must each be contiguous in device memory."""
 
 
 def plan_transfers(
@@ -219,74 +218,76 @@ def plan_transfers(
     """Plan the transfers between host and GPU.
 
     Args:
-        runs: In the order in which one device alone could compute them.
-        span: Where a tensor is.
-        on_host: By run on the GPU, the inputs that its session reads in the host's memory all the same, such as shapes.
+        runs: The runs in topological order.
+        span: Returns a tensor's byte range.
+        on_host: By GPU run, the inputs that its session reads in host memory, such as shapes.
         given: Tensors that the host writes before each batch.
         taken: Tensors that the host reads after each batch.
 
     Raises:
-        ModelInvalidError: Tensors lie so that they cannot be on a GPU.
+        ModelInvalidError: A tensor cannot be aligned for the GPU.
     """
     own = [i for i, run in enumerate(runs) if run.device == GPU]
     others = [run for run in runs if run.device != GPU]
     reads = {i: [x for x in runs[i].inputs if x not in on_host[i]] for i in own}
     here = _group_by_buffer(span(x) for i in own for x in reads[i])
     host = [*taken, *(x for run in others for x in run.inputs), *(x for i in own for x in on_host[i])]
-    elsewhere = _group_by_buffer(map(span, host))
-    # What a batch begins with goes up as a whole: one copy is quicker than one for each of its parts.
-    begins = {span(x).buffer for x in given}
+    host_reads = _group_by_buffer(map(span, host))
+    # Inputs are uploaded whole, because one copy is faster than one per part.
+    input_buffers = {span(x).buffer for x in given}
     whole = {
-        name: _bounding_range(here[name]) for name in begins.intersection(here) if len(_allocations(here[name])) == 1
+        name: _bounding_range(here[name])
+        for name in input_buffers.intersection(here)
+        if len(_allocations(here[name])) == 1
     }
-    made_elsewhere = {span(y).buffer for run in others for y in run.outputs}
+    cpu_outputs = {span(y).buffer for run in others for y in run.outputs}
     present: dict[str, list[ByteRange]] = {}
     touched: list[ByteRange] = []
-    left: dict[str, list[ByteRange]] = {}
-    once: list[ByteRange] = []
-    # By when they can go up (None: when a batch begins, or before a run), the run that needs them first, and what.
+    downloaded: dict[str, list[ByteRange]] = {}
+    constants: list[ByteRange] = []
+    # (run before which the upload is ready, or None at batch start; first run that needs it; byte range)
     upload: list[tuple[int | None, int, ByteRange]] = []
-    came = _availability(runs, span)
+    ready_before = _availability(runs, span)
     there: dict[int, tuple[bool, tuple[ByteRange, ...]]] = {}
     for i in own:
         for x in reads[i]:
             wanted = whole.get(span(x).buffer, span(x))
-            for lacking in _subtract(wanted, present.setdefault(wanted.buffer, [])):
-                if wanted.buffer in begins:
-                    upload.append((None, i, lacking))
-                elif wanted.buffer in made_elsewhere:
-                    upload.append((came(lacking), i, lacking))
+            for missing in _subtract(wanted, present.setdefault(wanted.buffer, [])):
+                if wanted.buffer in input_buffers:
+                    upload.append((None, i, missing))
+                elif wanted.buffer in cpu_outputs:
+                    upload.append((ready_before(missing), i, missing))
                 else:
-                    once.append(lacking)
-                present[wanted.buffer].append(lacking)
+                    constants.append(missing)
+                present[wanted.buffer].append(missing)
             touched.append(wanted)
         for made in map(span, runs[i].outputs):
             present.setdefault(made.buffer, []).append(made)
             touched.append(made)
-        download = tuple(y for y in map(span, runs[i].outputs) if y.size and _overlaps(y, elsewhere))
-        there[i] = any(_overlaps(span(x), left) for x in on_host[i]), download
+        download = tuple(y for y in map(span, runs[i].outputs) if y.size and _overlaps(y, host_reads))
+        there[i] = any(_overlaps(span(x), downloaded) for x in on_host[i]), download
         for made in download:
-            left.setdefault(made.buffer, []).append(made)
+            downloaded.setdefault(made.buffer, []).append(made)
     order = sorted(upload, key=lambda copy: (-1 if copy[0] is None else copy[0], copy[1]))
-    visits, awaited = {}, 0
+    by_run, awaited = {}, 0
     for i in own:
         needed = max((count for count, copy in enumerate(order, 1) if copy[1] == i), default=0)
-        visits[i] = RunTransfers(
+        by_run[i] = RunTransfers(
             on_host=frozenset(on_host[i]),
             reads_host=there[i][0],
-            before=sum(when is None or when < i or (when, first) == (i, i) for when, first, _ in order),
-            needs=needed if needed > awaited else 0,
-            behind=sum(when is None or when <= i for when, _, _ in order),
+            queued_before=sum(when is None or when < i or (when, first) == (i, i) for when, first, _ in order),
+            required=needed if needed > awaited else 0,
+            queued_after=sum(when is None or when <= i for when, _, _ in order),
             download=there[i][1],
         )
         awaited = max(awaited, needed)
     places = (place for spans in _group_by_buffer(touched).values() for place in _allocations(spans))
     begin = sum(when is None for when, _, _ in order)
-    return TransferPlan(visits, tuple(copy[2] for copy in order), begin, tuple(once), tuple(places))
+    return TransferPlan(by_run, tuple(copy[2] for copy in order), begin, tuple(constants), tuple(places))
 
 
 def _availability(runs: Sequence[Run], span: Callable[[str], ByteRange]) -> Callable[[ByteRange], int]:
-    """Tells before which run on the GPU it is known that the other device has made something."""
+    """Return a function that gives the first GPU run before which the other device is known to have written a range."""
     made = [(i, span(y)) for i, run in enumerate(runs) if run.device != GPU for y in run.outputs]
     flags, known = [], -1
     for i, run in enumerate(runs):
@@ -294,23 +295,25 @@ def _availability(runs: Sequence[Run], span: Callable[[str], ByteRange]) -> Call
             known = max(known, -1 if run.waits is None else run.waits)
             flags.append((known, i))
 
-    def came(wanted: ByteRange) -> int:
+    def ready_before(wanted: ByteRange) -> int:
         last = max(i for i, x in made if _overlaps(x, {wanted.buffer: [wanted]}))
         return next(i for known, i in flags if known >= last)
 
-    return came
+    return ready_before
 
 
 _KERNEL_ALIGNMENT = 16
-"""Bytes that a thread of a GPU loads at once. Kernels may rely on tensors that begin at a multiple, as all do that ONNX
-Runtime allocates; one that begins elsewhere ends the process's use of the GPU."""
+"""Alignment in bytes that vectorized GPU loads may assume, as all of ONNX Runtime's allocations have it.
+
+A misaligned access is a fatal CUDA error.
+"""
 
 
 def _allocations(spans: Sequence[ByteRange]) -> list[ByteRange]:
-    """Some tensors of a buffer as one place, or a place for each where one would not begin as kernels want it.
+    """Return one allocation for a buffer's tensors, or one each if any would be misaligned.
 
     Raises:
-        ModelInvalidError: Some lie within others, and not as kernels want it.
+        ModelInvalidError: Misaligned tensors overlap, so they cannot be separated.
     """
     hull = _bounding_range(spans)
     apart = sorted({span for span in spans if span.size}, key=lambda span: span.start)
@@ -329,7 +332,7 @@ def _group_by_buffer(spans: Iterable[ByteRange]) -> dict[str, list[ByteRange]]:
 
 
 def _bounding_range(spans: Sequence[ByteRange]) -> ByteRange:
-    """The bytes of one buffer from the first of some spans to the last."""
+    """Return the smallest range that covers some ranges of one buffer."""
     return ByteRange(spans[0].buffer, min(s.start for s in spans), max(s.stop for s in spans))
 
 
@@ -338,7 +341,7 @@ def _overlaps(span: ByteRange, others: Mapping[str, Sequence[ByteRange]]) -> boo
 
 
 def _subtract(span: ByteRange, others: Iterable[ByteRange]) -> list[ByteRange]:
-    """What of a span is in none of some others of the same buffer."""
+    """Return the parts of a range that other ranges of the same buffer do not cover."""
     found, start = [], span.start
     for other in sorted(others, key=lambda s: s.start):
         if other.start > start:
@@ -349,9 +352,9 @@ def _subtract(span: ByteRange, others: Iterable[ByteRange]) -> list[ByteRange]:
 
 
 def pin_pages(cuda: CudaContext, copies: Iterable[MemoryCopy]) -> list[PinnedMemory]:
-    """The host's pages that something crosses from or to, pinned; fewer or none where the driver refuses.
+    """Pin the host pages of some copies. If the driver fails, log it and leave the rest unpinned.
 
-    All copies of a piece of memory are to be among these: CUDA refuses one of which a part only is pinned.
+    Pass all copies of a mapping at once, because CUDA rejects a copy whose range is only partly pinned.
     """
     found: list[PinnedMemory] = []
     try:
@@ -362,9 +365,11 @@ def pin_pages(cuda: CudaContext, copies: Iterable[MemoryCopy]) -> list[PinnedMem
 
 
 def _page_ranges(copies: Iterable[MemoryCopy]) -> Iterator[tuple[int, int]]:
-    """Begin and end of whole pages, none of them twice."""
+    """Yield the disjoint page-aligned (start, end) ranges that cover the copies."""
     page, begin, end = mmap.PAGESIZE, 0, 0
-    for first, last in sorted((c.here // page * page, -(-(c.here + c.size) // page) * page) for c in copies):
+    for first, last in sorted(
+        (c.host_address // page * page, -(-(c.host_address + c.size) // page) * page) for c in copies
+    ):
         if first > end:
             if end:
                 yield begin, end

@@ -25,62 +25,62 @@ Shapes = Mapping[str, tuple[int, ...]]
 
 @dataclass(frozen=True)
 class Tensor:
-    """What an operator puts out, or the model takes in, at one batch size."""
+    """A graph input or operator output, at a fixed batch size."""
 
     name: str
     datatype: str
-    """Numpy's name of the element type."""
+    """The NumPy dtype name."""
     shape: tuple[int, ...]
 
     @property
     def bytes(self) -> int:
-        """Bytes of all elements."""
+        """The size in bytes."""
         return math.prod(self.shape) * np.dtype(self.datatype).itemsize
 
 
 @dataclass(frozen=True)
 class Operator:
-    """One node of the model. Control flow is one operator with all that its branches and bodies read."""
+    """One node of the model. A control-flow node also reads everything that its nested graphs capture."""
 
     name: str
     op_type: str
     inputs: tuple[str, ...]
-    """Tensors that it reads, each once; weights are apart."""
+    """Distinct input tensors, excluding weights."""
     outputs: tuple[str, ...]
     weights: tuple[str, ...]
-    """Initialisers that it reads, each once."""
+    """Distinct initializers that the node reads."""
 
 
 @dataclass(frozen=True)
 class Graph:
     """A model's operators in topological order, at one batch size."""
 
-    light: onnx.ModelProto
-    """The model without its large weights, each node with the name of its operator; constants are initialisers."""
+    stripped: onnx.ModelProto
+    """The model without its large weights. Nodes have their operators' names, and constants are initializers."""
     large: Mapping[str, onnx.TensorProto]
-    """Those weights: the same ones in all graphs that are one model, opened in one way or the other."""
+    """The large weights, shared by all rewrites of one model."""
     operators: tuple[Operator, ...]
     tensors: Mapping[str, Tensor]
-    """Inputs and what operators put out."""
+    """Graph inputs and operator outputs."""
     weights: Mapping[str, int]
-    """Bytes of each initialiser."""
+    """Size in bytes of each initializer."""
     inputs: tuple[str, ...]
     outputs: tuple[str, ...]
     parts: dict[str, onnx.TensorProto] = field(default_factory=dict, compare=False, repr=False)
-    """Of its weights, as they are made when it is opened: the same in every way of opening it."""
+    """Cache of weight slices, shared by all rewrites of this graph."""
 
     @property
     def model(self) -> onnx.ModelProto:
-        """The whole model, its weights copied."""
-        return with_weights(self.light, self.large)
+        """The complete model, with a copy of its weights."""
+        return with_weights(self.stripped, self.large)
 
     def weight(self, name: str) -> onnx.TensorProto:
-        """An initialiser; not a copy of it."""
+        """Return an initializer without copying it."""
         return self.large.get(name) or self._small[name]
 
     @cached_property
     def _small(self) -> Mapping[str, onnx.TensorProto]:
-        return {x.name: x for x in self.light.graph.initializer}
+        return {x.name: x for x in self.stripped.graph.initializer}
 
     @cached_property
     def by_name(self) -> Mapping[str, Operator]:
@@ -90,16 +90,16 @@ class Graph:
     @cached_property
     def nodes(self) -> Mapping[str, onnx.NodeProto]:
         """The model's nodes by the name of their operator."""
-        return {node.name: node for node in self.light.graph.node}
+        return {node.name: node for node in self.stripped.graph.node}
 
     @cached_property
     def positions(self) -> Mapping[str, int]:
-        """Where in the order an operator is."""
+        """The index of each operator in the topological order."""
         return {operator.name: i for i, operator in enumerate(self.operators)}
 
     @cached_property
     def readers(self) -> Mapping[str, tuple[str, ...]]:
-        """The operators that read a tensor."""
+        """The consumers of each tensor."""
         found: dict[str, list[str]] = {}
         for operator in self.operators:
             for name in operator.inputs:
@@ -108,12 +108,12 @@ class Graph:
 
     @cached_property
     def producers(self) -> Mapping[str, str]:
-        """The operator that puts out a tensor; the model's inputs have none."""
+        """The producer of each tensor, except the graph's inputs."""
         return {output: operator.name for operator in self.operators for output in operator.outputs}
 
     @cached_property
     def predecessors(self) -> Mapping[str, tuple[str, ...]]:
-        """The operators that an operator reads from, each once."""
+        """The distinct predecessors of each operator."""
         return {
             operator.name: tuple(dict.fromkeys(self.producers[x] for x in operator.inputs if x in self.producers))
             for operator in self.operators
@@ -121,7 +121,7 @@ class Graph:
 
     @cached_property
     def successors(self) -> Mapping[str, tuple[str, ...]]:
-        """The operators that read from an operator, each once."""
+        """The distinct successors of each operator."""
         found: dict[str, list[str]] = {operator.name: [] for operator in self.operators}
         for name, before in self.predecessors.items():
             for other in before:
@@ -131,54 +131,54 @@ class Graph:
 
 @dataclass(frozen=True)
 class Placement:
-    """Which of two devices computes each operator, and in which order."""
+    """The device and execution order of each operator."""
 
     device: Mapping[str, int]
     """0 or 1, by operator."""
     order: tuple[str, ...] = ()
-    """All operators in a topological order that each device keeps to; empty: the graph's own."""
+    """A topological order of all operators, which both devices follow. If empty, the graph's order is used."""
 
 
 def parse_graph(model: onnx.ModelProto, shapes: Shapes, weights: Iterable[onnx.TensorProto] = ()) -> Graph:
-    """Read a model, whose weights are not copied.
+    """Parse a model without copying its weights.
 
-    Shapes come from ONNX's inference; where that finds none, from running the model once on zeros.
+    Shapes come from ONNX shape inference or, where that fails, from running the model once on zeros.
 
     Args:
-        model: Any ONNX model whose weights are inside it.
-        shapes: The shape of each input, the batch included.
-        weights: Further ones.
+        model: An ONNX model with embedded weights.
+        shapes: The shape of each input, including the batch dimension.
+        weights: Additional initializers.
 
     Raises:
-        ModelInvalidError: the model is no valid ONNX, an input has no shape here, or a value between operators is not
-            a tensor, or an output is a constant.
+        ModelInvalidError: The model is invalid, an input has no shape, an intermediate value is not a tensor, or an
+            output is a constant.
     """
-    light, large, sizes = _normalize_model(model, weights)
-    if constant := [x.name for x in light.graph.output if x.name in sizes]:
+    stripped, large, sizes = _normalize_model(model, weights)
+    if constant := [x.name for x in stripped.graph.output if x.name in sizes]:
         raise ModelInvalidError(f"cannot be partitioned: output '{constant[0]}' is a constant")
-    missing = [x.name for x in light.graph.input if x.name not in shapes]
+    missing = [x.name for x in stripped.graph.input if x.name not in shapes]
     if missing:
         raise ModelInvalidError(f"no shape is given for input {', '.join(missing)}")
-    found = resolve_shapes(light, shapes, large)
-    operators = tuple(_to_operator(node, sizes) for node in light.graph.node)
-    inputs = tuple(x.name for x in light.graph.input)
+    found = resolve_shapes(stripped, shapes, large)
+    operators = tuple(_to_operator(node, sizes) for node in stripped.graph.node)
+    inputs = tuple(x.name for x in stripped.graph.input)
     names = [*inputs, *(output for operator in operators for output in operator.outputs)]
     unknown = [name for name in names if name not in found]
     if unknown:
         raise ModelInvalidError(f"cannot be partitioned: {unknown[0]} is no tensor of a known shape")
     return Graph(
-        light=light,
+        stripped=stripped,
         large=large,
         operators=operators,
         tensors={name: Tensor(name, found[name].datatype, found[name].shape) for name in names},
         weights={name: size for name, size in sizes.items() if any(name in x.weights for x in operators)},
         inputs=inputs,
-        outputs=tuple(x.name for x in light.graph.output),
+        outputs=tuple(x.name for x in stripped.graph.output),
     )
 
 
 def node_inputs(node: onnx.NodeProto) -> Iterator[str]:
-    """All names that a node reads from the graph around it, those of its branches and bodies included."""
+    """Yield the names that a node reads from the enclosing graph, including those that its nested graphs capture."""
     yield from (name for name in node.input if name)
     for body in node_subgraphs(node):
         inner = {x.name for x in (*body.input, *body.initializer)} | {y for x in body.node for y in x.output}
@@ -187,7 +187,7 @@ def node_inputs(node: onnx.NodeProto) -> Iterator[str]:
 
 
 def node_subgraphs(node: onnx.NodeProto) -> Iterator[onnx.GraphProto]:
-    """The graphs inside a node: branches of an If, the body of a Loop or Scan."""
+    """Yield a node's nested graphs: the branches of an If, or the body of a Loop or Scan."""
     for attribute in node.attribute:
         if attribute.type == onnx.AttributeProto.GRAPH:
             yield attribute.g
@@ -206,7 +206,7 @@ def _to_operator(node: onnx.NodeProto, weights: Mapping[str, int]) -> Operator:
 
 
 def _weight_bytes(weight: onnx.TensorProto) -> int:
-    # Some types have no whole number of bytes each; ONNX packs those.
+    # ONNX packs sub-byte types, so the raw size is the reliable one.
     if weight.HasField("raw_data"):
         return len(weight.raw_data)
     size: int = numpy_helper.to_array(weight).nbytes
@@ -216,19 +216,19 @@ def _weight_bytes(weight: onnx.TensorProto) -> int:
 def _normalize_model(
     model: onnx.ModelProto, further: Iterable[onnx.TensorProto]
 ) -> tuple[onnx.ModelProto, dict[str, onnx.TensorProto], dict[str, int]]:
-    """The model with unique node names, and nothing that no output depends on; its large weights; bytes of all.
+    """Return the model with unique node names and no dead nodes, its large weights, and the sizes of all weights.
 
-    Constants are dense initialisers. Inputs that only name a weight are no inputs.
+    Constants become dense initializers, and inputs that name an initializer are removed.
     """
     graph = model.graph
     constants = {node.output[0]: value for node in graph.node if (value := _constant_value(node)) is not None}
     dense = map(_to_dense, graph.sparse_initializer)
     weights = {x.name: x for x in chain(graph.initializer, constants.values(), dense, further)}
     nodes = [node for node in _live_nodes(graph) if not (node.op_type == "Constant" and node.output[0] in constants)]
-    light, large = strip_large_weights(model, nodes, weights)
-    for node, name in zip(light.graph.node, _unique_names(nodes), strict=True):
+    stripped, large = strip_large_weights(model, nodes, weights)
+    for node, name in zip(stripped.graph.node, _unique_names(nodes), strict=True):
         node.name = name
-    return light, large, {name: _weight_bytes(x) for name, x in weights.items()}
+    return stripped, large, {name: _weight_bytes(x) for name, x in weights.items()}
 
 
 def _live_nodes(graph: onnx.GraphProto) -> list[onnx.NodeProto]:
@@ -262,7 +262,7 @@ def _constant_value(node: onnx.NodeProto) -> onnx.TensorProto | None:
 
 
 def _to_dense(sparse: onnx.SparseTensorProto) -> onnx.TensorProto:
-    """A weight of which only what is not zero is written."""
+    """Convert a sparse initializer to a dense one."""
     values, places = numpy_helper.to_array(sparse.values), numpy_helper.to_array(sparse.indices)
     dense = np.zeros(tuple(sparse.dims), values.dtype)
     if places.ndim == 1:
@@ -291,7 +291,7 @@ _RANDOM_OPS = {"Bernoulli", "Multinomial", "RandomNormal", "RandomNormalLike", "
 
 
 def shape_only_operators(graph: Graph) -> set[str]:
-    """Operators whose outputs depend on the shapes of the inputs alone."""
+    """Return the operators whose outputs depend only on the input shapes."""
     found: set[str] = set()
     for operator in graph.operators:
         before = {graph.producers.get(x) for x in operator.inputs}
@@ -321,18 +321,18 @@ _SHAPE_INPUTS: dict[str, tuple[int, ...]] = {
     "Unsqueeze": (1,),
     "Upsample": (1,),
 }
-"""The inputs that tell how large the outputs are."""
+"""By operator type, the indices of the inputs that determine the output shape."""
 
 
 def check_static_shapes(graph: Graph) -> None:
-    """Refuse a graph in which the size of a tensor depends on more than the shapes of the inputs.
+    """Reject a graph with data-dependent tensor shapes.
 
-    Shapes that inference does not tell come from a run on zeros; on other data such a tensor has another size.
+    Shapes that cannot be inferred come from a run on zeros, and would be wrong for other data.
 
     Raises:
-        ModelInvalidError: there is one; the message names the operator.
+        ModelInvalidError: A shape depends on the data; the message names the operator.
     """
-    known = statically_shaped_tensors(graph.light, {name: graph.tensors[name].shape for name in graph.inputs})
+    known = statically_shaped_tensors(graph.stripped, {name: graph.tensors[name].shape for name in graph.inputs})
     given = {*graph.weights, *(y for name in shape_only_operators(graph) for y in graph.by_name[name].outputs)}
     for operator in graph.operators:
         node = graph.nodes[operator.name]

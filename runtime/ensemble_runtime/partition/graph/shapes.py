@@ -1,4 +1,4 @@
-"""The datatype and shape of every tensor of a model, at one shape of its inputs."""
+"""Determines the datatype and shape of every tensor in a model, for fixed input shapes."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from ensemble_runtime.errors import ModelInvalidError
 
 Array = NDArray[Any]
 Weights = Mapping[str, onnx.TensorProto]
-"""By name."""
+"""Initializers by name."""
 _SMALL_WEIGHT_BYTES = 4096
-"""Bytes; a weight of no more may be a shape."""
+"""Weights up to this size stay in the model, because shape inference may need their values."""
 
 
 @dataclass(frozen=True)
 class TensorInfo:
-    """What is known of a tensor."""
+    """The datatype and shape of a tensor."""
 
     datatype: str
     shape: tuple[int, ...]
@@ -34,15 +34,15 @@ class TensorInfo:
 def resolve_shapes(
     model: onnx.ModelProto, shapes: Mapping[str, tuple[int, ...]], large: Weights
 ) -> dict[str, TensorInfo]:
-    """Find the shapes of all tensors; what is no tensor is left out.
+    """Return the datatype and shape of all tensors, omitting non-tensor values.
 
     Args:
-        model: A model whose constants are initialisers, without its large weights.
+        model: A model without its large weights, whose constants are initializers.
         shapes: The shape of each input.
-        large: Those weights: where inference does not tell all, the model is run.
+        large: The large weights, needed to run the model if inference is incomplete.
 
     Raises:
-        ModelInvalidError: the shapes do not fit the model, or the model cannot be run.
+        ModelInvalidError: The shapes do not match the model, or the model cannot be run.
     """
     names = _tensor_names(model)
     known = _infer_shapes(model, shapes)
@@ -52,17 +52,17 @@ def resolve_shapes(
 
 
 def can_infer_all_shapes(model: onnx.ModelProto, shapes: Mapping[str, tuple[int, ...]]) -> bool:
-    """Whether inference tells all shapes, so that they can be found without the weights."""
+    """Return whether shape inference covers all tensors, so that the large weights are not needed."""
     return statically_shaped_tensors(model, shapes).issuperset(_tensor_names(model))
 
 
 def statically_shaped_tensors(model: onnx.ModelProto, shapes: Mapping[str, tuple[int, ...]]) -> frozenset[str]:
-    """The tensors whose shapes inference tells: these are the same whatever the data."""
+    """Return the tensors whose shapes can be inferred, and thus do not depend on the data."""
     return frozenset(_infer_shapes(model, shapes))
 
 
 def _tensor_names(model: onnx.ModelProto) -> list[str]:
-    """The tensors of a model: its inputs and what its nodes put out."""
+    """Return the names of a model's inputs and node outputs."""
     return [x.name for x in model.graph.input] + [name for x in model.graph.node for name in x.output if name]
 
 
@@ -79,35 +79,35 @@ def _infer_shapes(model: onnx.ModelProto, shapes: Mapping[str, tuple[int, ...]])
 def strip_large_weights(
     given: onnx.ModelProto, nodes: Iterable[onnx.NodeProto], weights: Weights
 ) -> tuple[onnx.ModelProto, dict[str, onnx.TensorProto]]:
-    """A model with only the names and types of its large weights: all that shapes depend on, and little to copy.
+    """Build a model that has only the names and types of its large weights, and is therefore cheap to copy.
 
     Args:
-        given: What it is made of, but for the following.
-        nodes: Its nodes.
-        weights: All of them, by name.
+        given: The source of everything except nodes and weights.
+        nodes: The nodes.
+        weights: All weights, by name.
 
     Returns:
-        The model, and its large weights as they are: several models may have the same ones.
+        The model, and its large weights uncopied, so that several models can share them.
     """
-    light = onnx.ModelProto(ir_version=given.ir_version)
-    light.opset_import.extend(given.opset_import)
-    light.functions.extend(given.functions)
-    graph = light.graph
+    stripped = onnx.ModelProto(ir_version=given.ir_version)
+    stripped.opset_import.extend(given.opset_import)
+    stripped.functions.extend(given.functions)
+    graph = stripped.graph
     graph.name = given.graph.name
     graph.node.extend(nodes)
     graph.input.extend(x for x in given.graph.input if x.name not in weights)
     graph.output.extend(given.graph.output)
     large = {name: weight for name, weight in weights.items() if weight.ByteSize() > _SMALL_WEIGHT_BYTES}
     graph.initializer.extend(weight for name, weight in weights.items() if name not in large)
-    # What older tools wrote about tensors between the operators may not fit the shapes that are asked about.
+    # The original value_info is dropped, since it may contradict the requested shapes.
     graph.value_info.extend(helper.make_tensor_value_info(x.name, x.data_type, list(x.dims)) for x in large.values())
-    return light, large
+    return stripped, large
 
 
-def with_weights(light: onnx.ModelProto, large: Weights) -> onnx.ModelProto:
-    """A model with a copy of its large weights."""
+def with_weights(stripped: onnx.ModelProto, large: Weights) -> onnx.ModelProto:
+    """Return a copy of a model that includes its large weights."""
     model = onnx.ModelProto()
-    model.CopyFrom(light)
+    model.CopyFrom(stripped)
     del model.graph.value_info[:]
     model.graph.initializer.extend(large.values())
     return model
@@ -121,7 +121,7 @@ def _with_input_shapes(model: onnx.ModelProto, shapes: Mapping[str, tuple[int, .
         tensor.shape.Clear()
         for size in shapes[value.name]:
             tensor.shape.dim.add().dim_value = size
-    # Names of dimensions say nothing at fixed shapes.
+    # Symbolic dimensions are meaningless at fixed shapes.
     for value in fixed.graph.output:
         value.type.tensor_type.ClearField("shape")
     return fixed
@@ -142,46 +142,44 @@ def _numpy_dtype(datatype: int) -> str:
 
 
 def sample_inputs(model: onnx.ModelProto, inputs: Mapping[str, TensorInfo], large: Weights) -> dict[str, Array]:
-    """Inputs on which a model can be run: zeros, unless it takes only others.
+    """Return valid inputs for a model: zeros, unless it rejects them.
 
-    Which branch a model takes may depend on an input, such as a sampling rate, and only one may fit the shapes. So
-    where zeros are refused, the whole numbers are tried that the model compares such an input with.
+    An input such as a sampling rate may select a branch, and only one branch may match the shapes. If zeros fail, the
+    integers that the model compares such an input with are tried.
     """
-    tries = list(_candidate_inputs(model, inputs))
-    if len(tries) == 1:
-        return tries[0]
+    candidates = list(_candidate_inputs(model, inputs))
+    if len(candidates) == 1:
+        return candidates[0]
     try:
-        return _run_first_valid(with_weights(model, large), tries, [x.name for x in model.graph.output])[0]
+        return _run_first_valid(with_weights(model, large), candidates, [x.name for x in model.graph.output])[0]
     except ModelInvalidError:
-        return tries[0]
+        return candidates[0]
 
 
 def _shapes_from_run(
     model: onnx.ModelProto, known: Mapping[str, TensorInfo], wanted: list[str]
 ) -> dict[str, TensorInfo]:
-    """Run a model on a sample with the wanted tensors as outputs; changes the model."""
+    """Run a model on sample inputs and return the shapes of the `wanted` tensors. Modifies the model."""
     outputs = {x.name for x in model.graph.output}
     model.graph.output.extend(onnx.ValueInfoProto(name=name) for name in wanted if name not in outputs)
-    _, answers = _run_first_valid(model, list(_candidate_inputs(model, known)), wanted)
+    _, results = _run_first_valid(model, list(_candidate_inputs(model, known)), wanted)
     return {
-        name: _array_info(answer)
-        for name, answer in zip(wanted, answers, strict=True)
-        if isinstance(answer, np.ndarray)
+        name: _array_info(array) for name, array in zip(wanted, results, strict=True) if isinstance(array, np.ndarray)
     }
 
 
 def _run_first_valid(
-    model: onnx.ModelProto, tries: Sequence[dict[str, Array]], wanted: list[str]
+    model: onnx.ModelProto, candidates: Sequence[dict[str, Array]], wanted: list[str]
 ) -> tuple[dict[str, Array], Any]:
-    """The first sample that the model can be run on, and what it answers."""
+    """Return the first inputs that the model accepts, and its outputs for them."""
     options = onnxruntime.SessionOptions()
     options.log_severity_level = 4
     try:
         session = onnxruntime.InferenceSession(model.SerializeToString(), options, providers=["CPUExecutionProvider"])
-        for feeds in tries[:-1]:
-            with suppress(Exception):  # the next one may fit
+        for feeds in candidates[:-1]:
+            with suppress(Exception):  # try the next inputs
                 return feeds, session.run(wanted, feeds)
-        return tries[-1], session.run(wanted, tries[-1])
+        return candidates[-1], session.run(wanted, candidates[-1])
     except Exception as error:  # ONNX Runtime raises a dozen classes without a common base
         raise ModelInvalidError(f"cannot be run by ONNX Runtime: {summarize_error(error)}") from error
 
@@ -200,5 +198,5 @@ def _candidate_inputs(model: onnx.ModelProto, inputs: Mapping[str, TensorInfo]) 
                     yield zeros | {name: np.full_like(zeros[name], value.item())}
 
 
-def _array_info(answer: np.ndarray[Any, Any]) -> TensorInfo:
-    return TensorInfo(answer.dtype.name, answer.shape)
+def _array_info(array: np.ndarray[Any, Any]) -> TensorInfo:
+    return TensorInfo(array.dtype.name, array.shape)

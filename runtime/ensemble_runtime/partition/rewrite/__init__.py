@@ -1,1 +1,1 @@
-"""Changes to graphs that let two devices compute one recurrent model."""
+"""Graph rewrites that expose parallelism in a recurrent model."""

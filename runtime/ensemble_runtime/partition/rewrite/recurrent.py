@@ -1,7 +1,7 @@
-"""Splits fused recurrent nodes by direction and by chunks of time steps, so that two devices can share them.
+"""Splits fused recurrent nodes by direction and into chunks of time steps, so that two devices can share them.
 
-Chunks of one layer follow each other, but a chunk of the next layer needs only those before it: layers overlap as a
-wavefront. What lies between two layers is split along with them (`rewriter`). All chunks of a node share its weights.
+A layer's chunks run sequentially, but each chunk of the next layer needs only the chunks up to it, so layers overlap as
+a wavefront. Operators between two layers are split with them (see `rewriter`). All chunks of a node share its weights.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ RECURRENT = ("LSTM", "GRU", "RNN")
 
 
 def splittable_operators(graph: Graph) -> dict[str, int]:
-    """The recurrent operators that can be opened, and how many time steps each has."""
-    opset = default_opset(graph.light)
+    """Return the sequence length of each recurrent operator that can be split."""
+    opset = default_opset(graph.stripped)
     return {
         node.name: graph.tensors[node.input[0]].shape[1 if RecurrentNode(node).batch_first else 0]
-        for node in graph.light.graph.node
+        for node in graph.stripped.graph.node
         if node.op_type in RECURRENT
         and node.domain in ("", "ai.onnx")
         and node.input[0] in graph.tensors
@@ -34,10 +34,10 @@ def splittable_operators(graph: Graph) -> dict[str, int]:
 
 
 def select_splits(graph: Graph, steps: int) -> dict[str, int]:
-    """Which operators to open so that two devices have work at once, for `split_recurrent`.
+    """Select the splits that give both devices concurrent work, as input for `split_recurrent`.
 
-    Layers of two directions are opened by direction: the next one needs both ends of them at once. Others are cut into
-    chunks of so many steps where a recurrent layer comes before or after them, and stay whole where none does.
+    Bidirectional layers are split by direction, because the next layer needs both ends at once. Other layers are split
+    into chunks of `steps` if they are stacked with another recurrent layer.
     """
     possible = splittable_operators(graph)
     before: dict[str, set[str]] = {}
@@ -45,7 +45,7 @@ def select_splits(graph: Graph, steps: int) -> dict[str, int]:
         near = graph.predecessors[operator.name]
         before[operator.name] = {x for other in near for x in (other, *before[other]) if x in possible}
     stacked = {name for name in possible if before[name]} | {x for name in possible for x in before[name]}
-    nodes = {node.name: RecurrentNode(node) for node in graph.light.graph.node if node.name in possible}
+    nodes = {node.name: RecurrentNode(node) for node in graph.stripped.graph.node if node.name in possible}
     return {
         name: 0 if len(node.directions) > 1 else steps
         for name, node in nodes.items()
@@ -54,51 +54,51 @@ def select_splits(graph: Graph, steps: int) -> dict[str, int]:
 
 
 def split_recurrent(graph: Graph, steps: Mapping[str, int]) -> Graph:
-    """The graph with some recurrent operators opened; it computes the same.
+    """Return an equivalent graph with some recurrent operators split.
 
     Args:
         graph: The graph.
-        steps: By operator, how many time steps a chunk has; 0 opens directions only. Operators that are not named,
-            and those that cannot be opened (see `splittable_operators`), stay whole.
+        steps: Time steps per chunk, by operator; 0 splits by direction only. Operators that are not listed, or not in
+            `splittable_operators`, stay unchanged.
     """
     possible = splittable_operators(graph)
-    rewriting = GraphRewriter(graph)
-    for node in graph.light.graph.node:
+    rewriter = GraphRewriter(graph)
+    for node in graph.stripped.graph.node:
         chunk = steps.get(node.name, 0)
         if (
             node.name in possible
             and node.name in steps
             and _needs_split(RecurrentNode(node), chunk, possible[node.name])
         ):
-            _split_node(rewriting, node, chunk)
-        elif not propagate_chunks(rewriting, node):
+            _split_node(rewriter, node, chunk)
+        elif not propagate_chunks(rewriter, node):
             for name in graph.by_name[node.name].inputs:
-                rewriting.whole(name)
-            rewriting.copy(node)
-    return rewriting.graph_of()
+                rewriter.whole(name)
+            rewriter.copy(node)
+    return rewriter.graph_of()
 
 
 _ACTIVATIONS = {"LSTM": 3, "GRU": 2, "RNN": 1}
 _WITH_ALPHA = {"affine", "leakyrelu", "thresholdedrelu", "scaledtanh", "hardsigmoid", "elu"}
 _WITH_BETA = {"affine", "scaledtanh", "hardsigmoid"}
 _LENGTHS_OPSET = 12
-"""Since when minima and maxima take whole numbers."""
+"""The first opset in which Min and Max accept integers."""
 _STATES_OPSET = 9
-"""Since when zeros are made in a shape that is computed, and whole numbers compared."""
+"""The first opset with ConstantOfShape and integer comparisons."""
 
 
 @dataclass(frozen=True)
 class RecurrentNode:
-    """A recurrent node and what it reads, in the order of the ONNX specification."""
+    """Accessors for an LSTM, GRU or RNN node, with inputs and outputs indexed as in the ONNX specification."""
 
     node: onnx.NodeProto
 
     def input(self, index: int) -> str:
-        """The name of an input; empty if it is absent."""
+        """Return an input's name, or an empty string if it is absent."""
         return self.node.input[index] if index < len(self.node.input) else ""
 
     def output(self, index: int) -> str:
-        """The name of an output; empty if it is not used."""
+        """Return an output's name, or an empty string if it is unused."""
         return self.node.output[index] if index < len(self.node.output) else ""
 
     @cached_property
@@ -123,7 +123,7 @@ class RecurrentNode:
 
     @property
     def batch_first(self) -> bool:
-        """Whether rows come before time steps (`layout=1`)."""
+        """Whether the batch axis precedes the time axis (`layout=1`)."""
         return self.attributes.get("layout", 0) == 1
 
     @property
@@ -132,7 +132,7 @@ class RecurrentNode:
         return (self.input(5), self.input(6)) if self.kind == "LSTM" else (self.input(5),)
 
     def activations(self, side: int) -> dict[str, object] | None:
-        """The attributes about activations of one direction; None if they cannot be told apart."""
+        """Return one direction's activation attributes, or None if they cannot be separated by direction."""
         found = {x: y for x in ("activations", "activation_alpha", "activation_beta") if (y := self.attributes.get(x))}
         if len(self.directions) == 1 or not found:
             return found
@@ -153,10 +153,10 @@ class RecurrentNode:
 
 
 def _can_split(recurrence: RecurrentNode, weights: set[str], opset: int) -> bool:
-    """Whether a node can be taken apart.
+    """Return whether a node can be split.
 
-    Its weights are constants, its activations belong to one direction each, and the operators that its parts need are
-    in the model's opset.
+    Its weights must be constant, its activations separable by direction, and the required operators in the model's
+    opset.
     """
     some, every = any(recurrence.states), all(recurrence.states)
     apart = every and not recurrence.input(4) if some else len(recurrence.directions) > 1 or recurrence.batch_first
@@ -167,31 +167,31 @@ def _can_split(recurrence: RecurrentNode, weights: set[str], opset: int) -> bool
 
 
 def _needs_split(recurrence: RecurrentNode, steps: int, length: int) -> bool:
-    """Whether opening changes a node at all: it has two directions, rows first, or more steps than a chunk."""
+    """Return whether splitting changes a node: it is bidirectional, batch-first, or longer than a chunk."""
     return len(recurrence.directions) > 1 or recurrence.batch_first or 0 < steps < length
 
 
-def _split_node(rewriting: GraphRewriter, node: onnx.NodeProto, steps: int) -> None:
-    """Write a node's directions and chunks, and say where its outputs are.
+def _split_node(rewriter: GraphRewriter, node: onnx.NodeProto, steps: int) -> None:
+    """Emit a node's directions and chunks, and register its outputs.
 
     Args:
-        rewriting: Where to.
-        node: A node that `splittable_operators` names.
-        steps: Time steps of a chunk; 0, or as many as there are, does not cut time.
+        rewriter: The graph being built.
+        node: A node from `splittable_operators`.
+        steps: Time steps per chunk. With 0 or the full length, the time axis is not split.
     """
     recurrence = RecurrentNode(node)
-    x = _time_major_input(rewriting, recurrence)
-    length = rewriting.graph.tensors[recurrence.input(0)].shape[1 if recurrence.batch_first else 0]
-    cuts = 0 < steps < length and rewriting.opset >= _min_chunking_opset(recurrence)
+    x = _time_major_input(rewriter, recurrence)
+    length = rewriter.graph.tensors[recurrence.input(0)].shape[1 if recurrence.batch_first else 0]
+    cuts = 0 < steps < length and rewriter.opset >= _min_chunking_opset(recurrence)
     bounds = (*range(0, length, steps), length) if cuts else (0, length)
     sides = [
-        _DirectionWriter(rewriting, recurrence, side).write(x, bounds) for side in range(len(recurrence.directions))
+        _DirectionWriter(rewriter, recurrence, side).write(x, bounds) for side in range(len(recurrence.directions))
     ]
-    _join_directions(rewriting, recurrence, sides, bounds)
+    _join_directions(rewriter, recurrence, sides, bounds)
 
 
 def _min_chunking_opset(recurrence: RecurrentNode) -> int:
-    """Since which opset a node can be cut in time."""
+    """Return the first opset in which a node can be split along time."""
     if recurrence.input(4):
         return _LENGTHS_OPSET
     return 1 if all(recurrence.states) else _STATES_OPSET
@@ -199,7 +199,7 @@ def _min_chunking_opset(recurrence: RecurrentNode) -> int:
 
 @dataclass(frozen=True)
 class _DirectionOutputs:
-    """What one direction puts out."""
+    """The outputs of one direction."""
 
     chunks: tuple[str, ...]
     """Y of each chunk, in the order of time."""
@@ -207,15 +207,15 @@ class _DirectionOutputs:
 
 
 class _DirectionWriter:
-    """One direction of a recurrent node."""
+    """Emits the nodes for one direction of a recurrent node."""
 
-    def __init__(self, rewriting: GraphRewriter, recurrence: RecurrentNode, side: int) -> None:
-        self._to = rewriting
-        self._of = recurrence
+    def __init__(self, rewriter: GraphRewriter, recurrence: RecurrentNode, side: int) -> None:
+        self._rewriter = rewriter
+        self._node = recurrence
         self._side = side
         self._direction = recurrence.directions[side]
         self._name = recurrence.node.name + (f"/{self._direction}" if len(recurrence.directions) > 1 else "")
-        self._hidden = rewriting.sizes(recurrence.input(2))[2]
+        self._hidden = rewriter.sizes(recurrence.input(2))[2]
         keep = {k: v for k, v in recurrence.attributes.items() if not k.startswith("activation")}
         keep |= recurrence.activations(side) or {}
         keep |= {"direction": self._direction, "hidden_size": self._hidden}
@@ -223,150 +223,152 @@ class _DirectionWriter:
         self._attributes = keep
 
     def write(self, x: str, bounds: tuple[int, ...]) -> _DirectionOutputs:
-        """Write the chunks in the order in which the state passes through them."""
-        of, count = self._of, len(bounds) - 1
-        pieces = self._to.cut(x, 0, bounds) if count > 1 else ChunkedTensor(0, (self._to.whole(x),), bounds)
-        weights = [self._share(of.input(i)) for i in (1, 2, 3)]
-        peepholes = [self._share(of.input(7))] if of.kind == "LSTM" else []
-        states = self._initial_states(pieces.names[0]) if count > 1 or any(of.states) else []
+        """Emit the chunks in the order in which the state passes through them."""
+        node, count = self._node, len(bounds) - 1
+        pieces = self._rewriter.cut(x, 0, bounds) if count > 1 else ChunkedTensor(0, (self._rewriter.whole(x),), bounds)
+        weights = [self._weight_slice(node.input(i)) for i in (1, 2, 3)]
+        peepholes = [self._weight_slice(node.input(7))] if node.kind == "LSTM" else []
+        states = self._initial_states(pieces.names[0]) if count > 1 or any(node.states) else []
         order = range(count) if self._direction == "forward" else range(count - 1, -1, -1)
         chunks = [""] * count
         for k in order:
             name = f"{self._name}/{k}" if count > 1 else self._name
             lengths = self._lengths(k, bounds, name)
-            found = [f"{name}/Y", *(f"{name}/{state}" for state in ("h", "c")[: len(of.states)])]
-            given = states or ["" for _ in of.states]
+            found = [f"{name}/Y", *(f"{name}/{state}" for state in ("h", "c")[: len(node.states)])]
+            given = states or ["" for _ in node.states]
             read = [pieces.names[k], *weights, lengths, *given, *peepholes]
-            self._to.add(of.kind, read, found, name, **self._attributes)
-            chunks[k], states = found[0], self._carried(lengths, states, found[1:], name, count)
+            self._rewriter.add(node.kind, read, found, name, **self._attributes)
+            chunks[k], states = found[0], self._carry_states(lengths, states, found[1:], name, count)
         return _DirectionOutputs(tuple(chunks), tuple(states))
 
-    def _share(self, name: str) -> str:
-        """This direction's part of a weight."""
-        if not name or len(self._of.directions) == 1:
+    def _weight_slice(self, name: str) -> str:
+        """Return this direction's slice of a weight."""
+        if not name or len(self._node.directions) == 1:
             return name
-        return self._to.part(f"{name}/{self._direction}", name, slice(self._side, self._side + 1))
+        return self._rewriter.part(f"{name}/{self._direction}", name, slice(self._side, self._side + 1))
 
     def _initial_states(self, x: str) -> list[str]:
-        # Zeros are written out, one tensor a state: chunks of one node are alike, the first among them, so that one
-        # session computes them all.
-        shape = "" if all(self._of.states) else self._state_shape(x)
-        return [self._initial(x) if x else self._zeros(shape, i) for i, x in enumerate(self._of.states)]
+        # Explicit zero states make the first chunk identical to the others, so that one session serves all.
+        shape = "" if all(self._node.states) else self._state_shape(x)
+        return [self._initial_state(x) if x else self._zeros(shape, i) for i, x in enumerate(self._node.states)]
 
-    def _initial(self, state: str) -> str:
-        """This direction's initial state, as (1, rows, hidden)."""
+    def _initial_state(self, state: str) -> str:
+        """Return this direction's initial state, with shape (1, rows, hidden)."""
         name = f"{self._name}/from/{state}"
-        if self._of.batch_first:
-            (state,) = self._to.add("Transpose", [self._to.whole(state)], [f"{name}/t"], f"{name}/t", perm=[1, 0, 2])
-        if len(self._of.directions) > 1:
-            state = self._to.cut(state, 0, (0, 1, 2)).names[self._side]
-        if not self._of.input(4):
-            return self._to.whole(state)
-        # A row of no steps ends with zeros, whatever it began with.
-        some = self._some_steps(self._of.input(4), f"{name}/some")
-        (share,) = self._to.add("Cast", [some], [f"{name}/share"], f"{name}/share", to=self._elements())
-        return self._to.add("Mul", [self._to.whole(state), share], [name], name)[0]
+        if self._node.batch_first:
+            (state,) = self._rewriter.add(
+                "Transpose", [self._rewriter.whole(state)], [f"{name}/t"], f"{name}/t", perm=[1, 0, 2]
+            )
+        if len(self._node.directions) > 1:
+            state = self._rewriter.cut(state, 0, (0, 1, 2)).names[self._side]
+        if not self._node.input(4):
+            return self._rewriter.whole(state)
+        # A sequence of length 0 ends with a zero state, regardless of its initial state.
+        some = self._nonempty_mask(self._node.input(4), f"{name}/some")
+        (share,) = self._rewriter.add("Cast", [some], [f"{name}/share"], f"{name}/share", to=self._element_type())
+        return self._rewriter.add("Mul", [self._rewriter.whole(state), share], [name], name)[0]
 
     def _state_shape(self, x: str) -> str:
         name = f"{self._name}/shape"
-        one = self._to.weight("partition/one", np.array([1], np.int64))
-        hidden = self._to.weight(f"partition/{self._hidden}", np.array([self._hidden], np.int64))
-        (shape,) = self._to.add("Shape", [x], [f"{name}/x"], f"{name}/x")
-        (rows,) = self._to.add("Gather", [shape, one], [f"{name}/rows"], f"{name}/rows")
-        return self._to.add("Concat", [one, rows, hidden], [name], name, axis=0)[0]
+        one = self._rewriter.weight("partition/one", np.array([1], np.int64))
+        hidden = self._rewriter.weight(f"partition/{self._hidden}", np.array([self._hidden], np.int64))
+        (shape,) = self._rewriter.add("Shape", [x], [f"{name}/x"], f"{name}/x")
+        (rows,) = self._rewriter.add("Gather", [shape, one], [f"{name}/rows"], f"{name}/rows")
+        return self._rewriter.add("Concat", [one, rows, hidden], [name], name, axis=0)[0]
 
     def _zeros(self, shape: str, state: int) -> str:
         name = f"{self._name}/zeros{state}"
-        zero = helper.make_tensor("zero", self._elements(), [1], [0.0])
-        return self._to.add("ConstantOfShape", [shape], [name], name, value=zero)[0]
+        zero = helper.make_tensor("zero", self._element_type(), [1], [0.0])
+        return self._rewriter.add("ConstantOfShape", [shape], [name], name, value=zero)[0]
 
-    def _elements(self) -> int:
-        datatype = self._to.graph.tensors[self._of.input(0)].datatype
+    def _element_type(self) -> int:
+        datatype = self._rewriter.graph.tensors[self._node.input(0)].datatype
         return int(helper.np_dtype_to_tensor_dtype(np.dtype(datatype)))
 
     def _lengths(self, k: int, bounds: tuple[int, ...], name: str) -> str:
-        """How many steps of each row fall into a chunk."""
-        lengths = self._of.input(4)
+        """Return each row's sequence length within chunk `k`."""
+        lengths = self._node.input(4)
         if not lengths or len(bounds) == 2:
             return lengths
         start, size = bounds[k], bounds[k + 1] - bounds[k]
-        before = self._to.weight(f"partition/int32/{start}", np.array(start, np.int32))
-        zero = self._to.weight("partition/int32/0", np.array(0, np.int32))
-        most = self._to.weight(f"partition/int32/{size}", np.array(size, np.int32))
-        (left,) = self._to.add("Sub", [lengths, before], [f"{name}/left"], f"{name}/left")
-        (some,) = self._to.add("Max", [left, zero], [f"{name}/some"], f"{name}/some")
-        return self._to.add("Min", [some, most], [f"{name}/lengths"], f"{name}/lengths")[0]
+        before = self._rewriter.weight(f"partition/int32/{start}", np.array(start, np.int32))
+        zero = self._rewriter.weight("partition/int32/0", np.array(0, np.int32))
+        most = self._rewriter.weight(f"partition/int32/{size}", np.array(size, np.int32))
+        (left,) = self._rewriter.add("Sub", [lengths, before], [f"{name}/left"], f"{name}/left")
+        (some,) = self._rewriter.add("Max", [left, zero], [f"{name}/some"], f"{name}/some")
+        return self._rewriter.add("Min", [some, most], [f"{name}/lengths"], f"{name}/lengths")[0]
 
-    def _carried(self, lengths: str, before: list[str], after: list[str], name: str, count: int) -> list[str]:
-        """The states after a chunk: rows that have no step in it keep theirs (ONNX Runtime answers zeros for them)."""
+    def _carry_states(self, lengths: str, before: list[str], after: list[str], name: str, count: int) -> list[str]:
+        """Return the states after a chunk. Rows without steps in it keep theirs (ONNX Runtime would return zeros)."""
         if not lengths or count == 1:
             return after
-        some = self._some_steps(lengths, f"{name}/any")
+        some = self._nonempty_mask(lengths, f"{name}/any")
         return [
-            self._to.add("Where", [some, new, old], [f"{new}/kept"], f"{new}/kept")[0]
+            self._rewriter.add("Where", [some, new, old], [f"{new}/kept"], f"{new}/kept")[0]
             for old, new in zip(before, after, strict=True)
         ]
 
-    def _some_steps(self, lengths: str, name: str) -> str:
-        """Which rows have steps, as (1, rows, 1)."""
-        zero = self._to.weight("partition/int32/0", np.array(0, np.int32))
-        shape = self._to.weight("partition/rows", np.array([1, -1, 1], np.int64))
-        (flat,) = self._to.add("Greater", [lengths, zero], [f"{name}/flat"], f"{name}/flat")
-        return self._to.add("Reshape", [flat, shape], [name], name)[0]
+    def _nonempty_mask(self, lengths: str, name: str) -> str:
+        """Return a mask of the rows with nonzero length, with shape (1, rows, 1)."""
+        zero = self._rewriter.weight("partition/int32/0", np.array(0, np.int32))
+        shape = self._rewriter.weight("partition/rows", np.array([1, -1, 1], np.int64))
+        (flat,) = self._rewriter.add("Greater", [lengths, zero], [f"{name}/flat"], f"{name}/flat")
+        return self._rewriter.add("Reshape", [flat, shape], [name], name)[0]
 
 
-def _time_major_input(rewriting: GraphRewriter, recurrence: RecurrentNode) -> str:
-    """The input as (steps, rows, features)."""
+def _time_major_input(rewriter: GraphRewriter, recurrence: RecurrentNode) -> str:
+    """Return the input with shape (steps, rows, features)."""
     x = recurrence.input(0)
     if not recurrence.batch_first:
         return x
     name = f"{recurrence.node.name}/x"
-    pieces = rewriting.pieces.get(x)
+    pieces = rewriter.pieces.get(x)
     if pieces is not None and pieces.axis == 1:
-        turned = tuple(f"{name}/{k}" for k in range(len(pieces.names)))
-        for piece, result in zip(pieces.names, turned, strict=True):
-            rewriting.add("Transpose", [piece], [result], result, perm=[1, 0, 2])
-        rewriting.pieces[name] = ChunkedTensor(0, turned, pieces.bounds)
+        transposed = tuple(f"{name}/{k}" for k in range(len(pieces.names)))
+        for piece, result in zip(pieces.names, transposed, strict=True):
+            rewriter.add("Transpose", [piece], [result], result, perm=[1, 0, 2])
+        rewriter.pieces[name] = ChunkedTensor(0, transposed, pieces.bounds)
         return name
-    return rewriting.add("Transpose", [rewriting.whole(x)], [name], name, perm=[1, 0, 2])[0]
+    return rewriter.add("Transpose", [rewriter.whole(x)], [name], name, perm=[1, 0, 2])[0]
 
 
 def _join_directions(
-    rewriting: GraphRewriter, recurrence: RecurrentNode, sides: list[_DirectionOutputs], bounds: tuple[int, ...]
+    rewriter: GraphRewriter, recurrence: RecurrentNode, sides: list[_DirectionOutputs], bounds: tuple[int, ...]
 ) -> None:
-    """Give the node's outputs their names: Y stays in pieces of time, the states of both directions come together."""
-    y, count, turned = recurrence.output(0), len(bounds) - 1, recurrence.batch_first
+    """Produce the node's outputs: Y stays chunked along time, and the directions' states are concatenated."""
+    y, count, transposed = recurrence.output(0), len(bounds) - 1, recurrence.batch_first
     if y:
         names = tuple(y if count == 1 else f"{y}/{k}" for k in range(count))
         for k, name in enumerate(names):
-            _concat_directions(rewriting, [side.chunks[k] for side in sides], name, 1, (2, 0, 1, 3) if turned else ())
+            _concat_directions(
+                rewriter, [side.chunks[k] for side in sides], name, 1, (2, 0, 1, 3) if transposed else ()
+            )
         if count > 1:
-            rewriting.pieces[y] = ChunkedTensor(1 if turned else 0, names, bounds)
+            rewriter.pieces[y] = ChunkedTensor(1 if transposed else 0, names, bounds)
     for i in range(len(recurrence.states)):
         if wanted := recurrence.output(1 + i):
-            _concat_directions(rewriting, [side.states[i] for side in sides], wanted, 0, (1, 0, 2) if turned else ())
+            _concat_directions(rewriter, [side.states[i] for side in sides], wanted, 0, (1, 0, 2) if transposed else ())
 
 
-def _concat_directions(rewriting: GraphRewriter, parts: list[str], name: str, axis: int, turn: tuple[int, ...]) -> None:
-    """Join what the directions put out, in the node's own order of axes."""
-    joined = f"{name}/sides" if turn else name
+def _concat_directions(
+    rewriter: GraphRewriter, parts: list[str], name: str, axis: int, permutation: tuple[int, ...]
+) -> None:
+    """Concatenate the directions' outputs, in the node's own axis order."""
+    joined = f"{name}/sides" if permutation else name
     if len(parts) > 1:
-        rewriting.add("Concat", parts, [joined], joined, axis=axis)
-    elif turn:
+        rewriter.add("Concat", parts, [joined], joined, axis=axis)
+    elif permutation:
         joined = parts[0]
     else:
-        rewriting.add("Identity", parts, [name], f"{name}/name")
-    if turn:
-        rewriting.add("Transpose", [joined], [name], f"{name}/turn", perm=turn)
-
-
-# Layers alternate between two devices, so that both have work at once.
+        rewriter.add("Identity", parts, [name], f"{name}/name")
+    if permutation:
+        rewriter.add("Transpose", [joined], [name], f"{name}/turn", perm=permutation)
 
 
 def alternate_layers(graph: Graph) -> Placement:
-    """Every other recurrent layer on the second device, and what follows a layer on the device of that layer.
+    """Place recurrent layers on alternating devices, and other operators with their first predecessor.
 
-    All chunks of a layer, which share recurrent weights, are on one device; directions and branches count as layers.
+    Chunks that share recurrent weights stay on one device. Directions and branches count as separate layers.
     """
     layers: dict[tuple[str, ...], int] = {}
     device: dict[str, int] = {}

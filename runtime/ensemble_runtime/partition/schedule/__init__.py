@@ -1,1 +1,1 @@
-"""Which device computes which operator, and when."""
+"""Schedules a task graph on two devices."""

@@ -1,7 +1,7 @@
-"""In which order two devices run their tasks, and which tasks are fused beforehand.
+"""Orders the tasks on two devices, and coarsens the task graph beforehand.
 
-An operator that is faster than a transfer and light in weights joins the only one that it feeds, or the only one that
-feeds it. Neither can close a cycle.
+An operator that is faster than a transfer and has small weights is merged into its only successor or its only
+predecessor. Neither merge can create a cycle.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from ensemble_runtime.partition.schedule.scheduling_problem import (
 )
 
 SMALL_GRAPH_TASKS = 16
-"""Graphs of up to so many tasks are searched more thoroughly: orders are improved, pairs of tasks are moved."""
+"""Graphs up to this size get a more thorough search, with order exchanges and pairwise moves."""
 
 
 def candidate_orders(instance: SchedulingProblem, device: Sequence[int]) -> Iterator[list[int]]:
-    """Orders that respect the graph, by several rules, none of which is always the best."""
+    """Yield topological orders from several priority rules, none of which dominates."""
     here = np.asarray(device)
     seconds = np.array([pair[d] for pair, d in zip(instance.seconds, device, strict=True)])
     load = instance.descendants @ np.stack([seconds * (here == 0), seconds * (here == 1)], axis=1)
@@ -38,7 +38,7 @@ def candidate_orders(instance: SchedulingProblem, device: Sequence[int]) -> Iter
 
 
 def schedule_assignment(instance: SchedulingProblem, device: Sequence[int]) -> Schedule:
-    """The best of several orders for a given device of each task; on small graphs improved by exchanges."""
+    """Return the best of several orders for an assignment, improved by exchanges on small graphs."""
     best = min(candidate_orders(instance, device), key=lambda order: simulate_schedule(instance, device, order)[1])
     if len(best) <= SMALL_GRAPH_TASKS:
         best = _improve_order(instance, device, best)
@@ -46,7 +46,7 @@ def schedule_assignment(instance: SchedulingProblem, device: Sequence[int]) -> S
 
 
 def _improve_order(instance: SchedulingProblem, device: Sequence[int], order: list[int]) -> list[int]:
-    """Have a task overtake others of its device, what it needs with it, where that helps most, as long as it helps."""
+    """Repeatedly apply the best move of a task, with its dependencies, ahead of another on the same device."""
     span = simulate_schedule(instance, device, order)[1]
     best: list[int] | None = order
     while best is not None:
@@ -63,7 +63,7 @@ def _improve_order(instance: SchedulingProblem, device: Sequence[int], order: li
 
 
 def _move_before(instance: SchedulingProblem, order: Sequence[int], ahead: int, behind: int) -> list[int]:
-    """The order with one task, and what it needs, before another."""
+    """Return the order with the task at `behind`, and its dependencies, moved before position `ahead`."""
     task = order[behind]
     between = order[ahead:behind]
     needed = [other for other in between if instance.descendants[other, task]]
@@ -72,15 +72,15 @@ def _move_before(instance: SchedulingProblem, order: Sequence[int], ahead: int, 
 
 
 def single_device_schedule(instance: SchedulingProblem, device: int) -> Schedule | None:
-    """Everything on one device; None where something cannot run there."""
+    """Return the schedule with all tasks on one device, or None if a task cannot run there."""
     assignment = instance.whole(device)
     return None if assignment is None else schedule_assignment(instance, assignment)
 
 
 def bottom_levels(instance: SchedulingProblem, device: Sequence[int], load: Sequence[float] = ()) -> list[float]:
-    """For each task, seconds that must pass from its start to the end of the graph, with every task on its device.
+    """Return each task's bottom level: the longest path from its start to the end, under the given assignment.
 
-    With `load`, no less than so many seconds after its end.
+    `load` gives a lower bound on the time after each task's end.
     """
     tail = [0.0] * len(device)
     for task in range(len(device) - 1, -1, -1):
@@ -96,7 +96,7 @@ def bottom_levels(instance: SchedulingProblem, device: Sequence[int], load: Sequ
 
 
 def non_delay_order(instance: SchedulingProblem, device: Sequence[int], urgency: Sequence[float]) -> list[int]:
-    """An order that respects the graph: what can start first comes first, then what is the most urgent."""
+    """Return a non-delay topological order: earliest start first, with ties broken by urgency."""
     waiting = [len(found) for found in instance.predecessors]
     arrival = [0.0] * len(waiting)
     if instance.home is not None:
@@ -117,9 +117,9 @@ def non_delay_order(instance: SchedulingProblem, device: Sequence[int], urgency:
         sequence.append(task)
         free[d] = end = start + instance.seconds[task][d]
         for i in instance.writes[task]:
-            far = end + instance.crossing[i][d]
+            remote = end + instance.crossing[i][d]
             for consumer in instance.flows[i].consumers:
-                when = end if device[consumer] == d else far
+                when = end if device[consumer] == d else remote
                 if when > arrival[consumer]:
                     arrival[consumer] = when
         for consumer in instance.successors[task]:
@@ -130,45 +130,45 @@ def non_delay_order(instance: SchedulingProblem, device: Sequence[int], urgency:
 
 
 class _ReadyQueue:
-    """Tasks of a device whose predecessors are placed: inputs there, or on their way."""
+    """One device's tasks whose predecessors are scheduled, and whose inputs have arrived or are in transit."""
 
     def __init__(self) -> None:
-        self._there: list[tuple[float, int]] = []
-        self._coming: list[tuple[float, float, int]] = []
+        self._ready: list[tuple[float, int]] = []
+        self._pending: list[tuple[float, float, int]] = []
 
-    def put(self, arrival: float, haste: float, task: int) -> None:
-        heappush(self._coming, (arrival, haste, task))
+    def put(self, arrival: float, priority: float, task: int) -> None:
+        heappush(self._pending, (arrival, priority, task))
 
     def first(self, now: float) -> tuple[float, float, int] | None:
-        """Start, haste and index of the task that a device, free from `now` on, would run next."""
-        while self._coming and self._coming[0][0] <= now:
-            _, haste, task = heappop(self._coming)
-            heappush(self._there, (haste, task))
-        if self._there:
-            return now, *self._there[0]
-        return self._coming[0] if self._coming else None
+        """Return the start time, priority and index of the next task for a device that is idle from `now`."""
+        while self._pending and self._pending[0][0] <= now:
+            _, priority, task = heappop(self._pending)
+            heappush(self._ready, (priority, task))
+        if self._ready:
+            return now, *self._ready[0]
+        return self._pending[0] if self._pending else None
 
     def pop(self) -> None:
-        """Take what `first` told of."""
-        if self._there:
-            heappop(self._there)
+        """Remove the task that `first` returned."""
+        if self._ready:
+            heappop(self._ready)
         else:
-            heappop(self._coming)
+            heappop(self._pending)
 
 
 MAX_FUSED_WEIGHT_SHARE = 0.01
-"""Share of all weights up to which an operator may be moved along with others."""
+"""Maximum fraction of all weights that an operator may hold and still be merged."""
 
 Groups = tuple[tuple[int, ...], ...]
-"""Tasks of each group, in order; groups in an order that respects the graph."""
+"""The ordered tasks of each group, with the groups in topological order."""
 
 
 def coarsen(instance: SchedulingProblem, seconds: float) -> Groups:
-    """Groups of tasks.
+    """Merge cheap tasks into their neighbors and return the groups.
 
     Args:
-        instance: The tasks; rough seconds will do.
-        seconds: What is quicker on every device on which it runs is fused; the latency of the link is a good choice.
+        instance: The problem. Approximate times suffice.
+        seconds: Tasks faster than this on all of their devices are merged. The link latency is a good value.
     """
     after = [set(found) for found in instance.successors]
     before = [set(found) for found in instance.predecessors]
@@ -202,7 +202,7 @@ def coarsen(instance: SchedulingProblem, seconds: float) -> Groups:
 
 
 def merge_groups(instance: SchedulingProblem, groups: Groups) -> SchedulingProblem:
-    """The instance with a task for each group: named after the slowest, seconds add up, shared weights stay shared."""
+    """Return the problem with one task per group, named after its slowest task, with summed times."""
     group_of = {task: g for g, tasks in enumerate(groups) for task in tasks}
     tasks = tuple(_merge_tasks([instance.tasks[i] for i in group]) for group in groups)
     flows = []
@@ -234,7 +234,7 @@ def _max_seconds(task: Task) -> float:
 def _sort_groups(
     members: Mapping[int, tuple[int, ...]], before: Sequence[set[int]], after: Sequence[set[int]]
 ) -> Groups:
-    """Groups in an order that respects the graph, near to that of their first tasks."""
+    """Sort the groups topologically, preferring the order of their first tasks."""
     waiting = {group: len(before[group]) for group in members}
     ready = [(tasks[0], group) for group, tasks in members.items() if not waiting[group]]
     heapify(ready)

@@ -1,4 +1,4 @@
-"""The scheduling problem of two devices, and schedules: a device and a time for each task."""
+"""The two-device scheduling problem, and schedules that assign each task a device and a start time."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ class Task:
 
     name: str
     seconds: tuple[float | None, float | None]
-    """On either device; None where it cannot run."""
+    """Duration on each device; None if the task cannot run there."""
     weights: tuple[str, ...] = ()
     workspace: int = 0
-    """Bytes beside inputs, outputs and weights while it runs."""
+    """Scratch bytes while the task runs, in addition to inputs, outputs and weights."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,37 +40,37 @@ class Flow:
     name: str
     bytes: int
     producer: int | None
-    """Index of the task; None for an input of the graph."""
+    """Index of the producing task; None for a graph input."""
     consumers: tuple[int, ...]
     output: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """One direction between the devices."""
+    """The transfer cost in one direction between the devices."""
 
     latency: float
     """Seconds from the end of the producer to the start of the consumer for an empty tensor."""
     seconds_per_byte: float
 
     def seconds(self, size: int) -> float:
-        """Seconds that a tensor of so many bytes takes to cross."""
+        """Return the transfer time of `size` bytes."""
         return self.latency + size * self.seconds_per_byte
 
 
 @dataclass(frozen=True)
 class SchedulingProblem:
-    """Tasks in a topological order, and all that their placement depends on."""
+    """Tasks in topological order, with their tensors, weights and links."""
 
     tasks: tuple[Task, ...]
     flows: tuple[Flow, ...]
     weights: Mapping[str, int] = field(default_factory=dict)
-    """Bytes by name."""
+    """Size in bytes of each weight."""
     links: tuple[Link, Link] = (Link(0.0, 0.0), Link(0.0, 0.0))
     """From device 0 to device 1, and back."""
     home: int | None = None
-    """The device whose memory holds the graph's inputs and is to hold its outputs; None: both devices reach them."""
-    twice: frozenset[str] = frozenset()
+    """The device that holds the graph's inputs and must receive its outputs; None if both can access them."""
+    duplicated: frozenset[str] = frozenset()
     """Weights that the scarce device holds twice."""
 
     def __post_init__(self) -> None:
@@ -83,14 +83,14 @@ class SchedulingProblem:
 
     @cached_property
     def seconds(self) -> tuple[tuple[float, float], ...]:
-        """Of each task on either device; infinite where it cannot run."""
+        """Duration of each task on each device; infinite if it cannot run there."""
         return tuple(
             (math.inf if a is None else a, math.inf if b is None else b) for a, b in (t.seconds for t in self.tasks)
         )
 
     @cached_property
     def crossing(self) -> tuple[tuple[float, float], ...]:
-        """Seconds of each flow from device 0 to 1, and from 1 to 0."""
+        """Transfer time of each flow from device 0 to 1, and from 1 to 0."""
         return tuple((self.links[0].seconds(f.bytes), self.links[1].seconds(f.bytes)) for f in self.flows)
 
     @cached_property
@@ -104,7 +104,7 @@ class SchedulingProblem:
 
     @cached_property
     def writes(self) -> tuple[tuple[int, ...], ...]:
-        """Flows that each task makes."""
+        """Flows that each task produces."""
         found: list[list[int]] = [[] for _ in self.tasks]
         for i, flow in enumerate(self.flows):
             if flow.producer is not None:
@@ -113,18 +113,18 @@ class SchedulingProblem:
 
     @cached_property
     def successors(self) -> tuple[tuple[int, ...], ...]:
-        """Tasks that read what each task makes, each once."""
+        """The distinct successors of each task."""
         return tuple(tuple(sorted({c for flow in flows for c in self.flows[flow].consumers})) for flows in self.writes)
 
     @cached_property
     def predecessors(self) -> tuple[tuple[int, ...], ...]:
-        """Tasks that make what each task reads, each once."""
+        """The distinct predecessors of each task."""
         producers = [[self.flows[flow].producer for flow in flows] for flows in self.reads]
         return tuple(tuple(sorted({p for p in found if p is not None})) for found in producers)
 
     @cached_property
     def descendants(self) -> npt.NDArray[np.float64]:
-        """(tasks, tasks): 1 where the second cannot start before the first has ended."""
+        """The reachability matrix, shape (tasks, tasks): 1 if the column's task depends on the row's."""
         n = len(self.tasks)
         found = np.zeros((n, n))
         for task in reversed(range(n)):
@@ -133,21 +133,21 @@ class SchedulingProblem:
             found[task, after] = 1.0
         return found
 
-    def able(self, task: int, device: int) -> bool:
-        """Whether a task can run on a device."""
+    def can_run(self, task: int, device: int) -> bool:
+        """Return whether a task can run on a device."""
         return math.isfinite(self.seconds[task][device])
 
     def whole(self, device: int) -> Assignment | None:
-        """Everything on one device; None where something cannot run there."""
-        able = all(self.able(task, device) for task in range(len(self.tasks)))
+        """Return the assignment of all tasks to one device, or None if a task cannot run there."""
+        able = all(self.can_run(task, device) for task in range(len(self.tasks)))
         return (device,) * len(self.tasks) if able else None
 
     def scarce_bytes(self, device: Sequence[int]) -> int:
-        """Bytes that an assignment takes on the scarce device, its fixed context left out."""
+        """Return an assignment's bytes on the scarce device, excluding the fixed context."""
         return self.device_bytes(device, SCARCE)
 
     def device_bytes(self, device: Sequence[int], which: int) -> int:
-        """Bytes that an assignment takes on a device: weights, and the most that tensors and workspace take at once."""
+        """Return an assignment's bytes on a device: its weights, plus the peak of live tensors and workspace."""
         if which not in device:
             return 0
         here = [place == which for place in device]
@@ -170,13 +170,13 @@ class SchedulingProblem:
         for task, on, delta in zip(self.tasks, here, change, strict=False):
             live += delta
             peak = max(peak, live + task.workspace if on else live)
-        again = held & self.twice if which == SCARCE else ()
+        again = held & self.duplicated if which == SCARCE else ()
         return sum(self.weights[name] for name in (*held, *again)) + peak
 
 
 @dataclass(frozen=True, slots=True)
 class Transfer:
-    """A tensor on its way to the other device."""
+    """A transfer of a tensor to the other device."""
 
     flow: int
     source: int
@@ -186,21 +186,21 @@ class Transfer:
 
 @dataclass(frozen=True)
 class Schedule:
-    """A device and a time for each task; every device runs its tasks in the order of their starts."""
+    """A device and start time for each task."""
 
     instance: SchedulingProblem
     device: Assignment
     sequence: tuple[int, ...]
-    """All tasks in an order that respects the graph; its restriction to a device is that device's order."""
+    """All tasks in topological order. Each device runs its own tasks in this order."""
 
     @cached_property
     def starts(self) -> tuple[float, ...]:
-        """Seconds from the beginning, by task."""
+        """Start time of each task, in seconds."""
         return tuple(simulate_schedule(self.instance, self.device, self.sequence)[0])
 
     @cached_property
     def makespan(self) -> float:
-        """Seconds until every output is there."""
+        """Seconds until all outputs are available."""
         return simulate_schedule(self.instance, self.device, self.sequence)[1]
 
     @cached_property
@@ -214,19 +214,19 @@ class Schedule:
         return self.instance.device_bytes(self.device, OTHER)
 
     def finish(self, task: int) -> float:
-        """When a task ends."""
+        """Return a task's finish time."""
         return self.starts[task] + self.instance.seconds[task][self.device[task]]
 
     def order(self, device: int) -> tuple[int, ...]:
-        """Tasks of a device in the order in which it runs them."""
+        """Return a device's tasks in execution order."""
         return tuple(task for task in self.sequence if self.device[task] == device)
 
     def busy(self, device: int) -> float:
-        """Seconds that a device computes."""
+        """Return a device's total compute time."""
         return sum(self.instance.seconds[task][device] for task in self.order(device))
 
     def transfers(self) -> tuple[Transfer, ...]:
-        """Every tensor that crosses, by time."""
+        """Return all transfers, sorted by start time."""
         found = []
         home = self.instance.home
         for i, flow in enumerate(self.instance.flows):
@@ -244,33 +244,33 @@ class Schedule:
 def simulate_schedule(
     instance: SchedulingProblem, device: Sequence[int], sequence: Sequence[int]
 ) -> tuple[list[float], float]:
-    """When each task starts, and when the last output is there; a task starts as soon as it can in its turn."""
+    """Return the start times and the makespan, starting each task as early as the order allows."""
     seconds, crossing, reads, writes = instance.seconds, instance.crossing, instance.reads, instance.writes
-    there = ([0.0] * len(crossing), [0.0] * len(crossing))
+    available = ([0.0] * len(crossing), [0.0] * len(crossing))
     if (home := instance.home) is not None:
         for i, flow in enumerate(instance.flows):
             if flow.producer is None:
-                there[1 - home][i] = crossing[i][home]
+                available[1 - home][i] = crossing[i][home]
     free = [0.0, 0.0]
     starts = [0.0] * len(seconds)
     for task in sequence:
         d = device[task]
-        start, mine, far = free[d], there[d], there[1 - d]
+        start, local, remote = free[d], available[d], available[1 - d]
         for read in reads[task]:
-            if mine[read] > start:
-                start = mine[read]
+            if local[read] > start:
+                start = local[read]
         starts[task] = start
         free[d] = end = start + seconds[task][d]
         for written in writes[task]:
-            mine[written], far[written] = end, end + crossing[written][d]
+            local[written], remote[written] = end, end + crossing[written][d]
     finish = max(free)
     if home is not None:
-        finish = max([finish, *(there[home][i] for i, flow in enumerate(instance.flows) if flow.output)])
+        finish = max([finish, *(available[home][i] for i, flow in enumerate(instance.flows) if flow.output)])
     return starts, finish
 
 
 def critical_path(schedule: Schedule) -> list[int]:
-    """Tasks on the path that decides the makespan, last first: each waited for the next in the list."""
+    """Return the critical path in reverse: each task waited for the next one in the list."""
     instance, starts = schedule.instance, schedule.starts
     before: dict[int, int] = {}
     for d in (0, 1):
@@ -299,13 +299,13 @@ def critical_path(schedule: Schedule) -> list[int]:
 
 _GATES = {"LSTM": 4, "GRU": 3, "RNN": 1}
 Seconds = Mapping[str, float]
-"""By operator."""
+"""Seconds by operator name."""
 
 
 def build_problem(
     graph: Graph, seconds: tuple[Seconds, Seconds], links: tuple[Link, Link], home: int | None, *, on_gpu: bool = False
 ) -> SchedulingProblem:
-    """The scheduling problem of a graph, operator by operator; with `on_gpu` the scarce device is one that is there."""
+    """Build a graph's scheduling problem with one task per operator. `on_gpu` means a real GPU is the scarce device."""
     index = {operator.name: i for i, operator in enumerate(graph.operators)}
     tasks = tuple(
         Task(
@@ -332,17 +332,17 @@ def build_problem(
 
 
 def duplicated_weights(graph: Graph, names: Iterable[str]) -> set[str]:
-    """Weights of some operators that a GPU holds twice.
+    """Return the weights of some operators that a GPU stores twice.
 
-    ONNX Runtime's recurrent operators on CUDA arrange constant W, R and B anew for cuDNN and keep that, beside the
-    weights themselves (`core/providers/cuda/rnn/cudnn_rnn_base.cc`, CacheCudnnRnnWeights).
+    On CUDA, ONNX Runtime's recurrent operators keep a copy of constant W, R and B in cuDNN's layout, in addition to the
+    originals (`core/providers/cuda/rnn/cudnn_rnn_base.cc`, CacheCudnnRnnWeights).
     """
     recurrent = [graph.nodes[name] for name in names if graph.nodes[name].op_type in _GATES]
     return {weight for node in recurrent for weight in node.input[1:4] if weight in graph.weights}
 
 
 def workspace_bytes(graph: Graph, name: str) -> int:
-    """Bytes that ONNX Runtime takes for a recurrent operator's gates at all of its time steps; 0 for others."""
+    """Return ONNX Runtime's scratch bytes for a recurrent operator's gates at all time steps; 0 for other operators."""
     node = graph.nodes[name]
     if node.op_type not in _GATES or node.input[0] not in graph.tensors:
         return 0
@@ -353,7 +353,7 @@ def workspace_bytes(graph: Graph, name: str) -> int:
 
 
 class SimulatedGpu(Schema):
-    """How much faster than the measured cores it is, and how far away."""
+    """The cost model of a simulated GPU: its speedup over the measured CPU, and its transfer cost."""
 
     speedup: float = Field(8.0, gt=0, description="Of an operator that `speedups` does not name.")
     speedups: dict[str, float] = Field({}, description="By operator type, e.g. LSTM: a GPU gains little on few rows.")
@@ -362,7 +362,7 @@ class SimulatedGpu(Schema):
     gib_per_second: float = Field(12.0, gt=0, description="Of a copy, either way.")
 
     def seconds(self, graph: Graph, measured: Seconds) -> Seconds:
-        """Of each operator of a graph; what takes no time on the CPU takes none here."""
+        """Derive operator times from the CPU's. Operators that are free on the CPU stay free."""
         return {
             name: seconds / self.speedups.get(graph.by_name[name].op_type, self.speedup) + self.launch_us / 1e6
             if seconds
@@ -372,5 +372,5 @@ class SimulatedGpu(Schema):
 
     @property
     def link(self) -> Link:
-        """Either direction."""
+        """The link, which is the same in both directions."""
         return Link(self.latency_us / 1e6, 1 / (self.gib_per_second * 2**30))

@@ -1,4 +1,4 @@
-"""A whole model on two sets of cores: the same numbers, and threads where they belong."""
+"""One multithreaded session over two CPU devices: outputs and thread affinity."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Devices = tuple[Device, Device]
 
 
 @pytest.mark.parametrize("kind", ["LSTM", "GRU"])
-def test_both_devices_compute_one_model(
+def test_multithreaded_session_is_pinned_and_matches_reference(
     recurrent_models: ModuleType, whole: object, two_devices: Devices, tmp_path: Path, kind: str
 ) -> None:
     model = recurrent_models.stacked(kind, 256, 2, 8)
@@ -31,8 +31,8 @@ def test_both_devices_compute_one_model(
     affinity = os.sched_getaffinity(0)
     both = load_multithreaded(member, path, inputs, outputs, two_devices)
     assert os.sched_getaffinity(0) == affinity, "this thread stays where it was"
-    (born,) = {thread.id for thread in psutil.Process().threads()} - before
-    assert os.sched_getaffinity(born) == set(two_devices[1].cores)
+    (new_thread,) = {thread.id for thread in psutil.Process().threads()} - before
+    assert os.sched_getaffinity(new_thread) == set(two_devices[1].cores)
     for rows in (1, 3):
         x = np.random.default_rng(rows).normal(size=(rows, 8, 256)).astype(np.float32)
         (expected,) = whole(model).run(None, {"x": x})
@@ -40,7 +40,7 @@ def test_both_devices_compute_one_model(
         assert len(psutil.Process().threads()) == len(before) + 1, "none is created for a batch"
 
 
-def test_cores_that_are_shared_with_others_do_not_wait_for_each_other(two_devices: Devices) -> None:
+def test_multithreading_requires_two_pinned_cpu_devices(two_devices: Devices) -> None:
     first, second = two_devices
     assert are_pinned_cpus(two_devices)
     assert not are_pinned_cpus((first, second.model_copy(update={"cores": ()})))

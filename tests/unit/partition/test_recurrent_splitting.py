@@ -1,4 +1,4 @@
-"""Variant recurrent nodes give the numbers of the node that they come from, whatever its options."""
+"""Split recurrent nodes compute the same outputs as the original node, for all attributes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ FEATURES, HIDDEN = 3, 4
 
 @dataclass(frozen=True)
 class Case:
-    """A recurrent node and all that may be said about it."""
+    """The attributes and optional inputs of a recurrent node."""
 
     kind: str
     direction: str
@@ -65,7 +65,7 @@ def cases(draw: st.DrawFn) -> Case:
 
 
 def node_of(case: Case) -> tuple[onnx.ModelProto, dict[str, np.ndarray]]:
-    """A model of this one node, and inputs for it."""
+    """Return a single-node model and inputs for it."""
     random = np.random.default_rng(case.seed)
     sides, gates = 2 if case.direction == "bidirectional" else 1, GATES[case.kind]
 
@@ -113,7 +113,7 @@ def node_of(case: Case) -> tuple[onnx.ModelProto, dict[str, np.ndarray]]:
     return helper.make_model(graph, opset_imports=[helper.make_opsetid("", case.opset)], ir_version=8), feeds
 
 
-def answers(model: onnx.ModelProto, feeds: dict[str, np.ndarray]) -> list[np.ndarray]:
+def run_model(model: onnx.ModelProto, feeds: dict[str, np.ndarray]) -> list[np.ndarray]:
     options = onnxruntime.SessionOptions()
     options.log_severity_level = 3
     session = onnxruntime.InferenceSession(model.SerializeToString(), options, providers=["CPUExecutionProvider"])
@@ -122,17 +122,17 @@ def answers(model: onnx.ModelProto, feeds: dict[str, np.ndarray]) -> list[np.nda
 
 @settings(max_examples=150, deadline=None)
 @given(cases())
-def test_opened_nodes_give_the_same_numbers(case: Case) -> None:
+def test_split_node_matches_original(case: Case) -> None:
     model, feeds = node_of(case)
     graph = parse_graph(model, {name: value.shape for name, value in feeds.items()})
-    if case.opset >= 9:  # before, what has to be written beside it may not be in the opset
+    if case.opset >= 9:  # earlier opsets may lack the helper operators
         assert splittable_operators(graph) == {"node": case.steps}
     changed = split_recurrent(graph, {"node": case.chunk})
-    for expected, found in zip(answers(model, feeds), answers(changed.model, feeds), strict=True):
+    for expected, found in zip(run_model(model, feeds), run_model(changed.model, feeds), strict=True):
         np.testing.assert_allclose(found, expected, rtol=1e-5, atol=1e-6)
 
 
-def test_chunks_share_the_weights_of_their_layer() -> None:
+def test_chunks_share_layer_weights() -> None:
     case = Case("LSTM", "forward", 9, 2, 2, True, False, False, False, (True, True, True), False, False, False, 1)
     model, feeds = node_of(case)
     graph = parse_graph(model, {"x": feeds["x"].shape})
@@ -141,7 +141,7 @@ def test_chunks_share_the_weights_of_their_layer() -> None:
     assert {x.weights for x in chunks} == {("W", "R", "B")}
 
 
-def test_directions_divide_the_weights() -> None:
+def test_directions_have_disjoint_weights() -> None:
     case = Case("GRU", "bidirectional", 5, 2, 0, True, False, False, False, (True, True, True), False, False, False, 1)
     model, feeds = node_of(case)
     graph = parse_graph(model, {"x": feeds["x"].shape})
@@ -151,8 +151,8 @@ def test_directions_divide_the_weights() -> None:
     assert sum(changed.weights[x] for x in (*forward.weights, *reverse.weights)) == sum(graph.weights.values())
 
 
-def test_layers_overlap_through_what_lies_between_them() -> None:
-    """A chunk of the second layer depends on the chunks of the first up to its own, and on no later one."""
+def test_chunks_propagate_through_operators_between_layers() -> None:
+    """A chunk of the second layer depends only on the first layer's chunks up to the same index."""
     random = np.random.default_rng(0)
     weights = [
         numpy_helper.from_array(random.normal(size=shape).astype(np.float32), f"{name}{i}")
@@ -195,11 +195,11 @@ def test_layers_overlap_through_what_lies_between_them() -> None:
             f"first/{j}" for j in range(k + 1)
         }
     feeds = {"x": random.normal(size=(3, 12, 4)).astype(np.float32)}
-    np.testing.assert_allclose(answers(changed.model, feeds)[0], answers(model, feeds)[0], rtol=1e-5, atol=1e-6)
+    np.testing.assert_allclose(run_model(changed.model, feeds)[0], run_model(model, feeds)[0], rtol=1e-5, atol=1e-6)
 
 
-def test_what_cannot_be_opened_stays_whole() -> None:
-    """Weights that are computed may differ from batch to batch."""
+def test_node_with_computed_weights_is_not_split() -> None:
+    """Computed weights may differ between batches."""
     nodes = [
         helper.make_node("Mul", ["W", "factor"], ["scaled"]),
         helper.make_node("RNN", ["x", "scaled", "R"], ["y"], name="node", hidden_size=4),
@@ -221,19 +221,21 @@ def test_what_cannot_be_opened_stays_whole() -> None:
 
 
 @pytest.mark.parametrize("chunk", [0, 2])
-def test_rows_first(chunk: int) -> None:
-    """ONNX Runtime does not compute `layout=1` at all; opened, it is what `layout=0` gives on turned tensors."""
+def test_batch_first_layout_is_split_correctly(chunk: int) -> None:
+    """ONNX Runtime does not support `layout=1`, so the reference is `layout=0` on transposed tensors."""
     case = Case("LSTM", "bidirectional", 5, 3, 0, True, False, True, False, (True, True, True), False, False, False, 7)
     model, feeds = node_of(case)
-    expected = answers(model, feeds)
-    turned = onnx.ModelProto()
-    turned.CopyFrom(model)
-    turned.graph.node[0].attribute.append(helper.make_attribute("layout", 1))
+    expected = run_model(model, feeds)
+    batch_first = onnx.ModelProto()
+    batch_first.CopyFrom(model)
+    batch_first.graph.node[0].attribute.append(helper.make_attribute("layout", 1))
     given_rows = {name: np.ascontiguousarray(value.swapaxes(0, 1)) for name, value in feeds.items()}
-    for value in turned.graph.input:
+    for value in batch_first.graph.input:
         value.CopyFrom(helper.make_tensor_value_info(value.name, TensorProto.FLOAT, given_rows[value.name].shape))
-    changed = split_recurrent(parse_graph(turned, {name: x.shape for name, x in given_rows.items()}), {"node": chunk})
-    y, h, c = answers(changed.model, given_rows)
+    changed = split_recurrent(
+        parse_graph(batch_first, {name: x.shape for name, x in given_rows.items()}), {"node": chunk}
+    )
+    y, h, c = run_model(changed.model, given_rows)
     np.testing.assert_allclose(y, expected[0].transpose(2, 0, 1, 3), rtol=1e-5, atol=1e-6)
     np.testing.assert_allclose(h, expected[1].swapaxes(0, 1), rtol=1e-5, atol=1e-6)
     np.testing.assert_allclose(c, expected[2].swapaxes(0, 1), rtol=1e-5, atol=1e-6)

@@ -1,4 +1,4 @@
-"""Models, operators and moments that do not fit a plan: what can be served is served, and what cannot is told."""
+"""Models and operators that cannot be partitioned: they are served whole where possible, or rejected with a reason."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ HIDDEN, STEPS = 16, 12
 
 
 def model_of(nodes: list[onnx.NodeProto], weights: dict[str, np.ndarray[Any, Any]], opset: int = 17) -> onnx.ModelProto:
-    """From x (rows, STEPS, HIDDEN) to y."""
+    """Return a model from x (rows, STEPS, HIDDEN) to y."""
     graph = helper.make_graph(
         nodes,
         "made",
@@ -55,7 +55,7 @@ def model_of(nodes: list[onnx.NodeProto], weights: dict[str, np.ndarray[Any, Any
 
 
 def layers(count: int, squeeze: Callable[[str, str], onnx.NodeProto]) -> tuple[list[onnx.NodeProto], dict[str, Any]]:
-    """LSTM layers from t to s and their number."""
+    """Return the nodes and weights of `count` LSTM layers, whose output is `s<count>`."""
     random = np.random.default_rng(0)
     nodes, weights = [helper.make_node("Transpose", ["x"], ["s0"], perm=[1, 0, 2])], {}
     for i in range(count):
@@ -67,7 +67,7 @@ def layers(count: int, squeeze: Callable[[str, str], onnx.NodeProto]) -> tuple[l
 
 
 def old_stack() -> onnx.ModelProto:
-    """Two layers as exporters wrote them in 2018."""
+    """Return two LSTM layers in opset 8."""
     nodes, weights = layers(2, lambda x, y: helper.make_node("Squeeze", [x], [y], axes=[1]))
     nodes.append(helper.make_node("Transpose", ["s2"], ["y"], perm=[1, 0, 2]))
     return model_of(nodes, weights, opset=8)
@@ -83,7 +83,7 @@ def with_a_sequence() -> onnx.ModelProto:
 
 
 def with_nonzero() -> onnx.ModelProto:
-    """The sum of what is positive, found by its places."""
+    """Return a model that sums the positive elements, selected with NonZero."""
     weights = {"zero": np.array(0, np.float32), "row": np.array([-1]), "axes": np.array([1, 2])}
     nodes = [
         helper.make_node("Greater", ["x", "zero"], ["positive"]),
@@ -114,34 +114,34 @@ def tensor_of(model: onnx.ModelProto) -> tuple[TensorSpec, ...]:
 
 
 @pytest.mark.parametrize("build", [with_a_sequence, with_nonzero])
-def test_what_cannot_be_cut_is_served_whole_for_the_least_time_and_why_is_told(
+def test_unpartitionable_model_is_served_whole_for_latency_and_rejected_for_memory(
     build: Callable[[], onnx.ModelProto],
     two_cores: Devices,
     tmp_path: Path,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     model, outputs = build(), tensor_of(build())
-    quick, path = member_of(model, tmp_path, Partition(objective=LATENCY))
+    for_latency, path = member_of(model, tmp_path, Partition(objective=LATENCY))
     with caplog.at_level(logging.WARNING):
-        served = load_split(quick, path, INPUTS, outputs, two_cores, 2)
+        served = load_split(for_latency, path, INPUTS, outputs, two_cores, 2)
     assert isinstance(served, OnnxModel)
-    (told,) = (record.getMessage() for record in caplog.records)
-    assert told.startswith("served whole: cannot be partitioned: "), told
+    (message,) = (record.getMessage() for record in caplog.records)
+    assert message.startswith("served whole: cannot be partitioned: "), message
     for rows in (2, 1):
         x = np.random.default_rng(rows).normal(size=(rows, STEPS, HIDDEN)).astype(np.float32)
         assert served.predict([x])[0].shape[0] == rows
-    small, path = member_of(model, tmp_path, Partition(objective=MEMORY, latency_ms=60_000))
+    for_memory, path = member_of(model, tmp_path, Partition(objective=MEMORY, latency_ms=60_000))
     with pytest.raises(ModelInvalidError, match="member 'm': cannot be partitioned"):
-        load_split(small, path, INPUTS, outputs, two_cores, 2)
+        load_split(for_memory, path, INPUTS, outputs, two_cores, 2)
 
 
-def test_a_size_that_the_data_tell_is_named(two_cores: Devices) -> None:
+def test_data_dependent_shape_is_named_in_error(two_cores: Devices) -> None:
     graph = parse_graph(with_nonzero(), {"x": (2, STEPS, HIDDEN)})
     with pytest.raises(ModelInvalidError, match="how large 'places' is, which NonZero puts out, depends on the data"):
         plan_partition(graph, Partition(objective=LATENCY), CostModel(two_cores), chart=False)
 
 
-def test_a_range_up_to_what_is_read_varies_and_one_up_to_a_shape_does_not(two_cores: Devices) -> None:
+def test_range_is_rejected_only_if_bound_depends_on_data(two_cores: Devices) -> None:
     weights = {"zero": np.array(0, np.int64), "one": np.array(1, np.int64), "first": np.array(1)}
 
     def ranging(nodes: list[onnx.NodeProto]) -> Graph:
@@ -167,8 +167,8 @@ def test_a_range_up_to_what_is_read_varies_and_one_up_to_a_shape_does_not(two_co
         plan_partition(read, Partition(objective=LATENCY), CostModel(two_cores), chart=False)
 
 
-def test_an_old_stack_is_planned_and_gives_the_same_numbers(two_cores: Devices, tmp_path: Path) -> None:
-    """Its layers cannot be cut in time, for zeros of a computed shape came with opset 9; they can alternate."""
+def test_opset_8_stack_is_partitioned_without_chunks(two_cores: Devices, tmp_path: Path) -> None:
+    """Chunking needs ConstantOfShape from opset 9, but the layers can still alternate between devices."""
     model = old_stack()
     planned = plan_partition(
         parse_graph(model, {"x": (2, STEPS, HIDDEN)}), Partition(objective=LATENCY), CostModel(two_cores), chart=False
@@ -186,10 +186,10 @@ def test_an_old_stack_is_planned_and_gives_the_same_numbers(two_cores: Devices, 
 
 
 @pytest.fixture
-def refused(monkeypatch: pytest.MonkeyPatch) -> Callable[[str, str], None]:
-    """Have a device compute no operator of a type, as a CPU computes no LSTM in half precision."""
+def unsupported(monkeypatch: pytest.MonkeyPatch) -> Callable[[str, str], None]:
+    """A function that makes a device reject an operator type, as the CPU does for FP16 LSTMs."""
 
-    def refuse(op_type: str, name: str) -> None:
+    def reject(op_type: str, name: str) -> None:
         real = costs.open_session
 
         def variant(model: str, device: Device, stream: int | None = None) -> Any:
@@ -199,26 +199,26 @@ def refused(monkeypatch: pytest.MonkeyPatch) -> Callable[[str, str], None]:
 
         monkeypatch.setattr(costs, "open_session", variant)
 
-    return refuse
+    return reject
 
 
-def test_an_operator_that_one_device_does_not_compute_is_placed_on_the_other(
-    recurrent_models: ModuleType, two_cores: Devices, refused: Callable[[str, str], None]
+def test_unsupported_operator_is_placed_on_other_device(
+    recurrent_models: ModuleType, two_cores: Devices, unsupported: Callable[[str, str], None]
 ) -> None:
     graph = parse_graph(recurrent_models.stacked("LSTM", HIDDEN, 2, STEPS), {"x": (1, STEPS, HIDDEN)})
-    refused("LSTM", two_cores[1].name)
+    unsupported("LSTM", two_cores[1].name)
     for wanted in (Partition(objective=LATENCY), Partition(objective=MEMORY, latency_ms=60_000)):
         planned = plan_partition(graph, wanted, CostModel(two_cores), chart=False)
         placed = planned.choice.placement.device
         recurrent = [x.name for x in planned.choice.variant.graph.operators if x.op_type == "LSTM"]
         assert recurrent and {placed[name] for name in recurrent} == {0}
         assert planned.baselines[0] is not None and planned.baselines[1] is None
-    refused("LSTM", two_cores[0].name)
+    unsupported("LSTM", two_cores[0].name)
     with pytest.raises(ModelInvalidError, match="no finite time on either device"):
         plan_partition(graph, wanted, CostModel(two_cores), chart=False)
 
 
-def test_a_way_of_opening_that_fails_is_left_out(
+def test_failing_variant_is_skipped(
     recurrent_models: ModuleType,
     two_cores: Devices,
     monkeypatch: pytest.MonkeyPatch,
@@ -239,15 +239,15 @@ def test_a_way_of_opening_that_fails_is_left_out(
     assert ["12 time steps: shapes cannot be inferred" in x.getMessage() for x in caplog.records] == [True]
 
 
-def test_parts_that_cannot_be_opened_are_left_out_for_the_least_time(
+def test_failing_partition_falls_back_to_whole_model(
     two_cores: Devices, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """ONNX Runtime may refuse together what it computes apart."""
+    """ONNX Runtime may reject a subgraph whose operators it accepts individually."""
 
-    def refusing(*_: object) -> None:
+    def failing(*_: object) -> None:
         raise ModelInvalidError("cannot be computed in parts: NOT_IMPLEMENTED")
 
-    monkeypatch.setattr(partitioned, "PartitionExecutor", refusing)
+    monkeypatch.setattr(partitioned, "PartitionExecutor", failing)
     model = old_stack()
     member, path = member_of(model, tmp_path, Partition(objective=LATENCY))
     with caplog.at_level(logging.WARNING):
@@ -256,22 +256,22 @@ def test_parts_that_cannot_be_opened_are_left_out_for_the_least_time(
     assert "a partition is left out: cannot be computed in parts" in caplog.text
 
 
-def test_cuts_of_one_tensor_at_different_places_are_different_tensors(small_stack: Graph) -> None:
-    rewriting = GraphRewriter(small_stack)
-    halves, thirds = rewriting.cut("x", 1, (0, 8, 16)), rewriting.cut("x", 1, (0, 6, 16))
+def test_different_splits_of_one_tensor_have_distinct_names(small_stack: Graph) -> None:
+    rewriter = GraphRewriter(small_stack)
+    halves, thirds = rewriter.cut("x", 1, (0, 8, 16)), rewriter.cut("x", 1, (0, 6, 16))
     assert not set(halves.names) & set(thirds.names)
-    assert rewriting.cut("x", 1, (0, 6, 16)) == thirds and rewriting.cut("x", 1, (0, 8, 16)) == halves
-    assert len(rewriting.nodes) == 2
+    assert rewriter.cut("x", 1, (0, 6, 16)) == thirds and rewriter.cut("x", 1, (0, 8, 16)) == halves
+    assert len(rewriter.nodes) == 2
 
 
-def test_an_output_that_nothing_computes_is_told() -> None:
+def test_constant_output_is_rejected() -> None:
     model = model_of([helper.make_node("Tanh", ["x"], ["z"])], {"y": np.ones((1, 2), np.float32)})
     with pytest.raises(ModelInvalidError, match="output 'y' is a constant"):
         parse_graph(model, {"x": (2, STEPS, HIDDEN)})
 
 
 @pytest.mark.parametrize("places", [np.array([1, 30]), np.array([[0, 1], [1, 14]])])
-def test_a_sparse_weight_is_a_weight(two_cores: Devices, places: np.ndarray[Any, Any]) -> None:
+def test_sparse_initializer_becomes_dense_weight(two_cores: Devices, places: np.ndarray[Any, Any]) -> None:
     model = model_of([helper.make_node("MatMul", ["x", "w"], ["y"])], {})
     values = numpy_helper.from_array(np.array([2, 3], np.float32), "w")
     sparse = helper.make_sparse_tensor(values, numpy_helper.from_array(places.astype(np.int64), ""), [HIDDEN, HIDDEN])
@@ -287,8 +287,8 @@ def test_a_sparse_weight_is_a_weight(two_cores: Devices, places: np.ndarray[Any,
 
 
 @pytest.mark.parametrize("opset", [9, 11, 12])
-def test_an_older_stack_is_cut_into_chunks_that_give_the_same_numbers(opset: int) -> None:
-    """Axes and sizes are attributes there, and a softmax joins all axes from its own on."""
+def test_chunking_is_correct_before_opset_13(opset: int) -> None:
+    """In these opsets, axes and sizes are attributes, and Softmax spans all axes from `axis` on."""
     nodes, weights = layers(2, lambda x, y: helper.make_node("Squeeze", [x], [y], axes=[1]))
     between = [
         helper.make_node("Softmax", ["s1"], ["soft"], axis=2),

@@ -1,4 +1,4 @@
-"""What glibc keeps of freed memory, seen from a process of its own."""
+"""glibc's retention of freed memory, observed in a subprocess."""
 
 from __future__ import annotations
 
@@ -7,23 +7,23 @@ import sys
 
 SCRIPT = """
 from pathlib import Path
-from ensemble_runtime.devices.resources import trim_heap as drop_freed_memory, retain_freed_memory as keep_memory
+from ensemble_runtime.devices.resources import retain_freed_memory, trim_heap
 
 def mebibytes():
     line = next(x for x in Path("/proc/self/status").read_text().splitlines() if x.startswith("RssAnon"))
     return int(line.split()[1]) >> 10
 
-keep_memory()
+retain_freed_memory()
 pieces = [bytearray(2**20) for _ in range(200)]
-last = pieces.pop()  # stands behind them, so that they are holes
+last = pieces.pop()  # keeps the freed blocks away from the top of the heap
 del pieces
 kept = mebibytes()
-drop_freed_memory()
+trim_heap()
 print(kept, mebibytes())
 """
 
 
-def test_what_loading_has_freed_is_given_back() -> None:
+def test_trim_heap_returns_freed_memory() -> None:
     done = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True, timeout=60, check=True)
     kept, left = map(int, done.stdout.split())
     assert kept > 200 and left < kept - 190

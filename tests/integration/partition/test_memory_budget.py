@@ -1,6 +1,6 @@
-"""A model that is larger than its GPU: measured, planned and served without ever taking more than there is.
+"""A model larger than its GPU is measured, planned and served without exceeding the memory budget.
 
-The GPU is not there (`absent_gpu`); what sessions hold of it is their weights, beside what is allocated.
+The GPU is fake (`fake_gpu`). It counts the sessions' weights in addition to explicit allocations.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from ensemble_runtime.config import (
 )
 from ensemble_runtime.errors import ModelInvalidError, OutOfMemoryError
 from ensemble_runtime.partition import partitioned_model as partitioned
-from ensemble_runtime.partition import report as answer
+from ensemble_runtime.partition import report as report
 from ensemble_runtime.partition.execute.executor import PartitionExecutor
 from ensemble_runtime.partition.graph.operator_graph import parse_graph
 from ensemble_runtime.partition.measure import measure_operators
@@ -43,9 +43,9 @@ from support.gpu.fake_gpu import DEVICE, AbsentGpu
 LATENCY, MEMORY = PartitionObjective.LATENCY, PartitionObjective.MEMORY
 HIDDEN, LAYERS, STEPS, ROWS = 64, 3, 8, 2
 LAYER_BYTES = 2 * 4 * (8 * HIDDEN * HIDDEN + 8 * HIDDEN)
-"""Weights and biases of an LSTM layer, which a GPU holds twice."""
+"""Weights and biases of an LSTM layer, which a GPU stores twice."""
 WHOLE_BYTES = LAYERS * LAYER_BYTES + LAYER_BYTES // 4
-"""The whole model with its tensors; no layer has room beside it."""
+"""Enough for the whole model and its tensors, but not for an additional layer."""
 
 
 @pytest.fixture
@@ -66,7 +66,7 @@ def member_of(models: ModuleType, folder: Path, wanted: Partition) -> Loadable:
 
 
 def check(model: Any, loadable: Loadable, core: Device) -> None:
-    """It answers as the whole model does."""
+    """Assert that the model's outputs match those of the unpartitioned model."""
     whole = OnnxModel(*loadable, core)
     for rows in (ROWS, 1):
         x = np.random.default_rng(rows).normal(size=(rows, STEPS, HIDDEN)).astype(np.float32)
@@ -74,7 +74,7 @@ def check(model: Any, loadable: Loadable, core: Device) -> None:
 
 
 @pytest.mark.parametrize("wanted", [Partition(objective=LATENCY), Partition(objective=MEMORY, latency_ms=60_000)])
-def test_a_model_larger_than_the_gpu_is_measured_planned_and_served(
+def test_model_larger_than_gpu_is_measured_planned_and_served(
     recurrent_models: ModuleType,
     devices: tuple[Device, Device],
     gpu: AbsentGpu,
@@ -85,8 +85,8 @@ def test_a_model_larger_than_the_gpu_is_measured_planned_and_served(
     size = 5 * LAYER_BYTES // 4
     gpu.limit(size)
     small, core = devices[0].model_copy(update={"memory_bytes": size}), devices[1]
-    monkeypatch.setattr(answer, "bind", lambda _: "")
-    monkeypatch.setattr(answer, "_free_bytes", lambda _: size)
+    monkeypatch.setattr(report, "bind", lambda _: "")
+    monkeypatch.setattr(report, "_free_bytes", lambda _: size)
     loadable = member_of(recurrent_models, tmp_path, wanted)
     request = PartitionRequest(member=loadable[0], batch_sizes=(ROWS,), inputs=loadable[2], devices=(small, core))
     (record,) = report_partitions(request, tmp_path)
@@ -100,7 +100,7 @@ def test_a_model_larger_than_the_gpu_is_measured_planned_and_served(
 
 @pytest.mark.parametrize("wanted", [Partition(objective=LATENCY), Partition(objective=MEMORY, latency_ms=60_000)])
 @pytest.mark.parametrize("layers", [1, 2])
-def test_a_cell_takes_no_more_of_a_shared_gpu_than_it_is_booked_for(
+def test_cell_stays_within_gpu_reservation(
     recurrent_models: ModuleType,
     devices: tuple[Device, Device],
     gpu: AbsentGpu,
@@ -108,17 +108,17 @@ def test_a_cell_takes_no_more_of_a_shared_gpu_than_it_is_booked_for(
     wanted: Partition,
     layers: int,
 ) -> None:
-    """Not even while it is measured: what its neighbours need is not there for it."""
-    loadable, booked = member_of(recurrent_models, tmp_path, wanted), layers * LAYER_BYTES * 5 // 4
-    model = load_partitioned(*loadable, devices, ROWS, booked)
+    """This also holds during measurement, because other cells need the rest."""
+    loadable, reserved_bytes = member_of(recurrent_models, tmp_path, wanted), layers * LAYER_BYTES * 5 // 4
+    model = load_partitioned(*loadable, devices, ROWS, reserved_bytes)
     assert isinstance(model, PartitionedModel)
     with closing(model):
-        assert model.held_bytes[0] <= booked
+        assert model.held_bytes[0] <= reserved_bytes
         check(model, loadable, devices[1])
-    assert gpu.most_held <= booked
+    assert gpu.most_held <= reserved_bytes
 
 
-def test_parts_that_answer_otherwise_leave_the_whole_model_to_the_cores(
+def test_mismatching_partition_falls_back_to_cpu(
     recurrent_models: ModuleType,
     devices: tuple[Device, Device],
     gpu: AbsentGpu,
@@ -134,14 +134,14 @@ def test_parts_that_answer_otherwise_leave_the_whole_model_to_the_cores(
     assert gpu.held == 0 and gpu.most_held <= 2 * LAYER_BYTES
 
 
-def test_what_cores_do_not_compute_whole_is_compared_with_the_gpu(
+def test_reference_runs_on_gpu_if_cpu_cannot_load_model(
     recurrent_models: ModuleType,
     devices: tuple[Device, Device],
     gpu: AbsentGpu,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As LSTMs in half precision."""
+    """This is the case for FP16 LSTMs."""
     asked: list[str] = []
 
     def opened(*arguments: Any) -> OnnxModel:
@@ -159,14 +159,14 @@ def test_what_cores_do_not_compute_whole_is_compared_with_the_gpu(
     assert asked == [devices[1].name, devices[0].name] and gpu.most_held >= LAYERS * LAYER_BYTES
 
 
-def test_a_gpu_that_turns_out_to_have_no_room_for_the_whole_computes_a_part(
+def test_partition_serves_if_whole_model_runs_out_of_memory(
     recurrent_models: ModuleType,
     devices: tuple[Device, Device],
     gpu: AbsentGpu,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """What ONNX Runtime takes beside weights and tensors is not known before."""
+    """ONNX Runtime's memory beyond weights and tensors cannot be predicted."""
 
     def full(*_: Any) -> Any:
         raise RuntimeError("Failed to allocate memory for requested buffer of size 1048576")
@@ -187,12 +187,12 @@ def test_a_gpu_that_turns_out_to_have_no_room_for_the_whole_computes_a_part(
 
 
 def _in_parts(way: GraphVariant) -> Candidate:
-    """Any choice with operators on both devices."""
+    """Return an arbitrary candidate that uses both devices."""
     split = [*range(len(way.groups))]
     return Candidate(way, Schedule(way.busy, tuple(i % 2 for i in split), tuple(split)))
 
 
-def test_an_operator_that_is_too_large_for_the_gpu_alone_is_the_cores(
+def test_operator_too_large_for_gpu_is_measured_on_cpu_only(
     recurrent_models: ModuleType, devices: tuple[Device, Device], gpu: AbsentGpu
 ) -> None:
     gpu.limit(3 * LAYER_BYTES // 4)
@@ -203,7 +203,7 @@ def test_an_operator_that_is_too_large_for_the_gpu_alone_is_the_cores(
     assert set(there.alone) == set(here.alone) - recurrent
 
 
-def test_a_member_that_fits_is_tried_whole_and_in_parts_one_after_the_other(
+def test_whole_model_and_partition_are_never_on_gpu_together(
     recurrent_models: ModuleType, devices: tuple[Device, Device], gpu: AbsentGpu, tmp_path: Path
 ) -> None:
     loadable = member_of(recurrent_models, tmp_path, Partition(objective=LATENCY))
@@ -215,26 +215,26 @@ def test_a_member_that_fits_is_tried_whole_and_in_parts_one_after_the_other(
 
 
 def lost(models: Sequence[Any], rows: Any) -> list[float]:
-    """A trial that parts lose."""
+    """Return timings in which the partition loses."""
     return [1.0 + isinstance(model, PartitionedModel) for model in models]
 
 
-def crowded(models: Sequence[Any], rows: Any) -> list[float]:
-    """A trial for which parts have no room."""
+def out_of_memory(models: Sequence[Any], rows: Any) -> list[float]:
+    """Run out of memory when timing a partition."""
     if any(isinstance(model, PartitionedModel) for model in models):
         raise OutOfMemoryError("there is no room for a batch")
     return [1.0 for _ in models]
 
 
 @pytest.mark.parametrize(
-    ("asked", "answered", "said"),
+    ("asked", "replacement", "message"),
     [
         ("mismatch", lambda *_: "it is wrong", "answers otherwise"),
         ("time_models", lost, ""),
-        ("time_models", crowded, "a partition is left out: there is no room for a batch"),
+        ("time_models", out_of_memory, "a partition is left out: there is no room for a batch"),
     ],
 )
-def test_parts_that_do_not_serve_are_off_the_gpu_before_the_whole_model_is_on_it(
+def test_rejected_partition_is_freed_before_whole_model_loads(
     recurrent_models: ModuleType,
     devices: tuple[Device, Device],
     gpu: AbsentGpu,
@@ -242,10 +242,10 @@ def test_parts_that_do_not_serve_are_off_the_gpu_before_the_whole_model_is_on_it
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
     asked: str,
-    answered: Callable[..., Any],
-    said: str,
+    replacement: Callable[..., Any],
+    message: str,
 ) -> None:
-    monkeypatch.setattr(partitioned, asked, answered)
+    monkeypatch.setattr(partitioned, asked, replacement)
     executors: list[weakref.ref[PartitionExecutor]] = []
 
     def executor(*arguments: Any) -> PartitionExecutor:
@@ -266,32 +266,32 @@ def test_parts_that_do_not_serve_are_off_the_gpu_before_the_whole_model_is_on_it
     finally:
         gc.enable()
     assert executors and isinstance(model, OnnxModel)
-    assert said in caplog.text
+    assert message in caplog.text
     check(model, loadable, devices[1])
     assert LAYERS * LAYER_BYTES <= gpu.most_held <= WHOLE_BYTES
 
 
-@pytest.mark.parametrize(("crowded_times", "loads"), [(2, True), (100, False)])
-def test_where_memory_runs_out_all_the_same_less_is_planned_with(
+@pytest.mark.parametrize(("failures", "loads"), [(2, True), (100, False)])
+def test_out_of_memory_replans_with_smaller_budget(
     recurrent_models: ModuleType,
     devices: tuple[Device, Device],
     gpu: AbsentGpu,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
-    crowded_times: int,
+    failures: int,
     loads: bool,
 ) -> None:
     tries: list[int] = []
 
-    class Crowded(PartitionedModel):
+    class OutOfMemoryModel(PartitionedModel):
         def __init__(self, *arguments: Any) -> None:
             tries.append(len(tries))
-            if len(tries) <= crowded_times:
+            if len(tries) <= failures:
                 raise OutOfMemoryError("there is no room")
             super().__init__(*arguments)
 
-    monkeypatch.setattr(partitioned, "PartitionedModel", Crowded)
+    monkeypatch.setattr(partitioned, "PartitionedModel", OutOfMemoryModel)
     loadable = member_of(recurrent_models, tmp_path, Partition(objective=MEMORY, latency_ms=60_000))
     if loads:
         model = load_partitioned(*loadable, devices, ROWS, WHOLE_BYTES)
