@@ -60,7 +60,7 @@ def waits(effort: Effort) -> Report:
             small, long = kinds(base, f"127.0.0.1:{config.serving.grpc_port}", rows)
             table += [_measure(kind, one, small, pool, effort) for kind, one in long.items()]
     return Report(
-        "A member that takes no time, so that only the way in counts. One client asks for one "
+        "A member that takes no time, so that only the gateway counts. One client asks for one "
         f"row at a time for {effort.rounds * effort.seconds:g} s, while another sends long requests of {MOST_ROWS:,} "
         "rows, one after the other; both on the same cores.",
         ["long requests", "MiB", "of them", "median of the others, ms", "longest, ms"],

@@ -207,6 +207,7 @@ def test_prometheus_metrics_match_requests(served: Any) -> None:
     model = (("model", "digits"), ("version", "3"))
     assert samples["ensemble_inference_request_success_total", *model] == 2
     assert samples["ensemble_inference_count_total", *model] == 4
+    assert samples["ensemble_lost_wakeups_total",] == 0
     assert samples["ensemble_inference_pending_request_count", *model] == 0
     assert samples["ensemble_inference_request_seconds_count", *model] == 2
     failure = "ensemble_inference_request_failure_total"

@@ -36,7 +36,7 @@ def start_grpc(start: Start, **changes: Any) -> tuple[Any, str]:
         with suppress(grpc.FutureTimeoutError), grpc.insecure_channel(address) as channel:
             grpc.channel_ready_future(channel).result(TIMEOUT / 2)
             return served, address
-    pytest.fail("nobody speaks gRPC there")
+    pytest.fail("the gRPC server is unreachable")
 
 
 @pytest.fixture

@@ -180,7 +180,14 @@ def test_stream_completes_with_the_default_flow_control_window(start: Start) -> 
     assert received >> 19 == count
 
 
-@pytest.mark.parametrize(("tls", "compression"), [(False, None), (True, grpc.Compression.Deflate)])
+@pytest.mark.parametrize(
+    ("tls", "compression"),
+    [
+        (False, None),
+        (True, grpc.Compression.NoCompression),
+        pytest.param(True, grpc.Compression.Deflate, marks=pytest.mark.slow),
+    ],
+)
 def test_concurrent_large_requests_all_succeed(start: Start, tmp_path: Path, tls: bool, compression: Any) -> None:
     serving, credentials = {}, None
     if tls:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import string
 from pathlib import Path
 
 import pytest
@@ -12,8 +13,18 @@ from ensemble_runtime.config import ApiKeys
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.gateway.auth import ApiKeyStore, read_keys
 
-names = st.from_regex(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,20}[A-Za-z0-9])?", fullmatch=True)
-secrets = st.from_regex(r"[!#-&(-<>-~][!-~]{6,60}[!#-&(-~]", fullmatch=True)  # neither ends in a quote
+
+def words(first: str, middle: str, last: str, min_size: int, max_size: int) -> st.SearchStrategy[str]:
+    """Draw strings by character class, which is much faster than `st.from_regex`."""
+    parts = st.sampled_from(first), st.text(middle, min_size=min_size, max_size=max_size), st.sampled_from(last)
+    return st.tuples(*parts).map("".join)
+
+
+ALPHANUMERIC = string.ascii_letters + string.digits
+PRINTABLE = ALPHANUMERIC + string.punctuation
+UNQUOTED = PRINTABLE.replace("'", "").replace('"', "")
+names = st.sampled_from(ALPHANUMERIC) | words(ALPHANUMERIC, ALPHANUMERIC + "._-", ALPHANUMERIC, 0, 20)
+secrets = words(UNQUOTED.replace("=", ""), PRINTABLE, UNQUOTED, 6, 60)
 clients = st.dictionaries(names, secrets, min_size=1, max_size=8).filter(lambda d: len(set(d.values())) == len(d))
 
 

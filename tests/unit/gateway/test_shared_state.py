@@ -67,7 +67,7 @@ def test_client_limit_spans_gateways(tables: GatewayTables, tmp_path: Path) -> N
     assert is_over_limit(first["ann"], second["ann"]) == [False, False]
     assert (first["ann"].requests, first["ann"].in_flight) == (3, 2)
     tables.forget(1)
-    assert (first["ann"].requests, first["ann"].in_flight) == (3, 0), "nobody waits at a gateway that has died"
+    assert (first["ann"].requests, first["ann"].in_flight) == (3, 0), "a dead gateway has no requests in flight"
 
 
 def test_region_is_visible_to_all_gateways(regions: list[SharedMemoryRegistry]) -> None:

@@ -43,6 +43,11 @@ class EnsembleCollector(Collector):
         yield from self._remotes(health)
         yield from self._processes(health)
         yield from self._per_client()
+        yield CounterMetricFamily(
+            "ensemble_lost_wakeups",
+            "Timed waits that expired with work waiting and no wake-up sent; expected to stay 0.",
+            value=health.lost_wakeups,
+        )
 
     def _requests(self, health: Health) -> Iterator[Metric]:
         counters = self._counters
