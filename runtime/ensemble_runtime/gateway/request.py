@@ -627,7 +627,7 @@ class InferenceCall:
     def _end(self, status: int) -> None:
         self._ended = True
         if self._trace is not None:
-            self._trace.end(status, self._request, self._error)
+            self._trace.end(status, 0 if self._request is None else self._request.rows, self._error)
         if self._client is not None:
             self._client.end()
             self._client = None

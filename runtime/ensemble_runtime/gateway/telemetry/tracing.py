@@ -11,7 +11,6 @@ from typing import Protocol, TypeAlias
 from ensemble_runtime.config import RuntimeConfig
 from ensemble_runtime.dispatch.port import MemberBatch
 from ensemble_runtime.gateway.errors import RequestError
-from ensemble_runtime.gateway.protocol.parser import InferRequest
 from ensemble_runtime.util.trace_context import (
     TraceContext,
     extract_batch_contexts,
@@ -127,10 +126,10 @@ class RequestTrace:
         self.batches = batches
         self._export_if_complete()
 
-    def end(self, status: int, request: InferRequest | None, error: RequestError | None) -> None:
-        """Record the end of the request. `request` is None if it failed before it was parsed."""
+    def end(self, status: int, rows: int, error: RequestError | None) -> None:
+        """Record the end of the request. `rows` is 0 if it failed before it was parsed."""
         self.ended, self.status = monotonic_ns(), status
-        self.rows = 0 if request is None else request.rows
+        self.rows = rows
         self.error = "" if error is None else error.message
         self._export_if_complete()
 
