@@ -210,17 +210,17 @@ def test_thresholds_relax_under_load_before_rejecting(serve: Callable[..., Any],
     cascade["serving"] = {"queueRequests": 2}
     server = serve(cascade)
 
-    def document(_: int) -> set[Any]:
+    def reported_agreements(_: int) -> set[Any]:
         client = server.client()
         found = {ask(client, ROWS).get_response().get("parameters", {}).get("agreement") for _ in range(20)}
         client.close()
         return found
 
     with ThreadPoolExecutor(8) as pool:
-        assert 0.6 in set().union(*pool.map(document, range(8)))
+        assert 0.6 in set().union(*pool.map(reported_agreements, range(8)))
     (relaxed,) = server.metric("ensemble_cascade_relaxed_requests_total").values()
     assert relaxed > 0
-    assert document(0) == {None}
+    assert reported_agreements(0) == {None}
 
 
 def test_quorum_responds_while_member_hangs(serve: Callable[..., Any], cascade: dict[str, Any]) -> None:
