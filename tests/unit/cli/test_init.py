@@ -438,6 +438,7 @@ def test_remote_model_names_are_derived_from_uris() -> None:
         (["none*.onnx"], 66, "none*.onnx: No such file"),
         (["a.onnx", "--name", "Iris"], 65, "--name: got 'Iris', expected lower-case letters"),
         (["a.onnx", "--rule", "average"], 65, "--rule: got 'average', expected one of Mean,"),
+        (["a.onnx", "--rule", "stacking"], 65, "--rule: Stacking needs a model of its own"),
     ],
 )
 def test_invalid_init_arguments_give_one_line_error(

@@ -30,9 +30,10 @@ from ensemble_operator.cli.local.models import fetch_digests
 from ensemble_operator.cli.options import Normalization
 from ensemble_operator.cli.output import note, progress
 from ensemble_operator.inventory.runtime_command import run_runtime_command
-from ensemble_runtime.config import MAX_MEMBERS, Member, ModelFormat, ModelSource, Rule
+from ensemble_runtime.config import MAX_MEMBERS, Member, ModelFormat, ModelSource
 from ensemble_runtime.config.formats import model_suffixes
 from ensemble_runtime.config.model_description import DescribedModel, DescriptionRequest, TokenizerInfo
+from ensemble_runtime.config.rules import installed_rules, rule_traits
 from ensemble_runtime.errors import ManifestError, ModelInvalidError, ModelUnavailableError
 
 _WEIGHTS_ONLY_HINT = "weights without a graph; `ensemblectl export` makes a model of them"
@@ -178,7 +179,7 @@ def write_manifest(
     arguments: Sequence[str],
     *,
     name: str | None,
-    rule: Rule,
+    rule: str,
     shapes: Mapping[str, Sequence[int]],
     images: ImageOptions | None = None,
     text: bool = False,
@@ -257,18 +258,19 @@ def _check_name(name: str) -> None:
         ) from error
 
 
-def parse_rule(text: str) -> Rule:
-    """Look up a combination rule by its case-insensitive name.
+def parse_rule(text: str) -> str:
+    """Look up a built-in or plug-in rule by its case-insensitive name.
 
     Raises:
         ManifestError: The rule is unknown, or needs a model of its own.
     """
-    rules = {rule.value.lower(): rule for rule in Rule if rule is not Rule.STACKING}
-    if text.lower() == "stacking":
-        raise ManifestError("--rule: Stacking needs a model of its own; write the manifest without, then add both")
-    if text.lower() not in rules:
-        raise ManifestError(f"--rule: got '{text}', expected one of {', '.join(rule.value for rule in rules.values())}")
-    return rules[text.lower()]
+    rule = next((name for name in installed_rules() if name.lower() == text.lower()), None)
+    if rule is None:
+        choices = ", ".join(name for name in installed_rules() if not rule_traits(name).needs_model)
+        raise ManifestError(f"--rule: got '{text}', expected one of {choices}")
+    if rule_traits(rule).needs_model:
+        raise ManifestError(f"--rule: {rule} needs a model of its own; write the manifest without, then add both")
+    return rule
 
 
 def _inspect_models(

@@ -9,7 +9,8 @@ from dataclasses import dataclass
 
 from ensemble_operator.api.ensemble import API_VERSION
 from ensemble_operator.cli.init.signature import EnsembleSignature, EnsembleTensor, MemberOverrides
-from ensemble_runtime.config import Precision, Predictions, Rule, TensorSpec
+from ensemble_runtime.config import Precision, Predictions, TensorSpec
+from ensemble_runtime.config.rules import DEFAULT_RULE
 
 _PLAIN = re.compile(r"[A-Za-z_][A-Za-z0-9_./-]*")
 _RESERVED_WORDS = frozenset({"yes", "no", "on", "off", "true", "false", "null"})
@@ -33,7 +34,7 @@ class MemberEntry:
 
 
 def render_manifest(
-    name: str, signature: EnsembleSignature, members: Sequence[MemberEntry], rule: Rule, folds: Sequence[int] = ()
+    name: str, signature: EnsembleSignature, members: Sequence[MemberEntry], rule: str, folds: Sequence[int] = ()
 ) -> str:
     """Return the manifest as YAML; `folds` holds the sizes of the groups that share an architecture."""
     lines = [
@@ -106,13 +107,13 @@ def _member_lines(member: MemberEntry) -> Iterator[str]:
         )
 
 
-def _combination_lines(signature: EnsembleSignature, rule: Rule) -> Iterator[str]:
+def _combination_lines(signature: EnsembleSignature, rule: str) -> Iterator[str]:
     """Yield the `combination` section, unless all its fields have their defaults."""
-    if rule is Rule.MEAN and signature.predictions is Predictions.PROBABILITIES:
+    if rule == DEFAULT_RULE and signature.predictions is Predictions.PROBABILITIES:
         return
     yield "  combination:"
-    if rule is not Rule.MEAN:
-        yield f"    rule: {rule.value}"
+    if rule != DEFAULT_RULE:
+        yield f"    rule: {rule}"
     if signature.predictions is not Predictions.PROBABILITIES:
         yield _with_comment(f"    predictions: {signature.predictions.value}", signature.comment)
 

@@ -19,6 +19,7 @@ from ensemble_runtime.config.model_description import (
     TensorSignature,
     TokenizerInfo,
 )
+from ensemble_runtime.config.rules import LABEL_RULE
 from ensemble_runtime.errors import ModelInvalidError
 
 ClassNames = tuple[str, ...]
@@ -250,7 +251,7 @@ def infer_signature(models: Sequence[InspectedModel]) -> EnsembleSignature:
     if labels or all(
         _is_label(model.sample.outputs[indices[0]]) for model, indices in zip(models, chosen, strict=True)
     ):
-        outputs = (*outputs[:-1], replace(outputs[-1], rule=Rule.HARD_VOTE))
+        outputs = (*outputs[:-1], replace(outputs[-1], rule=LABEL_RULE))
     predictions, comment = _infer_predictions(models, outputs[0], kinds)
     overrides = tuple(
         MemberOverrides(
