@@ -1,7 +1,7 @@
-"""What the documentation shows: blocks of code, and the commands in them and in the text.
+"""Extracts code blocks and commands from the documentation.
 
-In a `console` block every line is a command, or, where lines begin with `$ `, only those; what a command prints may
-follow it then. A command may go on over several lines, as it may in a shell.
+In a `console` block every line is a command, unless some lines begin with `$ `; the others are then output. A command
+may continue over several lines, as in a shell.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ CHECKED_IN = {
     "kubectl": "tests/cluster/test_docs_in_a_cluster.py",
     "make": "tests/unit/docs/test_commands.py",
 }
-"""Where the commands of the console blocks are run or parsed, all of a program in one file."""
+"""The test file that runs or parses the console commands of each program."""
 
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 _SPAN = re.compile(r"(?<!`)`([^`]+)`(?!`)")
 PROGRAMS = ("ensemblectl", "ensemble-runtime", "helm", "kubectl", "make", "pip", "python")
-"""Whose name at the start of words in backticks makes them a command."""
+"""Inline code that starts with one of these programs counts as a command."""
 
 
 @dataclass(frozen=True)
@@ -36,7 +36,7 @@ class Block:
     """Code between fences."""
 
     page: str
-    """From the root of the repository."""
+    """The path from the repository root."""
     line: int
     language: str
     text: str
@@ -57,7 +57,7 @@ class Command:
 
     @property
     def words(self) -> list[str]:
-        """Without comments, and up to where it is piped or redirected."""
+        """The arguments, without comments, up to the first pipe or redirection."""
         lexer = shlex.shlex(self.text.replace("\\\n", " "), posix=True, punctuation_chars="|><&;")
         lexer.whitespace_split = True
         words = list(lexer)
@@ -66,12 +66,12 @@ class Command:
 
     @property
     def program(self) -> str:
-        """What runs; variables may be set before it."""
+        """The program's name, after any variable assignments."""
         return next(word for word in self.words if not re.match(r"\w+=", word))
 
 
 def blocks(*languages: str) -> list[Block]:
-    """Those of all pages in these languages."""
+    """Return the code blocks of all pages in these languages."""
     return [block for page in PAGES for block in _blocks(page) if block.language in languages]
 
 
@@ -112,7 +112,7 @@ def _goes_on(command: str) -> bool:
 
 
 def mentioned() -> list[Command]:
-    """The commands that stand in the text in backticks; some are without their arguments."""
+    """Return the commands in inline code. Some of them lack arguments."""
     found = []
     for page in PAGES:
         text = _BLOCK.sub(lambda block: "\n" * block[0].count("\n"), page.read_text())

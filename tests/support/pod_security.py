@@ -8,7 +8,7 @@ VOLUMES = {"configMap", "csi", "downwardAPI", "emptyDir", "ephemeral", "persiste
 
 
 def violations(spec: dict[str, Any]) -> list[str]:
-    """What an API server that enforces the profile would say; empty for a pod that passes."""
+    """Return the violations that an API server would report. The list is empty for a compliant pod."""
     return [*_of_pod(spec), *(v for c in _containers(spec) for v in _of_container(c, spec.get("securityContext", {})))]
 
 

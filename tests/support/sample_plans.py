@@ -42,7 +42,7 @@ def make_ensemble(
     says: Mapping[str, Mapping[str, Any]] | None = None,
     **spec: Any,
 ) -> InferenceEnsemble:
-    """Three ONNX members; `models` changes their sources, `says` their other fields, `spec` all else."""
+    """Build an ensemble of three ONNX members, with overrides for their sources, their other fields and the spec."""
     members = [
         {
             "name": m,
@@ -79,7 +79,7 @@ def simulated(name: str) -> Device:
 
 
 def make_plan(devices: Sequence[Device], cells: Cells) -> Plan:
-    """A plan of these cells, (device, member) -> batch size, on one node, whatever it is worth."""
+    """Build a single-node plan from a mapping of (device, member) to batch size, without optimizing it."""
     return make_plan_on(devices, [(devices[0].node, device, m, size) for (device, m), size in cells.items()])
 
 
@@ -101,7 +101,7 @@ def children(
     digests: Mapping[str, str],
     settings: PodSettings,
 ) -> list[dict[str, Any]]:
-    """Everything that copies need to serve, the pods last; but for the token, which is never the same twice."""
+    """Return all objects of the replicas, pods last, except for the random token."""
     owner = Owner.of(ensemble, uid)
     plans = dict(copies if isinstance(copies, Mapping) else enumerate(copies))
     common = [
@@ -113,6 +113,6 @@ def children(
     made = [
         o for copy, plan in plans.items() for o in build_replica_objects(ensemble, uid, copy, plan, digests, settings)
     ]
-    # Copies with the same configuration share its ConfigMap.
+    # Replicas with the same configuration share its ConfigMap.
     once = {(o["kind"], o["metadata"]["name"]): o for o in (*filter(None, common), *made)}
     return sorted(once.values(), key=lambda o: bool(o["kind"] == "Pod"))

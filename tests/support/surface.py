@@ -34,14 +34,14 @@ MODULES = (
     "ensemble_operator.profiles.profile",
     "ensemble_operator.inventory.device",
 )
-"""What programs may import, with all modules below them."""
+"""The public modules, including their submodules."""
 BOUNDS = ("minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum", "maxLength", "minItems", "maxItems")
 
 Line = tuple[str, str, dict[str, Any]]
 
 
 def surface() -> Iterator[Line]:
-    """All of it."""
+    """Yield the whole public surface."""
     yield from _commands()
     yield from _documents()
     yield from _endpoints()
@@ -161,7 +161,7 @@ def _endpoints() -> Iterator[Line]:
 
 
 def _metrics() -> Iterator[Line]:
-    """Of the runtime and of the operator, each with its labels; all that only some ensembles have is there once."""
+    """Yield the runtime's and the operator's metrics with their labels, including the optional ones."""
     from ensemble_operator.controller.metrics import Metrics
     from ensemble_runtime.dispatch.port import Agreement, CellStatus, Health, RemoteStatus
     from ensemble_runtime.gateway.telemetry.counters import RequestCounters
@@ -243,9 +243,9 @@ def _module(module: ModuleType) -> Iterator[Line]:
             continue
         home = getattr(thing, "__module__", None)
         if isinstance(home, str) and not home.startswith("ensemble_"):
-            continue  # what a module imports from elsewhere is not its own
+            continue  # third-party imports are not part of the surface
         if home and home != module.__name__ and module.__name__ != "ensemble_runtime.config":
-            # What a module imports is promised of `config` alone, which gathers; elsewhere it only may have moved.
+            # Only `config` promises its re-exports. Elsewhere, an import just shows that a name has moved.
             yield "import", f"{module.__name__}.{name}", _signature(thing)
             continue
         yield "name", f"{module.__name__}.{name}", _signature(thing)

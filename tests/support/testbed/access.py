@@ -1,4 +1,4 @@
-"""A cluster as its administrator reaches it: plain requests, the real kubectl, and a kubeconfig for other programs."""
+"""Administrator access to a cluster: an API client, kubectl, and a kubeconfig for other programs."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from support.testbed.processes import wait_for
 
 
 class Access(abc.ABC):
-    """Any cluster: one that a bed has brought up, or a user's.
+    """Access to a testbed cluster or to a user's cluster.
 
     Attributes:
-        admin: A client that may do everything.
-        folder: For files that go with the tests.
+        admin: A client with all permissions.
+        folder: A folder for temporary files.
     """
 
     def __init__(self, admin: Client, kubectl: Path, folder: Path) -> None:
@@ -30,13 +30,13 @@ class Access(abc.ABC):
 
     @abc.abstractmethod
     def kubeconfig(self) -> Path:
-        """A file for kubectl, clients and operators: the administrator's."""
+        """Return the administrator's kubeconfig file."""
 
     def kubectl(self, *arguments: str, manifests: Sequence[Manifest] = (), namespace: str = "default") -> str:
-        """What the real kubectl prints; manifests go to its standard input (name it: `apply -f -`).
+        """Run kubectl and return its output. Manifests are passed on stdin, for `apply -f -`.
 
         Raises:
-            subprocess.CalledProcessError: It fails; `stderr` says why.
+            subprocess.CalledProcessError: kubectl failed; see `stderr`.
         """
         given = json.dumps({"apiVersion": "v1", "kind": "List", "items": list(manifests)}) if manifests else None
         command = [str(self._kubectl), "--kubeconfig", str(self._admin_file), "-n", namespace, *arguments]

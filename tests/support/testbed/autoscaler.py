@@ -1,8 +1,7 @@
-"""An autoscaler over KWOK's nodes: a pool grows for pods that the scheduler could not place, and shrinks when idle.
+"""A simulated autoscaler for KWOK nodes. A pool grows for unschedulable pods and shrinks when idle.
 
-It knows of a pool only what Cluster Autoscaler does, the node that would come. A pod gets a node if its node selector,
-its affinity, its tolerations and its requests say that it would fit there; `matchFields` fits no node that has no name
-yet, and Karpenter refuses it outright.
+Like Cluster Autoscaler, it knows only each pool's node template. A pod gets a node if its selector, affinity,
+tolerations and requests fit the template. `matchFields` never fits an unnamed node, and Karpenter rejects it.
 """
 
 from __future__ import annotations
@@ -26,27 +25,27 @@ _PERIOD = 0.2
 
 @dataclass
 class Group:
-    """A pool of like nodes."""
+    """A pool of identical nodes."""
 
     name: str
     template: Manifest
-    """The node that would come."""
+    """The node template."""
     most: int = 10
     comes: Manifest | None = None
-    """The node that comes instead, where the cloud has another one."""
+    """The node that is really created, if it differs from the template."""
     publishes: Callable[[str], Manifest] | None = None
     """The ResourceSlice that the DRA driver of such a node publishes, by the node's name."""
     nodes: list[str] = field(default_factory=list)
 
 
 class Autoscaler:
-    """Looks at pods and nodes a few times a second; a context manager."""
+    """A context manager that polls pods and nodes several times per second."""
 
     def __init__(self, kwok: Kwok, *groups: Group, idle_seconds: float = 2.0) -> None:
-        """`idle_seconds`: so long a node of a pool stays without pods."""
+        """Create the autoscaler. It removes a node that has been empty for `idle_seconds`."""
         self.kwok, self.groups, self.idle_seconds = kwok, groups, idle_seconds
         self.refused: dict[str, str] = {}
-        """Pods for which no pool would help, and why the last one would not."""
+        """The pods that fit no pool, with the reason for the last pool."""
         self._idle: dict[str, float] = {}
         self._made = 0
         self._stop = threading.Event()
@@ -70,7 +69,7 @@ class Autoscaler:
             self._shrink({pod["spec"]["nodeName"] for pod in pods if pod["spec"].get("nodeName")})
 
     def _grow(self, waiting: list[Manifest]) -> None:
-        """As many nodes as the waiting pods fill; none while one that came has still to take its pods."""
+        """Add nodes for the pending pods, unless a new node is still waiting for its pods."""
         joined = {name for group in self.groups for name in group.nodes} & self._idle.keys()
         planned: list[tuple[Group, Counter[str]]] = []
         for pod in waiting:
@@ -116,7 +115,7 @@ class Autoscaler:
 
 
 def refusal(pod: Manifest, node: Manifest) -> str | None:
-    """Why a pod would not go to a node like this one; None where it would."""
+    """Return why a pod does not fit a node, or None if it fits."""
     spec, labels = pod["spec"], node["metadata"]["labels"]
     for key, value in (spec.get("nodeSelector") or {}).items():
         if labels.get(key) != value:

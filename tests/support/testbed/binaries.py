@@ -1,7 +1,7 @@
-"""The programs of the tests' clusters, put once into a cache folder: unpacked, or built from their Go modules.
+"""Unpacks or builds the programs of the test clusters, once, into a cache folder.
 
-Run as a script it builds what is named, or everything: `python tests/support/testbed/binaries.py kube-apiserver etcd`.
-Where `KUBEBUILDER_ASSETS` names a folder that holds a program, that one is taken.
+As a script it provides the named programs, or all: `python tests/support/testbed/binaries.py kube-apiserver etcd`.
+A program in the folder `KUBEBUILDER_ASSETS` takes precedence.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ MINIMUM_GO = (1, 26)
 CONTAINERD = ("containerd", "containerd-shim-runc-v2", "ctr")
 KUBERNETES = ("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubectl", "kubelet", "kube-proxy")
 CONTROL_PLANE = ("etcd", *KUBERNETES[:4])
-# Debian's containerd, 1.6, knows no CDI, by which claimed devices come into containers.
+# Debian's containerd 1.6 lacks CDI, which injects claimed devices into containers.
 INSTALLABLE = {
     "kwok": ("sigs.k8s.io/kwok/cmd/kwok", "v0.8.0"),
     "helm": ("helm.sh/helm/v4/cmd/helm", "v4.3.1"),
@@ -39,9 +39,9 @@ INSTALLABLE = {
     "kubeconform": ("github.com/yannh/kubeconform/cmd/kubeconform", "v0.8.0"),
     "promtool": ("github.com/prometheus/prometheus/cmd/promtool", "v0.316.0"),
 }
-# Clients of every cloud, which only service discovery needs, take longer to build than all else together.
+# The cloud clients for service discovery take longer to build than everything else.
 TAGS = {"promtool": "remove_all_sd"}
-# Of this repository, by their module in tests/cluster and their folder in it.
+# Our own programs, with their Go module in tests/cluster and their folder in it.
 OWN = {
     "gpu-device-plugin": ("plugins", "device"),
     "gpu-dra-driver": ("plugins", "dra"),
@@ -71,11 +71,11 @@ _OTHER_SECONDS = 20
 
 
 class BuildError(Exception):
-    """A program that could not be built; the message ends with what Go said."""
+    """A program could not be built. The message ends with Go's output."""
 
 
 def version(name: str) -> str:
-    """The version of a program, the one place being go.mod where it is built from a module of ours."""
+    """Return a program's version. For programs built from our modules, go.mod defines it."""
     if name in INSTALLABLE:
         return INSTALLABLE[name][1]
     if name in OWN:
@@ -89,13 +89,13 @@ def version(name: str) -> str:
 
 
 def cached(name: str) -> Path:
-    """Where a program lies once it is built."""
+    """Return the cache path of a program."""
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     return cache / "ensembles" / "binaries" / f"{name}-{package(name) or version(name)}-{platform.machine()}" / name
 
 
 def find(name: str) -> Path | None:
-    """A program that is there already."""
+    """Return the path of a program if it exists."""
     candidates = [cached(name)]
     if assets := os.environ.get("KUBEBUILDER_ASSETS"):
         candidates.insert(0, Path(assets) / name)
@@ -103,7 +103,7 @@ def find(name: str) -> Path | None:
 
 
 def missing(names: Iterable[str]) -> str | None:
-    """One line that says what to install before these programs can run or be built here; None where nothing lacks."""
+    """Return one line on what to install to run or build these programs, or None."""
     absent = [name for name in names if find(name) is None and package(name) is None]
     if not absent or (found := _go_version()) >= MINIMUM_GO:
         return None
@@ -113,10 +113,10 @@ def missing(names: Iterable[str]) -> str | None:
 
 
 def provide(names: Iterable[str], say: Callable[[str], None]) -> dict[str, Path]:
-    """The programs by name; builds those that are not there, and says what is left to build and about how long.
+    """Return the programs' paths by name, building missing ones and reporting the remaining time.
 
     Raises:
-        BuildError: Go could not build one.
+        BuildError: A build failed.
     """
     names = list(names)
     absent = [name for name in names if find(name) is None]
@@ -128,13 +128,13 @@ def provide(names: Iterable[str], say: Callable[[str], None]) -> dict[str, Path]
 
 
 def unbuilt(names: Iterable[str]) -> str | None:
-    """How many of these programs are to be built, and about how long that takes; None where none is."""
+    """Describe how many programs need building and for how long, or return None."""
     absent = [name for name in names if find(name) is None and package(name) is None]
     return f"{len(absent)} programs of the tests' clusters are built once: {_about(absent)}" if absent else None
 
 
 def _about(names: Iterable[str]) -> str:
-    """How long these take to build, in words."""
+    """Describe the estimated build time."""
     seconds = sum(SECONDS.get(name, _OTHER_SECONDS) for name in names if package(name) is None)
     return f"about {round(seconds / 60)} minutes on two cores" if seconds >= 90 else "about a minute"
 
@@ -186,7 +186,7 @@ def _package(name: str) -> tuple[str, Path]:
 def _linker_flags(name: str) -> str:
     if name not in KUBERNETES:
         return "-s -w"
-    # Without these the API server calls itself v0.0.0, which clients take at its word.
+    # Without these flags the API server reports v0.0.0, which clients rely on.
     major, minor = version(name).removeprefix("v").split(".")[:2]
     stamp = {"gitVersion": version(name), "gitMajor": major, "gitMinor": minor}
     return " ".join(["-s -w", *(f"-X k8s.io/component-base/version.{key}={value}" for key, value in stamp.items())])

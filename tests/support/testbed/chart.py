@@ -29,7 +29,7 @@ class Chart:
         values: Mapping[str, str] | None = None,
         flags: Sequence[str] = (),
     ) -> None:
-        """Nothing is installed yet; `values` and `flags` are those of every `install`."""
+        """Prepare a release without installing it. `values` and `flags` apply to every `install`."""
         self._helm = helm
         self._plane = plane
         self._values = values or {}
@@ -71,7 +71,7 @@ class Chart:
             self._plane.kubectl("rollout", "status", deployment, "--timeout=60s", namespace=self.namespace)
 
     def operator(self) -> str:
-        """What the operator's pods are at, and the end of their log."""
+        """Return the state of the operator's pods and the end of their log."""
         pods = self._plane.kubectl("describe", "pods", *SELECTOR, namespace=self.namespace)
         try:
             log = self._plane.kubectl("logs", *SELECTOR, "--tail=30", namespace=self.namespace)
@@ -80,10 +80,10 @@ class Chart:
         return f"{pods[-3000:]}\n{log}"
 
     def helm(self, *arguments: str, timeout: float = 300.0) -> str:
-        """What the real Helm prints.
+        """Run Helm and return its output.
 
         Raises:
-            subprocess.CalledProcessError: It fails; `stderr` says why.
+            subprocess.CalledProcessError: Helm failed; see `stderr`.
         """
         home = str(self._plane.folder / "helm")
         environment = os.environ | {f"HELM_{kind}_HOME": home for kind in ("CACHE", "CONFIG", "DATA")}
@@ -94,7 +94,7 @@ class Chart:
 
 
 def images(operator: str, runtime: str) -> dict[str, str]:
-    """The values that name the images; also the pods with GPUs get the small one, as these GPUs are simulated."""
+    """Return the values that name the images. GPU pods also get the small image, since the GPUs are simulated."""
     return {**_image("image", operator), **_image("runtime.onnx", runtime), **_image("runtime.full", runtime)}
 
 

@@ -1,4 +1,4 @@
-"""The Kubernetes API as tests talk to it: plain requests, plain dictionaries."""
+"""A minimal Kubernetes API client that uses plain dictionaries."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ TIMEOUT_SECONDS = 30.0
 
 
 class ApiError(Exception):
-    """An answer that is not 2xx."""
+    """A response with a status other than 2xx."""
 
     def __init__(self, code: int, reason: str, message: str) -> None:
         super().__init__(f"{code} {reason}: {message}")
@@ -27,7 +27,7 @@ class ApiError(Exception):
 
 
 class Client:
-    """One user of one API server; a connection a request, so any thread may use it."""
+    """A client for one user. It opens a connection per request, so it is thread-safe."""
 
     def __init__(self, url: str, ca: Path, token: str) -> None:
         self.url = url
@@ -42,16 +42,16 @@ class Client:
     def request(
         self, method: str, path: str, body: Any = None, *, media: str = "application/json", **query: str | int | bool
     ) -> Any:
-        """One request; the answer's JSON, or its text where it is none (`/readyz`, logs).
+        """Send a request, and return the response's JSON, or its text for paths such as `/readyz`.
 
         Raises:
-            ApiError: The server says no.
-            OSError: There is no answer.
+            ApiError: The server rejected the request.
+            OSError: There was no response.
         """
         where = urlsplit(self.url)
         connection = self._connection(where.scheme, where.netloc)
         headers = {"Accept": "application/json", "Content-Type": media}
-        if self.token:  # else `kubectl proxy` signs in, unless a request seems to do so itself
+        if self.token:  # otherwise `kubectl proxy` authenticates, unless the request has credentials
             headers["Authorization"] = f"Bearer {self.token}"
         terms = urlencode(
             {key: str(value).lower() if isinstance(value, bool) else value for key, value in query.items()}
@@ -72,7 +72,7 @@ class Client:
         return result
 
     def _connection(self, scheme: str, netloc: str) -> http.client.HTTPConnection:
-        if scheme == "http":  # `kubectl proxy`, which knows who the user is
+        if scheme == "http":  # `kubectl proxy` adds the credentials
             return http.client.HTTPConnection(netloc, timeout=TIMEOUT_SECONDS)
         return http.client.HTTPSConnection(netloc, context=self._tls, timeout=TIMEOUT_SECONDS)
 
@@ -108,12 +108,12 @@ class Client:
         return applied
 
     def merge(self, path: str, patch: Manifest) -> Manifest:
-        """A merge patch; `PATH/status` for what only the status may say."""
+        """Send a merge patch. Use `PATH/status` for the status subresource."""
         patched: Manifest = self.request("PATCH", path, patch, media=MERGE)
         return patched
 
     def delete(self, path: str, **query: str | int | bool) -> None:
-        """Ask for an object's end; fine where it is gone."""
+        """Delete an object, ignoring one that does not exist."""
         try:
             self.request("DELETE", path, **query)
         except ApiError as error:
@@ -121,7 +121,7 @@ class Client:
                 raise
 
     def path(self, manifest: Manifest) -> str:
-        """Where an object lives."""
+        """Return an object's API path."""
         return f"{self._collection(manifest)}/{quote(manifest['metadata']['name'])}"
 
     def _collection(self, manifest: Manifest) -> str:

@@ -15,7 +15,7 @@ from support.testbed.machines import Machines
 
 OPERATORS = "operators"
 """Label of the nodes that the operator's pod may be on."""
-# A node that is not heard of keeps the operator for two seconds, and not for the chart's thirty.
+# The operator tolerates an unreachable node for two seconds instead of the chart's thirty.
 TOLERATIONS = [
     {"key": f"node.kubernetes.io/{state}", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 2}
     for state in ("unreachable", "not-ready")
@@ -41,7 +41,7 @@ class Cluster:
 
     @classmethod
     def installed(cls, machines: Machines, helm: Path) -> Self:
-        """The chart in the bed's machines; the operator is a pod on node-1."""
+        """Install the chart on the testbed's nodes, with the operator on node-1."""
         machines.plane.kubectl("label", "node", "node-1", f"{OPERATORS}=yes")
         selector = {f"nodeSelector.{OPERATORS}": "yes"}
         tolerations = ("--set-json", f"tolerations={json.dumps(TOLERATIONS)}")
@@ -50,7 +50,7 @@ class Cluster:
         return cls(machines.plane, chart, machines.models.url, machines.service_url)
 
     def report(self) -> str:
-        """All that helps to understand a failure."""
+        """Return diagnostics for a failed test."""
         looks = [
             ("get", "nodes,ie,pods,services", "-A", "-o", "wide"),
             ("describe", "ie", "-A"),

@@ -31,7 +31,7 @@ AUDIT_POLICY = {
 
 @dataclass(frozen=True)
 class Request:
-    """What the audit log says of one request: enough to count them and to find those that were refused."""
+    """An audit log entry, with enough detail to count requests and find denied ones."""
 
     user: str
     verb: str
@@ -44,12 +44,12 @@ class Request:
 
 @dataclass(frozen=True)
 class Features:
-    """What is off by default in a version of Kubernetes, and some clusters have.
+    """Features that a Kubernetes version disables by default and some clusters enable.
 
     Attributes:
-        gates: The features.
-        apis: Where they are served.
-        mutating: The version that mutating policies are served in.
+        gates: The feature gates.
+        apis: The API groups that serve them.
+        mutating: The API version of mutating admission policies.
     """
 
     gates: str
@@ -128,7 +128,7 @@ class ControlPlane(Access):
         self.stop()
 
     def stop(self) -> None:
-        """End everything at once; the logs stay."""
+        """Kill all programs, and keep their logs."""
         for program in (self.scheduler, self.controllers, self.apiserver, self.etcd):
             program.kill()
         shutil.rmtree(self.folder / "etcd", ignore_errors=True)
@@ -155,7 +155,7 @@ class ControlPlane(Access):
 
     @contextmanager
     def held(self, program: Program) -> Iterator[None]:
-        """A program is frozen meanwhile: `held(plane.etcd)` makes every request hang."""
+        """Pause a program for the duration. `held(plane.etcd)` makes every request hang."""
         program.hold()
         try:
             yield
@@ -188,7 +188,7 @@ class ControlPlane(Access):
         return Client(self.url, self.ca, token)
 
     def service_account(self, namespace: str, name: str) -> str:
-        """A token of a ServiceAccount, which is made where it is missing; it has only the rights given to it."""
+        """Return a token of a ServiceAccount, which is created without permissions if it is missing."""
         manifest = {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": name, "namespace": namespace}}
         self.admin.apply(manifest)
         wanted = {"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}}
@@ -202,7 +202,7 @@ class ControlPlane(Access):
         self.kubectl("wait", "--for=condition=Established", "--timeout=30s", "-f", str(folder))
 
     def requests(self, user: str | None = None, since: int = 0) -> list[Request]:
-        """The requests that were answered, in order; of one user, and after a `mark`, if asked."""
+        """Return the completed requests in order, optionally for one user and after a `mark`."""
         first: dict[str, dict[str, Any]] = {}
         with (self.folder / "audit.log").open("rb") as log:
             log.seek(since)
@@ -213,7 +213,7 @@ class ControlPlane(Access):
         return [request for request in found if user in (None, request.user)]
 
     def mark(self) -> int:
-        """Now, as `requests` understands it."""
+        """Return the current position in the audit log, for `requests`."""
         return (self.folder / "audit.log").stat().st_size
 
     def _start(self) -> None:
@@ -254,7 +254,7 @@ class ControlPlane(Access):
 
     @cached_property
     def features(self) -> Features:
-        """Those of the version that runs."""
+        """Return the optional features of the running version."""
         said = subprocess.run([self._binaries["kube-apiserver"], "--version"], capture_output=True, text=True).stdout
         return next((found for version, found in FEATURES.items() if f"{version}." in said), Features("", ()))
 
@@ -287,7 +287,7 @@ class ControlPlane(Access):
             "--service-account-issuer=https://kubernetes.default.svc",
             f"--service-account-key-file={folder / 'service-accounts.key'}",
             f"--service-account-signing-key-file={folder / 'service-accounts.key'}",
-            # Its own address in an EndpointSlice may not be loopback; beds with real nodes bind elsewhere.
+            # An EndpointSlice may not contain a loopback address, so testbeds with real nodes bind elsewhere.
             *(["--endpoint-reconciler-type=none"] if options.address.startswith("127.") else []),
             "--allow-privileged",
             "--kubelet-preferred-address-types=InternalIP",
@@ -308,7 +308,7 @@ class ControlPlane(Access):
             f"--feature-gates={self.features.gates}",
             "--leader-elect=false",
             "--secure-port=0",
-            # For beds of a thousand nodes; the defaults are for machines that have other things to do.
+            # The default rate limits are too low for a thousand nodes.
             "--kube-api-qps=500",
             "--kube-api-burst=1000",
             *self._options.controllers,

@@ -1,6 +1,6 @@
-"""The custom metrics API of a cluster, in place of an adapter before Prometheus: what the pods' /metrics say right now.
+"""A custom metrics API that scrapes the pods' /metrics on demand, in place of Prometheus and its adapter.
 
-The API server asks it as it asks any aggregated API: by an APIService, whose Service leads to a process outside.
+It is registered as an aggregated API, with a Service that points outside the cluster.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ _PODS = re.compile(rf"/apis/{GROUP}/{VERSION}/namespaces/([^/]+)/pods/\*/([^/]+)
 
 
 class CustomMetrics:
-    """A context manager; every metric of a namespace's pods can be had."""
+    """A context manager that serves every metric of a namespace's pods."""
 
     def __init__(self, plane: Access, address: str) -> None:
-        """Nothing listens yet; the API server's way leads to a free port of this address."""
+        """Choose a free port at this address, without listening yet."""
         self._plane = plane
         self._address = address
 
@@ -98,7 +98,7 @@ class CustomMetrics:
 
 
 def _values(pod: Manifest, metric: str) -> list[dict[str, Any]]:
-    """The pod's value, where it answers."""
+    """Return the pod's value, if it responds."""
     try:
         found = samples(pod, metric)
     except (OSError, KeyError):  # it has no address yet, or does not listen

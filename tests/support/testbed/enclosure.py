@@ -1,7 +1,7 @@
-"""Runs a command in a network, process and mount namespace of its own: nothing leaves the machine, nothing outlives it.
+"""Runs a command in its own network, PID and mount namespaces, so that no traffic or process escapes.
 
-`python tests/support/testbed/enclosure.py pytest tests/cluster` first builds what needs a network, then goes inside.
-Where the machine cannot do it, one line says why and the command runs outside, and node tests are skipped.
+`python tests/support/testbed/enclosure.py pytest tests/cluster` first builds everything that needs the network. If the
+machine cannot run real nodes, it prints the reason and runs the command directly, and node tests are skipped.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from support.testbed import binaries, images
 
 MARK = "ENSEMBLES_ENCLOSED"
 PROGRAMS = binaries.ALL
-"""All that the tests want: inside, nothing can be built."""
+"""All programs that the tests need, because nothing can be built inside."""
 PACKAGES = {
     "buildah": "buildah",
     "debootstrap": "debootstrap",
@@ -48,7 +48,7 @@ def archives() -> list[Path]:
 
 
 def lacking() -> list[str]:
-    """All that this machine lacks for real nodes, a line each."""
+    """Return one line for each requirement of real nodes that this machine lacks."""
     if sys.platform != "linux" or os.geteuid() != 0:
         return ["real nodes need root on Linux"]
     absent = [package for tool, package in PACKAGES.items() if shutil.which(tool) is None]
@@ -59,12 +59,12 @@ def lacking() -> list[str]:
 
 
 def missing() -> str | None:
-    """One line that says what this machine lacks for real nodes; None where nothing."""
+    """Return the first missing requirement, or None."""
     return next(iter(lacking()), None)
 
 
 def check() -> int:
-    """Say all that is missing, before anything is installed; 1 where something is."""
+    """Print all missing requirements, and return 1 if there are any."""
     wanted = [f"Python 3.11 or newer (this is {platform.python_version()})"] if sys.version_info < (3, 11) else []
     if importlib.util.find_spec("ensurepip") is None:
         wanted.append("apt-get install python3-venv")
@@ -75,7 +75,7 @@ def check() -> int:
 
 
 def announce() -> int:
-    """Say what the first `make test` of a machine does before any test runs, and what it cannot do here."""
+    """Print what will be built before the tests run, and which tests cannot run here."""
     for line in lacking():
         print(f"tests on real nodes are left out: {line}")
     if not (ROOT / ".venv").exists():
@@ -86,20 +86,20 @@ def announce() -> int:
 
 
 def enter(command: list[str], images: list[Path]) -> NoReturn:
-    """This process becomes the enclosure and ends with the command's exit code; all inside ends with it."""
+    """Replace this process with the enclosure, which exits with the command's code and kills everything inside."""
     marked = os.environ | {MARK: os.pathsep.join(map(str, images))}
     flags = ["--net", "--pid", "--fork", "--kill-child", "--mount", "--mount-proc"]
     os.execvpe("unshare", ["unshare", *flags, "--", sys.executable, __file__, "--inside", *command], marked)
 
 
 def _supervise(command: list[str]) -> int:
-    """The first process of the namespace: brings loopback up, and buries whatever containers leave behind."""
+    """Act as PID 1: bring up loopback, and reap the processes that containers leave behind."""
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     process = subprocess.Popen(command)
     while True:
         try:
             pid, status = os.wait()
-        except KeyboardInterrupt:  # the command got it as well, and decides
+        except KeyboardInterrupt:  # the command received the signal too, and handles it
             continue
         if pid == process.pid:
             return os.waitstatus_to_exitcode(status)

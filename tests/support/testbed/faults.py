@@ -1,4 +1,4 @@
-"""A proxy before the API server that answers badly on demand: refused writes, busy servers, cut watches."""
+"""A proxy for the API server that injects rejected writes, overload and broken watches."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from typing import Self
 from urllib.parse import parse_qs, urlsplit
 
 Fault = Callable[[str, str], int | None]
-"""From method and path to the status to answer instead of the API server; None lets the request pass."""
+"""Maps a method and path to the status to inject, or to None to forward the request."""
 
 _REASONS = {409: "Conflict", 429: "TooManyRequests", 500: "InternalError", 503: "ServiceUnavailable"}
 _SKIPPED = {"transfer-encoding", "connection", "content-length", "host", "date", "server"}
@@ -23,12 +23,12 @@ _CHUNK = 2**16
 
 
 class FaultyProxy:
-    """Plain HTTP on loopback before an API server; a context manager.
+    """A context manager that proxies plain HTTP on loopback to an API server.
 
     Attributes:
-        url: What a kubeconfig names instead of the API server.
-        fault: Decides over each request; may be set at any time.
-        refused: How many requests were answered badly.
+        url: The address to put in a kubeconfig.
+        fault: Decides on each request. It may be set at any time.
+        refused: The number of injected errors.
     """
 
     def __init__(self, upstream: str, ca: Path) -> None:
@@ -64,7 +64,7 @@ class FaultyProxy:
         return len(cut)
 
     def times(self, count: int, status: int, matches: Callable[[str, str], bool] = lambda method, path: True) -> None:
-        """The next so many requests that match are answered with this status."""
+        """Respond to the next matching requests with this status."""
         left = [count]
 
         def fault(method: str, path: str) -> int | None:
@@ -140,5 +140,5 @@ class FaultyProxy:
             handler.wfile.write(b"%x\r\n%s\r\n" % (len(piece), piece))
             handler.wfile.flush()
         if not answer.isclosed():
-            raise ConnectionError("cut in the middle")  # and so the client must see it: no last chunk
+            raise ConnectionError("cut in the middle")  # omit the last chunk, so that the client sees the break
         handler.wfile.write(b"0\r\n\r\n")

@@ -15,7 +15,7 @@ from support.testbed.processes import Program
 
 
 class Foreign(Access):
-    """A context manager. `kubectl proxy` signs in, however the kubeconfig says that is done, and leads to Services."""
+    """A context manager that reaches the cluster and its Services through `kubectl proxy`, which authenticates."""
 
     def __init__(self, kubectl: Path, kubeconfig: Path, folder: Path) -> None:
         self._file = kubeconfig
@@ -43,7 +43,7 @@ class Foreign(Access):
         return f"{self.admin.url}/api/v1/namespaces/{namespace}/services/{name}:8000/proxy"
 
     def hand_out_models(self, namespace: str, image: str) -> str:
-        """A pod that hands out the classifiers; returns its address."""
+        """Start a pod that serves the classifier files, and return its address."""
         files = {f"{one.name}.onnx": base64.b64encode(one.content).decode() for one in CLASSIFIERS}
         meta = {"name": "models", "namespace": namespace}
         container: Manifest = {

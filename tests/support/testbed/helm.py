@@ -15,7 +15,7 @@ Object = dict[str, Any]
 
 
 class HelmError(Exception):
-    """Helm refused; the message is its own."""
+    """Helm failed, with this message."""
 
 
 class Helm:
@@ -26,10 +26,10 @@ class Helm:
         self._program, self._folder, self._kubeconfig = program, folder, kubeconfig
 
     def lint(self, values: Mapping[str, Any] | None = None) -> str:
-        """What `helm lint --strict` says.
+        """Return the output of `helm lint --strict`.
 
         Raises:
-            HelmError: It finds fault.
+            HelmError: The chart has problems.
         """
         return self("lint", str(CHART), "--strict", *self._values(values))
 

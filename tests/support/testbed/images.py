@@ -41,7 +41,7 @@ int main(void) {
 
 
 class ImageError(Exception):
-    """An image that could not be built; the message ends with what the tool said."""
+    """An image could not be built. The message ends with the tool's output."""
 
 
 @dataclass(frozen=True)
@@ -90,7 +90,7 @@ def build(image: Image, say: Callable[[str], None]) -> None:
 
 @contextmanager
 def _building() -> Iterator[None]:
-    """One after the other: concurrent builds of other sources use the same names."""
+    """Serialize builds, because builds of other checkouts use the same image names."""
     with (_cache() / "building.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield
@@ -137,7 +137,7 @@ def _build(image: Image) -> None:
     options = [part for key, value in arguments.items() for part in ("--build-arg", f"{key}={value}")]
     file = REPOSITORY / image.dockerfile
     command = ["buildah", "bud", "--isolation", "chroot", "--pull-never", "--layers", *options, "--label", LABEL]
-    # The first stage has a name too: `_prune` would take what it ends with for a leftover, and all be built again.
+    # The first stage is tagged too. Otherwise `_prune` would remove its layers as dangling.
     for stage in (["--target", "build", "--tag", f"{image.name}-build"], ["--tag", image.name]):
         _run(*command, *stage, "--file", str(file), str(REPOSITORY))
 
@@ -145,7 +145,7 @@ def _build(image: Image) -> None:
 def _prune() -> None:
     """Remove what earlier builds have left behind: each change of the code replaces an image of half a gigabyte."""
     filters = ("--filter", "dangling=true", "--filter", f"label={LABEL}")
-    # What fails stays for the next time: an image that is in use, a list that another build changes meanwhile.
+    # Failures are ignored: an image may be in use, or another build may change the list.
     listed = subprocess.run(["buildah", "images", "--quiet", "--no-trunc", *filters], capture_output=True, text=True)
     for left in listed.stdout.split():
         subprocess.run(["buildah", "rmi", left], capture_output=True)

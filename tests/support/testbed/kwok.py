@@ -1,8 +1,7 @@
-"""Simulated nodes: KWOK plays them and the pods on them at the API, a thousand in seconds.
+"""Simulated nodes and pods, provided by KWOK.
 
-Pods on such a node are ready at once, except those of ensembles whose name starts with `never-ready` (they run and stay
-unready) or `pull-fails`, or whose first pull secret is `wrong` (they wait for their image). Profiling pods run until
-`Kwok.finish` ends them.
+Pods become ready at once, except those of ensembles whose name starts with `never-ready` (running but not ready) or
+`pull-fails`, or whose first pull secret is `wrong` (waiting for the image). Profiling pods run until `Kwok.finish`.
 """
 
 from __future__ import annotations
@@ -72,13 +71,13 @@ class Kwok:
                 self.plane.admin.delete(f"{slices}/{piece['metadata']['name']}")
 
     def lose(self, name: str) -> None:
-        """A node falls silent: not ready from now on, its pods where they were."""
+        """Make a node NotReady, and leave its pods in place."""
         self.plane.admin.merge(f"/api/v1/nodes/{name}", {"metadata": {"annotations": {MANAGED: None}}})
         silent = {"type": "Ready", "status": "Unknown", "reason": "NodeStatusUnknown", "message": "no heartbeat"}
         self._condition(name, silent)
 
     def find(self, name: str) -> None:
-        """A node that was lost is heard of again."""
+        """Make a lost node ready again."""
         self.plane.admin.merge(f"/api/v1/nodes/{name}", {"metadata": {"annotations": {MANAGED: "fake"}}})
         wait_for(lambda: name in self._ready(), f"node {name} ready again")
 
@@ -92,7 +91,7 @@ class Kwok:
 
     @contextmanager
     def without_plugin(self, name: str) -> Iterator[None]:
-        """Meanwhile a node's device plugin and GPU feature discovery are away: no GPU, no label; its pods run on."""
+        """Remove a node's GPUs and labels for the duration, as if its device plugin had stopped. Its pods keep running."""
         path = f"/api/v1/nodes/{name}"
         before = self.plane.admin.get(path)
         labels = {k: v for k, v in before["metadata"]["labels"].items() if k.startswith("nvidia.com/")}
@@ -112,9 +111,9 @@ class Kwok:
     def finish(
         self, pod: Manifest, exit_code: int = 0, message: str = "", reason: str | None = None, alone: bool = False
     ) -> None:
-        """Every container of a pod ends with this code and termination message, and none starts again.
+        """Terminate a pod's containers for good, with this exit code and termination message.
 
-        `alone`: only the runtime does, and the pod runs on with what is beside it.
+        With `alone`, only the runtime container terminates and sidecars keep running.
         """
         now = _now()
         ended = {
@@ -125,14 +124,14 @@ class Kwok:
             "finishedAt": now,
         }
         path = f"/api/v1/namespaces/{pod['metadata']['namespace']}/pods/{pod['metadata']['name']}"
-        # Before KWOK has started it, what is written here would be written over.
+        # KWOK would overwrite this status if it had not started the pod yet.
         wait_for(lambda: "podIP" in self.plane.admin.get(path)["status"], "the pod started")
         phase = "Running" if alone else "Failed" if exit_code else "Succeeded"
         unready = [{"type": kind, "status": "False"} for kind in ("Ready", "ContainersReady")]
         self._pod_status(pod, {"phase": phase, "conditions": unready}, {"terminated": ended}, restarts=0, alone=alone)
 
     def crash(self, pod: Manifest, exit_code: int, message: str = "", restarts: int = 1) -> None:
-        """Every container of a pod has died so often and waits for its next start, as in CrashLoopBackOff."""
+        """Put a pod's containers into CrashLoopBackOff with this restart count."""
         ended = {"exitCode": exit_code, "message": message, "reason": "Error", "finishedAt": _now()}
         waiting = {"waiting": {"reason": "CrashLoopBackOff", "message": f"restarting after {exit_code}"}}
         unready = [{"type": kind, "status": "False"} for kind in ("Ready", "ContainersReady")]

@@ -1,4 +1,4 @@
-"""Requests at a steady rate while something happens: every answer is checked, every failure is kept."""
+"""Generates steady load, checks every response, and records every failure."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ WRONG = "a wrong answer"
 
 @dataclass(frozen=True)
 class Failure:
-    """A request that got no right answer.
+    """A request without a correct response.
 
     Attributes:
         sent, ended: Seconds since the load began.
-        reason: What the client saw: a status and a body, a lost connection, a wrong answer.
-        kept_alive: Whether its client keeps one connection for all its requests.
-        led_to: The pod's address that kube-proxy led its connection to, as far as conntrack has it: not of one
-            that was refused, as no pod does that listens.
+        reason: A status and body, a lost connection, or a wrong prediction.
+        kept_alive: Whether the client reuses its connection.
+        led_to: The address of the pod that kube-proxy chose, if conntrack recorded it. It does not for refused
+            connections.
     """
 
     sent: float
@@ -75,14 +75,14 @@ class Load:
         per_second: float = 40.0,
         timeout: float = TIMEOUT_SECONDS,
     ) -> None:
-        """Nothing is sent yet.
+        """Prepare the load without starting it.
 
         Args:
-            url: Where to POST, up to `/infer`.
-            right: Whether an answer is right for these rows.
-            clients: Threads.
-            per_second: Requests, by all clients together.
-            timeout: Seconds that a client waits for an answer.
+            url: The URL to POST to, up to `/infer`.
+            right: Returns whether a response is correct for the rows.
+            clients: The number of threads.
+            per_second: The total request rate.
+            timeout: The time that a client waits for a response, in seconds.
         """
         self.failures: list[Failure] = []
         self._where = urlsplit(url)
@@ -113,14 +113,14 @@ class Load:
 
     @property
     def answered(self) -> int:
-        """Right answers so far."""
+        """The number of correct responses so far."""
         return len(self._answered)
 
     def more(self, count: int = 40, seconds: float = 60.0) -> None:
-        """Wait for so many further right answers.
+        """Wait for this many more correct responses.
 
         Raises:
-            TimeoutError: They do not come in time; the message ends with the last failures.
+            TimeoutError: They did not arrive in time. The message ends with the last failures.
         """
         goal = self.answered + count
         try:
@@ -129,12 +129,12 @@ class Load:
             raise TimeoutError(f"{error}; {self.summary()}") from None
 
     def gap(self) -> float:
-        """The longest time without a right answer, in seconds."""
+        """The longest time without a correct response, in seconds."""
         times = sorted(self._answered)
         return max((b - a for a, b in pairwise(times)), default=self.now)
 
     def spared(self, *pods: Mapping[str, Any]) -> bool:
-        """Whether no answer was wrong, and nothing failed that was led to these pods."""
+        """Return whether no response was wrong, and no request routed to these pods failed."""
         addresses = {pod["status"]["podIP"] for pod in pods}
         return not any(f.led_to in addresses or f.reason.startswith(WRONG) for f in self.failures)
 
@@ -148,7 +148,7 @@ class Load:
         return "\n".join([head, *lines])
 
     def _run(self, number: int) -> None:
-        """One client: a request every so often, at its own times whatever the answers take."""
+        """Run one client, which sends on a fixed schedule regardless of latency."""
         kept_alive = number % 2 == 0
         random = np.random.default_rng(number)
         due = self._start + self._pause * number / len(self._threads)
@@ -159,7 +159,7 @@ class Load:
             connection = connection or _Connection(self._where.netloc, timeout=self._timeout)
             sent = self.now
             try:
-                reason = self._ask(connection, rows)
+                reason = self._send(connection, rows)
             except (OSError, http.client.HTTPException) as error:
                 reason = repr(error)
             if reason is None:
@@ -173,8 +173,8 @@ class Load:
         if connection is not None:
             connection.close()
 
-    def _ask(self, connection: http.client.HTTPConnection, rows: Rows) -> str | None:
-        """One request; what is wrong with its answer."""
+    def _send(self, connection: http.client.HTTPConnection, rows: Rows) -> str | None:
+        """Send one request, and return what is wrong with its response."""
         tensor = {"name": "x", "datatype": "FP32", "shape": list(rows.shape), "data": rows.tolist()}
         headers = {"Content-Type": "application/json"}
         connection.request("POST", self._where.path, json.dumps({"inputs": [tensor]}), headers)

@@ -26,7 +26,7 @@ API_ADDRESS, API_PORT = "198.18.0.1", 6443
 DNS_ADDRESS = "198.18.0.10"
 MODELS_ADDRESS = "198.18.0.20"
 OUTSIDE_ADDRESS = "198.18.0.30"
-"""Of whatever a test lets pods, and the API server, reach outside of the cluster."""
+"""The address of test servers that pods and the API server reach outside the cluster."""
 SERVICES = "10.96.0.0/16"
 PODS = "10.244.0.0/16"
 PROXY, DNS = "system:kube-proxy", "bed:dns"
@@ -35,7 +35,7 @@ MOST_NODES = 8
 NVML_STUB = Path(__file__).parents[1] / "gpu" / "stub_nvml.c"
 GRACE_SECONDS = 6
 CONTROLLERS = (
-    # Lost nodes are noticed within seconds; the 50 s that are the default are for networks that hiccup.
+    # Detect lost nodes within seconds, instead of the default of 50 s.
     "--node-monitor-period=1s",
     f"--node-monitor-grace-period={GRACE_SECONDS}s",
     "--node-startup-grace-period=30s",
@@ -111,11 +111,11 @@ class Machines:
         self.plane.stop()
 
     def whole_nodes(self) -> dict[str, Any]:
-        """An ensemble's devices such that each is a whole node of its own."""
+        """Return the `devices` setting that makes each device a whole node."""
         return {"kinds": ["CPU"], "cpuCoresPerDevice": self.nodes["node-2"].allocatable("cpu")}
 
     def service_url(self, namespace: str, name: str) -> str:
-        """The address of a Service's port 8000, which is also this process's way through kube-proxy's rules."""
+        """Return the address of a Service's port 8000, which this process reaches through kube-proxy's rules."""
         service = self.plane.admin.get(f"/api/v1/namespaces/{namespace}/services/{name}")
         return f"http://{service['spec']['clusterIP']}:8000"
 
@@ -137,7 +137,7 @@ class Machines:
             enforcer.kill(signal.SIGTERM)  # it takes its rules away
 
     def environment(self, namespace: str = "default") -> dict[str, str]:
-        """For a user who types kubectl, with or without `ensemble`, and helm."""
+        """Return the environment variables for running kubectl, its plug-in and helm."""
         programs = (self._binaries["kubectl"], self._binaries["helm"], Path(sys.executable))
         return os.environ | {
             "KUBECONFIG": str(self.plane.kubeconfig(namespace=namespace)),
@@ -146,7 +146,7 @@ class Machines:
         }
 
     def provision(self, claim: Manifest, namespace: str) -> str:
-        """What a provisioner does: a volume for a claim, a folder here that every node sees; returns its name."""
+        """Provision a volume for a claim, backed by a folder that all nodes see, and return its name."""
         name = f"{namespace}-{claim['metadata']['name']}"
         folder = self.folder / "volumes" / name
         folder.mkdir(parents=True)
@@ -199,8 +199,8 @@ class Machines:
         for address in (API_ADDRESS, DNS_ADDRESS, MODELS_ADDRESS, OUTSIDE_ADDRESS):
             _address(address)
         Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
-        # Without a route of its own, a local client of a ClusterIP would have no source address; and from `lo` nobody
-        # would hear that a connection to a Service without pods is refused.
+        # Without this route, a local client of a ClusterIP would have no source address, and on `lo` it would not see
+        # that a Service without pods refuses the connection.
         _ip("link", "add", "services", "type", "bridge")
         _ip("link", "set", "services", "up")
         _ip("route", "replace", SERVICES, "dev", "services", "src", API_ADDRESS)
@@ -234,11 +234,11 @@ _GPU_CLASS = {
     "metadata": {"name": "gpu.nvidia.com"},
     "spec": {"selectors": [{"cel": {"expression": "device.driver == 'gpu.nvidia.com'"}}]},
 }
-"""What claims ask for: NVIDIA's chart would install it with the driver."""
+"""The DeviceClass that NVIDIA's chart installs with the driver."""
 
 
 def _gpu_labels(count: int) -> dict[str, str]:
-    """What GPU feature discovery would say of the stub's GPUs."""
+    """Return the labels that GPU feature discovery would set for the stub's GPUs."""
     return {
         "nvidia.com/gpu.product": "NVIDIA-A100-SXM4-40GB",
         "nvidia.com/gpu.count": str(count),

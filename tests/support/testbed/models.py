@@ -1,4 +1,4 @@
-"""Small ONNX models for ensembles of the tests, and a plain web server that hands them out inside the enclosure."""
+"""Small ONNX models for the test ensembles, and a web server that serves them inside the enclosure."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Classifier:
     padding: int = 0
 
     def predict(self, rows: NDArray[np.float32]) -> NDArray[np.float32]:
-        """What the model puts out for these rows."""
+        """Return the model's output for these rows."""
         scores = rows @ self.weights
         powers = np.exp(scores - scores.max(axis=1, keepdims=True))
         shares: NDArray[np.float32] = (powers / powers.sum(axis=1, keepdims=True)).astype(np.float32)
@@ -63,7 +63,7 @@ class Classifier:
 
     @property
     def digest(self) -> str:
-        """Of the file, in hexadecimal SHA-256."""
+        """The file's SHA-256 in hexadecimal."""
         return hashlib.sha256(self.content).hexdigest()
 
 
@@ -74,7 +74,7 @@ def _classifiers(kind: str, count: int, seed: int, padding: int = 0) -> tuple[Cl
 
 
 CLASSIFIERS = _classifiers("net", 8, seed=7)
-"""The same ones every time."""
+"""Deterministic classifiers."""
 LARGE = _classifiers("large", 3, seed=8, padding=600 * 2**10)
 """Files of which one fits into a MiB."""
 
@@ -133,7 +133,7 @@ def profile(
     seconds: float = 1e-4,
     further: float | None = None,
 ) -> Manifest:
-    """What a classifier costs, so that nothing has to be measured; `further`: each more that is computed with it."""
+    """Build a classifier's ModelProfile, so that no profiling is needed. `further` is its fusion cost."""
     points = [{"batchSize": size, "seconds": seconds * size**0.5, "memoryMib": memory_mib} for size in BATCH_SIZES]
     folds = {} if further is None else {"architecture": "0123456789abcdef"}
     points = [point | ({"furtherSeconds": further} if folds else {}) for point in points]
@@ -146,7 +146,7 @@ def profile(
 
 
 def combined(spec: Mapping[str, Any], rows: NDArray[np.float32]) -> NDArray[np.float32]:
-    """What an ensemble of classifiers answers, by numpy alone; rules Mean and WeightedMean."""
+    """Compute the expected Mean or WeightedMean of classifiers with numpy."""
     by_digest = {one.digest: one for one in (*CLASSIFIERS, *LARGE)}
     members, rule = spec["members"], spec["combination"]["rule"]
     assert rule in ("Mean", "WeightedMean"), rule

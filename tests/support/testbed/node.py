@@ -21,7 +21,7 @@ from support.testbed.processes import Program, StartError, wait_for
 from support.testbed.silence import fall_silent, speak_again
 
 CGROUPS = Path("/sys/fs/cgroup")
-# Where kubelets, CNI and containerd keep what must be one node's alone, whatever their flags say; and hostPath volumes.
+# Paths that kubelet, CNI and containerd use regardless of their flags, and hostPath volumes. Each node has its own.
 PRIVATE = ("/var/lib/kubelet", "/var/log", "/var/lib/cni", "/run/netns", "/run/containerd", "/var/lib/ensembles")
 
 
@@ -103,7 +103,7 @@ class Node:
         self._ctr("images", "rm", "--sync", image)
 
     def processes(self, pod: Mapping[str, Any], container: str = "runtime") -> dict[int, int]:
-        """The processes of a pod's container: its own number of each -> the machine's."""
+        """Map the PIDs inside a pod's container to those of the host."""
         (status,) = (s for s in pod["status"]["containerStatuses"] if s["name"] == container)
         listed = subprocess.run(
             self._ctr_command("tasks", "ps", status["containerID"].removeprefix("containerd://")),
@@ -115,13 +115,13 @@ class Node:
         return {_innermost(pid): pid for pid in pids}
 
     def kill(self) -> None:
-        """End the kubelet, containerd and every container at once without a word, as when the power is cut."""
+        """Kill the kubelet, containerd and all containers at once, as in a power failure."""
         fall_silent(self.place.pods)
         self._end()
 
     @contextmanager
     def off(self) -> Iterator[None]:
-        """It is dead meanwhile, and ready again after that."""
+        """Keep the node down for the duration, and wait until it is ready again."""
         self.kill()
         try:
             yield
@@ -148,7 +148,7 @@ class Node:
         shutil.rmtree(self.folder / "containerd", ignore_errors=True)
 
     def ready(self) -> bool:
-        """Whether the API server has heard from it that it is ready."""
+        """Return whether the API server reports the node as ready."""
         try:
             conditions = self.plane.admin.get(f"/api/v1/nodes/{self.name}")["status"].get("conditions", [])
         except (ApiError, OSError):
@@ -170,7 +170,7 @@ class Node:
 
     @contextmanager
     def without_gpu_driver(self) -> Iterator[None]:
-        """What offers its GPUs is away meanwhile, as while it is upgraded; pods run on."""
+        """Stop the device plugin or DRA driver for the duration, as in an upgrade. Pods keep running."""
         self.gpus.kill()
         try:
             yield
@@ -178,13 +178,13 @@ class Node:
             self._offer_gpus()
 
     def restart_kubelet(self) -> None:
-        """The kubelet starts anew, as when it is upgraded, and what offers the GPUs after it; pods run on."""
+        """Restart the kubelet and then the GPU driver, as in an upgrade. Pods keep running."""
         with self.without_gpu_driver():
             self.kubelet.kill()
             self._start_kubelet()
 
     def private(self, path: Path) -> Path:
-        """Where a path below one of `PRIVATE`, as the node has it, is for all others."""
+        """Return the host path of one of the node's `PRIVATE` paths."""
         (target,) = (target for target in PRIVATE if path.is_relative_to(target))
         return self._own(target) / path.relative_to(target)
 
@@ -197,7 +197,7 @@ class Node:
         try:
             self.kubelet.wait_until(self.ready, "the node is ready")
         except StartError:
-            # containerd answers before its CRI does; where systemd runs a kubelet, it starts it again as well.
+            # containerd responds before its CRI does. systemd would also restart the kubelet.
             if "server is not initialized yet" not in self.kubelet.tail():
                 raise
             self.kubelet.kill()
@@ -332,7 +332,7 @@ def _innermost(pid: int) -> int:
 
 def _make_cgroup(group: Path) -> None:
     group.mkdir(exist_ok=True)
-    # A cpuset of cgroup v1 begins empty, and nothing can run in it until it is told where.
+    # A cgroup v1 cpuset starts empty, and runs nothing until its CPUs are set.
     for name in ("cpuset.cpus", "cpuset.mems"):
         if (file := group / name).exists() and not file.read_text().strip():
             file.write_text((group.parent / name).read_text())

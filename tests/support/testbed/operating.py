@@ -77,17 +77,17 @@ class Operator:
         self.start()
 
     def log(self) -> list[dict[str, Any]]:
-        """What it has logged, since its first start."""
+        """Return its log since the first start."""
         lines = self.program.log.read_text(errors="replace").splitlines()
         return [json.loads(line) for line in lines if line.startswith("{")]
 
     def metrics(self) -> dict[str, float]:
-        """Its figures, by name and labels as Prometheus writes them."""
+        """Return its metrics, keyed by name and labels in the Prometheus text format."""
         found = re.findall(r"^([a-z][^ #]*(?:\{[^}]*\})?) ([0-9.e+-]+)$", self._get("metrics"), re.MULTILINE)
         return {name: float(value) for name, value in found}
 
     def healthy(self) -> bool:
-        """What its liveness probe says."""
+        """Return the result of its liveness probe."""
         return self._get("healthz") == "ok"
 
     def idle(self, quiet: float = 1.0) -> None:
@@ -149,7 +149,7 @@ def ensemble(name: str, namespace: str, members: Mapping[str, float] | None = No
 def profile(
     member: str, namespace: str, device_type: str = A100, *, seconds: float = 0.002, memory_mib: float = 4096
 ) -> Manifest:
-    """What a member costs on a GPU; by default rates have more digits than statuses show, and are whole numbers."""
+    """Build a member's GPU profile. The default rates are integers with more digits than the status shows."""
     points = [{"batchSize": size, "seconds": seconds * size**0.5, "memoryMib": memory_mib} for size in (1, 8)]
     return {
         "apiVersion": "ensembles.dev/v1alpha1",
@@ -190,7 +190,7 @@ class Space:
         return found
 
     def condition(self, name: str, kind: str) -> tuple[str, str, str]:
-        """Status, reason and message of a condition; of none, nothing."""
+        """Return the status, reason and message of a condition, if it exists."""
         for condition in self.status(name).get("conditions", ()):
             if condition["type"] == kind:
                 return condition["status"], condition["reason"], condition["message"]
@@ -217,7 +217,7 @@ class Space:
         return {kind: sorted(o["metadata"]["name"] for o in objects) for kind, objects in found.items()}
 
     def events(self) -> list[Manifest]:
-        """What users were told."""
+        """Return the ensemble's Events."""
         return self.plane.admin.items(f"/api/v1/namespaces/{self.namespace}/events")
 
     def clear(self) -> None:
@@ -227,7 +227,7 @@ class Space:
         wait_for(lambda: not self.items("pods"), "no pod is left")
 
     def wait(self, name: str, kind: str = "Ready", status: str = "True", seconds: float = 120.0) -> None:
-        """Wait until a condition is so, for the spec as it is now."""
+        """Wait until a condition has this status for the current generation."""
 
         def so() -> bool:
             now = self.ensemble(name)

@@ -72,7 +72,7 @@ def _accuracies(held_out: HeldOut, answers: Answers) -> Accuracies:
 
 
 def _disagreements(held_out: HeldOut, answers: Answers) -> Group:
-    """The first images that not all members take for the same digit, and what each says."""
+    """Return the first images on which the members disagree, with each member's prediction."""
     guesses = np.stack([each.argmax(axis=1) for each in answers.values()])
     (split,) = np.nonzero((guesses != guesses[0]).any(axis=0))
     title = Text(f"About {len(split)} of them the members disagree, e.g.\n", style="bold italic")
@@ -99,7 +99,7 @@ def _say(line: str, step: int | None = None) -> None:
 
 
 def _left(step: int) -> str:
-    """About how long it takes from a step on."""
+    """Estimate the remaining time from a step on."""
     return f"about {max(1, round(sum(STEPS[step - 1 :]) / 60))} min"
 
 

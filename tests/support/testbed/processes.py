@@ -52,7 +52,7 @@ class Program:
             return
         if self._process.poll() is None:
             self._process.send_signal(how)
-            self._process.send_signal(signal.SIGCONT)  # one that is held hears nothing but SIGKILL
+            self._process.send_signal(signal.SIGCONT)  # a stopped process reacts only to SIGKILL
         try:
             self._process.wait(PATIENCE_SECONDS)
         except subprocess.TimeoutExpired:
@@ -61,7 +61,7 @@ class Program:
         self._process = None
 
     def hold(self) -> None:
-        """Freeze it: its connections stay and nothing answers."""
+        """Stop the process with SIGSTOP. Its connections stay open but get no response."""
         assert self._process is not None
         self._process.send_signal(signal.SIGSTOP)
 
@@ -94,10 +94,10 @@ class Program:
 
 
 def wait_for(condition: Callable[[], bool], what: str, seconds: float = PATIENCE_SECONDS) -> None:
-    """Wait until a condition holds, looking 20 times a second.
+    """Poll a condition 20 times per second until it holds.
 
     Raises:
-        TimeoutError: It does not hold in time.
+        TimeoutError: It did not hold in time.
     """
     limit = time.monotonic() + seconds
     while not condition():

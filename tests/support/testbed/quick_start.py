@@ -1,4 +1,4 @@
-"""The quick start of docs/install.md, typed as it stands there: models onto a volume, then the example's manifest."""
+"""Runs the quick start of docs/install.md verbatim: it copies models to a volume and applies the example."""
 
 from __future__ import annotations
 
@@ -66,12 +66,12 @@ class QuickStart:
         self._environment = machines.environment(namespace)
 
     def train(self) -> None:
-        """What `make demo` begins with, unless that has been run."""
+        """Train the members as `make demo` does, unless they exist."""
         if not all((self._models / name).exists() for name in ("held-out.npz", "cnn.onnx")):
             subprocess.run([sys.executable, DIGITS / "train.py", "--out", self._models], check=True)
 
     def provide(self) -> None:
-        """What a user's cluster has: the image of the page, and a volume for the claim."""
+        """Provide what a user's cluster has: the documented image, and a volume for the claim."""
         claim, filler = yaml.safe_load_all((KUBERNETES / "pvc.yaml").read_text())
         for node in self.machines.nodes.values():
             node.tag(images.RUNTIME, filler["spec"]["containers"][0]["image"])
@@ -96,18 +96,18 @@ class QuickStart:
             show(line, done.stdout)
 
     def clear(self) -> None:
-        """All of it goes."""
+        """Delete everything that the quick start created."""
         manifests = [part for name in ("digits-cpu", "pvc") for part in ("-f", str(KUBERNETES / f"{name}.yaml"))]
         self.machines.plane.kubectl("delete", "--ignore-not-found", *manifests, namespace=self.namespace)
         self.machines.plane.admin.delete(f"/api/v1/persistentvolumes/{self._volume}")
 
     def held_out(self) -> HeldOut:
-        """What the ensemble can be asked about."""
+        """Return the held-out images."""
         found = np.load(self._models / "held-out.npz")
         return HeldOut(found["image"], found["digit"])
 
     def ask(self, held_out: HeldOut) -> Answers:
-        """Through the Service, with Triton's own client."""
+        """Send a request through the Service with Triton's client."""
         url = self.machines.service_url(self.namespace, ENSEMBLE).removeprefix("http://")
         starts = range(IMAGES_A_REQUEST, len(held_out.digits), IMAGES_A_REQUEST)
         with tritonclient.http.InferenceServerClient(url) as client:
@@ -134,7 +134,7 @@ def _ask(client: tritonclient.http.InferenceServerClient, pixels: NDArray[np.flo
 
 
 def commands() -> list[str]:
-    """What the page tells a user to type, once the members are trained, until the ensemble is ready and looked at."""
+    """Return the documented commands from after training until the ensemble is ready and inspected."""
     page = (REPOSITORY / "docs" / "install.md").read_text()
     (block,) = (b for b in re.findall(r"```console\n(.*?)```", page, re.DOTALL) if "digits-cpu.yaml" in b)
     return [line for line in block.splitlines() if line.startswith("kubectl ")]

@@ -1,4 +1,4 @@
-"""What pods say of themselves at /metrics."""
+"""Scrapes the /metrics of pods."""
 
 from __future__ import annotations
 

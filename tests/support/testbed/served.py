@@ -1,4 +1,4 @@
-"""An ensemble as its user sees it: applied by kubectl, asked through its Service."""
+"""An ensemble from the user's side: applied with kubectl, and queried through its Service."""
 
 from __future__ import annotations
 
@@ -40,17 +40,17 @@ class Served:
         self._kubectl("apply", "-f", "-", manifests=documents)
 
     def apply(self, **spec: Any) -> None:
-        """Apply it with these parts of the spec changed; from now on both its old and its new answers are right."""
+        """Apply it with these spec fields changed. From now on, both old and new predictions are accepted."""
         self.manifest["spec"] |= spec
         self._answers.append(json.loads(json.dumps(self.manifest["spec"])))
         self._kubectl("apply", "-f", "-", manifests=[self.manifest])
 
     def settled(self) -> None:
-        """From now on only the answers of the spec as it is are right."""
+        """Accept only the predictions of the current spec from now on."""
         del self._answers[:-1]
 
     def wait(self, kind: str = "Ready", status: str = "True", seconds: float = READY_SECONDS) -> None:
-        """Wait until a condition is so, for the spec as it is now."""
+        """Wait until a condition has this status for the current generation."""
         self.space.wait(self.name, kind, status, seconds)
 
     def pods(self) -> list[dict[str, Any]]:
@@ -63,7 +63,7 @@ class Served:
         return pod
 
     def has(self, copies: int) -> None:
-        """Wait until so many copies, of one pod each, serve and no other pod is there."""
+        """Wait until exactly this many single-pod replicas serve."""
 
         def so() -> bool:
             ready = self.space.status(self.name).get("readyReplicas")
@@ -72,18 +72,18 @@ class Served:
         wait_for(so, f"{copies} copies of {self.name}", READY_SECONDS)
 
     def containers(self) -> set[tuple[str, int]]:
-        """Who serves: each pod's uid and how often its container was restarted."""
+        """Return each pod's UID and container restart count."""
         return {
             (p["metadata"]["uid"], s["restartCount"]) for p in self.pods() for s in p["status"]["containerStatuses"]
         }
 
     def right(self, rows: Rows, answer: Rows) -> bool:
-        """Whether an answer is that of the spec, or of one before it that is not `settled` yet."""
-        known = tuple(self._answers)  # the threads of a load ask while `settled` drops some
+        """Return whether a response matches the current spec, or an earlier one that is not `settled` yet."""
+        known = tuple(self._answers)  # load threads read this list while `settled` shortens it
         return any(np.allclose(answer, combined(spec, rows), atol=1e-4) for spec in known)
 
     def predict(self, rows: Rows) -> Rows:
-        """Ask through the Service, with Triton's own client."""
+        """Send a request through the Service with Triton's client."""
         tensor = tritonclient.http.InferInput("x", list(rows.shape), "FP32")
         tensor.set_data_from_numpy(rows)
         with tritonclient.http.InferenceServerClient(self._url().removeprefix("http://")) as client:

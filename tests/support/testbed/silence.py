@@ -1,4 +1,4 @@
-"""Nothing comes from a range of addresses, and what is sent there gets lost: as when their machine is off."""
+"""Drops all traffic to and from an address range, as if its machine were off."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import subprocess
 
 
 def fall_silent(addresses: str) -> None:
-    """From now on, these addresses do not answer."""
+    """Start dropping the traffic of these addresses."""
     for rule in _rules(addresses):
         subprocess.run(["iptables", "--wait", "--table", "raw", "--insert", "PREROUTING", *rule], check=True)
     # When the pods' own routes are gone, what is sent to them is lost on its way instead of being refused.
@@ -14,7 +14,7 @@ def fall_silent(addresses: str) -> None:
 
 
 def speak_again(addresses: str) -> None:
-    """As before `fall_silent`; fine where that was not called."""
+    """Undo `fall_silent`, if it was called."""
     for rule in _rules(addresses):
         subprocess.run(["iptables", "--wait", "--table", "raw", "--delete", "PREROUTING", *rule], capture_output=True)
     subprocess.run(["ip", "route", "delete", addresses, "dev", "lo"], capture_output=True)

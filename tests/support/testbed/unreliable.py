@@ -1,6 +1,6 @@
-"""A way to the API server that fails on purpose.
+"""A proxy for the API server that fails at random.
 
-It answers 409, 410, 429 and 500 of its own, and breaks watches off, every other one with an ERROR event.
+It injects 409, 410, 429 and 500 responses, and breaks watches, every other one with an ERROR event.
 """
 
 from __future__ import annotations
