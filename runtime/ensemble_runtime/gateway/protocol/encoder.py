@@ -10,7 +10,8 @@ import numpy as np
 import orjson
 from numpy.typing import NDArray
 
-from ensemble_runtime.config import Predictions, Rule, RuntimeConfig
+from ensemble_runtime.config import Predictions, RuntimeConfig
+from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.dispatch.port import COMPLETE, Lease, Outcome, Verdict
 from ensemble_runtime.gateway.admission import LARGE_BODY_BYTES
 from ensemble_runtime.gateway.errors import bad_request, geometric_mean_undefined, non_finite_output
@@ -87,7 +88,7 @@ class ResponseEncoder:
         self._members = tuple(member.name for member in config.members if not member.shadow)
         rule, plain = config.combination.rule, config.combination.predictions is Predictions.VALUES
         numbers = [(i, x.rule or rule) for i, x in enumerate(config.outputs) if plain and not x.text]
-        self._geometric = {i for i, own in numbers if own is Rule.GEOMETRIC_MEAN}
+        self._non_negative = {i for i, own in numbers if rule_traits(own).needs_non_negative}
         """Indices of the outputs whose rule is undefined for negative values."""
 
     def template(self, request: InferRequest) -> ResponseTemplate | None:
@@ -98,7 +99,7 @@ class ResponseEncoder:
         choices = request.outputs
         if any(
             self._specs[c.index].datatype in self.encoded_types
-            or c.index in self._geometric
+            or c.index in self._non_negative
             or c.member
             or c.signal
             or c.top_k
@@ -196,7 +197,7 @@ class ResponseEncoder:
             values = lease.member_output(choice.member, choice.index)
         else:
             values = lease.output(choice.index)
-            if choice.index in self._geometric and np.isnan(values).any():
+            if choice.index in self._non_negative and np.isnan(values).any():
                 raise geometric_mean_undefined(choice.name)
         return np.ascontiguousarray(values, self._types[choice.index])
 

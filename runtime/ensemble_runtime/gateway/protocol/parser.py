@@ -17,7 +17,8 @@ from typing import Any, Generic, TypeVar
 import orjson
 from numpy.typing import NDArray
 
-from ensemble_runtime.config import Rule, RuntimeConfig, TensorSpec
+from ensemble_runtime.config import RuntimeConfig, TensorSpec
+from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.dispatch.port import RequestOptions
 from ensemble_runtime.gateway.errors import RequestError, bad_request, payload_too_large
 from ensemble_runtime.gateway.protocol.json_tensors import MAX_METADATA_BYTES, decode_tensor, load_json
@@ -168,7 +169,8 @@ class RequestParser:
         self._classes = frozenset(i for i, spec in enumerate(config.outputs) if spec.classes)
         self._members = tuple(member.name for member in config.members if not member.shadow)
         self._quorum = config.serving.quorum
-        self._stacking = config.combination.rule is Rule.STACKING
+        self._rule = config.combination.rule
+        self._needs_all_members = rule_traits(self._rule).needs_all_members
         self._timeout = config.serving.timeout_ms / 1e3
         self._max_rows = max_rows
         self._max_bytes = config.serving.max_body_mib << 20
@@ -390,8 +392,8 @@ class RequestParser:
         )
         deadline = _get_number(parameters, "deadline", "milliseconds", _HOUR_US / 1e3)
         members = _get_integer(parameters, "min_members", 1, len(self._members))
-        if self._stacking and (members or deadline):
-            raise bad_request("parameters: rule Stacking needs every member; leave out min_members and deadline")
+        if self._needs_all_members and (members or deadline):
+            raise bad_request(f"parameters: rule {self._rule} needs every member; leave out min_members and deadline")
         if self._quorum is None and (members is None) != (deadline is None):
             absent = "deadline (milliseconds)" if deadline is None else "min_members"
             raise bad_request(f"parameters: a quorum needs min_members and deadline; add {absent}")
