@@ -49,7 +49,6 @@ def executor(graph: Graph, placement: Placement, devices: Devices) -> Iterator[P
         yield found
 
 
-KINDS = ["LSTM", "GRU", "RNN"]
 BUILDS: dict[str, Callable[[ModuleType, str], onnx.ModelProto]] = {
     "stacked": lambda models, kind: models.stacked(kind, 24, 3, 12),
     "both directions": lambda models, kind: models.stacked(kind, 24, 2, 12, both=True),
@@ -58,7 +57,7 @@ BUILDS: dict[str, Callable[[ModuleType, str], onnx.ModelProto]] = {
 }
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ["LSTM", *(pytest.param(kind, marks=pytest.mark.slow) for kind in ("GRU", "RNN"))])
 @pytest.mark.parametrize("build", BUILDS)
 @pytest.mark.parametrize("steps", [5, *(pytest.param(n, marks=pytest.mark.slow) for n in (0, 1))])
 def test_random_placement_matches_reference(
@@ -76,7 +75,7 @@ def test_random_placement_matches_reference(
                 np.testing.assert_allclose(found, alone.run(None, {"x": x})[0], rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2))])
 def test_silero_vad(whole: Whole, two_devices: Devices, seed: int) -> None:
     """A real model: convolutions, and an LSTM over the whole recording with state inputs and outputs."""
     path = Path(str(distribution("silero-vad").locate_file("silero_vad/data/silero_vad_16k_sequence.onnx")))
@@ -96,7 +95,11 @@ def test_silero_vad(whole: Whole, two_devices: Devices, seed: int) -> None:
 
 @pytest.mark.parametrize(
     ("file", "rate", "samples"),
-    [("silero_vad.onnx", 16000, 576), ("silero_vad.onnx", 8000, 288), ("silero_vad_16k_op15.onnx", 16000, 576)],
+    [
+        ("silero_vad.onnx", 16000, 576),
+        pytest.param("silero_vad.onnx", 8000, 288, marks=pytest.mark.slow),
+        pytest.param("silero_vad_16k_op15.onnx", 16000, 576, marks=pytest.mark.slow),
+    ],
 )
 def test_silero_vad_with_branches(whole: Whole, two_devices: Devices, file: str, rate: int, samples: int) -> None:
     """Each If stays one operator. In the first file, the whole model is inside one branch per sampling rate."""

@@ -73,7 +73,13 @@ def check(model: Any, loadable: Loadable, core: Device) -> None:
         np.testing.assert_allclose(model.predict([x])[0], whole.predict([x])[0], rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.parametrize("wanted", [Partition(objective=LATENCY), Partition(objective=MEMORY, latency_ms=60_000)])
+@pytest.mark.parametrize(
+    "wanted",
+    [
+        Partition(objective=LATENCY),
+        pytest.param(Partition(objective=MEMORY, latency_ms=60_000), marks=pytest.mark.slow),
+    ],
+)
 def test_model_larger_than_gpu_is_measured_planned_and_served(
     recurrent_models: ModuleType,
     devices: tuple[Device, Device],
@@ -99,7 +105,7 @@ def test_model_larger_than_gpu_is_measured_planned_and_served(
 
 
 @pytest.mark.parametrize("wanted", [Partition(objective=LATENCY), Partition(objective=MEMORY, latency_ms=60_000)])
-@pytest.mark.parametrize("layers", [1, 2])
+@pytest.mark.parametrize("layers", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_cell_stays_within_gpu_reservation(
     recurrent_models: ModuleType,
     devices: tuple[Device, Device],

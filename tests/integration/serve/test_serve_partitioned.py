@@ -78,7 +78,7 @@ def check(server: Any, whole: onnxruntime.InferenceSession) -> None:
         np.testing.assert_allclose(server.infer(x), whole.run(None, {"x": x})[0], rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.parametrize("partition", [{"objective": "Latency"}, SECOND_ONLY])
+@pytest.mark.parametrize("partition", [pytest.param({"objective": "Latency"}, marks=pytest.mark.slow), SECOND_ONLY])
 def test_partitioned_member_serves_and_restarts(serve: Serve, stack: Path, partition: dict[str, Any]) -> None:
     """A member that misses its latency, as it may next to busy workers, still serves within its reservation."""
     server = serve(on_two_cores(stack, partition))

@@ -100,7 +100,7 @@ def test_search_is_within_five_percent_of_optimum(seed: int, count: int) -> None
     assert smallest.bound <= minimize_bytes_refined(instance, 1.3 * best.makespan).scarce_bytes <= 1.05 * smallest.bound
 
 
-@pytest.mark.parametrize("count", [9, 10, *(pytest.param(n, marks=pytest.mark.slow) for n in range(11, MAX_TASKS + 1))])
+@pytest.mark.parametrize("count", [9, *(pytest.param(n, marks=pytest.mark.slow) for n in range(10, MAX_TASKS + 1))])
 def test_search_is_within_five_percent_of_optimum_on_larger_graphs(count: int) -> None:
     """A 5% tolerance cuts the exact solver's node count to a tenth."""
     for seed in range(LATENCY_SEEDS):
