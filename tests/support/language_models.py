@@ -36,14 +36,14 @@ def write_repository(
     positions: int = 12,
     types: bool = False,
 ) -> Path:
-    """A model whose logits are the mean of its words' scores, and what belongs to it.
+    """Write a repository whose model returns the mean of its words' scores as logits.
 
     Args:
-        folder: Made here.
-        scores: Of each word, a number a class.
-        classes: Their names.
-        positions: So many tokens a row are taken.
-        types: Whether it takes the types of tokens; those of the second text count ten times.
+        folder: The folder to create.
+        scores: One score per class for each word.
+        classes: The class names.
+        positions: Maximum tokens per row.
+        types: Add a token type input; tokens of the second text count ten times.
     """
     folder.mkdir(parents=True)
     write_tokenizer(folder / "tokenizer.json", list(scores))

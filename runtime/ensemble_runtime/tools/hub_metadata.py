@@ -118,10 +118,10 @@ def read_hub_metadata(model: str, cache: Path) -> HubMetadata:
     return HubMetadata(classes, images, rate, _is_pair_model(config, classes))
 
 
-def parse_image_preprocessing(told: Mapping[str, Any]) -> ImagePreprocessing | None:
+def parse_image_preprocessing(config: Mapping[str, Any]) -> ImagePreprocessing | None:
     """Parse a timm or transformers image preprocessing config; None if it is missing or unsupported."""
     try:
-        return _parse_timm(told["pretrained_cfg"]) if "pretrained_cfg" in told else _parse_transformers(told)
+        return _parse_timm(config["pretrained_cfg"]) if "pretrained_cfg" in config else _parse_transformers(config)
     except (LookupError, TypeError, ValueError, ArithmeticError, ValidationError):
         return None
 
@@ -136,9 +136,9 @@ def _class_names(config: Mapping[str, Any]) -> tuple[str, ...]:
     if not all(names) or all(name == f"LABEL_{index}" for index, name in enumerate(names)):
         return ()
     counts = Counter(names)
-    told = [name if counts[name] == 1 else f"{name} ({index})" for index, name in enumerate(names)]
-    fit = len(set(told)) == len(told) and max(map(len, told)) <= _MAX_CLASS_NAME
-    return tuple(told) if fit else ()
+    unique = [name if counts[name] == 1 else f"{name} ({index})" for index, name in enumerate(names)]
+    fit = len(set(unique)) == len(unique) and max(map(len, unique)) <= _MAX_CLASS_NAME
+    return tuple(unique) if fit else ()
 
 
 def _is_pair_model(config: Mapping[str, Any], classes: tuple[str, ...]) -> bool:

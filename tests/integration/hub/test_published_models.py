@@ -54,24 +54,24 @@ def served(manifest: Path) -> Iterator[str]:
         server.wait(60)
 
 
-def answered(url: str, name: str, datatype: str, shape: Sequence[int], data: list[Any]) -> Any:
+def predict_ensemble(url: str, name: str, datatype: str, shape: Sequence[int], data: list[Any]) -> Any:
     """Return the ensemble's output."""
     document = {"inputs": [{"name": name, "datatype": datatype, "shape": shape, "data": data}]}
-    with urllib.request.urlopen(url, json.dumps(document).encode(), PATIENCE) as answer:
-        (output,) = json.load(answer)["outputs"]
+    with urllib.request.urlopen(url, json.dumps(document).encode(), PATIENCE) as prediction:
+        (output,) = json.load(prediction)["outputs"]
     return np.array(output["data"]).reshape(output["shape"])
 
 
-def of_texts(folder: Path, name: str) -> tuple[Any, Any]:
+def predict_texts(folder: Path, name: str) -> tuple[Any, Any]:
     """Return the output of a single-model ensemble for the texts, and their tokens."""
     with served(manifest_of(folder, [name], "--text")) as url:
-        found = answered(url, "text", "BYTES", [len(TEXTS), 1], TEXTS)
+        found = predict_ensemble(url, "text", "BYTES", [len(TEXTS), 1], TEXTS)
     return found, transformers.AutoTokenizer.from_pretrained(name)(TEXTS, padding=True, return_tensors="pt")
 
 
 def test_text_classifier_matches_transformers(tmp_path: Path) -> None:
     name = "distilbert/distilbert-base-uncased-finetuned-sst-2-english"
-    found, tokens = of_texts(tmp_path, name)
+    found, tokens = predict_texts(tmp_path, name)
     model = transformers.AutoModelForSequenceClassification.from_pretrained(name).eval()
     with torch.no_grad():
         np.testing.assert_allclose(found, torch.softmax(model(**tokens).logits, -1), atol=1e-4)
@@ -79,7 +79,7 @@ def test_text_classifier_matches_transformers(tmp_path: Path) -> None:
 
 def test_embedding_is_mean_of_token_embeddings(tmp_path: Path) -> None:
     name = "sentence-transformers/all-MiniLM-L6-v2"
-    found, tokens = of_texts(tmp_path, name)
+    found, tokens = predict_texts(tmp_path, name)
     model = transformers.AutoModel.from_pretrained(name).eval()
     seen = tokens["attention_mask"].unsqueeze(-1)
     with torch.no_grad():
@@ -91,7 +91,7 @@ def test_reranker_scores_text_pairs(tmp_path: Path) -> None:
     name, questions = "cross-encoder/ms-marco-MiniLM-L6-v2", ["Is the film any good?"] * len(TEXTS)
     pairs = [text for pair in zip(questions, TEXTS, strict=True) for text in pair]
     with served(manifest_of(tmp_path, [name], "--text")) as url:
-        found = answered(url, "text", "BYTES", [len(TEXTS), 2], pairs)
+        found = predict_ensemble(url, "text", "BYTES", [len(TEXTS), 2], pairs)
     tokens = transformers.AutoTokenizer.from_pretrained(name)(questions, TEXTS, padding=True, return_tensors="pt")
     model = transformers.AutoModelForSequenceClassification.from_pretrained(name).eval()
     with torch.no_grad():
@@ -103,13 +103,13 @@ def test_resnet_and_vit_form_one_ensemble(tmp_path: Path) -> None:
     names = "google/vit-base-patch16-224", "microsoft/resnet-50"
     image = np.random.default_rng(0).integers(0, 256, (1, 224, 224, 3))
     with served(manifest_of(tmp_path, names, "--image", "224")) as url:
-        found = answered(url, "image", "UINT8", image.shape, image.ravel().tolist())
+        found = predict_ensemble(url, "image", "UINT8", image.shape, image.ravel().tolist())
         document = {
             "inputs": [{"name": "image", "datatype": "UINT8", "shape": image.shape, "data": image.ravel().tolist()}],
             "outputs": [{"name": f"logits@{name.partition('/')[2]}"} for name in names],
         }
-        with urllib.request.urlopen(url, json.dumps(document).encode(), PATIENCE) as answer:
-            own = [np.array(output["data"]) for output in json.load(answer)["outputs"]]
+        with urllib.request.urlopen(url, json.dumps(document).encode(), PATIENCE) as prediction:
+            own = [np.array(output["data"]) for output in json.load(prediction)["outputs"]]
     model = transformers.AutoModelForImageClassification.from_pretrained(names[0]).eval()
     pixels = (torch.tensor(image).permute(0, 3, 1, 2) / 255 - 0.5) / 0.5
     with torch.no_grad():
@@ -127,7 +127,7 @@ def test_timm_classifier_matches_timm(tmp_path: Path) -> None:
     coarse = np.random.default_rng(0).integers(0, 256, (12, 16, 3), np.uint8)
     image = Image.fromarray(coarse).resize((320, 240))
     with served(manifest_of(tmp_path, [name], "--image", "any")) as url:
-        found = answered(url, "image", "UINT8", (1, 240, 320, 3), np.ravel(image).tolist())
+        found = predict_ensemble(url, "image", "UINT8", (1, 240, 320, 3), np.ravel(image).tolist())
     model = timm.create_model(f"hf-hub:{name}", pretrained=True).eval()
     pixels = timm.data.create_transform(**timm.data.resolve_model_data_config(model))(image)
     with torch.no_grad():

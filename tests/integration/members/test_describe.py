@@ -25,7 +25,7 @@ class Reader(nn.Module):
 
 
 @pytest.fixture
-def told(tmp_path):
+def describe_folder(tmp_path):
     """Describe the files in a folder."""
 
     def run(*files, **shapes):
@@ -35,11 +35,13 @@ def told(tmp_path):
     return run
 
 
-def test_max_length_is_found(told, tmp_path):
+def test_max_length_is_found(describe_folder, tmp_path):
     with suppress_warnings():
         torch.jit.trace(Reader().eval(), torch.zeros(2, 7, dtype=torch.int64)).save(tmp_path / "reader.pt")
         torch.jit.script(Reader().eval()).save(tmp_path / "scripted.pt")
-    for found in told("reader.pt", "scripted.pt"):  # the scripted model gets its datatype and shape from the other file
+    for found in describe_folder(
+        "reader.pt", "scripted.pt"
+    ):  # the scripted model gets its datatype and shape from the other file
         assert found.signature.inputs[0].datatype is Datatype.INT64
         assert (found.sample.max_length, found.sample.inputs) == (100, ((-1, -1),))
         probabilities, seen = found.sample.outputs
@@ -47,22 +49,24 @@ def test_max_length_is_found(told, tmp_path):
         assert (seen.distributions, seen.shape) == (False, (-1, -1, 4))
 
 
-def test_scripted_model_alone_needs_explicit_shape(told, tmp_path):
+def test_scripted_model_alone_needs_explicit_shape(describe_folder, tmp_path):
     with suppress_warnings():
         torch.jit.script(nn.Linear(4, 3).eval()).save(tmp_path / "alone.pt")
-    (refused,) = told("alone.pt")
+    (refused,) = describe_folder("alone.pt")
     assert "give it without the batch axis, e.g. --shape input=3,224,224" in refused.refused
-    (found,) = told("alone.pt", input=(4,))
+    (found,) = describe_folder("alone.pt", input=(4,))
     assert (found.refused, found.sample.outputs[0].shape) == (None, (-1, 3))
 
 
-def test_fixed_batch_model_runs_at_its_batch_size(told, onnx_mlp):
-    (found,) = told(onnx_mlp(batch=7))
-    answer = next(output for output in found.sample.outputs if output.name == "y")
-    assert (found.signature.inputs[0].fixed_batch, answer.shape, answer.distributions) == (7, (7, 3), True)
+def test_fixed_batch_model_runs_at_its_batch_size(describe_folder, onnx_mlp):
+    (found,) = describe_folder(onnx_mlp(batch=7))
+    prediction = next(output for output in found.sample.outputs if output.name == "y")
+    assert (found.signature.inputs[0].fixed_batch, prediction.shape, prediction.distributions) == (7, (7, 3), True)
 
 
-def test_failure_reports_input_shapes(told, onnx_mlp):
-    (found,) = told(onnx_mlp(features="n"))  # the file declares any number of features, but the weights need 4
+def test_failure_reports_input_shapes(describe_folder, onnx_mlp):
+    (found,) = describe_folder(
+        onnx_mlp(features="n")
+    )  # the file declares any number of features, but the weights need 4
     assert found.sample is None
     assert "fails on made-up rows (x [3, 8], batch first)" in found.refused

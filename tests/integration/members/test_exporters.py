@@ -267,7 +267,7 @@ print(model.predict([np.stack([boxes, boxes[::-1]])])[0].tolist())
 """
 
 
-@pytest.mark.parametrize("model_format", [SCRIPT, EXPORT])
+@pytest.mark.parametrize("model_format", [SCRIPT, pytest.param(EXPORT, marks=pytest.mark.slow)])
 def test_torchvision_operators_are_loaded_on_demand(tmp_path, model_format):
     import torchvision  # noqa: F401  # exports need it as well
 

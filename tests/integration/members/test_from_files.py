@@ -36,7 +36,7 @@ IRIS = load_iris()
 X = IRIS.data.astype(np.float32)
 
 
-def answer(path: Path, device: Device, rows: dict[str, Any], **shapes: tuple[int, ...]) -> np.ndarray:
+def predict_file(path: Path, device: Device, rows: dict[str, Any], **shapes: tuple[int, ...]) -> np.ndarray:
     """Return a file's outputs as the only member of the ensemble that `init` generates."""
     request = DescriptionRequest(files=(str(path),), shapes=shapes)
     found = [require_runnable(described) for described in describe(request, path.parent / "cache")]
@@ -67,7 +67,7 @@ def test_sklearn_estimator_matches_source(core: Device, tmp_path: Path, estimato
     (tmp_path / "m.onnx").write_bytes(to_onnx(estimator, X[:1]).SerializeToString())
     telling = ("predict_proba", "decision_function", "predict")
     expected = getattr(estimator, next(name for name in telling if hasattr(estimator, name)))(X[::9])
-    found = answer(tmp_path / "m.onnx", core, {"X": X[::9]})
+    found = predict_file(tmp_path / "m.onnx", core, {"X": X[::9]})
     np.testing.assert_allclose(found, expected.reshape(found.shape), rtol=1e-3, atol=1e-3)
 
 
@@ -77,7 +77,9 @@ def test_pipeline_with_one_input_per_column_matches_source(core: Device, tmp_pat
     pipeline = make_pipeline(scaled, LogisticRegression()).fit(X[:, :2], IRIS.target)
     types = [(name, FloatTensorType([None, 1])) for name in columns]
     (tmp_path / "m.onnx").write_bytes(to_onnx(pipeline, initial_types=types).SerializeToString())
-    np.testing.assert_allclose(answer(tmp_path / "m.onnx", core, columns), pipeline.predict_proba(X[:, :2]), atol=1e-4)
+    np.testing.assert_allclose(
+        predict_file(tmp_path / "m.onnx", core, columns), pipeline.predict_proba(X[:, :2]), atol=1e-4
+    )
 
 
 class HuggingFace(nn.Module):
@@ -109,14 +111,16 @@ def test_keyword_arguments_and_none_outputs_are_served(core: Device, tmp_path: P
     program = torch.export.export(module, (), {"pixel_values": torch.rand(2, 4)}, dynamic_shapes=rows)
     torch.export.save(program, tmp_path / "m.pt2")
     expected = module(torch.from_numpy(X))["logits"].detach()
-    np.testing.assert_allclose(answer(tmp_path / "m.pt2", core, {"pixel_values": X}), expected, rtol=1e-3, atol=1e-3)
+    np.testing.assert_allclose(
+        predict_file(tmp_path / "m.pt2", core, {"pixel_values": X}), expected, rtol=1e-3, atol=1e-3
+    )
 
 
 def test_scripted_model_with_optional_argument_is_served(core: Device, tmp_path: Path) -> None:
     module = Optional().eval()
     with suppress_warnings():
         torch.jit.script(module).save(str(tmp_path / "m.pt"))
-    found = answer(tmp_path / "m.pt", core, {"x": X}, x=(4,))
+    found = predict_file(tmp_path / "m.pt", core, {"x": X}, x=(4,))
     np.testing.assert_allclose(found, module(torch.from_numpy(X)).detach(), rtol=1e-3, atol=1e-3)
 
 
@@ -124,5 +128,5 @@ def test_fp64_weights_are_served(core: Device, tmp_path: Path) -> None:
     module = nn.Sequential(nn.Linear(4, 3), nn.Softmax(-1)).double().eval()
     with suppress_warnings():
         torch.jit.trace(module, torch.rand(2, 4).double()).save(str(tmp_path / "m.pt"))
-    found = answer(tmp_path / "m.pt", core, {"input": X})
+    found = predict_file(tmp_path / "m.pt", core, {"input": X})
     np.testing.assert_allclose(found, module(torch.from_numpy(X).double()).detach(), rtol=1e-3, atol=1e-3)

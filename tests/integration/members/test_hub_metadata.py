@@ -15,7 +15,7 @@ from ensemble_runtime.tools.hub_metadata import HubMetadata, read_hub_metadata, 
 NORMAL = {"image_mean": [0.5, 0.5, 0.5], "image_std": [0.5, 0.5, 0.5]}
 
 
-def beside(folder: Path, **files: Any) -> HubMetadata:
+def parse_metadata(folder: Path, **files: Any) -> HubMetadata:
     """Write metadata files next to a model and parse them."""
     for name, content in files.items():
         (folder / f"{name}.json").write_text(content if isinstance(content, str) else json.dumps(content))
@@ -37,7 +37,7 @@ def beside(folder: Path, **files: Any) -> HubMetadata:
 def test_image_preprocessing_is_parsed_for_each_processor(
     tmp_path: Path, processor: dict[str, Any], size: tuple[int, int], shortest: int | None
 ) -> None:
-    found = beside(tmp_path, preprocessor_config={**NORMAL, "resample": 3, **processor}).images
+    found = parse_metadata(tmp_path, preprocessor_config={**NORMAL, "resample": 3, **processor}).images
     assert found is not None
     assert ((found.height, found.width), found.shortest, found.cubic) == (size, shortest, True)
 
@@ -56,7 +56,7 @@ def test_image_preprocessing_is_parsed_for_each_processor(
     ],
 )
 def test_unsupported_preprocessing_is_ignored(tmp_path: Path, processor: Any) -> None:
-    assert beside(tmp_path, preprocessor_config=processor).images is None
+    assert parse_metadata(tmp_path, preprocessor_config=processor).images is None
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_unsupported_preprocessing_is_ignored(tmp_path: Path, processor: Any) ->
     ],
 )
 def test_classes_are_read_from_config_json(tmp_path: Path, config: Any, classes: tuple[str, ...]) -> None:
-    assert beside(tmp_path, config=config).classes == classes
+    assert parse_metadata(tmp_path, config=config).classes == classes
 
 
 def test_audio_length_follows_sampling_rate() -> None:

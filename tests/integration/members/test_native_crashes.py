@@ -115,7 +115,7 @@ def test_crash_during_profiling_names_member(core: Device, tmp_path: Path, monke
         measured.end()
 
 
-@pytest.mark.parametrize("task", ["_ready", "_in_turn"], ids=["loading", "while the other awaits its turn"])
+@pytest.mark.parametrize("task", ["_load_batch_runner", "_time_alternating"], ids=["loading", "alternating"])
 def test_crash_during_interference_names_member(
     core: Device, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, task: str
 ) -> None:
@@ -129,11 +129,11 @@ def test_crash_during_interference_names_member(
     )  # fmt: skip
     plain, process = getattr(interference, task), interference._member_process
 
-    def of_one(pipe: Any, request: Any, member: Member, *others: Any) -> None:
+    def crash_in_one_member(pipe: Any, request: Any, member: Member, *others: Any) -> None:
         monkeypatch.setattr(interference, task, crash if member.name == "vit" else plain)
         process(pipe, request, member, *others)
 
-    monkeypatch.setattr(interference, "_member_process", of_one)
+    monkeypatch.setattr(interference, "_member_process", crash_in_one_member)
     monkeypatch.setattr(interference, "RUN_SECONDS", 0.01)
     with pytest.raises(ModelInvalidError, match=r"'vit' on cpu0, in a pair: .* signal 11 .*in native code; export"):
         list(interference.measure_interference(request, tmp_path))

@@ -45,8 +45,8 @@ def test_logits_are_converted_to_probabilities(served, caplog):
 
 
 def test_probabilities_are_converted_to_equivalent_logits(served, caplog):
-    answer = served(L, P, distribution=True).predict([X])[0]
-    np.testing.assert_allclose(softmax(answer), softmax(X), rtol=1e-4)
+    prediction = served(L, P, distribution=True).predict([X])[0]
+    np.testing.assert_allclose(softmax(prediction), softmax(X), rtol=1e-4)
     assert not caplog.text
 
 

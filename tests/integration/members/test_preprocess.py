@@ -73,10 +73,10 @@ def test_onnx_member_receives_graph_outputs(
     batch: int | str,
     says: dict[str, Any],
 ) -> None:
-    path, answer = onnx_mlp(), spec("y", 3)
+    path, prediction = onnx_mlp(), spec("y", 3)
     image = spec("image", 4, datatype=Datatype.UINT8)
-    model = prepared(source(path), source(halves(batch)), [image], answer, **says)
-    plain = loaded(path, [spec("x", 4)], [answer], ModelFormat.ONNX)
+    model = prepared(source(path), source(halves(batch)), [image], prediction, **says)
+    plain = loaded(path, [spec("x", 4)], [prediction], ModelFormat.ONNX)
     rows = np.arange(20, dtype=np.uint8).reshape(5, 4)
     np.testing.assert_allclose(model.predict([rows])[0], plain.predict([rows.astype(np.float32) / 2])[0], rtol=1e-5)
 
@@ -100,13 +100,13 @@ def test_torch_member_receives_graph_outputs_and_passthrough_input(
 def test_mismatch_error_lists_graph_outputs(
     onnx_mlp: Callable[..., Path], halves: Callable[..., Path], prepared: Callable[..., Model], spec: Spec
 ) -> None:
-    image, answer = spec("image", 4, datatype=Datatype.UINT8), spec("y", 3)
+    image, prediction = spec("image", 4, datatype=Datatype.UINT8), spec("y", 3)
     with pytest.raises(ModelInvalidError, match=r"behind `prepare`, which puts out 'halves' FP32 \[4\]: .*shape \[5\]"):
-        prepared(source(onnx_mlp(features=5)), source(halves()), [image], answer)
+        prepared(source(onnx_mlp(features=5)), source(halves()), [image], prediction)
     with pytest.raises(ModelInvalidError, match=r"`prepare`: takes raw; the manifest's inputs are image, age"):
-        prepared(source(onnx_mlp()), source(halves()), [image, spec("age", 1)], answer)
+        prepared(source(onnx_mlp()), source(halves()), [image, spec("age", 1)], prediction)
     with pytest.raises(ModelInvalidError, match=r"`prepare`: its output 'halves' has no type and shape"):
-        prepared(source(onnx_mlp()), source(halves(halves=None)), [image], answer)
+        prepared(source(onnx_mlp()), source(halves(halves=None)), [image], prediction)
 
 
 def test_graph_digest_is_verified(

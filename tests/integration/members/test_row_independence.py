@@ -85,11 +85,11 @@ def test_dropout_with_batch_norm_runs_rows_separately(loaded, spec, traced, capl
     )
     model = loaded(traced(net.train(), torch.randn(8, 1, 5, 5)), [spec("x", 1, 5, 5)], [spec("y", 3)], SCRIPT)
     row, other = rows(2, 1, 5, 5)
-    answers = []
+    results = []
     for beside in (other, 1000 * other):
         torch.manual_seed(0)
-        answers.append(model.predict([np.stack([row, beside])])[0][0])
-    assert np.array_equal(*answers)
+        results.append(model.predict([np.stack([row, beside])])[0][0])
+    assert np.array_equal(*results)
     assert "Each row is computed alone" in caplog.text
 
 

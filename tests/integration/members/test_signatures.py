@@ -97,7 +97,7 @@ def test_traced_signature_has_shapes_and_scripted_has_names(tmp_path):
 def test_onnx_signature_imports_neither_onnxruntime_nor_torch(onnx_mlp):
     code = (
         "import sys; from pathlib import Path; from ensemble_runtime.backends.registry import *; "
-        "path = Path(sys.argv[1]); read_signature(path, format_of(path)); "
+        "path = Path(sys.argv[1]); read_signature(path, detect_format(path)); "
         "print({'torch', 'onnxruntime'} & {*sys.modules})"
     )
     done = subprocess.run([sys.executable, "-c", code, onnx_mlp()], capture_output=True, text=True, check=True)
@@ -128,16 +128,16 @@ def test_torch_save_pickle_is_rejected(tmp_path):
 
 
 def test_wrong_format_error_names_actual_format(loaded, spec, onnx_mlp, tmp_path):
-    def refused(path, model_format):
-        with pytest.raises(ModelInvalidError) as refusal:
+    def load_error(path, model_format):
+        with pytest.raises(ModelInvalidError) as error:
             loaded(path, [spec("x", 4)], [spec("y", 3)], model_format)
-        return str(refusal.value)
+        return str(error.value)
 
     traced = tmp_path / "net.pt"
     with suppress_warnings():
         torch.jit.trace(torch.nn.Linear(4, 3), torch.zeros(2, 4)).save(str(traced))
-    assert refused(onnx_mlp(), ModelFormat.TORCH_SCRIPT).endswith("a file in ONNX; set `model.format: ONNX`")
-    assert refused(onnx_mlp(), ModelFormat.TORCH_EXPORT).endswith("a file in ONNX; set `model.format: ONNX`")
-    assert refused(traced, ModelFormat.ONNX).endswith("set `model.format: TorchScript`")
+    assert load_error(onnx_mlp(), ModelFormat.TORCH_SCRIPT).endswith("a file in ONNX; set `model.format: ONNX`")
+    assert load_error(onnx_mlp(), ModelFormat.TORCH_EXPORT).endswith("a file in ONNX; set `model.format: ONNX`")
+    assert load_error(traced, ModelFormat.ONNX).endswith("set `model.format: TorchScript`")
     (tmp_path / "pointer.onnx").write_text("version https://git-lfs.github.com/spec/v1\noid sha256:0\n")
-    assert "run `git lfs pull`" in refused(tmp_path / "pointer.onnx", ModelFormat.ONNX)
+    assert "run `git lfs pull`" in load_error(tmp_path / "pointer.onnx", ModelFormat.ONNX)

@@ -44,7 +44,7 @@ def member_of(model: Path, tokenizer: Path, kind: ModelFormat = ModelFormat.ONNX
 
 
 @pytest.fixture
-def behind(core: Device) -> Behind:
+def load_tokenized(core: Device) -> Behind:
     """Return a function that loads a model with a tokenizer."""
 
     def run(model: Path, tokenizer: Path, text: TensorSpec = TEXT, kind: ModelFormat = ModelFormat.ONNX) -> Model:
@@ -53,9 +53,9 @@ def behind(core: Device) -> Behind:
     return run
 
 
-def test_batched_texts_match_single_texts(behind: Behind, tmp_path: Path) -> None:
+def test_batched_texts_match_single_texts(load_tokenized: Behind, tmp_path: Path) -> None:
     folder = write_repository(tmp_path / "films", FILMS)
-    model = behind(folder / "model.onnx", folder / "tokenizer.json")
+    model = load_tokenized(folder / "model.onnx", folder / "tokenizer.json")
     warm_up("m", model, (TEXT,), (LOGITS,), 8)
     (together,) = model.predict(rows("Good", "a BAD bad film", "", "nothing of it"))
     # The tokens between the start and end markers; padding does not count.
@@ -66,38 +66,38 @@ def test_batched_texts_match_single_texts(behind: Behind, tmp_path: Path) -> Non
 
 
 def test_text_is_truncated_at_model_or_manifest_limit(
-    behind: Behind, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+    load_tokenized: Behind, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     folder = write_repository(tmp_path / "films", FILMS, positions=12)
     files = folder / "model.onnx", folder / "tokenizer.json"
     long = rows("bad " * 10 + "good " * 100)
-    np.testing.assert_allclose(behind(*files).predict(long)[0], [[40 / 12, 0]], rtol=1e-6)
-    assert capfd.readouterr().err == ""  # ONNX Runtime would tell of each length that was tried
+    np.testing.assert_allclose(load_tokenized(*files).predict(long)[0], [[40 / 12, 0]], rtol=1e-6)
+    assert capfd.readouterr().err == ""  # ONNX Runtime would log every probed length
     short = TEXT.model_copy(update={"max_length": 6})
-    np.testing.assert_allclose(behind(*files, short).predict(long)[0], [[16 / 6, 0]], rtol=1e-6)
+    np.testing.assert_allclose(load_tokenized(*files, short).predict(long)[0], [[16 / 6, 0]], rtol=1e-6)
 
 
-def test_text_pairs_get_token_type_ids(behind: Behind, tmp_path: Path) -> None:
+def test_text_pairs_get_token_type_ids(load_tokenized: Behind, tmp_path: Path) -> None:
     folder = write_repository(tmp_path / "films", FILMS, types=True)
     pair = TensorSpec(name="text", datatype=Datatype.BYTES, shape=(2,))
-    model = behind(folder / "model.onnx", folder / "tokenizer.json", pair)
+    model = load_tokenized(folder / "model.onnx", folder / "tokenizer.json", pair)
     (answer,) = model.predict(rows(("good", "bad"), ("bad film", "good")))
     np.testing.assert_allclose(answer, [[40 / 23, 4 / 23], [4 / 24, 40 / 24]], rtol=1e-6)
 
 
-def test_fused_members_tokenize_once(behind: Behind, core: Device, tmp_path: Path) -> None:
+def test_fused_members_tokenize_once(load_tokenized: Behind, core: Device, tmp_path: Path) -> None:
     scores = [{"good": (0, 4), "bad": (4, 0)}, {"good": (1, 2), "bad": (3, 1)}]
     folders = [write_repository(tmp_path / str(i), each) for i, each in enumerate(scores)]
     tokenizer, paths = folders[0] / "tokenizer.json", [folder / "model.onnx" for folder in folders]
     members = [member_of(path, tokenizer, name=path.parent.name) for path in paths]
-    models = [behind(path, tokenizer) for path in paths]
+    models = [load_tokenized(path, tokenizer) for path in paths]
     together = fuse_members(FusionGroup(members, models, paths, (TEXT,), (LOGITS,), core), 4)
     texts = rows("good", "a bad, bad film")
     expected = [model.predict(texts)[0].copy() for model in models]
     np.testing.assert_allclose(together.predict(texts), expected, rtol=1e-5)
 
 
-def test_torch_model_works_with_tokenizer(behind: Behind, tmp_path: Path) -> None:
+def test_torch_model_works_with_tokenizer(load_tokenized: Behind, tmp_path: Path) -> None:
     class Counts(torch.nn.Module):
         def forward(self, tokens: torch.Tensor) -> torch.Tensor:
             return torch.stack([(tokens == 4).sum(1), (tokens == 5).sum(1)], 1).float()
@@ -105,19 +105,21 @@ def test_torch_model_works_with_tokenizer(behind: Behind, tmp_path: Path) -> Non
     with suppress_warnings():
         torch.jit.script(Counts()).save(tmp_path / "counts.pt")
     write_tokenizer(tmp_path / "tokenizer.json", ["good", "bad"])
-    model = behind(tmp_path / "counts.pt", tmp_path / "tokenizer.json", kind=ModelFormat.TORCH_SCRIPT)
+    model = load_tokenized(tmp_path / "counts.pt", tmp_path / "tokenizer.json", kind=ModelFormat.TORCH_SCRIPT)
     assert model.predict(rows("good bad good", "bad"))[0].tolist() == [[2, 1], [0, 1]]
 
 
-def test_invalid_tokenizer_use_is_rejected(behind: Behind, onnx_mlp: Callable[..., Path], tmp_path: Path) -> None:
+def test_invalid_tokenizer_use_is_rejected(
+    load_tokenized: Behind, onnx_mlp: Callable[..., Path], tmp_path: Path
+) -> None:
     folder = write_repository(tmp_path / "films", FILMS)
     model, tokenizer = folder / "model.onnx", folder / "tokenizer.json"
     with pytest.raises(ModelInvalidError, match=r"`prepare`: cannot be read as a tokenizer\.json"):
-        behind(model, folder / "config.json")
+        load_tokenized(model, folder / "config.json")
     with pytest.raises(ModelInvalidError, match=r"one input of BYTES, of shape \[1\].*'text' BYTES \[3\]"):
-        behind(model, tokenizer, TEXT.model_copy(update={"shape": (3,)}))
+        load_tokenized(model, tokenizer, TEXT.model_copy(update={"shape": (3,)}))
     with pytest.raises(ModelInvalidError, match=r"a tokenizer puts out input_ids, .*; the model takes x: say"):
-        behind(onnx_mlp(), tokenizer)
+        load_tokenized(onnx_mlp(), tokenizer)
 
 
 def test_max_length_is_probed_with_real_tokens(tmp_path: Path) -> None:
@@ -137,9 +139,9 @@ def test_max_length_is_probed_with_real_tokens(tmp_path: Path) -> None:
     assert found.sample and found.sample.max_length == 20
 
 
-def test_long_text_does_not_pad_short_texts(behind: Behind, tmp_path: Path) -> None:
+def test_long_text_does_not_pad_short_texts(load_tokenized: Behind, tmp_path: Path) -> None:
     folder = write_repository(tmp_path / "films", FILMS, positions=700)
-    model = behind(folder / "model.onnx", folder / "tokenizer.json")
+    model = load_tokenized(folder / "model.onnx", folder / "tokenizer.json")
     texts = [("good " if i % 2 else "bad ") * (600 if i == 3 else 1 + i % 5) for i in range(12)]
     together = model.predict(rows(*texts))[0].copy()
     np.testing.assert_allclose(together, [model.predict(rows(text))[0][0].copy() for text in texts], rtol=1e-5)

@@ -62,8 +62,8 @@ def test_labels_are_voted_on_and_nan_propagates(serve: Callable[..., Any], tmp_p
     def ask(data: str) -> dict[str, Any]:
         body = '{"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 2], "data": [' + data + "]}]}"
         url = f"http://{server.address()}/v2/models/iris/infer"
-        with urllib.request.urlopen(url, body.encode(), timeout=60) as answer:
-            return {output["name"]: output["data"] for output in json.loads(answer.read())["outputs"]}
+        with urllib.request.urlopen(url, body.encode(), timeout=60) as prediction:
+            return {output["name"]: output["data"] for output in json.loads(prediction.read())["outputs"]}
 
     found = ask("1, 2")
     assert found["label"] == [0] == [int(np.argmax(found["probabilities"]))]

@@ -28,8 +28,13 @@ def write(path: Path, nodes: list[Any], taken: tuple[str, list[Any]], made: tupl
 
 @pytest.mark.parametrize(
     ("shape", "folds"),
-    [([SIZE], []), ([-1], []), ([SIZE], [["m0", "m1"]]), ([-1], [["m0", "m1", "m2"]])],
-    ids=["fixed", "variable", "two-as-one", "all-as-one"],
+    [
+        ([SIZE], []),
+        ([-1], []),
+        ([SIZE], [["m0", "m1"]]),
+        pytest.param([-1], [["m0", "m1", "m2"]], marks=pytest.mark.slow),
+    ],
+    ids=["fixed", "variable", "two-fused", "all-fused"],
 )
 def test_members_share_preprocessed_rows(
     serve: Callable[..., Any], tmp_path: Path, shape: list[int], folds: list[list[str]]
@@ -62,8 +67,8 @@ def test_members_share_preprocessed_rows(
     body = json.dumps({"inputs": [data], "parameters": {"return_members": True}}).encode()
     seen = []
     for _ in range(2):
-        with urllib.request.urlopen(f"http://{server.address()}/v2/models/noise/infer", body, timeout=60) as answer:
-            found = {output["name"]: np.array(output["data"]) for output in json.loads(answer.read())["outputs"]}
+        with urllib.request.urlopen(f"http://{server.address()}/v2/models/noise/infer", body, timeout=60) as prediction:
+            found = {output["name"]: np.array(output["data"]) for output in json.loads(prediction.read())["outputs"]}
         np.testing.assert_array_equal(found["y@m0"], found["y@m1"])
         np.testing.assert_array_equal(found["y@m0"], found["y@m2"])
         seen.append(found["y@m0"])

@@ -29,10 +29,11 @@ FILES = {
     "text boxes": ("rapidocr-onnxruntime", f"{OCR}/ch_PP-OCRv4_det_infer.onnx"),
     "text": ("rapidocr-onnxruntime", f"{OCR}/ch_PP-OCRv4_rec_infer.onnx"),
 }
+FAST = ("speech", "text direction")
 RANDOM = np.random.default_rng(0)
 
 
-def sound() -> Arrays:
+def audio() -> Arrays:
     return {"input": RANDOM.normal(0, 0.1, (3, 576)), "state": RANDOM.normal(size=(3, 2, 128))}
 
 
@@ -41,8 +42,8 @@ def image(height: int, width: int) -> Arrays:
 
 
 ROWS: dict[str, Callable[[], Arrays]] = {
-    "speech": lambda: sound() | {"sr": np.full(3, 16_000)},
-    "speech-16k": sound,
+    "speech": lambda: audio() | {"sr": np.full(3, 16_000)},
+    "speech-16k": audio,
     "file types": lambda: {"bytes": RANDOM.integers(0, 256, (3, 2048))},
     "text direction": lambda: image(48, 192),
     "text boxes": lambda: image(64, 96),
@@ -50,14 +51,14 @@ ROWS: dict[str, Callable[[], Arrays]] = {
 }
 
 
-def as_the_model_takes_it(name: str, values: np.ndarray, datatype: type) -> np.ndarray:
+def to_model_layout(name: str, values: np.ndarray, datatype: type) -> np.ndarray:
     """Convert to the model's layout: layer-first states and a scalar sampling rate."""
     if name == "sr":
         return np.array(values[0], datatype)
     return np.ascontiguousarray(values.swapaxes(0, 1) if name == "state" else values, datatype)
 
 
-@pytest.mark.parametrize("what", FILES)
+@pytest.mark.parametrize("what", [x if x in FAST else pytest.param(x, marks=pytest.mark.slow) for x in FILES])
 def test_real_model_matches_plain_session(serve: Callable[..., Any], tmp_path: Path, what: str) -> None:
     package, file = FILES[what]
     try:
@@ -98,11 +99,11 @@ def test_real_model_matches_plain_session(serve: Callable[..., Any], tmp_path: P
         for name, values in rows.items()
     ]
     url = f"http://{server.address()}/v2/models/real/infer"
-    with urllib.request.urlopen(url, json.dumps({"inputs": inputs}).encode(), timeout=60) as answer:
-        found = {o["name"]: np.reshape(o["data"], o["shape"]) for o in json.loads(answer.read())["outputs"]}
+    with urllib.request.urlopen(url, json.dumps({"inputs": inputs}).encode(), timeout=60) as prediction:
+        found = {o["name"]: np.reshape(o["data"], o["shape"]) for o in json.loads(prediction.read())["outputs"]}
 
     session = onnxruntime.InferenceSession(path)
-    given = {name: as_the_model_takes_it(name, values, types[name].numpy) for name, values in rows.items()}
+    given = {name: to_model_layout(name, values, types[name].numpy) for name, values in rows.items()}
     names = [output.name for output in session.get_outputs()]
     for name, expected in zip(names, session.run(names, given), strict=True):
         if name == "stateN":

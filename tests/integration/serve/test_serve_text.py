@@ -44,12 +44,12 @@ def test_text_ensemble_averages_probabilities_and_votes_on_labels(
     tensor = tritonclient.http.InferInput("text", list(rows.shape), "BYTES")
     tensor.set_data_from_numpy(rows)
     with serve(config).client() as client:
-        answer = client.infer("ensemble", [tensor], parameters={"return_members": True, "disagreement": True})
+        prediction = client.infer("ensemble", [tensor], parameters={"return_members": True, "disagreement": True})
     expected = np.mean([model.predict_proba(rows[:, 0]) for model in models], axis=0)
-    np.testing.assert_allclose(answer.as_numpy("output_probability"), expected, atol=1e-5)
+    np.testing.assert_allclose(prediction.as_numpy("output_probability"), expected, atol=1e-5)
     said = np.array([model.predict(rows[:, 0]) for model in models])
     for i, own in enumerate(said):
-        assert [label.decode() for label in answer.as_numpy(f"output_label@m{i}")] == own.tolist()
+        assert [label.decode() for label in prediction.as_numpy(f"output_label@m{i}")] == own.tolist()
     votes = [min(set(column), key=lambda label: (-column.count(label), label)) for column in said.T.tolist()]
-    assert [label.decode() for label in answer.as_numpy("output_label")] == votes
-    assert np.isfinite(answer.as_numpy("disagreement.variance")).all()  # of the probabilities
+    assert [label.decode() for label in prediction.as_numpy("output_label")] == votes
+    assert np.isfinite(prediction.as_numpy("disagreement.variance")).all()  # of the probabilities

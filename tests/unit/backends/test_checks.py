@@ -79,12 +79,12 @@ def test_empty_row_is_finite():
 def test_only_manifest_shapes_pass(spec, shape, rows):
     dims = shape[1:]
     fits = shape[0] == rows and (dims == (3,) if spec is P else len(dims) == 2 and 1 <= dims[0] <= 5 and dims[1] == 4)
-    answers = [np.zeros(shape, np.float32)]
+    results = [np.zeros(shape, np.float32)]
     if fits:
-        check_outputs("m", answers, [spec], rows)
+        check_outputs("m", results, [spec], rows)
     else:
         with pytest.raises(ModelInvalidError, match=f"member 'm': output '{spec.name}'"):
-            check_outputs("m", answers, [spec], rows)
+            check_outputs("m", results, [spec], rows)
 
 
 def test_error_names_actual_and_expected():

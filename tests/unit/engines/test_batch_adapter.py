@@ -84,5 +84,5 @@ def test_synthetic_rows_use_no_private_memory() -> None:
     wide = TensorSpec(name="x", datatype=Datatype.FP32, shape=(2**20,))
     before = anonymous_kib()
     compute = SyntheticBatches("m", Nothing(), [wide], [Y], largest=16).batch(16)
-    assert anonymous_kib() - before < 32 * 2**10  # the rows take 64 MiB, one that is being made 12
+    assert anonymous_kib() - before < 32 * 2**10  # the rows take 64 MiB, generating one row takes 12
     compute()

@@ -35,10 +35,10 @@ def test_classes_keep_scores_and_missing_class_gets_zero(classes, own, count, da
     own, datatype = own[:count], Datatype(datatype)
     values = np.random.default_rng(count).normal(0, 3, (4, count)).astype(datatype.numpy)
     labels = np.arange(4)
-    answer, same = served(classes, own, datatype=datatype).predict([values, labels])
-    assert answer.dtype == values.dtype and same is labels
+    prediction, same = served(classes, own, datatype=datatype).predict([values, labels])
+    assert prediction.dtype == values.dtype and same is labels
     for place, name in enumerate(classes):
-        np.testing.assert_array_equal(answer[:, place], values[:, own.index(name)] if name in own else 0)
+        np.testing.assert_array_equal(prediction[:, place], values[:, own.index(name)] if name in own else 0)
     logits = served(classes, own, Predictions.LOGITS, datatype).predict([values, labels])[0]
     assert np.isfinite(logits).all()
     expected = served(classes, own, datatype=datatype).predict([softmax(values), labels])[0]

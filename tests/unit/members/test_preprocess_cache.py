@@ -87,7 +87,7 @@ def test_batch_larger_than_cache_is_correct(memory: tuple[int, mmap.mmap]) -> No
         found = prepared(rows, batch, graph.predict)
         assert found[:, 5].tolist() == list(batch)
     prepared(rows, range(17, 20), graph.predict)
-    assert graph.counts[17:20].tolist() == [2, 2, 2]  # there was no room for them the first time
+    assert graph.counts[17:20].tolist() == [2, 2, 2]  # they did not fit the first time
 
 
 def test_failed_row_is_retried_by_next_member(memory: tuple[int, mmap.mmap]) -> None:
