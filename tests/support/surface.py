@@ -173,7 +173,7 @@ def _metrics() -> Iterator[Line]:
     config = SimpleNamespace(name="", version="")
     pipeline: Any = SimpleNamespace(config=config, in_flight=0, health=lambda: health)
     counters = RequestCounters(["member"])
-    counters.lacked(["member"])
+    counters.record_missing(["member"])
     operator = Metrics()
     operator.request("GET", "pods", 200)
     operator.show_devices({("type", "used"): 1})

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ensemble_runtime.config import Rule
-
 
 @dataclass(frozen=True, slots=True)
 class OpenStages:
     """A two-stage cascade whose first stage holds most of the weight. The planner assigns the members."""
 
-    rule: Rule
+    rule: str
     weights: tuple[float, ...]
     """Member weights, in the problem's order."""
     further: float

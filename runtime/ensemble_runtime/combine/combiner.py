@@ -100,8 +100,6 @@ class Combiner:
         reports.head += waiting
         return True
 
-    process_lone_row = process_inline
-
     def recover(self) -> None:
         """Take over from a combiner that died: record its pending reports, then accumulate open requests again."""
         arena = self._arena

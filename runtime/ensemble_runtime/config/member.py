@@ -16,7 +16,7 @@ from ensemble_runtime.config.base import (
     PartitionObjective,
     Precision,
     Predictions,
-    Rule,
+    RuleName,
     Schema,
     Sha256,
     TensorName,
@@ -78,7 +78,7 @@ class TensorSpec(Schema):
         max_length=1024,
         description="For a BYTES input, valid texts that fill the elements of synthetic rows in rotation.",
     )
-    rule: Rule | None = Field(
+    rule: RuleName | None = Field(
         None, description="For an output, a rule that overrides `combination.rule`; labels are voted on."
     )
     classes: Classes = Field(

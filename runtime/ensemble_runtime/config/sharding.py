@@ -8,10 +8,8 @@ from __future__ import annotations
 
 from ensemble_runtime.config.base import Datatype, Predictions
 from ensemble_runtime.config.combination import Combination
-from ensemble_runtime.config.rules import builtin_rules, rule_traits
+from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.runtime_config import Cell, RuntimeConfig
-
-SUMS = frozenset(builtin_rules(lambda traits: traits.streaming))
 
 
 def expand_config(config: RuntimeConfig) -> RuntimeConfig:

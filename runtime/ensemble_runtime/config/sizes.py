@@ -63,7 +63,7 @@ def tensor_bytes(config: RuntimeConfig) -> int:
     """Return the bytes per row over all tables: inputs, member outputs, partial sums and combined outputs."""
     inputs, outputs = sum(map(row_stride, config.inputs)), sum(map(row_stride, config.outputs))
     partial = len(shard_summed_members(config)) + len(partial_sum_leaders(config))
-    return inputs + (len(config.members) + partial + 1) * outputs
+    return inputs + (len(config.members) + partial) * outputs + sum(map(row_stride, config.combined_outputs))
 
 
 def queue_rows(config: RuntimeConfig) -> int:

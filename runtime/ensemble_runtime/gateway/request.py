@@ -607,7 +607,7 @@ class InferenceCall:
         if self._ended:  # the client disconnected while a thread encoded the response
             return
         if outcome.missing:
-            counters.lacked(outcome.missing)
+            counters.record_missing(outcome.missing)
         if isinstance(response, RequestError):
             self._error = response.detach()
             self._respond_with_error()

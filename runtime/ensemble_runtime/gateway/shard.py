@@ -137,7 +137,7 @@ def _parse_partial(document: object, members: Sequence[str]) -> PartialSumSpec |
         partial = PartialSumSpec.model_validate(document)
     except ValidationError as error:
         raise bad_request(f"{PARTIAL_SUM_FIELD}: {error.errors()[0]['msg']}") from None
-    if not rule_traits(partial.rule).streaming:
+    if not rule_traits(partial.rule).can_stream(partial.predictions):
         raise bad_request(f"{PARTIAL_SUM_FIELD}.rule: {partial.rule} needs each member's rows")
     if not partial.shares or not set(partial.shares) <= set(members):
         raise bad_request(f"{PARTIAL_SUM_FIELD}.shares: expected members of {', '.join(members)}")

@@ -164,7 +164,7 @@ class Arena:
         # Tensors. The owning gateway writes inputs, and cells write member outputs. Combined outputs are written by the
         # holder of the combiner's lock, or by the cells of a fused group that contains all members.
         self.inputs = [self._allocator.bytes(rows * stride) for stride in geo.input_strides]
-        self.outputs = [self._allocator.bytes(rows * stride) for stride in geo.output_strides]
+        self.outputs = [self._allocator.bytes(rows * row_stride(spec)) for spec in config.combined_outputs]
         self.member_outputs = [
             [self._allocator.bytes(rows * stride) for stride in geo.output_strides] for _ in range(members)
         ]
@@ -321,7 +321,7 @@ class Arena:
 
     def output_rows(self, index: int) -> NDArray[np.generic]:
         """Return a fixed-shape combined output, shape (rows, *shape)."""
-        return _as_rows(self.outputs[index], self.config.outputs[index], self.geometry.rows)
+        return _as_rows(self.outputs[index], self.config.combined_outputs[index], self.geometry.rows)
 
 
 def gateway_roles(gateways: int) -> tuple[str, ...]:

@@ -19,8 +19,8 @@ from functools import partial
 from pathlib import Path
 
 from ensemble_runtime.combine.combiner import run_combination
-from ensemble_runtime.combine.rules.stacking import COMBINATION_MODEL
-from ensemble_runtime.config import DeviceKind, Rule, RuntimeConfig
+from ensemble_runtime.combine.rules.registry import COMBINATION_MODEL, check_rules
+from ensemble_runtime.config import DeviceKind, RuntimeConfig
 from ensemble_runtime.config.sharding import expand_config
 from ensemble_runtime.devices.resources import retain_freed_memory
 from ensemble_runtime.errors import StartupError
@@ -75,7 +75,7 @@ def fetch_models(config: RuntimeConfig, cache: Path) -> dict[str, FetchedModel]:
     real = {device.name for device in config.devices if device.kind is not DeviceKind.SIMULATED}
     needed = {cell.member for cell in config.cells if cell.device in real}
     models = {m.name: fetch_member(m, cache) for m in config.members if m.name in needed}
-    if config.combination.rule is Rule.STACKING and config.combination.model is not None:
+    if config.combination.model is not None:
         models[COMBINATION_MODEL] = fetch(config.combination.model, cache)
     return models
 
@@ -95,6 +95,7 @@ def run(config: RuntimeConfig, cache: Path, gateway: GatewayMain) -> int:
         EnsembleError: The runtime could not start; no process is left behind.
     """
     config = expand_config(config)
+    check_rules(config)
     check_tokens(config)
     listeners = Listeners.of(config)
     models = fetch_models(config, cache)  # kept until the end: a restarted process loads its model again

@@ -91,7 +91,7 @@ class Kwok:
 
     @contextmanager
     def without_plugin(self, name: str) -> Iterator[None]:
-        """Remove a node's GPUs and labels for the duration, as if its device plugin had stopped. Its pods keep running."""
+        """Remove a node's GPUs and labels for the duration, as if its device plugin had stopped."""
         path = f"/api/v1/nodes/{name}"
         before = self.plane.admin.get(path)
         labels = {k: v for k, v in before["metadata"]["labels"].items() if k.startswith("nvidia.com/")}

@@ -37,7 +37,7 @@ def test_failures_are_counted_by_reason() -> None:
     counters = RequestCounters(["a", "b"])
     assert counters.last_inference_ms() == 0
     counters.record_failure(FailureReason.REJECTED, 0)
-    counters.lacked({"b": "slow"})
+    counters.record_missing({"b": "slow"})
     assert counters.failed == dict.fromkeys(FailureReason, 0) | {FailureReason.REJECTED: 1}
     assert counters.missing == {"a": 0, "b": 1}
     assert counters.failed_ns > 0 and counters.last_inference_ms() > 0

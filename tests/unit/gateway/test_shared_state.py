@@ -45,7 +45,7 @@ def test_counters_sum_over_gateways(tables: GatewayTables) -> None:
     for rows, one in zip((2, 3), counters, strict=True):
         one.record_success(rows, 0, 0, 0)
         one.record_failure(FailureReason.REJECTED, 0)
-        one.lacked("b")
+        one.record_missing("b")
     for one in counters:
         assert (one.succeeded, one.rows, one.failed[FailureReason.REJECTED]) == (2, 5, 2)
         assert one.missing == {"a": 0, "b": 2, "c": 0}

@@ -307,7 +307,7 @@ class Pipeline(RuleBasedStateMachine):
         arrived = (entries[:, 3] == ARRIVED).all()
         lone = self.lone_rows[cell] if arrived and len(entries) == 1 else None
         if lone is not None and dies != "no" and lone._lock.acquire_as_cell():
-            if dies != "at once" and lone._combiner.process_lone_row(cell) and dies == "before it releases":
+            if dies != "at once" and lone._combiner.process_inline(cell) and dies == "before it releases":
                 lone._combiner.publish()
             lone._combiner._completions.completions.clear()
             self.alive[cell] = False

@@ -74,7 +74,7 @@ def _tensor_line(tensor: EnsembleTensor) -> str:
     if tensor.examples:
         fields.append(f"examples: {_format_list(tensor.examples)}")
     if tensor.rule is not None:
-        fields.append(f"rule: {tensor.rule.value}")
+        fields.append(f"rule: {tensor.rule}")
     if tensor.classes:
         fields.append(f"classes: {_format_list(tensor.classes)}")
     return _with_comment(f"    - {{{', '.join(fields)}}}", tensor.comment)

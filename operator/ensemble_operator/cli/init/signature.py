@@ -8,7 +8,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
-from ensemble_runtime.config import Datatype, Precision, Predictions, Rule
+from ensemble_runtime.config import Datatype, Precision, Predictions
 from ensemble_runtime.config.formats import format_info
 from ensemble_runtime.config.model_description import (
     DescribedModel,
@@ -62,7 +62,7 @@ class EnsembleTensor:
     shape: tuple[int, ...]
     max_length: int | None = None
     comment: str = ""
-    rule: Rule | None = None
+    rule: str | None = None
     classes: tuple[str, ...] = ()
     examples: tuple[str, ...] = ()
 

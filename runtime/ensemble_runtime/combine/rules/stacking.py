@@ -10,14 +10,11 @@ import numpy as np
 
 from ensemble_runtime.backends.checks import check_outputs, find_non_finite_rows, warm_up
 from ensemble_runtime.combine.rules.base import Array, PerRowRule, Shares
-from ensemble_runtime.combine.rules.registry import COMBINATION_MODEL
 from ensemble_runtime.config import Device, DeviceKind, Member, Predictions, Rule, RuntimeConfig
 from ensemble_runtime.config.rules import BUILTIN_TRAITS
 from ensemble_runtime.errors import ModelInvalidError
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.members.postprocess import softmax
-
-__all__ = ["COMBINATION_MODEL", "Stacking", "stack_features"]
 
 _NAME = "stacking"
 

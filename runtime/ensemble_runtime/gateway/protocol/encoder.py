@@ -82,7 +82,7 @@ class ResponseEncoder:
         """`regions` receives the outputs that clients request in shared memory."""
         self._regions = regions
         self._model = {"model_name": config.name, "model_version": config.version}
-        self._specs = config.outputs
+        self._specs = config.combined_outputs
         self._classes = tuple(encode_class_names(spec) for spec in config.outputs)
         self._types = tuple(np.dtype(spec.numpy) for spec in config.outputs)
         self._members = tuple(member.name for member in config.members if not member.shadow)

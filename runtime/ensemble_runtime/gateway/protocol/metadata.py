@@ -45,7 +45,7 @@ def model_metadata(config: RuntimeConfig) -> dict[str, Any]:
         "versions": [config.version],
         "platform": "ensemble",
         "inputs": [_tensor_metadata(spec) for spec in config.inputs],
-        "outputs": [_tensor_metadata(spec) for spec in config.outputs],
+        "outputs": [_tensor_metadata(spec) for spec in config.combined_outputs],
     }
 
 
@@ -70,7 +70,7 @@ def model_config(config: RuntimeConfig, max_rows: int) -> dict[str, Any]:
     kinds |= {remote.name: "KIND_MODEL" for remote in config.remotes}
     cells = dict.fromkeys((cell.member, cell.device) for cell in config.cells)
     parameters = {
-        "rule": config.combination.rule.value,
+        "rule": str(config.combination.rule),
         "predictions": config.combination.predictions.value,
         "members": ",".join(member.name for member in config.members),
     } | {f"max_length.{spec.name}": str(spec.max_length) for spec in config.inputs if not spec.fixed}
@@ -88,7 +88,7 @@ def model_config(config: RuntimeConfig, max_rows: int) -> dict[str, Any]:
         "platform": "ensemble",
         "max_batch_size": max_rows,
         "input": [_config_tensor(spec) for spec in config.inputs],
-        "output": [_config_tensor(spec) for spec in config.outputs],
+        "output": [_config_tensor(spec) for spec in config.combined_outputs],
         "instance_group": [
             {"name": f"{member}@{device}", "kind": kinds[device], "count": 1} for member, device in cells
         ],
@@ -263,7 +263,7 @@ def _schemas(config: RuntimeConfig) -> Document:
                 "parameters": parameters,
                 "outputs": {
                     "type": "array",
-                    "items": {"anyOf": [*(_tensor_schema(o) for o in config.outputs), _extra_output_schema()]},
+                    "items": {"anyOf": [*(_tensor_schema(o) for o in config.combined_outputs), _extra_output_schema()]},
                 },
             },
         },

@@ -55,7 +55,7 @@ class RequestCounters:
         own[_FAILED_NS] += now - started
         own[_LAST] = now
 
-    def lacked(self, members: Iterable[str]) -> None:
+    def record_missing(self, members: Iterable[str]) -> None:
         """Count the members that were missing from a request, whether or not it succeeded."""
         for member in members:
             self._own[self._member_indices[member]] += 1

@@ -15,7 +15,8 @@ import numpy as np
 import orjson
 from numpy.typing import NDArray
 
-from ensemble_runtime.config import Name, Predictions, Rule, RuntimeConfig, Schema, TensorSpec
+from ensemble_runtime.config import Name, Predictions, RuntimeConfig, Schema, TensorSpec
+from ensemble_runtime.config.base import RuleName
 from ensemble_runtime.errors import ManifestError
 from ensemble_runtime.shm.codes import DIED, REASONS
 
@@ -50,7 +51,7 @@ def read_authorization(token_file: str) -> bytes:
 class PartialSumSpec(Schema):
     """Specifies how a shard sums some members' outputs, so that only the sum is returned."""
 
-    rule: Rule
+    rule: RuleName
     predictions: Predictions
     shares: dict[Name, float]
 
