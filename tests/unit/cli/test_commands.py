@@ -114,9 +114,10 @@ def test_invalid_manifest_prints_one_line_per_error(ensemblectl: Run, manifest: 
         done = ensemblectl(*command, manifest)
         assert done.returncode == 65
         assert done.stdout == ""
-        first, second = done.stderr.splitlines()
+        first, duplicate, second = done.stderr.splitlines()
         assert first.startswith(f"ensemblectl: {manifest}:6: spec.members[0].model.format: got 'Onyx', expected one of")
         assert second.startswith(f"{manifest}:7: spec.members[1].model.format: got 'Onyx', expected one of")
+        assert duplicate.startswith(f"{manifest}:7: spec.members[1].name: got 'big'")
 
 
 def test_missing_profile_error_names_the_member(ensemblectl: Run, manifest: Path) -> None:

@@ -384,7 +384,7 @@ def test_init_on_folder_writes_manifest_and_reports_skipped_files(ensemblectl: R
     ("activations", "expected"),
     [
         (["Softmax"] * 5, "5 are folds of one model"),
-        (["Softmax"] * 3 + ["Identity"], "3 of 4 are folds of one model"),
+        pytest.param(["Softmax"] * 3 + ["Identity"], "3 of 4 are folds of one model", marks=pytest.mark.slow),
         (["Identity"] * 2 + ["Softmax"] * 3 + ["Tanh"], "3 and 2 of 6 are folds of one model each"),
     ],
 )

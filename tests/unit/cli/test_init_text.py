@@ -39,8 +39,13 @@ def test_text_ensemble_uses_each_models_tokenizer_and_classes(
     ("config", "options", "texts"),
     [
         ({"sbert_ce_default_activation_function": "torch.nn.modules.linear.Identity"}, (), 2),
-        ({"sentence_transformers": {"activation_fn": "torch.nn.modules.activation.Sigmoid"}}, (), 2),
-        ({"id2label": {"0": "ENTAILMENT", "1": "NOT_ENTAILMENT"}}, (), 2),
+        pytest.param(
+            {"sentence_transformers": {"activation_fn": "torch.nn.modules.activation.Sigmoid"}},
+            (),
+            2,
+            marks=pytest.mark.slow,
+        ),
+        pytest.param({"id2label": {"0": "ENTAILMENT", "1": "NOT_ENTAILMENT"}}, (), 2, marks=pytest.mark.slow),
         ({"id2label": {"0": "entailment", "1": "neutral"}}, ("--shape", "text=1"), 1),
         ({}, ("--shape", "text=2"), 2),
     ],
