@@ -23,12 +23,12 @@ from ensemble_operator.cli.command_errors import DataError, ServerRefusedError
 from ensemble_runtime.config import Datatype
 
 if TYPE_CHECKING:
+    import numpy as np
     from numpy.typing import NDArray
 
     Arrays = Mapping[str, NDArray[Any]]
     Rows = slice | NDArray[Any]
-    "Row selection of one request, as a numpy index."
-    import numpy as np
+    """Row selection of one request, as a numpy index."""
 
 
 _TARGET_SECONDS = 3.0
