@@ -1,23 +1,23 @@
-"""What can go wrong, as a small hierarchy; every class carries the exit code that the process ends with.
+"""The exception hierarchy. Each class carries the exit code of the process.
 
-Exit codes follow sysexits.h where it has a fitting meaning, so that scripts and probes can tell the causes apart.
+Exit codes follow sysexits.h where it has a matching meaning, so that scripts and probes can distinguish the causes.
 """
 
 
 class EnsembleError(Exception):
-    """Any failure that is reported to a person as one line, without a traceback."""
+    """A failure that is reported to the user as one line, without a traceback."""
 
     exit_code = 1
 
 
 class ManifestError(EnsembleError):
-    """The manifest or the runtime configuration is wrong; the message names the field."""
+    """The manifest or the runtime configuration is invalid. The message names the field."""
 
     exit_code = 65
 
 
 class ModelUnavailableError(EnsembleError):
-    """A model cannot be fetched: missing file, refused or failed download."""
+    """A model cannot be fetched: the file is missing, or the download was rejected or failed."""
 
     exit_code = 66
 
@@ -27,19 +27,19 @@ class ModelNotCachedError(ModelUnavailableError):
 
 
 class ModelEvictedError(EnsembleError):
-    """A model that was fetched before is gone from the cache, and has to be fetched again."""
+    """A previously fetched model was evicted from the cache, and must be fetched again."""
 
     exit_code = 75
 
 
 class DigestMismatchError(EnsembleError):
-    """A model's bytes are not those that the manifest pinned by sha256."""
+    """A model's SHA-256 digest differs from the one in the manifest."""
 
     exit_code = 67
 
 
 class ModelInvalidError(EnsembleError):
-    """A model cannot be parsed, needs pickle without leave, or does not do what the manifest says."""
+    """A model cannot be parsed, requires pickle while `allowPickle` is false, or does not match the manifest."""
 
     exit_code = 68
 
@@ -57,7 +57,7 @@ class OutOfMemoryError(EnsembleError):
 
 
 class SharedMemoryError(EnsembleError):
-    """The shared memory for the arena cannot be had; the message names the size that is needed."""
+    """The arena's shared memory cannot be allocated. The message states the required size."""
 
     exit_code = 71
 

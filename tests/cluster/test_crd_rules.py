@@ -241,3 +241,19 @@ def test_a_profile_stays_a_profile_of_the_same(control_plane: ControlPlane, name
     corrected = {**points[0], "seconds": 0.02}
     (found,) = admin.merge(path, {"spec": {"points": [corrected]}})["spec"]["points"]
     assert corrected.items() <= found.items()
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [
+        {"combination": {"rule": "Custom"}, "outputs": outputs([1])},
+        {"combination": {"rule": "Custom", "model": TOP}},
+        {"members": model(format="Custom")},
+    ],
+)
+def test_plugin_names_are_checked_by_operator_not_api_server(
+    control_plane: ControlPlane, spec: Mapping[str, Any]
+) -> None:
+    control_plane.admin.create(ensemble(**spec), dryRun="All")
+    with pytest.raises(ManifestError, match="got 'Custom', expected one of "):
+        load_manifest(yaml.safe_dump(ensemble(**spec)), folder="/")

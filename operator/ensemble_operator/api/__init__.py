@@ -1,1 +1,1 @@
-"""What users write: the `InferenceEnsemble` and `ModelProfile` documents, and the CRDs generated from them."""
+"""The `InferenceEnsemble` and `ModelProfile` models, and the CRDs that are generated from them."""

@@ -1,4 +1,4 @@
-"""Contradictions between fields, reported through pydantic with the path of each."""
+"""Cross-field validation errors, reported through pydantic with the path of each field."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ Path = tuple[str | int, ...]
 
 
 def refuse(faults: Iterable[tuple[Path, str]]) -> None:
-    """Raise one error that carries all faults; do nothing when there is none.
+    """Raise one error that carries all faults, or do nothing if there are none.
 
     Args:
-        faults: Path, relative to the value under validation, and message of each.
+        faults: The path, relative to the validated value, and the message of each fault.
 
     Raises:
-        PydanticCustomError: Of type `KIND`; its context holds the faults.
+        PydanticCustomError: Its type is `KIND`, and its context holds the faults.
     """
     found = [(tuple(path), message) for path, message in faults]
     if found:
@@ -30,16 +30,16 @@ def refuse(faults: Iterable[tuple[Path, str]]) -> None:
 
 
 def distinct(attribute: str | None = None) -> AfterValidator:
-    """A validator of lists: no two items alike, or alike in one attribute."""
+    """Return a validator that rejects duplicate list items, or items that share the value of `attribute`."""
 
     def check(items: tuple[Any, ...]) -> tuple[Any, ...]:
-        refuse(_repeated([item if attribute is None else getattr(item, attribute) for item in items], attribute))
+        refuse(_find_duplicates([item if attribute is None else getattr(item, attribute) for item in items], attribute))
         return items
 
     return AfterValidator(check)
 
 
-def _repeated(values: list[Any], attribute: str | None) -> Iterable[tuple[Path, str]]:
+def _find_duplicates(values: list[Any], attribute: str | None) -> Iterable[tuple[Path, str]]:
     first: dict[object, int] = {}
     for i, value in enumerate(values):
         if value in first:

@@ -1,4 +1,4 @@
-"""The CustomResourceDefinitions, from the models; ``ensemble_operator.cli.crd_files`` writes them to files."""
+"""Generates the CustomResourceDefinitions from the models."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ CATEGORY = "ensembles"
 
 
 def crds() -> dict[str, dict[str, Any]]:
-    """Every CRD, by the name of its file."""
+    """Return all CRDs by file name."""
     return {
-        "inferenceensembles.yaml": _crd(
+        "inferenceensembles.yaml": _build_crd(
             InferenceEnsemble,
             "inferenceensembles",
             ["ie"],
             _ENSEMBLE_COLUMNS,
             subresources={"status": {}, "scale": _SCALE},
         ),
-        "modelprofiles.yaml": _crd(ModelProfile, "modelprofiles", ["mp"], _PROFILE_COLUMNS, subresources={}),
+        "modelprofiles.yaml": _build_crd(ModelProfile, "modelprofiles", ["mp"], _PROFILE_COLUMNS, subresources={}),
     }
 
 
@@ -58,7 +58,7 @@ _PROFILE_COLUMNS = [
 ]
 
 
-def _crd(
+def _build_crd(
     model: type[BaseModel],
     plural: str,
     short: list[str],
@@ -70,7 +70,7 @@ def _crd(
         "name": VERSION,
         "served": True,
         "storage": True,
-        "schema": {"openAPIV3Schema": _root(structural(model, VALIDATIONS))},
+        "schema": {"openAPIV3Schema": _restrict_root(structural(model, VALIDATIONS))},
         "additionalPrinterColumns": columns,
     }
     return {
@@ -93,8 +93,8 @@ def _crd(
     }
 
 
-def _root(schema: dict[str, Any]) -> dict[str, Any]:
-    """At its root a CRD may say no more of apiVersion and kind than their type, and of metadata than the name."""
+def _restrict_root(schema: dict[str, Any]) -> dict[str, Any]:
+    """Reduce the root to what a CRD may specify: the types of apiVersion and kind, and metadata.name."""
     name = schema["properties"]["metadata"]["properties"]["name"]
     fixed: dict[str, Any] = {
         "apiVersion": {"type": "string"},

@@ -1,4 +1,4 @@
-"""YAML text to plain documents that know their line numbers, with limits on size, depth and aliases."""
+"""Parses YAML into plain values with line numbers, with limits on size, depth and alias expansion."""
 
 from __future__ import annotations
 
@@ -17,32 +17,33 @@ MAX_DEPTH = 32
 MAX_VALUES = 200_000
 MAX_DOCUMENTS = 1024
 
-# The C reader where PyYAML was built with it: about ten times as fast, with the same result.
+# Use the C loader if PyYAML was built with it: it is about ten times as fast, with the same result.
 _Loader: type[yaml.SafeLoader] = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 _TAGS = {
     f"tag:yaml.org,2002:{kind}"
     for kind in ("null", "bool", "int", "float", "str", "timestamp", "value", "merge", "seq", "map")
 }
 _PLAIN_KEY = re.compile(r"[A-Za-z0-9_./-]+")
-_NUMBER = re.compile(r"[-+]?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9]+)?")  # JSON's, which YAML 1.1 takes for text
+# a JSON number; YAML 1.1 parses some as strings
+_NUMBER = re.compile(r"[-+]?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 
 
 @dataclass(frozen=True)
 class Fault:
-    """One thing wrong, where it is, and what was expected instead."""
+    """A validation error with its location."""
 
     path: Path
     message: str
     line: int | None = None
-    """Line of the text, from 1."""
+    """The line number, starting at 1."""
 
     def __str__(self) -> str:
-        """As a person reads it: ``spec.members[2].model.format: got ...``."""
+        """Format the error as ``spec.members[2].model.format: got ...``."""
         return f"{spell(self.path)}: {self.message}" if self.path else self.message
 
 
 def spell(path: Path) -> str:
-    """A path as a person writes it, e.g. ``spec.members[2].name``."""
+    """Format a field path, e.g. ``spec.members[2].name``."""
     text = ""
     for step in path:
         plain = isinstance(step, str) and _PLAIN_KEY.fullmatch(step)
@@ -52,27 +53,27 @@ def spell(path: Path) -> str:
 
 @dataclass(frozen=True)
 class Document:
-    """One YAML document as JSON would hold it. Empty fields are left out, as Kubernetes does."""
+    """One YAML document as JSON-compatible values. Null fields are dropped, as in Kubernetes."""
 
     value: object
     lines: Mapping[Path, int]
     faults: tuple[Fault, ...]
 
     def line(self, path: Path) -> int | None:
-        """The line of a value, or of the nearest one around it."""
+        """Return the line of a value, or of its nearest ancestor."""
         return next((self.lines[path[:n]] for n in range(len(path), -1, -1) if path[:n] in self.lines), None)
 
 
 def documents(text: str) -> Iterator[Document]:
-    """Read the documents of a YAML text, leaving out empty ones.
+    """Parse the documents of a YAML text, skipping empty ones.
 
     Raises:
-        yaml.YAMLError: The text is no YAML.
-        ValueError: It is larger, deeper or longer than a manifest may be.
+        yaml.YAMLError: The text is not valid YAML.
+        ValueError: The text exceeds a limit on size, depth or number of documents.
     """
     if len(text.encode(errors="replace")) > MAX_BYTES:
         raise ValueError(f"the text is larger than {MAX_BYTES >> 20} MiB, the most that a manifest may have")
-    _bound_depth(text)
+    _check_depth(text)
     loader = _Loader(text)
     try:
         for number in range(MAX_DOCUMENTS + 1):
@@ -80,16 +81,16 @@ def documents(text: str) -> Iterator[Document]:
                 return
             if number == MAX_DOCUMENTS:
                 raise ValueError(f"more than {MAX_DOCUMENTS} documents in one text")
-            walk = _Walk(loader)
-            value = walk.value(cast(yaml.Node, loader.get_node()), ())
-            if value is not None or walk.faults:
-                yield Document(value, walk.lines, tuple(walk.faults))
+            converter = _NodeConverter(loader)
+            value = converter.value(cast(yaml.Node, loader.get_node()), ())
+            if value is not None or converter.faults:
+                yield Document(value, converter.lines, tuple(converter.faults))
     finally:
         loader.dispose()
 
 
-def _bound_depth(text: str) -> None:
-    """Refuse deep nesting before anything recurses over it."""
+def _check_depth(text: str) -> None:
+    """Reject deep nesting before any recursive processing."""
     depth = 0
     for event in yaml.parse(text, _Loader):
         depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
@@ -98,13 +99,13 @@ def _bound_depth(text: str) -> None:
 
 
 def _line(part: yaml.Node | yaml.Event) -> int:
-    assert part.start_mark is not None  # it is only for parts that were not read from text
+    assert part.start_mark is not None  # only nodes that were built in code have none
     return part.start_mark.line + 1
 
 
 @dataclass
-class _Walk:
-    """One pass over the nodes of a document. Aliases are written out, so the budget counts what they expand to."""
+class _NodeConverter:
+    """Converts the nodes of a document. Aliases are expanded, and their expansion counts towards the limit."""
 
     loader: yaml.SafeLoader
     lines: dict[Path, int] = field(default_factory=dict)
@@ -116,7 +117,7 @@ class _Walk:
         if len(self.lines) > MAX_VALUES or len(path) > MAX_DEPTH:
             raise ValueError(f"line {line}: more than {MAX_VALUES} values, or aliases that never end")
         if node.tag not in _TAGS:
-            self._fault(path, f"the tag {node.tag} has no meaning here; remove it", node)
+            self._add_fault(path, f"the tag {node.tag} has no meaning here; remove it", node)
         if isinstance(node, yaml.SequenceNode):
             return [self.value(child, (*path, i)) for i, child in enumerate(node.value)]
         if isinstance(node, yaml.MappingNode):
@@ -125,12 +126,12 @@ class _Walk:
         return self._scalar(node, path)
 
     def _mapping(self, node: yaml.MappingNode, path: Path) -> dict[str, object]:
-        self._refuse_repeated_keys(node, path)
+        self._check_duplicate_keys(node, path)
         self.loader.flatten_mapping(node)
         out: dict[str, object] = {}
         for key, child in node.value:
             if not isinstance(key, yaml.ScalarNode):
-                self._fault(path, "a key must be plain text", key)
+                self._add_fault(path, "a key must be plain text", key)
                 continue
             self.lines[(*path, key.value)] = _line(key)
             value = self.value(child, (*path, key.value))
@@ -138,17 +139,17 @@ class _Walk:
                 out[key.value] = value
         return out
 
-    def _refuse_repeated_keys(self, node: yaml.MappingNode, path: Path) -> None:
+    def _check_duplicate_keys(self, node: yaml.MappingNode, path: Path) -> None:
         seen: set[str] = set()
         for key, _ in node.value:
             if isinstance(key, yaml.ScalarNode):
                 if key.value in seen:
-                    self._fault((*path, key.value), "written twice; keep one", key)
+                    self._add_fault((*path, key.value), "written twice; keep one", key)
                 seen.add(key.value)
 
     def _scalar(self, node: yaml.ScalarNode, path: Path) -> object:
         kind, text = node.tag.rpartition(":")[2], node.value
-        value: Any = text  # dates too: Kubernetes reads them as text
+        value: Any = text  # including dates, which Kubernetes reads as strings
         if kind == "null":
             return None
         if kind == "bool":
@@ -160,9 +161,9 @@ class _Walk:
         elif kind == "str" and not node.style and _NUMBER.fullmatch(text):
             value = float(text)
         if isinstance(value, float) and not math.isfinite(value):
-            self._fault(path, f"got {text}, expected a finite number", node)
+            self._add_fault(path, f"got {text}, expected a finite number", node)
             return 0.0
         return value
 
-    def _fault(self, path: Path, message: str, node: yaml.Node) -> None:
+    def _add_fault(self, path: Path, message: str, node: yaml.Node) -> None:
         self.faults.append(Fault(path, message, _line(node)))

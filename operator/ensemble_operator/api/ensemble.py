@@ -1,4 +1,4 @@
-"""`InferenceEnsemble`, the document that a user writes."""
+"""The `InferenceEnsemble` resource."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ MAX_BATCH_SIZES = 32
 MAX_REPLICAS = 1000
 
 TO_EVALUATE = "to evaluate"
-"""In pydantic's context: the document is read to find the thresholds of its cascade, which may be missing."""
+"""A validation context flag: cascade thresholds may be missing, because evaluation is about to find them."""
 
 
 ServiceName = Annotated[str, StringConstraints(pattern=r"^[a-z]([-a-z0-9]*[a-z0-9])?$", max_length=63)]
@@ -45,7 +45,7 @@ Tensors = Annotated[tuple[TensorSpec, ...], Field(min_length=1, max_length=MAX_T
 
 
 class Metadata(Schema):
-    """The part of an object's metadata that matters here; what the API server adds is ignored."""
+    """The metadata that this API uses. Fields that the API server adds are ignored."""
 
     model_config = ConfigDict(extra="ignore")
 
@@ -56,13 +56,13 @@ class Metadata(Schema):
 
 
 class EnsembleMetadata(Metadata):
-    """Metadata whose name can be that of the ensemble's Service."""
+    """Metadata whose name is also valid for the ensemble's Service."""
 
     name: ServiceName
 
 
 class MemberSpec(Member):
-    """One model of the ensemble, with its weight and what the planner may do with it."""
+    """One model of the ensemble, with its weight and its constraints for the planner."""
 
     batch_sizes: Annotated[tuple[BatchSize, ...], distinct()] = Field(
         (1, 2, 4, 8, 16, 32, 64, 128),
@@ -73,34 +73,34 @@ class MemberSpec(Member):
     )
     device_kinds: DeviceKinds = Field(
         tuple(DeviceKind),
-        description="Kinds of device that may run it.",
+        description="Device kinds on which the member may run.",
         json_schema_extra=SET,
     )
-    fuse: bool = Field(True, description="Compute it as one with members of its architecture, where that is faster.")
+    fuse: bool = Field(True, description="Fuse the member with others of the same architecture if that is faster.")
 
     @model_validator(mode="after")
-    def _model_predicts(self) -> Self:
+    def _check_model_predicts(self) -> Self:
         if format_info(self.model.format).is_tokenizer:
             raise ValueError("`model.format`: a tokenizer predicts nothing; it belongs into `prepare`")
         return self
 
 
 class SimulatedDevices(Schema):
-    """Simulated devices: their memory is as stated here, their batch times are those of ModelProfiles."""
+    """Simulated devices, with the memory given here and the batch latencies of ModelProfiles."""
 
-    type: DeviceType = Field(description="What profiles are keyed by, e.g. NVIDIA-A100-SXM4-40GB.")
-    count: int = Field(1, ge=1, le=4096, description="How many.")
-    memory_mib: int = Field(ge=1, le=2**24, description="Memory of each.")
+    type: DeviceType = Field(description="Device type by which profiles are keyed, e.g. NVIDIA-A100-SXM4-40GB.")
+    count: int = Field(1, ge=1, le=4096, description="Number of devices.")
+    memory_mib: int = Field(ge=1, le=2**24, description="Memory of each device, in MiB.")
 
 
 class DeviceChoice(Schema):
-    """Which devices may serve the ensemble."""
+    """The devices that may serve the ensemble."""
 
     kinds: DeviceKinds | None = Field(
         None,
         description=(
-            "Default: Simulated where `simulated` lists some, otherwise GPU and CPU. In a cluster a member that ran on "
-            "a GPU goes to cores only where CPU is named here."
+            "Allowed device kinds. Default: Simulated if `simulated` lists devices, otherwise GPU and CPU. In "
+            "a cluster, a member that ran on a GPU moves to a CPU only if CPU is listed here."
         ),
         json_schema_extra=SET,
     )
@@ -108,9 +108,9 @@ class DeviceChoice(Schema):
         None,
         ge=1,
         le=65_536,
-        description="Most devices of one copy. Default: in a cluster as many as there are members, locally no limit.",
+        description="Maximum devices per replica. Default: the number of members in a cluster, no limit locally.",
     )
-    cpu_cores_per_device: int = Field(1, ge=1, le=1024, description="Cores that make up one CPU device.")
+    cpu_cores_per_device: int = Field(1, ge=1, le=1024, description="Number of cores in one CPU device.")
     simulated: Annotated[tuple[SimulatedDevices, ...], distinct("type")] = Field(
         (),
         max_length=64,
@@ -119,7 +119,7 @@ class DeviceChoice(Schema):
     )
 
     @model_validator(mode="after")
-    def _simulated_agree(self) -> Self:
+    def _check_simulated(self) -> Self:
         if self.kinds is not None and (DeviceKind.SIMULATED in self.kinds) != bool(self.simulated):
             message = "Simulated belongs here exactly when `simulated` lists devices"
             refuse([(("kinds",), message)])
@@ -127,66 +127,68 @@ class DeviceChoice(Schema):
 
     @property
     def effective_kinds(self) -> tuple[DeviceKind, ...]:
-        """The kinds that may serve, with the default filled in."""
+        """The allowed device kinds, with the default applied."""
         if self.kinds is not None:
             return self.kinds
         return (DeviceKind.SIMULATED,) if self.simulated else (DeviceKind.GPU, DeviceKind.CPU)
 
 
 class EnsembleSpec(Schema):
-    """What is to be served, and how."""
+    """The desired state of an ensemble."""
 
     members: Annotated[tuple[MemberSpec, ...], distinct("name")] = Field(
         min_length=1,
         max_length=MAX_MEMBERS,
-        description="The models; each takes the inputs and puts out the outputs, which are matched by name.",
+        description="The models. Their inputs and outputs are matched to the ensemble's by name.",
         json_schema_extra=keyed_list("name"),
     )
     inputs: Tensors = Field(
         min_length=1,
         max_length=MAX_TENSORS,
-        description="What every member takes.",
+        description="Input tensors of every member.",
         json_schema_extra=keyed_list("name"),
     )
     outputs: Annotated[Tensors, AfterValidator(with_short_labels)] = Field(
         min_length=1,
         max_length=MAX_TENSORS,
-        description="What every member puts out.",
+        description="Output tensors of every member.",
         json_schema_extra=keyed_list("name"),
     )
-    combination: Combination = Field(Combination(), description="How the members' predictions become one.")
-    objective: Objective = Field(Objective(), description="What the plan is to be best at.")
-    serving: Serving = Field(Serving(), description="Limits and habits of serving.")
-    devices: DeviceChoice = Field(DeviceChoice(), description="Which devices may serve.")
+    combination: Combination = Field(Combination(), description="How the members' predictions are combined.")
+    objective: Objective = Field(Objective(), description="The planner's objective.")
+    serving: Serving = Field(Serving(), description="Timeouts, queue limits, ports, TLS and authentication.")
+    devices: DeviceChoice = Field(DeviceChoice(), description="Devices that may serve the ensemble.")
     replicas: int = Field(
-        1, ge=0, le=MAX_REPLICAS, description="In a cluster: whole copies, each with devices of its own."
+        1, ge=0, le=MAX_REPLICAS, description="Number of replicas in a cluster, each with its own devices."
     )
-    mode: Mode = Field(Mode.SERVE, description="PlanOnly: the plan goes to the status, and nothing is created.")
-    suspend: bool = Field(False, description="Stop serving and free the devices; the ensemble stays.")
+    mode: Mode = Field(
+        Mode.SERVE, description="Serve applies the plan. PlanOnly reports it in the status and creates nothing."
+    )
+    suspend: bool = Field(False, description="Stop serving and release the devices, without deleting the ensemble.")
     priority: int = Field(
         0,
         ge=-1_000_000_000,
         le=1_000_000_000,
-        description="Who gets devices first when they are short: the higher, then the older.",
+        description="When devices are scarce, ensembles with higher priority get them first, then older ones.",
     )
     preemption: Preemption = Field(
-        Preemption.NEVER, description="LowerPriority: devices of ensembles of lower priority may be taken."
+        Preemption.NEVER, description="LowerPriority allows preempting ensembles of lower priority."
     )
     restarted_at: str | None = Field(
         None,
         max_length=64,
-        description="Whenever it changes, all pods are made anew, as a change; `ensemblectl restart` writes the time.",
+        description="Changing this value rolls out new pods. `ensemblectl restart` sets it to the current time.",
     )
-    rollout: Rollout = Field(Rollout(), description="How a change is carried out.")
-    placement: Placement = Field(Placement(), description="Which nodes may serve, and what the pods run under.")
+    rollout: Rollout = Field(Rollout(), description="How changes are rolled out.")
+    placement: Placement = Field(Placement(), description="Node constraints and pod settings.")
 
     @property
     def row_bytes(self) -> int:
-        """Most bytes of a row that members are asked to predict: what a model costs depends on it."""
+        """The maximum size of an input row in bytes, on which a model's profile depends."""
         return sum(tensor.row_bytes for tensor in self.inputs)
 
     @model_validator(mode="after")
-    def _consistent(self, info: ValidationInfo) -> Self:
+    def _check_consistency(self, info: ValidationInfo) -> Self:
         named = {"members", "outputs", "combination", "placement"}
         refuse(check_plugin_names(self.model_dump(mode="json", include=named, exclude_defaults=True)))
         evaluated = TO_EVALUATE not in (info.context or ())

@@ -1,4 +1,4 @@
-"""Turns pydantic's errors into messages that say what to write instead."""
+"""Converts pydantic's errors into messages that state the expected value."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ensemble_operator.api.contradiction import KIND, Path
 from ensemble_operator.api.document import Fault
 from ensemble_operator.api.schema import structural
 
-_SHOWN = 60
+_EXCERPT_LENGTH = 60
 _PATTERNS = {
     r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$": "lower-case letters, digits and '-', with '-' at neither end",
     r"^[a-z]([-a-z0-9]*[a-z0-9])?$": "lower-case letters, digits and '-', beginning with a letter, no '-' at the end",
@@ -25,7 +25,7 @@ _PATTERNS = {
     r"^[0-9a-f]{64}$": "64 lower-case hexadecimal digits, as sha256sum prints them",
     r"^[a-z][a-z0-9+.-]*://.+": "a URI such as file://./model.onnx, https://host/model.pt2 or s3://bucket/model.pt",
 }
-_KINDS = {
+_TYPE_NAMES = {
     "string_type": "text (in quotes if it looks like a number or a date)",
     "int_type": "a whole number",
     "int_from_float": "a whole number",
@@ -40,17 +40,17 @@ _KINDS = {
 
 
 def explain(error: ValidationError, model: type[BaseModel]) -> Iterator[Fault]:
-    """One fault for each thing that is wrong with a document of this model."""
+    """Yield one fault for each error in a document of this model."""
     schema = _schema(model)
     for detail in error.errors(include_url=False):
         path: Path = tuple(detail["loc"])
         if detail["type"] == "too_short" and len(detail["input"]) >= detail["ctx"]["min_length"]:
-            continue  # pydantic counts the items that passed; those that failed have their own faults
+            continue  # pydantic counts only valid items; invalid ones have their own errors
         if detail["type"] == KIND:
             for below, message in detail["ctx"]["faults"]:
                 yield Fault((*path, *below), message)
         else:
-            yield Fault(path, _message(detail, path, schema))
+            yield Fault(path, _format_message(detail, path, schema))
 
 
 @cache
@@ -58,22 +58,22 @@ def _schema(model: type[BaseModel]) -> Mapping[str, Any]:
     return structural(model)
 
 
-def _message(detail: Mapping[str, Any], path: Path, schema: Mapping[str, Any]) -> str:
-    kind, context, got = detail["type"], detail.get("ctx", {}), _show(detail["input"])
+def _format_message(detail: Mapping[str, Any], path: Path, schema: Mapping[str, Any]) -> str:
+    kind, context, got = detail["type"], detail.get("ctx", {}), _format_value(detail["input"])
     if kind == "missing":
-        purpose = _at(schema, path).get("description")
+        purpose = _schema_at(schema, path).get("description")
         return "missing" + (f"; expected: {purpose}" if purpose else "")
     if kind == "extra_forbidden":
-        return _unknown_field(str(path[-1]), _at(schema, path[:-1]))
+        return _format_unknown_field(str(path[-1]), _schema_at(schema, path[:-1]))
     if kind in ("enum", "literal_error"):
-        return _one_of(
-            detail["input"], [str(value) for value in _at(schema, path).get("enum", [])], context["expected"]
+        return _format_choices(
+            detail["input"], [str(value) for value in _schema_at(schema, path).get("enum", [])], context["expected"]
         )
     if kind == "string_pattern_mismatch":
         pattern = context["pattern"]
         return f"got {got}, expected {_PATTERNS.get(pattern, f'text that matches {pattern}')}"
-    if kind in _KINDS:
-        return f"got {got}, expected {_KINDS[kind]}"
+    if kind in _TYPE_NAMES:
+        return f"got {got}, expected {_TYPE_NAMES[kind]}"
     if kind in _BOUNDS:
         return f"got {got}, expected {_BOUNDS[kind](context)}"
     if kind == "value_error":
@@ -92,8 +92,8 @@ _BOUNDS: dict[str, Callable[[Mapping[str, Any]], str]] = {
 }
 
 
-def _one_of(got: object, choices: list[str], expected: str) -> str:
-    return format_unknown_choice(got, choices) if len(choices) > 1 else f"got {_show(got)}, expected {expected}"
+def _format_choices(got: object, choices: list[str], expected: str) -> str:
+    return format_unknown_choice(got, choices) if len(choices) > 1 else f"got {_format_value(got)}, expected {expected}"
 
 
 def format_unknown_choice(got: object, choices: Sequence[str]) -> str:
@@ -101,10 +101,10 @@ def format_unknown_choice(got: object, choices: Sequence[str]) -> str:
     by_lowercase = {choice.lower(): choice for choice in choices}
     near = difflib.get_close_matches(str(got).lower(), by_lowercase, n=1)
     hint = f"; did you mean {by_lowercase[near[0]]}?" if near else ""
-    return f"got {_show(got)}, expected one of {', '.join(choices)}{hint}"
+    return f"got {_format_value(got)}, expected one of {', '.join(choices)}{hint}"
 
 
-def _unknown_field(name: str, parent: Mapping[str, Any]) -> str:
+def _format_unknown_field(name: str, parent: Mapping[str, Any]) -> str:
     known = list(parent.get("properties", {}))
     same = {choice.lower(): choice for choice in known}
     near = difflib.get_close_matches(name.lower().replace("_", ""), same, n=1)
@@ -112,16 +112,16 @@ def _unknown_field(name: str, parent: Mapping[str, Any]) -> str:
     return f"unknown field; {hint}"
 
 
-def _at(schema: Mapping[str, Any], path: Path) -> Mapping[str, Any]:
-    """The schema of the value at a path; empty where the schema says nothing."""
+def _schema_at(schema: Mapping[str, Any], path: Path) -> Mapping[str, Any]:
+    """Return the schema of the value at a path, or an empty one if it has none."""
     for step in path:
         schema = schema.get("items", {}) if isinstance(step, int) else schema.get("properties", {}).get(step, {})
     return schema
 
 
-def _show(value: object) -> str:
+def _format_value(value: object) -> str:
     if isinstance(value, str):
-        return repr(value) if len(value) <= _SHOWN else repr(value[:_SHOWN]) + "..."
+        return repr(value) if len(value) <= _EXCERPT_LENGTH else repr(value[:_EXCERPT_LENGTH]) + "..."
     if isinstance(value, (list, tuple)):
         return f"a list of {len(value)}"
     return "a mapping" if isinstance(value, dict) else json.dumps(value)

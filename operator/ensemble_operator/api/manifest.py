@@ -1,4 +1,4 @@
-"""From the text of a manifest to its documents, or to everything that is wrong with it at once."""
+"""Parses and validates manifests, reporting all errors at once."""
 
 from __future__ import annotations
 
@@ -22,28 +22,28 @@ from ensemble_runtime.config import ModelSource, Schema, Serving
 from ensemble_runtime.errors import ManifestError
 
 _KINDS: dict[str, type[Schema]] = {"InferenceEnsemble": InferenceEnsemble, "ModelProfile": ModelProfile}
-_MOST_FAULTS = 50
+_MAX_FAULTS = 50
 
 
 @dataclass(frozen=True)
 class Manifest:
-    """What one file holds: an ensemble and the profiles written beside it."""
+    """The contents of a manifest file: an ensemble and its profiles."""
 
     ensemble: InferenceEnsemble
     profiles: tuple[ModelProfile, ...]
 
 
 def load_manifest(text: str, *, folder: str, source: str = "manifest", to_evaluate: bool = False) -> Manifest:
-    """Read a manifest: one InferenceEnsemble, and any number of ModelProfiles, as YAML documents.
+    """Parse a manifest: one InferenceEnsemble and any number of ModelProfiles, as YAML documents.
 
     Args:
         text: The YAML text.
-        folder: Absolute path against which ``file://./...`` is resolved.
-        source: Name of the text in messages.
-        to_evaluate: Whether thresholds of a cascade may be missing, since they are to be found.
+        folder: The absolute path against which ``file://./...`` is resolved.
+        source: The name of the text in error messages.
+        to_evaluate: Allow a cascade without thresholds, for the evaluation that finds them.
 
     Raises:
-        ManifestError: One line a fault, each with the line of the text, the path and what was expected.
+        ManifestError: One line for each error, with the line number, the field path and the expected value.
     """
     ensembles, profiles = _read(text, folder, source, {TO_EVALUATE} if to_evaluate else set())
     if len(ensembles) != 1:
@@ -52,10 +52,10 @@ def load_manifest(text: str, *, folder: str, source: str = "manifest", to_evalua
 
 
 def load_profiles(text: str, *, source: str = "profiles") -> tuple[ModelProfile, ...]:
-    """Read a file of ModelProfiles.
+    """Parse a file of ModelProfiles.
 
     Raises:
-        ManifestError: As `load_manifest`; also when there is anything but ModelProfiles.
+        ManifestError: As in `load_manifest`, or if the file holds any other kind.
     """
     ensembles, profiles = _read(text, "/", source)
     if ensembles or not profiles:
@@ -85,16 +85,16 @@ def _read(
     except (yaml.YAMLError, ValueError) as error:
         faults.append(Fault((), str(error).replace("\n", " ")))
     if faults:
-        raise ManifestError("\n".join(_lines(faults, source)))
+        raise ManifestError("\n".join(_format_faults(faults, source)))
     return ensembles, profiles
 
 
-def _lines(faults: list[Fault], source: str) -> Iterator[str]:
+def _format_faults(faults: list[Fault], source: str) -> Iterator[str]:
     ordered = sorted(faults, key=lambda fault: fault.line or 0)
-    for fault in ordered[:_MOST_FAULTS]:
+    for fault in ordered[:_MAX_FAULTS]:
         yield f"{source}:{fault.line}: {fault}" if fault.line else f"{source}: {fault}"
-    if len(ordered) > _MOST_FAULTS:
-        yield f"{source}: and {len(ordered) - _MOST_FAULTS} more faults"
+    if len(ordered) > _MAX_FAULTS:
+        yield f"{source}: and {len(ordered) - _MAX_FAULTS} more faults"
 
 
 def _parse(document: Document, folder: str, context: Set[str]) -> InferenceEnsemble | ModelProfile | list[Fault]:
@@ -102,13 +102,13 @@ def _parse(document: Document, folder: str, context: Set[str]) -> InferenceEnsem
     model = _KINDS.get(_kind(document))
     if model is None:
         faults.append(Fault(("kind",), f"got {_kind(document) or 'nothing'}, expected one of {', '.join(_KINDS)}"))
-        return _placed(faults, document)
-    parsed = _validated(model, document.value, faults, context)
+        return _with_line_numbers(faults, document)
+    parsed = _validate(model, document.value, faults, context)
     if isinstance(parsed, InferenceEnsemble):
-        spec = _with_absolute_files(parsed.spec, folder, faults)
+        spec = _resolve_files(parsed.spec, folder, faults)
         parsed = parsed.model_copy(update={"spec": spec})
     if faults or parsed is None:
-        return _placed(faults, document)
+        return _with_line_numbers(faults, document)
     assert isinstance(parsed, InferenceEnsemble | ModelProfile)
     return parsed
 
@@ -120,8 +120,8 @@ def _kind(document: Document) -> str:
 _Model = TypeVar("_Model", bound=Schema)
 
 
-def _validated(model: type[_Model], value: object, faults: list[Fault], context: Set[str]) -> _Model | None:
-    # By way of JSON, strictly and by alias: what the API server would refuse is refused here, e.g. "3" for a number.
+def _validate(model: type[_Model], value: object, faults: list[Fault], context: Set[str]) -> _Model | None:
+    # Validate as strict JSON with aliases, to reject what the API server would reject, e.g. "3" for a number.
     try:
         return model.model_validate_json(json.dumps(value), strict=True, context=context, by_alias=True, by_name=False)
     except ValidationError as error:
@@ -135,15 +135,15 @@ def _validated(model: type[_Model], value: object, faults: list[Fault], context:
         return None
 
 
-def _placed(faults: list[Fault], document: Document) -> list[Fault]:
+def _with_line_numbers(faults: list[Fault], document: Document) -> list[Fault]:
     return [fault if fault.line else replace(fault, line=document.line(fault.path)) for fault in faults]
 
 
-def _with_absolute_files(spec: EnsembleSpec, folder: str, faults: list[Fault]) -> EnsembleSpec:
+def _resolve_files(spec: EnsembleSpec, folder: str, faults: list[Fault]) -> EnsembleSpec:
     members = tuple(
         member.model_copy(
             update={
-                field: _absolute(source, folder, ("spec", "members", i, field), faults)
+                field: _resolve_uri(source, folder, ("spec", "members", i, field), faults)
                 for field, source in (("model", member.model), ("prepare", member.prepare))
                 if source is not None
             }
@@ -152,15 +152,15 @@ def _with_absolute_files(spec: EnsembleSpec, folder: str, faults: list[Fault]) -
     )
     stacker = spec.combination.model
     if stacker is not None:
-        stacker = _absolute(stacker, folder, ("spec", "combination", "model"), faults)
+        stacker = _resolve_uri(stacker, folder, ("spec", "combination", "model"), faults)
     combination = spec.combination.model_copy(update={"model": stacker})
     return spec.model_copy(
-        update={"members": members, "combination": combination, "serving": _with_files_beside(spec.serving, folder)}
+        update={"members": members, "combination": combination, "serving": _resolve_serving_files(spec.serving, folder)}
     )
 
 
-def _with_files_beside(serving: Serving, folder: str) -> Serving:
-    """Certificate and keys by paths that hold from anywhere."""
+def _resolve_serving_files(serving: Serving, folder: str) -> Serving:
+    """Resolve the paths of the certificate and key files against the manifest's folder."""
     tls, keys = serving.tls, serving.api_keys
     if tls is not None:
         files = {"certificate_file": tls.certificate_file, "key_file": tls.key_file}
@@ -170,7 +170,7 @@ def _with_files_beside(serving: Serving, folder: str) -> Serving:
     return serving.model_copy(update={"tls": tls, "api_keys": keys})
 
 
-def _absolute(source: ModelSource, folder: str, path: Path, faults: list[Fault]) -> ModelSource:
+def _resolve_uri(source: ModelSource, folder: str, path: Path, faults: list[Fault]) -> ModelSource:
     """Resolve ``file://./x`` and ``file://../x`` against the manifest's folder."""
     if not source.uri.startswith("file://"):
         return source

@@ -1,4 +1,4 @@
-"""Where the pods of an ensemble may be scheduled, and with which settings they run."""
+"""Scheduling constraints and pod settings of an ensemble."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MAX_PULL_SECRETS = 16
 MAX_LABELS = 32
 MAX_RESOURCES = 16
 OWN_LABELS = tuple(f"app.kubernetes.io/{name}" for name in ("name", "instance", "component", "managed-by", "part-of"))
-"""By which pods are found, besides those of ensembles.dev."""
+"""The labels that select pods, in addition to those under ensembles.dev."""
 
 LabelKey = Annotated[
     str, StringConstraints(pattern=r"^([a-z0-9][-a-z0-9.]*/)?[A-Za-z0-9]([-A-Za-z0-9_.]*[A-Za-z0-9])?$", max_length=317)
@@ -30,14 +30,14 @@ Resources = dict[LabelKey, Quantity]
 
 
 class DevicePinning(Choice):
-    """Whether a pod may get another device of the planned type than the planned one."""
+    """Whether a pod may get a different device of the planned type."""
 
     PREFER = "Prefer"
     STRICT = "Strict"
 
 
 class Spot(Choice):
-    """Whether pods go to spot nodes, which may be taken away at short notice."""
+    """Whether pods may run on spot nodes, which can be reclaimed at short notice."""
 
     ALLOWED = "Allowed"
     NEVER = "Never"
@@ -52,7 +52,7 @@ class TolerationOperator(Choice):
 
 
 class TaintEffect(Choice):
-    """What a taint does to pods that do not tolerate it."""
+    """The effect of a taint on pods that do not tolerate it."""
 
     NO_SCHEDULE = "NoSchedule"
     PREFER_NO_SCHEDULE = "PreferNoSchedule"
@@ -62,15 +62,15 @@ class TaintEffect(Choice):
 class Toleration(Schema):
     """A taint that the pods tolerate, as in Kubernetes."""
 
-    key: LabelKey | None = Field(None, description="Key of the taint; without it every key.")
+    key: LabelKey | None = Field(None, description="Taint key. If omitted, all keys match.")
     operator: TolerationOperator = Field(
-        TolerationOperator.EQUAL, description="Equal: key and value are the taint's. Exists: any value will do."
+        TolerationOperator.EQUAL, description="Equal matches key and value. Exists matches any value."
     )
     value: LabelValue | None = Field(None, description="Value of the taint, for operator Equal.")
-    effect: TaintEffect | None = Field(None, description="Effect of the taint; without it every effect.")
+    effect: TaintEffect | None = Field(None, description="Taint effect. If omitted, all effects match.")
 
     @model_validator(mode="after")
-    def _operands_fit(self) -> Self:
+    def _check_operands(self) -> Self:
         if self.operator is TolerationOperator.EXISTS:
             refuse([(("value",), "operator Exists takes no value")] if self.value is not None else [])
         else:
@@ -79,61 +79,60 @@ class Toleration(Schema):
 
 
 class PodResources(Schema):
-    """Resources of containers besides those that follow from the plan, as in Kubernetes."""
+    """Container resources in addition to those that the plan requires, as in Kubernetes."""
 
-    requests: Resources = Field({}, max_length=MAX_RESOURCES, description="E.g. ephemeral-storage: 2Gi.")
-    limits: Resources = Field({}, max_length=MAX_RESOURCES, description="The same of limits.")
+    requests: Resources = Field(
+        {}, max_length=MAX_RESOURCES, description="Resource requests, e.g. ephemeral-storage: 2Gi."
+    )
+    limits: Resources = Field({}, max_length=MAX_RESOURCES, description="Resource limits.")
 
 
 class Placement(Schema):
-    """Which nodes may serve, and what the pods run under."""
+    """Node constraints and pod settings."""
 
     node_selector: dict[LabelKey, LabelValue] = Field(
         {}, max_length=MAX_SELECTORS, description="Labels that a node must have."
     )
     tolerations: tuple[Toleration, ...] = Field(
-        (), max_length=MAX_TOLERATIONS, description="Taints that the pods put up with, besides nvidia.com/gpu."
+        (), max_length=MAX_TOLERATIONS, description="Tolerations added to the pods, besides nvidia.com/gpu."
     )
     spot: Spot = Field(
         Spot.ALLOWED,
-        description=(
-            "Whether spot nodes may serve, which can be taken away at short notice: Allowed (any node), Never or Only."
-        ),
+        description=("Use of spot nodes, which can be reclaimed at short notice: Allowed, Never or Only."),
     )
     priority_class_name: ObjectName | None = Field(None, description="PriorityClass of the pods.")
     runtime_class_name: ObjectName | None = Field(None, description="RuntimeClass of the pods, e.g. nvidia.")
     service_account_name: ObjectName | None = Field(
         None, description="ServiceAccount of the pods; its token is not mounted."
     )
-    image: Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.:/@-]*$", max_length=512)] | None = Field(
-        None, description="Image of the pods, derived from the runtime image, e.g. with plug-ins. Default: the chart's."
-    )
     image_pull_secrets: Annotated[tuple[ObjectName, ...], distinct()] = Field(
-        (), max_length=MAX_PULL_SECRETS, description="Secrets that the images are pulled with.", json_schema_extra=SET
+        (), max_length=MAX_PULL_SECRETS, description="Image pull Secrets of the pods.", json_schema_extra=SET
     )
     labels: dict[LabelKey, LabelValue] = Field(
         {},
         max_length=MAX_LABELS,
-        description="Labels of the pods besides the operator's own, e.g. kueue.x-k8s.io/queue-name.",
+        description="Additional pod labels, e.g. kueue.x-k8s.io/queue-name.",
     )
     annotations: dict[LabelKey, AnnotationValue] = Field(
-        {}, max_length=MAX_LABELS, description="Annotations of the pods besides the operator's own."
+        {}, max_length=MAX_LABELS, description="Additional pod annotations."
     )
-    scheduler_name: ObjectName | None = Field(None, description="Scheduler of the pods; by default the cluster's.")
+    scheduler_name: ObjectName | None = Field(
+        None, description="Scheduler of the pods. Default: the cluster's scheduler."
+    )
     resources: PodResources = Field(
         PodResources(),
-        description="Requests and limits of every container; what is stated here counts before what the plan says.",
+        description="Requests and limits of every container. They override the values from the plan.",
     )
     device_pinning: DevicePinning = Field(
         DevicePinning.PREFER,
         description=(
-            "Strict: GPUs serve only where they can be asked for one by one (ResourceSlices). "
-            "Prefer: elsewhere the kubelet chooses among a node's GPUs, which are of one type."
+            "Strict: use only GPUs that can be requested individually (ResourceSlices). Prefer: on other "
+            "nodes, let the kubelet choose among GPUs of the same type."
         ),
     )
 
     @model_validator(mode="after")
-    def _leaves_ours(self) -> Self:
+    def _check_reserved_keys(self) -> Self:
         for field, given in (("labels", self.labels), ("annotations", self.annotations)):
             own = [key for key in given if key.startswith("ensembles.dev/") or key in OWN_LABELS]
             refuse(((field, key), "the operator sets it itself; remove it") for key in own)

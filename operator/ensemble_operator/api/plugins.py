@@ -16,12 +16,7 @@ _FORMAT_PATHS = ("members.*.model.format", "members.*.prepare.format", "combinat
 
 
 def check_plugin_names(spec: object) -> Iterator[tuple[Path, str]]:
-    """Yield the path and message of each unknown name in a spec, which is plain JSON data and may be malformed.
-
-    A spec with its own image may name any plug-in, because only the runtime in that image can check it.
-    """
-    if any(_find_strings(spec, ["placement", "image"])):
-        return
+    """Yield the path and message of each unknown name in a spec, which is plain JSON data and may be malformed."""
     for patterns, builtin, installed in (
         (_RULE_PATHS, Rule, installed_rules()),
         (_FORMAT_PATHS, ModelFormat, installed_formats()),
@@ -29,7 +24,7 @@ def check_plugin_names(spec: object) -> Iterator[tuple[Path, str]]:
         for path, name in (found for pattern in patterns for found in _find_strings(spec, pattern.split("."))):
             if name not in installed and name.lower() not in map(str.lower, builtin):
                 message = format_unknown_choice(name, [str(choice) for choice in installed])
-                yield path, f"{message} (for a plug-in, install it or set placement.image)"
+                yield path, f"{message} (a plug-in must be installed where the manifest is checked)"
 
 
 def _find_strings(value: Any, steps: list[str], path: Path = ()) -> Iterator[tuple[Path, str]]:

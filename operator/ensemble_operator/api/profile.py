@@ -1,4 +1,4 @@
-"""`ModelProfile`, what a model costs on a type of device: measured and kept by the operator, or written by hand."""
+"""The `ModelProfile` resource: a model's latency and memory on a device type, measured or written by hand."""
 
 from __future__ import annotations
 
@@ -13,49 +13,58 @@ from ensemble_runtime.config import MAX_MEMBERS, BatchSize, Partition, Precision
 
 
 class ProfiledModel(Schema):
-    """Which model was measured."""
+    """The model that was profiled."""
 
     sha256: Sha256 = Field(description="Digest of the model file, as in the member's `model.sha256`.")
 
 
 class ProfilePoint(Schema):
-    """The cost of one batch."""
+    """The latency and memory at one batch size."""
 
-    batch_size: BatchSize = Field(description="Rows of the batch.")
+    batch_size: BatchSize = Field(description="Rows in the batch.")
     seconds: float = Field(gt=0, le=3600, allow_inf_nan=False, description="Median time of one batch, in seconds.")
     upload_seconds: float = Field(
         0,
         ge=0,
         le=3600,
         allow_inf_nan=False,
-        description="Time of a batch's way to the device, while which that computes others; not part of `seconds`.",
+        description="Host-to-device copy time, which overlaps with compute and is not part of `seconds`.",
     )
     download_seconds: float = Field(
-        0, ge=0, le=3600, allow_inf_nan=False, description="The same of the way back of its answers."
+        0,
+        ge=0,
+        le=3600,
+        allow_inf_nan=False,
+        description="Device-to-host copy time, which overlaps with compute and is not part of `seconds`.",
     )
     memory_mib: float = Field(
-        ge=0, le=2**24, allow_inf_nan=False, description="Peak memory of a worker: the model and what a batch needs."
+        ge=0,
+        le=2**24,
+        allow_inf_nan=False,
+        description="Peak memory of a worker: the model plus the batch's working memory.",
     )
     second_memory_mib: float = Field(
         0,
         ge=0,
         le=2**24,
         allow_inf_nan=False,
-        description="On a pair of devices, e.g. A100:cpu-1: the same on the second; `memoryMib` is of the first then.",
+        description=(
+            "For a device pair, e.g. A100:cpu-1: peak memory on the second device. `memoryMib` applies to the first."
+        ),
     )
     context_mib: float = Field(
         0,
         ge=0,
         le=2**24,
         allow_inf_nan=False,
-        description="Of `memoryMib` what workers that share a process hold once: the CUDA context.",
+        description="Part of `memoryMib` that workers in one process share: the CUDA context.",
     )
     further_seconds: float = Field(
         0,
         ge=0,
         le=3600,
         allow_inf_nan=False,
-        description="What it takes of each further member of the architecture that is computed with it; 0: unknown.",
+        description="Additional time for each further member of a fused group. 0 means unknown.",
     )
 
 
@@ -67,7 +76,7 @@ class Interference(Schema):
         ge=0.05,
         le=20,
         allow_inf_nan=False,
-        description="Measured rate of the two side by side over their rate one after the other; above 1 is a gain.",
+        description="Throughput of the two models running concurrently, divided by their sequential throughput.",
     )
 
 
@@ -75,36 +84,38 @@ class ModelProfileSpec(Schema):
     """The measured costs of one model on one type of device at one precision."""
 
     model: ProfiledModel
-    device_type: DeviceType = Field(description="E.g. NVIDIA-A100-SXM4-40GB, or cpu-1 for one core.")
-    precision: Precision = Field(Precision.FP32, description="Floating-point type that it computed in.")
+    device_type: DeviceType = Field(description="Device type, e.g. NVIDIA-A100-SXM4-40GB, or cpu-1 for one core.")
+    precision: Precision = Field(Precision.FP32, description="Floating-point precision of the measurement.")
     partition: Partition | None = Field(
         None,
-        description="On a pair of devices: the member's `partition` that it was measured for; without it of any.",
+        description="For a device pair: the `partition` that was measured. If omitted, the profile applies to any.",
     )
     row_bytes: int | None = Field(
         None,
         ge=1,
-        description="Most bytes of a row that it was measured for, all inputs together; without it of any.",
+        description=(
+            "Maximum bytes per row, over all inputs, that was measured. If omitted, the profile applies to any size."
+        ),
     )
     architecture: Annotated[str, StringConstraints(pattern=r"^[0-9a-f]{16}$")] | None = Field(
-        None, description="What models share that differ in weights alone: members of one are computed as one."
+        None, description="Hash shared by models that differ only in their weights, and can be fused."
     )
     points: Annotated[tuple[ProfilePoint, ...], distinct("batch_size")] = Field(
         min_length=1,
         max_length=MAX_BATCH_SIZES,
-        description="One for each batch size.",
+        description="Measurements, one for each batch size.",
         json_schema_extra=keyed_list("batchSize"),
     )
     interference: Annotated[tuple[Interference, ...], distinct("sha256")] = Field(
         (),
         max_length=MAX_MEMBERS,
-        description="Where it was measured; 1 is assumed of all others.",
+        description="Measured interference with other models. The factor is 1 for all others.",
         json_schema_extra=keyed_list("sha256"),
     )
 
 
 class ModelProfile(Schema):
-    """What a model costs on a type of device."""
+    """The latency and memory of a model on a device type."""
 
     api_version: Literal["ensembles.dev/v1alpha1"]
     kind: Literal["ModelProfile"]

@@ -1,4 +1,4 @@
-"""What a user can do about a condition, by its reason."""
+"""Remedies for status conditions, by reason."""
 
 from __future__ import annotations
 
@@ -35,15 +35,15 @@ REMEDIES: Mapping[str, str] = {
     "Suspended": "set spec.suspend: false to serve again",
     "PlanOnly": "set spec.mode: Serve to carry the plan out",
 }
-"""Other reasons resolve themselves, or say what to do in their message."""
+"""Other reasons are transient, or their message includes a remedy."""
 
 
 def advised(reason: str, message: str) -> str:
-    """A message that ends with the remedy, where there is one and there is a message."""
+    """Append the reason's remedy, if it has one, to a non-empty message."""
     remedy = REMEDIES.get(reason)
     return f"{message}; {remedy}" if message and remedy else message
 
 
 def unadvised(reason: str, message: str) -> str:
-    """The message without its remedy."""
+    """Remove the remedy from a message."""
     return message.removesuffix(f"; {REMEDIES.get(reason, '')}")

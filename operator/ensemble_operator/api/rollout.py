@@ -9,7 +9,7 @@ from ensemble_runtime.config.base import Choice
 
 
 class Mode(Choice):
-    """Whether a plan is carried out."""
+    """Whether the plan is applied."""
 
     SERVE = "Serve"
     PLAN_ONLY = "PlanOnly"
@@ -23,7 +23,7 @@ class Preemption(Choice):
 
 
 class Strategy(Choice):
-    """What happens to the pods that serve when their ensemble or its plan changes."""
+    """How running pods are replaced when the ensemble or its plan changes."""
 
     ROLLING_UPDATE = "RollingUpdate"
     RECREATE = "Recreate"
@@ -31,34 +31,32 @@ class Strategy(Choice):
 
 
 class Replan(Choice):
-    """Whether copies that serve are planned anew for a better rate alone."""
+    """Whether running replicas are replanned only to gain throughput."""
 
     NEVER = "Never"
     WHEN_FREE = "WhenFree"
 
 
 class Rollout(Schema):
-    """How a change is carried out."""
+    """How changes are rolled out."""
 
     strategy: Strategy = Field(
         Strategy.ROLLING_UPDATE,
         description=(
-            "RollingUpdate: the new pods start beside the old, which go when the new are ready. "
-            "Recreate: the old go first. OnDelete: new ones start where somebody deletes old ones."
+            "RollingUpdate: start new pods, and delete the old ones when the new ones are ready. Recreate: "
+            "delete the old pods first. OnDelete: start new pods only when old ones are deleted."
         ),
     )
     progress_timeout_seconds: int = Field(
         900,
         ge=1,
         le=86_400,
-        description=(
-            "A change of which no pod becomes ready for so long is given up: what served before serves on, or again."
-        ),
+        description=("If no pod becomes ready for this long, the rollout fails and the previous revision serves."),
     )
     replan: Replan = Field(
         Replan.WHEN_FREE,
         description=(
-            "WhenFree: a copy is planned anew where free devices serve better, and started there beside the one that "
-            "serves, which goes when the new one is ready. Never: it stays as it is until it loses a device."
+            "WhenFree: if free devices would serve better, start a replanned replica there and delete the old "
+            "one when the new one is ready. Never: keep a replica's plan until it loses a device."
         ),
     )

@@ -1,4 +1,4 @@
-"""From a pydantic model to the structural OpenAPI v3 schema that Kubernetes asks of a CRD."""
+"""Converts a pydantic model to the structural OpenAPI v3 schema that a CRD requires."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pydantic import BaseModel
 from pydantic.config import JsonDict
 
 SET: JsonDict = {"x-kubernetes-list-type": "set"}
-"""Beside a list field: its items are distinct, and server-side apply merges them as a set."""
+"""Marks a list field as a set: its items are distinct, and server-side apply merges them."""
 
 _DROPPED = (
     "title",
@@ -34,16 +34,16 @@ _LAST = ("properties", "items", "required")
 
 @dataclass(frozen=True, slots=True)
 class Validation:
-    """A rule that the API server checks, in CEL; `self` is a value of the model that it belongs to."""
+    """A CEL rule that the API server checks. `self` is a value of the model that the rule belongs to."""
 
     rule: str
     message: str
     path: str | None = None
-    """The field that the refusal names, from the model's own place on, e.g. ``.members``."""
+    """The field that the error names, relative to the model, e.g. ``.members``."""
     reason: str = "FieldValueInvalid"
 
     def schema(self) -> dict[str, str]:
-        """As ``x-kubernetes-validations`` has it."""
+        """Return the entry for ``x-kubernetes-validations``."""
         found = {"rule": self.rule, "message": self.message, "reason": self.reason}
         return found | ({"fieldPath": self.path} if self.path else {})
 
@@ -52,32 +52,32 @@ Validations = Mapping[str, Sequence[Validation]]
 
 
 def keyed_list(key: str) -> JsonDict:
-    """Beside a list field: server-side apply merges its items by this field."""
+    """Mark a list field as a map, whose items server-side apply merges by `key`."""
     return {"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": [key]}
 
 
 def structural(model: type[BaseModel], validations: Validations | None = None) -> dict[str, Any]:
-    """The schema of a model: no references, no unions, no titles, unknown fields left to pruning.
+    """Return the structural schema of a model: no references, unions or titles.
 
-    Optional fields are absent rather than null, as in Kubernetes. A default object is written as ``{}`` when its own
-    fields have defaults: the API server fills those in.
+    Optional fields are absent rather than null, as in Kubernetes. A default object is written as ``{}``, and the API
+    server fills in the defaults of its fields. Unknown fields are left to pruning.
 
     Args:
-        model: The document.
-        validations: CEL rules by the name of the model that they belong to, wherever it stands in the document.
+        model: The root model.
+        validations: CEL rules by model name. They apply wherever that model occurs.
 
     Raises:
-        ValueError: The model holds what a structural schema cannot say, e.g. a union of two objects.
+        ValueError: A structural schema cannot express the model, e.g. a union of two objects.
     """
     schema = model.model_json_schema()
     converted = _convert(schema, schema.get("$defs", {}), validations or {})
-    return cast(dict[str, Any], json.loads(json.dumps(converted)))  # no part shared with another: YAML would say `*id1`
+    return cast(dict[str, Any], json.loads(json.dumps(converted)))  # a deep copy, so that YAML emits no aliases
 
 
 def _convert(node: Mapping[str, Any], definitions: Mapping[str, Any], validations: Validations) -> dict[str, Any]:
     node = _resolve(node, definitions)
     out = {key: value for key, value in node.items() if key not in _DROPPED}
-    rules = [*validations.get(node.get("title", ""), ())] if "properties" in node else [*_taken_fractions(out)]
+    rules = [*validations.get(node.get("title", ""), ())] if "properties" in node else [*_pop_float_bounds(out)]
     if rules:
         out["x-kubernetes-validations"] = [rule.schema() for rule in rules]
     if "const" in node:
@@ -94,13 +94,13 @@ def _convert(node: Mapping[str, Any], definitions: Mapping[str, Any], validation
     if "items" in node:
         out["items"] = _convert(node["items"], definitions, validations)
     for values in (node.get("additionalProperties"), *node.get("patternProperties", {}).values()):
-        if isinstance(values, Mapping):  # what keys look like, a structural schema can only say in CEL
+        if isinstance(values, Mapping):  # a structural schema can constrain keys only in CEL
             out["additionalProperties"] = _convert(values, definitions, validations)
     return {key: out[key] for key in (*(k for k in sorted(out) if k not in _LAST), *(k for k in _LAST if k in out))}
 
 
-def _taken_fractions(out: dict[str, Any]) -> Iterator[Validation]:
-    """Rules in place of bounds with a fraction: the API server holds a whole number against their whole part alone."""
+def _pop_float_bounds(out: dict[str, Any]) -> Iterator[Validation]:
+    """Replace non-integer bounds by CEL rules, because the API server truncates them for integer values."""
     for bound, (sign, words) in _BOUNDS.items():
         limit = out.get(bound)
         if limit is not None and limit != int(limit):
@@ -109,7 +109,7 @@ def _taken_fractions(out: dict[str, Any]) -> Iterator[Validation]:
 
 
 def _resolve(node: Mapping[str, Any], definitions: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Follow references and drop the null of optional fields; what stands beside them wins."""
+    """Resolve references and drop the null of optional fields. Sibling keys take precedence."""
     if "$ref" in node:
         target = definitions[node["$ref"].removeprefix("#/$defs/")]
         return _resolve({**target, **{key: value for key, value in node.items() if key != "$ref"}}, definitions)

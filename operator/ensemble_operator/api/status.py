@@ -1,4 +1,4 @@
-"""What the operator reports of an `InferenceEnsemble`: output only, never an input to planning."""
+"""The status of an `InferenceEnsemble`. It is output only, and never an input to planning."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ LongText = Annotated[str, StringConstraints(max_length=32768)]
 
 
 class ConditionType(StrEnum):
-    """The aspects that conditions speak of, in the order in which an ensemble comes to be."""
+    """The condition types, in lifecycle order."""
 
     ACCEPTED = "Accepted"
     PROFILED = "Profiled"
@@ -25,15 +25,15 @@ class ConditionType(StrEnum):
     DEGRADED = "Degraded"
     SUSPENDED = "Suspended"
     UP_TO_DATE = "UpToDate"
-    """What is asked for is what is there, and nothing else."""
+    """The observed state matches the spec."""
     RECONCILING = "Reconciling"
-    """Only there while True, as kstatus reads it: the change is in progress."""
+    """A change is in progress. Present only while True, as kstatus expects."""
     STALLED = "Stalled"
-    """Only there while True, as kstatus reads it: it is stuck until a user changes something."""
+    """Progress needs user action. Present only while True, as kstatus expects."""
     CONTESTED = "Contested"
-    """Only there while True: another operator manages it as well."""
+    """Another operator also manages the ensemble. Present only while True."""
     DRIFTED = "Drifted"
-    """Only there while True: fewer answers of its cascade than asked for have the whole ensemble's class."""
+    """The cascade's agreement with the full ensemble is below the target. Present only while True."""
 
 
 class Condition(Schema):
@@ -45,7 +45,7 @@ class Condition(Schema):
     message: LongText
     last_transition_time: str = Field(json_schema_extra={"format": "date-time"})
     observed_generation: int | None = Field(
-        None, ge=0, description="The spec that it speaks of; of Ready the last one that served."
+        None, ge=0, description="Generation that the condition refers to. For Ready, the last one that served."
     )
 
 
@@ -57,18 +57,20 @@ class PlacedMember(Schema):
 
 
 class MatrixRow(Schema):
-    """A device that serves, and the members on it."""
+    """A device in use, and the members on it."""
 
     node: Text
     device: Text
     type: Text
-    uuid: Text | None = Field(None, description="As the pod reports it; absent until it does, and on CPU devices.")
-    source: Text = Field(description="What told of the device: Labels, ResourceSlices, Static or a pod that holds it.")
+    uuid: Text | None = Field(None, description="GPU UUID, once the pod has reported it. Absent for CPU devices.")
+    source: Text = Field(
+        description="Inventory source: Labels, ResourceSlices, Static, or a pod that holds the device."
+    )
     cells: tuple[PlacedMember, ...] = Field((), max_length=MAX_MEMBERS)
 
 
 class LastFailure(Schema):
-    """How a container of the ensemble ended last."""
+    """The most recent container failure."""
 
     pod: Text
     container: Text
@@ -77,33 +79,35 @@ class LastFailure(Schema):
 
 
 class SeenInventory(Schema):
-    """What the plan could choose from."""
+    """The devices that were available to the planner."""
 
-    devices: int = Field(0, ge=0, description="Devices of kinds that may serve.")
-    free: int = Field(0, ge=0, description="Those that no ensemble holds.")
-    sources: tuple[Text, ...] = Field((), max_length=8, description="What told of them.")
+    devices: int = Field(0, ge=0, description="Devices of the allowed kinds.")
+    free: int = Field(0, ge=0, description="Devices that no ensemble holds.")
+    sources: tuple[Text, ...] = Field((), max_length=8, description="Inventory sources.")
 
 
 class EnsembleStatus(Schema):
-    """What was seen and planned last. Fields that a newer operator wrote are ignored."""
+    """The most recently observed state and plan. Fields that a newer operator wrote are ignored."""
 
     model_config = ConfigDict(extra="ignore")
 
-    observed_generation: int | None = Field(None, ge=0, description="The spec that this status speaks of.")
+    observed_generation: int | None = Field(None, ge=0, description="Generation that this status refers to.")
     conditions: tuple[Condition, ...] = Field((), max_length=32, json_schema_extra=keyed_list("type"))
-    replicas: int | None = Field(None, ge=0, description="Whole copies that exist.")
-    ready_replicas: int | None = Field(None, ge=0, description="Whole copies that serve.")
-    selector: str | None = Field(None, max_length=2048, description="Labels of the pods, for autoscalers.")
-    members: str | None = Field(None, max_length=64, description="Members that are ready, of all, e.g. 3/4.")
+    replicas: int | None = Field(None, ge=0, description="Replicas that exist.")
+    ready_replicas: int | None = Field(None, ge=0, description="Replicas that are ready.")
+    selector: str | None = Field(None, max_length=2048, description="Label selector of the pods, for autoscalers.")
+    members: str | None = Field(None, max_length=64, description="Ready members out of all members, e.g. 3/4.")
     devices: int | None = Field(None, ge=0, description="Devices that the plan uses.")
     nodes: int | None = Field(None, ge=0, description="Nodes that the plan uses.")
-    rate: float | None = Field(None, ge=0, description="Rows per second that the plan promises.")
-    observed_rate: float | None = Field(None, ge=0, description="Rows per second that were served last.")
+    rate: float | None = Field(None, ge=0, description="Predicted throughput in rows per second.")
+    observed_rate: float | None = Field(None, ge=0, description="Most recently observed throughput in rows per second.")
     plan: str | None = Field(None, max_length=64, description="Hash of the plan that is being served.")
-    bottleneck: Text | None = Field(None, description="What keeps the rate from rising.")
-    reason: Text | None = Field(None, description="Why the first condition is not as wished; absent when all are.")
-    matrix: tuple[MatrixRow, ...] = Field((), max_length=4096, description="Which device serves which members.")
-    endpoints: tuple[Text, ...] = Field((), max_length=8, description="Where the ensemble answers.")
-    last_failure: LastFailure | None = Field(None, description="How a container ended last.")
-    preempted_by: Text | None = Field(None, description="Who has taken its devices: NAMESPACE/NAME of an ensemble.")
-    inventory: SeenInventory | None = Field(None, description="What the plan could choose from.")
+    bottleneck: Text | None = Field(None, description="The component that limits throughput.")
+    reason: Text | None = Field(None, description="Reason of the first unhealthy condition. Absent if all are healthy.")
+    matrix: tuple[MatrixRow, ...] = Field(
+        (), max_length=4096, description="The allocation matrix: devices and their members."
+    )
+    endpoints: tuple[Text, ...] = Field((), max_length=8, description="URLs of the ensemble.")
+    last_failure: LastFailure | None = Field(None, description="The most recent container failure.")
+    preempted_by: Text | None = Field(None, description="NAMESPACE/NAME of the ensemble that preempted this one.")
+    inventory: SeenInventory | None = Field(None, description="Devices that were available to the planner.")

@@ -1,8 +1,8 @@
-"""Validation by the API server beyond types and bounds: the models' validators once more, in CEL.
+"""CEL rules for the API server, beyond types and bounds.
 
-Where the two could differ the models decide, as the operator reads every manifest with them; here are those of their
-rules that a user should hear of from `kubectl apply` already, and what only the API server can see: the former state.
-Unique names are by list type, in the schema.
+The models are authoritative, because the operator validates every manifest with them. These rules repeat the checks
+that `kubectl apply` should report at once, and add those that need the previous state. List types in the schema enforce
+unique names.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ _EFFECTIVE_KINDS = (
     "(has(self.devices.kinds) ? self.devices.kinds : "
     "self.devices.simulated.size() > 0 ? ['Simulated'] : ['GPU', 'CPU'])"
 )
-_LAST = "(o.shape.size() == 0 ? 1 : o.shape[o.shape.size() - 1])"
-"""The last dimension of an output; of a single number it is 1."""
+_LAST_DIMENSION = "(o.shape.size() == 0 ? 1 : o.shape[o.shape.size() - 1])"
+"""The last dimension of an output, or 1 for a scalar."""
 
 # The API server knows only the built-in rules. The operator checks specs that name a plug-in.
 _WEIGHTED = builtin_rules(lambda traits: traits.needs_positive_weight)
@@ -35,8 +35,8 @@ _WITHOUT_QUORUM = builtin_rules(lambda traits: traits.needs_all_members)
 _MODEL_RULE = " or ".join(_WITH_MODEL)
 
 
-def _kept(tensors: str) -> Validation:
-    """Clients were written against names, types and shapes; `maxLength` is a limit, and may be moved."""
+def _immutable(tensors: str) -> Validation:
+    """Forbid changes to names, types and shapes, on which clients depend. `maxLength` may change."""
     return Validation(
         f"self.{tensors}.map(t, t.name) == oldSelf.{tensors}.map(t, t.name) && self.{tensors}.all(t, "
         f"oldSelf.{tensors}.exists(o, o.name == t.name && o.datatype == t.datatype && o.shape == t.shape))",
@@ -45,20 +45,20 @@ def _kept(tensors: str) -> Validation:
     )
 
 
-def _needs(goal: str, figure: str) -> Validation:
+def _required_by_goal(goal: str, field: str) -> Validation:
     return Validation(
-        f"!has(self.goal) || self.goal != '{goal}' || has(self.{figure})",  # an empty default is checked as it is
+        f"!has(self.goal) || self.goal != '{goal}' || has(self.{field})",  # an empty default is validated as it is
         f"missing; goal {goal} needs it",
-        f".{figure}",
+        f".{field}",
         "FieldValueRequired",
     )
 
 
-def _idle(goals: str, figure: str) -> Validation:
+def _unused_by_goals(goals: str, field: str) -> Validation:
     return Validation(
-        f"!has(self.{figure}) || !(self.goal in [{goals}])",
+        f"!has(self.{field}) || !(self.goal in [{goals}])",
         "this goal makes no use of it; remove it, or choose another goal",
-        f".{figure}",
+        f".{field}",
     )
 
 
@@ -81,7 +81,7 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
             ".combination.rule",
         ),
         Validation(
-            f"!(self.combination.rule in {_WITH_MODEL}) || self.outputs.all(o, {_LAST} != -1)",
+            f"!(self.combination.rule in {_WITH_MODEL}) || self.outputs.all(o, {_LAST_DIMENSION} != -1)",
             f"rule {_MODEL_RULE} puts the members' values side by side along the last dimension; expected one that is "
             "not variable",
             ".outputs",
@@ -89,7 +89,7 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
         Validation(
             "self.combination.predictions == 'Values' || (self.combination.predictions == 'Probabilities' && "
             f"!(self.combination.rule in {_ACROSS_CLASSES})) || "
-            f"self.outputs.all(o, has(o.rule) || !o.datatype.startsWith('FP') || {_LAST} != 1)",
+            f"self.outputs.all(o, has(o.rule) || !o.datatype.startsWith('FP') || {_LAST_DIMENSION} != 1)",
             "the rule works along the classes; expected a last dimension of 2 or more. "
             "For plain numbers set combination.predictions: Values",
             ".outputs",
@@ -115,8 +115,8 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
             "`partition`: no member can be split whose inputs have variable dimensions; remove it, or fix the shapes",
             ".members",
         ),
-        _kept("inputs"),
-        _kept("outputs"),
+        _immutable("inputs"),
+        _immutable("outputs"),
     ),
     MemberSpec: (
         Validation(
@@ -200,12 +200,12 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
         ),
     ),
     Objective: (
-        _needs("Latency", "rate"),
-        _needs("FewestDevices", "rate"),
-        _needs("LowestCost", "rate"),
-        _needs("Goodput", "p99Ms"),
-        _idle("'Throughput', 'Goodput'", "rate"),
-        _idle("'Throughput', 'Latency'", "p99Ms"),
+        _required_by_goal("Latency", "rate"),
+        _required_by_goal("FewestDevices", "rate"),
+        _required_by_goal("LowestCost", "rate"),
+        _required_by_goal("Goodput", "p99Ms"),
+        _unused_by_goals("'Throughput', 'Goodput'", "rate"),
+        _unused_by_goals("'Throughput', 'Latency'", "p99Ms"),
     ),
     TensorSpec: (
         Validation(
@@ -243,4 +243,4 @@ _RULES: Mapping[type[BaseModel], tuple[Validation, ...]] = {
 }
 
 VALIDATIONS: Mapping[str, tuple[Validation, ...]] = {model.__name__: rules for model, rules in _RULES.items()}
-"""By the name of the model, as its schema bears it."""
+"""The rules by model name, which is the title of the model's schema."""

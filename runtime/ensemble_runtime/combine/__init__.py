@@ -1,1 +1,1 @@
-"""Combination: members' rows become answers."""
+"""Combines the members' predictions into the ensemble's outputs."""

@@ -1,4 +1,4 @@
-"""How much the members disagree about each row: signals for abstaining, monitoring and active learning.
+"""Per-row disagreement between members: signals for abstention, monitoring and active learning.
 
 With weights w that sum to 1, member distributions p_m, their mean q = sum(w_m p_m), and H the entropy in nats:
 
@@ -29,16 +29,16 @@ SIGNALS = ("variance", "predictive_entropy", "mutual_information", "vote_margin"
 def disagreement(
     members: NDArray[Any], weights: Sequence[float], predictions: Predictions = Predictions.PROBABILITIES
 ) -> NDArray[np.float32]:
-    """The signals of each row, averaged over any axes between the first and the classes.
+    """Return the signals of each row, averaged over any axes between the batch and the classes.
 
     Args:
-        members: Values of the members that arrived for these rows, (M, k, *shape); classes are on the last axis.
+        members: The values of the members that arrived, (M, k, *shape), with classes on the last axis.
         weights: Their weights, (M,).
-        predictions: What the values are. Logits get a softmax per member. Plain values are no distributions: all but
-            their variance is NaN.
+        predictions: The kind of the values. Logits get a softmax per member. For plain values, all signals except the
+            variance are NaN.
 
     Returns:
-        (k, 4), columns as in `SIGNALS`; entropies in nats.
+        (k, 4), with columns as in `SIGNALS` and entropies in nats.
     """
     count, rows = members.shape[:2]
     classes = members.shape[-1] if members.ndim > 2 else 1
@@ -53,29 +53,29 @@ def disagreement(
     if predictions is not Predictions.VALUES:
         total = _entropy(mean)
         signals[1] = total.mean(axis=1)
-        # Jensen's inequality makes it at least 0; rounding alone can take it below.
+        # It is non-negative by Jensen's inequality, except for rounding.
         signals[2] = np.maximum(total - np.tensordot(shares, _entropy(values), axes=1), 0).mean(axis=1)
         signals[3] = _vote_margin(values, shares).mean(axis=1)
     return np.ascontiguousarray(signals.T, dtype=np.float32)
 
 
 def text_disagreement(members: NDArray[np.bytes_], weights: Sequence[float]) -> NDArray[np.float32]:
-    """The same of texts, each of which is a vote; their variance is NaN."""
-    first = (members[:, None] == members[None]).argmax(axis=1)  # the first member that says the same
+    """Return the signals for text outputs, treating each text as a vote. The variance is NaN."""
+    first = (members[:, None] == members[None]).argmax(axis=1)  # the first member with the same text
     signals = disagreement((first[..., None] == np.arange(len(members))).astype(np.float64), weights)
     signals[:, 0] = np.nan
     return signals
 
 
 def _entropy(probabilities: NDArray[np.float64]) -> NDArray[np.float64]:
-    """In nats, over the last axis; 0 log 0 is 0."""
+    """Return the entropy in nats over the last axis, with 0 log 0 = 0."""
     logarithms = np.log(np.maximum(probabilities, np.finfo(np.float64).tiny))
     entropy: NDArray[np.float64] = -(probabilities * logarithms).sum(axis=-1)
     return entropy
 
 
 def _vote_margin(values: NDArray[np.float64], shares: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Share of votes of the first class less the second's, (rows, positions); 1 where there is but one class."""
+    """Return the top class's vote share minus the runner-up's, (rows, positions); 1 if there is only one class."""
     classes = values.shape[-1]
     if classes == 1:
         return np.ones(values.shape[1:-1])

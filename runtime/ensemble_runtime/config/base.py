@@ -1,4 +1,4 @@
-"""What the documents of both wings are made of: their base, names and choices. All are read from `config`."""
+"""The base model, name types and enums that manifests and the runtime configuration share."""
 
 from __future__ import annotations
 
@@ -21,40 +21,40 @@ BatchSize = Annotated[int, Field(ge=1, le=65536)]
 
 
 _DROPPED_SEPARATOR = re.compile(r"(?<=\dgb)(?=[a-z])|(?<=\b\d{4})(?=\d{4}\b)")
-"""Where something is: in MIG-1g.10gbme, and in RTX-60008000."""
+"""Matches the position of a dropped separator, as in MIG-1g.10gbme and RTX-60008000."""
 _NOT_IN_LABELS = re.compile(r"[^A-Za-z0-9_.: -]")
 
 
 @lru_cache(maxsize=4096)
 def device_type(product: str) -> str:
-    """The name of a GPU model that profiles are keyed by: as GPU feature discovery writes it into a node's labels.
+    """Return the device type of a GPU product, spelled as GPU feature discovery writes it in node labels.
 
-    What no label may hold is left out: ``Quadro RTX 6000/8000`` is ``Quadro-RTX-60008000``, and ``MIG 1g.10gb+me`` ends
-    in ``MIG-1g.10gbme``. Names that are spelled so already stay as they are.
+    Characters that labels cannot hold are dropped: ``Quadro RTX 6000/8000`` becomes ``Quadro-RTX-60008000``, and ``MIG
+    1g.10gb+me`` ends in ``MIG-1g.10gbme``. The function is idempotent.
     """
     return "-".join(_NOT_IN_LABELS.sub("", product).split())
 
 
 @lru_cache(maxsize=4096)
 def legacy_device_types(type_: str) -> tuple[str, ...]:
-    """What profiles of the first release may call a device type: it kept or replaced what is left out now."""
+    """Return the spellings of a device type in profiles of the first release, which kept or replaced separators."""
     names = (_DROPPED_SEPARATOR.sub(sign, type_) for sign in "+/-.")
     return tuple(name for name in names if name != type_)
 
 
 def format_path(path: tuple[str | int, ...]) -> str:
-    """A path into a document as a person writes it, e.g. members[2].model.format."""
+    """Format a field path, e.g. members[2].model.format."""
     return "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in path).removeprefix(".")
 
 
 class Schema(BaseModel):
-    """Base of every document: immutable, camelCase on the wire, unknown fields refused."""
+    """The base of all documents: immutable, camelCase when serialised, and rejecting unknown fields."""
 
     model_config = ConfigDict(alias_generator=to_camel, populate_by_name=True, extra="forbid", frozen=True)
 
 
 class Choice(StrEnum):
-    """A field's choices: documents may write them in any case, `onnx` for `ONNX`."""
+    """A case-insensitive enum: documents may write `onnx` for `ONNX`."""
 
     @classmethod
     def _missing_(cls, value: object) -> Self | None:
@@ -63,13 +63,13 @@ class Choice(StrEnum):
 
 
 class ModelFormat(Choice):
-    """How a model file is to be read."""
+    """The built-in model file formats."""
 
     TORCH_EXPORT = "TorchExport"
     TORCH_SCRIPT = "TorchScript"
     ONNX = "ONNX"
     TOKENIZER = "Tokenizer"
-    """Of `prepare` alone: a ``tokenizer.json``."""
+    """A ``tokenizer.json``; valid only in `prepare`."""
 
 
 class Precision(Choice):
@@ -82,12 +82,12 @@ class Precision(Choice):
 
     @property
     def full(self) -> bool:
-        """Whether tensors are in 32 bits; a GPU may then multiply in TF32, unless it must not."""
+        """Whether tensors have 32 bits. A GPU may multiply them in TF32, except with FP32Strict."""
         return self in (Precision.FP32, Precision.FP32_STRICT)
 
 
 class DeviceKind(Choice):
-    """What a device is made of."""
+    """The kind of hardware of a device."""
 
     GPU = "GPU"
     CPU = "CPU"
@@ -114,14 +114,14 @@ class Datatype(Choice):
 
     @property
     def itemsize(self) -> int:
-        """Bytes of one element in memory; 0 of text, whose length a tensor's `max_bytes` bounds."""
+        """The size of one element in memory, in bytes. It is 0 for text, which a tensor's `max_bytes` bounds."""
         if self in _CONVERTED_TYPES:
             return {Datatype.BF16: 4, Datatype.BYTES: 0}[self]
         return 1 if self is Datatype.BOOL else int("".join(filter(str.isdigit, self.value))) // 8
 
     @property
     def numpy(self) -> str:
-        """The little-endian numpy type string of one element, e.g. ``<f4``; FP32 holds BF16, which numpy has not."""
+        """The little-endian numpy type string, e.g. ``<f4``. BF16, which numpy lacks, is held as FP32."""
         if self in _CONVERTED_TYPES:
             return {Datatype.BF16: "<f4", Datatype.BYTES: "S"}[self]
         kind = {"B": "b", "U": "u", "I": "i", "F": "f"}[self.value[0]]
@@ -129,7 +129,7 @@ class Datatype(Choice):
 
     @property
     def fractions(self) -> bool:
-        """Whether elements are numbers with a fraction."""
+        """Whether elements are floating-point numbers."""
         return self is Datatype.BF16 or self.value.startswith("FP")
 
 
@@ -137,7 +137,7 @@ _CONVERTED_TYPES = (Datatype.BF16, Datatype.BYTES)
 
 
 class Rule(Choice):
-    """How the members' predictions become one."""
+    """The built-in combination rules."""
 
     MEAN = "Mean"
     WEIGHTED_MEAN = "WeightedMean"
@@ -164,13 +164,13 @@ RuleName = Annotated[
 
 
 class SameAnswer(Choice):
-    """For which rows a cascade gives the class that the whole ensemble gives."""
+    """The rows for which a cascade must return the same class as the full ensemble."""
 
     ALWAYS = "Always"
 
 
 class Certainty(Choice):
-    """By what a cascade tells how sure an answer is: the lead of its class, its entropy, or who voted for its class."""
+    """The confidence measure of a cascade: the top-class margin, the entropy, or the share of votes."""
 
     MARGIN = "Margin"
     ENTROPY = "Entropy"
@@ -178,7 +178,7 @@ class Certainty(Choice):
 
 
 class Predictions(Choice):
-    """What the members' outputs are: class probabilities, logits (softmax is applied per member), or plain values."""
+    """The kind of the members' outputs: class probabilities, logits (softmax is applied per member), or values."""
 
     PROBABILITIES = "Probabilities"
     LOGITS = "Logits"
@@ -186,10 +186,10 @@ class Predictions(Choice):
 
 
 class Hosting(Choice):
-    """How many cells one prediction process hosts.
+    """How cells are grouped into worker processes.
 
-    Where batches are copied while others compute, cells that share a device gain by sharing a process: `PerCell` leaves
-    them to one, and only `Isolated` does not.
+    On a device that overlaps copies with compute, cells gain from sharing a process, so `PerCell` puts them in one.
+    Only `Isolated` never does.
     """
 
     PER_CELL = "PerCell"
@@ -198,7 +198,7 @@ class Hosting(Choice):
 
 
 class PartitionObjective(Choice):
-    """What the split of one member over two devices is to be best at."""
+    """The objective for partitioning one member across two devices."""
 
     LATENCY = "Latency"
     MEMORY = "Memory"

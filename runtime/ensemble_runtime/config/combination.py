@@ -1,4 +1,4 @@
-"""The combination rule, and whether it fits the outputs and members that it is for. Read from `config`."""
+"""The combination rule and cascade settings, and their validation against outputs and members."""
 
 from __future__ import annotations
 
@@ -13,86 +13,97 @@ from ensemble_runtime.config.member import Member, ModelSource, TensorSpec
 from ensemble_runtime.config.rules import DEFAULT_RULE, LABEL_RULE, builtin_rules, is_installed, rule_traits
 
 FieldError = tuple[tuple[str | int, ...], str]
-"""The path of a field, and what was expected there."""
+"""The path of an invalid field, and the error message."""
 
 
 Threshold = Annotated[float, Field(ge=0, allow_inf_nan=False)]
-"""How sure the answer of the members that were asked has to be, by what `Cascade.thresholds_of` says."""
+"""The confidence at which a row exits a cascade, in the measure of `Cascade.thresholds_of`."""
 Agreement = Annotated[float, Field(gt=0.5, lt=1)]
-"""Of the answers, the share with the class that the whole ensemble would give."""
+"""The share of predictions with the same class as the full ensemble's."""
 
 
 _DEFAULT_AUDIT_RATIO = 0.01
-"""Share of rows, where nothing is said and rows may stop by thresholds."""
+"""The default of `Cascade.audit` when rows exit by thresholds."""
 
 _EXPENSIVE_FACTOR = 1.3
-"""Times the mean cost of the members that are left, from which on the last one is asked alone."""
+"""The last member gets its own stage if it costs more than this multiple of the second stage's mean."""
 
 
 class UnderLoad(Schema):
-    """What is enough while requests wait for room."""
+    """Relaxed cascade settings that apply under backpressure."""
 
-    agreement: Agreement = Field(description="Share of answers with the whole ensemble's class, while requests wait.")
+    agreement: Agreement = Field(description="Target agreement with the full ensemble under backpressure.")
     thresholds: tuple[Threshold, ...] = Field(
-        (), max_length=MAX_MEMBERS, description="As the cascade's; `ensemblectl evaluate --write` finds them."
+        (),
+        max_length=MAX_MEMBERS,
+        description="Thresholds under backpressure. `ensemblectl evaluate --write` finds them.",
     )
 
 
 class Cascade(Schema):
-    """Members are asked in stages, and a row goes on only while those that are left can change its class."""
+    """Early exit: members run in stages, and a row continues only while the remaining members can change its class."""
 
     same_answer: SameAnswer | None = Field(
-        None, description="Always: every row gets the class that the whole ensemble gives."
+        None, description="Always: every row gets the same class as from the full ensemble."
     )
     agreement: Agreement | None = Field(
-        None, description="In place of sameAnswer: the share of answers with the whole ensemble's class."
+        None, description="Alternative to sameAnswer: the target share of rows with the full ensemble's class."
     )
     stages: tuple[tuple[Name, ...], ...] = Field(
-        (), max_length=MAX_MEMBERS, description="Members of each stage; by default the cheapest first."
+        (), max_length=MAX_MEMBERS, description="Members of each stage. By default the cheapest run first."
     )
     reached: tuple[Annotated[float, Field(ge=0, le=1)], ...] = Field(
         (),
         max_length=MAX_MEMBERS,
-        description="The share of all rows that reaches each stage, for plans; by default all.",
+        description="Share of rows that reaches each stage, for planning. Default: all.",
     )
     thresholds: tuple[Threshold, ...] = Field(
         (),
         max_length=MAX_MEMBERS,
-        description="For each stage but the last: how sure an answer has to be for a row to stop there; "
-        "`ensemblectl evaluate --write` finds them.",
+        description=(
+            "Confidence at which a row exits, for each stage but the last. `ensemblectl evaluate --write` finds them."
+        ),
     )
     thresholds_of: Certainty = Field(
         Certainty.MARGIN,
-        description="What the thresholds are of. Margin: the lead of the first class, at least; Entropy: that of the "
-        "answer in nats, less than this; Votes: the share of the asked members that are for its class, more than this.",
+        description=(
+            "Confidence measure. A row exits if: Margin: the top class leads by at least the threshold. "
+            "Entropy: the entropy in nats is below it. Votes: the share of members so far that vote for the "
+            "top class is above it."
+        ),
     )
     audit: float | None = Field(
-        None, ge=0, le=1, description="Share of rows that all members see after the answer; with agreement 0.01."
+        None,
+        ge=0,
+        le=1,
+        description="Share of rows that all members check after the response. Default: 0.01 with agreement.",
     )
-    under_load: UnderLoad | None = Field(None, description="What is enough while requests wait for room.")
+    under_load: UnderLoad | None = Field(None, description="Relaxed settings that apply under backpressure.")
 
     @property
     def audited(self) -> float:
-        """The share of rows that all members see in the end."""
+        """The share of rows that all members eventually see."""
         return (0.0 if self.agreement is None else _DEFAULT_AUDIT_RATIO) if self.audit is None else self.audit
 
 
 class Combination(Schema):
-    """The combination rule and what it works on."""
+    """The combination rule and its parameters."""
 
     rule: RuleName = Field(
         DEFAULT_RULE,
         description=f"Combination rule: {', '.join(builtin_rules(lambda _: True))}, or the name of a plug-in.",
     )
     predictions: Predictions = Field(
-        Predictions.PROBABILITIES, description="What the members put out; Logits get a softmax per member."
+        Predictions.PROBABILITIES, description="Kind of the members' outputs. Logits get a softmax per member."
     )
-    trim: float = Field(0.2, ge=0, lt=0.5, description="TrimmedMean: the share cut off at each end.")
-    model: ModelSource | None = Field(None, description="Stacking: the model that reads all members' outputs.")
-    cascade: Cascade | None = Field(None, description="Ask no more members than a row needs; by default all of them.")
+    trim: float = Field(0.2, ge=0, lt=0.5, description="For TrimmedMean: the share of members cut off at each end.")
+    model: ModelSource | None = Field(None, description="For Stacking: the model that combines the members' outputs.")
+    cascade: Cascade | None = Field(
+        None, description="Early exit: run only the members that a row needs. By default all run."
+    )
 
     @model_validator(mode="after")
-    def _stacking_has_model(self) -> Self:
+    def _check_model(self) -> Self:
         needs_model = rule_traits(self.rule).needs_model
         if is_installed(self.rule) and needs_model != (self.model is not None):
             rules = self.rule if needs_model else ", ".join(builtin_rules(lambda traits: traits.needs_model))
@@ -102,19 +113,19 @@ class Combination(Schema):
         return self
 
     def stacked_input(self, outputs: Sequence[TensorSpec], members: int) -> TensorSpec:
-        """What the model of rule Stacking reads: the members' values side by side along the last axis."""
+        """Return the input of the stacking model: the members' values concatenated along the last axis."""
         (output,) = outputs
         shape = (*output.shape[:-1], members * output.shape[-1]) if output.shape else (members,)
         return TensorSpec(name="members", datatype=output.datatype, shape=shape, max_length=output.max_length)
 
     def contradictions(self, outputs: Sequence[TensorSpec]) -> Iterator[FieldError]:
-        """Why the rule cannot combine these outputs: the path of each field at fault, and what was expected."""
+        """Yield the path and message of each error that prevents the rule from combining these outputs."""
         rule, traits = self.rule, rule_traits(self.rule)
         if traits.needs_model and len(outputs) > 1:
             yield ("combination", "rule"), f"rule {rule} gives one output, expected no more, got {len(outputs)}"
         for i, spec in enumerate(outputs):
             place, last, own = ("outputs", i, "shape"), spec.shape[-1:], self.of(spec, outputs)
-            if spec.text and (message := self._on_text(spec, outputs)):
+            if spec.text and (message := self._check_text(spec, outputs)):
                 yield (("outputs", i, "rule") if spec.rule else ("combination", "rule")), message
             if spec.rule is not None and (traits.per_row or rule_traits(spec.rule).per_row):
                 per_row = rule if traits.per_row else spec.rule
@@ -124,7 +135,7 @@ class Combination(Schema):
                 )
             if traits.output_shape is not None and not spec.fixed:
                 yield place, f"got {list(spec.shape)}, expected a fixed shape, which rule {rule} requires"
-            if own._along_classes and last in ((), (1,)):
+            if own._works_across_classes and last in ((), (1,)):
                 yield (
                     place,
                     f"rule {own.rule} on {own.predictions} works along the classes; expected a last dimension of 2 or "
@@ -137,8 +148,8 @@ class Combination(Schema):
                     f"expected one that is not variable, got {list(spec.shape)}",
                 )
 
-    def _on_text(self, output: TensorSpec, outputs: Sequence[TensorSpec]) -> str:
-        """Why an output of text cannot be combined; where other outputs have numbers, the common rule is for those."""
+    def _check_text(self, output: TensorSpec, outputs: Sequence[TensorSpec]) -> str:
+        """Return why a text output cannot be combined, or "". If other outputs are numeric, the main rule is for those."""
         rule = output.rule or (self.rule if all(spec.text for spec in outputs) else LABEL_RULE)
         traits = rule_traits(self.rule)
         is_voted_on = rule_traits(rule).votes or (output.rule is None and rule == DEFAULT_RULE)
@@ -149,19 +160,19 @@ class Combination(Schema):
         )
 
     def of(self, output: TensorSpec, outputs: Sequence[TensorSpec] = ()) -> Combination:
-        """What combines one of the outputs. Labels beside scores of classes have no mean: they are voted on."""
-        if rule_traits(self.rule).per_row or (output.rule is None and not self._votes_on(output, outputs)):
+        """Return the combination for one output. Labels have no mean, so they are voted on."""
+        if rule_traits(self.rule).per_row or (output.rule is None and not self._holds_labels(output, outputs)):
             return self
         predictions = Predictions.VALUES if output.labels else self.predictions
         return self.model_copy(update={"rule": output.rule or LABEL_RULE, "predictions": predictions})
 
-    def _votes_on(self, output: TensorSpec, outputs: Sequence[TensorSpec]) -> bool:
-        """Whether an output holds labels. Among plain values whole numbers may be counts, unless scores are there."""
+    def _holds_labels(self, output: TensorSpec, outputs: Sequence[TensorSpec]) -> bool:
+        """Return whether an output holds labels. Among plain values, integers are counts unless there are scores."""
         among_scores = self.predictions is not Predictions.VALUES or any(spec.scores for spec in outputs)
         return output.text or (output.labels and among_scores)
 
     def of_others(self, members: Sequence[Member]) -> Iterator[FieldError]:
-        """Why members' own `predictions` cannot be combined: the path of each field at fault, and what was expected."""
+        """Yield the path and message of each member whose `predictions` cannot be combined with the others."""
         plain = self.predictions is Predictions.VALUES
         for i, member in enumerate(members):
             if member.predictions is not None and plain is not (member.predictions is Predictions.VALUES):
@@ -172,8 +183,8 @@ class Combination(Schema):
                 )
 
     @property
-    def _along_classes(self) -> bool:
-        """Whether the rule looks at the classes of a row together, along the last axis."""
+    def _works_across_classes(self) -> bool:
+        """Whether the rule works across the classes of a row, along the last axis."""
         return self.predictions is Predictions.LOGITS or (
             self.predictions is Predictions.PROBABILITIES and rule_traits(self.rule).needs_classes
         )
@@ -186,7 +197,7 @@ def check_cascade(
     *,
     evaluated: bool = True,
 ) -> Iterator[FieldError]:
-    """Why members cannot be asked in stages; thresholds may be missing while rows have not been `evaluated`."""
+    """Yield the errors of the cascade settings. Thresholds may be missing unless `evaluated` is true."""
     cascade, place = combination.cascade, ("combination", "cascade")
     if cascade is None:
         return
@@ -218,7 +229,7 @@ def check_cascade(
 
 
 def _removal_hint(combination: Combination, outputs: Sequence[TensorSpec]) -> str:
-    """What to remove where one of several outputs could be decided."""
+    """Return a hint to remove the other outputs if exactly one of several supports a cascade."""
     fitting = [output for output in outputs if output.scores and output.fixed]
     if combination.predictions is Predictions.VALUES or len(fitting) != 1 or len(outputs) == 1:
         return ""
@@ -226,19 +237,19 @@ def _removal_hint(combination: Combination, outputs: Sequence[TensorSpec]) -> st
 
 
 def stage_count(cascade: Cascade, members: int) -> int:
-    """How many stages there are; members that none of them names are asked last, in one of their own."""
+    """Return the number of stages. Members that no stage lists form an additional last stage."""
     named = sum(map(len, cascade.stages))
     return len(cascade.stages) + (named < members) if named else 2
 
 
 def members_per_row(cascade: Cascade, members: int) -> float:
-    """How many members a row sees on average, by the shares that are stated."""
+    """Return the average number of members that a row passes, according to `reached`."""
     sizes = [len(stage) for stage in cascade.stages]
     return sum(size * share for size, share in zip((*sizes, members - sum(sizes)), cascade.reached, strict=False))
 
 
 def _check_reached(cascade: Cascade, members: int) -> Iterator[str]:
-    """Why `reached` does not fit the stages."""
+    """Yield a message if `reached` does not match the stages."""
     shares, stages = cascade.reached, stage_count(cascade, members)
     if shares and len(shares) != stages:
         written = f"one for each of the {stages} stages" if cascade.stages else "2, for `stages` is not written out"
@@ -248,7 +259,7 @@ def _check_reached(cascade: Cascade, members: int) -> Iterator[str]:
 
 
 def _check_thresholds(cascade: Cascade, rest: bool) -> Iterator[FieldError]:
-    """Why rows could not stop as the cascade says; members that no stage names (`rest`) make one more."""
+    """Yield the errors of the exit criteria. `rest` says whether unlisted members form a last stage."""
     place = ("combination", "cascade")
     if (cascade.same_answer is None) is (cascade.agreement is None):
         yield place, "expected either `sameAnswer: Always` or `agreement`, e.g. 0.995"
@@ -277,7 +288,7 @@ def _check_thresholds(cascade: Cascade, rest: bool) -> Iterator[FieldError]:
 
 
 def _check_vote_thresholds(cascade: Cascade, thresholds: Sequence[float]) -> Iterator[str]:
-    """Why thresholds cannot be shares of the members that were asked."""
+    """Yield a message if the thresholds are not valid vote shares."""
     if thresholds and max(thresholds) > 1:
         yield f"got {max(thresholds):g}, expected shares of the votes, of 1 at the most"
     elif thresholds and thresholds[0] < 1 and cascade.stages and len(cascade.stages[0]) == 1:
@@ -285,30 +296,30 @@ def _check_vote_thresholds(cascade: Cascade, thresholds: Sequence[float]) -> Ite
 
 
 def default_stages(rule: str, weights: Mapping[str, float], costs: Mapping[str, float]) -> tuple[tuple[str, ...], ...]:
-    """Stages of a cascade: as many members as it takes for more than half of the weight, then the others.
+    """Return cascade stages: the cheapest members that hold more than half of the weight, then the rest.
 
-    With less no row can be decided; with more stages few rows are left for each, and small batches cost almost as much.
-    The last member has a stage of its own where it is far dearer than the others that are left.
+    No row can exit with less weight. More stages would leave few rows for each, and small batches cost almost as much
+    as large ones. The last member gets its own stage if it is much more expensive than the rest.
     """
-    alike = not rule_traits(rule).weighted or not any(weights.values())
-    # What a member of weight 0 says decides nothing, however cheap it is.
-    names = sorted(weights, key=lambda name: (not alike and not weights[name], costs[name]))
-    shares = [1.0 if alike else weights[name] for name in names]
-    first = next(i for i, asked in enumerate(accumulate(shares), start=1) if 2 * asked > sum(shares))
-    asked, left = names[:first], names[first:]
+    unweighted = not rule_traits(rule).weighted or not any(weights.values())
+    # A member of weight 0 decides nothing, however cheap it is.
+    names = sorted(weights, key=lambda name: (not unweighted and not weights[name], costs[name]))
+    shares = [1.0 if unweighted else weights[name] for name in names]
+    first = next(i for i, head in enumerate(accumulate(shares), start=1) if 2 * head > sum(shares))
+    head, left = names[:first], names[first:]
     alone = len(left) > 1 and costs[left[-1]] * len(left) > _EXPENSIVE_FACTOR * sum(costs[name] for name in left)
-    stages = (asked, left[:-1], left[-1:]) if alone else (asked, left)
+    stages = (head, left[:-1], left[-1:]) if alone else (head, left)
     return tuple(tuple(stage) for stage in stages if stage)
 
 
 def can_cascade(combination: Combination, output: TensorSpec) -> bool:
-    """Whether a cascade could be told when a row of this output is decided."""
+    """Return whether the rule and this output support a cascade."""
     staged = combination.model_copy(update={"cascade": Cascade(same_answer=SameAnswer.ALWAYS)})
     return not any(check_cascade(staged, [output], []))
 
 
 def check_inputs(inputs: Sequence[TensorSpec]) -> Iterator[FieldError]:
-    """The path of each rule, and of classes, that stand at an input, and why they do not belong there."""
+    """Yield an error for each input that has a rule or classes."""
     for i, spec in enumerate(inputs):
         if spec.classes:
             yield ("inputs", i, "classes"), "only outputs have classes; remove it"
@@ -319,7 +330,7 @@ def check_inputs(inputs: Sequence[TensorSpec]) -> Iterator[FieldError]:
 def check_classes(
     outputs: Sequence[TensorSpec], members: Sequence[Member], combination: Combination
 ) -> Iterator[FieldError]:
-    """Why the classes named here cannot be combined."""
+    """Yield the errors in the class names of outputs and members."""
     for i, spec in enumerate(outputs):
         place = ("outputs", i, "classes")
         if spec.classes and spec.shape[-1:] != (len(spec.classes),):
@@ -341,10 +352,10 @@ def _check_member_classes(member: Member, outputs: Sequence[TensorSpec], combina
     for spec in named:
         if unknown := [name for name in member.classes if name not in set(spec.classes)]:
             yield f"'{unknown[0]}' is not among the `classes` of output '{spec.name}'"
-        lacking = [name for name in spec.classes if name not in set(member.classes)]
-        if lacking and combination.of(spec, outputs).predictions is Predictions.VALUES:
+        missing = [name for name in spec.classes if name not in set(member.classes)]
+        if missing and combination.of(spec, outputs).predictions is Predictions.VALUES:
             yield (
-                f"'{lacking[0]}' is missing, and output '{spec.name}' has plain numbers, none of which stands for it; "
+                f"'{missing[0]}' is missing, and output '{spec.name}' has plain numbers, none of which stands for it; "
                 "only Probabilities and Logits may lack a class"
             )
 

@@ -91,8 +91,8 @@ def is_installed(name: str) -> bool:
 def rule_traits(name: str) -> RuleTraits:
     """Return the traits of a rule, importing it if it is a plug-in.
 
-    A plug-in that is not installed, as in an operator whose runtime image alone has it, gets the default traits.
-    Validation must not reject a spec because of those; see `is_installed`.
+    An unknown name gets the default traits. It is rejected, with the valid names, when a spec is accepted and when the
+    runtime starts.
     """
     if name in BUILTIN_TRAITS:
         return BUILTIN_TRAITS[name]

@@ -23,92 +23,95 @@ from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.config.serving import Serving
 
 IN_FLIGHT = 3
-"""Batches at once on a device that copies some while it computes others: one goes up, one computes, one comes down."""
+"""The batches in flight on a device that overlaps copies with compute: upload, compute and download."""
 
 LONG_BATCH_SECONDS = 0.5
-"""Larger batches than one that takes so long are not measured: clients would wait, and a device hardly does more."""
+"""Profiling stops at a batch that takes this long: larger ones add latency and hardly any throughput."""
 
 
 def core_count(device_type: str) -> int:
-    """Cores of a CPU device, which its type tells: 4 for ``cpu-4``."""
+    """Return the number of cores of a CPU device type, e.g. 4 for ``cpu-4``."""
     return int(device_type.removeprefix("cpu-"))
 
 
 class Device(Schema):
-    """A place where cells run.
+    """A device on which cells run.
 
-    A GPU without `uuid` and a CPU device without `cores` are anonymous slots: the runtime finds devices for them when
-    it starts (`devices/slots.py`), since a pod does not know before which ones it gets.
+    A GPU without `uuid` and a CPU device without `cores` are anonymous slots. The runtime binds them to real devices at
+    start-up, because a pod does not know in advance which ones it gets.
     """
 
     name: Name
     kind: DeviceKind
-    type: str = Field(description="What profiles are keyed by, e.g. 'NVIDIA-A100-SXM4-40GB' or 'cpu-1'.")
+    type: str = Field(description="Key of profiles, e.g. 'NVIDIA-A100-SXM4-40GB' or 'cpu-1'.")
     memory_bytes: int = Field(gt=0)
     cores: tuple[int, ...] = Field((), description="CPU: the cores that its processes are pinned to.")
     uuid: str | None = Field(None, description="GPU: the UUID that NVML reports, GPU-... or MIG-...")
-    pci_bus_id: str | None = Field(None, description="GPU: where it was found; a report, never asked for.")
+    pci_bus_id: str | None = Field(None, description="GPU: the PCI bus ID. It is reported, not requested.")
     exclusive: bool = Field(
-        False, description="GPU: it admits one process, which hosts all its cells; a report, never asked for."
+        False,
+        description=(
+            "GPU: it is in exclusive-process mode, so one process hosts all its cells. It is reported, not requested."
+        ),
     )
     seconds: dict[str, dict[int, float]] = Field(
         {}, description="Simulated: member -> batch size -> seconds of one batch; interpolated in between."
     )
 
     upload_seconds: dict[str, dict[int, float]] = Field(
-        {}, description="Simulated: the same for a batch's way there, during which others compute; default: no time."
+        {}, description="Simulated: host-to-device copy times, which overlap with compute. Default: 0."
     )
     download_seconds: dict[str, dict[int, float]] = Field(
-        {}, description="Simulated: the same for the way back of its answers; default: no time."
+        {}, description="Simulated: device-to-host copy times. Default: 0."
     )
 
     @property
     def overlaps(self) -> bool:
-        """Whether some batches are copied while others compute."""
+        """Whether the device overlaps copies with compute."""
         return self.kind is DeviceKind.GPU or bool(self.upload_seconds or self.download_seconds)
 
     @model_validator(mode="after")
-    def _type_tells_cores(self) -> Self:
+    def _check_cores(self) -> Self:
         if self.kind is DeviceKind.CPU and not self.cores and not re.fullmatch(r"cpu-[1-9][0-9]*", self.type):
             raise ValueError(f"type: got '{self.type}'; a CPU device needs its `cores`, or a type such as cpu-4")
         return self
 
 
 class Cell(Schema):
-    """One worker: a device, a member and the batch size it runs at.
+    """One worker: a member on a device, with its batch size.
 
-    In place of a device it may name a remote: then the worker is the member's share of that shard, and the batch size
-    the most rows that are sent at once.
+    If `device` names a remote, the cell stands for the member on that shard, and the batch size is the maximum number
+    of rows sent at once.
     """
 
     device: Name
     member: Name
     batch_size: BatchSize
     second_device: Name | None = Field(
-        None, description="CPU cores that compute a share of the operators of a member with `partition`."
+        None, description="The CPU device that runs part of the operators of a member with `partition`."
     )
     scarce_bytes: int | None = Field(
-        None, ge=0, description="What the plan counts for it on its device, or on the first of two."
+        None, ge=0, description="Memory that the plan reserves on the cell's first device."
     )
 
 
 class Remote(Schema):
-    """A shard of this ensemble on another node: it has devices, and answers for its members' cells."""
+    """A shard of this ensemble on another node, which runs some members on its own devices."""
 
-    name: Name = Field(description="What cells name in place of a device.")
+    name: Name = Field(description="The name that cells use in place of a device.")
     url: Annotated[str, StringConstraints(pattern=r"^http://[^/?#@\s]+$")] = Field(
-        description="Where it serves, e.g. http://digits-4f1c-0-1.digits-shards:8000"
+        description="Base URL, e.g. http://digits-4f1c-0-1.digits-shards:8000"
     )
     token_file: str = Field(min_length=1, description="File with the token that the ensemble's shards share.")
-    connections: int = Field(2, ge=2, le=16, description="Batches on their way to it at once, one a connection.")
+    connections: int = Field(2, ge=2, le=16, description="Number of connections, each with one batch in flight.")
 
 
 class Shard(Schema):
-    """What makes a runtime a shard: it answers to the head of its ensemble alone."""
+    """The settings of a runtime that is a shard, and serves only the head of its ensemble."""
 
     token_file: str = Field(min_length=1, description="File with the token that the ensemble's shards share.")
     predictions: Predictions | None = Field(
-        None, description="What the head combines, where members have `classes` of their own."
+        None, description="The kind of predictions that the head combines, for members with their own `classes`."
     )
 
 
@@ -120,7 +123,7 @@ class Listen(Schema):
 
 
 class RuntimeConfig(Schema):
-    """All that a runtime needs to start."""
+    """The complete configuration of one runtime."""
 
     name: Name
     version: str = "1"
@@ -130,17 +133,21 @@ class RuntimeConfig(Schema):
     combination: Combination = Combination()
     devices: tuple[Device, ...] = Field(min_length=1)
     cells: tuple[Cell, ...] = Field(min_length=1)
-    remotes: tuple[Remote, ...] = Field((), description="Head of an ensemble that spans nodes: its other shards.")
-    shard: Shard | None = Field(None, description="A shard that is not the head; `members` are those it has cells for.")
+    remotes: tuple[Remote, ...] = Field((), description="For the head of a multi-node ensemble: its other shards.")
+    shard: Shard | None = Field(
+        None, description="Set on shards other than the head. `members` lists only those with cells here."
+    )
     serving: Serving = Serving()
     listen: Listen = Listen()
     folds: tuple[tuple[Name, ...], ...] = Field(
-        (), description="Members of one architecture that are computed as one model; they have like cells."
+        (), description="Fused groups: members of one architecture that run as one model, with matching cells."
     )
-    predicted_rows_per_second: float | None = Field(None, description="The plan's promise, shown beside the truth.")
+    predicted_rows_per_second: float | None = Field(
+        None, description="The plan's predicted throughput, reported next to the observed one."
+    )
 
     @model_validator(mode="after")
-    def _consistent(self) -> Self:
+    def _check_consistency(self) -> Self:
         members = {m.name for m in self.members}
         devices = {d.name for d in self.devices} | {r.name for r in self.remotes}
         if len(members) != len(self.members):
@@ -156,7 +163,7 @@ class RuntimeConfig(Schema):
                 raise ValueError(f"cells[{i}].member: no member is named '{cell.member}'")
             if cell.device not in devices:
                 raise ValueError(f"cells[{i}].device: no device is named '{cell.device}', nor a remote")
-            self._check_second(f"cells[{i}].secondDevice", cell)
+            self._check_second_device(f"cells[{i}].secondDevice", cell)
         combined = sum(not member.shadow for member in self.members)
         if not combined:
             raise ValueError("members: every one is a shadow; expected at least one that is combined")
@@ -176,7 +183,7 @@ class RuntimeConfig(Schema):
             raise ValueError(message)
         return self
 
-    def _check_second(self, where: str, cell: Cell) -> None:
+    def _check_second_device(self, where: str, cell: Cell) -> None:
         if cell.second_device is None:
             return
         cores = {device.name for device in self.devices if device.kind is DeviceKind.CPU}
@@ -195,16 +202,16 @@ class RuntimeConfig(Schema):
         return tuple(spec.model_copy(update={"shape": shape_of(spec, members)}) for spec in self.outputs)
 
     def second_device(self, cell: int) -> Device | None:
-        """The device of cores beside that of a partitioned cell."""
+        """Return the second, CPU device of a partitioned cell."""
         name = self.cells[cell].second_device
         return next((device for device in self.devices if device.name == name), None)
 
     def member_of(self, cell: int) -> int:
-        """Index of the member that a cell runs."""
+        """Return the index of the member that a cell runs."""
         return next(i for i, member in enumerate(self.members) if member.name == self.cells[cell].member)
 
     def cells_of(self, member: str) -> tuple[int, ...]:
-        """Indices of the cells that run a member."""
+        """Return the indices of the cells that run a member."""
         return tuple(i for i, cell in enumerate(self.cells) if cell.member == member)
 
 

@@ -1,4 +1,4 @@
-"""Limits and habits of serving, as manifest and configuration have them. Read from `config`."""
+"""Serving settings, shared by the manifest and the runtime configuration."""
 
 from __future__ import annotations
 
@@ -13,56 +13,60 @@ from ensemble_runtime.config.rules import rule_traits
 MAX_GATEWAYS = 16
 
 MAX_DURATION_MS = 3_600_000
-"""The longest time that can be stated."""
+"""The upper bound of all configurable durations."""
 
 
 class Quorum(Schema):
-    """When an answer may leave without all members."""
+    """Allows a response without all members after a deadline."""
 
-    min_members: int = Field(ge=1, description="Fewest members that an answer may be made of.")
+    min_members: int = Field(ge=1, description="Minimum number of members in a response.")
     deadline_ms: float = Field(
-        gt=0, le=MAX_DURATION_MS, description="From the end of the request's head; then the answer leaves."
+        gt=0,
+        le=MAX_DURATION_MS,
+        description="Time after the request headers at which the response is sent with the members that are done.",
     )
 
 
 class Tls(Schema):
-    """The server's certificate; it is read again when it is renewed."""
+    """The server's TLS certificate. It is reloaded when it changes."""
 
     secret_name: ObjectName | None = Field(None, description="In a cluster: a Secret of type kubernetes.io/tls.")
     certificate_file: str | None = Field(
-        None, min_length=1, description="Elsewhere: a PEM file with the certificate, and those that vouch for it."
+        None, min_length=1, description="Outside a cluster: a PEM file with the certificate chain."
     )
-    key_file: str | None = Field(None, min_length=1, description="Elsewhere: a PEM file with its private key.")
+    key_file: str | None = Field(None, min_length=1, description="Outside a cluster: a PEM file with the private key.")
 
 
 class ApiKeys(Schema):
-    """Keys of the clients that may ask; they are read again when they change."""
+    """API keys for client authentication. They are reloaded when they change."""
 
     secret_name: ObjectName | None = Field(
-        None, description="In a cluster: a Secret, whose entries are the clients' names and keys."
+        None, description="In a cluster: a Secret that maps client names to API keys."
     )
-    file: str | None = Field(None, min_length=1, description="Elsewhere: a file with a line NAME=KEY for each client.")
+    file: str | None = Field(
+        None, min_length=1, description="Outside a cluster: a file with one NAME=KEY line for each client."
+    )
     max_requests: int | None = Field(
-        None, ge=1, le=65_536, description="Most requests of one client at a time; what is beyond gets 429."
+        None, ge=1, le=65_536, description="Maximum concurrent requests per client. Further requests get 429."
     )
 
 
 class Tracing(Schema):
-    """Spans of requests, for an OpenTelemetry collector."""
+    """Export of request traces to an OpenTelemetry collector."""
 
     endpoint: Annotated[str, StringConstraints(pattern=r"^https?://[^/?#@\s]+(/[^?#\s]*)?$", max_length=255)] = Field(
-        description="The collector's address for OTLP over HTTP, e.g. http://collector:4318"
+        description="The collector's OTLP/HTTP endpoint, e.g. http://collector:4318"
     )
     share: float = Field(
         0.01,
         ge=0,
         le=1,
-        description="Of the requests without a trace, those that begin one; sampled traces are always followed.",
+        description="Sampling ratio for requests without a parent trace. Sampled parents are always followed.",
     )
 
     @property
     def url(self) -> str:
-        """Where spans go: below the address, as OpenTelemetry has it, unless that says so itself."""
+        """The OTLP traces URL: `endpoint`, with the standard path appended if it is missing."""
         address = self.endpoint.rstrip("/")
         return address if address.endswith(_TRACES_PATH) else address + _TRACES_PATH
 
@@ -75,51 +79,62 @@ _MIN_MEMBER_TIMEOUT_MS = 5_000
 
 
 class Serving(Schema):
-    """Limits and habits of serving."""
+    """Timeouts, queue limits, ports, TLS and authentication."""
 
     timeout_ms: float = Field(
-        30_000, gt=0, le=MAX_DURATION_MS, description="A request's time, its body and queueing included."
+        30_000, gt=0, le=MAX_DURATION_MS, description="Request timeout, including reading the body and queueing."
     )
     batch_delay_ms: float = Field(
         0,
         ge=0,
         le=10_000,
-        description="How long an idle worker waits for a fuller batch; 0: batches form while workers are busy.",
+        description=(
+            "Maximum time that an idle worker waits to fill a batch. With 0, requests are batched only while "
+            "workers are busy."
+        ),
     )
-    queue_requests: int = Field(1024, ge=1, le=65_536, description="Most requests in the pipeline; more wait for room.")
+    queue_requests: int = Field(
+        1024, ge=1, le=65_536, description="Maximum requests in the pipeline. Further requests wait for capacity."
+    )
     queue_rows: int | None = Field(
         None,
         ge=1,
         le=1_048_576,
-        description="Most rows in the pipeline and in one request; default: what 256 MiB hold, from 64 to 8192.",
+        description=(
+            "Maximum rows in the pipeline and in one request. Default: as many as fit in 256 MiB, from 64 to 8192."
+        ),
     )
-    max_body_mib: int = Field(64, ge=1, le=16_384, description="Largest request body, also after decompression.")
+    max_body_mib: int = Field(64, ge=1, le=16_384, description="Maximum request body size, also after decompression.")
     member_timeout_ms: float | None = Field(
         None,
         gt=0,
         le=MAX_DURATION_MS,
         description=(
-            "A member that computes longer on one batch is taken for hung and restarted; "
-            "default: a third of timeoutMs, at least 5000 and three times the plan's slowest batch."
+            "A member whose batch takes longer is considered hung and is restarted. Default: a third of "
+            "timeoutMs, but at least 5000 and three times the plan's slowest batch."
         ),
     )
-    startup_timeout_ms: float = Field(600_000, gt=0, description="Loading and warm-up of a member may take this long.")
-    drain_ms: float = Field(10_000, ge=0, le=MAX_DURATION_MS, description="On stop, requests in flight get this long.")
-    quorum: Quorum | None = Field(None, description="Without it an answer needs every member.")
+    startup_timeout_ms: float = Field(600_000, gt=0, description="Timeout for loading and warming up a member.")
+    drain_ms: float = Field(
+        10_000, ge=0, le=MAX_DURATION_MS, description="Grace period for in-flight requests at shutdown."
+    )
+    quorum: Quorum | None = Field(
+        None, description="Allows responses from a subset of members. By default all are required."
+    )
     gateways: int | None = Field(
         None,
         ge=1,
         le=MAX_GATEWAYS,
         description=(
-            "Processes that take requests, on one port; each has room for queueRequests and queueRows. "
-            "Default: in a cluster 1, elsewhere what the plan needs and cores are left for."
+            "Number of gateway processes, which share one port. queueRequests and queueRows apply to each. "
+            "Default: 1 in a cluster; locally, as many as the plan needs and free cores allow."
         ),
     )
     hosting: Hosting = Field(
         Hosting.PER_CELL,
         description=(
-            "Cells that share a prediction process. PerCell: those of a GPU, in a cascade those of a device, no "
-            "others; PerDevice: those of a device; Isolated: none."
+            "Which cells share a worker process. PerCell: only those of a GPU, or of any device in a cascade. "
+            "PerDevice: those of a device. Isolated: none."
         ),
     )
 
@@ -127,33 +142,34 @@ class Serving(Schema):
         None,
         ge=0,
         le=65_535,
-        description="Port for gRPC beside HTTP; 0: none. Default: in a cluster 8001, elsewhere none.",
+        description="gRPC port, or 0 to disable gRPC. Default: 8001 in a cluster, otherwise disabled.",
     )
     shared_memory: bool = Field(
         False,
-        description="Clients on the same machine may hand over tensors in its shared memory.",
+        description="Allow clients on the same machine to pass tensors in system shared memory.",
     )
-    page: bool = Field(True, description="A page at the server's address, for people in a browser.")
+    page: bool = Field(True, description="Serve the web UI.")
     page_port: int | None = Field(
-        None, ge=1, le=65_535, description="A port for people, who find the page there; then it is on no other one."
+        None, ge=1, le=65_535, description="Dedicated port of the web UI, which is then served on no other port."
     )
-    tls: Tls | None = Field(None, description="Serve HTTPS, and gRPC with TLS; without it both are plain.")
-    api_keys: ApiKeys | None = Field(
-        None, description="Answer only to clients with a key; without it to whoever reaches the server."
-    )
+    tls: Tls | None = Field(None, description="Enables TLS for HTTP and gRPC.")
+    api_keys: ApiKeys | None = Field(None, description="Enables API-key authentication. By default there is none.")
     allowed_origins: tuple[Origin, ...] = Field(
-        (), max_length=64, description="Whose pages may ask from a browser, e.g. https://app.example.org, or *."
+        (), max_length=64, description="CORS allowed origins, e.g. https://app.example.org, or *."
     )
     metrics_port: int | None = Field(
-        None, ge=1, le=65_535, description="A port for metrics alone, without TLS and keys; then no other one has them."
+        None,
+        ge=1,
+        le=65_535,
+        description="Dedicated metrics port, without TLS or authentication. Metrics are then served on no other port.",
     )
 
     tracing: Tracing | None = Field(
-        None, description="Send spans of requests, with one of each member, to an OpenTelemetry collector."
+        None, description="Export a span for each request and member to an OpenTelemetry collector."
     )
 
     def contradictions(self, rule: str, combined: int) -> Iterator[tuple[tuple[str | int, ...], str]]:
-        """Why a rule over so many members cannot be served so: the path of each fault, and what was expected."""
+        """Yield the path and message of each setting that conflicts with the rule or the `combined` member count."""
         taken: dict[int, str] = {}
         for name, port in self.ports.items():
             if port in taken:
@@ -173,20 +189,20 @@ class Serving(Schema):
 
     @property
     def gateway_count(self) -> int:
-        """How many there are."""
+        """The number of gateway processes."""
         return self.gateways or 1
 
     @property
     def ports(self) -> dict[str, int]:
-        """Ports beside the server's own, by the names of their fields."""
+        """The additional ports, by field name."""
         ports = {"grpcPort": self.grpc_port, "metricsPort": self.metrics_port, "pagePort": self.page_port}
         return {name: port for name, port in ports.items() if port}
 
     @property
     def patience(self) -> float:
-        """Seconds of one batch after which a member is taken for hung.
+        """The batch time in seconds after which a member is considered hung.
 
-        By default a third of a request's time: what hangs is tried once more alone, and those behind it have the last
-        third. Whatever is waited for, a process that the kernel only holds up for a while is not to be killed.
+        The default is a third of the request timeout: a hung batch is retried once, which leaves the last third for the
+        requests behind it. The lower bound avoids killing a process that the kernel merely delayed.
         """
         return (self.member_timeout_ms or max(self.timeout_ms / 3, _MIN_MEMBER_TIMEOUT_MS)) / 1000

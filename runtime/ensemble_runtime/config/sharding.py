@@ -1,7 +1,7 @@
-"""An ensemble that spans nodes, as each of its runtimes lays it out: pure, for the arena and for those who size it.
+"""The layout of a multi-node ensemble within each runtime, for the arena and for sizing it.
 
-The head has a cell for each connection to a remote and member: what is on its way there is in flight in some cell, so
-that journals, recovery and health need to know nothing of remotes. A shard leaves the combining to the head.
+The head has one cell for each member and connection to a remote. A batch sent to a shard is therefore in flight in some
+cell, and journals, recovery and health checks need no special case for remotes. Shards leave combining to the head.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from ensemble_runtime.config.runtime_config import Cell, RuntimeConfig
 
 
 def expand_config(config: RuntimeConfig) -> RuntimeConfig:
-    """The configuration that the pipeline runs; the same one where nothing spans nodes."""
+    """Return the configuration that the pipeline runs. For a single node it is `config` itself."""
     if config.shard is not None:
         return _expand_shard(config)
     return _expand_head(config) if config.remotes else config
 
 
 def shard_summed_members(config: RuntimeConfig) -> frozenset[int]:
-    """Indices of the members whose shard may sum them, so that one partial sum travels back and not each member's rows.
+    """Return the indices of the members for which a shard returns one partial sum in place of their own rows.
 
-    Those that are combined and have cells on one remote alone, together with another, where the rule allows it: order
-    statistics and stacking need each member's rows, and so do sums in types that would lose digits.
+    These are combined members that run only on one remote, together with at least one other. The rule must stream, and
+    the outputs must be FP32 or FP64, because sums in smaller types would lose precision.
     """
     combination = config.combination
     streams = rule_traits(combination.rule).can_stream(combination.predictions)
@@ -33,13 +33,13 @@ def shard_summed_members(config: RuntimeConfig) -> frozenset[int]:
         return frozenset()
     found: set[int] = set()
     for remote in config.remotes:
-        only_there = [
+        exclusive = [
             index
             for index, member in enumerate(config.members)
             if not member.shadow and {config.cells[c].device for c in config.cells_of(member.name)} == {remote.name}
         ]
-        if len(only_there) > 1:
-            found.update(only_there)
+        if len(exclusive) > 1:
+            found.update(exclusive)
     return frozenset(found)
 
 
@@ -47,16 +47,16 @@ def _expand_head(config: RuntimeConfig) -> RuntimeConfig:
     local = {device.name for device in config.devices}
     cells = [cell for cell in config.cells if cell.device in local]
     for remote in config.remotes:
-        ours = [cell for cell in config.cells if cell.device == remote.name]
-        # One size, so that members which always go there go together; the shard cuts it up for its own cells.
-        rows = max((cell.batch_size for cell in ours), default=1)
-        connection = [Cell(device=remote.name, member=cell.member, batch_size=rows) for cell in ours]
+        remote_cells = [cell for cell in config.cells if cell.device == remote.name]
+        # Use one batch size, so that the members' batches travel together. The shard splits them for its own cells.
+        rows = max((cell.batch_size for cell in remote_cells), default=1)
+        connection = [Cell(device=remote.name, member=cell.member, batch_size=rows) for cell in remote_cells]
         cells += connection * remote.connections
     return config.model_copy(update={"cells": tuple(cells)})
 
 
 def _expand_shard(config: RuntimeConfig) -> RuntimeConfig:
-    """Its head waits for every member, shadow or not; the head combines, and keeps the quorum."""
+    """Drop shadows, the rule and the quorum, all of which are the head's concern."""
     return config.model_copy(
         update={
             "members": tuple(member.model_copy(update={"shadow": False}) for member in config.members),

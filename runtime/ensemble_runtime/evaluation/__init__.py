@@ -1,1 +1,1 @@
-"""What members are worth: how right they are on held-out rows, alone and together."""
+"""Offline evaluation of members and ensembles on held-out data."""

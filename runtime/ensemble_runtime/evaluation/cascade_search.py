@@ -26,146 +26,146 @@ from ensemble_runtime.config import Certainty
 from ensemble_runtime.evaluation.selection import MemberOutputs
 
 _STEPS = 100
-"""From thresholds at which only rows of a certain class stop to those at which all do."""
+"""The length of a threshold sweep, from exiting only certain rows to exiting all rows."""
 _NEVER = _STEPS + 1
 _MAX_CUTS = 8
 _SAME = np.iinfo(np.intp).min
 _CHUNK_VALUES = 2**22
-"""Of a member: more would need much memory."""
+"""The number of values per member that are processed at once, to bound memory."""
 _SHAPES = (0.0, 1.0)
-"""How thresholds relate: alike, or in proportion to the margins from which on a class is certain."""
+"""How the stages' thresholds relate: equal, or proportional to the margins at which a class is certain."""
 Steps = NDArray[np.int16]
-"""One for each row."""
+"""One sweep step for each row."""
 Counts = NDArray[np.int64]
-"""Of rows, one for each step."""
+"""One row count for each sweep step."""
 _SIGNIFICANCE = 0.05
-"""Of a promise that does not hold."""
+"""The probability that a reported agreement does not hold."""
 _LOSS_SIGNIFICANCE = 0.25
-"""Accuracy counts as lost where chance turns so many answers wrong more seldom than this. With 0.05 rows would often
-overlook what as many new ones then show."""
+"""The p-value below which accuracy counts as lost. At 0.05 the test often misses losses that new data then shows."""
 _SELECTION_STRIDE = 4
-"""Every fourth row chooses."""
+"""Every fourth row is used to select the candidate."""
 _NON_MARGIN_PENALTY = 1.1
-"""So many times cheaper has to be what does not go by the margin: smaller differences are mostly chance, and the votes
-cost the gateway time."""
+"""Measures other than the margin must be cheaper by this factor: smaller gains are mostly noise, and counting votes
+takes time in the gateway.
+"""
 
 
 @dataclass(frozen=True)
 class MemberCost:
-    """Seconds of a device that a member takes."""
+    """The device time of a member, in seconds."""
 
     row: float
     batch: float = 0.0
-    """For each batch, however small."""
+    """The fixed cost of a batch of any size."""
     size: int = 1
-    """Rows of a full batch."""
+    """The number of rows in a full batch."""
 
     def of(self, share: float) -> float:
-        """For a row that comes in, of which this share reaches the member: the batches of few are smaller."""
+        """Return the cost per incoming row if `share` of the rows reach the member, whose batches shrink accordingly."""
         return share * self.row + self.batch * (share / max(1.0, share * self.size)) if share else 0.0
 
 
 def simulate_exact_cascade(members: MemberOutputs, stages: Sequence[Sequence[int]]) -> tuple[NDArray[np.bool_], Array]:
-    """Who was asked, (members, rows), and the answers; a row leaves when nobody who is left can change its class."""
+    """Return which members run, (members, rows), and the predictions, if rows exit only when their class is certain."""
     summed, values = StagedSum(members.combination, members.weights), members.values
     total, shares = np.zeros(values[0].shape), np.zeros(len(values[0]))
-    asked, rows = np.zeros((len(values), len(shares)), np.bool_), np.arange(len(shares))
+    ran, rows = np.zeros((len(values), len(shares)), np.bool_), np.arange(len(shares))
     share = 0.0
     for stage in stages:
-        asked[np.array(stage)[:, None], rows] = True
+        ran[np.array(stage)[:, None], rows] = True
         summed.add(total, rows, stage, [values[member] for member in stage])
         share += summed.share(stage)
         shares[rows] = share
         rows = rows[summed.undecided(total[rows], summed.bar(share))]
-    return asked, summed.answers(total, shares)
+    return ran, summed.answers(total, shares)
 
 
 def cascade_outputs(members: MemberOutputs, stages: Sequence[Sequence[int]], last: NDArray[np.intp]) -> Array:
-    """The answers of a cascade in which each row came to this last stage."""
+    """Return the predictions of a cascade, given the last stage of each row."""
     summed, values = StagedSum(members.combination, members.weights), members.values
     total, shares = np.zeros(values[0].shape), np.zeros(len(values[0]))
-    for stage, asked in enumerate(stages):
+    for stage, ran in enumerate(stages):
         rows = np.flatnonzero(last >= stage)
-        summed.add(total, rows, asked, [values[member] for member in asked])
-        shares[rows] += summed.share(asked)
+        summed.add(total, rows, ran, [values[member] for member in ran])
+        shares[rows] += summed.share(ran)
     return summed.answers(total, shares)
 
 
 @dataclass(frozen=True)
 class SweepCounts:
-    """What comes of some rows at each step."""
+    """Row counts at each step of a sweep."""
 
     rows: int
     disagreeing: Counts
-    """Those that get another class than the whole ensemble gives."""
+    """Rows whose class differs from the full ensemble's."""
     worse: Counts
-    """Of these, those that are less right for it; none where nobody knows what is right."""
+    """Disagreeing rows that become less accurate; 0 without labels."""
     better: Counts
     reached: tuple[Counts, ...]
-    """Those that come to each stage."""
+    """Rows that reach each stage."""
 
 
 @dataclass(frozen=True)
 class StageExit:
-    """The end of a stage."""
+    """The exit point after a stage."""
 
-    asked: int
-    """Members, by then."""
+    ran: int
+    """The number of members that have run."""
     thresholds: tuple[float, ...]
-    """One for each step."""
+    """One threshold for each sweep step."""
     stops: Steps
-    """The first step at which a row stops here, if it comes so far."""
+    """For each row, the first step at which it exits here, if it gets this far."""
     changed: NDArray[np.intp]
-    """Rows that have another class here than the whole ensemble gives."""
+    """The rows whose class here differs from the full ensemble's."""
     harm: NDArray[np.intp]
-    """In how many more positions each of these is wrong for it."""
+    """For each changed row, the number of additional wrong positions."""
 
 
 @dataclass(frozen=True)
 class Candidate:
-    """Stages, and thresholds that follow from a step: at 0 only rows of a certain class stop, at the last one all."""
+    """A candidate cascade with a threshold sweep. At step 0 only certain rows exit, and at the last step all do."""
 
     order: tuple[int, ...]
     certainty: Certainty
-    """What thresholds are of."""
-    gates: tuple[StageExit, ...]
+    """The confidence measure of the thresholds."""
+    exits: tuple[StageExit, ...]
 
     @property
     def stages(self) -> tuple[tuple[int, ...], ...]:
-        """The members of each."""
-        cuts = [gate.asked for gate in self.gates]
+        """The members of each stage."""
+        cuts = [stage_exit.ran for stage_exit in self.exits]
         return tuple(self.order[begin:end] for begin, end in zip((0, *cuts), (*cuts, None), strict=True))
 
     def thresholds(self, step: int) -> tuple[float, ...]:
-        """For each stage but the last."""
-        return tuple(gate.thresholds[step] for gate in self.gates)
+        """Return the thresholds at a step, for each stage but the last."""
+        return tuple(stage_exit.thresholds[step] for stage_exit in self.exits)
 
     def last(self, step: int) -> NDArray[np.intp]:
-        """The last stage that each row comes to."""
-        stops = np.stack([gate.stops <= step for gate in self.gates])
-        found: NDArray[np.intp] = np.where(stops.any(axis=0), stops.argmax(axis=0), len(self.gates))
+        """Return the last stage that each row reaches at a step."""
+        stops = np.stack([stage_exit.stops <= step for stage_exit in self.exits])
+        found: NDArray[np.intp] = np.where(stops.any(axis=0), stops.argmax(axis=0), len(self.exits))
         return found
 
-    def course(self, among: NDArray[np.bool_]) -> SweepCounts:
-        """What comes of these rows."""
-        rows = int(among.sum())
-        gone = np.full(len(among), _NEVER, np.int16)  # the first step at which a row does not come so far
+    def sweep(self, selected: NDArray[np.bool_]) -> SweepCounts:
+        """Count the outcomes of the selected rows at each step."""
+        rows = int(selected.sum())
+        exited = np.full(len(selected), _NEVER, np.int16)  # the first step at which each row has exited earlier
         disagreeing, worse, better = np.zeros((3, _NEVER), np.int64)
         reached = [np.full(_NEVER, rows)]
-        for gate in self.gates:
-            here = among[gate.changed] & (gate.stops[gate.changed] < gone[gate.changed])
-            changed, harm = gate.changed[here], gate.harm[here]
+        for stage_exit in self.exits:
+            here = selected[stage_exit.changed] & (stage_exit.stops[stage_exit.changed] < exited[stage_exit.changed])
+            changed, harm = stage_exit.changed[here], stage_exit.harm[here]
             for counts, chosen in ((disagreeing, changed), (worse, changed[harm > 0]), (better, changed[harm < 0])):
-                counts += _cumulative_counts(gate.stops[chosen]) - _cumulative_counts(gone[chosen])
-            gone = np.minimum(gone, gate.stops)
-            reached.append(rows - _cumulative_counts(gone[among]))
+                counts += _cumulative_counts(stage_exit.stops[chosen]) - _cumulative_counts(exited[chosen])
+            exited = np.minimum(exited, stage_exit.stops)
+            reached.append(rows - _cumulative_counts(exited[selected]))
         return SweepCounts(rows, disagreeing, worse, better, tuple(reached))
 
-    def cost(self, costs: Sequence[MemberCost], course: SweepCounts, step: int) -> float:
-        """Seconds a row."""
+    def cost(self, costs: Sequence[MemberCost], sweep: SweepCounts, step: int) -> float:
+        """Return the cost in seconds per row."""
         return sum(
-            costs[member].of(int(reached[step]) / course.rows)
-            for reached, stage in zip(course.reached, self.stages, strict=True)
+            costs[member].of(int(reached[step]) / sweep.rows)
+            for reached, stage in zip(sweep.reached, self.stages, strict=True)
             for member in stage
         )
 
@@ -173,18 +173,21 @@ class Candidate:
 def make_candidates(
     members: MemberOutputs, costs: Sequence[MemberCost], truth: NDArray[np.int64] | None
 ) -> Iterator[Candidate]:
-    """Two and three stages, of the cheapest first and of the most useful first, with thresholds of each kind."""
+    """Yield cascades of two and three stages, ordered by cost or by agreement, for each confidence measure."""
     count = len(members.values)
     whole = members.combined(range(count)).argmax(axis=-1)
     agreeing = [float((values.argmax(axis=-1) == whole).mean()) for values in members.values]
     cheapest = sorted(range(count), key=lambda member: (costs[member].row, -agreeing[member]))
     useful = sorted(range(count), key=lambda member: (-agreeing[member], costs[member].row))
     for certainty, order in product(Certainty, dict.fromkeys((tuple(cheapest), tuple(useful)))):
-        gates = {(gate.asked, shape): gate for gate, shape in _stage_exits(members, order, certainty, whole, truth)}
-        cuts = sorted({asked for asked, _ in gates})
-        yield from (Candidate(order, certainty, (gates[cut, 0.0],)) for cut in cuts)
+        exits = {
+            (stage_exit.ran, shape): stage_exit
+            for stage_exit, shape in _stage_exits(members, order, certainty, whole, truth)
+        }
+        cuts = sorted({ran for ran, _ in exits})
+        yield from (Candidate(order, certainty, (exits[cut, 0.0],)) for cut in cuts)
         yield from (
-            Candidate(order, certainty, (gates[first, shape], gates[second, shape]))
+            Candidate(order, certainty, (exits[first, shape], exits[second, shape]))
             for first, second in combinations(cuts, 2)
             for shape in _SHAPES
         )
@@ -197,20 +200,20 @@ def _stage_exits(
     whole: NDArray[np.intp],
     truth: NDArray[np.int64] | None,
 ) -> Iterator[tuple[StageExit, float]]:
-    """Where a stage may end, with thresholds of each shape."""
+    """Yield the possible exit points, with thresholds of each shape."""
     summed = StagedSum(members.combination, members.weights, certainty)
     shares = [summed.share([member]) for member in order]
-    leads, sureness, harm = _prefix_statistics(members, order, summed, whole, truth)
-    for asked in _cuts(len(order)):
-        if asked == 1 and certainty is Certainty.VOTES:  # one member always agrees with itself
+    leads, confidence, harm = _prefix_statistics(members, order, summed, whole, truth)
+    for ran in _cuts(len(order)):
+        if ran == 1 and certainty is Certainty.VOTES:  # one member always agrees with itself
             continue
-        share, place = sum(shares[:asked]), asked - 1
+        share, place = sum(shares[:ran]), ran - 1
         changed = np.flatnonzero(harm[place] != _SAME)
         for shape in _SHAPES:
             thresholds = _sweep_thresholds(summed, share, shape, members.values.shape[-1])
-            bars = [summed.bar(share, threshold) for threshold in thresholds]
-            stops = _first_passed(bars, leads[place], sureness[place])
-            yield StageExit(asked, thresholds, stops, changed, harm[place, changed]), shape
+            criteria = [summed.bar(share, threshold) for threshold in thresholds]
+            stops = _first_passed(criteria, leads[place], confidence[place])
+            yield StageExit(ran, thresholds, stops, changed, harm[place, changed]), shape
 
 
 def _prefix_statistics(
@@ -220,12 +223,12 @@ def _prefix_statistics(
     whole: NDArray[np.intp],
     truth: NDArray[np.int64] | None,
 ) -> tuple[Array, Array, NDArray[np.intp]]:
-    """For each member but the last and each row: the lead by then, how sure the answer is, and the harm in its class.
+    """Return the margin, confidence and harm of each row after each member but the last.
 
-    Harm is `_SAME` where the class is the whole ensemble's.
+    The harm is `_SAME` if the class equals the full ensemble's.
     """
     known = len(order) - 1, len(whole)
-    leads, sureness, harm = np.empty(known), np.empty(known), np.full(known, _SAME)
+    leads, confidence, harm = np.empty(known), np.empty(known), np.full(known, _SAME)
     block = max(1, _CHUNK_VALUES * len(whole) // members.values[0].size)
     for first in range(0, len(whole), block):
         rows = slice(first, first + block)
@@ -234,27 +237,27 @@ def _prefix_statistics(
         for place, member in enumerate(order[:-1]):
             summed.add(total, ALL_ROWS, [member], [values[member]])
             share += summed.share([member])
-            leads[place, rows], sureness[place, rows] = summed.lead(total), summed.sureness(total, share)
-            said = summed.sums(total).argmax(axis=-1)
-            changed = np.flatnonzero(_count_positions(said != right))
+            leads[place, rows], confidence[place, rows] = summed.lead(total), summed.confidence(total, share)
+            predicted = summed.sums(total).argmax(axis=-1)
+            changed = np.flatnonzero(_count_positions(predicted != right))
             harm[place, first + changed] = 0
             if truth is not None:
-                wrong = _count_positions(said != truth[rows]) - _count_positions(right != truth[rows])
+                wrong = _count_positions(predicted != truth[rows]) - _count_positions(right != truth[rows])
                 harm[place, first + changed] = wrong[changed]
-    return leads, sureness, harm
+    return leads, confidence, harm
 
 
 def _cuts(count: int) -> Sequence[int]:
-    """After how many members a stage may end."""
+    """Return the member counts after which a stage may end."""
     if count - 1 <= _MAX_CUTS:
         return range(1, count)
     return sorted({round(cut) for cut in np.geomspace(1, count - 1, _MAX_CUTS)})
 
 
 def _sweep_thresholds(summed: StagedSum, share: float, shape: float, classes: int) -> tuple[float, ...]:
-    """For each step, the closer the nearer to certainty; rounded to its side, so that they can be written down."""
+    """Return one threshold for each step, denser near certainty, and rounded conservatively to four decimals."""
     opened = (np.arange(_NEVER) / _STEPS) ** 2
-    # From this margin on a class is certain; none is larger than the most that there is.
+    # At this margin a class is certain. It is capped at the largest possible margin.
     scale = max(min(1.0, (1 - share) / max(share, 1e-12)), 1e-9) ** shape
     if summed.certainty is Certainty.MARGIN:
         falling = summed.bar(0.0).lead * scale * (1 - opened)
@@ -266,104 +269,109 @@ def _sweep_thresholds(summed: StagedSum, share: float, shape: float, classes: in
     return tuple((np.ceil(np.maximum(falling * 1e4 - 1e-6, 0)) / 1e4).tolist())
 
 
-def _first_passed(bars: Sequence[ExitThreshold], lead: Array, sureness: Array) -> Steps:
-    """For each row the first of these falling bars that it passes; `_NEVER` where it is no number."""
-    raised = bars[0].sure is None
-    heights = np.array([bar.lead if bar.sure is None else bar.sure for bar in bars])
-    found = np.searchsorted(-heights, -(lead if raised else sureness), side="right").astype(np.int16)
-    return found if raised else np.where(lead > bars[0].lead, 0, np.where(lead >= 0, found, _NEVER)).astype(np.int16)
+def _first_passed(criteria: Sequence[ExitThreshold], lead: Array, confidence: Array) -> Steps:
+    """Return, for each row, the first of the decreasing thresholds that it passes, or `_NEVER` for NaN."""
+    raised = criteria[0].min_confidence is None
+    heights = np.array([bar.lead if bar.min_confidence is None else bar.min_confidence for bar in criteria])
+    found = np.searchsorted(-heights, -(lead if raised else confidence), side="right").astype(np.int16)
+    return (
+        found if raised else np.where(lead > criteria[0].lead, 0, np.where(lead >= 0, found, _NEVER)).astype(np.int16)
+    )
 
 
 def _cumulative_counts(steps: Steps) -> Counts:
-    """How many have begun at each step."""
+    """Return, for each step, the number of values at or below it."""
     return np.bincount(steps, minlength=_NEVER + 1)[:_NEVER].cumsum()
 
 
 def _count_positions(wrong: NDArray[np.bool_]) -> NDArray[np.intp]:
-    """In how many of its positions a row is wrong."""
+    """Return the number of true positions in each row."""
     counts: NDArray[np.intp] = np.count_nonzero(wrong.reshape(len(wrong), math.prod(wrong.shape[1:])), axis=1)
     return counts
 
 
 @dataclass(frozen=True)
 class CalibratedCascade:
-    """What keeps a promise."""
+    """A cascade whose thresholds meet a target agreement."""
 
     stages: tuple[tuple[int, ...], ...]
     certainty: Certainty
-    """What thresholds are of."""
+    """The confidence measure of the thresholds."""
     thresholds: tuple[float, ...]
     last: NDArray[np.intp]
-    """The last stage that each row came to."""
+    """The last stage that each row reached."""
     eased: tuple[float, ...] | None = None
-    """For the lower agreement that is enough under load."""
+    """The thresholds for the lower agreement that applies under load."""
 
     @property
     def reached(self) -> tuple[float, ...]:
-        """The share of rows that comes to each stage."""
+        """The share of rows that reaches each stage."""
         return tuple(float((self.last >= stage).mean()) for stage in range(len(self.stages)))
 
 
 def rows_needed(agreement: float) -> int:
-    """With fewer rows nobody can know, even if all agree."""
+    """Return the minimum number of rows that can establish an agreement, even if all of them agree."""
     return math.ceil(math.log(_SIGNIFICANCE) / math.log(agreement) * _SELECTION_STRIDE / (_SELECTION_STRIDE - 1)) + 1
 
 
 class CascadeSearch:
-    """Looks for the cheapest cascade; what rows do in each that may be one is found out once for all agreements."""
+    """Searches for the cheapest cascade. The candidates are simulated once, for all target agreements."""
 
     def __init__(
         self, members: MemberOutputs, costs: Sequence[MemberCost], truth: NDArray[np.int64] | None = None
     ) -> None:
-        """`truth` has the right classes, (rows, *positions)."""
+        """`truth` holds the true classes, (rows, *positions)."""
         rows = members.values.shape[1]
-        # Held-out files are often sorted by class: each part takes rows from everywhere.
-        self._choosing = np.random.default_rng(0).permutation(rows) % _SELECTION_STRIDE == 0
+        # Held-out data is often sorted by class, so split it at random.
+        self._selection_rows = np.random.default_rng(0).permutation(rows) % _SELECTION_STRIDE == 0
         self._costs = costs
-        self._plans = [(plan, plan.course(self._choosing)) for plan in make_candidates(members, costs, truth)]
+        self._candidates = [
+            (candidate, candidate.sweep(self._selection_rows)) for candidate in make_candidates(members, costs, truth)
+        ]
 
-    def find(self, agreement: float, eased: float | None = None, *, as_right: bool = False) -> CalibratedCascade | None:
-        """The cheapest cascade of which at least this share of answers has the whole ensemble's class.
+    def find(
+        self, agreement: float, eased: float | None = None, *, keep_accuracy: bool = False
+    ) -> CalibratedCascade | None:
+        """Return the cheapest cascade that meets a target agreement, or None if there are too few rows.
 
         Args:
-            agreement: The share, below 1.
-            eased: A lower one, for the same stages.
-            as_right: Whether no more answers may turn wrong than chance explains, but for the lower agreement.
-
-        Returns:
-            None where there are too few rows to know.
+            agreement: The target share of rows with the full ensemble's class, below 1.
+            eased: A lower target for use under load, with the same stages.
+            keep_accuracy: Also require no significant loss of accuracy. This does not apply to `eased`.
         """
-        others, everywhere = ~self._choosing, np.ones_like(self._choosing)
+        others, all_rows = ~self._selection_rows, np.ones_like(self._selection_rows)
         most = max_disagreements(int(others.sum()), 1 - agreement)
         if most is None:
             return None
-        plan = self._choose(most / others.sum(), as_right=as_right)
-        proving, whole = plan.course(others), plan.course(everywhere)
-        kept = _last_step(proving, most, whole if as_right else None)
+        candidate = self._select_candidate(most / others.sum(), keep_accuracy=keep_accuracy)
+        test_counts, whole = candidate.sweep(others), candidate.sweep(all_rows)
+        kept = _last_step(test_counts, most, whole if keep_accuracy else None)
         if eased is not None:
-            relaxed = _last_step(proving, max_disagreements(proving.rows, 1 - eased) or 0)
-            return _calibrated(plan, kept, plan.thresholds(relaxed))
-        # Where only rows of a certain class stop nothing has to be proven.
-        certain = min(self._plans, key=lambda one: one[0].cost(self._costs, one[1], 0))[0]
-        dearer = plan.cost(self._costs, whole, kept) > certain.cost(self._costs, certain.course(everywhere), 0)
-        return _calibrated(certain, 0) if dearer else _calibrated(plan, kept)
+            relaxed = _last_step(test_counts, max_disagreements(test_counts.rows, 1 - eased) or 0)
+            return _calibrated(candidate, kept, candidate.thresholds(relaxed))
+        # A cascade in which only certain rows exit needs no statistical test.
+        certain = min(self._candidates, key=lambda one: one[0].cost(self._costs, one[1], 0))[0]
+        costs_more = candidate.cost(self._costs, whole, kept) > certain.cost(self._costs, certain.sweep(all_rows), 0)
+        return _calibrated(certain, 0) if costs_more else _calibrated(candidate, kept)
 
-    def _choose(self, share: float, *, as_right: bool) -> Candidate:
-        """The plan that is cheapest where this share of the rows that choose disagrees, and somewhat less."""
-        expected = share * int(self._choosing.sum())
-        # Of the rows that prove it more may disagree by chance, and it stops earlier: a plan must not depend on that.
+    def _select_candidate(self, share: float, *, keep_accuracy: bool) -> Candidate:
+        """Return the candidate that is cheapest when up to `share` of the selection rows disagree."""
+        expected = share * int(self._selection_rows.sum())
+        # More test rows may disagree by chance, which ends the sweep earlier. The choice must be robust to that.
         counts = [max(0, int(expected - deviations * math.sqrt(expected))) for deviations in range(3)]
 
-        def cost(plan: Candidate, course: SweepCounts) -> float:
-            steps = (_last_step(course, most, course if as_right else None) for most in counts)
-            seconds = sum(plan.cost(self._costs, course, step) for step in steps)
-            return seconds if plan.certainty is Certainty.MARGIN else seconds * _NON_MARGIN_PENALTY
+        def cost(candidate: Candidate, sweep: SweepCounts) -> float:
+            steps = (_last_step(sweep, most, sweep if keep_accuracy else None) for most in counts)
+            seconds = sum(candidate.cost(self._costs, sweep, step) for step in steps)
+            return seconds if candidate.certainty is Certainty.MARGIN else seconds * _NON_MARGIN_PENALTY
 
-        return min(self._plans, key=lambda one: cost(*one))[0]
+        return min(self._candidates, key=lambda one: cost(*one))[0]
 
 
-def _calibrated(plan: Candidate, step: int, eased: tuple[float, ...] | None = None) -> CalibratedCascade:
-    return CalibratedCascade(plan.stages, plan.certainty, plan.thresholds(step), plan.last(step), eased)
+def _calibrated(candidate: Candidate, step: int, eased: tuple[float, ...] | None = None) -> CalibratedCascade:
+    return CalibratedCascade(
+        candidate.stages, candidate.certainty, candidate.thresholds(step), candidate.last(step), eased
+    )
 
 
 def find_thresholds(
@@ -373,14 +381,14 @@ def find_thresholds(
     eased: float | None = None,
     truth: NDArray[np.int64] | None = None,
 ) -> CalibratedCascade | None:
-    """See `CascadeSearch`; with `truth` answers stay as right."""
-    return CascadeSearch(members, costs, truth).find(agreement, eased, as_right=truth is not None)
+    """Run a `CascadeSearch`. With `truth`, the cascade also preserves accuracy."""
+    return CascadeSearch(members, costs, truth).find(agreement, eased, keep_accuracy=truth is not None)
 
 
 def max_disagreements(rows: int, allowed: float) -> int | None:
-    """So many of these rows may disagree for no more than the allowed share of all to do so (exact binomial test).
+    """Return the most disagreements in `rows` that show a true rate of at most `allowed` (exact binomial test).
 
-    None where even none would prove nothing.
+    Returns None if even zero disagreements would not be significant.
     """
     chance = 0.0
     for disagreeing in range(rows + 1):
@@ -392,30 +400,30 @@ def max_disagreements(rows: int, allowed: float) -> int | None:
 
 @cache
 def loss_p_value(worse: int, better: int) -> float:
-    """How likely so many answers turn wrong, or more, where as many turn right on the whole (exact sign test)."""
+    """Return the one-sided p-value of the exact sign test for `worse` against `better` changed rows."""
     return sum(_binomial_pmf(turned, worse + better, 0.5) for turned in range(better + 1))
 
 
-def _last_step(course: SweepCounts, most: int, judged: SweepCounts | None = None) -> int:
-    """The last step before more rows disagree than may, and well before accuracy is lost among those judged."""
-    steps = range(1, len(course.disagreeing))
-    last = next((step for step in steps if course.disagreeing[step] > most), len(steps) + 1) - 1
+def _last_step(sweep: SweepCounts, most: int, judged: SweepCounts | None = None) -> int:
+    """Return the last step with at most `most` disagreements, and safely before `judged` shows a loss of accuracy."""
+    steps = range(1, len(sweep.disagreeing))
+    last = next((step for step in steps if sweep.disagreeing[step] > most), len(steps) + 1) - 1
     if judged is None:
         return last
     for step in steps[:last]:
         if _loses_accuracy(int(judged.worse[step]), int(judged.better[step])):
-            # These rows only just don't show the loss, which others may: with half of the changes they seldom do.
+            # The previous step only just passes, and might fail on new data. Half as many changes rarely do.
             safe = judged.disagreeing[:step] <= judged.disagreeing[step - 1] // 2
             return int(safe.nonzero()[0][-1])
     return last
 
 
 def _loses_accuracy(worse: int, better: int) -> bool:
-    """Whether more answers turn wrong than chance explains."""
+    """Return whether significantly more rows become wrong than correct."""
     return worse > better and loss_p_value(worse, better) <= _LOSS_SIGNIFICANCE
 
 
 def _binomial_pmf(count: int, rows: int, share: float) -> float:
-    """Of exactly so many among these rows, if this is their share of all."""
-    ways = math.lgamma(rows + 1) - math.lgamma(count + 1) - math.lgamma(rows - count + 1)
-    return math.exp(ways + count * math.log(share) + (rows - count) * math.log1p(-share))
+    """Return the binomial probability of exactly `count` in `rows` at rate `share`."""
+    log_combinations = math.lgamma(rows + 1) - math.lgamma(count + 1) - math.lgamma(rows - count + 1)
+    return math.exp(log_combinations + count * math.log(share) + (rows - count) * math.log1p(-share))

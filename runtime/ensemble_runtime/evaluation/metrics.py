@@ -1,4 +1,4 @@
-"""How right answers are: a loss for each row, from which follow a score and what is within chance."""
+"""Evaluation metrics: per-row losses, scores, significance and calibration."""
 
 from __future__ import annotations
 
@@ -17,78 +17,78 @@ _ROUNDING = 0.02
 
 
 class Metric(Protocol):
-    """Compares answers with what is right."""
+    """Compares predictions with the ground truth."""
 
     @property
     def name(self) -> str:
-        """As the report calls it."""
+        """The metric's name in the report."""
 
-    def losses(self, answers: Array) -> Losses:
-        """Of each row: what the score counts."""
+    def losses(self, predictions: Array) -> Losses:
+        """Return the loss of each row, from which the score is computed."""
 
-    def smooth_losses(self, answers: Array) -> Losses:
-        """Of each row: what weights are found by. It also moves where no answer changes sides."""
+    def smooth_losses(self, predictions: Array) -> Losses:
+        """Return a per-row loss for fitting weights, which changes even if no predicted class does."""
 
     def score(self, losses: Losses) -> float:
-        """What people read."""
+        """Return the score to report."""
 
 
 @dataclass(frozen=True)
 class Accuracy:
-    """The share of rows with the right class; of a row with several positions the share of those."""
+    """The share of correct predictions, over all rows and positions."""
 
     truth: Array
-    """Classes by their number, (rows, *positions)."""
+    """Class indices, (rows, *positions)."""
     scored: bool
-    """Whether answers hold a score for each class; else they are classes themselves."""
+    """Whether predictions hold a score for each class, as opposed to labels."""
     name: str = "accuracy"
 
-    def losses(self, answers: Array) -> Losses:
-        """Of each row the share of wrong positions."""
+    def losses(self, predictions: Array) -> Losses:
+        """Return each row's share of wrong positions."""
         return _mean_per_row(
-            predicted_classes(answers) != self.truth if self.scored else np.rint(answers) != self.truth
+            predicted_classes(predictions) != self.truth if self.scored else np.rint(predictions) != self.truth
         )
 
-    def smooth_losses(self, answers: Array) -> Losses:
-        """The Brier score, where there are scores."""
+    def smooth_losses(self, predictions: Array) -> Losses:
+        """Return the Brier score, or `losses` for labels."""
         if not self.scored:
-            return self.losses(answers)
-        if answers.shape[-1] == 1:
-            return _mean_per_row((answers[..., 0] - self.truth) ** 2)
-        right = self.truth[..., None] == np.arange(answers.shape[-1])
-        return _mean_per_row(((answers - right) ** 2).sum(axis=-1))
+            return self.losses(predictions)
+        if predictions.shape[-1] == 1:
+            return _mean_per_row((predictions[..., 0] - self.truth) ** 2)
+        correct = self.truth[..., None] == np.arange(predictions.shape[-1])
+        return _mean_per_row(((predictions - correct) ** 2).sum(axis=-1))
 
     def score(self, losses: Losses) -> float:
-        """The share of right answers."""
+        """Return the accuracy."""
         return float(1 - losses.mean())
 
 
 @dataclass(frozen=True)
 class RootMeanSquaredError:
-    """The root of the mean squared error of numbers."""
+    """The root mean squared error (RMSE)."""
 
     truth: Array
     """(rows, *shape)."""
     name: str = "rootMeanSquaredError"
 
-    def losses(self, answers: Array) -> Losses:
-        """Squared errors."""
-        return _mean_per_row((answers.astype(np.float64) - self.truth) ** 2)
+    def losses(self, predictions: Array) -> Losses:
+        """Return each row's mean squared error."""
+        return _mean_per_row((predictions.astype(np.float64) - self.truth) ** 2)
 
     smooth_losses = losses
 
     def score(self, losses: Losses) -> float:
-        """The root of their mean."""
+        """Return the RMSE."""
         return float(np.sqrt(losses.mean()))
 
 
 def predicted_classes(scores: Array) -> Array:
-    """The class with the highest score; of a lone probability whether it is above a half."""
+    """Return the argmax class. A single probability is compared with 0.5."""
     return (scores[..., 0] > 0.5).astype(np.intp) if scores.shape[-1] == 1 else scores.argmax(axis=-1)
 
 
 def is_within_chance(losses: Losses, others: Losses) -> bool:
-    """Whether the two could as well be equally right: their difference is below two standard errors of it."""
+    """Return whether the mean difference between paired losses is within two standard errors."""
     differences = losses - others
     error = differences.std(ddof=1) / np.sqrt(len(differences)) if len(differences) > 1 else np.inf
     return bool(abs(differences.mean()) <= _STANDARD_ERRORS * error)
@@ -96,30 +96,30 @@ def is_within_chance(losses: Losses, others: Losses) -> bool:
 
 @dataclass(frozen=True)
 class Calibration:
-    """Whether answers of 80 % confidence are right in 80 of 100 cases."""
+    """A reliability diagram: whether predictions with 80% confidence are correct 80% of the time."""
 
     error: float
-    """Expected calibration error: by how much confidence and accuracy part, on average."""
+    """The expected calibration error (ECE)."""
     bins: tuple[tuple[float, float, float], ...]
-    """Of answers of like confidence: its mean, the share of right ones, the share of all answers."""
+    """For each confidence bin: the mean confidence, the accuracy, and the share of all predictions."""
 
 
-def calibration(answers: Array, truth: Array) -> Calibration | None:
-    """How far to trust the probabilities; None where the answers are no distributions."""
-    if answers.shape[-1] == 1 or np.abs(answers.sum(axis=-1) - 1).max() > _ROUNDING:
+def calibration(predictions: Array, truth: Array) -> Calibration | None:
+    """Return the calibration, or None if the predictions are not distributions."""
+    if predictions.shape[-1] == 1 or np.abs(predictions.sum(axis=-1) - 1).max() > _ROUNDING:
         return None
-    confidence = answers.max(axis=-1).ravel().astype(np.float64)
-    right = (predicted_classes(answers) == truth).ravel()
-    place = np.minimum((confidence * _BINS).astype(int), _BINS - 1)
+    confidence = predictions.max(axis=-1).ravel().astype(np.float64)
+    correct = (predicted_classes(predictions) == truth).ravel()
+    bin_index = np.minimum((confidence * _BINS).astype(int), _BINS - 1)
     bins = tuple(
-        (float(confidence[there].mean()), float(right[there].mean()), float(there.mean()))
+        (float(confidence[in_bin].mean()), float(correct[in_bin].mean()), float(in_bin.mean()))
         for number in range(_BINS)
-        if (there := place == number).any()
+        if (in_bin := bin_index == number).any()
     )
-    return Calibration(sum(share * abs(sure - hit) for sure, hit, share in bins), bins)
+    return Calibration(sum(share * abs(mean_confidence - accuracy) for mean_confidence, accuracy, share in bins), bins)
 
 
 def _mean_per_row(losses: Array) -> Losses:
-    """The mean of each row."""
+    """Return the mean of each row."""
     means: Losses = losses.reshape(len(losses), -1).mean(axis=1, dtype=np.float64)
     return means

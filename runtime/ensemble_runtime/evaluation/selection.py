@@ -15,16 +15,16 @@ from ensemble_runtime.config.rules import rule_traits
 from ensemble_runtime.evaluation.metrics import Losses, Metric
 
 _MAX_EXHAUSTIVE_VALUES = 2 * 10**9
-"""Values to combine, at the most, for which every subset is tried."""
+"""All subsets are tried if that takes combining at most this many values."""
 FOLDS = 5
 MIN_ROWS = 50
-"""With fewer, folds say nothing."""
+"""With fewer rows, cross-validation is meaningless."""
 _MAX_PICKS = 50
 
 
 @dataclass(frozen=True)
 class MemberOutputs:
-    """What each member put out for the same rows."""
+    """The outputs of all members for the same rows."""
 
     values: Array
     """(members, rows, *shape)."""
@@ -33,7 +33,7 @@ class MemberOutputs:
 
     @property
     def combinable(self) -> bool:
-        """Whether some of them make an answer: a stacking model needs them all."""
+        """Whether subsets of the members can be combined, which requires an elementwise rule."""
         return not rule_traits(self.combination.rule).per_row
 
     @property
@@ -43,21 +43,21 @@ class MemberOutputs:
         return self.combination.rule if traits.weighted else traits.weighted_variant
 
     def combined(self, chosen: Sequence[int]) -> Array:
-        """The answers of an ensemble of some of the members."""
+        """Return the predictions of an ensemble of the chosen members."""
         weights = [self.weights[member] for member in chosen]
         accumulator = make_accumulator(self.combination, weights, self.values.dtype)
-        answers = np.empty(self.values.shape[1:], self.values.dtype)
-        combine_at_once(accumulator, answers, ALL_ROWS, [self.values[member] for member in chosen])
-        return answers
+        predictions = np.empty(self.values.shape[1:], self.values.dtype)
+        combine_at_once(accumulator, predictions, ALL_ROWS, [self.values[member] for member in chosen])
+        return predictions
 
     def weighted(self) -> WeightedOutputs | None:
-        """The members ready for ever new weights; None where the rule has none."""
+        """Prepare the outputs for trying many weights. Return None if the rule is not a weighted sum."""
         rule = self.weighted_rule
         if rule is None:
             return None
         combination = self.combination.model_copy(update={"rule": rule})
         accumulator = make_accumulator(combination, [1.0] * len(self.values), np.float64)
-        if not isinstance(accumulator, WeightedSum):  # a vote on labels counts them all at once
+        if not isinstance(accumulator, WeightedSum):  # e.g. a vote on labels
             return None
         values = self.values.astype(np.float64)
         prepared = values if accumulator.prepare is None else np.stack([accumulator.prepare(v) for v in values])
@@ -66,25 +66,25 @@ class MemberOutputs:
 
 @dataclass(frozen=True)
 class WeightedOutputs:
-    """What a weighted sum adds up, computed once for all weights."""
+    """The terms of a weighted sum, computed once for all weights."""
 
     values: Array
     accumulator: WeightedSum
 
-    def finished(self, total: Array) -> Array:
-        """Answers from a sum whose weights add up to 1."""
+    def finish_sum(self, total: Array) -> Array:
+        """Return the predictions for a sum whose weights add up to 1."""
         finish = self.accumulator.finish
         return total if finish is None else finish(total)
 
     def combined(self, weights: Sequence[float]) -> Array:
-        """The answers with these weights, of which one is positive."""
+        """Return the predictions for these weights, at least one of which is positive."""
         shares = np.asarray(weights, np.float64)
-        return self.finished(np.tensordot(shares / shares.sum(), self.values, axes=1))
+        return self.finish_sum(np.tensordot(shares / shares.sum(), self.values, axes=1))
 
 
 @dataclass(frozen=True)
 class Subset:
-    """Some members, what a row costs with them, and how right they are."""
+    """A subset of the members, with its cost per row and its losses."""
 
     members: tuple[int, ...]
     cost: float
@@ -92,9 +92,9 @@ class Subset:
     loss: float
 
 
-def find_frontier(members: MemberOutputs, measure: Metric, costs: Sequence[float]) -> list[Subset]:
-    """The subsets that are worth their cost, the cheapest first."""
-    found = (_evaluate_subset(members, measure, costs, chosen) for chosen in _candidate_subsets(members, measure))
+def find_frontier(members: MemberOutputs, metric: Metric, costs: Sequence[float]) -> list[Subset]:
+    """Return the Pareto frontier of cost and loss over member subsets, cheapest first."""
+    found = (_evaluate_subset(members, metric, costs, chosen) for chosen in _candidate_subsets(members, metric))
     frontier: list[Subset] = []
     for subset in sorted(found, key=lambda s: (s.cost, s.loss, s.members)):
         if not frontier or subset.loss < frontier[-1].loss:
@@ -102,63 +102,65 @@ def find_frontier(members: MemberOutputs, measure: Metric, costs: Sequence[float
     return frontier
 
 
-def _evaluate_subset(
-    members: MemberOutputs, measure: Metric, costs: Sequence[float], chosen: tuple[int, ...]
-) -> Subset:
-    losses = measure.losses(members.combined(chosen))
+def _evaluate_subset(members: MemberOutputs, metric: Metric, costs: Sequence[float], chosen: tuple[int, ...]) -> Subset:
+    losses = metric.losses(members.combined(chosen))
     return Subset(chosen, sum(costs[member] for member in chosen), losses, float(losses.mean()))
 
 
-def _candidate_subsets(members: MemberOutputs, measure: Metric) -> Iterator[tuple[int, ...]]:
-    """Every subset; of many members each alone, and what is left when the least useful one goes, again and again."""
-    everybody = tuple(range(len(members.values)))
-    if 2 ** len(everybody) * members.values.size <= _MAX_EXHAUSTIVE_VALUES:
-        for size in everybody:
-            yield from combinations(everybody, size + 1)
+def _candidate_subsets(members: MemberOutputs, metric: Metric) -> Iterator[tuple[int, ...]]:
+    """Yield all subsets, or for many members the singletons and the steps of a greedy backward elimination."""
+    all_members = tuple(range(len(members.values)))
+    if 2 ** len(all_members) * members.values.size <= _MAX_EXHAUSTIVE_VALUES:
+        for size in all_members:
+            yield from combinations(all_members, size + 1)
         return
-    yield from ((member,) for member in everybody)
-    left = everybody
-    while len(left) > 1:
-        yield left
-        smaller = [tuple(m for m in left if m != gone) for gone in left]
-        left = min(smaller, key=lambda chosen: float(measure.smooth_losses(members.combined(chosen)).mean()))
+    yield from ((member,) for member in all_members)
+    kept = all_members
+    while len(kept) > 1:
+        yield kept
+        smaller = [tuple(m for m in kept if m != removed) for removed in kept]
+        kept = min(smaller, key=lambda chosen: float(metric.smooth_losses(members.combined(chosen)).mean()))
 
 
 @dataclass(frozen=True)
 class FittedWeights:
-    """How often each member was taken, and what that gives on rows that were held back."""
+    """The number of times that each member was selected, and the cross-validated losses."""
 
     counts: tuple[int, ...]
     losses: Losses
 
 
-def find_weights(members: WeightedOutputs, measure: Metric) -> FittedWeights | None:
-    """Weights from all rows, with losses from folds; None for too few rows."""
+def find_weights(members: WeightedOutputs, metric: Metric) -> FittedWeights | None:
+    """Fit weights by greedy selection with replacement, or return None if there are too few rows.
+
+    The method is that of Caruana et al., "Ensemble Selection from Libraries of Models", ICML 2004. The weights come
+    from all rows, and the losses from cross-validation.
+    """
     rows = members.values.shape[1]
     if rows < MIN_ROWS:
         return None
-    # Held-out files are often sorted by class: each fold takes rows from everywhere.
+    # Held-out data is often sorted by class, so assign rows to folds at random.
     fold = np.random.default_rng(0).permutation(rows) % FOLDS
     losses = np.empty(rows)
-    for held in range(FOLDS):
-        counts = _select_greedily(members, measure, np.flatnonzero(fold != held))
-        losses[fold == held] = measure.losses(members.combined(counts))[fold == held]
-    return FittedWeights(_select_greedily(members, measure, np.arange(rows)), losses)
+    for held_out in range(FOLDS):
+        counts = _select_greedily(members, metric, np.flatnonzero(fold != held_out))
+        losses[fold == held_out] = metric.losses(members.combined(counts))[fold == held_out]
+    return FittedWeights(_select_greedily(members, metric, np.arange(rows)), losses)
 
 
-def _select_greedily(members: WeightedOutputs, measure: Metric, rows: Array) -> tuple[int, ...]:
-    """Take the member that helps the most, again and again; the best set on the way counts."""
+def _select_greedily(members: WeightedOutputs, metric: Metric, rows: Array) -> tuple[int, ...]:
+    """Repeatedly add the member that lowers the loss most, and return the best counts seen."""
     count = len(members.values)
     taken = np.zeros(count, int)
     total = np.zeros(members.values.shape[1:])
-    best, least = taken, np.inf
+    best, best_loss = taken, np.inf
     for picks in range(1, min(_MAX_PICKS, 4 * count) + 1):
-        tries = [
-            measure.smooth_losses(members.finished((total + values) / picks))[rows].mean() for values in members.values
+        trial_losses = [
+            metric.smooth_losses(members.finish_sum((total + values) / picks))[rows].mean() for values in members.values
         ]
-        chosen = int(np.argmin(tries))
+        chosen = int(np.argmin(trial_losses))
         total += members.values[chosen]
         taken = taken + (np.arange(count) == chosen)
-        if tries[chosen] < least - 1e-12:
-            best, least = taken, tries[chosen]
+        if trial_losses[chosen] < best_loss - 1e-12:
+            best, best_loss = taken, trial_losses[chosen]
     return tuple(best.tolist())

@@ -33,16 +33,16 @@ from ensemble_runtime.storage.download import Readable, describe_io_error, io_er
 from ensemble_runtime.storage.external_data import EXTERNAL_DATA_SUFFIX, external_data_files, external_data_folder
 
 _PARTIAL_PREFIX = "fetch-"
-"""Files of this prefix are still being fetched, or were when their process died."""
+"""The prefix of downloads that are in progress, or whose process died."""
 _LOCK_SUFFIX = ".lock"
 
 logger = logging.getLogger(__name__)
 Progress = Callable[[int, int | None], None]
-"""Called with the bytes so far and the bytes in all, where known."""
+"""A callback that gets the bytes so far and the total, if it is known."""
 MAX_MODEL_BYTES = 256 * 2**30
-"""Larger files are refused."""
+"""Larger files are rejected."""
 FETCH_SECONDS = 6 * 3600.0
-"""A fetch that takes longer has failed."""
+"""The timeout of a whole download."""
 _BLOCK = 2**20
 
 
@@ -53,27 +53,27 @@ class FetchedModel:
     path: Path
     sha256: str
     size: int
-    """Bytes, of its side files as well."""
+    """The size in bytes, including external data files."""
     lease: BufferedReader | None = field(default=None, repr=False, compare=False)
-    """Keeps a cached file from being evicted for as long as it is referred to."""
-    seen: tuple[tuple[int, ...], ...] | None = field(default=None, repr=False, compare=False)
-    """Which files were hashed, and when they were last written to; None in the cache, whose files never change."""
+    """Prevents eviction of a cached file while it stays open."""
+    stamps: tuple[tuple[int, ...], ...] | None = field(default=None, repr=False, compare=False)
+    """The `_file_stamp` of each hashed file. None for cache entries, which never change."""
     prepare: FetchedModel | None = None
-    """The graph that prepares a member's inputs."""
+    """The member's preprocessing model."""
 
     def without_lease(self) -> FetchedModel:
-        """The same for another process, while this one holds the lease."""
+        """Return a copy for another process, while this process keeps the lease."""
         return replace(self, lease=None, prepare=self.prepare and self.prepare.without_lease())
 
     def release(self) -> None:
-        """Close the lease in a forked process; the one that forked it still holds it."""
+        """Close the lease in a forked process. The parent still holds it."""
         for model in (self, self.prepare):
             if model is not None and model.lease is not None:
                 model.lease.close()
 
 
 def fetch_member(member: Member, cache: Path) -> FetchedModel:
-    """Bring all files of a member to this machine; see `fetch`."""
+    """Fetch all files of a member; see `fetch`."""
     model = fetch(member.model, cache)
     return model if member.prepare is None else replace(model, prepare=fetch(member.prepare, cache))
 
@@ -81,20 +81,20 @@ def fetch_member(member: Member, cache: Path) -> FetchedModel:
 def fetch(
     source: ModelSource, cache: Path, progress: Progress | None = None, *, max_bytes: int = MAX_MODEL_BYTES
 ) -> FetchedModel:
-    """Bring a model file to this machine and check its digest.
+    """Make a model file available locally, and verify its digest.
 
-    Without a pinned digest a remote file is fetched anew each time, since only its bytes tell whether it has changed.
+    A remote file without a pinned digest is downloaded every time, because only its content shows whether it changed.
 
     Args:
-        source: Where the file is; ``file://./`` is relative to the working directory.
-        cache: Folder of the cache; made where it is missing, and shared safely between processes.
-        progress: Told of each block.
-        max_bytes: Larger files are refused.
+        source: The file's location. ``file://./`` is relative to the working directory.
+        cache: The cache folder. It is created if needed, and processes can share it.
+        progress: Called after each block.
+        max_bytes: Larger files are rejected.
 
     Raises:
-        ModelUnavailableError: missing, refused, cut short, too large, or no room for it.
-        ModelNotCachedError: the same of one that the cache could have had.
-        DigestMismatchError: its bytes are not those that the manifest pins.
+        ModelUnavailableError: The file is missing, forbidden, truncated or too large, or the disk is full.
+        ModelNotCachedError: Any of these, for a pinned remote file.
+        DigestMismatchError: The digest differs from the pinned one.
     """
     uri = urllib.parse.urlsplit(source.uri)
     if uri.scheme == "file":
@@ -112,19 +112,19 @@ def fetch(
 
 
 def verified_path(model: FetchedModel) -> Path:
-    """The file of a model that was fetched before, to be parsed at once.
+    """Return the path of a fetched model, for parsing immediately.
 
-    One that lies in place may have been overwritten meanwhile: if it was touched at all, it is hashed again.
+    A local file may have been overwritten since the fetch, so it is hashed again if its metadata changed.
 
     Raises:
-        ModelUnavailableError: it is gone.
-        DigestMismatchError: its bytes are not those that were fetched.
+        ModelUnavailableError: The file is gone.
+        DigestMismatchError: Its content changed.
     """
-    if model.seen is None:
+    if model.stamps is None:
         return model.path
     try:
         files = [model.path, *(external_data_folder(model.path) / name for name in external_data_files(model.path))]
-        if tuple(_file_stamp(file.stat()) for file in files) == model.seen:
+        if tuple(_file_stamp(file.stat()) for file in files) == model.stamps:
             return model.path
         hasher = hashlib.sha256()
         for path in files:
@@ -143,19 +143,19 @@ def verified_path(model: FetchedModel) -> Path:
 
 
 def verified_prepare_path(model: FetchedModel) -> Path | None:
-    """The same of the graph that prepares a member's inputs, if it has one."""
+    """Return `verified_path` of the member's preprocessing model, if it has one."""
     return None if model.prepare is None else verified_path(model.prepare)
 
 
 def is_available_locally(source: ModelSource, cache: Path) -> bool:
-    """Whether a fetch would find the file on this machine; it is not read."""
+    """Return whether the file is local or cached, without reading it."""
     pinned = source.sha256
     return source.uri.startswith("file://") or (pinned is not None and _entry_path(cache, pinned).is_file())
 
 
 def _hash_local(source: ModelSource, path: Path, progress: Progress | None, max_bytes: int) -> FetchedModel:
     hashing = _Hasher(source.uri, progress, max_bytes)
-    seen: list[tuple[int, ...]] = []
+    stamps: list[tuple[int, ...]] = []
 
     def read(path: Path) -> None:
         with path.open("rb") as file:
@@ -163,7 +163,7 @@ def _hash_local(source: ModelSource, path: Path, progress: Progress | None, max_
             if not stat.S_ISREG(status.st_mode):
                 raise ModelUnavailableError(f"model {source.uri}: {path} is no regular file")
             hashing.copy(file, None, status.st_size)
-            seen.append(_file_stamp(status))
+            stamps.append(_file_stamp(status))
 
     try:
         read(path)
@@ -174,7 +174,7 @@ def _hash_local(source: ModelSource, path: Path, progress: Progress | None, max_
             f"model {source.uri}: {error.strerror}: {error.filename or path}; {_missing_file_hint(path, error)}"
         ) from error
     _check_digest(source, hashing)
-    return FetchedModel(path, hashing.digest, hashing.size, seen=tuple(seen))
+    return FetchedModel(path, hashing.digest, hashing.size, stamps=tuple(stamps))
 
 
 def _missing_file_hint(path: Path, error: OSError) -> str:
@@ -184,7 +184,7 @@ def _missing_file_hint(path: Path, error: OSError) -> str:
 
 
 def _list_external_data(source: ModelSource, path: Path, hashing: _Hasher) -> tuple[str, ...]:
-    """Names of the files that belong to a model that has been read."""
+    """Return the names of the external data files of a model that has just been hashed."""
     hashing.first = hashing.digest
     if not format_info(source.format).has_external_data:
         return ()
@@ -195,7 +195,7 @@ def _list_external_data(source: ModelSource, path: Path, hashing: _Hasher) -> tu
 
 
 def _file_stamp(status: os.stat_result) -> tuple[int, ...]:
-    """Changes with every write to a file, and with every other file in its place."""
+    """Return metadata that changes whenever a file is written or replaced."""
     return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
@@ -208,37 +208,37 @@ def _local_path(uri: urllib.parse.SplitResult) -> Path:
 
 
 def _download_to_cache(source: ModelSource, cache: Path, progress: Progress | None, max_bytes: int) -> FetchedModel:
-    """Download into the cache; the name is known only when all bytes are."""
+    """Download a model into the cache. Its name is known only after the last byte."""
     hashing = _Hasher(redact_uri(source.uri), progress, max_bytes)
     try:
         cache.mkdir(parents=True, exist_ok=True)
         with tempfile.NamedTemporaryFile(dir=cache, prefix=_PARTIAL_PREFIX, delete=False) as partial:
             path = Path(partial.name)
-            beside = _external_data_path(path)
+            external = _external_data_path(path)
             try:
                 fcntl.flock(partial, fcntl.LOCK_SH)
                 _download(source.uri, partial, hashing)
                 for name in _list_external_data(source, path, hashing):
-                    (beside / name).parent.mkdir(parents=True, exist_ok=True)
-                    with (beside / name).open("wb") as file:
+                    (external / name).parent.mkdir(parents=True, exist_ok=True)
+                    with (external / name).open("wb") as file:
                         _download(_sibling_uri(source.uri, name), file, hashing)
                 _check_digest(source, hashing)
                 entry = _entry_path(cache, hashing.digest)
                 entry.parent.mkdir(parents=True, exist_ok=True)
-                held = _acquire_lease(path)
-                if beside.is_dir():  # first, for the entry is whole as soon as it has its name
+                lease_file = _acquire_lease(path)
+                if external.is_dir():  # first, because an entry counts as complete once it has its name
                     shutil.rmtree(_external_data_path(entry), ignore_errors=True)
-                    beside.rename(_external_data_path(entry))
+                    external.rename(_external_data_path(entry))
                 path.rename(entry)
             except BaseException:
                 path.unlink(missing_ok=True)
-                shutil.rmtree(beside, ignore_errors=True)
+                shutil.rmtree(external, ignore_errors=True)
                 raise
     except OSError as error:
         raise ModelUnavailableError(
             f"model {hashing.where}: {describe_io_error(error)}; {io_error_hint(error)}"
         ) from error
-    return FetchedModel(entry, hashing.digest, hashing.size, held)
+    return FetchedModel(entry, hashing.digest, hashing.size, lease_file)
 
 
 def _download(uri: str, target: IO[bytes], hashing: _Hasher) -> None:
@@ -249,7 +249,7 @@ def _download(uri: str, target: IO[bytes], hashing: _Hasher) -> None:
 
 
 def _sibling_uri(uri: str, name: str) -> str:
-    """The address of a file beside another one, with the same credentials."""
+    """Return the URI of a file in the same folder, with the same credentials."""
     parts = urllib.parse.urlsplit(uri)
     escaped = urllib.parse.quote(name) if parts.scheme in ("http", "https") else name
     path = f"{parts.path.rpartition('/')[0]}/{escaped}"
@@ -257,13 +257,13 @@ def _sibling_uri(uri: str, name: str) -> str:
 
 
 class _Hasher:
-    """The digest and size of a model's files, read one after the other."""
+    """Computes the digest and total size of a model's files, in sequence."""
 
     def __init__(self, where: str, progress: Progress | None, max_bytes: int) -> None:
         self.where = where
         self.size = 0
         self.first = ""
-        """Digest of the model's own file alone."""
+        """The digest of the main file alone."""
         self._progress = progress
         self._max_bytes = max_bytes
         self._hasher = hashlib.sha256()
@@ -271,11 +271,11 @@ class _Hasher:
 
     @property
     def digest(self) -> str:
-        """SHA-256 of all that was read."""
+        """The SHA-256 digest of everything read so far."""
         return self._hasher.hexdigest()
 
     def copy(self, source: Readable, target: IO[bytes] | None, total: int | None) -> None:
-        """Read a file to its end, which is expected after `total` bytes."""
+        """Hash a file, and write it to `target` if there is one. `total` is its expected size in bytes."""
         where, before = self.where, self.size
         if total is not None and before + total > self._max_bytes:
             raise ModelUnavailableError(
@@ -316,16 +316,16 @@ def _entry_path(cache: Path, digest: str) -> Path:
 
 
 def _open_verified(entry: Path, digest: str) -> FetchedModel | None:
-    """The cached file if it is there and unharmed; a damaged one is to be fetched again."""
+    """Return the cache entry if it exists and matches its digest, or None if it must be downloaded."""
     file = _acquire_lease(entry)
     if file is None:
         return None
     hashing = _Hasher(str(entry), None, MAX_MODEL_BYTES)
     try:
         hashing.copy(file, None, None)
-        beside = _external_data_path(entry)
-        for name in external_data_files(entry) if beside.is_dir() else ():
-            with (beside / name).open("rb") as other:
+        external = _external_data_path(entry)
+        for name in external_data_files(entry) if external.is_dir() else ():
+            with (external / name).open("rb") as other:
                 hashing.copy(other, None, None)
     except (OSError, ModelInvalidError):
         hashing.first = "damaged"
@@ -339,7 +339,7 @@ def _open_verified(entry: Path, digest: str) -> FetchedModel | None:
 
 @contextlib.contextmanager
 def _lock_entry(entry: Path) -> Iterator[None]:
-    """One fetcher a file: the others wait, and then find it in the cache. The kernel frees the lock of a dead one."""
+    """Lock an entry, so that one process downloads it while the others wait. The kernel unlocks it on a crash."""
     try:
         entry.parent.mkdir(parents=True, exist_ok=True)
         lock = (entry.parent / f"{entry.name}{_LOCK_SUFFIX}").open("ab")
@@ -353,7 +353,7 @@ def _lock_entry(entry: Path) -> Iterator[None]:
 
 
 def _acquire_lease(path: Path) -> BufferedReader | None:
-    """Open a cached file so that it stays until this is closed; None where it is missing or about to go."""
+    """Open a cached file with a shared lock that prevents eviction. Return None if it is missing or being evicted."""
     try:
         file = path.open("rb")
     except FileNotFoundError:
@@ -363,26 +363,22 @@ def _acquire_lease(path: Path) -> BufferedReader | None:
     except BlockingIOError:
         file.close()
         return None
-    if os.fstat(file.fileno()).st_nlink == 0:  # it went between the two calls
+    if os.fstat(file.fileno()).st_nlink == 0:  # it was evicted between open and flock
         file.close()
         return None
     return file
 
 
 def trim_cache(cache: Path, max_bytes: int) -> int:
-    """Evict files until the rest fits, or all that is left is in use.
-
-    Args:
-        cache: Folder of the cache.
-        max_bytes: What its files may take together.
+    """Evict the least recently used files until the cache fits `max_bytes` or all remaining files are in use.
 
     Returns:
-        Bytes that they take now.
+        The remaining size in bytes.
     """
     if not cache.is_dir():
         return 0
     with (cache / f"trim{_LOCK_SUFFIX}").open("ab") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # two at once would evict more than it takes
+        fcntl.flock(lock, fcntl.LOCK_EX)  # concurrent trims would evict too much
         entries = sorted(_list_entries(cache), key=lambda entry: entry.used)
         total = sum(entry.size for entry in entries)
         for entry in entries:
@@ -409,26 +405,26 @@ def _list_entries(cache: Path) -> Iterator[_CacheEntry]:
             continue
         try:
             status = path.stat()
-            beside = sum(file.stat().st_size for file in _external_data_path(path).rglob("*") if file.is_file())
+            external = sum(file.stat().st_size for file in _external_data_path(path).rglob("*") if file.is_file())
         except FileNotFoundError:
             continue
-        yield _CacheEntry(path, status.st_size + beside, status.st_mtime)
+        yield _CacheEntry(path, status.st_size + external, status.st_mtime)
 
 
 def _external_data_path(path: Path) -> Path:
-    """The folder of an entry's side files."""
+    """Return the folder of an entry's external data files."""
     return path.with_name(path.name + EXTERNAL_DATA_SUFFIX)
 
 
 def _try_evict(path: Path) -> bool:
     try:
-        file = path.open("rb+")  # network file systems lock exclusively only what is open for writing
+        file = path.open("rb+")  # NFS grants exclusive locks only on files opened for writing
     except OSError:
         return False
     with file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            if not os.path.samestat(os.fstat(file.fileno()), path.stat()):  # another file has taken its place
+            if not os.path.samestat(os.fstat(file.fileno()), path.stat()):  # the file was replaced
                 return False
             path.unlink()
             shutil.rmtree(_external_data_path(path), ignore_errors=True)

@@ -1,8 +1,7 @@
-"""Ties a process to its parent: the kernel ends it when the parent is gone, however that ended.
+"""Process lifetime helpers: terminate a process with its parent, and describe how a process exited.
 
-Forked processes, and those that a program starts from its main thread, ask for a parent-death signal. That signal comes
-when the thread ends that started the process: where this may be one of a pool, a pipe tells instead, whose other end
-only the parent holds.
+Processes that are forked, or started from the main thread, use a parent-death signal. That signal fires when the
+starting thread exits, so a process started from a thread pool watches a pipe that only its parent holds open.
 """
 
 from __future__ import annotations
@@ -30,39 +29,39 @@ _CRASH_SIGNALS = {
 
 
 def adopt_orphans() -> None:
-    """Become the parent of descendants whose parent ends: prediction processes are children of the supervisor."""
+    """Become a child subreaper, so that orphaned worker processes become children of the supervisor."""
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
 def die_with_parent(parent: int, number: int = signal.SIGKILL) -> None:
-    """Get a signal as soon as the parent ends; returns once `parent` is indeed the parent."""
+    """Request signal `number` on the parent's death. Return once `parent` is this process's parent."""
     while os.getppid() != parent:
-        # After a double fork it is adopted within microseconds; if the parent is gone, by another process.
+        # After a double fork, reparenting takes microseconds. If `parent` is dead, another process adopts this one.
         if not _is_alive(parent):
             os._exit(1)
         os.sched_yield()
-    # Not before: the signal would come when the process between the two forks ends.
+    # Any earlier, the signal would fire when the intermediate process of the double fork exits.
     _prctl(_PR_SET_PDEATHSIG, number)
     if os.getppid() != parent:
         os._exit(1)
 
 
 def die_with_pipe(descriptor: int) -> None:
-    """Be killed when the other end of a pipe closes, even while stopped, or within a call that hangs."""
+    """Request SIGKILL when the other end of a pipe closes. It works even if this process is stopped or hung."""
     fcntl.fcntl(descriptor, fcntl.F_SETOWN, os.getpid())
     fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGKILL)
     fcntl.fcntl(descriptor, fcntl.F_SETFL, fcntl.fcntl(descriptor, fcntl.F_GETFL) | os.O_ASYNC)
     closed = select.poll()
-    closed.register(descriptor, 0)  # for a hang-up that came before this one was asked for
+    closed.register(descriptor, 0)  # detects a hang-up that preceded the request
     if closed.poll(0):
         os._exit(1)
 
 
 def die_with_spawner() -> None:
-    """Be killed when the process ends that started this one by `multiprocessing`, which keeps such a pipe."""
-    starter = multiprocessing.parent_process()
-    assert starter is not None, "started by multiprocessing"
-    die_with_pipe(starter.sentinel)
+    """Request SIGKILL when the `multiprocessing` parent exits."""
+    spawner = multiprocessing.parent_process()
+    assert spawner is not None, "started by multiprocessing"
+    die_with_pipe(spawner.sentinel)
 
 
 def _prctl(option: int, value: int) -> None:
@@ -71,7 +70,7 @@ def _prctl(option: int, value: int) -> None:
 
 
 def _is_alive(pid: int) -> bool:
-    """Whether a process runs; one that has ended is still there until its own parent has heard of it."""
+    """Return whether a process exists and is not a zombie."""
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except OSError:
@@ -80,12 +79,12 @@ def _is_alive(pid: int) -> bool:
 
 
 def describe_exit(code: int) -> str:
-    """What an exit code says, which is negative where a signal ended the process."""
+    """Describe an exit code, which is negative if a signal killed the process."""
     return f"was killed by signal {-code} ({signal.strsignal(-code)})" if code < 0 else f"exited with code {code}"
 
 
 def crash_hint(code: int) -> str:
-    """What to do about it, to be appended; empty where a process ended otherwise than by a crash."""
+    """Return a hint to append to `describe_exit` after a crash in native code, or "" otherwise."""
     if -code not in _CRASH_SIGNALS:
         return ""
     return (

@@ -1,6 +1,7 @@
-"""How a container tells Kubernetes what it found, or why it failed: its termination message.
+"""Encodes results and errors as a container's termination message.
 
-Both wings read and write it. Kubernetes keeps 4096 bytes of it: a reason, or some hundred records, compressed.
+The runtime writes it and the operator reads it. Kubernetes keeps 4096 bytes: an error, or a few hundred compressed
+records.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _REASON_BYTES = 2048
 
 
 def pack(records: Sequence[dict[str, Any]]) -> str:
-    """Records as text of at most MAX_BYTES: JSON lines, gzip, base64. What does not fit is left out at the end."""
+    """Encode records as JSON lines, gzip and base64. Trailing records are dropped to stay within `MAX_BYTES`."""
     kept = len(records)
     while True:
         lines = "\n".join(json.dumps(record, separators=(",", ":")) for record in records[:kept])
@@ -31,10 +32,10 @@ def pack(records: Sequence[dict[str, Any]]) -> str:
 
 
 def unpack(text: str) -> list[dict[str, Any]]:
-    """The records that `pack` was given.
+    """Decode the result of `pack`.
 
     Raises:
-        ValueError: The text is something else, e.g. the reason of a failure.
+        ValueError: The text is something else, e.g. an error message.
     """
     try:
         inflate = zlib.decompressobj(wbits=31)
@@ -50,13 +51,13 @@ def unpack(text: str) -> list[dict[str, Any]]:
 
 
 def format_reason(error: Exception) -> str:
-    """What is wrong, as one line."""
+    """Format an error as one line of limited length."""
     line = " ".join(str(error).split()) or type(error).__name__
     return line.encode()[:_REASON_BYTES].decode(errors="ignore")
 
 
 def write_message(message: str, path: Path | None) -> None:
-    """Write a termination message; best effort, since the exit code and the logs tell as well."""
+    """Write a termination message. Errors are ignored, because the exit code and the logs also report the result."""
     if path is not None:
         try:
             path.write_text(message)

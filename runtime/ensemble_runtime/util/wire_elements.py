@@ -1,7 +1,7 @@
-"""Elements that travel otherwise than they are held: text, and numbers of BF16.
+"""Encoding of BYTES and BF16 tensors, whose wire format differs from their layout in memory.
 
-In a binary tensor a text has its length before it, as a little-endian 32-bit number; in memory all are padded with
-zeros to one size. A number of BF16 is the upper half of one in FP32, which holds it in memory.
+On the wire, each text is prefixed by its length as a little-endian uint32. In memory, texts are zero-padded to a fixed
+size. A BF16 value is the upper half of the FP32 value that holds it in memory.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from numpy.typing import NDArray
 Array = NDArray[Any]
 
 ENCODED_TYPES = frozenset({"BYTES", "BF16"})
-"""Types whose bytes in a binary tensor are not those in memory."""
+"""The datatypes whose wire format differs from their layout in memory."""
 
 _LENGTH = struct.Struct("<I")
 _EXCERPT_BYTES = 40
 _CHUNK_TEXTS = 8_192
-"""Texts that are read or written at once: for a millisecond no other thread runs."""
+"""The number of texts processed at once, which holds the GIL for about a millisecond."""
 _CHUNK_BYTES = 1 << 20
-"""Of memory that they take at the most, which is padded."""
+"""The maximum padded size of one chunk."""
 
 
 class _Tensor(Protocol):
@@ -38,31 +38,31 @@ class _Tensor(Protocol):
 
 
 def encoded_size_bounds(spec: _Tensor, count: int) -> tuple[int, int]:
-    """The fewest and the most bytes of a binary tensor of so many texts, or numbers of BF16."""
+    """Return the minimum and maximum wire size of `count` BYTES or BF16 elements."""
     least = _LENGTH.size * count if spec.text else 2 * count
     return least, least + (spec.itemsize * count if spec.text else 0)
 
 
 def decode_texts(raw: bytes | bytearray | memoryview, count: int) -> list[bytes]:
-    """The elements of a binary tensor of text.
+    """Decode a binary BYTES tensor.
 
     Raises:
-        ValueError: They are not so many, or are cut off.
+        ValueError: It is truncated, or does not hold `count` elements.
     """
     return list(_iter_texts(raw, count))
 
 
 def decode_texts_into(raw: bytes | bytearray | memoryview, into: Array) -> None:
-    """Check the texts of a binary tensor, and write them into an array that has room for as many.
+    """Decode and validate a binary BYTES tensor into an array of the same length.
 
     Raises:
-        ValueError: They are not so many, or not what `validate_texts` takes.
+        ValueError: The number of elements differs, or `validate_texts` rejects one.
     """
     texts, at = _iter_texts(raw, len(into)), 0
-    together = max(1, min(_CHUNK_TEXTS, _CHUNK_BYTES // into.itemsize))
-    while piece := list(islice(texts, together)):
-        into[at : at + len(piece)] = validate_texts(piece, into.itemsize)
-        at += len(piece)
+    chunk_size = max(1, min(_CHUNK_TEXTS, _CHUNK_BYTES // into.itemsize))
+    while chunk := list(islice(texts, chunk_size)):
+        into[at : at + len(chunk)] = validate_texts(chunk, into.itemsize)
+        at += len(chunk)
 
 
 def _iter_texts(raw: bytes | bytearray | memoryview, count: int) -> Iterator[bytes]:
@@ -79,21 +79,21 @@ def _iter_texts(raw: bytes | bytearray | memoryview, count: int) -> Iterator[byt
 
 
 def encode_texts(texts: Iterable[bytes]) -> bytes:
-    """Texts as a binary tensor has them."""
+    """Encode texts as a binary BYTES tensor."""
     return b"".join(part for text in texts for part in (_LENGTH.pack(len(text)), text))
 
 
 def validate_texts(texts: Sequence[bytes], most: int) -> Sequence[bytes]:
-    """The same texts.
+    """Validate texts, and return them unchanged.
 
     Raises:
-        ValueError: One has more than so many bytes, or is no text.
+        ValueError: A text is too long, is not UTF-8, or contains NUL.
     """
     if (longest := max(map(len, texts), default=0)) > most:
         raise ValueError(
             f"expected at most {most} bytes a text, got {longest}; `maxBytes` in the manifest is the bound"
         )
-    joined = b"\n".join(texts)  # so that no letter can be cut in two
+    joined = b"\n".join(texts)  # the separator keeps a multi-byte character from spanning two texts
     try:
         joined.decode()
     except UnicodeDecodeError as error:
@@ -106,24 +106,24 @@ def validate_texts(texts: Sequence[bytes], most: int) -> Sequence[bytes]:
 
 
 def from_bf16(raw: bytes | bytearray | memoryview) -> Array:
-    """Numbers of two bytes each in FP32."""
+    """Decode BF16 bytes to FP32."""
     return (np.frombuffer(raw, "<u2").astype("<u4") << 16).view("<f4")
 
 
 def to_bf16(numbers: Array) -> Array:
-    """Numbers of FP32 in two bytes each, rounded to the nearest, of two such to the even one."""
+    """Convert FP32 to BF16 bit patterns, rounding to nearest even."""
     bits = np.ascontiguousarray(numbers, "<f4").view("<u4")
     rounded = (bits + (0x7FFF + (bits >> 16 & 1))) >> 16
     return np.where(np.isnan(numbers), bits >> 16 | 0x40, rounded).astype("<u2")
 
 
 def round_to_bf16(numbers: Array) -> Array:
-    """Numbers that BF16 has, in FP32."""
+    """Round FP32 values to BF16 precision."""
     return from_bf16(to_bf16(numbers).data.cast("B")).reshape(numbers.shape)
 
 
 def encode_elements(array: Array) -> bytes:
-    """Texts, or numbers of BF16 in FP32, as a binary tensor has them."""
+    """Encode texts, or FP32 values as BF16, for a binary tensor."""
     if array.dtype.kind != "S":
         return to_bf16(array).tobytes()
     texts = array.ravel()
@@ -131,7 +131,7 @@ def encode_elements(array: Array) -> bytes:
 
 
 def to_json_elements(array: Array) -> Array | list[str]:
-    """The same as JSON has them."""
+    """Return texts as strings, or FP32 values rounded to BF16, for a JSON tensor."""
     return (
         [text.decode() for text in array.ravel().tolist()] if array.dtype.kind == "S" else round_to_bf16(array.ravel())
     )

@@ -430,13 +430,10 @@ def test_any_value_anywhere_is_accepted_or_refused_in_words(path: str, value: ob
         assert all(line.startswith("m.yaml:") for line in str(error).splitlines())
 
 
-PLUGIN_NAMES = ["combination.rule", "members.0.model.format"]
-
-
-@pytest.mark.parametrize("path", PLUGIN_NAMES)
-def test_absent_plugin_is_accepted_only_with_own_image(good: dict[str, Any], path: str) -> None:
+@pytest.mark.parametrize("path", ["combination.rule", "outputs.0.rule", "members.0.model.format"])
+def test_plugin_that_is_not_installed_is_rejected(good: dict[str, Any], path: str) -> None:
     edit(path, "Custom")(good["spec"])
     (fault,) = faults_of(good)
-    assert "got 'Custom', expected one of " in fault and "placement.image" in fault
-    edit("placement.image", "registry.example/runtime-with-plugins:1")(good["spec"])
-    assert load(yaml.safe_dump(good)).spec.placement.image == "registry.example/runtime-with-plugins:1"
+    assert "got 'Custom', expected one of " in fault
+    with pytest.raises(ValueError, match="got 'Custom'"):  # as the operator parses it
+        InferenceEnsemble.model_validate(good)

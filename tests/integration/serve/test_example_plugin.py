@@ -1,0 +1,72 @@
+"""The package in examples/plugin adds a format and a rule without any change to this project."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+EXAMPLE = Path(__file__).parents[3] / "examples" / "plugin"
+ACCEPT_WITHOUT_MODEL_LIBRARIES = """
+import sys
+sys.modules.update(dict.fromkeys(["onnx", "onnxruntime", "torch", "aiohttp"]))
+from ensemble_operator.api.manifest import load_manifest
+load_manifest(sys.stdin.read(), folder="/")
+"""
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder into which a copy of the example has been installed, offline."""
+    folder = tmp_path_factory.mktemp("plugin")
+    source = shutil.copytree(EXAMPLE, folder / "source")
+    options = ["--offline", "--no-cache", "--no-deps", "--no-build-isolation", "--python", sys.executable]
+    install = [sys.executable, "-m", "uv", "pip", "install", *options, "--target", folder / "site", source]
+    subprocess.run(install, check=True, timeout=120)
+    return folder / "site"
+
+
+@pytest.fixture
+def installed(site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(site), prepend=os.pathsep)
+
+
+@pytest.mark.usefixtures("installed")
+def test_ensemble_is_served_with_plugin_format_and_rule(serve, config, tmp_path: Path) -> None:
+    random = np.random.default_rng(0)
+    weights, rows = random.random((3, 4, 3), "f4"), random.random((5, 4), "f4")
+    for i, matrix in enumerate(weights):
+        np.savez(tmp_path / f"m{i}.npz", weights=matrix, bias=np.ones(3, "f4"))
+    config["members"] = [
+        {"name": f"m{i}", "model": {"uri": (tmp_path / f"m{i}.npz").as_uri(), "format": "Npz"}} for i in range(3)
+    ]
+    config["cells"] = [{"device": "cpu", "member": f"m{i}", "batchSize": 8} for i in range(3)]
+    config["combination"]["rule"] = "Midrange"
+    members = rows @ weights + 1
+    np.testing.assert_allclose(serve(config).infer(rows), (members.min(axis=0) + members.max(axis=0)) / 2, rtol=1e-5)
+
+
+@pytest.mark.usefixtures("installed")
+def test_operator_accepts_plugin_without_model_libraries(config) -> None:
+    spec = {
+        "members": [{"name": "m", "model": {"uri": "file:///m.npz", "format": "Npz"}}],
+        "inputs": config["inputs"],
+        "outputs": config["outputs"],
+        "combination": {"rule": "Midrange"},
+    }
+    manifest = {"apiVersion": "ensembles.dev/v1alpha1", "kind": "InferenceEnsemble", "metadata": {"name": "e"}}
+    command = [sys.executable, "-c", ACCEPT_WITHOUT_MODEL_LIBRARIES]
+    subprocess.run(command, input=json.dumps(manifest | {"spec": spec}), text=True, check=True, timeout=60)
+
+
+def test_runtime_exits_if_plugin_rule_is_not_installed(serve, config) -> None:
+    config["combination"]["rule"] = "Midrange"
+    server = serve(config)
+    assert server.process.wait(60) == 65
+    assert "combination.rule: got 'Midrange', expected one of Mean" in server.log.read_text()
