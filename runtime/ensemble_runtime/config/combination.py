@@ -129,10 +129,8 @@ class Combination(Schema):
                 yield (("outputs", i, "rule") if spec.rule else ("combination", "rule")), message
             if spec.rule is not None and (traits.per_row or rule_traits(spec.rule).per_row):
                 per_row = rule if traits.per_row else spec.rule
-                yield (
-                    ("outputs", i, "rule"),
-                    f"got {spec.rule}; rule {per_row} is for the whole answer; remove this one",
-                )
+                message = f"got {spec.rule}; rule {per_row} is for the whole answer; remove this one"
+                yield ("outputs", i, "rule"), message
             if traits.output_shape is not None and not spec.fixed:
                 yield place, f"got {list(spec.shape)}, expected a fixed shape, which rule {rule} requires"
             if own._works_across_classes and last in ((), (1,)):

@@ -61,7 +61,7 @@ class MemberCost:
     """The number of rows in a full batch."""
 
     def of(self, share: float) -> float:
-        """Return the cost per incoming row if `share` of the rows reach the member, whose batches shrink accordingly."""
+        """Return the cost per incoming row if `share` of the rows reach the member, in smaller batches."""
         return share * self.row + self.batch * (share / max(1.0, share * self.size)) if share else 0.0
 
 

@@ -58,8 +58,8 @@ class EvaluatedMember(Schema):
 class EvaluationRequest(Schema):
     """The input of an evaluation.
 
-    `arrays` is an .npz file with `members` (members, rows, *shape), `predictions` (rows, *shape) as served, and optionally
-    `truth`: class indices, or values of the output's shape.
+    `arrays` is an .npz file with `members` (members, rows, *shape), `answers` (rows, *shape) as served, and
+    optionally `truth`: class indices, or values of the output's shape.
     """
 
     output: TensorSpec
