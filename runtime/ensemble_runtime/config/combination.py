@@ -147,7 +147,7 @@ class Combination(Schema):
                 )
 
     def _check_text(self, output: TensorSpec, outputs: Sequence[TensorSpec]) -> str:
-        """Return why a text output cannot be combined, or "". If other outputs are numeric, the main rule is for those."""
+        """Return why a text output cannot be combined, or "". The main rule is for numeric outputs, if any."""
         rule = output.rule or (self.rule if all(spec.text for spec in outputs) else LABEL_RULE)
         traits = rule_traits(self.rule)
         is_voted_on = rule_traits(rule).votes or (output.rule is None and rule == DEFAULT_RULE)
