@@ -65,7 +65,7 @@ class TuningCache:
 
 
 class Policy(Enum):
-    """How `autotune` selects among the candidates that pass verification."""
+    """The rule by which `autotune` selects among the candidates that pass verification."""
 
     BEST = auto()
     """Try all candidates. One replaces the best so far if it wins at every batch size."""

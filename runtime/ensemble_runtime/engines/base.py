@@ -43,6 +43,10 @@ TargetT = TypeVar("TargetT")
 ResultT = TypeVar("ResultT")
 
 
+class UnstackableError(Exception):
+    """A graph has operators or differences between members that stacking does not support."""
+
+
 @dataclass(frozen=True, slots=True)
 class ModelTarget:
     """A member's reference model, as its backend loaded it."""

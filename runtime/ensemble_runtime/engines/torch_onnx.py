@@ -20,7 +20,7 @@ from ensemble_runtime.backends.torch.model import TorchModel
 from ensemble_runtime.config import Device
 from ensemble_runtime.devices.resources import available_memory
 from ensemble_runtime.engines.base import Engine, ModelTarget
-from ensemble_runtime.engines.fusion.torch_stacking import StackedModule
+from ensemble_runtime.engines.torch_stacking import StackedModule
 from ensemble_runtime.engines.torchscript import shared_script
 
 _MAX_WEIGHT_BYTES = 2**29

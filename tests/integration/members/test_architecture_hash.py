@@ -22,7 +22,8 @@ from sklearn.preprocessing import StandardScaler
 
 from ensemble_runtime.backends.registry import architecture_hash
 from ensemble_runtime.config import Datatype, Member, ModelFormat, ModelSource, TensorSpec
-from ensemble_runtime.engines.fusion.group import FusionGroup, UnstackableError
+from ensemble_runtime.engines.base import UnstackableError
+from ensemble_runtime.engines.fusion.group import FusionGroup
 from ensemble_runtime.members.fusion import SequentialModel, fusion_candidates
 from ensemble_runtime.members.loader import load_member
 

@@ -12,7 +12,7 @@ import onnxruntime
 import pytest
 from onnx import TensorProto, helper
 
-from ensemble_runtime.engines.fusion.group import UnstackableError
+from ensemble_runtime.engines.base import UnstackableError
 from ensemble_runtime.engines.fusion.onnx_stacking import stack_graphs
 from support.random_nets import OPERATORS, Dims, Net, activation, broadcast, convolution, graphs_of, looked_up, matmul
 

@@ -15,8 +15,9 @@ from torch import nn
 from ensemble_runtime.backends.checks import warm_up
 from ensemble_runtime.config import Datatype, Member, ModelFormat, ModelSource, TensorSpec
 from ensemble_runtime.engines.autotune import TuningCache
+from ensemble_runtime.engines.base import UnstackableError
 from ensemble_runtime.engines.fusion import group
-from ensemble_runtime.engines.fusion.group import FusionGroup, UnstackableError
+from ensemble_runtime.engines.fusion.group import FusionGroup
 from ensemble_runtime.members.fusion import SequentialModel, fuse_members
 from ensemble_runtime.members.loader import load_member
 from ensemble_runtime.shm.arena import TEXT_BYTES

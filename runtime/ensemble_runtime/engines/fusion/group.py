@@ -15,10 +15,6 @@ MAX_SMALL_GROUP_BYTES = 2**26
 """Up to this size of its files, a group on CPU may keep a copy of its weights for each selected engine."""
 
 
-class UnstackableError(Exception):
-    """The members' operators cannot be stacked."""
-
-
 @dataclass(frozen=True, slots=True)
 class FusionGroup:
     """The target of fusion engines."""

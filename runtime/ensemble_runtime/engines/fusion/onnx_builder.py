@@ -16,7 +16,7 @@ from onnx import TypeProto, defs, helper, numpy_helper, shape_inference
 from onnx.reference import ReferenceEvaluator
 
 from ensemble_runtime.backends.base import Array
-from ensemble_runtime.engines.fusion.group import UnstackableError
+from ensemble_runtime.engines.base import UnstackableError
 
 Dims = tuple[int | None, ...]
 

@@ -20,8 +20,8 @@ from ensemble_runtime.backends.onnx.architecture import io_names
 from ensemble_runtime.backends.onnx.graph import read_graph_with_weights, remove_zipmaps, rename_tensor
 from ensemble_runtime.backends.onnx.model import OnnxModel
 from ensemble_runtime.devices.resources import available_memory
-from ensemble_runtime.engines.base import Engine
-from ensemble_runtime.engines.fusion.group import FusionGroup, UnstackableError
+from ensemble_runtime.engines.base import Engine, UnstackableError
+from ensemble_runtime.engines.fusion.group import FusionGroup
 from ensemble_runtime.engines.fusion.onnx_stacking import stack_graphs
 
 logger = logging.getLogger(__name__)

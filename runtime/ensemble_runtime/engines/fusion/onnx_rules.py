@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 import numpy as np
 
 from ensemble_runtime.backends.base import Array
-from ensemble_runtime.engines.fusion.group import UnstackableError
+from ensemble_runtime.engines.base import UnstackableError
 from ensemble_runtime.engines.fusion.onnx_builder import (
     Dims,
     GraphBuilder,

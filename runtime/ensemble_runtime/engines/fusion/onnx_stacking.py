@@ -21,7 +21,7 @@ from ensemble_runtime.backends.onnx.architecture import (
     remove_learned_attributes,
 )
 from ensemble_runtime.backends.onnx.graph import remove_zipmaps, rename_tensor
-from ensemble_runtime.engines.fusion.group import UnstackableError
+from ensemble_runtime.engines.base import UnstackableError
 from ensemble_runtime.engines.fusion.onnx_builder import (
     RANDOM_OPS,
     GraphBuilder,

@@ -21,7 +21,7 @@ from ensemble_runtime.config import Precision
 from ensemble_runtime.engines.base import Engine
 from ensemble_runtime.engines.channels_last import optimize_convolutions
 from ensemble_runtime.engines.fusion.group import FusionGroup
-from ensemble_runtime.engines.fusion.torch_stacking import StackedModule
+from ensemble_runtime.engines.torch_stacking import StackedModule
 
 _CPU = torch.device("cpu")
 

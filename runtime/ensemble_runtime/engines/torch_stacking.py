@@ -2,6 +2,8 @@
 
 The cost of a small operator is mostly call overhead, so one call for five members takes about as long as one call for
 one. Weights get a leading member axis. Graphs with unsupported operators are rejected.
+
+Given a single graph, the module only replays it, which `torch_onnx` uses to retrace a model for export.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ import torch
 from torch.nn import functional
 
 from ensemble_runtime.backends.torch.graph import freeze_module
-from ensemble_runtime.engines.fusion.group import UnstackableError
+from ensemble_runtime.engines.base import UnstackableError
 
 
 @dataclass(frozen=True, slots=True, eq=False)
