@@ -115,7 +115,12 @@ def export_scikit_learn(path: Path, seed: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "opset"), [*((name, opset) for name in NETS for opset in (14, 17, 20)), ("sklearn", 0)]
+    ("name", "opset"),
+    [
+        *((name, 17) for name in NETS),
+        *(pytest.param(name, opset, marks=pytest.mark.slow) for name in NETS for opset in (14, 20)),
+        ("sklearn", 0),
+    ],
 )
 def test_exported_models_are_fully_stacked(
     name: str, opset: int, tmp_path: Path, core: Any, caplog: pytest.LogCaptureFixture

@@ -16,7 +16,7 @@ from ensemble_runtime.engines.base import UnstackableError
 from ensemble_runtime.engines.fusion.onnx_stacking import stack_graphs
 from support.random_nets import OPERATORS, Dims, Net, activation, broadcast, convolution, graphs_of, looked_up, matmul
 
-OPSETS = (11, 12, 13, 15, 17, 18, 20, 21, 22)
+OPSETS = (11, 22, *(pytest.param(opset, marks=pytest.mark.slow) for opset in (12, 13, 15, 17, 18, 20, 21)))
 
 
 def run_model(model: Any, name: str, x: Any) -> list[Any]:
@@ -39,7 +39,7 @@ def assert_stacking_matches(net: Net, row: Dims, answer: str, varies: bool = Fal
             np.testing.assert_allclose(found, own, rtol=1e-4, atol=1e-5 * max(1, np.abs(own).max()))
 
 
-@pytest.mark.parametrize("opset", (11, 13, 18, 22))
+@pytest.mark.parametrize("opset", (11, 22, *(pytest.param(opset, marks=pytest.mark.slow) for opset in (13, 18))))
 @pytest.mark.parametrize("operator", OPERATORS, ids=lambda operator: operator.__name__)
 def test_operator_is_stacked_without_replication(
     operator: Callable[[Net, str], str], opset: int, caplog: pytest.LogCaptureFixture

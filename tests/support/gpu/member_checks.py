@@ -126,9 +126,9 @@ class GpuGroup:
         for member, model in zip(members, models, strict=True):
             warm_up(member.name, model, first.inputs, first.outputs, LARGEST)
         paths = [each.path for each in self.members]
-        executors = fusion_candidates(group.FusionGroup(members, models, paths, first.inputs, first.outputs, device))
+        candidates = fusion_candidates(group.FusionGroup(members, models, paths, first.inputs, first.outputs, device))
         self.model = GpuFusedModel(
-            members, models, [replace(each, build=lambda each=each: (before(), each.build())[1]) for each in executors]
+            members, models, [replace(each, build=lambda each=each: (before(), each.build())[1]) for each in candidates]
         )
         results = [np.full((ROWS, CLASSES), np.nan, np.float32) for _ in members]
         self.mean = np.full((ROWS, CLASSES), np.nan, np.float32)
