@@ -1,20 +1,28 @@
 """The allocation solver: places members on devices and chooses their batch sizes, from measured profiles.
 
-Build a `Problem`, and call `make_plan` to get a `Plan`. The package does no I/O, and imports SciPy only when it solves.
-The functions `explain.explain` and `saving.saving` share their modules' names, so import them from those modules.
+Build a `Problem`, and call `make_plan` to get a `Plan`. The package does no I/O. The solver's names are imported on
+first use, so that code that only reads plans does not load NumPy. The functions `explain.explain` and `saving.saving`
+share their modules' names, so import them from those modules.
 """
 
-from ensemble_operator.planner.campaign import Progress
-from ensemble_operator.planner.explain import Explanation, OneMore, curve, one_more, what_if
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from ensemble_operator.planner.folds import with_folds
-from ensemble_operator.planner.given import given_plan
 from ensemble_operator.planner.open_stages import OpenStages
 from ensemble_operator.planner.pairs import with_pairs
 from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import Fold, PlanMember, Problem
-from ensemble_operator.planner.saving import Saving
-from ensemble_operator.planner.solve import candidates, make_plan
-from ensemble_operator.planner.staging import with_loads
+
+if TYPE_CHECKING:
+    from ensemble_operator.planner.campaign import Progress
+    from ensemble_operator.planner.explain import Explanation, OneMore, curve, one_more, what_if
+    from ensemble_operator.planner.given import given_plan
+    from ensemble_operator.planner.saving import Saving
+    from ensemble_operator.planner.solve import candidates, make_plan
+    from ensemble_operator.planner.staging import with_loads
 
 __all__ = [
     "Explanation",
@@ -36,3 +44,19 @@ __all__ = [
     "with_loads",
     "with_pairs",
 ]
+
+_LAZY_EXPORTS = {
+    "campaign": ("Progress",),
+    "explain": ("Explanation", "OneMore", "curve", "one_more", "what_if"),
+    "given": ("given_plan",),
+    "saving": ("Saving",),
+    "solve": ("candidates", "make_plan"),
+    "staging": ("with_loads",),
+}
+
+
+def __getattr__(name: str) -> object:
+    for module, names in _LAZY_EXPORTS.items():
+        if name in names:
+            return getattr(import_module(f"{__name__}.{module}"), name)
+    raise AttributeError(f"module '{__name__}' has no attribute '{name}'")

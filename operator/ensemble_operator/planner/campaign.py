@@ -12,7 +12,7 @@ from ensemble_operator.planner.exact import relaxed
 from ensemble_operator.planner.instance import Instance, Ints, Matrix
 from ensemble_operator.planner.mend import mend
 from ensemble_operator.planner.nodes import restrict, worthwhile
-from ensemble_operator.planner.pack import pack, serve_the_rest, worst_fit
+from ensemble_operator.planner.pack import pack, place_unserved_members, worst_fit
 from ensemble_operator.planner.place import settle
 from ensemble_operator.planner.scale import rounded
 from ensemble_operator.planner.score import Scored, moves, score
@@ -35,7 +35,7 @@ class Progress:
     bound: float
 
 
-def begin(whole: Instance) -> tuple[Ints, list[Matrix]]:
+def initialize_search(whole: Instance) -> tuple[Ints, list[Matrix]]:
     """Return the devices to search on, and the initial matrices for them.
 
     These are the devices of the nodes that justify their cost, or all devices if the members do not fit on those.
@@ -63,7 +63,7 @@ def _repair_running(instance: Instance) -> Matrix | None:
     """Return the running matrix with overcommitted devices cleared and their members placed again, if they fit."""
     matrix = np.maximum(instance.running, 0)
     matrix[instance.bytes_used(matrix) > instance.capacity[instance.type_of]] = 0
-    return matrix if serve_the_rest(instance, matrix) else None
+    return matrix if place_unserved_members(instance, matrix) else None
 
 
 def campaign(
@@ -103,7 +103,12 @@ def campaign(
     return ends
 
 
-def settled(instance: Instance, found: Scored) -> Scored:
+def settle_if_no_worse(instance: Instance, found: Scored) -> Scored:
     """Permute rows among identical devices to minimize the nodes used and the cells moved."""
     settled = score(instance, settle(instance, found.matrix))
     return settled if settled.score >= found.score - 1e-12 else found
+
+
+# Released aliases.
+begin = initialize_search
+settled = settle_if_no_worse

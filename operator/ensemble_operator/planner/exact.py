@@ -25,7 +25,7 @@ class Exact:
     """Upper bound on the rate, in rows per second."""
 
 
-def most_room(instance: Instance) -> Floats:
+def max_time_capacity(instance: Instance) -> Floats:
     """Return the maximum time capacity of each device type over all co-locations, shape (T,)."""
     upper = np.triu(instance.factor, 1)
     best: Floats = np.maximum(1.0, upper.reshape(len(upper), -1).max(axis=1))
@@ -57,7 +57,7 @@ def relaxed(instance: Instance) -> Relaxed:
         member=m[valid],
         option=k[valid],
         count=instance.counts.astype(np.float64),
-        room=most_room(instance) * instance.counts,
+        time_capacity=max_time_capacity(instance) * instance.counts,
     ).solve(integral=False, node_limit=0, gap=0.0)
     if result.x is None:
         raise ValueError("the relaxation has no solution")
@@ -84,7 +84,9 @@ def fewest(instance: Instance, rate: float) -> Ints | None:
     valid = (k < instance.options[t, m]) & (instance.counts[t] > 0)
     t, m, k = t[valid], m[valid], k[valid]
     types, ones = len(instance.counts), np.ones(len(instance.counts))
-    model = _build_milp(instance, kind=t, group=t, member=m, option=k, count=ones, room=most_room(instance))
+    model = _build_milp(
+        instance, kind=t, group=t, member=m, option=k, count=ones, time_capacity=max_time_capacity(instance)
+    )
     # Per-device limits on memory, time and cells per (type, member) scale with the device count.
     pairs = np.unique(t * instance.shape[1] + m) // instance.shape[1]
     kind = np.concatenate([np.arange(types), np.arange(types), pairs])
@@ -125,7 +127,7 @@ def exact(instance: Instance, *, node_limit: int, gap: float = 1e-4) -> Exact:
         member=m,
         option=k,
         count=np.ones(len(kinds)),
-        room=most_room(instance)[kinds],
+        time_capacity=max_time_capacity(instance)[kinds],
     ).solve(integral=True, node_limit=node_limit, gap=gap)
     bound = float(-result.mip_dual_bound) if result.mip_dual_bound is not None else float("inf")
     if result.x is None:
@@ -165,7 +167,7 @@ class _Milp:
 
 
 def _build_milp(
-    instance: Instance, *, kind: Ints, group: Ints, member: Ints, option: Ints, count: Floats, room: Floats
+    instance: Instance, *, kind: Ints, group: Ints, member: Ints, option: Ints, count: Floats, time_capacity: Floats
 ) -> _Milp:
     """Build the program, with N cell indicators, N time shares and the rate as variables.
 
@@ -176,7 +178,7 @@ def _build_milp(
     n, groups, members = len(group), len(count), instance.shape[1]
     speed = 1.0 / instance.seconds[kind, member, option]
     best = np.zeros(members)
-    np.maximum.at(best, member, speed * room[group])
+    np.maximum.at(best, member, speed * time_capacity[group])
     scale = float(best.min())
     held = instance.memory[kind, member, option] / instance.capacity[kind]
     each, one = np.arange(n), np.ones(n)
@@ -189,7 +191,7 @@ def _build_milp(
     pairs, where = np.unique(pair, return_inverse=True)
     blocks = [
         (block(group, each, held, groups), -np.inf, count),
-        (block(group, each + n, one, groups), -np.inf, room),
+        (block(group, each + n, one, groups), -np.inf, time_capacity),
         (block(where, each, one, len(pairs)), -np.inf, count[pairs // members]),
         (block(member, each, one, members), 1.0, np.inf),
         (block(np.tile(each, 2), np.arange(2 * n), np.concatenate([-one, one]), n), -np.inf, 0.0),
@@ -218,3 +220,7 @@ def _build_milp(
         integer=np.concatenate([np.ones(n), np.zeros(n + 1)]),
         scale=scale,
     )
+
+
+# Released aliases.
+most_room = max_time_capacity

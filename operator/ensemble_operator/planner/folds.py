@@ -95,7 +95,9 @@ def with_folds(problem: Problem, names: Collection[Sequence[str]] | None = None)
     )
 
 
-def judged(problem: Problem, cells: Mapping[tuple[str, str, str], int], judge: Callable[[Problem], Plan]) -> Plan:
+def evaluate_cells(
+    problem: Problem, cells: Mapping[tuple[str, str, str], int], judge: Callable[[Problem], Plan]
+) -> Plan:
     """Evaluate given cells as a plan. Fusion is derived from the cells, so it does not need to be stored.
 
     Args:
@@ -111,7 +113,7 @@ def judged(problem: Problem, cells: Mapping[tuple[str, str, str], int], judge: C
     return _compare_fusion(problem, list(filter(None, like)), lambda one: [judge(one)])[0]
 
 
-def solved(problem: Problem, solve: Solve) -> list[Plan]:
+def solve_with_folds(problem: Problem, solve: Solve) -> list[Plan]:
     """Solve a problem whose fused groups are already chosen."""
     first = {name: fold[0] for fold in problem.folded for name in fold}
     joined = _collapse_groups(problem)
@@ -209,3 +211,8 @@ def _expand_plan(plan: Plan, problem: Problem, places: Sequence[int], size: Sequ
         shares=tuple(tuple(row[p] / count for p, count in zip(places, size, strict=True)) for row in plan.shares),
         work=tuple(tuple(row[place] for place in places) for row in plan.work),
     )
+
+
+# Released aliases.
+judged = evaluate_cells
+solved = solve_with_folds

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from ensemble_operator.planner.baseline import baseline
 from ensemble_operator.planner.exact import relaxed
 from ensemble_operator.planner.finish import finish
-from ensemble_operator.planner.folds import judged
+from ensemble_operator.planner.folds import evaluate_cells
 from ensemble_operator.planner.instance import build
 from ensemble_operator.planner.objectives import evaluate
 from ensemble_operator.planner.pack import pack
@@ -33,7 +33,7 @@ def given_plan(problem: Problem, cells: Mapping[tuple[str, str, str], int]) -> P
     if problem.open_stages is not None:
         return best_for(problem, lambda staged: given_plan(staged, cells))
     if problem.folds:
-        return judged(problem, cells, lambda one: given_plan(one, cells))
+        return evaluate_cells(problem, cells, lambda one: given_plan(one, cells))
     places = {(device.node, device.name): i for i, device in enumerate(problem.devices)}
     columns = {member.name: i for i, member in enumerate(problem.members)}
     batches = [[0] * len(columns) for _ in places]

@@ -29,13 +29,13 @@ def best_options(instance: Instance, kind: int, members: Sequence[int], work: Fl
     """
     capacity = instance.capacity[kind]
     bytes_, time = np.zeros(1, np.int64), np.zeros(1)
-    floors = instance.memory[kind, members, 0]
-    if not instance.options[kind, members].all() or floors.sum() > capacity:
+    min_bytes = instance.memory[kind, members, 0]
+    if not instance.options[kind, members].all() or min_bytes.sum() > capacity:
         return None
-    rest = int(floors.sum())
+    rest = int(min_bytes.sum())
     steps: list[tuple[np.ndarray, int]] = []
-    for m, floor in zip(members, floors.tolist(), strict=True):
-        rest -= floor
+    for m, own_min in zip(members, min_bytes.tolist(), strict=True):
+        rest -= own_min
         n = int(instance.options[kind, m])
         total = (bytes_[:, None] + instance.memory[kind, m, :n]).ravel()
         spent = (time[:, None] + work[m] * instance.seconds[kind, m, :n]).ravel()

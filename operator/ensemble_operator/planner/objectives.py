@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from ensemble_operator.api.objective import Goal
-from ensemble_operator.planner.campaign import Progress, begin, campaign
+from ensemble_operator.planner.campaign import Progress, campaign, initialize_search
 from ensemble_operator.planner.exact import fewest
 from ensemble_operator.planner.instance import Floats, Instance, Ints, Matrix
 from ensemble_operator.planner.latency import quantile
@@ -58,7 +58,7 @@ class Answer:
     fewest_devices: int | None = None
 
 
-def responsive(search: Search) -> Answer:
+def solve_for_latency(search: Search) -> Answer:
     """Solve for Latency or Goodput: tune plans without cells that are too slow, and select one by simulation.
 
     Raises:
@@ -202,7 +202,7 @@ def _local_optima(search: Search, devices: Ints, evaluations: int) -> list[Score
     """Return the local optima of a throughput search on the given devices; empty if the members do not fit."""
     part = restrict(search.whole, devices)
     try:
-        kept, starts = begin(part)
+        kept, starts = initialize_search(part)
     except OutOfMemoryError:
         return []
     budget = Budget(max(evaluations, 50), search.budget.stop)
@@ -302,3 +302,7 @@ def _simulated_p99(instance: Instance, end: Scored, rate: float) -> float:
     drawn = pipeline(instance, end.matrix, end.steady)
     rows = instance.problem.objective.request_rows
     return poisson(drawn, rate=rate, request_rows=rows, requests=SIMULATED_REQUESTS).quantile(0.99)
+
+
+# Released aliases.
+responsive = solve_for_latency

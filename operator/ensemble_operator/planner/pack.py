@@ -94,7 +94,7 @@ def exact_fit(instance: Instance) -> Matrix:
     return matrix
 
 
-def serve_the_rest(instance: Instance, matrix: Matrix) -> bool:
+def place_unserved_members(instance: Instance, matrix: Matrix) -> bool:
     """Place each member without a cell on the fastest device that fits its smallest option; False if none does."""
     for m in np.flatnonzero((matrix == 0).all(axis=0)):
         free = instance.capacity[instance.type_of] - instance.bytes_used(matrix)
@@ -103,3 +103,7 @@ def serve_the_rest(instance: Instance, matrix: Matrix) -> bool:
             return False
         matrix[int(np.argmin(np.where(fits, instance.seconds[instance.type_of, m, 0], np.inf))), m] = 1
     return True
+
+
+# Released aliases.
+serve_the_rest = place_unserved_members

@@ -8,7 +8,7 @@ from functools import cached_property
 import numpy as np
 
 from ensemble_operator.planner.instance import Floats, Instance, Matrix
-from ensemble_operator.planner.throughput import Steady, lost, room
+from ensemble_operator.planner.throughput import Steady, lost, time_capacity
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ def pipeline(instance: Instance, matrix: Matrix, state: Steady) -> Pipeline:
     if the instance was built with `every_batch`.
     """
     copying = np.zeros(instance.seconds.shape) if instance.copying is None else instance.copying
-    share, later = room(instance, matrix), lost(instance, matrix, instance.type_of)
+    share, later = time_capacity(instance, matrix), lost(instance, matrix, instance.type_of)
     loads = np.broadcast_to(instance.load, matrix.shape[1])
     cells = []
     for d, m, part in zip(state.cell_device, state.cell_member, state.work, strict=True):

@@ -165,5 +165,5 @@ def _scaling_chart(points: Sequence[tuple[int, float]]) -> str:
         f'<text x="{x:.1f}" y="{y - 8:.1f}" text-anchor="middle">{r:,.0f}</text>'
         for (x, y), (n, r) in zip(at, points, strict=True)
     )
-    told = "<p>Rows per second above, devices below.</p>"
-    return svg(width, height, [f'<polyline points="{line}"/>', marks], "Rows per second by devices") + told
+    legend = "<p>Rows per second above, devices below.</p>"
+    return svg(width, height, [f'<polyline points="{line}"/>', marks], "Rows per second by devices") + legend

@@ -11,7 +11,7 @@ import numpy as np
 from ensemble_operator.planner.exact import Relaxed
 from ensemble_operator.planner.instance import Floats, Instance, Ints, Matrix
 from ensemble_operator.planner.knapsack import refit
-from ensemble_operator.planner.pack import serve_the_rest
+from ensemble_operator.planner.pack import place_unserved_members
 
 
 def rounded(instance: Instance, ideal: Relaxed) -> Matrix | None:
@@ -24,7 +24,7 @@ def rounded(instance: Instance, ideal: Relaxed) -> Matrix | None:
         owners = np.repeat(np.arange(len(whole)), whole)[: len(devices)]
         matrix[devices[: len(owners)], owners] = instance.options[kind, owners]
         _pack_remainders(instance, matrix, devices[len(owners) :], left[kind], kind)
-    return matrix if serve_the_rest(instance, matrix) else None
+    return matrix if place_unserved_members(instance, matrix) else None
 
 
 def _pack_remainders(instance: Instance, matrix: Matrix, devices: Ints, left: Floats, kind: int) -> None:

@@ -16,7 +16,7 @@ import numpy as np
 from ensemble_operator.planner.instance import Floats, Instance, Matrix
 from ensemble_operator.planner.knapsack import refit
 from ensemble_operator.planner.score import Scored, costs, score
-from ensemble_operator.planner.throughput import room
+from ensemble_operator.planner.throughput import time_capacity
 
 
 @dataclass
@@ -51,9 +51,9 @@ def bounded_greedy(instance: Instance, start: Matrix, budget: Budget, *, neighbo
     best = score(instance, start)
     while budget.left():
         found = best
-        changes = sorted(one_cell_changes(instance, best.matrix), key=lambda m: -promise(instance, best, m))
+        changes = sorted(one_cell_changes(instance, best.matrix), key=lambda m: -score_bound(instance, best, m))
         for matrix in changes[:neighbours]:
-            if promise(instance, best, matrix) <= found.score or not budget.left():
+            if score_bound(instance, best, matrix) <= found.score or not budget.left():
                 break
             budget.spend()
             outcome = score(instance, matrix)
@@ -78,14 +78,14 @@ def one_cell_changes(instance: Instance, matrix: Matrix) -> Iterator[Matrix]:
                 yield changed
 
 
-def promise(instance: Instance, at: Scored, matrix: Matrix) -> float:
+def score_bound(instance: Instance, at: Scored, matrix: Matrix) -> float:
     """Bound a matrix's score from above by weak duality, using the dual prices of `at`."""
     price = at.steady.device_price
     rows, columns = np.nonzero(matrix)
     cost = instance.seconds[instance.type_of[rows], columns, matrix[rows, columns] - 1] * price[rows]
     member = np.full(matrix.shape[1], np.inf)
     np.minimum.at(member, columns, cost)
-    time = float((room(instance, matrix) * price).sum()) if instance.interferes else float(price.sum())
+    time = float((time_capacity(instance, matrix) * price).sum()) if instance.interferes else float(price.sum())
     least = float(member.sum()) / time if time > 0 else 0.0
     return (-math.log(least) if least > 0 else math.inf) - costs(instance, matrix)
 
@@ -110,14 +110,14 @@ def _first_improvement(instance: Instance, at: Scored, budget: Budget, random: n
         if not budget.left():
             return None
         matrix, touched = _apply_move(instance, at.matrix, moves[i])
-        if promise(instance, at, matrix) <= at.score:
+        if score_bound(instance, at, matrix) <= at.score:
             continue
         # With tight memory most moves do not fit, and checking that costs as much as an evaluation.
         budget.spend()
         if not _refit_devices(instance, matrix, touched, work, moves[i]):
             continue
         key = _symmetry_key(instance, matrix)
-        if key in seen or promise(instance, at, matrix) <= at.score:
+        if key in seen or score_bound(instance, at, matrix) <= at.score:
             continue
         seen.add(key)
         outcome = score(instance, matrix)
@@ -196,3 +196,7 @@ def shake(instance: Instance, at: Scored, random: np.random.Generator, strength:
                 matrix = changed
                 break
     return score(instance, matrix)
+
+
+# Released aliases.
+promise = score_bound

@@ -11,7 +11,7 @@ import numpy as np
 from ensemble_operator.api.objective import Goal
 from ensemble_operator.planner import folds, objectives
 from ensemble_operator.planner.baseline import baseline
-from ensemble_operator.planner.campaign import Progress, begin, campaign, settled
+from ensemble_operator.planner.campaign import Progress, campaign, initialize_search, settle_if_no_worse
 from ensemble_operator.planner.exact import exact, relaxed
 from ensemble_operator.planner.finish import finish
 from ensemble_operator.planner.given import given_plan
@@ -88,7 +88,7 @@ def candidates(
     if problem.folds:
         return folds.compete(problem, recurse)[:count]
     if problem.folded:
-        return folds.solved(problem, recurse)
+        return folds.solve_with_folds(problem, recurse)
     if any(member.pairs for member in problem.members):
         return compete(problem, recurse)[:count]
     whole = build(problem)
@@ -101,8 +101,8 @@ def candidates(
     if goal in objectives.SPARING:
         return [_to_plan(base, bound, objectives.fewest_devices(search))]
     if goal is not Goal.THROUGHPUT:
-        return [_to_plan(base, bound, objectives.responsive(search))]
-    devices, starts = begin(whole)
+        return [_to_plan(base, bound, objectives.solve_for_latency(search))]
+    devices, starts = initialize_search(whole)
     ends = campaign(restrict(whole, devices), starts, bound, budget, random, progress)
     found = [base, *(score(whole, widen(whole, devices, end.matrix)) for end in ends)]
     if exact_nodes:
@@ -110,7 +110,7 @@ def candidates(
         bound = min(bound, proven.bound)
         found += [score(whole, proven.matrix)] if proven.matrix is not None else []
     likely = sorted(found, key=lambda s: (-s.score, -s.slack, s.matrix.tobytes()))[: 4 * count]
-    pruned = (settled(whole, prune(whole, end)) for end in likely)
+    pruned = (settle_if_no_worse(whole, prune(whole, end)) for end in likely)
     distinct = {end.matrix.tobytes(): end for end in (*pruned, base)}.values()
     best = sorted(distinct, key=lambda s: (-s.score, -s.slack, s.matrix.tobytes()))
     return [finish(whole, end, base.steady.rate, bound) for end in best[:count]]

@@ -50,7 +50,7 @@ class Steady:
         return 1.0 / self.seconds
 
 
-def room(instance: Instance, matrix: Matrix) -> Floats:
+def time_capacity(instance: Instance, matrix: Matrix) -> Floats:
     """Return each device's time capacity, shape (D,): 1, or the mean interference factor of its member pairs."""
     if not instance.interferes:
         return np.ones(len(matrix))
@@ -87,7 +87,7 @@ def steady(instance: Instance, matrix: Matrix) -> Steady:
         return _solve_grouped(instance, matrix)
     rows, columns = np.nonzero(matrix)
     cost = _cell_seconds(instance, matrix, instance.type_of)
-    return solve(rows, columns, cost, room(instance, matrix), np.ones(len(matrix)), matrix.shape[1])
+    return solve(rows, columns, cost, time_capacity(instance, matrix), np.ones(len(matrix)), matrix.shape[1])
 
 
 def _solve_grouped(instance: Instance, matrix: Matrix) -> Steady:
@@ -98,7 +98,7 @@ def _solve_grouped(instance: Instance, matrix: Matrix) -> Steady:
     rows, columns = np.nonzero(matrix[first])
     kinds = instance.type_of[first]
     cost = _cell_seconds(instance, matrix[first], kinds)
-    share = room(instance, matrix)[first] * count
+    share = time_capacity(instance, matrix)[first] * count
     small = solve(rows, columns, cost, share, count.astype(np.float64), matrix.shape[1])
     work, busy = np.zeros(matrix[first].shape), np.zeros(matrix[first].shape)
     work[rows, columns] = small.work / count[rows]
@@ -237,3 +237,7 @@ def _read_solution(
     member_price = np.full(members, np.inf)
     np.minimum.at(member_price, member, cost * per_cell)
     return Steady(seconds, device, member, work, work * cost / seconds, each, member_price)
+
+
+# Released aliases.
+room = time_capacity

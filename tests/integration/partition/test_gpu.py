@@ -462,8 +462,8 @@ def test_real_onnx_runtime_matches_fake_binding_behavior(whole: Any) -> None:
     assert [place.name for place in session.get_input_memory_infos()] == ["Cpu"]
     recorded = onnxruntime.SessionOptions()
     recorded.add_session_config_entry("session.record_ep_graph_assignment_info", "1")
-    told = onnxruntime.InferenceSession(neg.SerializeToString(), recorded, providers=["CPUExecutionProvider"])
-    assert [part.ep_name for part in told.get_provider_graph_assignment_info()] == ["CPUExecutionProvider"]
+    recording = onnxruntime.InferenceSession(neg.SerializeToString(), recorded, providers=["CPUExecutionProvider"])
+    assert [part.ep_name for part in recording.get_provider_graph_assignment_info()] == ["CPUExecutionProvider"]
     binding = session.io_binding()
     binding.bind_input("x", "cpu", 0, np.float32, (8,), memory.ctypes.data)
     with pytest.raises(RuntimeError, match="data transfer"):

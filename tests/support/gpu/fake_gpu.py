@@ -298,7 +298,7 @@ class Session:
         return [SimpleNamespace(name="Cpu" if x.name in self.on_host else "Cuda") for x in inputs]
 
     def get_provider_graph_assignment_info(self) -> list[SimpleNamespace]:
-        assert self._recorded, "it is only told where it was asked for when the session was opened"
+        assert self._recorded, "the session option that records the assignment is not set"
         there = [SimpleNamespace(ep_name="CUDAExecutionProvider")]
         here = [SimpleNamespace(ep_name="CPUExecutionProvider")]
         return there + (here if self._gpu.host_only & self._op_types else [])
@@ -377,7 +377,7 @@ def install(patch: pytest.MonkeyPatch, library: Path) -> AbsentGpu:
         of_cuda = [provider[1] for provider in providers if provider[0] == "CUDAExecutionProvider"]
         if not of_cuda:
             return found
-        assert more == {"enable_fallback": 0}, "it would try again without CUDA, and tell so on standard output"
+        assert more == {"enable_fallback": 0}, "ONNX Runtime would retry without CUDA and print to stdout"
         gpu.told = of_cuda[0]
         if gpu.refuses is not None:
             raise gpu.refuses
@@ -385,8 +385,8 @@ def install(patch: pytest.MonkeyPatch, library: Path) -> AbsentGpu:
             return found
         stream = of_cuda[0].get("user_compute_stream")
         parsed = onnx.load(model) if isinstance(model, str) else onnx.load_from_string(model)
-        told = on(options.get_session_config_entry, "session.record_ep_graph_assignment_info")
-        made = Session(gpu, found, parsed, None if stream is None else int(stream), told)
+        recorded = on(options.get_session_config_entry, "session.record_ep_graph_assignment_info")
+        made = Session(gpu, found, parsed, None if stream is None else int(stream), recorded)
         return made.with_graphs() if of_cuda[0].get("enable_cuda_graph") else made
 
     patch.setattr(cuda, "LIBRARY", str(library))

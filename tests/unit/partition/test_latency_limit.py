@@ -269,7 +269,7 @@ def test_placement_on_second_device_includes_process_overhead(
     )
     assert set(record["placement"]["device"].values()) == {1} and record["memoryBytes"] == 0
     assert record["secondBytes"] == record["choice"]["otherBytes"] + PROCESS_BYTES
-    assert record["seconds"] == record["measuredMs"] / 1000, "what one device tells the other is in it"
+    assert record["seconds"] == record["measuredMs"] / 1000, "includes the signaling between devices"
 
 
 def test_member_over_latency_limit_serves_with_warning(

@@ -76,7 +76,7 @@ def test_members_stay_unfused_if_fusion_lowers_rate() -> None:
 def folds_of(
     members: int, cores: int, seconds: tuple[float, float], further: float, mib: int = 10, loads: Sequence[float] = ()
 ) -> Problem:
-    """Return a problem in which each extra fused member adds `further` of its time, on cores with 4,000 MiB."""
+    """Return a problem in which each extra fused member adds `further` of its time, on CPUs with 4,000 MiB."""
     alone = profile(*seconds, mib=mib)
     points = tuple(replace(point, further_seconds=further * point.seconds) for point in alone.points)
     found = tuple(

@@ -192,6 +192,6 @@ def test_restart_from_other_packing_escapes_local_optimum(monkeypatch: pytest.Mo
     monkeypatch.setattr(campaigns, "shake", lambda instance, at, random, strength: at)
     instance, start = stuck()
     first, optimum = instance.matrix(start), best(instance)
-    packings = campaigns.begin(instance)[1]
+    packings = campaigns.initialize_search(instance)[1]
     assert campaigned(instance, [first]) < optimum - 0.01
     assert campaigned(instance, [first, *packings]) == pytest.approx(optimum)

@@ -147,7 +147,7 @@ class _LocalSearch:
             return late, schedule.scarce_bytes, schedule.makespan
 
         start = self.front.within(seconds)
-        assert start is not None, "the quickest schedule is within any latency that is asked for"
+        assert start is not None, "callers check that the fastest schedule meets the limit"
         self._budget = effort
         best = self._iterated_search(start, memory_key, effort)
         return min(best, self.front.within(seconds) or best, key=memory_key)
