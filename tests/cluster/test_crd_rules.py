@@ -1,4 +1,4 @@
-"""The rules between fields on a real API server: each refuses with its field and its words, and so do the models."""
+"""CEL rules on a real API server: each rejects with its field and message, and the models agree."""
 
 from __future__ import annotations
 
@@ -44,18 +44,18 @@ def ensemble(**spec: Any) -> Manifest:
 
 
 def members(**changes: Any) -> list[dict[str, Any]]:
-    """The members, each with these changes."""
+    """Return the members with these changes applied to each."""
     found: list[dict[str, Any]] = [{**member, **changes} for member in ensemble()["spec"]["members"]]
     return found
 
 
 def model(**changes: Any) -> list[dict[str, Any]]:
-    """The members, each with these changes of its source."""
+    """Return the members with these changes applied to each model source."""
     return [{**m, "model": {**m["model"], **changes}} for m in ensemble()["spec"]["members"]]
 
 
 def prepared(**changes: Any) -> list[dict[str, Any]]:
-    """The members behind a graph, with these changes of its source; None: left out."""
+    """Return members with a preprocessing model that has these changes. None removes a field."""
     source = {**TOP, "sha256": SHA, **changes}
     graph = {name: value for name, value in source.items() if value is not None}
     return [{**member, "prepare": graph} for member in model(sha256=SHA, secretName="s")]
@@ -65,7 +65,7 @@ def outputs(*shapes: list[int]) -> list[dict[str, Any]]:
     return [{"name": f"y{i}", "datatype": "FP32", "shape": shape} for i, shape in enumerate(shapes)]
 
 
-# What the spec says, the field that the refusal names, and a part of its words.
+# The spec, the field that the error names, and part of the message.
 CONTRADICTIONS: list[tuple[Mapping[str, Any], str, str]] = [
     ({"members": members(shadow=True)}, "spec.members", "every member is a shadow"),
     ({"members": members(weight=0), "combination": {"rule": "SoftVote"}}, "spec.members", "all weights are 0"),
@@ -137,8 +137,8 @@ CONTRADICTIONS: list[tuple[Mapping[str, Any], str, str]] = [
         "takes no value",
     ),
 ]
-# What only a cluster cannot have.
-ONLY_HERE: list[tuple[Mapping[str, Any], str, str]] = [
+# Invalid only in a cluster.
+CLUSTER_ONLY: list[tuple[Mapping[str, Any], str, str]] = [
     ({"members": model(uri="file://./a.onnx")}, "spec.members[0].model.uri", "relative to a manifest on a disk"),
     ({"members": model(uri="pvc://Claim")}, "spec.members[0].model.uri", "expected pvc://CLAIM/path"),
     (
@@ -147,7 +147,7 @@ ONLY_HERE: list[tuple[Mapping[str, Any], str, str]] = [
         "only files that are fetched",
     ),
 ]
-FINE: list[Mapping[str, Any]] = [
+VALID: list[Mapping[str, Any]] = [
     {},
     {"members": prepared()},
     {"combination": {"rule": "Stacking", "model": {**TOP, "secretName": "s", "sha256": SHA}}},
@@ -169,28 +169,28 @@ FINE: list[Mapping[str, Any]] = [
 ]
 
 
-@pytest.mark.parametrize(("spec", "field", "words"), [*CONTRADICTIONS, *ONLY_HERE])
-def test_a_contradiction_is_refused_with_its_field(
-    control_plane: ControlPlane, spec: Mapping[str, Any], field: str, words: str
+@pytest.mark.parametrize(("spec", "field", "message"), [*CONTRADICTIONS, *CLUSTER_ONLY])
+def test_api_server_rejects_contradiction_and_names_field(
+    control_plane: ControlPlane, spec: Mapping[str, Any], field: str, message: str
 ) -> None:
-    with pytest.raises(ApiError) as refusal:
+    with pytest.raises(ApiError) as error:
         control_plane.admin.create(ensemble(**spec), dryRun="All")
-    assert refusal.value.code == 422
-    assert f"{field}: " in refusal.value.message
-    assert words in refusal.value.message
+    assert error.value.code == 422
+    assert f"{field}: " in error.value.message
+    assert message in error.value.message
 
 
-@pytest.mark.parametrize(("spec", "field", "words"), CONTRADICTIONS)
-def test_the_models_refuse_it_too(spec: Mapping[str, Any], field: str, words: str) -> None:
+@pytest.mark.parametrize(("spec", "field", "message"), CONTRADICTIONS)
+def test_models_reject_contradiction(spec: Mapping[str, Any], field: str, message: str) -> None:
     with pytest.raises(ManifestError):
         load_manifest(yaml.safe_dump(ensemble(**spec)), folder="/")
 
 
-@pytest.mark.parametrize("spec", FINE)
-def test_what_is_fine_passes_both(control_plane: ControlPlane, spec: Mapping[str, Any]) -> None:
-    made = control_plane.admin.create(ensemble(**spec), dryRun="All")
-    # What the API server has filled in is what the models would fill in.
-    assert load_manifest(yaml.safe_dump(made), folder="/") == load_manifest(
+@pytest.mark.parametrize("spec", VALID)
+def test_valid_spec_passes_api_server_and_models(control_plane: ControlPlane, spec: Mapping[str, Any]) -> None:
+    created = control_plane.admin.create(ensemble(**spec), dryRun="All")
+    # The API server's defaults equal the models' defaults.
+    assert load_manifest(yaml.safe_dump(created), folder="/") == load_manifest(
         yaml.safe_dump(ensemble(**spec)), folder="/"
     )
 
@@ -202,12 +202,12 @@ def test_every_rule_is_in_the_crds() -> None:
             assert yaml.safe_dump(rule.message, width=10_000).strip().removesuffix("...").strip() in text
 
 
-def test_what_clients_were_written_against_stays(control_plane: ControlPlane, namespace: str) -> None:
+def test_tensor_signatures_are_immutable(control_plane: ControlPlane, namespace: str) -> None:
     admin = control_plane.admin
-    made = ensemble()
-    made["metadata"]["namespace"] = namespace
-    path = admin.path(admin.create(made))
-    inputs = made["spec"]["inputs"]
+    created = ensemble()
+    created["metadata"]["namespace"] = namespace
+    path = admin.path(admin.create(created))
+    inputs = created["spec"]["inputs"]
     for change in (
         {"inputs": inputs[:1]},
         {"inputs": inputs[::-1]},
@@ -215,25 +215,25 @@ def test_what_clients_were_written_against_stays(control_plane: ControlPlane, na
         {"outputs": [{"name": "y", "datatype": "FP16", "shape": [10]}]},
         {"outputs": [{"name": "w", "datatype": "FP32", "shape": [10]}]},
     ):
-        with pytest.raises(ApiError) as refusal:
+        with pytest.raises(ApiError) as error:
             admin.merge(path, {"spec": change})
-        assert f"spec.{next(iter(change))}: " in refusal.value.message
-        assert "cannot change" in refusal.value.message
+        assert f"spec.{next(iter(change))}: " in error.value.message
+        assert "cannot change" in error.value.message
     longer = [{**tensor, "maxLength": 2048} for tensor in inputs]
     changed = admin.merge(path, {"spec": {"inputs": longer, "combination": {"rule": "Median"}, "replicas": 0}})
     assert changed["spec"]["inputs"][0]["maxLength"] == 2048
 
 
-def test_a_profile_stays_a_profile_of_the_same(control_plane: ControlPlane, namespace: str) -> None:
+def test_profile_identity_is_immutable(control_plane: ControlPlane, namespace: str) -> None:
     admin = control_plane.admin
     points = [{"batchSize": 8, "seconds": 0.01, "memoryMib": 900}]
-    made = {
+    created = {
         "apiVersion": "ensembles.dev/v1alpha1",
         "kind": "ModelProfile",
         "metadata": {"name": "p", "namespace": namespace},
         "spec": {"model": {"sha256": SHA}, "deviceType": "cpu-1", "points": points},
     }
-    path = admin.path(admin.create(made))
+    path = admin.path(admin.create(created))
     split = {"partition": {"objective": "Latency"}}
     for change in ({"model": {"sha256": "f" * 64}}, {"deviceType": "cpu-2"}, {"precision": "FP16"}, split):
         with pytest.raises(ApiError, match="cannot change"):

@@ -1,4 +1,4 @@
-"""The CRDs on a real API server: what it takes, what it fills in, what it refuses and how it says so."""
+"""The CRDs on a real API server: validation, defaulting, subresources and printer columns."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SHA = "0123456789abcdef" * 4
 
 
 def ensemble(namespace: str, name: str = "digits") -> Manifest:
-    """The least that a manifest may say, twice over."""
+    """Return a minimal manifest with two members."""
     return {
         "apiVersion": "ensembles.dev/v1alpha1",
         "kind": "InferenceEnsemble",
@@ -48,11 +48,11 @@ def profile(namespace: str) -> Manifest:
 
 
 def changed(manifest: Manifest, path: str, value: Any) -> Manifest:
-    """A copy with one place changed; the path is dotted, list positions are numbers, None takes the place away."""
+    """Return a copy with the value at a dotted path replaced, or removed if `value` is None."""
     result = copy.deepcopy(manifest)
-    *way, last = [int(step) if step.isdigit() else step for step in path.split(".")]
+    *parents, last = [int(step) if step.isdigit() else step for step in path.split(".")]
     place: Any = result
-    for step in way:
+    for step in parents:
         place = place[step] if isinstance(step, int) else place.setdefault(step, {})
     if value is None:
         del place[last]
@@ -63,7 +63,7 @@ def changed(manifest: Manifest, path: str, value: Any) -> Manifest:
     return result
 
 
-# Where the manifest is changed, to what, and the field that the refusal must name.
+# The path to change, the new value, and the field that the error must name.
 BAD_ENSEMBLES: list[tuple[str, Any, str]] = [
     ("metadata.name", "Digits", "metadata.name"),
     ("metadata.name", "9digits", "metadata.name"),
@@ -136,27 +136,25 @@ def identifier(case: Any) -> str:
 
 
 @pytest.mark.parametrize(("path", "value", "field"), BAD_ENSEMBLES, ids=identifier)
-def test_bad_ensembles_are_refused_with_the_field(
+def test_invalid_ensemble_is_rejected_with_field(
     control_plane: ControlPlane, path: str, value: Any, field: str
 ) -> None:
     manifest = changed(ensemble("default"), path, value)
-    with pytest.raises(ApiError) as refusal:
+    with pytest.raises(ApiError) as error:
         control_plane.admin.create(manifest, dryRun="All")
-    assert refusal.value.code in (400, 422)
-    assert field in refusal.value.message
+    assert error.value.code in (400, 422)
+    assert field in error.value.message
 
 
 @pytest.mark.parametrize(("path", "value", "field"), BAD_PROFILES, ids=identifier)
-def test_bad_profiles_are_refused_with_the_field(
-    control_plane: ControlPlane, path: str, value: Any, field: str
-) -> None:
-    with pytest.raises(ApiError) as refusal:
+def test_invalid_profile_is_rejected_with_field(control_plane: ControlPlane, path: str, value: Any, field: str) -> None:
+    with pytest.raises(ApiError) as error:
         control_plane.admin.create(changed(profile("default"), path, value), dryRun="All")
-    assert refusal.value.code in (400, 422)
-    assert field in refusal.value.message
+    assert error.value.code in (400, 422)
+    assert field in error.value.message
 
 
-def test_the_api_server_finds_no_fault_with_the_crds(control_plane: ControlPlane) -> None:
+def test_crds_are_established_and_structural(control_plane: ControlPlane) -> None:
     for name in ("inferenceensembles.ensembles.dev", "modelprofiles.ensembles.dev"):
         crd = control_plane.admin.get(f"/apis/apiextensions.k8s.io/v1/customresourcedefinitions/{name}")
         conditions = {condition["type"]: condition["status"] for condition in crd["status"]["conditions"]}
@@ -178,20 +176,18 @@ def test_defaults_are_filled_in(control_plane: ControlPlane, namespace: str) -> 
     assert "max" not in spec["devices"]
 
 
-def test_unknown_fields_are_pruned_and_refused_by_strict_validation(
-    control_plane: ControlPlane, namespace: str
-) -> None:
+def test_unknown_fields_are_pruned_or_rejected_when_strict(control_plane: ControlPlane, namespace: str) -> None:
     manifest = changed(ensemble(namespace), "spec.members.0.wieght", 2)
     with pytest.raises(ApiError, match=r'unknown field "spec.members\[0\].wieght"'):
         control_plane.admin.create(manifest, fieldValidation="Strict")
     assert "wieght" not in control_plane.admin.create(manifest)["spec"]["members"][0]
 
 
-def test_kubectl_says_what_is_wrong(control_plane: ControlPlane, namespace: str) -> None:
+def test_kubectl_reports_unknown_field(control_plane: ControlPlane, namespace: str) -> None:
     typo = changed(ensemble(namespace), "spec.replcias", 2)
-    with pytest.raises(subprocess.CalledProcessError) as refusal:
+    with pytest.raises(subprocess.CalledProcessError) as error:
         control_plane.kubectl("apply", "-f", "-", manifests=[typo], namespace=namespace)
-    assert 'unknown field "replcias"' in refusal.value.stderr
+    assert 'unknown field "replcias"' in error.value.stderr
 
 
 def test_status_is_a_subresource(control_plane: ControlPlane, namespace: str) -> None:
@@ -248,8 +244,8 @@ def test_scale_subresource(control_plane: ControlPlane, namespace: str) -> None:
 
 
 def test_explain_describes_the_fields(control_plane: ControlPlane) -> None:
-    said = control_plane.kubectl("explain", "ie.spec.members.weight")
-    assert "Share in weighted rules and votes" in said
+    output = control_plane.kubectl("explain", "ie.spec.members.weight")
+    assert "Share in weighted rules and votes" in output
 
 
 def test_both_kinds_are_in_one_category(control_plane: ControlPlane, namespace: str) -> None:

@@ -12,7 +12,7 @@ from urllib.parse import unquote, urlsplit
 import yaml
 from pydantic import ValidationError
 
-from ensemble_operator.api.contradiction import KIND, Path
+from ensemble_operator.api.contradiction import Path
 from ensemble_operator.api.document import Document, Fault, documents
 from ensemble_operator.api.ensemble import TO_EVALUATE, EnsembleSpec, InferenceEnsemble
 from ensemble_operator.api.faults import explain
@@ -128,9 +128,7 @@ def _validate(model: type[_Model], value: object, faults: list[Fault], context: 
         # The spec's own validator checks plug-in names only if all its fields are valid, so check them here too.
         names = check_plugin_names(value.get("spec") if isinstance(value, dict) else None)
         unknown = {("spec", *path): message for path, message in names}
-        # Like any other invalid field, an unknown name hides cross-field errors.
-        if not unknown or any(detail["type"] != KIND for detail in error.errors()):
-            faults += (fault for fault in explain(error, model) if fault.path not in unknown)
+        faults += (fault for fault in explain(error, model) if fault.path not in unknown)
         faults += (Fault(path, message) for path, message in unknown.items())
         return None
 

@@ -45,7 +45,7 @@ class Spot(Choice):
 
 
 class TolerationOperator(Choice):
-    """How a toleration is compared with a taint."""
+    """The comparison between a toleration and a taint."""
 
     EXISTS = "Exists"
     EQUAL = "Equal"

@@ -1,4 +1,4 @@
-"""How changes are rolled out, and which ensembles may be preempted."""
+"""Rollout and preemption settings."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Preemption(Choice):
 
 
 class Strategy(Choice):
-    """How running pods are replaced when the ensemble or its plan changes."""
+    """The strategy for replacing running pods when the ensemble or its plan changes."""
 
     ROLLING_UPDATE = "RollingUpdate"
     RECREATE = "Recreate"
@@ -38,7 +38,7 @@ class Replan(Choice):
 
 
 class Rollout(Schema):
-    """How changes are rolled out."""
+    """The rollout settings."""
 
     strategy: Strategy = Field(
         Strategy.ROLLING_UPDATE,

@@ -186,7 +186,7 @@ class Predictions(Choice):
 
 
 class Hosting(Choice):
-    """How cells are grouped into worker processes.
+    """The grouping of cells into worker processes.
 
     On a device that overlaps copies with compute, cells gain from sharing a process, so `PerCell` puts them in one.
     Only `Isolated` never does.

@@ -33,7 +33,7 @@ _SAME = np.iinfo(np.intp).min
 _CHUNK_VALUES = 2**22
 """The number of values per member that are processed at once, to bound memory."""
 _SHAPES = (0.0, 1.0)
-"""How the stages' thresholds relate: equal, or proportional to the margins at which a class is certain."""
+"""The relation between the stages' thresholds: equal, or proportional to the margins at which a class is certain."""
 Steps = NDArray[np.int16]
 """One sweep step for each row."""
 Counts = NDArray[np.int64]

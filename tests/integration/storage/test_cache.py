@@ -31,10 +31,10 @@ OTHER = "0" * 64
 
 
 class Handler(BaseHTTPRequestHandler):
-    """/model, and what goes wrong."""
+    """Serves /model, and routes that fail in various ways."""
 
     def do_GET(self):
-        self.server.asked[self.path] += 1
+        self.server.requests[self.path] += 1
         route = self.path.split("?")[0]
         if route in ("/model", "/slowly"):
             self.respond(200, {"Content-Length": len(CONTENT)}, CONTENT)
@@ -78,7 +78,7 @@ def server():
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as listening:
         listening.daemon_threads = True
         listening.block_on_close = False
-        listening.asked = Counter()
+        listening.requests = Counter()
         threading.Thread(target=listening.serve_forever, args=(0.01,), daemon=True).start()
         yield listening
         listening.shutdown()
@@ -105,7 +105,7 @@ def files_in(folder):
     return sorted(file for file in folder.rglob("*") if file.is_file() and file.suffix != ".lock")
 
 
-def test_a_local_file_is_used_where_it_is(tmp_path, cache):
+def test_local_file_is_used_in_place(tmp_path, cache):
     file = tmp_path / "a model.onnx"
     file.write_bytes(CONTENT)
     found = fetch(source(file.as_uri(), DIGEST), cache)
@@ -120,20 +120,20 @@ def test_a_local_file_is_used_where_it_is(tmp_path, cache):
 
 @pytest.fixture
 def in_place(tmp_path, cache):
-    """A file that was fetched where it is, and its path."""
+    """A fetched local file, and its path."""
     path = tmp_path / "m.onnx"
     path.write_bytes(CONTENT)
     return fetch(ModelSource(uri=path.as_uri(), format=ModelFormat.ONNX), cache), path
 
 
-def test_an_unchanged_file_in_place_is_not_hashed_again(in_place, monkeypatch):
+def test_unchanged_local_file_is_not_hashed_again(in_place, monkeypatch):
     model, path = in_place
     monkeypatch.setattr(hashlib, "file_digest", None)
     assert verified_path(model) == path
 
 
 @pytest.mark.parametrize("way", ["written in place", "renamed over it", "as long and as old"])
-def test_a_file_in_place_that_was_overwritten_is_not_parsed(in_place, way):
+def test_overwritten_local_file_is_rejected(in_place, way):
     model, path = in_place
     other = CONTENT[:-1] + b"?"
     if way == "renamed over it":
@@ -150,27 +150,27 @@ def test_a_file_in_place_that_was_overwritten_is_not_parsed(in_place, way):
         assert part in str(caught.value)
 
 
-def test_a_file_in_place_with_the_same_bytes_is_the_same_model(in_place):
+def test_rewritten_local_file_with_same_content_is_accepted(in_place):
     model, path = in_place
     path.write_bytes(b"something else")
     path.write_bytes(CONTENT)
     assert verified_path(model) == path
 
 
-def test_a_file_in_place_that_is_gone(in_place):
+def test_deleted_local_file_is_reported(in_place):
     model, path = in_place
     path.unlink()
     with pytest.raises(ModelUnavailableError, match="it was there before"):
         verified_path(model)
 
 
-def test_a_path_relative_to_the_working_directory(tmp_path, cache, monkeypatch):
+def test_relative_path_uses_working_directory(tmp_path, cache, monkeypatch):
     (tmp_path / "m.onnx").write_bytes(CONTENT)
     monkeypatch.chdir(tmp_path)
     assert fetch(source("file://./m.onnx"), cache).path == tmp_path / "m.onnx"
 
 
-def test_local_files_that_are_none(tmp_path, cache):
+def test_invalid_local_paths_are_rejected(tmp_path, cache):
     for uri, message in {
         (tmp_path / "none.onnx").as_uri(): "No such file",
         tmp_path.as_uri(): "directory",
@@ -187,16 +187,16 @@ def test_a_pinned_file_is_fetched_once_and_hashed_each_time(server, url, cache):
     assert first == second
     assert first.path == cache / "sha256" / DIGEST[:2] / DIGEST[2:]
     assert first.path.read_bytes() == CONTENT
-    assert server.asked["/model"] == 1
+    assert server.requests["/model"] == 1
     first.path.write_bytes(b"damaged")
     assert fetch(pinned, cache).path.read_bytes() == CONTENT
-    assert server.asked["/model"] == 2
+    assert server.requests["/model"] == 2
 
 
-def test_an_unpinned_file_is_fetched_each_time_and_kept_once(server, url, cache):
+def test_unpinned_file_is_fetched_each_time_and_stored_once(server, url, cache):
     assert fetch(source(url("/model")), cache).sha256 == DIGEST
     fetch(source(url("/model")), cache)
-    assert server.asked["/model"] == 2
+    assert server.requests["/model"] == 2
     assert files_in(cache) == [cache / "sha256" / DIGEST[:2] / DIGEST[2:]]
 
 
@@ -207,17 +207,17 @@ def test_a_wrong_digest_leaves_nothing_in_the_cache(url, cache):
 
 
 def test_progress_ends_at_the_size(url, cache):
-    told = []
-    fetch(source(url("/model")), cache, lambda done, total: told.append((done, total)))
-    assert told == sorted(told)
-    assert told[-1] == (len(CONTENT), len(CONTENT))
-    assert len(told) > 1
+    progress = []
+    fetch(source(url("/model")), cache, lambda done, total: progress.append((done, total)))
+    assert progress == sorted(progress)
+    assert progress[-1] == (len(CONTENT), len(CONTENT))
+    assert len(progress) > 1
 
 
-def test_without_a_stated_size_the_total_is_unknown(url, cache):
-    told = []
-    assert fetch(source(url("/unsized")), cache, lambda *args: told.append(args)).size == len(CONTENT)
-    assert told[-1] == (len(CONTENT), None)
+def test_total_is_unknown_without_content_length(url, cache):
+    progress = []
+    assert fetch(source(url("/unsized")), cache, lambda *args: progress.append(args)).size == len(CONTENT)
+    assert progress[-1] == (len(CONTENT), None)
 
 
 @pytest.mark.parametrize("path", ["/moved", "/elsewhere"])
@@ -225,7 +225,7 @@ def test_redirects_are_followed_without_the_password(url, cache, path):
     assert fetch(source(url(path, "me:secret@"), DIGEST), cache).size == len(CONTENT)
 
 
-def test_credentials_of_the_address_are_sent_and_never_told(url, cache):
+def test_url_credentials_are_sent_and_not_leaked(url, cache):
     assert fetch(source(url("/private", "me:p%40ss@"), DIGEST), cache).size == len(CONTENT)
     with pytest.raises(ModelUnavailableError) as caught:
         fetch(source(url("/private?signature=s3cret", "me:wr0ng@")), cache)
@@ -243,26 +243,26 @@ def test_credentials_of_the_address_are_sent_and_never_told(url, cache):
         ("/to-a-file", "302"),
     ],
 )
-def test_what_a_server_can_get_wrong(url, cache, path, message):
+def test_server_errors_leave_cache_empty(url, cache, path, message):
     with pytest.raises(ModelUnavailableError, match=rf"^model http://127[^\n]*{message}[^\n]*$"):
         fetch(source(url(path), DIGEST), cache)
     assert files_in(cache) == []
 
 
-def test_a_silent_server_is_given_up(url, cache, monkeypatch):
+def test_silent_server_times_out(url, cache, monkeypatch):
     monkeypatch.setattr(download, "READ_TIMEOUT_SECONDS", 0.2)
     with pytest.raises(ModelUnavailableError, match="timed out"):
         fetch(source(url("/silent")), cache)
 
 
-def test_a_fetch_that_takes_too_long_is_given_up(url, cache, monkeypatch):
+def test_slow_download_times_out(url, cache, monkeypatch):
     monkeypatch.setattr(storage, "FETCH_SECONDS", -1.0)
     with pytest.raises(ModelUnavailableError, match="given up"):
         fetch(source(url("/slowly")), cache)
     assert files_in(cache) == []
 
 
-def test_a_server_that_does_not_listen(cache):
+def test_refused_connection_is_reported(cache):
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         with pytest.raises(ModelUnavailableError, match="refused"):
@@ -270,13 +270,13 @@ def test_a_server_that_does_not_listen(cache):
 
 
 @pytest.mark.parametrize("path", ["/model", "/unsized"])
-def test_too_large(url, cache, path):
+def test_oversized_file_is_rejected(url, cache, path):
     with pytest.raises(ModelUnavailableError, match="accepted"):
         fetch(source(url(path)), cache, max_bytes=1000)
     assert files_in(cache) == []
 
 
-def test_a_cache_that_cannot_be_written(url, tmp_path):
+def test_unwritable_cache_is_reported(url, tmp_path):
     (tmp_path / "file").touch()
     for sha256 in (None, DIGEST):
         with pytest.raises(ModelUnavailableError, match="cache"):
@@ -287,16 +287,16 @@ def fetched_path(wanted, cache):
     return fetch(wanted, cache).path
 
 
-def test_processes_that_want_the_same_file_fetch_it_once(server, url, cache):
+def test_concurrent_fetches_download_once(server, url, cache):
     context = multiprocessing.get_context("fork")
     with context.Pool(4) as pool:
         found = pool.starmap(fetched_path, [(source(url("/model"), DIGEST), cache)] * 8)
     assert set(found) == {found[0]}
     assert found[0].read_bytes() == CONTENT
-    assert server.asked["/model"] == 1
+    assert server.requests["/model"] == 1
 
 
-def test_any_file_system_of_fsspec(cache):
+def test_fsspec_file_systems_are_supported(cache):
     fsspec.filesystem("memory").pipe("/models/m.onnx", CONTENT)
     assert fetch(source("memory://models/m.onnx", DIGEST), cache).size == len(CONTENT)
     with pytest.raises(ModelUnavailableError, match="memory://models/none"):
@@ -304,27 +304,27 @@ def test_any_file_system_of_fsspec(cache):
 
 
 @pytest.mark.parametrize(
-    ("files", "told"),
+    ("files", "message"),
     [
         (["README.md", "onnx/model.onnx"], "a folder; add a file of it: onnx/model.onnx"),
         (["config.json", "model.safetensors"], "weights without a graph; `ensemblectl export` makes a model of them"),
         (["notes.txt"], "a folder without a model"),
     ],
 )
-def test_the_address_of_a_repository_tells_what_to_write_instead(cache, files, told):
+def test_folder_uri_error_suggests_a_file(cache, files, message):
     store = fsspec.filesystem("memory")
     store.rm("/owner", recursive=True) if store.exists("/owner") else None
     for name in files:
         store.pipe(f"/owner/name/{name}", b"x")
-    with pytest.raises(ModelUnavailableError, match=told):
+    with pytest.raises(ModelUnavailableError, match=message):
         fetch(source("memory://owner/name"), cache)
 
 
-def command(cache, *options, members, told_every=1.0):
-    """Records of `python -m ensemble_runtime fetch`, which tells its progress as often as said."""
+def command(cache, *options, members, progress_seconds=1.0):
+    """Run `python -m ensemble_runtime fetch` with the given progress interval, and return its records."""
     code = (
         "import sys, ensemble_runtime.__main__ as command\n"
-        f"command.PROGRESS_SECONDS = {told_every}\n"
+        f"command.PROGRESS_SECONDS = {progress_seconds}\n"
         "sys.exit(command.main(sys.argv[1:]))"
     )
     request = {"members": [{"name": name, "model": model.model_dump(mode="json")} for name, model in members.items()]}
@@ -340,22 +340,22 @@ def command(cache, *options, members, told_every=1.0):
     return [json.loads(line) for line in done.stdout.splitlines()]
 
 
-def test_the_command_tells_how_far_it_is(url, cache):
-    *told, last = command(cache, members={"m": source(url("/model"))}, told_every=0.0)
-    assert [record["member"] for record in told] == ["m"] * len(told) and len(told) > 1
-    assert [record["bytes"] for record in told] == sorted({record["bytes"] for record in told})
-    assert {record["ofBytes"] for record in told} == {len(CONTENT)}
+def test_fetch_command_reports_progress(url, cache):
+    *progress, last = command(cache, members={"m": source(url("/model"))}, progress_seconds=0.0)
+    assert [record["member"] for record in progress] == ["m"] * len(progress) and len(progress) > 1
+    assert [record["bytes"] for record in progress] == sorted({record["bytes"] for record in progress})
+    assert {record["ofBytes"] for record in progress} == {len(CONTENT)}
     assert last["sha256"] == DIGEST
-    unsized = command(cache, members={"m": source(url("/unsized"))}, told_every=0.0)
+    unsized = command(cache, members={"m": source(url("/unsized"))}, progress_seconds=0.0)
     assert unsized[0]["ofBytes"] is None
 
 
-def test_the_command_fetches_only_what_is_missing_if_asked(url, server, cache, tmp_path):
+def test_fetch_command_with_missing_skips_available_files(url, server, cache, tmp_path):
     (tmp_path / "here.onnx").write_bytes(CONTENT)
     members = {"far": source(url("/model"), DIGEST), "here": source((tmp_path / "here.onnx").as_uri(), DIGEST)}
     assert [record["member"] for record in command(cache, "--missing", members=members)] == ["far"]
     assert command(cache, "--missing", members=members) == []
-    assert server.asked == {"/model": 1}
+    assert server.requests == {"/model": 1}
 
 
 @pytest.mark.parametrize(
@@ -373,11 +373,11 @@ def test_a_missing_package_is_named_by_its_extra(cache, monkeypatch, uri, module
         fetch(source(uri), cache)
 
 
-def test_an_unknown_scheme(cache):
+def test_unknown_scheme_is_rejected(cache):
     with pytest.raises(ModelUnavailableError, match="nosuch:// is not known; expected file://, http://"):
         fetch(source("nosuch://a/b"), cache)
 
 
-def test_addresses_without_their_secrets():
+def test_redact_uri_removes_secrets():
     assert redact_uri("https://me:pw@host:1/a/b?token=x#y") == "https://host:1/a/b"
     assert redact_uri("s3://bucket/key") == "s3://bucket/key"

@@ -1,4 +1,4 @@
-"""Downloads from servers that are busy, lose connections or hide what they have; all of them on loopback."""
+"""HTTP downloads from loopback servers that are overloaded, drop connections, or redirect."""
 
 from __future__ import annotations
 
@@ -27,46 +27,46 @@ CONTENT = bytes(range(256)) * 4096
 SECRET = "Basic " + base64.b64encode(b"me:hidden").decode()
 
 
-class Moody:
-    """A server whose answers a test lists beforehand; then it sends the file.
+class ScriptedServer:
+    """A server that sends scripted responses, and then the file.
 
     Attributes:
-        moods: Of the next answers: a status with headers, or the number of bytes after which the connection breaks;
-            below 0: before there is an answer.
-        ranges: Whether it knows ranges.
-        tag: Its version of the file.
-        astray: How far from the byte that was asked for it sends the rest of it.
-        asked: The headers of each request.
+        script: The next responses: a status with headers, or the number of bytes after which the connection breaks
+            (negative: before the response).
+        ranges: Whether it supports range requests.
+        tag: The file's ETag.
+        range_offset: The error that it adds to the start of Content-Range.
+        requests: The headers of each request.
     """
 
     def __init__(self) -> None:
-        self.moods: list[tuple[int, dict[str, str]] | int] = []
+        self.script: list[tuple[int, dict[str, str]] | int] = []
         self.ranges = True
         self.tag: str | None = '"one"'
-        self.astray = 0
-        self.asked: list[dict[str, str]] = []
+        self.range_offset = 0
+        self.requests: list[dict[str, str]] = []
         self.server = ThreadingHTTPServer(("127.0.0.1", 0), self.handler())
         self.server.daemon_threads = True
         self.url = f"http://127.0.0.1:{self.server.server_port}/model"
 
     def handler(self) -> type[BaseHTTPRequestHandler]:
-        moody = self
+        scripted = self
 
         class Handler(BaseHTTPRequestHandler):
             def do_GET(self) -> None:
-                moody.asked.append({name.lower(): value for name, value in self.headers.items()})
-                mood = moody.moods.pop(0) if moody.moods else len(CONTENT)
-                if isinstance(mood, int):
-                    if mood >= 0:
-                        moody.send(self, mood)
+                scripted.requests.append({name.lower(): value for name, value in self.headers.items()})
+                step = scripted.script.pop(0) if scripted.script else len(CONTENT)
+                if isinstance(step, int):
+                    if step >= 0:
+                        scripted.send(self, step)
                 else:
-                    self.send_response(mood[0])
-                    for name, value in mood[1].items():
+                    self.send_response(step[0])
+                    for name, value in step[1].items():
                         self.send_header(name, value)
                     self.end_headers()
 
             def log_message(self, *_: object) -> None:
-                """Quiet."""
+                """Suppress the access log."""
 
         return Handler
 
@@ -76,7 +76,7 @@ class Moody:
         first = first if request.headers.get("If-Range") in (None, self.tag) else 0
         request.send_response(206 if first else 200)
         if first:
-            request.send_header("Content-Range", f"bytes {first + self.astray}-{len(CONTENT) - 1}/{len(CONTENT)}")
+            request.send_header("Content-Range", f"bytes {first + self.range_offset}-{len(CONTENT) - 1}/{len(CONTENT)}")
         if self.tag is not None:
             request.send_header("ETag", self.tag)
         request.send_header("Content-Length", str(len(CONTENT) - first))
@@ -85,13 +85,13 @@ class Moody:
 
 
 @pytest.fixture
-def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Moody]:
+def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[ScriptedServer]:
     monkeypatch.setattr(download, "BACKOFF_SECONDS", (0.0, 0.0, 0.0))
-    moody = Moody()
-    threading.Thread(target=moody.server.serve_forever, args=(0.01,), daemon=True).start()
-    yield moody
-    moody.server.shutdown()
-    moody.server.server_close()
+    scripted = ScriptedServer()
+    threading.Thread(target=scripted.server.serve_forever, args=(0.01,), daemon=True).start()
+    yield scripted
+    scripted.server.shutdown()
+    scripted.server.server_close()
 
 
 @pytest.fixture
@@ -100,31 +100,33 @@ def get(tmp_path: Path) -> Callable[[str], bytes]:
 
 
 @pytest.mark.parametrize("status", [429, 503])
-def test_a_busy_server_is_asked_again_when_it_says(
-    server: Moody, get: Callable[[str], bytes], status: int, monkeypatch: pytest.MonkeyPatch
+def test_retry_after_is_honoured(
+    server: ScriptedServer, get: Callable[[str], bytes], status: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     paused: list[float] = []
     monkeypatch.setattr(download.time, "sleep", paused.append)
     date = formatdate(time() + 50, usegmt=True)
-    server.moods = [(status, {"Retry-After": "7"}), (status, {"Retry-After": date}), (status, {"Retry-After": "soon"})]
+    server.script = [(status, {"Retry-After": "7"}), (status, {"Retry-After": date}), (status, {"Retry-After": "soon"})]
     assert get(server.url) == CONTENT
     assert paused[0] == 7 and 40 < paused[1] <= 50 and paused[2] == 0
 
 
-def test_a_server_that_stays_busy_or_asks_for_hours_is_given_up(server: Moody, get: Callable[[str], bytes]) -> None:
-    server.moods = [(503, {})] * 9
+def test_download_fails_after_last_retry_or_long_retry_after(
+    server: ScriptedServer, get: Callable[[str], bytes]
+) -> None:
+    server.script = [(503, {})] * 9
     with pytest.raises(ModelUnavailableError, match="answers 503"):
         get(server.url)
-    assert len(server.asked) == 4
-    server.moods = [(503, {"Retry-After": "86400"})]
+    assert len(server.requests) == 4
+    server.script = [(503, {"Retry-After": "86400"})]
     with pytest.raises(ModelUnavailableError, match="answers 503 and asks to come back in 86400 s"):
         get(server.url)
 
 
 @settings(deadline=None, max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(cuts=st.lists(st.integers(1, len(CONTENT)), max_size=6), ranges=st.booleans())
-def test_a_file_is_whole_wherever_connections_break(server: Moody, cuts: list[int], ranges: bool) -> None:
-    server.moods, server.ranges, server.asked = list(cuts), ranges, []
+def test_download_resumes_after_any_disconnect(server: ScriptedServer, cuts: list[int], ranges: bool) -> None:
+    server.script, server.ranges, server.requests = list(cuts), ranges, []
     found = hashlib.sha256()
     with download._open_http(server.url) as file:
         assert file.size == len(CONTENT)
@@ -133,31 +135,31 @@ def test_a_file_is_whole_wherever_connections_break(server: Moody, cuts: list[in
                 found.update(block)
         except OSError as error:
             pytest.fail(f"{error!r}")
-    # Without ranges the same part may be lost each time, and at some time that is the end.
+    # Without range support every attempt may break at the same point, until the retries run out.
     assert found.digest() == hashlib.sha256(CONTENT).digest() or not ranges
-    assert all("range" in headers for headers in server.asked[1:])
+    assert all("range" in headers for headers in server.requests[1:])
 
 
-def test_a_connection_that_breaks_before_an_answer_is_made_again(server: Moody, get: Callable[[str], bytes]) -> None:
-    server.moods = [-1, -1, 1000, -1]
+def test_disconnect_before_response_is_retried(server: ScriptedServer, get: Callable[[str], bytes]) -> None:
+    server.script = [-1, -1, 1000, -1]
     assert get(server.url) == CONTENT
-    server.moods = [-1] * 9
+    server.script = [-1] * 9
     with pytest.raises(ModelUnavailableError, match="Remote end closed connection without response"):
         get(server.url)
 
 
-def test_a_part_that_was_not_asked_for_is_refused(server: Moody, get: Callable[[str], bytes]) -> None:
-    server.moods, server.astray = [1000], 5
+def test_wrong_content_range_is_rejected(server: ScriptedServer, get: Callable[[str], bytes]) -> None:
+    server.script, server.range_offset = [1000], 5
     with pytest.raises(ModelUnavailableError, match="asked from byte 1000 on, it sends 'bytes 1005-"):
         get(server.url)
 
 
-def test_a_file_that_changes_on_the_way_is_told(server: Moody, get: Callable[[str], bytes]) -> None:
-    server.moods = [1000]
-    answer = server.send
+def test_file_changed_during_download_is_rejected(server: ScriptedServer, get: Callable[[str], bytes]) -> None:
+    server.script = [1000]
+    send = server.send
 
     def change(request: Any, most: int) -> None:
-        answer(request, most)
+        send(request, most)
         server.tag = '"two"'
 
     server.send = change
@@ -165,23 +167,23 @@ def test_a_file_that_changes_on_the_way_is_told(server: Moody, get: Callable[[st
         get(server.url)
 
 
-def test_without_a_version_a_broken_connection_is_the_end(server: Moody, get: Callable[[str], bytes]) -> None:
-    server.moods, server.tag = [1000], None
+def test_download_without_validator_is_not_resumed(server: ScriptedServer, get: Callable[[str], bytes]) -> None:
+    server.script, server.tag = [1000], None
     with pytest.raises(ModelUnavailableError, match=f"cut short at 1000 of {len(CONTENT)} bytes"):
         get(server.url)
 
 
-def test_no_content_is_no_model(server: Moody, get: Callable[[str], bytes]) -> None:
-    server.moods = [(204, {})]
+def test_status_204_is_rejected(server: ScriptedServer, get: Callable[[str], bytes]) -> None:
+    server.script = [(204, {})]
     with pytest.raises(ModelUnavailableError, match="answers 204 No Content: there is no file"):
         get(server.url)
 
 
-def test_a_redirect_to_the_same_host_keeps_the_credentials(server: Moody, get: Callable[[str], bytes]) -> None:
+def test_a_redirect_to_the_same_host_keeps_the_credentials(server: ScriptedServer, get: Callable[[str], bytes]) -> None:
     address = server.url.replace("http://", "http://me:hidden@")
-    server.moods = [(302, {"Location": "/there"}), (307, {"Location": server.url.replace("127.0.0.1", "localhost")})]
+    server.script = [(302, {"Location": "/there"}), (307, {"Location": server.url.replace("127.0.0.1", "localhost")})]
     assert get(address) == CONTENT
-    assert [headers.get("authorization") for headers in server.asked] == [SECRET, SECRET, None]
+    assert [headers.get("authorization") for headers in server.requests] == [SECRET, SECRET, None]
 
 
 @pytest.mark.parametrize(
@@ -195,48 +197,48 @@ def test_a_redirect_to_the_same_host_keeps_the_credentials(server: Moody, get: C
         ("http://a/x", "http://a.b/y", False),
     ],
 )
-def test_who_may_see_the_credentials(one: str, other: str, same: bool) -> None:
+def test_credentials_follow_only_same_origin_redirects(one: str, other: str, same: bool) -> None:
     assert download._is_same_origin(one, other) is same
 
 
 @pytest.mark.parametrize("code", ["RepoNotFound", "GatedRepo"])
-def test_what_hugging_face_hides_may_be_private(server: Moody, get: Callable[[str], bytes], code: str) -> None:
-    server.moods = [(401, {"X-Error-Code": code})]
+def test_hugging_face_error_code_suggests_token(server: ScriptedServer, get: Callable[[str], bytes], code: str) -> None:
+    server.script = [(401, {"X-Error-Code": code})]
     with pytest.raises(ModelUnavailableError, match="private, or there is none of this name; use hf:// with a token"):
         get(server.url)
 
 
 @pytest.mark.parametrize("name", ["RepositoryNotFoundError", "GatedRepoError"])
-def test_the_same_of_its_own_addresses(name: str) -> None:
-    """As huggingface_hub raises it: a missing file, because of an answer that says more."""
+def test_hugging_face_hub_exception_suggests_token(name: str) -> None:
+    """huggingface_hub raises FileNotFoundError with a more specific cause."""
     error = FileNotFoundError("someone/model")
     error.__cause__ = type(name, (OSError,), {})()
     assert "private" in describe_io_error(error) and "set HF_TOKEN" in io_error_hint(error)
     assert "private" not in describe_io_error(FileNotFoundError("someone/model"))
 
 
-def test_what_a_store_answers_is_told() -> None:
-    """Errors of huggingface_hub carry the response, and no text of the system's."""
+def test_store_error_reports_status_without_url() -> None:
+    """Errors of huggingface_hub carry the response, and no strerror."""
     error = OSError("403 Forbidden\nhttps://example.org/secret")
     error.response = SimpleNamespace(status_code=403)
     assert describe_io_error(error) == "the store answers 403"
 
 
 def test_retries_and_redirects_do_not_log_secrets(
-    server: Moody, get: Callable[[str], bytes], caplog: pytest.LogCaptureFixture
+    server: ScriptedServer, get: Callable[[str], bytes], caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("DEBUG")
-    server.moods = [-1, (503, {}), (302, {"Location": "/there?token=hidden"}), 1000]
+    server.script = [-1, (503, {}), (302, {"Location": "/there?token=hidden"}), 1000]
     assert get(server.url.replace("http://", "http://me:hidden@") + "?token=hidden") == CONTENT
     assert "trying again" in caplog.text and "hidden" not in caplog.text
 
 
 def test_proxy_from_environment_is_used(
-    server: Moody, get: Callable[[str], bytes], monkeypatch: pytest.MonkeyPatch
+    server: ScriptedServer, get: Callable[[str], bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The server is its own proxy, and recognises proxied requests by their credentials."""
     monkeypatch.setenv("http_proxy", server.url.removesuffix("/model").replace("http://", "http://me:hidden@"))
     monkeypatch.setenv("no_proxy", "localhost")
-    server.moods = [(302, {"Location": server.url.replace("127.0.0.1", "localhost")})]
+    server.script = [(302, {"Location": server.url.replace("127.0.0.1", "localhost")})]
     assert get(server.url) == CONTENT
-    assert [headers.get("proxy-authorization") for headers in server.asked] == [SECRET, None]
+    assert [headers.get("proxy-authorization") for headers in server.requests] == [SECRET, None]

@@ -25,7 +25,7 @@ def cache(tmp_path: Path) -> Path:
 
 
 def fetched(cache: Path, number: int, used: float | None = None) -> FetchedModel:
-    """A model of SIZE bytes, by way of fsspec; `used` backdates its last use."""
+    """Fetch a model of SIZE bytes through fsspec. `used` backdates its last use."""
     content = number.to_bytes(2, "big") * (SIZE // 2)
     name = f"model-{number}"
     fsspec.filesystem("memory").pipe(f"/{name}", content)
@@ -42,7 +42,7 @@ def released(model: FetchedModel) -> Path:
     return model.path
 
 
-def test_what_was_used_longest_ago_goes_first(cache: Path) -> None:
+def test_least_recently_used_is_evicted_first(cache: Path) -> None:
     paths = [released(fetched(cache, i, used=1000.0 + (i * 7) % 5)) for i in range(5)]
     assert trim_cache(cache, 2 * SIZE) == 2 * SIZE
     by_age = sorted(range(5), key=lambda i: (i * 7) % 5)
@@ -56,7 +56,7 @@ def test_a_fetch_counts_as_a_use(cache: Path) -> None:
     assert old.exists() and not new.exists()
 
 
-def test_what_somebody_uses_stays_even_where_the_rest_does_not_fit(cache: Path) -> None:
+def test_leased_files_survive_even_above_limit(cache: Path) -> None:
     held = [fetched(cache, i, used=1000.0) for i in range(3)]
     spare = released(fetched(cache, 3))
     assert trim_cache(cache, SIZE) == 3 * SIZE
@@ -70,7 +70,7 @@ def hold(cache: Path, ready: Event, end: Event) -> None:
     assert model.lease is not None
 
 
-def test_another_process_holds_what_it_uses_until_it_ends(cache: Path) -> None:
+def test_lease_of_another_process_lasts_until_it_exits(cache: Path) -> None:
     context = multiprocessing.get_context("fork")
     ready, end = context.Event(), context.Event()
     process = context.Process(target=hold, args=(cache, ready, end))
@@ -82,7 +82,7 @@ def test_another_process_holds_what_it_uses_until_it_ends(cache: Path) -> None:
     assert trim_cache(cache, 0) == 0
 
 
-def test_what_a_killed_fetch_left_behind_goes(cache: Path) -> None:
+def test_partial_file_of_killed_fetch_is_evicted(cache: Path) -> None:
     cache.mkdir()
     dead = cache / "fetch-dead"
     dead.write_bytes(b"x" * SIZE)
@@ -97,7 +97,7 @@ def test_an_evicted_model_is_fetched_again(cache: Path) -> None:
     assert fetched(cache, 0).path == first and first.stat().st_size == SIZE
 
 
-def test_a_cache_that_is_not_there_takes_nothing(cache: Path) -> None:
+def test_missing_cache_has_size_zero(cache: Path) -> None:
     assert trim_cache(cache, 0) == 0 and not cache.exists()
 
 
@@ -106,7 +106,9 @@ def test_a_cache_that_is_not_there_takes_nothing(cache: Path) -> None:
     models=st.lists(st.tuples(st.integers(1, 50), st.booleans()), max_size=8, unique_by=lambda model: model[0]),
     limit=st.integers(0, 10),
 )
-def test_the_rest_fits_or_is_in_use(tmp_path_factory: pytest.TempPathFactory, models: list, limit: int) -> None:
+def test_trimmed_cache_fits_limit_or_is_in_use(
+    tmp_path_factory: pytest.TempPathFactory, models: list, limit: int
+) -> None:
     cache = tmp_path_factory.mktemp("cache")
     kept = [fetched(cache, number) for number, _ in models]
     for model, (_, used) in zip(kept, models, strict=True):
@@ -116,7 +118,7 @@ def test_the_rest_fits_or_is_in_use(tmp_path_factory: pytest.TempPathFactory, mo
     in_use = sum(used for _, used in models)
     assert left == SIZE * sum(model.path.exists() for model in kept)
     assert left <= max(limit, in_use) * SIZE
-    assert left >= min(limit, len(models)) * SIZE  # and no more went than had to
+    assert left >= min(limit, len(models)) * SIZE  # and nothing was evicted needlessly
     assert all(model.path.exists() for model, (_, used) in zip(kept, models, strict=True) if used)
     for model in kept:
         if model.lease is not None:

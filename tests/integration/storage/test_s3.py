@@ -1,4 +1,4 @@
-"""Models from an S3-compatible store, as a pod fetches them: credentials and the store's address in its environment."""
+"""Fetching from an S3-compatible store, with the credentials and endpoint in the environment, as in a pod."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ def store() -> Iterator[Store]:
 def fetch(
     tmp_path: Path, store: Store, *, key: str = KEY, secret: str = SECRET, name: str = "m.onnx"
 ) -> subprocess.CompletedProcess[str]:
-    """What the init container does."""
+    """Run the fetch command of the init container."""
     model = {"uri": f"s3://models/{name}", "format": "ONNX", "sha256": DIGEST}
     request = tmp_path / "request.json"
     request.write_text(json.dumps({"members": [{"name": "m", "model": model}]}))
     given = {"AWS_ACCESS_KEY_ID": key, "AWS_SECRET_ACCESS_KEY": secret} if key else {}
-    # Nobody but the test's store is asked, for credentials neither.
-    alone = {"AWS_ENDPOINT_URL": store.url, "AWS_EC2_METADATA_DISABLED": "true", "AWS_MAX_ATTEMPTS": "1"}
-    environment = os.environ | given | alone | {"HOME": str(tmp_path)}
+    # Contact only the test's store, also for credentials.
+    isolated = {"AWS_ENDPOINT_URL": store.url, "AWS_EC2_METADATA_DISABLED": "true", "AWS_MAX_ATTEMPTS": "1"}
+    environment = os.environ | given | isolated | {"HOME": str(tmp_path)}
     command = [sys.executable, "-m", "ensemble_runtime", "fetch", "--cache", str(tmp_path / "cache"), str(request)]
     return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=100)
 
 
-def test_a_model_is_fetched_with_the_keys_of_the_environment(tmp_path: Path, store: Store) -> None:
+def test_fetch_uses_credentials_from_environment(tmp_path: Path, store: Store) -> None:
     run = fetch(tmp_path, store)
     assert run.returncode == 0, run.stderr
     found = json.loads(run.stdout)
@@ -55,9 +55,7 @@ def test_a_model_is_fetched_with_the_keys_of_the_environment(tmp_path: Path, sto
     ],
     ids=["key", "secret", "name"],
 )
-def test_what_the_store_refuses_is_said_without_the_secret(
-    tmp_path: Path, store: Store, wrong: dict[str, str], said: str
-) -> None:
+def test_store_errors_do_not_leak_secret(tmp_path: Path, store: Store, wrong: dict[str, str], said: str) -> None:
     run = fetch(tmp_path, store, **wrong)
     assert run.returncode == 66 and said in run.stderr
     assert f"s3://models/{wrong.get('name', 'm.onnx')}" in run.stderr
@@ -66,9 +64,9 @@ def test_what_the_store_refuses_is_said_without_the_secret(
 
 
 def test_a_public_bucket_needs_no_credentials(tmp_path: Path, store: Store) -> None:
-    refused = fetch(tmp_path, store, key="")
-    assert refused.returncode == 66
-    assert "it is not public, and there are no credentials; set AWS_ACCESS_KEY_ID" in refused.stderr
+    rejected = fetch(tmp_path, store, key="")
+    assert rejected.returncode == 66
+    assert "it is not public, and there are no credentials; set AWS_ACCESS_KEY_ID" in rejected.stderr
     store.public = True
     run = fetch(tmp_path, store, key="")
     assert run.returncode == 0, run.stderr

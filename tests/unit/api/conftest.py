@@ -1,4 +1,4 @@
-"""A manifest that is right, for tests to break."""
+"""A valid manifest for tests to modify."""
 
 from __future__ import annotations
 

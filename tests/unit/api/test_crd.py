@@ -1,4 +1,4 @@
-"""The CRDs in the repository are those of the models, and Kubernetes can take them."""
+"""The checked-in CRDs match the models, and are valid structural schemas."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ FORBIDDEN = {
 
 
 def nodes(schema: dict[str, Any], path: str = "") -> Iterator[tuple[str, dict[str, Any]]]:
-    """Every schema within a schema."""
+    """Yield every node of a schema with its path."""
     yield path, schema
     for name, child in schema.get("properties", {}).items():
         yield from nodes(child, f"{path}.{name}")
@@ -49,16 +49,16 @@ def schemas() -> list[Any]:
     ]
 
 
-def test_files_are_those_of_the_models() -> None:
+def test_checked_in_crds_match_models() -> None:
     assert {path.name: path.read_text() for path in CRDS.glob("*.yaml")} == render()
 
 
-def test_kubectl_can_apply_them_on_the_client() -> None:
-    """It keeps the whole manifest in an annotation, and those have a limit."""
+def test_crds_fit_client_side_apply_limit() -> None:
+    """Client-side apply stores the whole manifest in an annotation, whose size is limited."""
     assert all(len(text) < 200_000 for text in render().values())
 
 
-def test_writing_them_again_gives_the_same_files(tmp_path: Path) -> None:
+def test_generated_files_match_render(tmp_path: Path) -> None:
     main([str(tmp_path / "new")])
     assert {path.name: path.read_text() for path in (tmp_path / "new").iterdir()} == render()
 
@@ -99,7 +99,7 @@ def test_keys_of_lists_are_required_fields(schema: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("schema", schemas())
-def test_users_find_every_field_of_the_spec_explained(schema: dict[str, Any]) -> None:
+def test_every_spec_field_has_description(schema: dict[str, Any]) -> None:
     for path, node in nodes(schema["properties"]["spec"], "spec"):
         assert path.endswith((".items", ".additionalProperties")) or "description" in node, path
 
@@ -120,7 +120,7 @@ def test_printer_columns_read_fields_that_exist() -> None:
             assert path in paths or path == ".metadata.creationTimestamp"
 
 
-def test_names_are_as_announced() -> None:
+def test_crd_names_and_subresources() -> None:
     ensemble = crds()["inferenceensembles.yaml"]
     assert ensemble["metadata"]["name"] == "inferenceensembles.ensembles.dev"
     assert ensemble["spec"]["names"]["shortNames"] == ["ie"]
@@ -128,8 +128,8 @@ def test_names_are_as_announced() -> None:
     assert set(ensemble["spec"]["versions"][0]["subresources"]) == {"status", "scale"}
 
 
-def test_defaults_of_the_schema_are_those_of_the_models(good: dict[str, Any]) -> None:
-    """What the API server would fill in, given as a manifest, is what the models fill in by themselves."""
+def test_schema_defaults_match_model_defaults(good: dict[str, Any]) -> None:
+    """A manifest with the API server's defaults parses to the same spec as one without."""
     schema = crds()["inferenceensembles.yaml"]["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
     filled = fill(good, schema)
     assert filled != good
@@ -137,7 +137,7 @@ def test_defaults_of_the_schema_are_those_of_the_models(good: dict[str, Any]) ->
 
 
 def fill(value: Any, schema: dict[str, Any]) -> Any:
-    """Kubernetes' defaulting: absent fields that have a default get it, and so on below."""
+    """Apply the schema's defaults recursively, as Kubernetes does."""
     if isinstance(value, list):
         return [fill(item, schema["items"]) for item in value]
     if not isinstance(value, dict):

@@ -1,4 +1,4 @@
-"""What a manifest gives, and what a wrong one says."""
+"""Parsing of valid manifests, and the errors for invalid ones."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_defaults_are_filled_in(good: dict[str, Any]) -> None:
     assert spec.devices.effective_kinds == (DeviceKind.GPU, DeviceKind.CPU)
 
 
-def test_choices_are_taken_in_any_case(good: dict[str, Any]) -> None:
+def test_enums_are_case_insensitive(good: dict[str, Any]) -> None:
     good["spec"]["combination"] = {"rule": "SoftVote", "predictions": "Logits"}
     good["spec"]["members"][0] |= {"deviceKinds": ["CPU", "GPU"], "precision": "FP16"}
     good["spec"]["rollout"] = {"strategy": "Recreate"}
@@ -65,14 +65,14 @@ def test_choices_are_taken_in_any_case(good: dict[str, Any]) -> None:
     assert load(written) == load(text)
 
 
-def test_relative_files_stand_beside_the_manifest(good: dict[str, Any]) -> None:
+def test_relative_uris_resolve_against_manifest_folder(good: dict[str, Any]) -> None:
     members = load(yaml.safe_dump(good)).spec.members
     assert members[0].model.uri == "file:///home/me/project/mlp.pt2"
     assert members[1].model.uri == "https://host/cnn.onnx"
     assert members[2].model.uri == "file:///models/gru.onnx"
 
 
-def test_relative_files_may_lie_above_the_manifest(good: dict[str, Any]) -> None:
+def test_relative_uris_may_use_parent_folder(good: dict[str, Any]) -> None:
     good["spec"]["members"][0]["model"]["uri"] = "file://../shared/mlp.pt2"
     good["spec"]["combination"] = {"rule": "Stacking", "model": {"uri": "file://./top.onnx", "format": "ONNX"}}
     spec = load(yaml.safe_dump(good)).spec
@@ -81,18 +81,18 @@ def test_relative_files_may_lie_above_the_manifest(good: dict[str, Any]) -> None
     assert spec.combination.model.uri == "file:///home/me/project/top.onnx"
 
 
-def test_json_is_a_manifest_too(good: dict[str, Any]) -> None:
+def test_json_manifest_is_accepted(good: dict[str, Any]) -> None:
     assert load(json.dumps(good)) == load(yaml.safe_dump(good))
 
 
-def test_what_the_api_server_adds_is_ignored(good: dict[str, Any]) -> None:
+def test_server_added_fields_are_ignored(good: dict[str, Any]) -> None:
     plain = load(yaml.safe_dump(good))
     good["metadata"] |= {"uid": "6f1c", "generation": 3, "creationTimestamp": "2024-01-01T00:00:00Z"}
     good["status"] = {"observedGeneration": 3, "members": "2/2", "fieldOfTomorrow": True}
     assert load(yaml.safe_dump(good)).spec == plain.spec
 
 
-def test_profiles_stand_beside_the_ensemble(good: dict[str, Any]) -> None:
+def test_manifest_may_include_profiles(good: dict[str, Any]) -> None:
     manifest = load_manifest(yaml.safe_dump(good) + "---" + PROFILE, folder="/", source="m.yaml")
     (profile,) = manifest.profiles
     assert profile.spec.device_type == "NVIDIA-A100-SXM4-40GB"
@@ -100,12 +100,12 @@ def test_profiles_stand_beside_the_ensemble(good: dict[str, Any]) -> None:
     assert load_profiles(PROFILE) == (profile,)
 
 
-def test_an_empty_field_is_an_absent_one(good: dict[str, Any]) -> None:
+def test_null_field_counts_as_absent(good: dict[str, Any]) -> None:
     good["spec"]["combination"] = None
     assert load(yaml.safe_dump(good)).spec.combination.rule is Rule.MEAN
 
 
-def test_anchors_and_merge_keys_are_written_out(good: dict[str, Any]) -> None:
+def test_anchors_and_merge_keys_are_expanded(good: dict[str, Any]) -> None:
     text = yaml.safe_dump(good) + "\n".join(
         [
             "---",
@@ -125,7 +125,7 @@ def test_anchors_and_merge_keys_are_written_out(good: dict[str, Any]) -> None:
 
 
 def edit(path: str, value: object) -> Callable[[Spec], None]:
-    """An edit of the spec: sets the value at a dotted path."""
+    """Return a function that sets the value at a dotted path of the spec."""
     *steps, last = [int(step) if step.isdigit() else step for step in path.split(".")]
 
     def apply(spec: Spec) -> None:
@@ -275,7 +275,7 @@ BAD: dict[str, tuple[Callable[[Spec], object], str]] = {
 
 
 @pytest.mark.parametrize("case", BAD)
-def test_a_bad_spec_is_named_by_path(good: dict[str, Any], case: str) -> None:
+def test_invalid_spec_error_names_path(good: dict[str, Any], case: str) -> None:
     change, expected = BAD[case]
     change(good["spec"])
     (fault,) = faults_of(good)
@@ -300,13 +300,13 @@ def test_a_bad_spec_is_named_by_path(good: dict[str, Any], case: str) -> None:
         ("spec", [], "spec: got a list of 0, expected a mapping"),
     ],
 )
-def test_a_bad_envelope_is_named_by_path(good: dict[str, Any], key: str, value: object, expected: str) -> None:
+def test_invalid_top_level_field_error_names_path(good: dict[str, Any], key: str, value: object, expected: str) -> None:
     good[key] = value
     (fault,) = faults_of(good)
     assert fault.partition(": ")[2].startswith(expected)
 
 
-def test_all_faults_come_at_once_in_the_order_of_the_text(good: dict[str, Any]) -> None:
+def test_all_errors_are_reported_in_text_order(good: dict[str, Any]) -> None:
     edit("members.0.model.format", "Onyx")(good["spec"])
     edit("members.1.weight", -1)(good["spec"])
     edit("serving.timeoutMs", 0)(good["spec"])
@@ -314,26 +314,26 @@ def test_all_faults_come_at_once_in_the_order_of_the_text(good: dict[str, Any]) 
     assert paths == ["spec.members[0].model.format", "spec.members[1].weight", "spec.serving.timeoutMs"]
 
 
-def test_contradictions_between_fields_come_at_once_too(good: dict[str, Any]) -> None:
+def test_all_cross_field_errors_are_reported(good: dict[str, Any]) -> None:
     edit("members.0.deviceKinds", ["Simulated"])(good["spec"])
     edit("serving.quorum", {"minMembers": 9, "deadlineMs": 5})(good["spec"])
     assert len(faults_of(good)) == 2
 
 
-def test_members_that_are_all_shadows_combine_to_nothing(good: dict[str, Any]) -> None:
+def test_only_shadow_members_is_rejected(good: dict[str, Any]) -> None:
     for member in good["spec"]["members"]:
         member["shadow"] = True
     assert "every member is a shadow" in faults_of(good)[0]
 
 
-def test_weights_that_are_all_zero_cannot_be_normalised(good: dict[str, Any]) -> None:
+def test_all_zero_weights_are_rejected(good: dict[str, Any]) -> None:
     good["spec"]["combination"] = {"rule": "WeightedMean"}
     for member in good["spec"]["members"][:2]:
         member["weight"] = 0
     assert "all weights are 0" in faults_of(good)[0]
 
 
-def test_a_fault_bears_the_line_of_the_text(good: dict[str, Any]) -> None:
+def test_error_includes_line_number(good: dict[str, Any]) -> None:
     text = yaml.safe_dump(good, sort_keys=False).replace("format: TorchExport", "format: Torch")
     line = 1 + next(i for i, line in enumerate(text.splitlines()) if "format: Torch" in line)
     with pytest.raises(ManifestError, match=rf"^m\.yaml:{line}: spec\.members\[0\]\.model\.format: "):
@@ -366,18 +366,18 @@ def test_a_fault_bears_the_line_of_the_text(good: dict[str, Any]) -> None:
         ),
     ],
 )
-def test_text_that_is_no_manifest_is_refused(text: str, expected: str) -> None:
+def test_malformed_text_is_rejected(text: str, expected: str) -> None:
     with pytest.raises(ManifestError) as caught:
         load(text)
     assert expected in str(caught.value)
 
 
-def test_two_ensembles_in_one_file_are_refused(good: dict[str, Any]) -> None:
+def test_two_ensembles_in_one_file_are_rejected(good: dict[str, Any]) -> None:
     with pytest.raises(ManifestError, match="got 2 documents of kind InferenceEnsemble"):
         load(yaml.safe_dump_all([good, good]))
 
 
-def test_a_bad_profile_is_named_by_path() -> None:
+def test_invalid_profile_error_names_path() -> None:
     text = PROFILE.replace("batchSize: 8", "batchSize: 1").replace("seconds: 0.002", "seconds: 0")
     with pytest.raises(ManifestError) as caught:
         load_profiles(text, source="p.yaml")
@@ -387,14 +387,14 @@ def test_a_bad_profile_is_named_by_path() -> None:
         load_profiles(second)
 
 
-def test_a_file_of_profiles_holds_nothing_else(good: dict[str, Any]) -> None:
+def test_profile_file_rejects_other_kinds(good: dict[str, Any]) -> None:
     with pytest.raises(ManifestError, match="kind ModelProfile and no other"):
         load_profiles(yaml.safe_dump(good))
 
 
 @settings(deadline=None)
 @given(st.text(max_size=200))
-def test_any_text_is_read_or_refused_in_words(text: str) -> None:
+def test_arbitrary_text_raises_only_manifest_error(text: str) -> None:
     with pytest.raises(ManifestError):
         load(text)
 
@@ -412,7 +412,7 @@ _paths = [
 
 @settings(deadline=None)
 @given(st.sampled_from(_paths), _values)
-def test_any_value_anywhere_is_accepted_or_refused_in_words(path: str, value: object) -> None:
+def test_arbitrary_value_raises_only_manifest_error(path: str, value: object) -> None:
     document: dict[str, Any] = {
         "apiVersion": "ensembles.dev/v1alpha1",
         "kind": "InferenceEnsemble",

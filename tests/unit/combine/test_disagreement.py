@@ -1,4 +1,4 @@
-"""The disagreement signals: their bounds, their extremes, and figures worked out by hand."""
+"""The disagreement signals: bounds, extremes, and hand-computed values."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def ensembles(draw: st.DrawFn):
 
 @settings(max_examples=150, deadline=None)
 @given(ensembles())
-def test_bounds_and_definitions(case):
+def test_signals_match_definitions_and_bounds(case):
     logits, weights = case
     probabilities = scipy.special.softmax(logits, axis=-1)
     variance, predictive, information, margin = disagreement(probabilities.astype("<f4"), weights).T
@@ -43,7 +43,7 @@ def test_bounds_and_definitions(case):
 
 @settings(max_examples=50, deadline=None)
 @given(ensembles(), st.integers(1, 6))
-def test_members_that_agree_disagree_about_nothing(case, copies):
+def test_identical_members_have_zero_disagreement(case, copies):
     logits, _ = case
     signals = disagreement(np.repeat(logits[:1], copies, axis=0), [1.0] * copies, Predictions.LOGITS)
     entropy = scipy.stats.entropy(scipy.special.softmax(logits[0], axis=-1), axis=-1)
@@ -62,7 +62,7 @@ def test_the_order_of_members_does_not_matter(case, seed):
     np.testing.assert_allclose(disagreement(logits, weights, Predictions.LOGITS), shuffled, rtol=1e-5, atol=1e-7)
 
 
-def test_two_members_sure_of_different_classes():
+def test_opposite_confident_members_have_maximal_disagreement():
     signals = dict(zip(SIGNALS, disagreement(np.eye(2)[:, None], [1, 1])[0], strict=True))
     assert signals["variance"] == pytest.approx(0.25)
     assert signals["predictive_entropy"] == pytest.approx(np.log(2))
@@ -70,7 +70,7 @@ def test_two_members_sure_of_different_classes():
     assert signals["vote_margin"] == pytest.approx(0)
 
 
-def test_weights_move_the_votes():
+def test_weights_change_vote_margin():
     assert disagreement(np.eye(2)[:, None], [3, 1])[0, 3] == pytest.approx(0.5)
     assert disagreement(np.eye(2)[:, None], [3, 0])[0] == pytest.approx([0, 0, 0, 1], abs=1e-7)
 

@@ -1,4 +1,4 @@
-"""Sums that a fold's cells write in place of what each member answers: what the combiner would make, bit by bit."""
+"""The sums that fused groups compute are bit-identical to the combiner's."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ def config(**changes: object) -> RuntimeConfig:
     return make_config(**{"members": list(NAMES), "cells": cells, "outputs": OUTPUTS, **changes})
 
 
-class Known:
-    """Answers what it is told."""
+class FixedModel:
+    """A model that returns fixed outputs."""
 
     def __init__(self, answers: list[Array]) -> None:
         self.answers = answers
@@ -37,13 +37,15 @@ class Known:
         return self.answers
 
 
-def adapter(setting: RuntimeConfig, answers: list[Array], rows: int = 12) -> BatchAdapter:
-    """Of a cell whose members answer so."""
-    specs = setting.outputs * len(setting.folds[0])
-    own, sums = ([np.full((rows, *x.shape), np.nan, x.numpy) for x in each] for each in (specs, setting.outputs))
+def adapter(configuration: RuntimeConfig, answers: list[Array], rows: int = 12) -> BatchAdapter:
+    """Return the adapter of a cell whose members return these outputs."""
+    specs = configuration.outputs * len(configuration.folds[0])
+    own, sums = ([np.full((rows, *x.shape), np.nan, x.numpy) for x in each] for each in (specs, configuration.outputs))
     x = np.zeros((rows, 3), np.float32)
-    (fold,) = summed_groups(setting)
-    return BatchAdapter("fold", Known(answers), [x], own, specs, None, FusedSums(fused_sum_terms(setting, fold), sums))
+    (fold,) = summed_groups(configuration)
+    return BatchAdapter(
+        "fold", FixedModel(answers), [x], own, specs, None, FusedSums(fused_sum_terms(configuration, fold), sums)
+    )
 
 
 CHOSEN: list[Rows] = [slice(2, 7), [9, 0, 4, 5, 11], np.array([3, 1, 8, 2, 0])]
@@ -57,24 +59,24 @@ CHOSEN: list[Rows] = [slice(2, 7), [9, 0, 4, 5, 11], np.array([3, 1, 8, 2, 0])]
     rows=st.sampled_from(CHOSEN),
     seed=st.integers(0, 2**31),
 )
-def test_a_fold_adds_up_to_what_the_combiner_makes_of_its_members(
+def test_fused_sum_equals_combiner_result(
     rule: str, own_rule: str | None, weights: list[float], fold: list[str], rows: Rows, seed: int
 ) -> None:
     random = np.random.default_rng(seed)
     outputs = [OUTPUTS[0], OUTPUTS[1] | ({"rule": own_rule} if own_rule else {})]
     members = [{"name": name, "weight": weight} for name, weight in zip(NAMES, weights, strict=True)]
     changes = {"members": members, "outputs": outputs, "combination": {"rule": rule, "predictions": "Values"}}
-    apart, together = config(**changes), config(**changes, folds=[fold])
-    said = {name: [random.normal(size=(5, *x.shape)).astype(x.numpy) for x in apart.outputs] for name in NAMES}
+    unfused, fused = config(**changes), config(**changes, folds=[fold])
+    values = {name: [random.normal(size=(5, *x.shape)).astype(x.numpy) for x in unfused.outputs] for name in NAMES}
 
-    through = adapter(together, [answer for name in fold for answer in said[name]])
+    through = adapter(fused, [answer for name in fold for answer in values[name]])
     assert through.compute(rows, individually=False) is None
     assert through.sums is not None
-    assert all(np.isnan(table).all() for table in through.outputs), "nobody wants these"
+    assert all(np.isnan(table).all() for table in through.outputs), "member rows were not requested"
 
-    with arena_of(apart) as (arena, _):
+    with arena_of(unfused) as (arena, _):
         for member, name in enumerate(NAMES):
-            for output, answer in enumerate(said[name]):
+            for output, answer in enumerate(values[name]):
                 arena.member_rows(member, output)[rows] = answer
         accumulators, selected = OutputAccumulators(arena, list(range(4)), {}), np.arange(12)[rows]
         for member in range(4):
@@ -85,11 +87,11 @@ def test_a_fold_adds_up_to_what_the_combiner_makes_of_its_members(
 
 
 @pytest.mark.parametrize("spoilt", [np.nan, np.inf, -np.inf])
-def test_what_each_member_answers_is_there_where_one_of_them_answers_no_number(spoilt: float) -> None:
-    setting = config(folds=[list(NAMES)])
-    answers = [np.ones((2, *x.shape), x.numpy) for _ in NAMES for x in setting.outputs]
+def test_member_rows_are_written_when_one_is_not_finite(spoilt: float) -> None:
+    configuration = config(folds=[list(NAMES)])
+    answers = [np.ones((2, *x.shape), x.numpy) for _ in NAMES for x in configuration.outputs]
     answers[2][1, 0, 0] = spoilt
-    through = adapter(setting, answers)
+    through = adapter(configuration, answers)
     bad = through.compute([4, 5], individually=False)
     assert bad is not None and bad.tolist() == [False, True]
     for table, answer in zip(through.outputs, answers, strict=True):
@@ -109,16 +111,16 @@ def test_what_each_member_answers_is_there_where_one_of_them_answers_no_number(s
         {"inputs": [{"name": "x", "datatype": "FP32", "shape": [-1]}]},
     ],
 )
-def test_whatever_else_is_combined_as_ever(changes: dict[str, object]) -> None:
+def test_non_linear_configurations_are_not_summed_in_group(changes: dict[str, object]) -> None:
     assert summed_groups(config(**{"folds": [list(NAMES)], **changes})) == ()
 
 
-def test_a_shadow_is_no_part_of_the_answer() -> None:
+def test_shadow_does_not_make_group_sum_partial() -> None:
     members = [*NAMES, {"name": "e", "shadow": True}]
     cells = [("s0", name, 8) for name in "abcde"]
-    setting = config(members=members, cells=cells, folds=[list(NAMES)])
-    assert summed_groups(setting) == ((0, 1, 2, 3),)
-    assert partial_sum_leaders(setting) == (), "its sum is the whole answer"
+    configuration = config(members=members, cells=cells, folds=[list(NAMES)])
+    assert summed_groups(configuration) == ((0, 1, 2, 3),)
+    assert partial_sum_leaders(configuration) == (), "its sum is the whole answer"
 
 
 @given(
@@ -127,26 +129,28 @@ def test_a_shadow_is_no_part_of_the_answer() -> None:
     arrived=st.lists(st.sampled_from(range(4)), min_size=1, unique=True).map(sorted),
     seed=st.integers(0, 2**31),
 )
-def test_any_members_make_the_answer_that_they_make_apart(
+def test_any_subset_gives_same_result_fused_and_unfused(
     folds: list[str], weights: list[float], arrived: list[int], seed: int
 ) -> None:
-    """Sums are there of all folds, and each member's own rows only of those that lack one."""
+    """Every group has a sum. Members' own rows exist only for groups in which a member is missing."""
     members = [{"name": name, "weight": weight} for name, weight in zip(NAMES, weights, strict=True)]
     changes = {"members": members, "combination": {"rule": "WeightedMean", "predictions": "Values"}}
-    said = np.random.default_rng(seed).normal(size=(4, 2, 3)).astype("f4")
+    values = np.random.default_rng(seed).normal(size=(4, 2, 3)).astype("f4")
     found = []
-    for setting in (config(**changes), config(**changes, folds=[list(fold) for fold in folds])):
-        with arena_of(setting) as (arena, _):
+    for configuration in (config(**changes), config(**changes, folds=[list(fold) for fold in folds])):
+        with arena_of(configuration) as (arena, _):
             arena.requests.row_count[0] = 1
             arena.member_rows(0, 0)[0] = arena.output_rows(0)[0] = np.nan
-            sums = summed_groups(setting)
+            sums = summed_groups(configuration)
             for fold in sums:
-                tables = [arena.partial_rows(fold[0], 0) if partial_sum_leaders(setting) else arena.output_rows(0)]
-                added = FusedSums(fused_sum_terms(setting, fold)[:1], tables)
-                added.add_up([0], [said[[m]] for m in fold for _ in OUTPUTS])
+                tables = [
+                    arena.partial_rows(fold[0], 0) if partial_sum_leaders(configuration) else arena.output_rows(0)
+                ]
+                added = FusedSums(fused_sum_terms(configuration, fold)[:1], tables)
+                added.add_up([0], [values[[m]] for m in fold for _ in OUTPUTS])
             whole = {member for fold in sums if set(fold) <= set(arrived) for member in fold}
             for member in range(4):
-                arena.member_rows(member, 0)[0] = np.nan if member in whole else said[member]
+                arena.member_rows(member, 0)[0] = np.nan if member in whole else values[member]
             OutputAccumulators(arena, list(range(4)), {}).accumulate_again(0, arrived)
             found.append(arena.output_rows(0)[0].copy())
     np.testing.assert_allclose(found[1], found[0], rtol=1e-5, atol=1e-6)

@@ -1,4 +1,4 @@
-"""A lone row is combined by the cells that report it, while the combiner sleeps."""
+"""Workers combine single-row requests inline while the combiner sleeps."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from support.stepped_pipeline import SteppedLoop, arena_of, make_config, rung
 MEMBERS = 3
 
 
-class Scene:
-    """Three members with a cell each, whose outputs are the member's number, and a combiner that sleeps."""
+class Harness:
+    """Three members, each with one cell that returns the member's index, and a sleeping combiner."""
 
     def __init__(self, arena: Arena, doorbells: Doorbells) -> None:
         self.arena, self.doorbells = arena, doorbells
@@ -31,10 +31,10 @@ class Scene:
         self.lock = CombinerLock(arena)
         self.recover()
         self.consumers = [QueueConsumer(arena, cell) for cell in range(MEMBERS)]
-        self.lone_rows = [InlineCombiner.of(arena, doorbells, cell) for cell in range(MEMBERS)]
+        self.inline = [InlineCombiner.of(arena, doorbells, cell) for cell in range(MEMBERS)]
         for cell in range(MEMBERS):
             arena.state[cell] = READY
-        self.answers: list[tuple[Verdict, float]] = []
+        self.responses: list[tuple[Verdict, float]] = []
 
     def recover(self) -> None:
         self.lock.acquire()
@@ -44,13 +44,13 @@ class Scene:
         self.arena.service_pids[SERVICES.index("combiner")] = os.getpid()
         self.lock.release(open_to_cells=self.combiner.regular)
 
-    def ask(self, *rows: int) -> None:
+    def submit(self, *rows: int) -> None:
         for count in rows:
             lease = self.batcher.lease(count, [(3,)])
             self.batcher.submit(
                 lease,
                 RequestOptions(),
-                lambda outcome, lease=lease: self.answers.append((outcome.verdict, float(lease.output(0)[0, 0]))),
+                lambda outcome, lease=lease: self.responses.append((outcome.verdict, float(lease.output(0)[0, 0]))),
             )
         self.loop.run_soon()
 
@@ -69,8 +69,8 @@ class Scene:
         return words
 
     def work(self, cell: int) -> bool:
-        """As a cell does with a brief batch; returns whether it woke the combiner."""
-        if self.lone_rows[cell].combine(len(self.compute(cell)) // 4):
+        """Process a short batch as a worker does, and return whether it woke the combiner."""
+        if self.inline[cell].combine(len(self.compute(cell)) // 4):
             return False
         os.eventfd_write(self.doorbells.combiner, 1)
         return True
@@ -86,84 +86,84 @@ class Scene:
 
 
 @pytest.fixture
-def play() -> Iterator[Scene]:
+def unfused() -> Iterator[Harness]:
     config = make_config(
         members=[{"name": name, "weight": 1.0} for name in "abc"],
         cells=[(f"s{i}", name, 4) for i, name in enumerate("abc")],
     )
     with arena_of(config) as (arena, doorbells):
-        scene = Scene(arena, doorbells)
-        yield scene
-        scene.loop.close()
+        harness = Harness(arena, doorbells)
+        yield harness
+        harness.loop.close()
 
 
-def test_the_last_to_report_notifies_the_gateway_without_waking_the_combiner(play: Scene) -> None:
+def test_last_member_notifies_gateway_without_waking_combiner(unfused: Harness) -> None:
     for _ in range(3):
-        play.ask(1)
-        assert not any(play.work(cell) for cell in (2, 0, 1))
-        assert not rung(play.doorbells.combiner)
-        play.loop.read()
-    assert play.answers == [(Verdict.COMPLETE, 1.0)] * 3
+        unfused.submit(1)
+        assert not any(unfused.work(cell) for cell in (2, 0, 1))
+        assert not rung(unfused.doorbells.combiner)
+        unfused.loop.read()
+    assert unfused.responses == [(Verdict.COMPLETE, 1.0)] * 3
 
 
 @pytest.mark.parametrize("rows", [(2,), (1, 1)])
-def test_more_is_left_to_the_combiner(play: Scene, rows: tuple[int, ...]) -> None:
-    play.ask(*rows)
-    assert all(play.work(cell) for cell in range(MEMBERS))
-    play.wake_combiner()
-    play.loop.read()
-    assert play.answers == [(Verdict.COMPLETE, 1.0)] * len(rows)
+def test_larger_batches_are_left_to_combiner(unfused: Harness, rows: tuple[int, ...]) -> None:
+    unfused.submit(*rows)
+    assert all(unfused.work(cell) for cell in range(MEMBERS))
+    unfused.wake_combiner()
+    unfused.loop.read()
+    assert unfused.responses == [(Verdict.COMPLETE, 1.0)] * len(rows)
 
 
-@pytest.mark.parametrize("step", ["at once", "before it tells", "before it releases"])
-def test_a_cell_that_dies_while_it_combines_leaves_its_request_to_the_combiner(play: Scene, step: str) -> None:
-    play.ask(1)
-    assert not any(play.work(cell) for cell in (0, 1))
-    play.compute(2)
-    dying = play.lone_rows[2]
+@pytest.mark.parametrize("step", ["at once", "before it publishes", "before it releases"])
+def test_combiner_recovers_when_cell_dies_holding_lock(unfused: Harness, step: str) -> None:
+    unfused.submit(1)
+    assert not any(unfused.work(cell) for cell in (0, 1))
+    unfused.compute(2)
+    dying = unfused.inline[2]
     assert dying._lock.acquire_as_cell()
     if step != "at once":
         assert dying._combiner.process_inline(2)
     if step == "before it releases":
         assert dying._combiner.publish()
-    assert not play.lone_rows[1]._lock.acquire_as_cell(), "what a dead cell left is for the combiner"
-    requeue_in_flight(play.arena, play.doorbells, 2)
-    play.wake_combiner()
-    play.loop.read()
-    assert play.answers == [(Verdict.COMPLETE, 1.0)]
+    assert not unfused.inline[1]._lock.acquire_as_cell(), "only the combiner may recover the lock"
+    requeue_in_flight(unfused.arena, unfused.doorbells, 2)
+    unfused.wake_combiner()
+    unfused.loop.read()
+    assert unfused.responses == [(Verdict.COMPLETE, 1.0)]
 
 
-def test_a_cell_that_dies_before_it_rings_leaves_that_to_the_supervisor(play: Scene) -> None:
-    play.ask(1)
-    assert not any(play.work(cell) for cell in (0, 1))
-    play.compute(2)
-    dying = play.lone_rows[2]
+def test_supervisor_rings_gateway_when_cell_dies_before_ringing(unfused: Harness) -> None:
+    unfused.submit(1)
+    assert not any(unfused.work(cell) for cell in (0, 1))
+    unfused.compute(2)
+    dying = unfused.inline[2]
     assert dying._lock.acquire_as_cell()
     assert dying._combiner.process_inline(2)
     assert dying._combiner.publish()
     dying._lock.release_as_cell()
-    assert not rung(play.doorbells.gateways[0])
-    requeue_in_flight(play.arena, play.doorbells, 2)
-    assert rung(play.doorbells.gateways[0])
-    play.loop.read()
-    assert play.answers == [(Verdict.COMPLETE, 1.0)]
+    assert not rung(unfused.doorbells.gateways[0])
+    requeue_in_flight(unfused.arena, unfused.doorbells, 2)
+    assert rung(unfused.doorbells.gateways[0])
+    unfused.loop.read()
+    assert unfused.responses == [(Verdict.COMPLETE, 1.0)]
 
 
-def test_a_request_that_was_given_up_is_accounted_for_by_the_combiner(play: Scene) -> None:
-    play.ask(1)
-    play.loop.advance(1000)
-    assert [verdict for verdict, _ in play.answers] == [Verdict.TIMED_OUT]
-    assert play.work(0), "it has to hear of the gateway's control"
-    play.wake_combiner()
-    assert all(play.work(cell) for cell in (1, 2)), "it alone knows what is still outstanding"
-    play.wake_combiner()
-    play.loop.read()
-    np.testing.assert_array_equal(play.arena.requests.remaining, 0)
+def test_timed_out_request_is_settled_by_combiner(unfused: Harness) -> None:
+    unfused.submit(1)
+    unfused.loop.advance(1000)
+    assert [verdict for verdict, _ in unfused.responses] == [Verdict.TIMED_OUT]
+    assert unfused.work(0), "the combiner must process the control message"
+    unfused.wake_combiner()
+    assert all(unfused.work(cell) for cell in (1, 2)), "only the combiner tracks closed requests"
+    unfused.wake_combiner()
+    unfused.loop.read()
+    np.testing.assert_array_equal(unfused.arena.requests.remaining, 0)
 
 
 @pytest.fixture
-def fold() -> Iterator[Scene]:
-    """The same members, computed as one."""
+def fused() -> Iterator[Harness]:
+    """The same members as one fused group."""
     config = make_config(
         members=[{"name": name, "weight": 1.0} for name in "abc"],
         cells=[("s0", name, 4) for name in "abc"],
@@ -171,47 +171,47 @@ def fold() -> Iterator[Scene]:
         folds=[["a", "b", "c"]],
     )
     with arena_of(config) as (arena, doorbells):
-        scene = Scene(arena, doorbells)
-        yield scene
-        scene.loop.close()
+        harness = Harness(arena, doorbells)
+        yield harness
+        harness.loop.close()
 
 
 @pytest.mark.parametrize("requests", [1, 2, 4])
-def test_a_fold_of_all_members_answers_whole_batches_itself(fold: Scene, requests: int) -> None:
+def test_fused_group_completes_batches_inline(fused: Harness, requests: int) -> None:
     for _ in range(3):
-        fold.ask(*[1] * requests)
-        assert not fold.work(0)
-        assert not rung(fold.doorbells.combiner)
-        fold.loop.read()
-    assert fold.answers == [(Verdict.COMPLETE, 1.0)] * 3 * requests
+        fused.submit(*[1] * requests)
+        assert not fused.work(0)
+        assert not rung(fused.doorbells.combiner)
+        fused.loop.read()
+    assert fused.responses == [(Verdict.COMPLETE, 1.0)] * 3 * requests
 
 
-def test_a_fold_has_nothing_to_do_where_the_combiner_was_faster(fold: Scene) -> None:
-    fold.ask(1, 1)
-    fold.compute(0)
-    os.eventfd_write(fold.doorbells.combiner, 1)
-    fold.wake_combiner()
-    assert fold.lone_rows[0].combine(2)
-    fold.loop.read()
-    assert fold.answers == [(Verdict.COMPLETE, 1.0)] * 2
+def test_fused_group_skips_reports_already_combined(fused: Harness) -> None:
+    fused.submit(1, 1)
+    fused.compute(0)
+    os.eventfd_write(fused.doorbells.combiner, 1)
+    fused.wake_combiner()
+    assert fused.inline[0].combine(2)
+    fused.loop.read()
+    assert fused.responses == [(Verdict.COMPLETE, 1.0)] * 2
 
 
-def test_a_fold_leaves_requests_of_several_rows_to_the_combiner(fold: Scene) -> None:
-    fold.ask(1, 2, 1)
-    assert fold.work(0)
-    fold.wake_combiner()
-    fold.loop.read()
-    assert fold.answers == [(Verdict.COMPLETE, 1.0)] * 3
+def test_fused_group_leaves_multi_row_requests_to_combiner(fused: Harness) -> None:
+    fused.submit(1, 2, 1)
+    assert fused.work(0)
+    fused.wake_combiner()
+    fused.loop.read()
+    assert fused.responses == [(Verdict.COMPLETE, 1.0)] * 3
 
 
-def test_a_fold_that_dies_while_it_combines_leaves_its_batch_to_the_combiner(fold: Scene) -> None:
-    fold.ask(1, 1, 1)
-    fold.compute(0)
-    dying = fold.lone_rows[0]
+def test_combiner_recovers_when_fused_cell_dies(fused: Harness) -> None:
+    fused.submit(1, 1, 1)
+    fused.compute(0)
+    dying = fused.inline[0]
     assert dying._lock.acquire_as_cell()
     assert dying._combiner.process_inline(0)
-    requeue_in_flight(fold.arena, fold.doorbells, 0)
-    os.eventfd_write(fold.doorbells.combiner, 1)
-    fold.wake_combiner()
-    fold.loop.read()
-    assert fold.answers == [(Verdict.COMPLETE, 1.0)] * 3
+    requeue_in_flight(fused.arena, fused.doorbells, 0)
+    os.eventfd_write(fused.doorbells.combiner, 1)
+    fused.wake_combiner()
+    fused.loop.read()
+    assert fused.responses == [(Verdict.COMPLETE, 1.0)] * 3

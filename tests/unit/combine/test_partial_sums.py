@@ -1,4 +1,4 @@
-"""Sums that shards make of their members: folded together they are the rule over all members."""
+"""Merging the shards' partial sums gives the same result as the rule over all members."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ def cases(draw: st.DrawFn) -> tuple[Combination, list[float], list[bool], list[b
 
 
 @given(cases())
-def test_a_sum_made_elsewhere_changes_no_answer(
+def test_partial_sums_do_not_change_result(
     case: tuple[Combination, list[float], list[bool], list[bool], int],
 ) -> None:
-    """Any members may be elsewhere, any of all may have failed, and the one that brings the sum may come last."""
-    combination, weights, elsewhere, arrived, seed = case
+    """Any members may be remote or failed, and the one that carries the sum may arrive last."""
+    combination, weights, is_remote, arrived, seed = case
     random = np.random.default_rng(seed)
     outputs = random.dirichlet(np.ones(3), size=(len(weights), 4))
     whole = make_accumulator(combination, weights, "f8")
     assert isinstance(whole, WeightedSum | ElementwiseMaximum)
-    places = [place for place, there in enumerate(arrived) if there]
-    far = [place for place in places if elsewhere[place]]
+    places = [place for place, present in enumerate(arrived) if present]
+    remote = [place for place in places if is_remote[place]]
 
     expected = np.full((4, 3), np.nan)
     for order, place in enumerate(places):
@@ -44,22 +44,22 @@ def test_a_sum_made_elsewhere_changes_no_answer(
     whole.finalise(expected, ALL_ROWS, np.array(arrived))
 
     contributions = outputs.copy()
-    if far:
+    if remote:
         shares = whole.shares if isinstance(whole, WeightedSum) else [1.0] * len(weights)
-        part = partial_accumulator(combination, [shares[place] for place in far])
-        for order, place in enumerate(far):
-            part.add(contributions[far[0]], ALL_ROWS, order == 0, outputs[place], order)
-        contributions[far[1:]] = part.neutral
-    sums = PartialSums(whole, frozenset(far))
-    answer = np.full((4, 3), np.nan)
+        part = partial_accumulator(combination, [shares[place] for place in remote])
+        for order, place in enumerate(remote):
+            part.add(contributions[remote[0]], ALL_ROWS, order == 0, outputs[place], order)
+        contributions[remote[1:]] = part.neutral
+    sums = PartialSums(whole, frozenset(remote))
+    result = np.full((4, 3), np.nan)
     for order, place in enumerate(random.permutation(places).tolist()):
-        sums.add(answer, ALL_ROWS, order == 0, contributions[place], place)
-    sums.finalise(answer, ALL_ROWS, np.array(arrived))
-    np.testing.assert_allclose(answer, expected, rtol=1e-9, atol=1e-12)
+        sums.add(result, ALL_ROWS, order == 0, contributions[place], place)
+    sums.finalise(result, ALL_ROWS, np.array(arrived))
+    np.testing.assert_allclose(result, expected, rtol=1e-9, atol=1e-12)
 
 
 def head(**changes: object) -> RuntimeConfig:
-    """a is here, b and c are far away, d is here and there, e is a shadow far away."""
+    """a is local, b and c are remote, d is both, and e is a remote shadow."""
     model = {"uri": "file:///none", "format": "ONNX"}
     cells = [("s", "a", 4), ("far", "b", 4), ("far", "c", 8), ("s", "d", 4), ("far", "d", 4), ("far", "e", 4)]
     return RuntimeConfig.model_validate(
@@ -76,7 +76,7 @@ def head(**changes: object) -> RuntimeConfig:
     )
 
 
-def test_members_that_are_nowhere_else_are_folded_there() -> None:
+def test_members_only_on_one_shard_are_summed_there() -> None:
     assert shard_summed_members(head()) == {1, 2}
     assert shard_summed_members(expand_config(head())) == {1, 2}
 
@@ -91,17 +91,17 @@ def test_members_that_are_nowhere_else_are_folded_there() -> None:
         {"outputs": [{"name": "y", "datatype": "FP32", "shape": [-1]}]},
     ],
 )
-def test_where_each_members_rows_are_needed_nothing_is_folded(changes: dict[str, object]) -> None:
+def test_shards_do_not_sum_when_member_rows_are_needed(changes: dict[str, object]) -> None:
     assert shard_summed_members(head(**changes)) == frozenset()
 
 
-def test_each_connection_has_a_cell_for_each_member_of_one_size() -> None:
+def test_head_has_cell_per_connection_and_member() -> None:
     cells = [(cell.device, cell.member, cell.batch_size) for cell in expand_config(head()).cells]
     lane = [("far", member, 8) for member in "bcde"]
     assert cells == [("s", "a", 4), ("s", "d", 4), *lane, *lane, *lane]
 
 
-def test_a_runtime_without_shards_is_laid_out_as_it_is() -> None:
+def test_single_node_config_is_not_expanded() -> None:
     cells = [{"device": "s", "member": name, "batchSize": 4} for name in "abcde"]
     config = head(remotes=[], cells=cells)
     assert expand_config(config) is config

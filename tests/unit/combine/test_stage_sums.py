@@ -1,4 +1,4 @@
-"""What members of a stage say is added up once all have answered, whatever they are asked together with."""
+"""The combiner sums exactly the members of a cascade stage, however requests are batched."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ SHARES = np.array([0.1, 0.2, 0.3, 0.4])
 LARGEST = 9
 
 
-class Scene:
-    """A gateway, a cell for each member that answers with the rows' numbers times its own, and a combiner."""
+class Harness:
+    """A batcher, a combiner, and one cell per member that returns the row index times its own number."""
 
     def __init__(self) -> None:
         cascade = {"sameAnswer": "Always", "stages": STAGES}
@@ -49,7 +49,7 @@ class Scene:
         self._parts.__exit__(None, None, None)
 
     def combine(self) -> None:
-        """As the combination process does."""
+        """Run one turn of the combiner process."""
         for gateway in self.combiner.turn():
             ring(self.doorbells.gateways[gateway])
 
@@ -70,8 +70,8 @@ class Scene:
 
 
 @pytest.fixture(scope="module")
-def scene() -> Iterator[Scene]:
-    scene = Scene()
+def scene() -> Iterator[Harness]:
+    scene = Harness()
     yield scene
     scene.close()
 
@@ -84,15 +84,15 @@ REQUESTS = st.lists(
 
 
 @given(REQUESTS, st.lists(st.integers(0, 4), max_size=40), st.none() | st.integers(0, 7))
-def test_each_request_gets_the_sum_of_those_whom_it_asks(
-    scene: Scene, requests: list[tuple[int, tuple[str, ...] | None, int]], order: list[int], unlucky: int | None
+def test_each_request_gets_sum_of_its_stage(
+    scene: Harness, requests: list[tuple[int, tuple[str, ...] | None, int]], order: list[int], unlucky: int | None
 ) -> None:
-    """Whoever reports first, in whatever batches, and while a request beside it fails."""
+    """This holds for any report order and batching, and while another request fails."""
     batcher, found = scene.batcher, dict[int, Outcome]()
     leases = [batcher.lease(rows, [(3,)]) for rows, *_ in requests]
-    for i, (lease, (rows, only, asked)) in enumerate(zip(leases, requests, strict=True)):
-        row_ranges = ((0, min(asked, rows)),) if only else None
-        lease.output(0)[...] = 0  # as a cascade does for lone rows
+    for i, (lease, (rows, only, requested)) in enumerate(zip(leases, requests, strict=True)):
+        row_ranges = ((0, min(requested, rows)),) if only else None
+        lease.output(0)[...] = 0  # as a cascade does for single-row requests
         options = RequestOptions(only=only, row_ranges=row_ranges, min_members=len(only or MEMBERS))
         batcher.submit(lease, options, lambda outcome, i=i: found.update({i: outcome}))
     scene.loop.run_soon()
@@ -106,15 +106,15 @@ def test_each_request_gets_the_sum_of_those_whom_it_asks(
         pass
     scene.combine()
     scene.loop.read()
-    for i, (lease, (rows, only, asked)) in enumerate(zip(leases, requests, strict=True)):
+    for i, (lease, (rows, only, requested)) in enumerate(zip(leases, requests, strict=True)):
         if lease.base == failing:
             assert not found[i].answered
         else:
             assert found[i].answered and not found[i].missing
             members = np.arange(len(MEMBERS)) if only is None else np.array([MEMBERS.index(name) for name in only])
-            count = rows if only is None else min(asked, rows)
+            count = rows if only is None else min(requested, rows)
             expected = np.arange(lease.base, lease.base + count) * (SHARES[members] @ (members + 1))
-            if found[i] is not COMPLETE:  # one by one, beside a request that fails, it becomes a mean at once
+            if found[i] is not COMPLETE:  # a request that is decided individually is normalised at once
                 expected /= SHARES[members].sum()
             np.testing.assert_allclose(lease.output(0)[:count, 0], expected, rtol=1e-5)
         batcher.release(lease)

@@ -1,4 +1,4 @@
-"""Texts are voted on: by weight, whatever else the ensemble combines, and alphabetically on a tie."""
+"""Text outputs are combined by weighted vote under any rule, with ties broken alphabetically."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ from ensemble_runtime.config import Combination, Datatype, Predictions, Rule, Te
 
 LABEL = TensorSpec(name="label", datatype=Datatype.BYTES, shape=())
 SCORES = TensorSpec(name="scores", datatype=Datatype.FP32, shape=(3,))
-SAID = st.lists(st.tuples(st.sampled_from([b"", b"a", b"ab", "ä".encode()]), st.sampled_from([1, 2, 4])), min_size=1)
+TEXTS = st.lists(st.tuples(st.sampled_from([b"", b"a", b"ab", "ä".encode()]), st.sampled_from([1, 2, 4])), min_size=1)
 
 
-@given(SAID, st.data())
-def test_the_text_with_the_most_weight_wins(said: list[tuple[bytes, int]], data: st.DataObject) -> None:
-    arrived = np.array(data.draw(st.lists(st.booleans(), min_size=len(said), max_size=len(said)).filter(any)))
+@given(TEXTS, st.data())
+def test_the_text_with_the_most_weight_wins(texts: list[tuple[bytes, int]], data: st.DataObject) -> None:
+    arrived = np.array(data.draw(st.lists(st.booleans(), min_size=len(texts), max_size=len(texts)).filter(any)))
     votes: dict[bytes, int] = defaultdict(int)
-    for (text, weight), there in zip(said, arrived, strict=True):
-        votes[text] += weight * bool(there)
+    for (text, weight), present in zip(texts, arrived, strict=True):
+        votes[text] += weight * bool(present)
     expected = min((text for text, weight in votes.items() if weight), key=lambda text: (-votes[text], text))
     combination = Combination(rule=Rule.MEDIAN).of(LABEL, [SCORES, LABEL])
-    accumulator = make_accumulator(combination, [weight for _, weight in said], "S4")
-    answer = np.array([b"old"], "S4")
-    accumulator.finalise(answer, slice(0, 1), arrived, np.array([[text] for text, _ in said], "S4"))
-    assert answer[0] == expected
+    accumulator = make_accumulator(combination, [weight for _, weight in texts], "S4")
+    result = np.array([b"old"], "S4")
+    accumulator.finalise(result, slice(0, 1), arrived, np.array([[text] for text, _ in texts], "S4"))
+    assert result[0] == expected
 
 
-def test_members_that_say_different_things_disagree() -> None:
-    said = np.array([[b"a", b"a"], [b"a", b"b"], [b"a", b"c"], [b"a", b"b"]])
-    variance, entropy, information, margin = text_disagreement(said, [1, 1, 1, 1]).T
+def test_different_texts_count_as_disagreement() -> None:
+    texts = np.array([[b"a", b"a"], [b"a", b"b"], [b"a", b"c"], [b"a", b"b"]])
+    variance, entropy, information, margin = text_disagreement(texts, [1, 1, 1, 1]).T
     assert np.isnan(variance).all()
     shares = np.array([0.25, 0.5, 0.25])
     np.testing.assert_allclose(entropy, [0, -(shares * np.log(shares)).sum()], atol=1e-6)
@@ -53,7 +53,7 @@ def test_members_that_say_different_things_disagree() -> None:
         (Combination(), [SCORES, LABEL.model_copy(update={"rule": Rule.MEAN})], ["outputs.1.rule"]),
     ],
 )
-def test_rules_that_need_numbers_are_refused_in_words(
+def test_numeric_rule_on_text_is_rejected(
     combination: Combination, outputs: list[TensorSpec], fields: list[str]
 ) -> None:
     faults = list(combination.contradictions(outputs))
@@ -62,13 +62,13 @@ def test_rules_that_need_numbers_are_refused_in_words(
 
 
 @pytest.mark.parametrize(
-    ("fields", "told"),
+    ("fields", "message"),
     [
         ({"datatype": "FP32", "maxBytes": 3}, "`maxBytes` is for text"),
         ({"datatype": "FP32", "examples": ["a"]}, "`examples` are for text"),
         ({"datatype": "BYTES", "maxBytes": 3, "examples": ["größe"]}, "one is longer than `maxBytes`, 3"),
     ],
 )
-def test_what_is_for_text_stands_at_text(fields: dict[str, object], told: str) -> None:
-    with pytest.raises(ValidationError, match=told):
+def test_text_fields_are_validated(fields: dict[str, object], message: str) -> None:
+    with pytest.raises(ValidationError, match=message):
         TensorSpec.model_validate({"name": "x", "shape": [], **fields})

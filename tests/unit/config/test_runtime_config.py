@@ -1,4 +1,4 @@
-"""RuntimeConfig refuses what no runtime could serve, and says which field is at fault."""
+"""RuntimeConfig rejects invalid configurations, and names the field."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def document() -> dict[str, Any]:
     }
 
 
-def test_a_sound_configuration_survives_its_own_json() -> None:
+def test_valid_config_round_trips_through_json() -> None:
     config = RuntimeConfig.model_validate(document())
     assert RuntimeConfig.model_validate_json(config.model_dump_json(by_alias=True)) == config
 
@@ -62,7 +62,7 @@ def test_a_sound_configuration_survives_its_own_json() -> None:
         (lambda d: d.update(sevring={}), "Extra inputs are not permitted"),
     ],
 )
-def test_a_contradiction_names_its_field(change: Any, message: str) -> None:
+def test_invalid_config_error_names_field(change: Any, message: str) -> None:
     broken = document()
     change(broken)
     with pytest.raises(ValidationError, match=message):
@@ -76,7 +76,7 @@ def combining(shape: list[int], **combination: Any) -> RuntimeConfig:
 
 @pytest.mark.parametrize("rule", ["HardVote", "Median", "TrimmedMean", "GeometricMean", "Maximum"])
 @pytest.mark.parametrize("shape", [[], [1], [4, 1]], ids=str)
-def test_rules_along_classes_refuse_an_output_without_classes(rule: str, shape: list[int]) -> None:
+def test_class_rules_reject_output_without_classes(rule: str, shape: list[int]) -> None:
     with pytest.raises(ValidationError, match=r"outputs\[1\].shape: .* 2 or more, got .*predictions: Values"):
         combining(shape, rule=rule)
     combining(shape, rule=rule, predictions="Values")
@@ -90,15 +90,15 @@ def test_a_mean_needs_no_classes_but_logits_do() -> None:
 
 
 @pytest.mark.parametrize("timeout", [15_000, 30_000, 3_600_000])
-def test_what_waits_behind_a_member_that_hangs_twice_has_a_third_of_its_time_left(timeout: float) -> None:
+def test_member_timeout_defaults_to_third_of_request_timeout(timeout: float) -> None:
     assert Serving(timeout_ms=timeout).patience == pytest.approx(timeout / 3000)
 
 
-def test_a_member_that_is_held_up_for_a_while_is_not_taken_for_hung_however_short_the_time_of_a_request() -> None:
+def test_default_member_timeout_has_lower_bound() -> None:
     assert Serving(timeout_ms=200).patience == 5
 
 
-def test_what_a_manifest_says_of_a_members_time_holds() -> None:
+def test_explicit_member_timeout_is_used() -> None:
     assert Serving(timeout_ms=1000, member_timeout_ms=60_000).patience == 60
     assert Serving(member_timeout_ms=50).patience == 0.05
 
@@ -116,11 +116,11 @@ LABEL, SCORES, PRICE = (
         ([LABEL, SCORES], "Logits", "HardVote"),
         ([LABEL, SCORES], "Values", "HardVote"),
         ([LABEL], "Probabilities", "HardVote"),
-        ([LABEL, PRICE], "Values", "Median"),  # a count, and what it comes to
+        ([LABEL, PRICE], "Values", "Median"),  # a count and a price
         ([LABEL | {"rule": "Mean"}, SCORES], "Values", "Mean"),
     ],
 )
-def test_class_labels_are_voted_on_whatever_stands_beside_them(
+def test_class_labels_are_voted_on_next_to_other_outputs(
     outputs: list[dict[str, Any]], predictions: str, rule: str
 ) -> None:
     config = RuntimeConfig.model_validate(
@@ -130,7 +130,7 @@ def test_class_labels_are_voted_on_whatever_stands_beside_them(
     assert (found.rule, found.predictions) == (rule, "Values")
 
 
-def test_an_output_may_be_chosen_by_its_place_without_quotes() -> None:
+def test_member_output_may_be_an_integer_index() -> None:
     broken = document()
     broken["members"][0]["outputs"] = {"y": 1}
     assert RuntimeConfig.model_validate(broken).members[0].outputs == {"y": "1"}

@@ -1,4 +1,4 @@
-"""What members are worth is told from their answers alone, and never beyond what so many rows can tell."""
+"""The evaluation report, member selection and metrics."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ SCORES = TensorSpec(name="y", datatype=Datatype.FP32, shape=(CLASSES,))
 
 
 def scores(truth: np.ndarray, right: float, seed: int) -> np.ndarray:
-    """Probabilities of a member that is right in so many cases."""
+    """Return the probabilities of a member that knows the class in a share `right` of the rows."""
     random = np.random.default_rng(seed)
-    said = np.where(random.random(len(truth)) < right, truth, random.integers(0, CLASSES, len(truth)))
-    raw = random.random((len(truth), CLASSES)) + 3 * np.eye(CLASSES)[said]
+    predicted = np.where(random.random(len(truth)) < right, truth, random.integers(0, CLASSES, len(truth)))
+    raw = random.random((len(truth), CLASSES)) + 3 * np.eye(CLASSES)[predicted]
     return (raw / raw.sum(axis=1, keepdims=True)).astype(np.float32)
 
 
 def report(tmp_path: Path, members: np.ndarray, truth: np.ndarray | None = None, **changes: Any) -> dict[str, Any]:
-    """An evaluation of members whose mean is served."""
+    """Evaluate members whose mean is served."""
     arrays = {"members": members, "answers": members.mean(axis=0)} | ({} if truth is None else {"truth": truth})
     np.savez(tmp_path / "arrays.npz", **arrays)
     named = [{"name": f"m{i}", "seconds": 1e-3 * (i + 1)} for i in range(len(members))]
@@ -38,7 +38,7 @@ def report(tmp_path: Path, members: np.ndarray, truth: np.ndarray | None = None,
     return evaluate(EvaluationRequest.model_validate(request | changes))
 
 
-def test_each_member_is_judged_alone_and_by_its_absence(tmp_path: Path) -> None:
+def test_members_are_scored_alone_and_by_leave_one_out(tmp_path: Path) -> None:
     truth = np.random.default_rng(0).integers(0, CLASSES, 2000)
     found = report(tmp_path, np.stack([scores(truth, right, i) for i, right in enumerate((0.9, 0.9, 0.1))]), truth)
     good, also, poor = found["members"]
@@ -49,18 +49,18 @@ def test_each_member_is_judged_alone_and_by_its_absence(tmp_path: Path) -> None:
     assert found["ensemble"]["secondsPerRow"] == pytest.approx(6e-3)
 
 
-def test_members_that_agree_spare_the_dearest_one(tmp_path: Path) -> None:
-    """Votes of four: three decide, unless one of them parts."""
+def test_cascade_skips_most_expensive_member_on_agreement(tmp_path: Path) -> None:
+    """Three of four votes decide, unless they disagree."""
     truth = np.arange(400) % CLASSES
     members = np.stack([scores(truth, right, seed) for seed, right in enumerate((1.0, 1.0, 0.5, 1.0))])
     cascade = report(tmp_path, members, truth, combination=Combination(rule=Rule.HARD_VOTE))["cascade"]
-    asked = 3 + (members[2].argmax(axis=1) != truth).mean()
-    assert cascade["membersPerRow"] == pytest.approx(asked)
-    assert cascade["secondsPerRow"] == pytest.approx(1e-3 * (6 + 4 * (asked - 3)))
+    members_per_row = 3 + (members[2].argmax(axis=1) != truth).mean()
+    assert cascade["membersPerRow"] == pytest.approx(members_per_row)
+    assert cascade["secondsPerRow"] == pytest.approx(1e-3 * (6 + 4 * (members_per_row - 3)))
 
 
-def test_a_cascade_that_is_asked_for_keeps_accuracy_where_labels_tell_of_it(tmp_path: Path) -> None:
-    """But for what is enough under load, and in the table of what an agreement alone would take."""
+def test_requested_cascade_keeps_accuracy_with_labels(tmp_path: Path) -> None:
+    """The under-load cascade and the table of cascades consider agreement only."""
     truth = np.random.default_rng(0).integers(0, CLASSES, 1500)
     members = np.stack([scores(truth, right, seed) for seed, right in enumerate((0.8, 0.85, 0.9, 0.97, 1.0))])
     labelled, unlabelled = report(tmp_path, members, truth, agreement=0.95), report(tmp_path, members, agreement=0.95)
@@ -75,7 +75,7 @@ def test_a_cascade_that_is_asked_for_keeps_accuracy_where_labels_tell_of_it(tmp_
         assert alone.items() <= found.items()
 
 
-def test_weights_leave_out_who_only_guesses(tmp_path: Path) -> None:
+def test_random_members_get_lower_weights(tmp_path: Path) -> None:
     truth = np.random.default_rng(0).integers(0, CLASSES, 1000)
     members = np.stack([scores(truth, 0.8, 1), scores(truth, 0.0, 2), scores(truth, 0.0, 3), scores(truth, 0.8, 4)])
     weights = report(tmp_path, members, truth)["weights"]
@@ -83,19 +83,19 @@ def test_weights_leave_out_who_only_guesses(tmp_path: Path) -> None:
     assert min(weights["members"]["m0"], weights["members"]["m3"]) > weights["members"]["m1"]
 
 
-def test_weights_promise_nothing_where_all_is_noise(tmp_path: Path) -> None:
-    """Judged on the rows that they were chosen by, they would seem better."""
+def test_weights_fitted_to_noise_are_not_significant(tmp_path: Path) -> None:
+    """Without cross-validation they would look like an improvement."""
     truth = np.random.default_rng(0).integers(0, CLASSES, 300)
     members = np.stack([scores(truth, 0.0, seed) for seed in range(8)])
     assert report(tmp_path, members, truth)["weights"]["withinChance"]
 
 
-def test_too_few_rows_have_no_say_in_weights(tmp_path: Path) -> None:
+def test_weights_are_not_fitted_on_few_rows(tmp_path: Path) -> None:
     truth = np.arange(20) % CLASSES
     assert "weights" not in report(tmp_path, np.stack([scores(truth, 0.9, 0), scores(truth, 0.1, 1)]), truth)
 
 
-def test_without_labels_members_are_held_against_the_whole(tmp_path: Path) -> None:
+def test_unlabelled_members_are_scored_by_agreement(tmp_path: Path) -> None:
     truth = np.random.default_rng(0).integers(0, CLASSES, 500)
     found = report(tmp_path, np.stack([scores(truth, 0.9, 0), scores(truth, 0.9, 1), scores(truth, 0.2, 2)]))
     assert found["measure"] == "agreement" and found["ensemble"]["score"] == 1.0 and "weights" not in found
@@ -103,7 +103,7 @@ def test_without_labels_members_are_held_against_the_whole(tmp_path: Path) -> No
     assert 0 < found["disagreement"]["rows"] < 1
 
 
-def test_numbers_are_judged_by_their_error(tmp_path: Path) -> None:
+def test_values_are_scored_by_rmse(tmp_path: Path) -> None:
     truth = np.linspace(0, 1, 200)[:, None]
     members = np.stack([truth + 0.1, truth - 0.1]).astype(np.float32)
     output = TensorSpec(name="y", datatype=Datatype.FP32, shape=(1,))
@@ -115,7 +115,7 @@ def test_numbers_are_judged_by_their_error(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("rule", [rule for rule in Rule if rule is not Rule.STACKING])
 @pytest.mark.parametrize("predictions", [Predictions.PROBABILITIES, Predictions.LOGITS])
-def test_every_rule_combines_some_members_as_it_does_all(rule: Rule, predictions: Predictions) -> None:
+def test_subset_equals_ensemble_of_those_members(rule: Rule, predictions: Predictions) -> None:
     values = np.random.default_rng(1).random((4, 30, CLASSES)).astype(np.float32)
     members = MemberOutputs(values, (1.0, 2.0, 3.0, 4.0), Combination(rule=rule, predictions=predictions))
     alone = MemberOutputs(values[[1, 3]], (2.0, 4.0), members.combination)
@@ -125,7 +125,7 @@ def test_every_rule_combines_some_members_as_it_does_all(rule: Rule, predictions
 
 
 @given(st.integers(1, 5), st.integers(0, 10**6))
-def test_no_subset_of_the_frontier_is_dearer_and_no_better(count: int, seed: int) -> None:
+def test_frontier_is_pareto_optimal(count: int, seed: int) -> None:
     random = np.random.default_rng(seed)
     truth = random.integers(0, CLASSES, 40)
     members = MemberOutputs(random.random((count, 40, CLASSES)), (1.0,) * count, Combination())
@@ -139,7 +139,7 @@ def test_no_subset_of_the_frontier_is_dearer_and_no_better(count: int, seed: int
     assert [one.loss for one in found] == sorted((one.loss for one in found), reverse=True)
 
 
-def test_many_members_are_not_tried_in_every_set(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_ensemble_uses_backward_elimination(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(selection, "_MAX_EXHAUSTIVE_VALUES", 1000)
     truth = np.random.default_rng(0).integers(0, CLASSES, 300)
     values = np.stack([scores(truth, 0.9 if i < 3 else 0.1, i) for i in range(12)])
@@ -147,18 +147,18 @@ def test_many_members_are_not_tried_in_every_set(monkeypatch: pytest.MonkeyPatch
     assert set(found[-1].members) >= {0, 1, 2} and len(found[-1].members) < 12
 
 
-def test_confidence_that_is_kept_is_well_calibrated() -> None:
+def test_calibration_error_detects_overconfidence() -> None:
     random = np.random.default_rng(0)
     sure = random.uniform(0.5, 1, 20_000)
-    answers = np.stack([sure, 1 - sure], axis=1)
-    kept = calibration(answers, (random.random(20_000) > sure).astype(int))
-    broken = calibration(answers, (random.random(20_000) > 0.5).astype(int))
+    predictions = np.stack([sure, 1 - sure], axis=1)
+    kept = calibration(predictions, (random.random(20_000) > sure).astype(int))
+    broken = calibration(predictions, (random.random(20_000) > 0.5).astype(int))
     assert kept is not None and broken is not None
     assert kept.error < 0.02 < 0.2 < broken.error
-    assert calibration(answers * 3, np.zeros(20_000, int)) is None, "no distribution"
+    assert calibration(predictions * 3, np.zeros(20_000, int)) is None, "no distribution"
 
 
-def test_chance_needs_rows_to_be_ruled_out() -> None:
+def test_significance_needs_enough_rows() -> None:
     better, worse = np.zeros(1000), np.zeros(1000)
     worse[::10] = 1.0
     assert not is_within_chance(better, worse)
@@ -166,7 +166,7 @@ def test_chance_needs_rows_to_be_ruled_out() -> None:
     assert is_within_chance(better, better)
 
 
-def test_a_lone_probability_is_that_of_the_second_class() -> None:
-    answers = np.array([[0.2], [0.7], [0.9]])
-    assert Accuracy(np.array([0, 1, 0]), scored=True).losses(answers).tolist() == [0, 0, 1]
+def test_single_probability_is_of_positive_class() -> None:
+    predictions = np.array([[0.2], [0.7], [0.9]])
+    assert Accuracy(np.array([0, 1, 0]), scored=True).losses(predictions).tolist() == [0, 0, 1]
     assert RootMeanSquaredError(np.zeros((3, 1))).score(np.array([1.0, 1.0, 1.0])) == 1.0

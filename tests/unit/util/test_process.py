@@ -1,4 +1,4 @@
-"""No process outlives the one that started it, however that ended."""
+"""A child process does not outlive its parent, however the parent ends."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ signal.pause()
 
 
 @pytest.mark.parametrize("script", [STARTED_IN_A_THREAD, FORKED], ids=["started in a thread", "forked"])
-def test_a_stopped_process_ends_with_a_parent_that_is_killed(script: str, tmp_path) -> None:
+def test_stopped_child_dies_with_killed_parent(script: str, tmp_path) -> None:
     (tmp_path / "parent.py").write_text(script)
     parent = subprocess.Popen([sys.executable, tmp_path / "parent.py"], stdout=subprocess.PIPE, text=True)
     assert parent.stdout is not None
@@ -62,15 +62,15 @@ if os.fork() == 0:
     signal.alarm(10)
     os.read(0, 1)
     die_with_parent(parent)
-    os.write(1, b"tied to nobody")
+    os.write(1, b"not terminated")
     os._exit(0)
 print("forked", flush=True)
 signal.pause()
 """
 
 
-def test_a_process_whose_parent_is_gone_already_ends(tmp_path) -> None:
-    """Also while nobody has asked what became of that one: it is a zombie until then."""
+def test_child_exits_if_parent_is_already_dead(tmp_path) -> None:
+    """This also holds while the parent is a zombie."""
     (tmp_path / "parent.py").write_text(LATE)
     parent = subprocess.Popen(
         [sys.executable, tmp_path / "parent.py"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True

@@ -1,4 +1,4 @@
-"""Termination messages: what goes in comes out, within what Kubernetes keeps."""
+"""Termination messages round-trip within the size that Kubernetes keeps."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ def test_a_whole_profile_fits() -> None:
 
 @settings(deadline=None)
 @given(st.lists(st.dictionaries(st.text(max_size=20), st.text(max_size=200) | st.integers(), max_size=8), max_size=20))
-def test_what_does_not_fit_is_left_out_at_the_end(given_records: list[dict[str, Any]]) -> None:
+def test_trailing_records_are_dropped_to_fit(given_records: list[dict[str, Any]]) -> None:
     text = pack(given_records)
     assert len(text) <= MAX_BYTES
     found = unpack(text)
     assert found == given_records[: len(found)]
 
 
-# Without a time: a test is known by its parameter, and every process must find the same tests.
+# mtime=0 keeps the test IDs identical in all xdist workers.
 @pytest.mark.parametrize(
     "text",
     [
@@ -45,7 +45,7 @@ def test_what_does_not_fit_is_left_out_at_the_end(given_records: list[dict[str, 
         base64.b64encode(gzip.compress(b" " * 2**24, mtime=0)).decode(),
     ],
 )
-def test_anything_else_is_no_profile(text: str) -> None:
+def test_unpack_rejects_other_text(text: str) -> None:
     with pytest.raises(ValueError, match="no packed records"):
         unpack(text)
 
@@ -56,7 +56,7 @@ def test_a_reason_is_one_line() -> None:
     assert len(format_reason(ValueError("é" * 4000)).encode()) <= MAX_BYTES
 
 
-def test_a_message_that_cannot_be_left_is_no_failure(tmp_path: Path) -> None:
+def test_write_errors_are_ignored(tmp_path: Path) -> None:
     write_message("x", tmp_path / "absent" / "log")
     write_message("x", None)
     write_message("x", tmp_path / "log")

@@ -1,4 +1,4 @@
-"""Elements that travel otherwise than they are held come through whole, and nothing else comes through."""
+"""BYTES and BF16 elements round-trip, and malformed input is rejected."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ from ensemble_runtime.util.wire_elements import (
 
 
 @pytest.fixture(autouse=True, scope="module")
-def short_pieces() -> Any:
-    """So that a few texts take several."""
+def small_chunks() -> Any:
+    """Use tiny chunks, so that a few texts span several."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(wire_elements, "_CHUNK_TEXTS", 3)
         yield
@@ -37,14 +37,14 @@ TEXTS = st.lists(st.text(st.characters(codec="utf-8", exclude_characters="\0"), 
 
 
 @given(TEXTS)
-def test_texts_come_through_as_they_are(texts: list[bytes]) -> None:
+def test_texts_round_trip(texts: list[bytes]) -> None:
     assert decode_texts(encode_texts(texts), len(texts)) == texts
     assert validate_texts(texts, 48) == texts
     assert encode_elements(np.array(texts, "S48")) == encode_texts(texts)
 
 
 @given(st.binary(max_size=40), st.integers(0, 5))
-def test_any_other_bytes_are_read_as_so_many_texts_or_refused(raw: bytes, count: int) -> None:
+def test_arbitrary_bytes_are_decoded_or_rejected(raw: bytes, count: int) -> None:
     with contextlib.suppress(ValueError):
         found = decode_texts(raw, count)
         assert len(found) == count and encode_texts(found) == raw
@@ -52,12 +52,13 @@ def test_any_other_bytes_are_read_as_so_many_texts_or_refused(raw: bytes, count:
 
 
 @given(TEXTS | st.lists(st.binary(max_size=12)), st.integers(-1, 1), st.integers(1, 12))
-def test_texts_are_written_as_they_are_or_refused(texts: list[bytes], off: int, width: int) -> None:
+def test_decode_into_matches_decode_and_validate(texts: list[bytes], off: int, width: int) -> None:
     into = np.full(max(0, len(texts) + off), b"before", f"S{width}")
     try:
         expected = validate_texts(decode_texts(encode_texts(texts), len(into)), width)
     except ValueError as error:
-        one_fault = off == 0 or all(text.isalpha() and len(text) <= width for text in texts)  # of two, either is told
+        # with two errors, either may be reported
+        one_fault = off == 0 or all(text.isalpha() and len(text) <= width for text in texts)
         with pytest.raises(ValueError, match=re.escape(str(error)) if len(texts) <= 3 and one_fault else None):
             decode_texts_into(encode_texts(texts), into)
     else:
@@ -66,7 +67,7 @@ def test_texts_are_written_as_they_are_or_refused(texts: list[bytes], off: int, 
 
 
 @given(st.lists(st.integers(0, 2**32 - 1), min_size=1))
-def test_bf16_is_rounded_as_others_round_it(bits: list[int]) -> None:
+def test_bf16_rounding_matches_ml_dtypes(bits: list[int]) -> None:
     numbers = np.array(bits, "<u4").view("<f4")
     with np.errstate(all="ignore"):
         expected = numbers.astype(ml_dtypes.bfloat16).astype(np.float32)

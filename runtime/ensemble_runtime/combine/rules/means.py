@@ -16,7 +16,7 @@ EPSILON = 1e-7
 _LOG_OF_ZERO = -1e6
 """Finite, so that a member of weight 0 cannot veto, and so low that any real share of it still yields zero."""
 _SUM_TOLERANCE = 0.02
-"""How far a member's probabilities may be from a sum of 1: FP16 and quantised models are imprecise."""
+"""The tolerance for the sum of a member's probabilities: FP16 and quantised models are imprecise."""
 
 
 class WeightedMean(ElementwiseRule):
