@@ -20,3 +20,7 @@ def carried(row_bytes: int, request_rows: int) -> float:
 def gateways_needed(rate: float, row_bytes: int, request_rows: int) -> int:
     """Return the number of gateways that sustain `rate`, capped at the supported maximum."""
     return max(1, min(MAX_GATEWAYS, math.ceil(rate / carried(row_bytes, request_rows))))
+
+
+# Released alias.
+MOST_GATEWAYS = MAX_GATEWAYS

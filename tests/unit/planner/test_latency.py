@@ -81,7 +81,7 @@ def test_latency_grows_with_load_and_diverges_at_overload() -> None:
     assert math.isinf(times[-1])
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 6))])
 def test_simulated_throughput_matches_plan(draw: Callable[..., Problem], seed: int) -> None:
     plan = make_plan(draw(seed, max_devices=6), evaluations=200)
     instance = build(plan.problem, every_batch=True)

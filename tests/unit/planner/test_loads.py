@@ -79,7 +79,7 @@ def test_load_scales_member_cost(draw: Draw, seed: int) -> None:
     assert served == pytest.approx({m.name: plan.rate * m.load for m in problem.members})
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 6))])
 def test_cascade_plan_is_near_exact_optimum(draw: Draw, seed: int) -> None:
     problem = staged(draw(seed, max_devices=4, max_members=4), seed)
     try:
@@ -90,7 +90,7 @@ def test_cascade_plan_is_near_exact_optimum(draw: Draw, seed: int) -> None:
     assert 0.99 * make_plan(problem, evaluations=1, exact_nodes=300).rate <= plan.rate <= best.bound * (1 + 1e-6)
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 6))])
 def test_simulated_cascade_throughput_matches_plan(draw: Draw, seed: int) -> None:
     problem = staged(draw(seed, max_devices=6), seed)
     plan = make_plan(problem, evaluations=200)
@@ -100,7 +100,7 @@ def test_simulated_cascade_throughput_matches_plan(draw: Draw, seed: int) -> Non
 
 @pytest.mark.parametrize("rows", [1, 16])
 @pytest.mark.parametrize("part", [0.2, 0.6])
-@pytest.mark.parametrize("seed", [1, 3, 5])
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (3, 5))])
 def test_cascade_latency_model_approximates_simulation(draw: Draw, seed: int, part: float, rows: int) -> None:
     plan = make_plan(staged(draw(seed, max_devices=6, max_members=6), seed), evaluations=100)
     line = drawn(plan)

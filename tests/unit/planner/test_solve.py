@@ -89,7 +89,7 @@ def test_more_devices_or_memory_never_lower_rate(draw: Draw, seed: int) -> None:
         assert make_plan(richer, evaluations=50, exact_nodes=300).rate >= rate * 0.999
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(5, 20))])
 def test_plan_is_within_one_percent_of_optimum(draw: Draw, seed: int) -> None:
     problem = draw(seed, max_devices=4, max_members=4)
     try:

@@ -37,7 +37,7 @@ def cells(plan: Plan) -> dict[tuple[str, str, str], int]:
     return {(device.node, device.name, member): size for device, member, size in plan.cells}
 
 
-@pytest.mark.parametrize("seed", [2, 5, 8])
+@pytest.mark.parametrize("seed", [2, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (5, 8))])
 def test_chosen_first_stage_is_near_optimal(draw: Draw, seed: int) -> None:
     problem = draw(seed, max_devices=5, max_members=5)
     plan = make_plan(with_open_stages(problem), evaluations=150)
@@ -63,7 +63,7 @@ def test_member_on_underused_device_joins_first_stage() -> None:
     assert plan.rate == pytest.approx(8 / (2 * 0.01 + 2 * 0.1 * 0.01))
 
 
-@pytest.mark.parametrize("seed", [2, 4, 8])
+@pytest.mark.parametrize("seed", [2, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (4, 8))])
 def test_stages_are_recovered_from_cells(draw: Draw, seed: int) -> None:
     """Running replicas and previously measured plans depend on this."""
     plan = make_plan(with_open_stages(draw(seed)), evaluations=100)
