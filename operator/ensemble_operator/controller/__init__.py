@@ -1,1 +1,1 @@
-"""Keeps it so: watches, plans, applies, observes, and reports what it sees."""
+"""Kubernetes controller for InferenceEnsemble."""

@@ -1,4 +1,4 @@
-"""Starts the operator: ``python -m ensemble_operator.controller``."""
+"""Entry point of the operator: ``python -m ensemble_operator.controller``."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from ensemble_runtime.errors import EnsembleError
 
 
 def main() -> None:
-    """Run until SIGTERM or SIGINT; the exit code tells why it ended."""
+    """Run the operator until SIGTERM or SIGINT, and exit with the error's code on failure."""
     _build_parser().parse_args()
-    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # of the planning process; see `extras.start`
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # for the planning process; see `extras.start`
     try:
         asyncio.run(run(Settings.from_environment(os.environ)))
     except EnsembleError as error:

@@ -1,4 +1,4 @@
-"""Exponential back-off after failures."""
+"""Exponential backoff after failures."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _RETENTION_SECONDS = 600.0
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """A failure: what was said, how often in a row, and the end of its pause (monotonic clock)."""
+    """The last error of a key, its number of consecutive failures, and the end of its backoff."""
 
     message: str
     count: int
@@ -19,47 +19,47 @@ class Failure:
 
 
 class Backoff:
-    """Failures by what failed. Times are given, in seconds of a monotonic clock."""
+    """Per-key exponential backoff. Callers pass the time, in seconds of a monotonic clock."""
 
     def __init__(self, first: float = 1.0, longest: float = 300.0) -> None:
-        """`first` and `longest`: seconds of the pauses."""
+        """Start with a delay of `initial` seconds and double it up to `maximum`."""
         self._first, self._longest = first, longest
         self._failures: dict[Hashable, Failure] = {}
         self._looked = -math.inf
 
     def failed(self, key: Hashable, message: str, now: float) -> None:
-        """It failed (once more)."""
+        """Record a failure and start the next, longer delay."""
         count = self._failures[key].count + 1 if key in self._failures else 1
         pause = min(self._longest, self._first * 2.0 ** min(count - 1, 30))
         self._failures[key] = Failure(message, count, now + pause)
 
     def worked(self, key: Hashable) -> None:
-        """It worked: the next failure is the first again."""
+        """Clear a key's failures after a success."""
         self._failures.pop(key, None)
 
     def waits(self, key: Hashable, now: float) -> bool:
-        """Whether it failed and its pause is not over."""
+        """Return whether the key is in backoff."""
         failure = self._failures.get(key)
         return failure is not None and now < failure.until
 
     def resting(self, now: float) -> dict[Hashable, str]:
-        """What failed and rests, with what was said."""
+        """Return the last error of every key that is in backoff."""
         return {key: failure.message for key, failure in self._failures.items() if now < failure.until}
 
     def told(self, key: Hashable) -> str | None:
-        """What was said when it failed last; None where it has not."""
+        """Return the key's last error, or None if it has not failed."""
         return self._failures[key].message if key in self._failures else None
 
     def has(self, key: Hashable) -> bool:
-        """Whether it failed last."""
+        """Unused."""
         return key in self._failures
 
     def look(self, now: float) -> None:
-        """Everything whose pause is over now is being tried again; what failed long ago is forgotten."""
+        """Mark the delays that have ended by `now` as handled, and drop old failures."""
         self._looked = now
         for key in [k for k, f in self._failures.items() if f.until + _RETENTION_SECONDS < now]:
             del self._failures[key]
 
     def next_due(self) -> float:
-        """When the next pause ends since the last look; infinity where there is none."""
+        """Return when the next unhandled delay ends, or infinity."""
         return min((f.until for f in self._failures.values() if f.until > self._looked), default=math.inf)

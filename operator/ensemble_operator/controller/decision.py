@@ -1,4 +1,4 @@
-"""What is decided about each ensemble, and about the cluster as a whole."""
+"""Typed input and output of the scheduler."""
 
 from __future__ import annotations
 
@@ -41,9 +41,6 @@ from ensemble_operator.profiles.profile import Point
 from ensemble_runtime.config import Partition
 from ensemble_runtime.errors import EnsembleError
 
-# The state of the cluster that decisions are made from, by kind.
-
-
 GIVEN_UP = ("", "given-up")
 """Key of what was told of profiling: namespace and name of a pod that is not tried now -> why."""
 REFUSED = ("", "refused")
@@ -54,7 +51,7 @@ REACHED = ("", "reached")
 """Key of what pods of cascades count: uid of an ensemble -> the share of the rows that comes to each stage."""
 
 ObjectKey = tuple[str, str]
-"""Namespace and name."""
+"""Namespace and name. The namespace of a cluster-scoped object is empty."""
 State = Mapping[Any, Any]
 """Records by (kind, namespace, name), and what was told of profiling."""
 
@@ -124,37 +121,36 @@ def _parse_static_inventory(maps: Mapping[ObjectKey, Mapping[str, str]]) -> tupl
 
 
 ProfileKey = tuple[str, str, str, Partition | None]
-"""What a profile is of: the model's digest (its address where that is not known), the device type, the precision; on a
-pair of devices also what the split is to be best at."""
+"""Model digest (its URI if unknown), device type, precision, and for a device pair the partition objective."""
 
 
 @dataclass(frozen=True, slots=True)
 class MissingProfile:
-    """A profile that an ensemble waits for."""
+    """A profile that an ensemble needs and that has not been measured."""
 
     want: ProfileKey
     member: str
     device: Device | None
-    """A free device to measure on, of a pair the first; None: there is none now."""
+    """A free device to profile on (the first of a pair), or None if there is none."""
     given_up: str | None = None
-    """Why it is not measured now: what its last pod said."""
+    """The error of the last attempt, while retries are in backoff."""
     measuring: bool = False
-    """Whether the pod that measures it is there."""
+    """Whether the profiling pod exists."""
     trouble: str | None = None
-    """Why that pod does not run."""
+    """The reason why the profiling pod is not running."""
     awaits: str | None = None
-    """The pool that a node is to come from for that pod."""
+    """The node pool that has to scale up for the profiling pod."""
     second: Device | None = None
-    """The cores beside the device, where a pair is measured."""
+    """The CPU device of a pair."""
     pod: str = ""
-    """Name of the pod that measures it."""
+    """Name of the profiling pod."""
     known: tuple[Point, ...] = ()
-    """What was measured earlier, where just the costs as a fold are missing."""
+    """Points that were measured earlier, if only the fusion costs are missing."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeviceSupply:
-    """What an ensemble's plan could choose from."""
+    """The number and inventory sources of the devices that an ensemble may use."""
 
     devices: int = 0
     free: int = 0
@@ -163,82 +159,78 @@ class DeviceSupply:
 
 @dataclass(frozen=True, slots=True)
 class Rollback:
-    """A rollback: the present spec did not become ready in time, and an earlier one is served."""
+    """A rollback: the current spec did not become ready in time, so an earlier one is served."""
 
     edition: str
-    """The one that is given up."""
+    """The spec revision that failed."""
     message: str
-    """Why it is."""
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """The decision about an ensemble."""
+    """The scheduler's result for one ensemble."""
 
     fault: str | None = None
-    """Why the spec is refused; what runs goes on."""
+    """The validation error of the spec. Running pods keep serving."""
     suspended: bool = False
     dry: bool = False
-    """The plans are to be shown, not carried out."""
+    """Whether the plans are only reported, not applied."""
     digests: Mapping[str, str] = field(default_factory=dict)
-    """Model digest of each member, as far as known."""
+    """Model digest by member, if known."""
     rows: RowSize | None = None
-    """Those that its models are measured with."""
+    """The row size that its models are profiled with."""
     revision: str | None = None
     missing: tuple[MissingProfile, ...] = ()
     beside: tuple[MissingProfile, ...] = ()
-    """Costs as folds that are measured beside what runs, and not waited for."""
+    """Fusion costs to profile in the background. Planning does not wait for them."""
     plans: Mapping[int, Plan] = field(default_factory=dict)
-    """By the number of the copy."""
+    """Plan by replica index."""
     frozen: bool = False
-    """What runs is to be left as it is: nothing can take its place yet."""
+    """Whether running pods must stay unchanged because nothing can replace them yet."""
     waiting: str | None = None
-    """Why copies have no plan."""
+    """The reason why some replicas have no plan."""
     accelerated: Mapping[int, frozenset[str]] = field(default_factory=dict)
-    """By copy, the members that run on GPUs, or ran there last, where they are not to go to cores unasked."""
+    """By replica, the members that last ran on GPUs and must not fall back to CPU."""
     preempted_by: str | None = None
     stranded: frozenset[int] = frozenset()
-    """Copies that have lost devices and have no plan: what is left of them stays as it is."""
+    """Replicas that lost devices and have no plan. Their remaining pods are kept."""
     taken: frozenset[tuple[str, str]] = frozenset()
-    """Node and name of devices that these leave: others have them, or they are not what they were planned as."""
+    """Node and name of the devices that stranded replicas must release: reassigned, or not the planned type."""
     supply: DeviceSupply = DeviceSupply()
-    """Of an ensemble that waits. It changes with every other ensemble: who has a plan is not to be looked at again."""
+    """Set only while waiting: it changes with every other ensemble and would trigger needless reconciles."""
     carried: str | None = None
-    """The spec that is carried out where that is not the one asked for, as canonical JSON."""
+    """The spec to apply, as canonical JSON, if it differs from the desired one."""
     away: frozenset[str] = frozenset()
-    """Of the nodes that its pods are on, those that are gone or not heard of."""
+    """Nodes of its pods that are deleted or NotReady."""
     rollback: Rollback | None = None
-    """Where the change to what is asked for was given up: plans and digests are those of what served before."""
+    """Set if the rollout failed. Plans and digests then belong to the last good spec revision."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterOverview:
-    """The devices of the cluster."""
+    """Cluster-wide results of a scheduling cycle."""
 
     devices: Mapping[tuple[str, str], int]
-    """(type, 'used' or 'free') -> how many."""
+    """Device count by type and by 'used' or 'free'."""
     notes: tuple[str, ...] = ()
-    """Why devices that are there are not offered."""
+    """Reasons why existing devices are not available."""
     learnt: str = ""
-    """What is known of node pools, to be kept for an operator that starts."""
+    """The observed node shapes of the pools, serialized so that they survive a restart."""
 
 
 OVERVIEW = ("", "")
 """The key of the Overview among decisions, which are by (namespace, name)."""
 
 
-# Ensembles as their manifests' models: each document is parsed once for as long as it stays as it is.
-
-
 class EnsembleParser:
-    """By uid, the last document and what it says."""
+    """Parses and validates ensembles, and caches the result by UID until the spec changes."""
 
     def __init__(self) -> None:
-        """Know none yet."""
+        """Start with an empty cache."""
         self._known: dict[str, tuple[str, InferenceEnsemble | str]] = {}
 
     def of(self, record: EnsembleRecord, document: str | None = None) -> InferenceEnsemble | str:
-        """An ensemble, or what is wrong with its spec; `document`: another spec than the record's."""
+        """Return the ensemble or its validation error. `document` overrides the record's spec."""
         document = record.document if document is None else document
         known = self._known.get(record.uid)
         if known is None or known[0] != document:
@@ -246,7 +238,7 @@ class EnsembleParser:
         return known[1]
 
     def forget_all_but(self, uids: Container[str]) -> None:
-        """Forget ensembles that are gone."""
+        """Drop the entries of all other ensembles."""
         for uid in [uid for uid in self._known if uid not in uids]:
             del self._known[uid]
 

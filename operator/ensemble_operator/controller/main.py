@@ -1,7 +1,4 @@
-"""Registration and start-up: kopf watches, and its handlers only update the cache and wake the loop.
-
-Only `on.event` handlers are registered: kopf then writes nothing to any object, neither annotations nor finalizers.
-"""
+"""Starts the operator's tasks: watches, reconciler, pod observer, CRD check and Lease renewal."""
 
 from __future__ import annotations
 
@@ -51,24 +48,24 @@ from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.logs import JsonFormatter
 
 PART_OF_SELECTOR = "app.kubernetes.io/part-of=ensembles"
-"""What the operator makes bears this label, and a static inventory has to: nothing else of these kinds is watched."""
+"""Label selector for child resources. The operator's objects carry the label, and a static inventory must too."""
 _LIVENESS_SECONDS = 180.0
-"""Longer than planning and a round of retries against a server that is away."""
+"""Heartbeat timeout. It exceeds the planning time plus a round of retries against an unreachable server."""
 _MIB = 2**20
 
 logger = logging.getLogger(__name__)
 
 
 class OperatorError(EnsembleError):
-    """The operator cannot run; the message says why."""
+    """The operator cannot run."""
 
 
 async def run(settings: Settings) -> None:
-    """Run the operator until it is told to stop.
+    """Run the operator until it is stopped.
 
     Raises:
-        KubeError: The API server refuses what the operator needs.
-        OperatorError: A part of it has ended by itself.
+        KubeError: The API server rejected a required request.
+        OperatorError: The CRDs are not installed.
     """
     _configure_logging(settings)
     metrics, cache, pulse = Metrics(), ObjectCache(), Heartbeat(_LIVENESS_SECONDS)
@@ -115,10 +112,10 @@ async def run(settings: Settings) -> None:
 
 
 async def discover_resources(kube: KubeClient, settings: Settings) -> dict[Resource, str]:
-    """The kinds that can be looked at, each with the selector of its labels.
+    """Return the resources to watch, each with its label selector.
 
     Raises:
-        OperatorError: The CRDs are not there.
+        OperatorError: The CRDs are not installed.
     """
     if not await kube.served(ENSEMBLES):
         raise OperatorError("the API server does not serve inferenceensembles.ensembles.dev/v1alpha1: install the CRDs")
@@ -139,9 +136,9 @@ async def discover_resources(kube: KubeClient, settings: Settings) -> dict[Resou
 
 
 def build_registry(sources: Mapping[Resource, str], note: Any) -> kopf.OperatorRegistry:
-    """The handlers; `note` is given a kind and a raw event."""
+    """Register the login handler, and pass every raw event of `resources` to `on_event`."""
     registry = kopf.OperatorRegistry()
-    kopf.on.login(registry=registry)(login)  # else kopf imports another client for it
+    kopf.on.login(registry=registry)(login)  # otherwise kopf imports another client library
     for resource in sources:
         kopf.on.event(resource.group, resource.version, resource.plural, id=resource.plural, registry=registry)(
             _make_handler(resource, note)
@@ -157,7 +154,7 @@ def _make_handler(kind: Resource, note: Any) -> Any:
 
 
 def kopf_settings(sources: Mapping[Resource, str]) -> kopf.OperatorSettings:
-    """How kopf watches: server-side filters, no scanning for namespaces and CRDs, nothing posted."""
+    """Configure kopf: server-side label selectors, no namespace or CRD scanning, and no Events."""
     settings = kopf.OperatorSettings()
     settings.posting.enabled = False
     settings.scanning.disabled = True
@@ -185,7 +182,7 @@ def _handle_event(
 
 
 def _record_request(metrics: Metrics, pulse: Heartbeat, verb: str, kind: str, status: int) -> None:
-    """Each attempt at a request is a sign of life: a server that is away is no reason to restart the operator."""
+    """Count a request attempt as a heartbeat too: an unreachable API server is no reason to restart the operator."""
     metrics.request(verb, kind, status)
     pulse.beat()
 
@@ -195,7 +192,7 @@ async def _await_task(task: asyncio.Task[None]) -> None:
 
 
 async def _run_until_first_exit(*jobs: Coroutine[Any, Any, None]) -> None:
-    """Run all; when one ends, by order or by failure, the others do too."""
+    """Run all jobs until one returns or fails, then cancel the others."""
     tasks = [asyncio.create_task(job) for job in jobs]
     done, rest = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     for task in rest:
@@ -216,11 +213,6 @@ def _configure_logging(settings: Settings) -> None:
     logging.getLogger("kopf").setLevel(logging.WARNING)
 
 
-# Checks that the API server has this operator's CRDs: it silently drops fields that its CRDs lack.
-#
-# Helm's upgrade brings new CRDs with the chart, but not where they are installed by other means.
-
-
 _CRD_CHECK_SECONDS = 300.0
 _MAX_LOGGED_FIELDS = 5
 _SERVER_MANAGED_FIELDS = frozenset({"apiVersion", "kind", "metadata"})
@@ -230,12 +222,16 @@ _Schema = Mapping[str, Any]
 
 
 async def monitor_crds(kube: KubeClient, metrics: Metrics) -> None:
-    """Look every few minutes, until cancelled; what is missing is told once, and counted in a metric."""
+    """Periodically check for outdated CRDs, log each new finding once, and export a metric.
+
+    The API server silently prunes fields that its CRDs lack. `helm upgrade` updates the CRDs, but other installation
+    methods may not.
+    """
     told: tuple[str, ...] = ()
     while True:
         try:
             missing = await find_missing_crd_fields(kube)
-        except KubeError as error:  # what needs the server reports it; this can wait
+        except KubeError as error:  # the reconciler reports API errors
             logger.debug("cannot look at the schemas: %s", error)
         else:
             metrics.outdated.set(len(missing))
@@ -252,22 +248,22 @@ async def monitor_crds(kube: KubeClient, metrics: Metrics) -> None:
 
 
 async def find_missing_crd_fields(kube: KubeClient) -> tuple[str, ...]:
-    """Fields of the operator's CRDs that the API server does not know, by kind and path.
+    """Return the fields of the operator's CRDs that the API server lacks, as kind and path.
 
     Raises:
-        KubeError: The API server does not say.
+        KubeError: The schemas cannot be read.
     """
     served = await kube.schemas(ENSEMBLES)
     found: list[str] = []
     for crd in crds().values():
         kind = crd["spec"]["names"]["kind"]
-        if kind in served:  # it is published a moment after the CRD is there
+        if kind in served:  # a schema is published shortly after its CRD is created
             found += _missing_paths(crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"], served[kind], kind)
     return tuple(found)
 
 
 def _missing_paths(ours: _Schema, theirs: _Schema, path: str) -> Iterator[str]:
-    """Paths of what our schema has and theirs lacks."""
+    """Yield the paths that the operator's schema has and the served one lacks."""
     known = theirs.get("properties", {})
     for name, field in ours.get("properties", {}).items():
         if "." not in path and name in _SERVER_MANAGED_FIELDS:

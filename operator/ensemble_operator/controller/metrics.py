@@ -1,4 +1,4 @@
-"""The operator's own figures, in Prometheus' format."""
+"""The operator's Prometheus metrics, and its /metrics and /healthz endpoints."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _DURATION_BUCKETS = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
 
 
 class Metrics:
-    """All figures, in a registry of their own."""
+    """All operator metrics, in their own registry."""
 
     def __init__(self) -> None:
         self.registry = CollectorRegistry()
@@ -72,18 +72,18 @@ class Metrics:
         )
 
     def request(self, verb: str, kind: str, status: int) -> None:
-        """Count a request; status 0 stands for no answer."""
+        """Count an API request. Status 0 means that there was no response."""
         self.requests.labels(verb, kind, status or "none").inc()
 
     def show_devices(self, counts: Mapping[tuple[str, str], int]) -> None:
-        """Show how many devices there are, by type and by 'used' or 'free'."""
+        """Set the device counts, by type and by 'used' or 'free'."""
         kinds = {kind for kind, _ in counts}
         _set_gauge(
             self._devices, {(kind, use): counts.get((kind, use), 0) for kind in kinds for use in ("used", "free")}
         )
 
     def show_ensembles(self, conditions: Iterable[Mapping[str, str]]) -> None:
-        """Show how many ensembles have which condition; each is told as condition type -> status."""
+        """Set the ensemble counts per condition, from one mapping of condition type to status per ensemble."""
         tally = Tally(item for one in conditions for item in one.items())
         for kind in ConditionType:
             for status in ("True", "False", "Unknown"):
@@ -97,14 +97,11 @@ def _set_gauge(gauge: Gauge, tally: Mapping[tuple[str, str], int]) -> None:
         gauge.labels(*labels).set(count)
 
 
-# The operator's endpoints: /healthz, which proves that the loop runs, and /metrics.
-
-
 class Heartbeat:
-    """The heartbeat of the loop."""
+    """Liveness signal of the reconcile loop."""
 
     def __init__(self, patience: float) -> None:
-        """`patience`: seconds without a beat after which the loop counts as stuck."""
+        """Consider the loop stuck after `timeout` seconds without a heartbeat."""
         self._patience = patience
         self._last = time.monotonic()
 
@@ -113,7 +110,7 @@ class Heartbeat:
         self._last = time.monotonic()
 
     def fault(self) -> str | None:
-        """Why the operator is to be restarted; None while it lives."""
+        """Return the reason why the liveness probe fails, or None."""
         silent = time.monotonic() - self._last
         return f"the loop has not turned for {silent:.0f} s" if silent > self._patience else None
 
@@ -122,13 +119,13 @@ class Heartbeat:
 async def serve_health_and_metrics(
     *, liveness_port: int, metrics_port: int, fault: Callable[[], str | None], registry: CollectorRegistry
 ) -> AsyncIterator[tuple[int, int]]:
-    """Serve /healthz and /metrics meanwhile; gives the ports that they are at.
+    """Serve /healthz and /metrics while the context is open, and yield the two ports.
 
     Args:
-        liveness_port: 0: any free one.
-        metrics_port: As above; both may be the same port.
-        fault: Why the operator is not well; None: it is.
-        registry: What to show.
+        liveness_port: Port of /healthz; 0 picks a free one.
+        metrics_port: Port of /metrics; 0 picks a free one. It may equal `liveness_port`.
+        check: Returns the reason why the operator is unhealthy, or None.
+        registry: The metrics to export.
     """
 
     async def healthz(_: web.Request) -> web.Response:
@@ -146,7 +143,7 @@ async def serve_health_and_metrics(
     try:
         for runner, port in zip(runners, (liveness_port, metrics_port), strict=False):
             await runner.setup()
-            # All addresses, of both families; a free port is found for each family apart, so then it is one family.
+            # Bind IPv4 and IPv6. With port 0 each family would get a different port, so bind only one.
             await web.TCPSite(runner, None if port else "127.0.0.1", port).start()
         ports = [int(runner.addresses[0][1]) for runner in runners]
         yield ports[0], ports[-1]

@@ -1,4 +1,7 @@
-"""Plans in a process of its own, so that long planning delays neither watches nor probes."""
+"""Runs the scheduler in a child process, so that long planning delays neither watches nor probes.
+
+Both processes keep the last input and output, and only the entries that changed cross the pipe.
+"""
 
 from __future__ import annotations
 
@@ -17,62 +20,55 @@ from typing import Any, Generic, TypeVar
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.process import die_with_spawner
 
-# Keeps a mapping in sync between two processes: only changes are sent.
-
-
 K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")
 
 
 @dataclass(frozen=True, slots=True)
 class Delta(Generic[K, V]):
-    """From one state of a mapping to the next."""
+    """The changes between two versions of a mapping."""
 
     changed: dict[K, V]
     gone: tuple[K, ...]
 
 
 def compute_delta(before: Mapping[K, V], now: Mapping[K, V]) -> Delta[K, V]:
-    """What takes one mapping to the other."""
+    """Return the changes from `before` to `now`."""
     changed = {key: value for key, value in now.items() if key not in before or not _is_unchanged(before[key], value)}
     return Delta(changed, tuple(key for key in before if key not in now))
 
 
 def _is_unchanged(a: object, b: object) -> bool:
-    """Identity first: most values are the very same object, and comparing those would take most of the time."""
+    """Compare by identity first: most values are the same object, and `==` would dominate the time."""
     return a is b or a == b
 
 
 def apply_delta(mapping: dict[K, V], delta: Delta[K, V]) -> None:
-    """Bring a mapping to the next state."""
+    """Update a mapping in place."""
     for key in delta.gone:
         mapping.pop(key, None)
     mapping.update(delta.changed)
 
 
 Decide = Callable[[Mapping[Any, Any], float], Mapping[Any, Any]]
-"""From the state and the moment (of the monotonic clock) by which planning has to end to the decisions."""
+"""Computes the decisions from the cluster state and a planning deadline on the monotonic clock."""
 
 _GRACE_SECONDS = 30.0
 _FULL_GC_INTERVAL = 100
-"""So many pass between searches for garbage in all that is known: to search it in each costs a third of deciding."""
+"""Cycles between full garbage collections. One per cycle would cost a third of the scheduling time."""
 
 logger = logging.getLogger(__name__)
 
 
 class DecisionError(EnsembleError):
-    """No decision could be made; the message says why."""
+    """The planning process failed, died or timed out."""
 
 
 class PlanningProcess:
-    """The planning process: gets changes of the state, and returns changes of the decisions."""
+    """Handle of the child process that runs the scheduler."""
 
     def __init__(self, make: Callable[[], Decide]) -> None:
-        """Nothing is started yet.
-
-        Args:
-            make: Makes the function that decides, in the process; it has to be importable there.
-        """
+        """Store the scheduler's factory, which must be picklable. The process starts on first use."""
         self._make = make
         self._process: multiprocessing.process.BaseProcess | None = None
         self._connection: Connection | None = None
@@ -80,14 +76,14 @@ class PlanningProcess:
         self._decisions: dict[Hashable, Any] = {}
 
     async def decide(self, state: Mapping[Any, Any], seconds: float) -> Mapping[Any, Any]:
-        """The decisions for a state.
+        """Return the decisions for a cluster state.
 
         Args:
-            state: All there is to know.
-            seconds: Time to plan in. A process that overruns it by far is replaced.
+            state: The complete input. Its mappings must not be modified afterwards.
+            seconds: The planning time limit. A process that far exceeds it is replaced.
 
         Raises:
-            DecisionError: It failed, died, or did not end in time.
+            DecisionError: The process failed, died or timed out.
         """
         try:
             return await asyncio.to_thread(self._ask, dict(state), seconds)
@@ -122,7 +118,7 @@ class PlanningProcess:
         return self._connection
 
     def close(self) -> None:
-        """End the process; the next question starts another."""
+        """Kill the process. The next call of `decide` starts a new one."""
         if self._process is not None and self._connection is not None:
             self._process.kill()
             self._process.join()
@@ -132,7 +128,7 @@ class PlanningProcess:
 
 
 def _serve(connection: Connection, make: Callable[[], Decide]) -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # of a terminal: the operator ends this process when it is done
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # on Ctrl-C, the operator stops this process itself
     die_with_spawner()
     decide, rounds = make(), 0
     state: dict[Any, Any] = {}
@@ -145,7 +141,7 @@ def _serve(connection: Connection, make: Callable[[], Decide]) -> None:
         apply_delta(state, delta)
         try:
             decisions = dict(decide(state, time.monotonic() + seconds))
-        except Exception as error:  # whatever it was, the operator has to hear of it
+        except Exception as error:  # report any failure to the operator
             traceback.print_exc()
             connection.send(f"{type(error).__name__}: {error}")
             continue

@@ -1,4 +1,4 @@
-"""Runs pods that measure missing profiles, and stores the results as ModelProfiles."""
+"""Runs profiling pods for missing profiles, and stores the results as ModelProfiles."""
 
 from __future__ import annotations
 
@@ -42,15 +42,15 @@ Place = tuple[str, str]
 
 
 class ErrorCallback(Protocol):
-    """Told what the API server refused of a measurement."""
+    """Receives the API errors of profiling actions."""
 
     def __call__(self, place: Place, error: KubeError, *, pod: bool) -> None:
-        """`pod`: whether its pod, or what that needs, could not be made."""
+        """Handle an error. `pod` is true if the pod or one of its dependencies could not be created."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProfilingRequest:
-    """An ensemble that waits for profiles."""
+    """An ensemble with missing profiles."""
 
     record: EnsembleRecord
     ensemble: InferenceEnsemble
@@ -59,38 +59,38 @@ class ProfilingRequest:
 
 @dataclass(frozen=True, slots=True)
 class ProfilingDeletion:
-    """An object to delete."""
+    """A profiling object to delete."""
 
     resource: Resource
     namespace: str
     name: str
     uid: str
     lost: bool = False
-    """A pod whose node is away: no kubelet would confirm its end, so it is not waited for."""
+    """Whether the pod's node is unavailable. No kubelet would confirm the deletion, so it is forced."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProfilingActions:
-    """What to do now: first keep, then apply, then delete."""
+    """The writes of one cycle, in order: store, apply, delete."""
 
     keep: tuple[tuple[Place, Object], ...]
-    """ModelProfiles, each with the pod that measured it."""
+    """ModelProfiles, each with the key of the pod that measured it."""
     apply: tuple[Object, ...]
     delete: tuple[ProfilingDeletion, ...]
 
 
 class ProfilingManager:
-    """Keeps which measurements failed; all else is read anew in each cycle."""
+    """Decides which profiling pods to run. Its only state is the backoff of failed ones."""
 
     def __init__(self) -> None:
         self.backoff = Backoff(_INITIAL_BACKOFF, _MAX_BACKOFF)
 
     def given_up(self, now: float) -> dict[Place, str]:
-        """What is not tried now, and what its last attempt said."""
+        """Return the last error of every profiling pod that is in backoff."""
         return {place: told for place, told in self.backoff.resting(now).items() if isinstance(place, tuple)}
 
     def refused(self, place: Place, message: str, now: float) -> None:
-        """A pod could not be made."""
+        """Record that a pod could not be created."""
         self.backoff.failed(place, message, now)
 
     def actions(
@@ -101,14 +101,14 @@ class ProfilingManager:
         now: float,
         elsewhere: Container[str] = (),
     ) -> ProfilingActions:
-        """What to apply and to delete now.
+        """Return the objects to store, apply and delete in this cycle.
 
         Args:
-            waiting: The ensembles that wait for profiles, in a fixed order.
-            cache: What is there.
-            settings: The installation's part of pods.
+            waiting: The ensembles with missing profiles, in a stable order.
+            cache: The observed objects.
+            settings: Installation-wide pod settings.
             now: Seconds of a monotonic clock.
-            elsewhere: Namespaces whose measurements are another operator's.
+            foreign_namespaces: Namespaces that another operator manages.
         """
         there = {
             place: record.own
@@ -126,7 +126,7 @@ class ProfilingManager:
         for place, pod in sorted(there.items()):
             if _is_lost(pod, nodes):
                 delete.append(ProfilingDeletion(PODS, *place, pod.uid, lost=True))
-                # Made for a device of that node, and never changed: the next measurement makes another.
+                # The template is immutable and names a device of that node, so a retry needs a new one.
                 claim = cache.get(TEMPLATES, *place)
                 delete += [ProfilingDeletion(TEMPLATES, *place, claim.uid)] if claim is not None else []
                 continue
@@ -153,7 +153,7 @@ class ProfilingManager:
         settings: Callable[[str], PodSettings],
         now: float,
     ) -> tuple[dict[Place, tuple[ProfilingRequest, MissingProfile]], list[Object]]:
-        """The pods that are wanted, each with an ensemble and what of it is missing; and what makes those that lack."""
+        """Return the desired pods with their ensemble and profile, and the objects to create for absent ones."""
         wanted: dict[Place, tuple[ProfilingRequest, MissingProfile]] = {}
         apply: list[Object] = []
         for one in waiting:
@@ -182,13 +182,13 @@ class ProfilingManager:
         return wanted, apply
 
     def _in_vain(self, place: Place, pod: ManagedPod | None, now: float) -> bool:
-        """Whether a measurement that nobody waits for is to rest: a pod that does not run holds devices in vain."""
+        """Return whether background profiling is in backoff. A pod that cannot run starts one, to free its devices."""
         if pod is not None and pod.trouble is not None and not pod.done and not self.backoff.waits(place, now):
             self._put_off(place, pod.trouble, now)
         return self.backoff.waits(place, now)
 
     def _put_off(self, place: Place, why: str, now: float) -> None:
-        """Try a measurement again later; no condition tells of one that nobody waits for."""
+        """Retry background profiling later, and log the reason, since no condition reports it."""
         self.backoff.failed(place, why, now)
         logger.warning("measures what a member costs as a fold later: %s", why, extra={"pod": "/".join(place)})
 
@@ -200,7 +200,7 @@ class ProfilingManager:
         cache: ObjectCache,
         now: float,
     ) -> list[Object]:
-        """The ModelProfiles that a pod which has ended leaves; where it leaves none, that is remembered."""
+        """Return the ModelProfiles from a finished pod, or record a failure if it produced none."""
         message = pod.ended.message if pod.ended is not None else pod.trouble or "it ended without a word"
         try:
             profiles = parse_profiles(message)
@@ -219,18 +219,18 @@ class ProfilingManager:
             member = next(m for m in one.ensemble.spec.members if m.name == missing.member)
             uri = None if member.model.sha256 else member.model.uri
             partition = missing.want[-1]
-        # Of a pair only who waits for it knows what the split was to be best at.
+        # A pair's profile needs the partition objective, which only the requesting ensemble provides.
         kept = [replace(profile, partition=partition) for profile in profiles]
         kept = [profile for profile in kept if profile.partition or not is_pair(profile.device_type)]
         return [_merge_with_stored(cache, place[0], profile, rows, uri) for profile in kept]
 
 
 def with_api_errors(decisions: Mapping[Any, Any], told: Callable[[Place], str | None]) -> Mapping[Any, Any]:
-    """Decisions whose missing profiles say so where they were measured and could not be written.
+    """Return the decisions with API errors attached to the missing profiles that they affect.
 
     Args:
-        decisions: By namespace and name of the ensemble, or by what else there is to decide.
-        told: What the API server said when it refused something of a measurement, by the place of its pod.
+        decisions: Decisions by ensemble.
+        last_error: Returns the last API error for a profiling pod, if any.
     """
     found = dict(decisions)
     for key, decision in decisions.items():
@@ -243,7 +243,7 @@ def with_api_errors(decisions: Mapping[Any, Any], told: Callable[[Place], str | 
 
 
 def _annotated_rows(pod: ManagedPod, profiles: Iterable[Profile]) -> RowSize | None:
-    """The rows that a pod says it measured with; one of the first release does not."""
+    """Return the row size in a pod's annotations. Pods of the first release have none."""
     size = labels.parse_row_bytes(pod.annotations)
     return RowSize(size, frozenset(profile.digest for profile in profiles)) if size is not None else None
 
@@ -251,14 +251,9 @@ def _annotated_rows(pod: ManagedPod, profiles: Iterable[Profile]) -> RowSize | N
 def _merge_with_stored(
     cache: ObjectCache, namespace: str, profile: Profile, rows: RowSize | None, uri: str | None
 ) -> Object:
-    """The ModelProfile of a measurement, with the points that were measured before at other ensembles' batch sizes.
+    """Build a ModelProfile from a new measurement and the stored points for other batch sizes.
 
-    Args:
-        cache: What is there.
-        namespace: Where.
-        profile: What was measured.
-        rows: With which rows, if that is known.
-        uri: Where the file came from, if that is to tell members without a digest which file they have.
+    `rows` and `uri` are None if unknown; see `build_model_profile`.
     """
     row_bytes = rows.row_bytes if rows is not None else None
     names = dict.fromkeys(model_profile_name(get_key(profile), size) for size in (row_bytes, None))
@@ -269,18 +264,18 @@ def _merge_with_stored(
     )
     both = merge_profiles(before, profile) if before is not None else profile
     whole = both if len(both.points) <= MAX_BATCH_SIZES else profile
-    # Where a file is known to come from: other members may be told by it.
+    # Keep a stored URI, since unpinned members may resolve their digest by it.
     return build_model_profile(namespace, whole, row_bytes, uri or next((r.uri for r in records if r.uri), None))
 
 
 def build_model_profile(namespace: str, profile: Profile, row_bytes: int | None, uri: str | None) -> Object:
-    """The object that keeps a profile. It has no owner, so that it outlives the ensemble that needed it first.
+    """Build a ModelProfile. It has no owner reference, so it outlives the ensemble that first needed it.
 
     Args:
-        namespace: Where.
-        profile: What was measured.
-        row_bytes: With which rows, if that is known.
-        uri: Where the file came from, if that is to tell members without a digest which file they have.
+        namespace: Its namespace.
+        profile: The measurements.
+        row_bytes: The row size used, if known.
+        uri: The model's URI, if unpinned members should resolve their digest by it.
     """
     split: Object = {}
     if profile.partition is not None:
@@ -307,11 +302,11 @@ def build_model_profile(namespace: str, profile: Profile, row_bytes: int | None,
 
 
 def _is_lost(pod: ManagedPod, nodes: Mapping[str, NodeRecord]) -> bool:
-    """Whether a pod cannot finish its measurement: its node is away, or was cordoned before the pod was scheduled.
+    """Return whether a profiling pod cannot finish: its node is unavailable, or was cordoned before scheduling.
 
     Args:
         pod: A profiling pod.
-        nodes: Those of the cluster; none where they may not be read: then no pod counts as lost.
+        nodes: All nodes. Empty without permission to read them, in which case no pod counts as lost.
     """
     if not nodes or pod.done:
         return False
@@ -320,7 +315,7 @@ def _is_lost(pod: ManagedPod, nodes: Mapping[str, NodeRecord]) -> bool:
     except ValueError:
         return False
     if any(device.awaits for device in held):
-        return False  # it waits for a node that is to come
+        return False  # the pod waits for a scale-up
     home = pod.node or next((device.node for device in held), "")
     node = nodes.get(home)
     return node is None or not node.ready or (node.cordoned and not pod.node)
@@ -337,14 +332,14 @@ async def apply_profiling_actions(
     rests: Callable[[Place], bool],
     allowance: DeletionBudget | None = None,
 ) -> None:
-    """Do it; whatever is refused, the rest is done.
+    """Execute the actions, and continue after API errors.
 
     Args:
-        actions: What to do.
-        writer: Writes.
-        refused: Told of each refusal.
-        rests: Whether something of a measurement was refused, and is not to be tried again yet.
-        allowance: How much may be deleted; None: nothing.
+        actions: The writes to perform.
+        writer: Performs them.
+        on_error: Called for each API error.
+        in_backoff: Whether the writes for a profiling pod are in backoff.
+        budget: Limits the deletions. None allows no deletion.
     """
     unkept: set[Place] = set()
     for place, body in actions.keep:
@@ -353,7 +348,7 @@ async def apply_profiling_actions(
         try:
             await writer.apply(body)
         except KubeError as error:
-            unkept.add(place)  # its pod keeps what it has measured until that is written
+            unkept.add(place)  # keep the pod until its result is stored
             refused(place, error, pod=False)
     for body in actions.apply:
         try:

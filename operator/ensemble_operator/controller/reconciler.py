@@ -1,6 +1,7 @@
-"""The one loop: gather changes, look at everything, decide, act, report. One cycle at a time, never two.
+"""The reconcile loop: collect changes, schedule, apply, and write statuses. Cycles never overlap.
 
-Every cycle computes everything anew from what is seen; only what would come out the same is not computed again.
+The loop is level-triggered. Every cycle recomputes from the observed state, and skips only work whose inputs are
+unchanged.
 """
 
 from __future__ import annotations
@@ -76,11 +77,9 @@ from ensemble_operator.inventory.static import NODES_KEY
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.settings import USER, PodSettings
 
-# Several things at once.
-
 
 async def _run_bounded(most: int, jobs: Iterable[Awaitable[None]]) -> None:
-    """Do all jobs, so many at once."""
+    """Run all jobs, at most `limit` at a time."""
     free = asyncio.Semaphore(most)
 
     async def one(job: Awaitable[None]) -> None:
@@ -93,30 +92,27 @@ async def _run_bounded(most: int, jobs: Iterable[Awaitable[None]]) -> None:
 
 
 async def _run_all(jobs: Iterable[Awaitable[None]]) -> None:
-    """Do all jobs at once and see them all to their end, then raise the first of their errors."""
+    """Run all jobs concurrently to completion, then raise the first error."""
     outcomes = await asyncio.gather(*jobs, return_exceptions=True)
     for outcome in outcomes:
         if outcome is not None:
             raise outcome
 
 
-# Snapshots: all that is known of each ensemble, from the cache.
-
-
 _OWNED_RESOURCES = (CONFIG_MAPS, SERVICES, BUDGETS, POLICIES, TEMPLATES)
-"""What an ensemble owns besides pods, and users may edit."""
+"""The child resources other than pods, which are checked for drift."""
 
 
 @dataclass(frozen=True, slots=True)
 class EnsembleSnapshot:
-    """All inputs of an ensemble's reconciliation; an equal snapshot needs no second one."""
+    """All inputs for reconciling one ensemble. An unchanged snapshot needs no further work."""
 
     record: EnsembleRecord
     decision: Decision
     there: ObservedObjects
     observed: RuntimeStats
     contested: str | None = None
-    """Another operator that would manage it."""
+    """Names a second operator that would manage the ensemble."""
 
 
 def take_snapshots(
@@ -127,15 +123,15 @@ def take_snapshots(
     observed: Mapping[str, RuntimeStats],
     contested: str | None,
 ) -> list[EnsembleSnapshot]:
-    """One snapshot an ensemble, in the order of their names; those that were edited meanwhile wait for a decision.
+    """Return one snapshot per ensemble, sorted by name. Ensembles edited since scheduling wait for the next cycle.
 
     Args:
-        cache: What was seen.
-        decisions: By namespace and name.
-        state: What they were made from.
-        is_edited: Whether an object was changed since it was applied.
-        observed: What pods report of themselves, by the uid of their ensemble.
-        contested: Who else would look after these ensembles.
+        cache: The observed objects.
+        decisions: Decisions by ensemble.
+        scheduled: The ensemble records that the decisions are based on.
+        is_edited: Whether an object was edited since it was applied.
+        observed: Runtime statistics by ensemble UID.
+        contested: Names a second operator for these ensembles.
     """
     pods: dict[str, dict[str, ManagedPod]] = defaultdict(dict)
     for (_, name), record in cache.all(PODS).items():
@@ -165,19 +161,16 @@ def take_snapshots(
     return snapshots
 
 
-# Keeps what is known of node pools in a ConfigMap: an empty pool has no node to inspect.
-
-
 _POOL_STORE_KEY = "learnt.json"
 
 logger = logging.getLogger(__name__)
 
 
 class PoolStore:
-    """Reads and writes it."""
+    """Persists the node shapes of pools in a ConfigMap, because a pool scaled to zero has no node to inspect."""
 
     def __init__(self, settings: Settings, cache: ObjectCache, writer: ObjectWriter) -> None:
-        """Nothing is written yet."""
+        """Derive the ConfigMap's name from that of the static inventory."""
         self._namespace = settings.static_namespace or settings.namespace
         self._name = f"{settings.static_inventory}-learnt"
         self._cache, self._writer = cache, writer
@@ -185,13 +178,13 @@ class PoolStore:
 
     @property
     def kept(self) -> str:
-        """What was kept last; empty where there is nothing."""
+        """The stored shapes, or an empty string."""
         seen = self._cache.get(CONFIG_MAPS, self._namespace, self._name)
         record = seen.record if seen is not None else None
         return record.data.get(_POOL_STORE_KEY, "") if isinstance(record, ChildRecord) else ""
 
     async def keep(self, learnt: str) -> None:
-        """Write it down where it is news; what is refused is not tried again until there is other news."""
+        """Store the shapes if they changed. A failed write is not retried until they change again."""
         if not learnt or not self._namespace or learnt in (self.kept, self._tried):
             return
         self._tried = learnt
@@ -206,17 +199,17 @@ class PoolStore:
 
 
 _DECIDING = (ENSEMBLES, PROFILES, NODES, VOLUMES, QUOTAS, PODS, SLICES, TAINT_RULES, CLAIMS, REVISIONS)
-"""The kinds that decisions are made from."""
+"""Unused."""
 _MAX_CONCURRENT = 16
-"""Ensembles that are acted on side by side."""
+"""Maximum number of ensembles that are reconciled concurrently."""
 _APPLY_SECONDS = 2.0
-"""Time to act in one cycle; what is begun is finished."""
+"""Time limit per cycle for starting to reconcile further ensembles."""
 _QUOTA_ERROR = "exceeded quota"
-"""In the words of the API server."""
+"""Substring of the API server's ResourceQuota error."""
 
 
 class Reconciler:
-    """Reconciles all ensembles. `poke` it when something has changed; `run` is the loop itself."""
+    """Reconciles all ensembles. `run` is the loop, and `trigger` requests a cycle."""
 
     def __init__(
         self,
@@ -229,17 +222,17 @@ class Reconciler:
         beat: Callable[[], None] = lambda: None,
         election: LeaderElection | None = None,
     ) -> None:
-        """Put the parts together.
+        """Wire up the reconciler.
 
         Args:
-            settings: The operator's.
-            kube: The way to the API server.
-            cache: What is seen; watches fill it.
-            worker: Decides.
-            metrics: Told of what happens.
-            sources: The kinds to look at, each with the selector of its labels.
-            beat: Called whenever the loop turns.
-            election: What is known of other operators; None: there are none.
+            settings: The operator's settings.
+            kube: The API client.
+            cache: The observed objects, filled by the watches.
+            worker: Runs the scheduler.
+            metrics: The operator's metrics.
+            sources: The resources to list, each with its label selector.
+            beat: Heartbeat callback.
+            election: The leader election, or None if there are no other operators.
         """
         self._election = election or LeaderElection(kube, "")
         self._election.changed = self.poke
@@ -268,16 +261,16 @@ class Reconciler:
         self._resting = (self._backoff, self._profiling.backoff, self._refusals)
 
     def poke(self) -> None:
-        """Something has changed."""
+        """Request a reconcile cycle."""
         self._dirty.set()
 
     def relist(self) -> None:
-        """A watch was interrupted: list everything again."""
+        """Request a full relist, after a watch was interrupted."""
         self._stale = True
         self.poke()
 
     def saw(self, uid: str, observed: RuntimeStats) -> None:
-        """What the pods of an ensemble report of themselves."""
+        """Store the runtime statistics of an ensemble, and trigger a cycle if they changed."""
         if self._observed.get(uid) != observed:
             self._observed[uid] = observed
             self.poke()
@@ -304,12 +297,12 @@ class Reconciler:
                 self._stale, listed = False, time.monotonic()
                 try:
                     await self.list_all()
-                except KubeError as error:  # the watches still tell what happens; the next resync is near
+                except KubeError as error:  # the watches still work, and the next resync retries
                     self._metrics.errors.labels("resync").inc()
                     logger.warning("cannot list everything anew: %s", error)
 
     async def _rest(self, resync: float) -> None:
-        """Sleep until something changes, a pause of something that failed is over, or all is to be listed again."""
+        """Sleep until a trigger, the end of a backoff, a progress deadline or the next resync."""
         while True:
             until = min(resync, self._next_late(), *(rests.next_due() for rests in self._resting))
             patience = max(0.0, min(until - time.monotonic(), 5.0))
@@ -325,15 +318,15 @@ class Reconciler:
         self._dirty.clear()
 
     def _next_late(self) -> float:
-        """When the next pod is late, should it not become ready; infinity where none is waited for."""
+        """Return the earliest future progress deadline, or infinity."""
         now = time.monotonic()
         return min((due for due in self._due.values() if due > now), default=math.inf)
 
     async def list_all(self) -> None:
-        """List every source once; nothing is planned before that, whatever watches told.
+        """List every resource into the cache. The first cycle waits for this, regardless of watch events.
 
         Raises:
-            KubeError: A source cannot be listed.
+            KubeError: A resource cannot be listed.
         """
         for resource, selector in self._sources.items():
             found = await self._kube.list(resource, namespace=self._settings.namespace, selector=selector)
@@ -342,10 +335,10 @@ class Reconciler:
             self._beat()
 
     async def cycle(self) -> None:
-        """Look at everything once, and act on it.
+        """Run one reconcile cycle over all ensembles.
 
         Raises:
-            DecisionError: Nothing could be decided.
+            DecisionError: Scheduling failed.
         """
         started = time.monotonic()
         self._backoff.look(started)
@@ -364,7 +357,7 @@ class Reconciler:
         await _run_bounded(_MAX_CONCURRENT, (self._guarded(snapshot, allowance, until) for snapshot in waiting))
         try:
             await self._measure(snapshots, allowance)
-        except Exception as error:  # it costs no ensemble that serves anything
+        except Exception as error:  # a profiling failure must not affect serving ensembles
             self._metrics.errors.labels("unexpected").inc()
             self._backoff.failed("measuring", repr(error), time.monotonic())
             logger.exception("an unexpected failure")
@@ -380,7 +373,7 @@ class Reconciler:
         self._metrics.last_cycle.set_to_current_time()
 
     def _state(self, now: float) -> dict[Any, Any]:
-        """All that decisions are made from."""
+        """Collect the scheduler's input."""
         pods = (record.own for record in self._cache.all(PODS).values() if record.own is not None)
         state: dict[Any, Any] = {
             GIVEN_UP: self._profiling.given_up(now),
@@ -397,25 +390,22 @@ class Reconciler:
             seen = self._cache.get(CONFIG_MAPS, *place)
             record = seen.record if seen is not None else None
             data = record.data if isinstance(record, ChildRecord) else {}
-            # Who may not read nodes cannot tell when one has come, and would order another: it has no pools.
+            # A namespaced operator cannot read nodes, so it would never see a scale-up finish. Ignore pools.
             blind = bool(self._settings.namespace)
             state[CONFIG_MAPS.plural, *place] = {NODES_KEY: data.get(NODES_KEY, "")} if blind else dict(data)
         return state
 
     def _calls(self, snapshot: EnsembleSnapshot) -> bool:
-        """Whether there may be something to do: it is not as it was left, or time is over for one of its pods.
-
-        While it rests after a failure it is left alone.
-        """
+        """Return whether the snapshot changed or a progress deadline passed, and the ensemble is not in backoff."""
         uid, now = snapshot.record.uid, time.monotonic()
         called = self._done.get(uid) != snapshot or self._due.get(uid, math.inf) <= now
         return called and not self._backoff.waits(uid, now)
 
     async def _guarded(self, snapshot: EnsembleSnapshot, allowance: DeletionBudget, until: float) -> None:
-        """Act on one ensemble; whatever is wrong with it, the others do not suffer.
+        """Reconcile one ensemble, and isolate the others from its errors.
 
-        Past `until` it is left to the next cycle, which decides anew: a thousand ensembles that come at once do not
-        keep one that comes after them waiting until all are made.
+        After `until`, defer it to the next cycle, so that a burst of a thousand new ensembles does not delay later
+        ones.
         """
         if time.monotonic() > until:
             self.poke()
@@ -429,7 +419,7 @@ class Reconciler:
             logger.exception("an unexpected failure", extra=_log_fields(snapshot.record, snapshot.decision))
 
     async def _act(self, snapshot: EnsembleSnapshot, allowance: DeletionBudget) -> None:
-        """Reconcile one ensemble by one step, and write its status."""
+        """Advance one ensemble by one rollout step, and write its status."""
         record, uid = snapshot.record, snapshot.record.uid
         ensemble = self._ensemble(record, snapshot.decision) if snapshot.decision.fault is None else None
         now = Changes()
@@ -438,7 +428,8 @@ class Reconciler:
             settings = namespace_pod_settings(record.namespace, self._pod_settings, self._cache)
             now = compute_changes(record, ensemble, snapshot.decision, snapshot.there, settings, moment)
         self._due[uid] = time.monotonic() + now.progress.due if now.progress.due is not None else math.inf
-        if now.progress.late is not None and now.steps.ready_copies and now.proven:  # others are rolled back
+        # unproven revisions are rolled back instead
+        if now.progress.late is not None and now.steps.ready_copies and now.proven:
             self._refusals.beside(uid, now.progress.late, time.monotonic())
             self.poke()
         problem: str | None = None
@@ -477,7 +468,7 @@ class Reconciler:
                 self._done[uid] = snapshot
 
     async def _carry_out(self, snapshot: EnsembleSnapshot, now: Changes, allowance: DeletionBudget) -> bool:
-        """Apply and delete; whether all of it could be done in this cycle."""
+        """Apply and delete objects, and return whether everything was done in this cycle."""
         record, complete = snapshot.record, True
         await _run_all(self._writer.apply(body) for body in now.apply if body["kind"] != "Pod")
         pods = {body["metadata"]["name"]: body for body in now.apply if body["kind"] == "Pod"}
@@ -503,7 +494,7 @@ class Reconciler:
         return complete and granted == len(now.remove)
 
     async def _measure(self, snapshots: list[EnsembleSnapshot], allowance: DeletionBudget) -> None:
-        """Start and finish what measures missing profiles."""
+        """Start profiling pods, and collect the results of finished ones."""
         waiting = [
             ProfilingRequest(snapshot.record, self._ensemble(snapshot.record, snapshot.decision), snapshot.decision)
             for snapshot in snapshots
@@ -516,11 +507,11 @@ class Reconciler:
         )
 
     def _rests(self, place: Place) -> bool:
-        """Whether something of a measurement was refused, and its pause is not over."""
+        """Return whether the writes for a profiling pod are in backoff."""
         return self._backoff.waits(("profiling", *place), time.monotonic())
 
     def _unmeasured(self, place: Place, error: KubeError, *, pod: bool) -> None:
-        """Something of a measurement was refused; it is tried again after a pause, which for a pod itself is long."""
+        """Record an API error of a profiling action. A failed pod creation gets the longer backoff."""
         self._metrics.errors.labels("profiling").inc()
         logger.warning("cannot measure: %s", error, extra={"pod": "/".join(place)})
         if pod:
@@ -529,13 +520,13 @@ class Reconciler:
             self._backoff.failed(("profiling", *place), str(error), time.monotonic())
 
     def _ensemble(self, record: EnsembleRecord, decision: Decision) -> InferenceEnsemble:
-        """The ensemble as it is carried out: as it is written, or as it was before a change that was given up."""
+        """Return the ensemble to apply: the desired one, or the last good one during a rollback."""
         ensemble = self._parsed.of(record, decision.carried)
         assert not isinstance(ensemble, str), "what is carried out has passed the same check"
         return ensemble
 
     def _forget(self) -> None:
-        """Forget what belonged to ensembles that are gone."""
+        """Drop the state of deleted ensembles."""
         alive = {record.uid for record in self._cache.all(ENSEMBLES).values()}
         memories: tuple[dict[str, Any], ...] = self._done, self._acted, self._due, self._observed
         for memory in memories:
@@ -547,6 +538,6 @@ class Reconciler:
 
 
 def _log_fields(record: EnsembleRecord, decision: Decision) -> dict[str, str]:
-    """What every line of the log about an ensemble says."""
+    """Return the structured log fields of an ensemble."""
     hashes = sorted({plan.digest for plan in decision.plans.values()})
     return {"ensemble": f"{record.namespace}/{record.name}", "plan": ",".join(hashes)}

@@ -1,4 +1,4 @@
-"""The operator's settings: environment variables ENSEMBLES_*, each with what it means; a wrong one ends the start."""
+"""The operator's settings, read from ENSEMBLES_* environment variables. An invalid value aborts the start."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from ensemble_runtime.errors import EnsembleError
 
 PREFIX = "ENSEMBLES_"
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
-"""What Kubernetes calls machines that Linux calls otherwise."""
+"""Kubernetes architecture names by Linux machine name."""
 
 Image = Annotated[str, StringConstraints(strip_whitespace=True, min_length=1, max_length=1024)]
 Port = Annotated[int, Field(ge=0, le=65_535)]
 
 
 class SettingsError(EnsembleError):
-    """A setting is missing or wrong; the message names the environment variable."""
+    """A setting is missing or invalid. The message names the environment variable."""
 
     exit_code = 78
 
 
 class Settings(BaseModel):
-    """The settings. `namespace` is read from ENSEMBLES_NAMESPACE, and so on."""
+    """The operator's settings. `namespace` is read from ENSEMBLES_NAMESPACE, and so on."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
@@ -100,17 +100,17 @@ class Settings(BaseModel):
 
     @property
     def platforms(self) -> tuple[str, ...]:
-        """The runtime's platforms, with the default filled in: both images are built on one machine."""
+        """The platforms of the runtime images. The default is the operator's own, since the images are built together."""
         machine = platform.machine().lower()
         own = f"linux/{_ARCHITECTURES.get(machine, machine)}"
         return tuple(self.runtime_platforms.split(",")) if self.runtime_platforms else (own,)
 
     @classmethod
     def from_environment(cls, environment: Mapping[str, str]) -> Self:
-        """Read the settings; unset and empty variables have their defaults.
+        """Read the settings. Unset and empty variables take their defaults.
 
         Raises:
-            SettingsError: One line for each variable that is missing or wrong.
+            SettingsError: With one line per missing or invalid variable.
         """
         given = {
             name: value for name in cls.model_fields if (value := environment.get(env_var_name(name), "").strip()) != ""
@@ -123,7 +123,7 @@ class Settings(BaseModel):
 
 
 def describe_settings() -> str:
-    """Each variable with its default and its meaning, for people."""
+    """Return the help text with each variable's description and default."""
     lines = []
     for name, field in Settings.model_fields.items():
         default = "required" if field.is_required() else f"default: {field.default}" if field.default != "" else ""
@@ -133,7 +133,7 @@ def describe_settings() -> str:
 
 
 def env_var_name(name: str) -> str:
-    """The environment variable of a setting."""
+    """Return the environment variable of a setting."""
     return PREFIX + name.upper()
 
 

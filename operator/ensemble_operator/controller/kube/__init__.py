@@ -1,1 +1,1 @@
-"""The kube package."""
+"""Access to the Kubernetes API: client, watches, object cache and leader election."""

@@ -1,4 +1,4 @@
-"""A cache of the cluster's objects, fed by lists and watches in any order."""
+"""Informer-style cache of cluster objects, fed by lists and watch events in any order."""
 
 from __future__ import annotations
 
@@ -15,31 +15,34 @@ from ensemble_operator.manifests.settings import PodSettings
 _MAX_DELETED_UIDS = 50_000
 
 Key = tuple[Resource, str, str]
-"""Kind, namespace ('' where there is none), name."""
+"""Resource, namespace (empty if cluster-scoped) and name."""
 Body = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
 class CachedObject:
-    """An object as it was seen last."""
+    """The latest known version of an object."""
 
     uid: str
     version: int
     record: object
-    """What is kept of it; None: nothing, it is of no interest."""
+    """The parsed record, or None if the object is irrelevant."""
 
 
 class ObjectCache:
-    """The latest record of each object. Resource versions order late and repeated events; a uid never comes back."""
+    """The latest record of each object.
+
+    Resource versions order late and duplicate events, and a deleted UID is never added again.
+    """
 
     def __init__(self, read: Callable[[Resource, Body], object | None] = parse_record) -> None:
-        """An empty cache; `read` makes a record of a body."""
+        """Create an empty cache that converts object bodies to records with `parse`."""
         self._read = read
         self._seen: dict[Resource, dict[tuple[str, str], CachedObject]] = {}
         self._gone: OrderedDict[str, None] = OrderedDict()
 
     def observe(self, resource: Resource, body: Body) -> bool:
-        """Take note of an object that is there; whether anything that matters is new."""
+        """Add or update an object, and return whether its record changed."""
         meta = body["metadata"]
         uid, version = meta["uid"], int(meta["resourceVersion"])
         key = (meta.get("namespace") or "", meta["name"])
@@ -54,12 +57,12 @@ class ObjectCache:
         return record is not None or (before is not None and before.record is not None)
 
     def forget(self, resource: Resource, body: Body) -> bool:
-        """Take note that an object is gone; whether that matters."""
+        """Remove a deleted object, and return whether it had a record."""
         meta = body["metadata"]
         return self.drop(resource, meta.get("namespace") or "", meta["name"], meta["uid"])
 
     def drop(self, resource: Resource, namespace: str, name: str, uid: str) -> bool:
-        """Take note that the object of this uid is gone; whether that matters."""
+        """Remove the object with this UID, and return whether it had a record."""
         self._gone[uid] = None
         while len(self._gone) > _MAX_DELETED_UIDS:
             self._gone.popitem(last=False)
@@ -70,12 +73,12 @@ class ObjectCache:
         return before.record is not None
 
     def replace(self, resource: Resource, bodies: Iterable[Body], version: int) -> bool:
-        """Take note of a whole list; whether anything that matters is new.
+        """Replace the objects of a resource with a full list, and return whether any record changed.
 
         Args:
-            resource: The kind.
-            bodies: All objects of the kind.
-            version: Resource version of the list; what was seen later stays.
+            resource: The listed resource.
+            bodies: All its objects.
+            version: Resource version of the list. Newer cached objects are kept.
         """
         changed, present = False, set()
         for body in bodies:
@@ -87,19 +90,16 @@ class ObjectCache:
         return changed
 
     def all(self, resource: Resource) -> dict[tuple[str, str], Any]:
-        """Records of a kind by (namespace, name)."""
+        """Return the records of a resource by namespace and name."""
         return {key: seen.record for key, seen in self._seen.get(resource, {}).items() if seen.record is not None}
 
     def get(self, resource: Resource, namespace: str, name: str) -> CachedObject | None:
-        """One object."""
+        """Return one cached object, or None."""
         return self._seen.get(resource, {}).get((namespace, name))
 
 
-# The constraints of a namespace's LimitRanges and ResourceQuotas on pods.
-
-
 def namespace_pod_settings(namespace: str, settings: PodSettings, cache: ObjectCache) -> PodSettings:
-    """The installation's part of pods, with the rules of their namespace."""
+    """Return the pod settings with the limits of the namespace's LimitRanges and ResourceQuotas."""
     there = (cache.all(resource) for resource in (LIMIT_RANGES, QUOTAS))
     found = [rules for records in there for (place, _), rules in records.items() if place == namespace]
     return replace(settings, rules=merge_limits(found)) if found else settings

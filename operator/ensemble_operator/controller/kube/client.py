@@ -1,4 +1,4 @@
-"""The only module that talks to the Kubernetes API: plain dicts in and out, retries within bounds."""
+"""Kubernetes API client with plain dicts as bodies, timeouts and bounded retries."""
 
 from __future__ import annotations
 
@@ -39,48 +39,48 @@ Body = dict[str, Any]
 
 
 class KubeError(EnsembleError):
-    """The API server refused a request, or stayed unreachable."""
+    """The API server rejected a request or stayed unreachable."""
 
     def __init__(self, message: str, status: int) -> None:
         super().__init__(message)
         self.status = status
-        """The HTTP status; 0 where there was no answer."""
+        """The HTTP status, or 0 if there was no response."""
 
     @property
     def passing(self) -> bool:
-        """Whether a retry may help: the server is away or busy, or a listing has expired."""
+        """Whether a retry may succeed: the server is unreachable or overloaded, or a list has expired."""
         return self.status in (0, _GONE, _TOO_MANY) or self.status >= 500
 
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """All objects of a kind at one moment."""
+    """A consistent list of all objects of a resource."""
 
     items: tuple[Body, ...]
     version: int
-    """Resource version of the moment."""
+    """Resource version of the list."""
 
 
 class KubeClient:
-    """A connection to the API server. Every request is bounded in time, and repeated after a while if that may help."""
+    """Client of the API server. Every request has a timeout and is retried on transient errors."""
 
     def __init__(self, client: ApiClient, observe: Callable[[str, str, int], None] = lambda *_: None) -> None:
-        """Use a client; `observe` is told verb, kind and HTTP status (0: none) of every request."""
+        """Wrap `client`. `observe` receives verb, kind and HTTP status (0 without a response) of every attempt."""
         self._client = client
         self._observe = observe
         self.may_write: Callable[[], bool] = lambda: True
-        """Asked before each attempt to write anything but a Lease."""
+        """Checked before each write attempt, except for Leases."""
 
     async def list(self, resource: Resource, *, namespace: str = "", selector: str = "") -> Listing:
-        """All objects of a kind, in pages.
+        """List all objects of a resource, with pagination.
 
         Args:
-            resource: The kind.
-            namespace: Where; empty: in all.
-            selector: Of their labels.
+            resource: The resource to list.
+            namespace: The namespace, or empty for all.
+            selector: A label selector.
 
         Raises:
-            KubeError: It cannot be done.
+            KubeError: The request failed.
         """
         while True:
             try:
@@ -102,10 +102,10 @@ class KubeClient:
             query["continue"] = more
 
     async def named(self, resource: Resource, namespace: str, name: str) -> Body | None:
-        """The object of a name, or None where there is none; it takes no other right than to list.
+        """Return the object with this name, or None. Needs only the `list` permission.
 
         Raises:
-            KubeError: It cannot be done.
+            KubeError: The request failed.
         """
         query = {"fieldSelector": f"metadata.name={name}"}
         page = await self._request("list", "GET", resource, resource.path(namespace), query)
@@ -113,16 +113,16 @@ class KubeClient:
         return items[0] if items else None
 
     async def everywhere(self, resource: Resource, name: str) -> tuple[Body, ...]:
-        """The objects of a name in all namespaces.
+        """Return the objects with this name in all namespaces.
 
         Raises:
-            KubeError: It cannot be done.
+            KubeError: The request failed.
         """
         page = await self._request("list", "GET", resource, resource.path(), {"fieldSelector": f"metadata.name={name}"})
         return tuple(page.get("items") or ())
 
     async def served(self, resource: Resource) -> bool:
-        """Whether this API server knows a kind at this version."""
+        """Return whether the API server serves the resource at this version."""
         prefix = resource.path().rsplit("/", 1)[0]
         try:
             found = await self._request("discover", "GET", resource, prefix)
@@ -133,7 +133,7 @@ class KubeClient:
         return any(entry["name"] == resource.plural for entry in found.get("resources", ()))
 
     async def permitted(self, resource: Resource, namespace: str = "") -> bool:
-        """Whether a kind may be listed, which the roles of an earlier chart may not say."""
+        """Return whether RBAC allows listing the resource. The roles of an older chart may not."""
         try:
             await self._request("list", "GET", resource, resource.path(namespace), {"limit": "1"})
         except KubeError as error:
@@ -144,10 +144,10 @@ class KubeClient:
         return True
 
     async def schemas(self, resource: Resource) -> dict[str, Body]:
-        """The OpenAPI schemas of a kind's group and version, by kind; none until the API server publishes them.
+        """Return the OpenAPI schemas of the resource's group and version by kind; empty until they are published.
 
         Raises:
-            KubeError: It does not say.
+            KubeError: The request failed.
         """
         try:
             prefix = resource.path().rsplit("/", 1)[0]
@@ -160,19 +160,19 @@ class KubeClient:
         return {name.rsplit(".", 1)[-1]: schema for name, schema in found.items()}
 
     async def get(self, resource: Resource, namespace: str, name: str) -> Body | None:
-        """One object, or None where there is none."""
+        """Return one object, or None if it does not exist."""
         return await self._unless_gone("get", "GET", resource, resource.path(namespace, name))
 
     async def apply(self, body: Body, *, manager: str = MANAGER, force: bool = True) -> Body:
-        """Create an object, or make its fields what they are here (server-side apply); gives the object as it is then.
+        """Create or update an object with server-side apply, and return the result.
 
         Args:
-            body: The fields.
-            manager: Whose they are.
-            force: Whether also of fields that another manager owns.
+            body: The fields to apply.
+            manager: The field manager.
+            force: Whether to take over fields that another manager owns.
 
         Raises:
-            KubeError: It is refused.
+            KubeError: The request failed.
         """
         resource, meta = BY_KIND[body["kind"]], body["metadata"]
         path = resource.path(meta.get("namespace", ""), meta["name"])
@@ -180,7 +180,7 @@ class KubeClient:
         return await self._request("apply", "PATCH", resource, path, query, body)
 
     async def create(self, body: Body) -> Body | None:
-        """Create an object; None where one of its name exists already."""
+        """Create an object. Return None if the name is already taken."""
         resource, meta = BY_KIND[body["kind"]], body["metadata"]
         path = resource.path(meta.get("namespace", ""))
         try:
@@ -191,30 +191,25 @@ class KubeClient:
             raise
 
     async def apply_status(self, body: Body) -> Body | None:
-        """Make the status of an object what it is here; None where the object is gone, or another has its name now."""
+        """Apply an object's status. Return None if the object was deleted or recreated."""
         resource, meta = BY_KIND[body["kind"]], body["metadata"]
         path = resource.path(meta["namespace"], meta["name"], "status")
         try:
             return await self._unless_gone("status", "PATCH", resource, path, _APPLY, body)
         except KubeError as error:
-            if error.status == _CONFLICT:  # the uid is another's
+            if error.status == _CONFLICT:  # the UID does not match
                 return None
             raise
 
     async def delete(
         self, resource: Resource, namespace: str, name: str, uid: str, *, at_once: bool = False
     ) -> Body | None:
-        """Delete exactly this object; one of the same name that came after it stays.
+        """Delete the object with this UID, and never a newer one with the same name.
 
-        Args:
-            resource: Its kind.
-            namespace: Where.
-            name: Its name.
-            uid: Its uid.
-            at_once: Whether without grace period, and without the kubelet's confirmation.
+        With `immediately`, there is no grace period and no wait for the kubelet.
 
         Returns:
-            The object where it takes time to end; None, or a Status, where it is gone.
+            The object if it is still terminating, otherwise None or a Status.
         """
         options = {
             "apiVersion": "v1",
@@ -255,7 +250,7 @@ class KubeClient:
         query: Mapping[str, str] | None = None,
         body: Body | None = None,
     ) -> Body:
-        """One request, repeated with growing, jittered pauses while the server is busy or away."""
+        """Send a request, and retry transient errors with exponential backoff and jitter."""
         for attempt in range(1, _MAX_ATTEMPTS + 1):
             if method != "GET" and resource is not LEASES and not self.may_write():
                 raise KubeError(f"{verb} {resource.kind} {path}: not before the operator's Lease is renewed", 0)
@@ -272,7 +267,7 @@ class KubeClient:
     async def _attempt(
         self, method: str, path: str, query: Mapping[str, str], body: Body | None
     ) -> tuple[int, Body, float]:
-        """HTTP status (0: no answer), the answer, and the seconds that the server asks to wait."""
+        """Return the HTTP status (0 without a response), the response body, and Retry-After in seconds."""
         kind = "application/apply-patch+yaml" if method == "PATCH" else "application/json"
         arguments = await self._client.param_serialize(
             method,
@@ -296,14 +291,14 @@ _APPLY = {"fieldManager": MANAGER, "force": "true"}
 
 
 async def retry_until_available(ask: Callable[[], Awaitable[_Result]], seconds: float = 5.0) -> _Result:
-    """What the server answers as soon as it does, however long it is away or busy.
+    """Retry a request for as long as the API server is unreachable or overloaded.
 
     Args:
-        ask: Asks it.
-        seconds: Between one question, with all its repetitions, and the next.
+        request: Sends the request, with its own bounded retries.
+        seconds: Delay between calls.
 
     Raises:
-        KubeError: It refuses.
+        KubeError: The error is not transient.
     """
     while True:
         try:
@@ -316,7 +311,7 @@ async def retry_until_available(ask: Callable[[], Awaitable[_Result]], seconds: 
 
 
 def _should_retry(status: int, method: str, body: Body | None) -> bool:
-    """Whether the same request may succeed later. Two patches may meet by chance; a name or a uid stays another's."""
+    """Return whether a retry may succeed. A conflict between patches is transient, one on a name or UID is not."""
     by_chance = method == "PATCH" and "uid" not in (body or {}).get("metadata", {})
     return status in (0, _TOO_MANY) or status >= 500 or (status == _CONFLICT and by_chance)
 
@@ -327,7 +322,7 @@ def _parse_retry_after(text: str | None) -> float:
 
 @asynccontextmanager
 async def connect(observe: Callable[[str, str, int], None] = lambda *_: None) -> AsyncIterator[KubeClient]:
-    """A connection by the pod's own service account, or by KUBECONFIG where that is set."""
+    """Connect with KUBECONFIG if it is set, otherwise with the pod's service account."""
     configuration = Configuration()
     if "KUBECONFIG" not in os.environ and _IN_CLUSTER in os.environ:
         load_incluster_config(client_configuration=configuration)

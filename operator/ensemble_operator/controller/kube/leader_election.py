@@ -1,7 +1,7 @@
-"""Leader election: one operator for each scope, the one that holds its Lease.
+"""Leader election with one Lease per scope.
 
-The scope of an operator is the cluster, or one namespace; one for a single namespace goes before one for all. A Lease
-is valid as long as it changes, by the local clock of its reader: clocks of nodes differ.
+An operator's scope is the cluster or one namespace, and a namespaced operator takes precedence over a cluster-wide
+one. Node clocks differ, so a Lease counts as valid while its reader sees it change, by the reader's own clock.
 """
 
 from __future__ import annotations
@@ -20,26 +20,26 @@ from ensemble_operator.controller.kube.resources import LEASES
 from ensemble_runtime.errors import EnsembleError
 
 CLUSTER_LEASE, NAMESPACE_LEASE = "ensemble-operator-cluster", "ensemble-operator"
-"""Names of the Leases: of the whole cluster, and of the namespace that they are in."""
+"""Names of the cluster-wide Lease and of a namespace's Lease."""
 DEFAULT_LEASE_NAMESPACE = "kube-system"
-"""Where the Lease of the whole cluster is by default: operators of several releases have to find the same one."""
+"""Default namespace of the cluster-wide Lease. Operators of all Helm releases must use the same one."""
 STANDBY_ANNOTATION = "ensembles.dev/waits"
-"""Annotation of a Lease: who would look after its scope as well, and when it said so."""
+"""Lease annotation with the identity of a standby operator and the time of its last announcement."""
 
 _LEASE_SECONDS = 15
 _RENEW_SECONDS = 3.0
 _HANDOVER_SECONDS = 2 * _RENEW_SECONDS
-"""Who takes a namespace over lets an operator of the whole cluster see that before it acts."""
+"""Delay after acquiring a namespace's Lease, so that a cluster-wide operator notices before the first write."""
 _STANDBY_AFTER_SECONDS = 30.0
-"""A successor waits for less than that; who waits for longer is a second operator."""
+"""Waiting longer than this indicates a second installation, not the successor in an upgrade."""
 _ANNOUNCE_SECONDS = 20.0
-"""Between one announcement and the next; after three that are missing, none counts as waiting."""
+"""Interval between standby announcements. A standby counts as gone after three missed ones."""
 
 logger = logging.getLogger(__name__)
 
 
 class LeadershipLostError(EnsembleError):
-    """Another operator has taken over."""
+    """Another operator acquired the Lease."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,20 +51,20 @@ class Renewal:
 
 
 class RenewalTracker:
-    """Tells whether renewed values still change, by a monotonic clock."""
+    """Detects whether periodically renewed values still change, by a monotonic clock."""
 
     def __init__(self) -> None:
         self._last: dict[str, Renewal] = {}
 
     def fresh(self, key: str, text: str, now: float, seconds: float, *, at_first: bool = True) -> bool:
-        """Whether the value of a key has changed within so many seconds.
+        """Record a key's value, and return whether it changed within the last `seconds`.
 
         Args:
-            key: What is renewed.
-            text: Its value now.
+            key: Identifies the value.
+            text: The current value.
             now: Seconds of a monotonic clock.
-            seconds: How long a change counts.
-            at_first: Whether the first value of a key counts as a change.
+            seconds: How long a change stays valid.
+            trust_first: Whether the first value of a key counts as a change.
         """
         before = self._last.get(key)
         if before is None or before.text != text:
@@ -74,7 +74,7 @@ class RenewalTracker:
 
 
 class LeaderElection:
-    """The Lease of an operator's scope, and what else is to be known of other operators."""
+    """Acquires and renews the Lease of an operator's scope, and tracks other operators."""
 
     def __init__(
         self,
@@ -84,14 +84,14 @@ class LeaderElection:
         home: str = DEFAULT_LEASE_NAMESPACE,
         beat: Callable[[], None] = lambda: None,
     ) -> None:
-        """Nothing is asked for yet.
+        """Prepare the election without sending a request.
 
         Args:
-            kube: The way to the API server.
-            identity: Who this is: its pod, so that a container which starts anew is the same.
-            namespace: The scope; empty: the whole cluster.
-            home: Where the Lease of the whole cluster is.
-            beat: Called while it waits.
+            kube: The API client.
+            identity: The pod's name, so that a restarted container keeps its Lease.
+            namespace: The scope, or empty for the whole cluster.
+            lease_namespace: Namespace of the cluster-wide Lease.
+            beat: Heartbeat callback, called while waiting for the Lease.
         """
         self._kube, self._identity, self._beat = kube, identity, beat
         self._namespace, self._name = (namespace, NAMESPACE_LEASE) if namespace else (home, CLUSTER_LEASE)
@@ -99,21 +99,21 @@ class LeaderElection:
         self._until = math.inf
         self._said = -math.inf
         self.elsewhere: frozenset[str] = frozenset()
-        """Namespaces of the scope that another operator looks after."""
+        """Namespaces in this scope that another operator manages."""
         self.contested: str | None = None
-        """Who else would look after this scope, in a sentence."""
+        """A message that names the standby operator of this scope, if there is one."""
         self.changed: Callable[[], None] = lambda: None
-        """Called when one of these two is not what it was."""
+        """Called when `foreign_namespaces` or `contested` changes."""
 
     def holds(self) -> bool:
-        """Whether the Lease is still valid, so that no other operator can have taken over."""
+        """Return whether the Lease is still valid, so that no other operator can have acquired it."""
         return time.monotonic() < self._until
 
     async def begin(self) -> None:
-        """Wait until the scope is its own; without a right to Leases it is taken to be.
+        """Wait until the Lease is acquired. Without RBAC permissions for Leases, proceed as the leader.
 
         Raises:
-            KubeError: The API server refuses.
+            KubeError: A request failed.
         """
         try:
             found = await self._kube.named(LEASES, self._namespace, self._name)
@@ -156,7 +156,7 @@ class LeaderElection:
         """Renew the Lease until cancelled.
 
         Raises:
-            LeadershipLostError: Another operator has taken over.
+            LeadershipLostError: Another operator acquired it.
         """
         while self._until < math.inf:
             await asyncio.sleep(_RENEW_SECONDS)
@@ -173,7 +173,7 @@ class LeaderElection:
         await asyncio.Event().wait()
 
     async def end(self) -> None:
-        """Give the scope back, so that a successor need not wait."""
+        """Release the Lease, so that a successor need not wait for it to expire."""
         if self._until == math.inf or not self.holds():
             return
         try:
@@ -188,7 +188,7 @@ class LeaderElection:
         return f"{self._namespace}/{self._name}"
 
     def _holder(self, lease: Mapping[str, Any] | None) -> str:
-        """Who holds a Lease; empty where it has run out."""
+        """Return the holder of a Lease, or an empty string if it has expired."""
         if lease is None:
             return ""
         spec = lease.get("spec") or {}
@@ -197,7 +197,7 @@ class LeaderElection:
         return holder if self._renewals.fresh(lease["metadata"]["uid"], said, time.monotonic(), lasts) else ""
 
     async def _take(self, found: Mapping[str, Any] | None) -> None:
-        """Write down that it is there; nothing where another was quicker."""
+        """Acquire or renew the Lease, unless another operator wrote it first."""
         asked = time.monotonic()
         try:
             await self._write(found, self._identity)
@@ -208,7 +208,7 @@ class LeaderElection:
             self._until = asked + _LEASE_SECONDS
 
     async def _write(self, found: Mapping[str, Any] | None, holder: str) -> None:
-        """Only where the Lease is as it was seen, or is not there."""
+        """Write the Lease, provided that it is unchanged since it was read or does not exist."""
         metadata = {"name": self._name, "namespace": self._namespace}
         if found is not None:
             metadata |= {key: found["metadata"][key] for key in ("uid", "resourceVersion")}
@@ -218,7 +218,7 @@ class LeaderElection:
         await self._kube.apply(body, manager=self._identity, force=found is not None)
 
     async def _look_around(self) -> None:
-        """An operator of the whole cluster leaves the namespaces alone that have one of their own."""
+        """In a cluster-wide operator, find the namespaces that have their own operator."""
         if self._name != CLUSTER_LEASE:
             return
         leases = await self._kube.everywhere(LEASES, NAMESPACE_LEASE)
@@ -232,7 +232,7 @@ class LeaderElection:
             await self._announce(others)
 
     async def _announce(self, leases: Sequence[Mapping[str, Any]]) -> None:
-        """Tell those who hold these Leases that there is another operator for their ensembles."""
+        """Annotate these Leases, so that their holders can report a second operator."""
         if (now := time.monotonic()) < self._said + _ANNOUNCE_SECONDS:
             return
         self._said = now
@@ -246,7 +246,7 @@ class LeaderElection:
                 logger.info("cannot announce this standby operator: %s", error)
 
     def _listen(self, found: Mapping[str, Any] | None) -> None:
-        """Whether another operator has said lately that it would look after this scope as well."""
+        """Update `contested` from the Lease's standby annotation."""
         said = ((found or {}).get("metadata", {}).get("annotations") or {}).get(STANDBY_ANNOTATION, "")
         contested, other = None, said.partition(" ")[0]
         lately = self._renewals.fresh(STANDBY_ANNOTATION, said, time.monotonic(), 3 * _ANNOUNCE_SECONDS, at_first=False)

@@ -1,4 +1,4 @@
-"""Records of the cluster's objects: slim, immutable, and equal unless something relevant changed."""
+"""Compact, immutable records of cluster objects. Two records are equal unless a relevant field changed."""
 
 from __future__ import annotations
 
@@ -51,37 +51,35 @@ from ensemble_operator.manifests.revision import (
 )
 from ensemble_runtime.errors import ModelEvictedError
 
-# What is kept of a ControllerRevision that keeps an edition.
-
 
 @dataclass(frozen=True, slots=True)
 class SpecRevisionRecord:
-    """An edition as it is kept."""
+    """A spec revision, stored in a ControllerRevision."""
 
     owner: str | None
-    """Uid of its ensemble."""
+    """UID of its ensemble."""
     name: str
     edition: str
     ordinal: int
     created: str
     content: str
-    """What of the spec makes it, as JSON."""
+    """The versioned fields of the spec, as JSON."""
     digests: Mapping[str, str]
     served: bool
     failure: RolloutFailure | None
     accelerated: Mapping[int, frozenset[str]] = field(default_factory=dict)
-    """By copy, the members that run on GPUs, or ran there last."""
+    """By replica, the members that last ran on GPUs."""
 
 
 def parse_spec_revision(body: Mapping[str, Any], owner: str | None) -> SpecRevisionRecord | None:
-    """What is kept of a ControllerRevision; None where it is not as we write it, or goes away."""
+    """Parse a ControllerRevision. Return None if it is malformed or being deleted."""
     meta, data = body["metadata"], body.get("data") or {}
     notes = meta.get("annotations") or {}
     edition = (meta.get("labels") or {}).get(SPEC_REVISION_LABEL)
     if edition is None or "deletionTimestamp" in meta:
         return None
     try:
-        told = json.loads(notes.get(FAILURE_ANNOTATION, "null"))  # a later release may tell more
+        told = json.loads(notes.get(FAILURE_ANNOTATION, "null"))  # a later release may add keys
         failure = RolloutFailure(told["asked"], told["message"]) if told else None
         content = json.dumps(data["spec"], sort_keys=True, separators=(",", ":"))
         digests = {str(member): str(value) for member, value in data["digests"].items()}
@@ -97,10 +95,10 @@ def parse_spec_revision(body: Mapping[str, Any], owner: str | None) -> SpecRevis
 
 
 DIGEST = "ensembles.dev/digest"
-"""Annotation of a child: the digest of the manifest that it was made from."""
+"""Annotation of a child object: the hash of the manifest that was applied."""
 COMPONENT = "app.kubernetes.io/component"
 URI = "ensembles.dev/uri"
-"""Annotation of a ModelProfile: where the measured file came from, which gives unpinned members their digest."""
+"""Annotation of a ModelProfile: the URI of the profiled file. It resolves the digest of unpinned members."""
 
 logger = logging.getLogger(__name__)
 
@@ -109,7 +107,7 @@ Body = Mapping[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class EnsembleRecord:
-    """An InferenceEnsemble as it was written. Two are equal when the specs are, whatever the status."""
+    """An unvalidated InferenceEnsemble. Equality ignores the status."""
 
     uid: str
     namespace: str
@@ -123,7 +121,7 @@ class EnsembleRecord:
     """The status, as canonical JSON."""
 
     def manifest(self) -> dict[str, Any]:
-        """The document that `InferenceEnsemble` reads."""
+        """Return the manifest for `InferenceEnsemble` to validate."""
         metadata = {"name": self.name, "namespace": self.namespace}
         spec = json.loads(self.document)
         return {"apiVersion": ENSEMBLES.api_version, "kind": ENSEMBLES.kind, "metadata": metadata, "spec": spec}
@@ -131,7 +129,7 @@ class EnsembleRecord:
 
 @dataclass(frozen=True, slots=True)
 class ProfileRecord:
-    """A ModelProfile that can be read."""
+    """A valid ModelProfile."""
 
     document: ModelProfile
     uri: str | None
@@ -139,7 +137,7 @@ class ProfileRecord:
 
 @dataclass(frozen=True, slots=True)
 class ContainerExit:
-    """How a container ended last."""
+    """The last termination of a container."""
 
     container: str
     exit_code: int
@@ -148,12 +146,12 @@ class ContainerExit:
 
 @dataclass(frozen=True, slots=True)
 class ManagedPod:
-    """A pod of ours."""
+    """A pod that the operator created."""
 
     uid: str
     created: str
     owner: str | None
-    """Uid of the ensemble that it belongs to."""
+    """UID of the owning ensemble."""
     labels: Mapping[str, str]
     annotations: Mapping[str, str]
     node: str
@@ -162,26 +160,26 @@ class ManagedPod:
     ready: bool
     deleting: bool
     trouble: str | None
-    """Why it does not run: a reason in Kubernetes' words and what is behind it, e.g. 'ErrImagePull: ...'."""
+    """The Kubernetes reason and message if the pod is not running, e.g. 'ErrImagePull: ...'."""
     ended: ContainerExit | None
-    """How the runtime ended last, whatever others put beside it; where it did not, another container."""
+    """The last exit of the runtime container or, if it has none, of any other container."""
     ready_since: str = ""
-    """When it became ready, or ceased to be."""
+    """Last transition time of the Ready condition."""
     placed_since: str = ""
-    """When it got its node."""
+    """The time at which the pod was scheduled."""
     sick: bool = False
-    """Whether its node reports a device that it holds as unhealthy."""
+    """Whether the kubelet reports one of its devices as unhealthy."""
     added: tuple[int, int] = (0, 0)
-    """Thousandths of a core and bytes that admission added to what it asks for."""
+    """Millicores and bytes that admission added to its requests."""
     bereft: bool = False
-    """Whether its container cannot start again, for a model is gone from the cache which only a new pod can fetch."""
+    """Whether a model was evicted from the cache. Only a new pod can fetch it again."""
     done: bool = False
-    """Whether its own containers have ended: the proxy of a mesh may go on running."""
+    """Whether the operator's containers have exited. A service mesh sidecar may still run."""
 
 
 @dataclass(frozen=True, slots=True)
 class PodRecord:
-    """A pod: what it takes of its node, and all else where it is ours."""
+    """Any pod: its resource usage on the node, and its details if the operator manages it."""
 
     use: PodUsage | None
     own: ManagedPod | None
@@ -189,41 +187,41 @@ class PodRecord:
 
 @dataclass(frozen=True, slots=True)
 class ChildRecord:
-    """Something that we made, other than a pod."""
+    """A child object other than a pod."""
 
     owner: str | None
     digest: str | None
-    """Of the manifest that it was made from."""
+    """Hash of the manifest that was applied."""
     content: str
-    """Hash of its present content: it changes when the object is edited."""
+    """Hash of the current content. It changes when the object is edited."""
     deleting: bool
     component: str
-    """What it is for: serving or profiling."""
+    """The component label: serving or profiling."""
     foreign: bool = False
-    """Whether another client has written fields of it, other than its status and finalizers."""
+    """Whether another field manager wrote to it, apart from status and finalizers."""
     data: Mapping[str, str] = field(default_factory=dict)
-    """Of a ConfigMap that is not ours: the static inventory."""
+    """The data of a ConfigMap that the operator does not manage, such as the static inventory."""
 
 
 def parse_record(resource: Resource, body: Body) -> object | None:
-    """What to keep of an object; None where it is of no interest, or cannot be read."""
+    """Convert an object to its record. Return None if it is irrelevant or malformed."""
     reader = _PARSERS.get(resource)
     try:
         return reader(body) if reader else None
     except (LookupError, TypeError, ArithmeticError, ValueError, AttributeError) as error:
-        # Whatever one object says, the others are there.
+        # One malformed object must not hide the others.
         name = "/".join(filter(None, (body["metadata"].get("namespace"), body["metadata"]["name"])))
         logger.warning("%s %s is passed over, for it cannot be read: %r", resource.kind, name, error)
         return None
 
 
 def to_canonical_json(value: object) -> str:
-    """JSON with one spelling."""
+    """Serialize to JSON with sorted keys and no whitespace."""
     return json.dumps(value, sort_keys=True, separators=(",", ":"))
 
 
 def content_hash(body: Body) -> str:
-    """Hash of what a child says, leaving out what the server adds to its metadata and all status."""
+    """Hash a child's content and labels, ignoring its status and other metadata."""
     said = {key: value for key, value in body.items() if key not in ("metadata", "status")}
     return hashlib.sha256(to_canonical_json([said, body["metadata"].get("labels")]).encode()).hexdigest()[:16]
 
@@ -245,7 +243,7 @@ def _parse_ensemble(body: Body) -> EnsembleRecord:
 def _parse_profile(body: Body) -> ProfileRecord | None:
     meta = body["metadata"]
     try:
-        # The API server has checked the names of the fields: one that is unknown here is a later release's.
+        # The API server has validated the field names, so unknown ones belong to a later release.
         document = ModelProfile.model_validate({k: v for k, v in body.items() if k != "status"}, extra="ignore")
     except ValidationError as error:
         problem = error.errors()[0]
@@ -274,7 +272,7 @@ def _parse_managed_pod(body: Body, *, sick: bool) -> ManagedPod:
     meta, status = body["metadata"], body.get("status") or {}
     conditions = {c["type"]: c for c in status.get("conditions") or ()}
     placed = conditions.get("PodScheduled", {})
-    # Kubernetes calls an init container started as soon as it runs, also where it runs anew after a failure.
+    # Kubernetes marks an init container as started as soon as it runs, even on a retry after a failure.
     before = [c if c.get("ready") else {**c, "started": False} for c in status.get("initContainerStatuses") or ()]
     containers = [*before, *(status.get("containerStatuses") or ())]
     return ManagedPod(
@@ -302,15 +300,15 @@ def _parse_managed_pod(body: Body, *, sick: bool) -> ManagedPod:
 
 
 def _has_runtime_exited(spec: Body, containers: list[Body]) -> bool:
-    """Whether the runtime has ended and is not started again."""
+    """Return whether the runtime container has exited and will not be restarted."""
     states = [container.get("state") or {} for container in containers if container["name"] == CONTAINER]
     return spec.get("restartPolicy") == "Never" and any("terminated" in state for state in states)
 
 
 _SIGNAL_EXIT_CODE = 128
-"""And above: exit codes of processes that a signal has ended."""
+"""Exit codes from this value on mean that a signal killed the process."""
 _ERROR_PREFIX = "ensemble-runtime: "
-"""How the line begins in which the runtime says why it ends."""
+"""Prefix of the line in which the runtime reports a fatal error."""
 _STARTUP_REASONS = {"ContainerCreating", "PodInitializing"}
 
 
@@ -325,7 +323,7 @@ def _pod_problem(status: Body, conditions: Mapping[str, Body], containers: list[
 
 
 def _container_problem(container: Body) -> str | None:
-    """Why a container does not run or runs anew, with the words of the one before it that failed."""
+    """Return why a container is waiting or restarting, with the message of its last failure."""
     state = container.get("state") or {}
     waiting, end = state.get("waiting") or {}, state.get("terminated") or {}
     if not end and not container.get("started"):
@@ -336,16 +334,14 @@ def _container_problem(container: Body) -> str | None:
     word = (waiting if waits else end).get("reason") or "Error"
     told = f"container {container['name']} ended with {end['exitCode']}"
     lines = (end.get("message") or "").strip().splitlines()
-    if (
-        lines and end["exitCode"] < _SIGNAL_EXIT_CODE
-    ):  # a killed process logs no reason; what it logged before explains nothing
-        # Progress is on another stream, and may come after the reason.
+    if lines and end["exitCode"] < _SIGNAL_EXIT_CODE:  # the last log line of a killed process does not explain its exit
+        # Progress goes to another stream and may follow the error line.
         told += ": " + next((line for line in reversed(lines) if line.startswith(_ERROR_PREFIX)), lines[-1])
     return _format_reason({"reason": word, "message": told})
 
 
 def _last_termination(container: Body) -> Body:
-    """How a container that does not run ended last."""
+    """Return the last termination state of a container that is not running."""
     state = container.get("state") or {}
     waits = (container.get("lastState") or {}).get("terminated") if "waiting" in state else None
     end: Body = state.get("terminated") or waits or {}
@@ -357,7 +353,7 @@ def _format_reason(part: Body) -> str:
 
 
 def _last_exit(containers: list[Body]) -> ContainerExit | None:
-    """The runtime where it has ended, else whatever container ended last."""
+    """Return the last exit of the runtime container or, if it has none, of any container."""
     ends = [
         (container["name"] == CONTAINER, end.get("finishedAt") or "", container["name"], end)
         for container in containers
@@ -387,7 +383,7 @@ def _parse_child(body: Body) -> ChildRecord:
 
 
 def _is_foreign_manager(entry: Body) -> bool:
-    """Whether an entry of `managedFields` is another client's, and of fields that `content_hash` is made from."""
+    """Return whether a `managedFields` entry belongs to another manager and covers fields of `content_hash`."""
     fields = entry.get("fieldsV1") or {}
     said = (fields.keys() - {"f:metadata", "f:status"}) | (fields.get("f:metadata") or {}).keys() & {"f:labels"}
     return entry.get("manager") != MANAGER and not entry.get("subresource") and bool(said)
@@ -413,14 +409,11 @@ _PARSERS: dict[Resource, Callable[[Body], object | None]] = {
 }
 
 
-# Pods that wait for another controller: for nodes of an autoscaler, or for a queue, e.g. Kueue's, to admit them.
-
-
 GATED = "SchedulingGated"
 
 
 def describe_node_wait(pods: Mapping[str, ManagedPod]) -> str | None:
-    """How many pods wait for nodes of which pools; None where none does."""
+    """Describe how many pods wait for each node pool to scale up, or return None."""
     waiting = Counter(pool for pod in pods.values() if not pod.deleting and (pool := awaited_pool(pod)) is not None)
     if not waiting:
         return None
@@ -429,18 +422,18 @@ def describe_node_wait(pods: Mapping[str, ManagedPod]) -> str | None:
 
 
 def describe_gated_pods(pods: Mapping[str, ManagedPod]) -> str | None:
-    """How many pods have a scheduling gate; None where none has."""
+    """Describe how many pods have a scheduling gate (e.g. Kueue's), or return None."""
     count = sum(is_gated(pod) for pod in pods.values())
     return f"{count} of {len(pods)} pods have a scheduling gate" if count else None
 
 
 def is_gated(pod: ManagedPod) -> bool:
-    """Whether the scheduler does not look at a pod yet."""
+    """Return whether a scheduling gate blocks the pod."""
     return not pod.node and not pod.deleting and (pod.trouble or "").startswith(GATED)
 
 
 def awaited_pool(pod: ManagedPod) -> str | None:
-    """The pool that a pod waits for a node of; None of a pod that has its node, or has one to go to."""
+    """Return the node pool that must scale up for the pod, or None if the pod targets an existing node."""
     if pod.node:
         return None
     try:

@@ -1,4 +1,4 @@
-"""The kinds of object that the operator reads or writes."""
+"""The API resources that the operator reads or writes."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Resource:
-    """One kind of object, and where the API serves it."""
+    """An API resource: group, version, plural and kind."""
 
     group: str
     version: str
@@ -17,11 +17,11 @@ class Resource:
 
     @property
     def api_version(self) -> str:
-        """As `apiVersion` spells it."""
+        """The value of `apiVersion`."""
         return f"{self.group}/{self.version}" if self.group else self.version
 
     def path(self, namespace: str = "", name: str = "", sub: str = "") -> str:
-        """The URL path of a collection, an object or a subresource; no namespace: those of all."""
+        """Return the URL path of a collection, object or subresource. An empty namespace selects all."""
         root = f"/apis/{self.group}/{self.version}" if self.group else f"/api/{self.version}"
         parts = [f"namespaces/{namespace}"] if namespace and self.namespaced else []
         return "/".join([root, *parts, self.plural, *filter(None, (name, sub))])
@@ -48,7 +48,7 @@ LEASES = Resource("coordination.k8s.io", "v1", "leases", "Lease")
 EVENTS = Resource("", "v1", "events", "Event")
 
 CHILDREN = (PODS, CONFIG_MAPS, SERVICES, BUDGETS, POLICIES, SECRETS, CLAIMS, TEMPLATES)
-"""What an ensemble may own."""
+"""The resources that an ensemble can own."""
 
 BY_KIND = {
     resource.kind: resource

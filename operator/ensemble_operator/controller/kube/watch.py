@@ -1,7 +1,11 @@
-"""Watches that survive errors of the API server.
+"""Watches through kopf that survive errors of the API server.
 
-kopf 1.45 takes every ERROR event but "410 Gone" for the end of the operator, and so it does a listing that expires
-between two of its pages. Both are news of one watch: it begins anew, with a listing of its own, after a growing pause.
+Only `on.event` handlers are registered, so kopf writes neither annotations nor finalizers.
+
+kopf 1.45 stops the operator on any ERROR event except "410 Gone", and on a paginated list that expires. It has no
+setting
+to restart the watch instead, and no hook that reports a restart. `restart_watches_on_error` therefore wraps a private
+function. pyproject.toml pins kopf's minor version, and test_watch.py checks these assumptions.
 """
 
 from __future__ import annotations
@@ -25,31 +29,31 @@ _kopfs = watching.continuous_watch
 
 
 class EndlessBackoff:
-    """Seconds between attempts; they never end, for a watch that is given up ends the operator."""
+    """Retry delays in seconds. The sequence is infinite, because kopf stops the operator when it runs out."""
 
     def __iter__(self) -> Iterator[float]:
-        """From the first."""
+        """Start from the shortest delay."""
         yield from _RETRY_DELAYS
         while True:
             yield _RETRY_DELAYS[-1]
 
 
 class NoDiffBase(kopf.DiffBaseStorage):
-    """Spares kopf the copies of every object by which it finds changes for handlers that this operator has none of."""
+    """Disables kopf's per-object copies, which only change-detecting handlers need."""
 
     def build(self, *, body: kopf.Body, extra_fields: Iterable[Any] | None = None) -> kopf.BodyEssence:
-        """Nothing: only raw events are handled."""
+        """Return an empty essence, since only raw events are handled."""
         return {}
 
     def fetch(self, *, body: kopf.Body) -> None:
-        """Nothing was stored."""
+        """Return None, since nothing is stored."""
 
     def store(self, *, body: kopf.Body, patch: kopf.Patch, essence: kopf.BodyEssence) -> None:
-        """Never asked for without a handler of changes."""
+        """Store nothing."""
 
 
 def login(**arguments: Any) -> kopf.ConnectionInfo | None:
-    """How kopf connects: in a cluster to the address that its pod is told, for which no DNS has to answer."""
+    """Return kopf's credentials. In a cluster, connect to the API server by IP address, so that DNS is not needed."""
     found = kopf.login_with_service_account(**arguments)
     if found is None:
         return kopf.login_with_kubeconfig(**arguments)
@@ -59,10 +63,10 @@ def login(**arguments: Any) -> kopf.ConnectionInfo | None:
 
 
 def outlast_errors(broken: Callable[[], None]) -> None:
-    """Have kopf begin a watch anew where the server breaks it off.
+    """Make kopf restart a watch with exponential backoff when the server aborts it.
 
     Args:
-        broken: Called for each watch that ended so; what was deleted before the next one began goes unreported.
+        on_restart: Called whenever a watch ends. Deletions before the next watch starts produce no event.
     """
     pauses: dict[object, Iterator[float]] = defaultdict(lambda: iter(EndlessBackoff()))
 
@@ -70,7 +74,7 @@ def outlast_errors(broken: Callable[[], None]) -> None:
         resource = arguments["resource"]
         try:
             async for event in _kopfs(**arguments):
-                if isinstance(event, dict) and event["type"] is not None:  # news, not the listing before them
+                if isinstance(event, dict) and event["type"] is not None:  # a live event, not part of the initial list
                     pauses.pop(resource, None)
                 yield event
         except (watching.WatchingError, errors.APIError) as error:
@@ -80,4 +84,4 @@ def outlast_errors(broken: Callable[[], None]) -> None:
             await asyncio.sleep(next(pauses[resource]))
         broken()
 
-    watching.__dict__["continuous_watch"] = watch  # where `infinite_watch` looks for it
+    watching.__dict__["continuous_watch"] = watch  # `infinite_watch` resolves it on every restart

@@ -1,4 +1,4 @@
-"""Applies and deletes the objects of ensembles, and updates the cache at once: watches may be late."""
+"""Applies and deletes child objects, and writes the result through to the cache, because watches lag."""
 
 from __future__ import annotations
 
@@ -11,25 +11,25 @@ from ensemble_operator.controller.kube.records import ChildRecord, content_hash
 from ensemble_operator.controller.kube.resources import BUDGETS, BY_KIND, PODS, POLICIES, SECRETS, SERVICES, Resource
 
 _USER_NAMED_RESOURCES = (SERVICES, BUDGETS, POLICIES)
-"""Bear the ensemble's name, which an object of another owner may bear as well."""
+"""Resources that are named after the ensemble, so that their name may collide with a user's object."""
 
 ResourceKey = tuple[Resource, str, str]
-"""Kind, namespace, name."""
+"""Resource, namespace and name."""
 
 
 class ObjectWriter:
-    """Writes objects, and keeps what they held when they were applied."""
+    """Writes objects and tracks their applied content to detect drift."""
 
     def __init__(self, kube: KubeClient, cache: ObjectCache, changed: Callable[[], None]) -> None:
-        """`cache` is told what came of each write, and `changed` is called then."""
+        """Write through `kube`. After each write, update `cache` and call `on_change`."""
         self._kube, self._cache, self._changed = kube, cache, changed
         self._applied: dict[ResourceKey, str] = {}
 
     async def apply(self, body: dict[str, Any]) -> None:
-        """Make an object what it is here; a Secret only where there is none of its name.
+        """Apply an object. A Secret is only created, never updated.
 
         Raises:
-            KubeError: It is refused, or an object of its name has another owner.
+            KubeError: The request failed, or the name belongs to an object with another owner.
         """
         resource, meta = BY_KIND[body["kind"]], body["metadata"]
         if resource is SECRETS:
@@ -39,43 +39,43 @@ class ObjectWriter:
             await self._refuse_foreign(resource, body)
         result = await self._kube.apply(body)
         self._cache.observe(resource, result)
-        if resource is not PODS:  # from the answer itself: a watch may have told of it, or of a later edit, before
+        if resource is not PODS:  # hash the response, since the cache may already hold a later edit
             self._applied[resource, meta["namespace"], meta["name"]] = content_hash(result)
         self._changed()
 
     async def delete(self, resource: Resource, namespace: str, name: str, uid: str, *, at_once: bool = False) -> None:
-        """Delete an object. A pod takes its time, which the watch tells of; or none, where its node is away.
+        """Delete an object. A pod stays in the cache while it terminates, unless `immediately` is set.
 
         Raises:
-            KubeError: It is refused.
+            KubeError: The request failed.
         """
         answer = await self._kube.delete(resource, namespace, name, uid, at_once=at_once)
         left = answer.get("metadata", {}) if answer is not None else {}
-        if "deletionTimestamp" in left and "resourceVersion" in left:  # of what is gone there is no version
+        if "deletionTimestamp" in left and "resourceVersion" in left:  # a removed object has no resource version
             self._cache.observe(resource, answer or {})
         else:
             self._cache.drop(resource, namespace, name, uid)
         self._changed()
 
     def edited(self, place: ResourceKey, child: ChildRecord) -> bool:
-        """Whether an object was changed since it was applied.
+        """Return whether an object was edited since it was applied.
 
-        What an earlier operator applied counts as changed if another client has written to it since.
+        An object applied before a restart counts as edited if another field manager has written to it.
         """
         if place not in self._applied and not child.foreign:
             self._applied[place] = child.content
         return self._applied.get(place) != child.content
 
     def forget_all_but(self, there: set[ResourceKey]) -> None:
-        """Forget what is gone."""
+        """Drop the entries of all other objects."""
         for place in self._applied.keys() - there:
             del self._applied[place]
 
     async def _refuse_foreign(self, resource: Resource, body: dict[str, Any]) -> None:
-        """To apply by force would take over an object of another owner."""
+        """Raise if the object exists with another owner, since a forced apply would take it over."""
         meta = body["metadata"]
         if self._cache.get(resource, meta["namespace"], meta["name"]) is not None:
-            return  # only what is ours is seen
+            return  # the cache holds only the operator's objects
         found = await self._kube.named(resource, meta["namespace"], meta["name"])
         owners = {owner["uid"] for owner in meta["ownerReferences"]}
         if found is not None and not any(o["uid"] in owners for o in found["metadata"].get("ownerReferences", ())):

@@ -1,4 +1,4 @@
-"""Compares an ensemble's desired and observed objects: what to apply and what to delete. Pure."""
+"""Diffs an ensemble's desired and observed objects into the objects to apply and delete. No I/O."""
 
 from __future__ import annotations
 
@@ -54,25 +54,25 @@ from ensemble_runtime.errors import EnsembleError
 
 Object = dict[str, Any]
 ChildKey = tuple[Resource, str]
-"""Kind and name."""
+"""Resource and name."""
 
 
 @dataclass(frozen=True, slots=True)
 class ObservedObjects:
-    """The Kubernetes objects of an ensemble, as they were observed."""
+    """The observed child objects of an ensemble."""
 
     pods: Mapping[str, ManagedPod]
-    """By name; those that serve, or are to."""
+    """Serving pods by name, ready or not."""
     children: Mapping[ChildKey, ChildRecord]
-    """All else."""
+    """Children other than pods."""
     edited: frozenset[ChildKey] = frozenset()
-    """Those that were edited since they were applied."""
+    """Children that were edited since they were applied."""
     editions: tuple[SpecRevisionRecord, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Deletion:
-    """An object to delete, and why."""
+    """An object to delete, and the reason."""
 
     resource: Resource
     name: str
@@ -81,20 +81,20 @@ class Deletion:
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """What to do now."""
+    """The writes for one ensemble in one cycle."""
 
     apply: tuple[Object, ...] = ()
-    """In this order: pods last, for they need the rest."""
+    """Objects to apply, in order. Pods come last, because they depend on the others."""
     remove: tuple[PodRemoval, ...] = ()
-    """Pods."""
+    """Pods to delete."""
     delete: tuple[Deletion, ...] = ()
-    """All else."""
+    """Other objects to delete."""
     steps: RolloutStep = field(default_factory=RolloutStep)
     progress: Progress = field(default_factory=Progress)
     proven: bool = False
-    """What is to run has served before: if its pods are late, that is due to where they were planned."""
+    """Whether this spec revision has served before, so that a missed deadline is blamed on the placement."""
     problem: str | None = None
-    """Why the plans cannot be made into pods."""
+    """The error, if the plans cannot be rendered as pods."""
 
 
 def compute_changes(
@@ -105,15 +105,15 @@ def compute_changes(
     settings: PodSettings,
     now: datetime,
 ) -> Changes:
-    """The next changes that bring an ensemble's objects to what was decided.
+    """Return the next changes that move an ensemble's objects towards the decision.
 
     Args:
-        record: The ensemble as it was seen.
-        ensemble: The same, as it is to be carried out.
-        decision: What is to become of it.
-        there: What is there.
-        settings: The installation's part of pods.
-        now: The time.
+        record: The ensemble's record.
+        ensemble: The ensemble with its effective spec.
+        decision: The scheduler's result.
+        existing: The observed child objects.
+        settings: Installation-wide pod settings.
+        now: The current time.
     """
     running = [to_running_pod(name, pod, decision.away) for name, pod in there.pods.items()]
     if decision.frozen:
@@ -140,7 +140,7 @@ def compute_changes(
         return Changes(steps=_count_only(running), problem=str(error))
     shared = _shared_objects(owner, decision, next_, wanted, there, with_default_ports(ensemble.spec.serving))
     between = _shard_objects(owner, plans.values(), there)
-    # Made once, and left alone: who reads no Secrets cannot know whether it is there, so it is tried with new pods.
+    # The operator cannot read Secrets, so it tries to create the token with every new pod and never updates it.
     token = [build_token_secret(owner)] if next_.create and spans_nodes(plans.values()) else []
     needed = {(o["kind"], o["metadata"]["name"]) for o in (*objects, *shared, *between)}
     return Changes(
@@ -167,7 +167,7 @@ def compute_changes(
 
 
 def _effective_strategy(ensemble: InferenceEnsemble, decision: Decision) -> Strategy:
-    """The one asked for; but what was given up does not wait for deletions."""
+    """Return the spec's strategy, except that a rollback does not wait for OnDelete."""
     strategy = ensemble.spec.rollout.strategy
     return Strategy.ROLLING_UPDATE if decision.rollback and strategy is Strategy.ON_DELETE else strategy
 
@@ -175,13 +175,13 @@ def _effective_strategy(ensemble: InferenceEnsemble, decision: Decision) -> Stra
 def _find_current_record(
     ensemble: InferenceEnsemble, decision: Decision, there: ObservedObjects
 ) -> SpecRevisionRecord | None:
-    """What is written down of the edition that is to run."""
+    """Return the history record of the spec revision being rolled out."""
     present = hash_spec_revision(ensemble.spec, decision.digests) if decision.revision is not None else None
     return next((e for e in there.editions if e.edition == present), None)
 
 
 def desired_pod_sets(ensemble: InferenceEnsemble, decision: Decision) -> tuple[DesiredPodSet, ...]:
-    """The pods that are to serve, by copy."""
+    """Return the desired pods of each replica."""
     if decision.dry or decision.revision is None:
         return ()
     found = []
@@ -196,7 +196,7 @@ def desired_pod_sets(ensemble: InferenceEnsemble, decision: Decision) -> tuple[D
 
 
 def to_running_pod(name: str, pod: ManagedPod, away: Container[str] = ()) -> RunningPod:
-    """A pod as the rollout sees it; `away`: nodes that are gone or not heard of."""
+    """Convert a pod record for the rollout strategy."""
     try:
         devices = frozenset(
             (d.node, d.name) for d in labels.parse_devices(pod.annotations, pod.node) if d.source != "manifest"
@@ -221,14 +221,14 @@ def to_running_pod(name: str, pod: ManagedPod, away: Container[str] = ()) -> Run
 
 
 def with_digest(body: Object) -> Object:
-    """The object with its own digest on it, so that it can be told whether it was made from another manifest."""
+    """Return the object annotated with its own hash, which reveals later changes of the desired manifest."""
     metadata = body["metadata"]
     notes = {**metadata.get("annotations", {}), DIGEST: hash_json(body, 16)}
     return {**body, "metadata": {**metadata, "annotations": notes}}
 
 
 def _count_only(running: Iterable[RunningPod]) -> RolloutStep:
-    """Nothing is to be done; only copies are counted."""
+    """Return a step that changes nothing and only counts ready replicas."""
     ready = [pod for pod in running if pod.head and pod.ready and not pod.deleting]
     return RolloutStep(serving=ready[0].revision if ready else None, ready_copies=len({pod.copy for pod in ready}))
 
@@ -241,7 +241,7 @@ def _shared_objects(
     there: ObservedObjects,
     serving: Serving,
 ) -> list[Object]:
-    """What all copies share: the Service, and the budget."""
+    """Return the objects that all replicas share: the Service and the PodDisruptionBudget."""
     if decision.dry or decision.revision is None:
         return []
     stranded = [pod for pod in there.pods.values() if int(pod.labels.get(labels.COPY, 0)) in decision.stranded]
@@ -251,7 +251,7 @@ def _shared_objects(
 
 
 def _shard_objects(owner: Owner, plans: Iterable[Plan], there: ObservedObjects) -> list[Object]:
-    """The shards' headless Service and NetworkPolicy, while some copy spans nodes."""
+    """Return the shards' headless Service and NetworkPolicy, if any replica spans nodes."""
     spans = spans_nodes(plans) or any(pod.labels.get(labels.ROLE) == labels.REMOTE for pod in there.pods.values())
     return [build_shards_service(owner), build_shard_network_policy(owner)] if spans else []
 
@@ -263,7 +263,7 @@ def _needs_apply(body: Object, there: ObservedObjects) -> bool:
 
 
 def _is_config_missing(want: DesiredPodSet, name: str, there: ObservedObjects) -> bool:
-    """Whether a pod that runs as wanted has lost its ConfigMap."""
+    """Return whether the ConfigMap of an existing, desired pod is missing."""
     hashes = [there.pods[pod].labels.get(labels.CONFIG) for pod in want.pods if pod in there.pods]
     return any(
         hash_ is not None and (CONFIG_MAPS, make_config_map_name(name, hash_)) not in there.children for hash_ in hashes
@@ -273,7 +273,7 @@ def _is_config_missing(want: DesiredPodSet, name: str, there: ObservedObjects) -
 def _find_unused_objects(
     name: str, there: ObservedObjects, needed: set[tuple[str, str]], *, keep_service: bool
 ) -> Iterable[Deletion]:
-    """Objects that no pod needs; the Service stays while suspended, so that it keeps its address."""
+    """Yield deletions for unused objects. A suspended ensemble keeps its Service, and with it its address."""
     hashes = {pod.labels.get(labels.CONFIG, "") for pod in there.pods.values()}
     configs = {make_config_map_name(name, hash_) for hash_ in hashes if hash_}
     for (resource, child), record in sorted(there.children.items(), key=lambda item: (item[0][0].kind, item[0][1])):

@@ -1,4 +1,4 @@
-"""The editions of an ensemble: which has served, which was rolled back, and which are kept. Pure."""
+"""Progress deadlines of rollouts, and the history of spec revisions that rollbacks use. No I/O."""
 
 from __future__ import annotations
 
@@ -18,36 +18,35 @@ from ensemble_operator.manifests.revision import (
     hash_spec_revision,
 )
 
-# Progress of a rollout, and whether it is late. Pure: the time is given.
-
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How far the wanted pods are."""
+    """The progress of a rollout."""
 
     complete: bool = False
-    """All of them are ready."""
+    """Whether all desired pods are ready."""
     late: str | None = None
-    """What is not ready though its time is over, and why."""
+    """A message about the pod that missed the progress deadline."""
     due: float | None = None
-    """Seconds from now until the next pod is late."""
+    """Seconds until the next deadline."""
 
 
 def check_progress(
     wanted: Iterable[DesiredPodSet], pods: Mapping[str, ManagedPod], began: str | None, timeout: float, now: datetime
 ) -> Progress:
-    """Whether pods become ready in time.
+    """Check the desired pods against the progress deadline.
 
-    Time runs from the moment at which a pod was made or ceased to be ready, and anew whenever another becomes ready:
-    copies that are replaced one after the other have it each. A pod that ended is made anew, and gains no time by that.
-    It does not run while a pod of the copy waits for a node to come or for a queue, and runs anew when all have nodes.
+    A pod's timer starts when it is created or becomes unready. It restarts whenever another pod becomes ready, so
+    replicas
+    that are replaced in sequence each get the full timeout. Recreating a failed pod does not restart it. The timer is
+    paused while a pod of the replica waits for a scale-up or a scheduling gate, and restarts once all are scheduled.
 
     Args:
-        wanted: The sets of pods that are to serve.
-        pods: What is there, by name.
-        began: When the present edition was written down; None: it is not yet.
-        timeout: Seconds without progress after which a pod is late.
-        now: The time.
+        wanted: The desired pod sets.
+        pods: The observed pods by name.
+        began: Creation time of the current spec revision's record, or None if it does not exist yet.
+        timeout: The progress deadline in seconds.
+        now: The current time.
     """
     wanted = tuple(wanted)
     names = [name for want in wanted for name in want.pods]
@@ -71,7 +70,7 @@ def check_progress(
 def _unready_pods(
     want: DesiredPodSet, pods: Mapping[str, ManagedPod], last: datetime
 ) -> Iterator[tuple[str, datetime]]:
-    """The pods of a copy that are not ready, each with the moment from which its time runs."""
+    """Yield the unready pods of a replica, each with the start of its timer."""
     own = {name: pods[name] for name in want.pods if name in pods}
     if any(awaited_pool(pod) is not None or is_gated(pod) for pod in own.values()):
         return
@@ -84,31 +83,30 @@ def _unready_pods(
 
 
 def _parse_time(written: str | None, otherwise: datetime) -> datetime:
-    """A time as Kubernetes writes it."""
+    """Parse a Kubernetes timestamp, or return `default` if it is empty."""
     return datetime.fromisoformat(written) if written else otherwise
 
 
 _HISTORY_LIMIT = 3
-"""Editions that have served which are kept besides the present one."""
+"""Number of successful spec revisions to keep besides the current one."""
 
 
 @dataclass(frozen=True, slots=True)
 class HistoryUpdate:
-    """What to change in the history."""
+    """The ControllerRevisions to write and to delete."""
 
     write: tuple[Object, ...] = ()
     strike: tuple[SpecRevisionRecord, ...] = ()
-    """Those to delete."""
 
 
 def find_last_good(editions: Iterable[SpecRevisionRecord], but: str) -> SpecRevisionRecord | None:
-    """The latest edition that has served, other than this one."""
+    """Return the latest spec revision that has served, apart from `excluded`."""
     served = [e for e in editions if e.served and e.edition != but]
     return max(served, key=lambda e: (e.ordinal, e.edition), default=None)
 
 
 def find_failure(editions: Iterable[SpecRevisionRecord], edition: str, spec: EnsembleSpec) -> RolloutFailure | None:
-    """Why an edition is not to be tried; None where it is."""
+    """Return the recorded failure that blocks a spec revision, or None."""
     failures = [e.failure for e in editions if e.edition == edition and e.failure is not None]
     return next((f for f in failures if f.asked == hash_desired_spec(spec)), None)
 
@@ -116,17 +114,17 @@ def find_failure(editions: Iterable[SpecRevisionRecord], edition: str, spec: Ens
 def update_history(
     owner: Owner, spec: EnsembleSpec, decision: Decision, editions: Iterable[SpecRevisionRecord], progress: Progress
 ) -> HistoryUpdate:
-    """The changes of the history.
+    """Return the changes to an ensemble's revision history.
 
     Args:
         owner: The ensemble.
-        spec: The spec that is carried out.
-        decision: What was decided about it.
-        editions: What was written down of it before.
-        progress: How far the pods of the present edition are.
+        spec: The effective spec.
+        decision: The scheduler's result.
+        spec_revisions: The stored history.
+        progress: The rollout progress of the current spec revision.
     """
     written = sorted(editions, key=lambda e: (-e.ordinal, e.edition))
-    if decision.suspended:  # who takes an ensemble up again means that it is to be tried again
+    if decision.suspended:  # suspending clears failures, so that resuming retries them
         return HistoryUpdate(strike=tuple(e for e in written if not e.served))
     if decision.dry or not decision.plans:
         return HistoryUpdate()
@@ -140,7 +138,7 @@ def update_history(
         return HistoryUpdate(strike=strike)
     asked = hash_desired_spec(spec)
     if mine is not None and (_is_stale_failure(mine.failure, asked) or any(e.ordinal > mine.ordinal for e in kept)):
-        return HistoryUpdate(strike=(*strike, mine))  # it is tried anew: what it did once says nothing about that
+        return HistoryUpdate(strike=(*strike, mine))  # a retry starts with a fresh record
     served = progress.complete or (mine is not None and mine.served)
     failure = mine.failure if mine is not None and not served else None
     if progress.late is not None and not served and failure is None and find_last_good(others, present) is not None:
@@ -155,5 +153,5 @@ def update_history(
 
 
 def _is_stale_failure(failure: RolloutFailure | None, asked: str) -> bool:
-    """Whether it failed while something else was asked for."""
+    """Return whether the failure was recorded for a different desired spec."""
     return failure is not None and failure.asked != asked

@@ -1,8 +1,8 @@
-"""Rolls out pods: which to create and which to delete now. Pure.
+"""Rollout strategies: which pods to create and delete next. No I/O.
 
-A copy of an ensemble is served by a set of pods of one revision and one plan. A set that is wanted is made beside the
-one that runs where their devices are not the same; the old one goes when the new one is ready. Where they share
-devices, the old one has to go first, one copy after the other.
+A replica is served by a set of pods with one revision and one plan. If the new set uses other devices, it surges: the
+old
+set is deleted once the new one is ready. If they share devices, the old set is deleted first, one replica at a time.
 """
 
 from __future__ import annotations
@@ -14,24 +14,24 @@ from dataclasses import dataclass
 from ensemble_operator.api.rollout import Strategy
 
 Slot = tuple[str, str]
-"""Node and device."""
+"""Node and device name."""
 
 
 @dataclass(frozen=True, slots=True)
 class DesiredPodSet:
-    """The pods that are to serve one copy."""
+    """The desired pods of one replica."""
 
     copy: int
     revision: str
     plan: str
     pods: tuple[str, ...]
-    """Their names."""
+    """Pod names."""
     devices: frozenset[Slot]
 
 
 @dataclass(frozen=True, slots=True)
 class RunningPod:
-    """A pod that is there."""
+    """An existing pod, as the rollout strategy needs it."""
 
     name: str
     uid: str
@@ -40,23 +40,23 @@ class RunningPod:
     plan: str
     devices: frozenset[Slot]
     head: bool
-    """It answers requests, and is ready only when the whole copy is."""
+    """Whether it receives the requests. The head is ready only when the whole replica is."""
     ready: bool
     deleting: bool
     ended: bool
-    """It will not run again by itself: evicted, refused by its node, completed, or its model was evicted from the
-    cache."""
+    """Whether it will never run again: evicted, rejected by the kubelet, completed, or its model left the cache."""
     sick: bool = False
-    """A device of its own is broken; until it goes, its node counts a sound one as taken by it."""
+    """Whether one of its devices is unhealthy. Until it is deleted, the node counts a healthy one as allocated to it.
+    """
     lost: bool = False
-    """It has lost its node, or a device: what replaces it is no change of the spec."""
+    """Whether it lost its node or a device, so that replacing it is not a spec change."""
     placed: bool = True
-    """It has a node."""
+    """Whether it is scheduled."""
 
 
 @dataclass(frozen=True, slots=True)
 class PodRemoval:
-    """A pod to delete, and why."""
+    """A pod to delete, and the reason."""
 
     pod: RunningPod
     reason: str
@@ -64,17 +64,17 @@ class PodRemoval:
 
 @dataclass(frozen=True, slots=True)
 class RolloutStep:
-    """What to do now; the next cycle sees what came of it."""
+    """One step of a rollout. The next cycle observes its result."""
 
     create: tuple[str, ...] = ()
     delete: tuple[PodRemoval, ...] = ()
     serving: str | None = None
-    """The revision that the Service is to lead to."""
+    """The revision that the Service should select."""
     ready_copies: int = 0
     blocked: str | None = None
-    """Why the rollout is blocked."""
+    """The reason why the rollout is blocked."""
     crowded: str | None = None
-    """What has to go before what replaces it can start, for there is no room for both."""
+    """A message that names the pods which must stop first, because there is no capacity to surge."""
 
 
 def next_rollout_step(
@@ -84,14 +84,14 @@ def next_rollout_step(
     stranded: frozenset[int] = frozenset(),
     taken: frozenset[Slot] = frozenset(),
 ) -> RolloutStep:
-    """What to do now.
+    """Return the next step of an ensemble's rollout.
 
     Args:
-        wanted: One set a copy; none: nothing is to run.
-        pods: All pods of the ensemble, whatever their state.
-        strategy: How a copy passes from one set to the next.
-        stranded: Copies that are wanted too, but cannot be had whole: what is left of them stays.
-        taken: Devices that these have lost to others, and leave.
+        wanted: The desired pod set of each replica. Empty if nothing should run.
+        pods: All pods of the ensemble, in any state.
+        strategy: The update strategy.
+        stranded: Desired replicas without a plan. Their remaining pods are kept.
+        taken: Devices that the stranded replicas must release.
     """
     there = sorted(pods, key=lambda pod: pod.name)
     present = {pod.name for pod in there}
@@ -100,7 +100,7 @@ def next_rollout_step(
         of_copy[pod.copy].append(pod)
     copies = {want.copy for want in wanted}
     whole = {copy for copy in copies | stranded if any(pod.head and _is_ready(pod) for pod in of_copy[copy])}
-    waiting = not copies <= whole  # some copy does not serve; another is not taken down for its sake
+    waiting = not copies <= whole  # while a replica is unavailable, no other is taken down
     create: list[str] = []
     delete = [PodRemoval(pod, "it ended, and is made anew") for pod in there if pod.ended and not pod.deleting]
     blocked: str | None = None
@@ -111,12 +111,12 @@ def next_rollout_step(
         others = [pod for pod in of_copy[want.copy] if not pod.ended and not _is_in_set(pod, want)]
         going = [pod for pod in others if not pod.deleting]
         if _is_set_ready(want, of_copy[want.copy]):
-            # What the Service still leads to serves until it leads to the new: no copy less meanwhile.
+            # Keep old pods until the Service selects the new revision, so that capacity does not drop.
             kept = [p for p in going if p.ready and p.revision == serving != want.revision and not p.devices & needed]
             delete += [PodRemoval(pod, "replaced by a set that is ready") for pod in going if pod not in kept]
             continue
         if strategy is not Strategy.ON_DELETE:
-            # What waits for a node would make the autoscaler add one in vain.
+            # An obsolete pending pod would cause a needless scale-up.
             delete += [PodRemoval(pod, "it has no node, and is not needed") for pod in going if not pod.placed]
             going = [pod for pod in going if pod.placed]
         blocking = [pod for pod in others if pod.sick or pod.devices & want.devices or pod.name in want.pods]
@@ -143,7 +143,7 @@ def next_rollout_step(
 
 
 def select_removals(budget: int, removals: Sequence[PodRemoval]) -> tuple[PodRemoval, ...]:
-    """The removals that a cycle may do: those of pods that do not serve anyway come first."""
+    """Return the removals that fit the budget, unready pods first."""
     return tuple(sorted(removals, key=lambda r: (r.pod.ready, r.pod.name))[:budget])
 
 
@@ -160,9 +160,9 @@ def _is_in_set(pod: RunningPod, want: DesiredPodSet) -> bool:
 
 
 def _serving_revision(wanted: Sequence[DesiredPodSet], pods: Sequence[RunningPod]) -> str | None:
-    """The revision with the most ready copies; where none is, of those that answer still as they leave.
+    """Return the revision with the most ready replicas, preferring the desired one in a tie.
 
-    Of equals the wanted one. A Service leads to pods that leave only while it has no others.
+    Terminating pods count only if no others are ready, as in a Service's endpoints.
     """
     answering = [pod for pod in pods if pod.head and pod.ready]
     ready: dict[str, set[int]] = defaultdict(set)
@@ -173,19 +173,16 @@ def _serving_revision(wanted: Sequence[DesiredPodSet], pods: Sequence[RunningPod
     return max(known, key=lambda r: (len(ready.get(r, ())), r == newest, r), default=None)
 
 
-# A limit on deletions in one cycle.
-
-
 class DeletionBudget:
-    """How many pods a cycle may still delete."""
+    """Limits the number of pod deletions in one cycle."""
 
     def __init__(self, most: int) -> None:
         self._left = most
         self.short = False
-        """Whether some deletion was put off."""
+        """Whether a deletion was deferred."""
 
     def take(self, count: int) -> int:
-        """As many of these as there are left."""
+        """Consume up to `count` deletions, and return how many were granted."""
         taken = min(count, self._left)
         self._left -= taken
         self.short |= taken < count

@@ -1,10 +1,10 @@
-"""Allocates devices to ensembles, and plans each copy on them.
+"""Allocates devices to ensembles, and plans each replica on them.
 
-Ensembles come in the order of their rank: higher priority first, then the older. What a copy holds it keeps, unless
-a higher priority with leave to preempt cannot be served otherwise. One that waits reserves what is free for it, so
-that those behind it cannot overtake it for ever; one that could not be served even if all behind it gave way reserves
-nothing. What is left at the end goes to copies that gain by it: they are planned on that alone, and start there beside
-what serves. A copy that has lost devices and finds no others is stranded: what is left of it stays as it is.
+Ensembles are served by rank: higher priority first, then the older one. A replica keeps its devices unless a
+higher-priority ensemble with preemption enabled fits nowhere else. A waiting ensemble reserves free devices, so that
+lower ranks cannot starve it, but only if it would fit once they released theirs. Remaining devices go to replicas
+that gain from them: these are replanned on free devices only, and surge there. A replica that lost devices and finds no
+others is stranded, and its remaining pods are kept.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError, OutOfMemoryError
 
 _MIN_GAIN = 1.1
-"""A copy that runs gets other devices only for this factor, for its pods have to start anew."""
+"""Minimum improvement factor for moving a running replica, since its pods must restart."""
 
 
 _NO_CPU_FALLBACK = "; it ran on GPUs, and goes to cores only where spec.devices.kinds names CPU"
@@ -53,43 +53,43 @@ _NO_CPU_FALLBACK = "; it ran on GPUs, and goes to cores only where spec.devices.
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """The devices and plans of an ensemble."""
+    """The allocation result for one ensemble."""
 
     plans: Mapping[int, Plan]
-    """By the number of the copy; copies that have to wait are absent."""
+    """Plan by replica index. Waiting replicas are absent."""
     waiting: str | None = None
-    """Why copies are absent."""
+    """The reason why replicas are waiting."""
     preempted_by: str | None = None
     """The ensemble that preempted this one."""
     stranded: Mapping[int, Replica] = field(default_factory=dict)
-    """Waiting copies whose devices are gone, e.g. with a node, and what they held."""
+    """Waiting replicas that lost devices, e.g. with a node, and their previous devices."""
 
 
 @dataclass(frozen=True, slots=True)
 class Allocation:
-    """The allocation of all devices."""
+    """The allocation result for the cluster."""
 
     grants: Mapping[str, Grant]
-    """By the ensembles' keys."""
+    """Grant by ensemble key."""
     left: Ledger
     """Devices that are neither used nor reserved."""
 
     @property
     def free(self) -> tuple[Device, ...]:
-        """The GPUs among them."""
+        """The free GPUs."""
         return self.left.free_gpus()
 
 
 def allocate(
     requests: Iterable[DeviceRequest], inventory: Inventory | Ledger, solve: Solve, busy: Iterable[Device] = ()
 ) -> Allocation:
-    """Allocate the devices; the order of the requests plays no part.
+    """Allocate devices. The result does not depend on the order of the requests.
 
     Args:
-        requests: The ensembles that want devices; one that is suspended or deleted is absent, and holds nothing.
-        inventory: What there is, those devices included that pods of ours hold; or a ledger of it that is not changed.
+        requests: One per ensemble. Suspended and deleted ensembles are absent and hold nothing.
+        inventory: All devices, including those of the operator's pods, or a ledger of them, which is not modified.
         solve: The planner.
-        busy: Devices that other pods of ours hold: those that profile, or go away.
+        busy: Devices of the operator's other pods, such as profiling or terminating ones.
     """
     everything = Ledger(inventory) if isinstance(inventory, Inventory) else inventory
     return _Allocator(sorted(requests, key=lambda r: r.rank), everything, solve, tuple(busy)).run()
@@ -97,34 +97,34 @@ def allocate(
 
 @dataclass
 class _EnsembleState:
-    """What an ensemble holds and gets in this round."""
+    """The working state of one ensemble during an allocation."""
 
     request: DeviceRequest
     held: dict[int, Replica] = field(default_factory=dict)
     placed: dict[int, ReplicaPlacement] = field(default_factory=dict)
     kept: set[int] = field(default_factory=set)
-    """Copies that stay on what they hold."""
+    """Replicas that stay on their current devices."""
     robbed: set[int] = field(default_factory=set)
-    """Copies that have lost some of their devices to others."""
+    """Replicas that lost devices to other ensembles."""
     stranded: dict[int, Replica] = field(default_factory=dict)
     waiting: str | None = None
     preempted_by: str | None = None
 
     @property
     def siblings(self) -> Counter[str]:
-        """By node, how many copies are there."""
+        """The number of replicas on each node."""
         holding = ({device.node for device in copy.devices} for copy in self.held.values())
         return Counter(node for nodes in (*holding, *(p.nodes for p in self.placed.values())) for node in nodes)
 
 
 class _Allocator:
-    """One round of allocation."""
+    """One allocation pass."""
 
     def __init__(self, ranked: list[DeviceRequest], everything: Ledger, solve: Solve, busy: tuple[Device, ...]) -> None:
         self._solve = solve
         self._everything, self._free = everything, everything.clone()
         for node, (gpus, cores) in _count_by_node(self._free.claim(busy)).items():
-            if cores:  # as in the pods of those that hold both
+            if cores:  # GPUs in a pod with CPU devices need exclusive host cores
                 self._free.book(node, GPU_EXCLUSIVE_MILLIS * gpus, 0)
         self._states = [_EnsembleState(request) for request in ranked]
 
@@ -146,7 +146,7 @@ class _Allocator:
         return Allocation(grants, self._free)
 
     def _claim_held(self, state: _EnsembleState) -> None:
-        """Give copies what they hold and can still use; by rank, should two hold the same device."""
+        """Let replicas claim their current devices if still usable. If two claim the same one, the higher rank wins."""
         request, indices = state.request, state.request.indices
         for index, held in sorted(request.held.items()):
             if index not in indices:
@@ -165,7 +165,7 @@ class _Allocator:
         return node is not None and device.kind in terms.kinds and bound and not must_leave(node, terms, chosen=steady)
 
     def _serve(self, state: _EnsembleState, behind: list[_EnsembleState]) -> None:
-        """Serve every copy of an ensemble, those that run first."""
+        """Place every replica of an ensemble, starting with the running ones."""
         request = state.request
         for index in sorted(request.indices, key=lambda i: (i not in state.held, i)):
             held = state.held.pop(index, Replica((), {}))
@@ -182,7 +182,7 @@ class _Allocator:
                     continue
             self._return(request, held.devices)
             if kept is None and state.waiting is not None and index not in request.held:
-                continue  # what one new copy cannot have, the next cannot either
+                continue  # if one new replica does not fit, neither does the next
             try:
                 placed = kept or self._find(state, restrict_to_gpus(request, index), index, held, behind)
             except EnsembleError as error:
@@ -202,9 +202,9 @@ class _Allocator:
                 self._free.start(placed.nodes, request.added)
 
     def _unstuck(self, state: _EnsembleState, index: int, held: Replica) -> ReplicaPlacement | None:
-        """Another plan for a copy that waits for a node which does not take its pod: elsewhere, or with less of it.
+        """Replan a replica whose pod a node rejects: on other nodes, or with fewer resources of that node.
 
-        None where there is none: then it waits on, for the node may take it yet.
+        Return None if there is no alternative. The replica then keeps waiting, since the node may still accept it.
         """
         request = restrict_to_gpus(state.request, index)
         self._return(request, held.devices)
@@ -222,9 +222,9 @@ class _Allocator:
         return None
 
     def _keep(self, request: DeviceRequest, index: int, held: Replica) -> ReplicaPlacement | None:
-        """Plan a copy on what it holds, or on that and what is free beside it; None where that does not do.
+        """Plan a replica on its current devices, adding free ones on the same nodes if needed, or return None.
 
-        One that has lost nothing stays as it is, though there be a better plan: to change it would end what serves.
+        An up-to-date replica with all its devices keeps its plan even if a better one exists, to avoid a restart.
         """
         whole = index in request.steady and len(held.devices) == len(request.held[index].devices)
         if (
@@ -246,7 +246,7 @@ class _Allocator:
     def _beside(
         self, state: _EnsembleState, index: int, held: Replica, kept: ReplicaPlacement
     ) -> ReplicaPlacement | None:
-        """An equally good plan on free devices, where a running copy would otherwise have to stop for its change."""
+        """Return a comparable plan on free devices, if changing the replica in place would interrupt it."""
         request = state.request
         if not request.aside or index in request.starting or kept.running == held.running:
             return None
@@ -257,7 +257,7 @@ class _Allocator:
         return placed if placed.merit >= kept.merit / _MIN_GAIN else None
 
     def _may_run(self, request: DeviceRequest, index: int, held: Replica, placed: ReplicaPlacement) -> bool:
-        """Leave out nodes that take no new pods."""
+        """Return whether the placement needs no new pod on an unschedulable node."""
         closed = any(explain_unschedulable(self._free.nodes[node], request.terms) is not None for node in placed.nodes)
         return not closed or (index not in request.starting and placed.running.items() <= held.running.items())
 
@@ -278,7 +278,7 @@ class _Allocator:
     def _preempt(
         self, state: _EnsembleState, request: DeviceRequest, held: Replica, behind: list[_EnsembleState]
     ) -> ReplicaPlacement | None:
-        """Preempt copies of lower priority: the lowest and youngest first, and as few as possible."""
+        """Preempt as few lower-priority replicas as possible, the lowest priority and youngest first."""
         lower = [other for other in behind if other.request.priority < request.priority]
         order = [(other, index) for other in reversed(lower) for index in sorted(other.held, reverse=True)]
 
@@ -295,7 +295,7 @@ class _Allocator:
         if (placed := attempt(order)) is None:
             return None
         low, high = 1, len(order)
-        while low < high:  # the fewest of the order that do
+        while low < high:  # binary search for the shortest sufficient prefix
             middle = (low + high) // 2
             if (found := attempt(order[:middle])) is not None:
                 placed, high = found, middle
@@ -303,7 +303,7 @@ class _Allocator:
                 low = middle + 1
         wanted = {(device.node, device.name) for device in placed.devices}
         victims = [v for v in order[:high] if wanted & {(d.node, d.name) for d in v[0].held[v[1]].devices}]
-        if attempt(victims) is None:  # what they leave of cores and memory was needed too
+        if attempt(victims) is None:  # the others' CPU and memory are needed too
             victims = order[:high]
         for spared in reversed(tuple(victims)):
             rest = [v for v in victims if v is not spared]
@@ -316,9 +316,9 @@ class _Allocator:
         return place_replica(request, self._free, state.siblings, held.running, self._solve)
 
     def _reserve(self, request: DeviceRequest, behind: list[_EnsembleState]) -> None:
-        """Reserve free devices for an ensemble that would fit if ensembles behind it gave up theirs."""
+        """Reserve free devices for an ensemble that would fit if lower ranks released theirs."""
         if not any(other.held for other in behind):
-            return  # no copy can spare anything
+            return  # no lower rank holds devices
         ledger = self._free.clone()
         for other in behind:
             for copy in other.held.values():
@@ -337,10 +337,7 @@ class _Allocator:
             return
 
     def _improve(self, state: _EnsembleState) -> None:
-        """Plan one copy of an ensemble on free devices, if it gains enough by that.
-
-        What it holds stays its own until it serves there.
-        """
+        """Replan one replica on free devices if it gains enough. It keeps its old devices until the new pods serve."""
         request = state.request
         if not request.replans or request.starting:
             return
@@ -361,7 +358,7 @@ class _Allocator:
                 return
 
     def _rehearse(self, state: _EnsembleState) -> None:
-        """Plan copies of mode PlanOnly on what is left, without allocating it."""
+        """Plan a PlanOnly ensemble on the remaining devices without allocating them."""
         before, request = self._free, state.request
         self._free = before.clone()
         for index in sorted(request.indices):
@@ -387,14 +384,14 @@ class _Allocator:
 
 
 def _book_pod_overhead(ledger: Ledger, request: DeviceRequest, devices: tuple[Device, ...], sign: int) -> None:
-    """What the pods on the devices' nodes want besides, one pod a node."""
+    """Book (`sign` 1) or release (-1) the CPU and memory overhead of one pod on each node of the devices."""
     for node, (gpus, cores) in _count_by_node(devices).items():
         millis = request.pod_millis + request.host_millis(gpus, cores)
         ledger.book(node, sign * millis, sign * request.pod_bytes)
 
 
 def _count_by_node(devices: Iterable[Device]) -> dict[str, tuple[int, int]]:
-    """How many GPUs and CPU devices there are of each node."""
+    """Return the number of GPUs and of CPU devices on each node."""
     found: dict[str, tuple[int, int]] = {}
     for device in devices:
         gpus, cores = found.get(device.node, (0, 0))
@@ -403,15 +400,12 @@ def _count_by_node(devices: Iterable[Device]) -> dict[str, tuple[int, int]]:
 
 
 def _doubling_sizes(most: int) -> Iterator[int]:
-    """1, 2, 4, ... and `most`."""
+    """Yield 1, 2, 4, ... and finally `max_devices`."""
     size = 1
     while size < most:
         yield size
         size *= 2
     yield most
-
-
-# Why an ensemble has to wait, in the form "needs 2 devices of 40 GiB, the best node has 1 of 24 GiB".
 
 
 _GIB = 2**30
@@ -420,13 +414,13 @@ _HOST_CPU_NOTE = "each GPU takes a core besides in a pod that has CPU devices, a
 
 
 def _explain_shortfall(request: DeviceRequest, free: Ledger, everything: Ledger, error: EnsembleError) -> str:
-    """What a copy needs and what the cluster has.
+    """Explain why an ensemble waits, e.g. "needs 2 devices of 40 GiB, the best node has 1 of 24 GiB".
 
     Args:
-        request: The ensemble that waits.
-        free: What is free for it.
-        everything: All devices, free or held.
-        error: What the planner said of the choice that came nearest.
+        request: The waiting ensemble's request.
+        free: The devices that are free for it.
+        capacity: All devices, free or allocated.
+        error: The planner's error for the closest candidate.
     """
     there = _usable_offers(request, everything)
     if not there or not all(member.profiles or member.pairs for member in request.members):
@@ -450,13 +444,13 @@ def _explain_shortfall(request: DeviceRequest, free: Ledger, everything: Ledger,
 
 
 def explain_no_devices(terms: NodeConstraints, everything: Ledger, millis: int = 0, size: int = 0) -> str:
-    """Why no node has a device for an ensemble: how many are refused for which reason, and what the others' GPUs lack.
+    """Explain why no node has a usable device: the excluded nodes by reason, and the notes on the others' GPUs.
 
     Args:
-        terms: What the ensemble asks of nodes.
-        everything: All devices, free or held.
-        millis: Thousandths of a core that a pod wants besides its devices.
-        size: Bytes that it wants besides them.
+        constraints: The ensemble's node constraints.
+        capacity: All devices, free or allocated.
+        millis: Millicores that a pod requests besides its devices.
+        size: Bytes that a pod requests besides its devices.
     """
     refused: Counter[str] = Counter()
     details: dict[str, set[str]] = defaultdict(set)
@@ -490,14 +484,14 @@ def explain_no_devices(terms: NodeConstraints, everything: Ledger, millis: int =
 
 
 def _format_rejection(word: str, count: int, details: set[str]) -> str:
-    """How many nodes for one reason, with what is behind it: 3 NotSelected (pool is not gpu)."""
+    """Format a node count with its reason and details, e.g. "3 NotSelected (pool is not gpu)"."""
     told = "; ".join(sorted(details)[:_MAX_NOTES])
     many = f"{count} {word}" if count else word
     return f"{many} ({told})" if told else many
 
 
 def _usable_offers(request: DeviceRequest, ledger: Ledger) -> Counter[Offer]:
-    """What nodes offer of what the ensemble can use, and how many nodes offer just that."""
+    """Count the nodes by their offer of devices that the ensemble can use."""
     found: Counter[Offer] = Counter()
     offers = Counter(ledger.offers(request.terms, request.pod_millis, request.pod_bytes, request.gpu_millis).values())
     for offer, nodes in offers.items():
@@ -512,7 +506,7 @@ def _count_offered(offers: Counter[Offer]) -> int:
 
 
 def _estimate_need(request: DeviceRequest, kinds: set[DeviceClass]) -> tuple[int, int]:
-    """Bytes and number of devices that hold the members at their smallest batch sizes: first fit, largest first."""
+    """Estimate the device size in bytes and the device count at the smallest batch sizes, by first-fit decreasing."""
     least = sorted((_min_memory(member, kinds) for member in request.members), reverse=True)
     roomy = sorted(kind.memory_bytes for kind in kinds if kind.memory_bytes >= least[0])
     size = roomy[0] if roomy else least[0]
@@ -532,7 +526,7 @@ def _min_memory(member: PlanMember, kinds: set[DeviceClass]) -> int:
 
 
 def _describe_offer(offer: Offer, size: int) -> tuple[int, int, str]:
-    """How many devices of a node are large enough, its largest device, and both in words."""
+    """Return the number of large enough devices in an offer, the largest size, and a description."""
     enough = sum(count for kind, count in offer if kind.memory_bytes >= size)
     largest = max(kind.memory_bytes for kind, _ in offer)
     count = enough or sum(c for kind, c in offer if kind.memory_bytes == largest)
@@ -544,6 +538,6 @@ def _format_devices(count: int) -> str:
 
 
 def _format_gib(size: int) -> str:
-    """Bytes in GiB: 40 GiB, 0.5 GiB."""
+    """Format bytes as GiB, e.g. "40 GiB" or "0.5 GiB"."""
     value = size / _GIB
     return f"{math.ceil(value * 10) / 10:g} GiB"

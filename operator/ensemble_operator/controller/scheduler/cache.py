@@ -1,4 +1,4 @@
-"""Caches between cycles: results that are expensive to compute, and the last allocation."""
+"""State that the scheduler keeps between cycles: memoized plans and inputs, and the last allocation."""
 
 from __future__ import annotations
 
@@ -51,29 +51,28 @@ from ensemble_operator.profiles.table import ProfileTable, parse_model_profiles
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError
 
-# A cache of plans: equal problems, whatever the names in them, are solved once.
-#
-# A thousand ensembles of the same models on like nodes are one question. So the memory is by what the planner makes use
-# of, and names are put back into its answer.
-
-
 _MAX_CACHED_PLANS = 20_000
 
 
 class CachingSolver:
-    """Plans problems until a deadline; after it the first plan that fits is taken."""
+    """Memoizes the planner, so that problems which differ only in names are solved once.
+
+    A thousand ensembles of the same models on identical nodes are one problem. After the deadline, the search returns
+    its
+    first feasible plan.
+    """
 
     def __init__(self) -> None:
         self.until = 0.0
-        """Of the monotonic clock."""
+        """The planning deadline on the monotonic clock."""
         self._plain: dict[Hashable, Plan | EnsembleError] = {}
         self._named: dict[Hashable, tuple[Problem, Plan]] = {}
 
     def __call__(self, problem: Problem) -> Plan:
-        """The plan of a problem.
+        """Return the plan for a problem.
 
         Raises:
-            EnsembleError: There is none; a like problem is refused again without a search.
+            EnsembleError: The problem is infeasible. This result is cached too.
         """
         exact = _exact_key(problem)
         if (known := self._named.pop(exact, None)) is not None:
@@ -82,7 +81,7 @@ class CachingSolver:
         found = self._solved(problem)
         places = {_device_name(i): device.name for i, device in enumerate(problem.devices)}
         members = {_member_name(i): member.name for i, member in enumerate(problem.members)}
-        # Where members are partitioned, the plan's rows are pairs of devices.
+        # With partitioned members, the rows of the plan are device pairs.
         split = frozenset(members[name] for name in found.problem.split)
         paired = with_pairs(problem, split) if found.problem.companions else problem
         assert paired is not None, "what pairs there are does not depend on names"
@@ -109,7 +108,7 @@ class CachingSolver:
         if known is None:
             known = self._search(plain)
             if isinstance(known, Plan) and time.monotonic() >= self.until:
-                return known  # cut short: with more time there may be a better one
+                return known  # not cached, since a complete search may find a better plan
         self._plain[key] = known
         while len(self._plain) > _MAX_CACHED_PLANS:
             del self._plain[next(iter(self._plain))]
@@ -125,7 +124,7 @@ class CachingSolver:
 
 
 def _canonicalize(problem: Problem) -> Problem:
-    """The problem with canonical names."""
+    """Return the problem with canonical device, node and member names."""
     nodes: dict[str, str] = {}
     by_price = problem.objective.goal is Goal.LOWEST_COST
     devices = tuple(
@@ -160,7 +159,7 @@ def _canonicalize(problem: Problem) -> Problem:
 
 
 def _canonical_key(problem: Problem) -> Hashable:
-    """All that the planner makes use of."""
+    """Return a cache key with every input that the planner uses."""
     return (
         tuple((d.node, d.kind, d.type, d.memory_bytes, d.price) for d in problem.devices),
         tuple((tuple(sorted(m.profiles.items())), tuple(sorted(m.pairs.items())), m.load) for m in problem.members),
@@ -174,7 +173,7 @@ def _canonical_key(problem: Problem) -> Hashable:
 
 
 def _exact_key(problem: Problem) -> Hashable:
-    """As `_canonical_key`, with the names. Members are compared by identity: repeated requests carry the same objects."""
+    """Return a cache key that includes names. Members compare by identity, since repeated requests reuse them."""
     running = frozenset(problem.running.items())
     return problem.devices, id(problem.members), problem.objective, running, problem.open_stages, problem.fixed
 
@@ -192,11 +191,11 @@ class ProfileTables(NamedTuple):
 
     table: ProfileTable
     without_folds: ProfileTable
-    """Of them those that lack what folds cost."""
+    """The subset that lacks fusion costs."""
 
 
 class SchedulerCache:
-    """Results of earlier cycles, each valid as long as its inputs do not change."""
+    """Results of earlier cycles, each valid while its inputs are unchanged."""
 
     def __init__(
         self,
@@ -205,14 +204,7 @@ class SchedulerCache:
         platforms: Collection[str] = LINUX,
         cache_claim: str = "",
     ) -> None:
-        """Nothing is remembered yet.
-
-        Args:
-            gpu_reserve_bytes: Memory of each GPU that no member gets.
-            dra_drivers: Drivers that publish GPUs, besides those that are known anyway.
-            platforms: Those of the runtime's images.
-            cache_claim: The claim of the model cache, which every pod mounts; empty: there is none.
-        """
+        """Create an empty cache. See `Scheduler` for the arguments."""
         self._platforms, self.cache_claim = platforms, cache_claim
         self._reserve = gpu_reserve_bytes
         self._drivers = {**DRIVERS, **dra_drivers}
@@ -223,9 +215,9 @@ class SchedulerCache:
         self._adopted: dict[str, tuple[ManagedPod, AdoptedPod | None]] = {}
         self._granted: dict[str, tuple[str, dict[int, Replica]]] = {}
         self._accelerated: dict[str, dict[int, frozenset[str]]] = {}
-        """By copy, the members that run on GPUs, or ran there when it had devices last."""
+        """By ensemble and replica, the members that last ran on GPUs."""
         self._added: dict[str, tuple[int, int]] = {}
-        """By namespace."""
+        """Injected resource requests by namespace."""
         self._takers: dict[str, str | None] = {}
         self._numbers: dict[str, frozenset[int]] = {}
         self._hashes: dict[str, tuple[object, tuple[str, str]]] = {}
@@ -233,24 +225,24 @@ class SchedulerCache:
         self._tables: dict[str, tuple[tuple[ProfileRecord, ...], dict[RowSize, ProfileTables]]] = {}
 
     def spec_of(self, record: EnsembleRecord) -> EnsembleSpec | str:
-        """The spec, or what is wrong with it."""
+        """Return the ensemble's spec, or its validation error."""
         found = self._parsed.of(record)
         return found if isinstance(found, str) else found.spec
 
     def restored(self, record: EnsembleRecord, document: str) -> EnsembleSpec | str:
-        """The spec of an earlier edition of an ensemble, or what this operator finds wrong with it."""
+        """Return the spec of an earlier spec revision, or its validation error."""
         found = self._restored.of(record, document)
         return found if isinstance(found, str) else found.spec
 
     def adopted(self, uid: str, pod: ManagedPod) -> AdoptedPod | None:
-        """What a pod of ours says of itself; None where it is not as we write it."""
+        """Return the state in a managed pod's annotations, or None if they are malformed."""
         known = self._adopted.get(uid)
         if known is None or known[0] is not pod:
             known = self._adopted[uid] = (pod, adopt_pod(pod))
         return known[1]
 
     def profiles_of(self, namespace: str, records: tuple[ProfileRecord, ...], rows: RowSize) -> ProfileTables:
-        """The profiles of a namespace that hold for such rows."""
+        """Return the namespace's profiles that apply to this row size."""
         known = self._tables.get(namespace)
         if known is None or known[0] != records:
             known = self._tables[namespace] = (records, {})
@@ -261,7 +253,7 @@ class SchedulerCache:
         return known[1][rows]
 
     def problem_of(self, demand: Demand, devices: tuple[Device, ...], table: ProfileTable) -> Problem:
-        """The planner's problem on devices of these types; the very same object as long as nothing changes."""
+        """Return the planning problem for these device types. Unchanged inputs return the same object."""
         asked = (demand.record.document, tuple(demand.digests.items()), devices, table, demand.reached)
         known = self._problems.get(demand.record.uid)
         if known is None or known[0] != asked:
@@ -271,7 +263,7 @@ class SchedulerCache:
         return known[1]
 
     def hashes(self, record: EnsembleRecord, spec: EnsembleSpec, digests: Mapping[str, str]) -> tuple[str, str]:
-        """Revision and edition of a spec."""
+        """Return the pod revision and the spec revision of a spec."""
         asked = (record.document, tuple(digests.items()))
         known = self._hashes.get(record.uid)
         if known is None or known[0] != asked:
@@ -280,15 +272,15 @@ class SchedulerCache:
         return known[1]
 
     def note(self, uid: str, *, waits: bool) -> None:
-        """Whether an ensemble found no room in this round."""
+        """Record whether an ensemble is waiting for capacity."""
         (self._waiting.add if waits else self._waiting.discard)(uid)
 
     def waits(self, uid: str) -> bool:
-        """Whether it found none in the last round that asked."""
+        """Return whether an ensemble was waiting for capacity in its last allocation."""
         return uid in self._waiting
 
     def numbers(self, uid: str, replicas: int, pods: Collection[AdoptedPod]) -> frozenset[int]:
-        """The numbers of the copies that there are to be; an operator that starts takes them from the pods."""
+        """Return the indices of the desired replicas. After a restart they are recovered from the pods."""
         known = self._numbers.get(uid)
         if known is None or len(known) != replicas:
             known = known if known is not None else frozenset(pod.copy for pod in pods if pod.serving)
@@ -296,11 +288,11 @@ class SchedulerCache:
         return known
 
     def granted(self, uid: str) -> tuple[str, dict[int, Replica]] | None:
-        """What was granted in the last round, and for which edition."""
+        """Return the spec revision and the replicas of the last allocation."""
         return self._granted.get(uid)
 
     def grant(self, uid: str, edition: str, grant: Grant) -> None:
-        """Keep what an ensemble gets until the next round; most have what they had."""
+        """Store an ensemble's grant for the next cycle, reusing unchanged replicas."""
         _, known = self._granted.get(uid, ("", {}))
         copies = dict(grant.stranded)
         for index, plan in grant.plans.items():
@@ -309,7 +301,7 @@ class SchedulerCache:
         self.remember(uid, edition, copies)
 
     def remember(self, uid: str, edition: str, copies: dict[int, Replica]) -> None:
-        """The same of copies as they are."""
+        """Store an ensemble's replicas for the next cycle."""
         _, known = self._granted.get(uid, ("", {}))
         if copies.keys() != known.keys() or any(copies[index] is not known[index] for index in copies):
             self._accelerate(uid, copies)
@@ -318,12 +310,12 @@ class SchedulerCache:
     def accelerated(
         self, uid: str, held: Mapping[int, Replica] = MappingProxyType({}), editions: Iterable[SpecRevisionRecord] = ()
     ) -> Mapping[int, frozenset[str]]:
-        """By copy, the members that run on GPUs, or ran there when it had devices last.
+        """Return, by replica, the members that last ran on GPUs.
 
         Args:
-            uid: Of the ensemble.
-            held: What its copies hold.
-            editions: What was written down of it: an operator that starts may find no pod that tells, nor a GPU.
+            uid: The ensemble's UID.
+            held: The devices of its replicas.
+            spec_revisions: Its history. After a restart there may be neither a pod nor a GPU to recover this from.
         """
         if uid not in self._accelerated:
             latest = max(editions, key=lambda e: (e.ordinal, e.edition), default=None)
@@ -332,22 +324,22 @@ class SchedulerCache:
         return self._accelerated[uid]
 
     def _accelerate(self, uid: str, copies: Mapping[int, Replica]) -> None:
-        """What is known of copies that have devices takes the place of what was."""
+        """Update the GPU members of the replicas that have devices."""
         known = self._accelerated.get(uid, {})
         now = {index: members for index, copy in copies.items() if (members := _gpu_members(copy))}
         self._accelerated[uid] = {index: known[index] for index in known.keys() - copies.keys()} | now
 
     def release(self, uid: str) -> None:
-        """An ensemble holds nothing any more."""
+        """Drop an ensemble's allocation."""
         self._granted.pop(uid, None)
         self._accelerated.pop(uid, None)
         self._takers[uid] = None
         self._numbers.pop(uid, None)
 
     def taker(self, record: EnsembleRecord, grant: Grant, present: Container[str]) -> str | None:
-        """Who took devices from an ensemble that has waited ever since; `present`: who may still hold them.
+        """Return the ensemble that preempted this one, while this one waits and the other is in `present`.
 
-        No pod tells of it: an operator that starts takes it from what the one before it said. Nothing is planned by it.
+        Pods do not record it, so after a restart it is read from the status. It does not influence planning.
         """
         if record.uid not in self._takers:
             self._takers[record.uid] = json.loads(record.status).get("preemptedBy")
@@ -357,9 +349,9 @@ class SchedulerCache:
         return taker
 
     def added(self, namespace: str, pods: Iterable[AdoptedPod]) -> tuple[int, int]:
-        """What admission adds to a pod in a namespace, as its pods have it; while there are none, as the last had it.
+        """Return the millicores and bytes that admission injects into pods of a namespace.
 
-        Thousandths of a core and bytes.
+        The value comes from the existing pods, and is kept while there are none.
         """
         found = [pod.added for pod in pods]
         if found:
@@ -367,21 +359,21 @@ class SchedulerCache:
         return self._added.get(namespace, (0, 0))
 
     def plan_until(self, moment: float) -> None:
-        """When planning has to come to an end in this round, of the monotonic clock."""
+        """Set this cycle's planning deadline, on the monotonic clock."""
         self._solver.until = moment
 
     def solve(self, problem: Problem) -> Plan:
-        """The planner."""
+        """Solve a problem through the plan cache."""
         return self._solver(problem)
 
     def survey(self, cluster: ClusterState, pods: Iterable[AdoptedPod]) -> Inventory:
-        """What the cluster has; `pods`: those of ours."""
+        """Build the cluster's inventory, including planned nodes. `pods` are the operator's."""
         broken = collect_broken_devices(cluster.uses)
         kept: dict[str, list[Device]] = defaultdict(list)
         told = {node.name for node in cluster.nodes if list_gpu_resources(node)}
         for pod in (pod for pod in pods if pod.well):
             for device in pod.devices:
-                # Of a node that came, its labels know better than the plan, until something serves there.
+                # On a new node, trust the node's labels over the planned GPU type until the pod is ready.
                 thought = not pod.ready and get_planned_node_number(device.name) and device.node in told
                 if device.kind is DeviceKind.GPU and not thought and device.name not in broken.get(device.node, ()):
                     kept[device.node].append(device)
@@ -409,18 +401,18 @@ class SchedulerCache:
     def _known(
         self, stated: tuple[StaticPool, ...], nodes: Sequence[NodeRecord], cluster: ClusterState
     ) -> tuple[StaticPool, ...]:
-        """The pools that nodes can still come from, as far as it is known what these have."""
+        """Return the node pools whose node shape is configured or was observed."""
         before = parse_node_shapes(cluster.learnt) if self._shapes is None else self._shapes
         self._shapes = observe_node_shapes(stated, nodes, cluster.uses, before)
         return apply_node_shapes(stated, self._shapes)
 
     @property
     def learnt(self) -> str:
-        """What is known of the pools, to be kept; empty where that is nothing."""
+        """The serialized node shapes of the pools, or an empty string."""
         return dump_node_shapes(self._shapes) if self._shapes else ""
 
     def forget_all_but(self, uids: set[str], pods: set[str]) -> None:
-        """Forget what belonged to objects that are gone."""
+        """Drop the entries of all other ensembles and pods."""
         of_ensembles: tuple[dict[str, Any], ...] = (
             self._granted,
             self._accelerated,
@@ -445,11 +437,11 @@ def _to_replica(plan: Plan) -> Replica:
 
 
 def _gpu_members(copy: Replica) -> frozenset[str]:
-    """The members of a copy that have a cell on a GPU; those on planned nodes do not count."""
+    """Return the members of a replica that have a cell on a GPU of an existing node."""
     gpus = {(d.node, d.name) for d in copy.devices if d.kind is DeviceKind.GPU and not d.awaits}
     return frozenset(member for node, device, member in copy.running if (node, device) in gpus)
 
 
 def _is_outdated(document: ModelProfile) -> bool:
-    """Whether a pair was measured before profiles said for what: it may have been for something else."""
+    """Return whether this is a measured pair profile from a release that did not record the partition objective."""
     return is_measured(document) and document.spec.partition is None and is_pair(document.spec.device_type)

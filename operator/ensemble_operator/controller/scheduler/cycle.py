@@ -1,4 +1,8 @@
-"""One round of decisions: devices and plans of each ensemble, computed anew from what is seen; no I/O."""
+"""One scheduling cycle: computes the devices and plans of every ensemble from the observed state.
+
+The previous allocation is kept only to bridge the time between a decision and its pods. After a restart, the scheduler
+recovers the allocation from pod annotations.
+"""
 
 from __future__ import annotations
 
@@ -74,16 +78,16 @@ class _RollbackTarget:
     """An earlier spec that has served."""
 
     document: str
-    """As canonical JSON."""
+    """The spec as canonical JSON."""
     spec: EnsembleSpec
     digests: Mapping[str, str]
 
 
 class _SchedulingCycle:
-    """One round of decisions."""
+    """The working state of one scheduling cycle."""
 
     def __init__(self, memory: SchedulerCache, cluster: ClusterState) -> None:
-        """`memory` is that of the rounds before."""
+        """Index the cluster state. `cache` holds the results of earlier cycles."""
         self._memory, self._cluster = memory, cluster
         self._names = {"/".join(key) for key, record in cluster.ensembles.items() if not record.deleting}
         self._decisions: dict[Any, Any] = {}
@@ -109,7 +113,7 @@ class _SchedulingCycle:
         memory.forget_all_but({r.uid for r in cluster.ensembles.values()}, {pod.uid for pod in pods.values()})
 
     def run(self) -> dict[Any, Any]:
-        """The decision for each ensemble, and an overview."""
+        """Return the decision for each ensemble, and the cluster overview."""
         requests: dict[ObjectKey, tuple[Demand, DeviceRequest]] = {}
         for key, record in sorted(self._cluster.ensembles.items()):
             if record.deleting:
@@ -133,7 +137,7 @@ class _SchedulingCycle:
     def _considered(
         self, key: ObjectKey, record: EnsembleRecord
     ) -> tuple[Decision, tuple[Demand, DeviceRequest] | None]:
-        """Decisions that need no devices, and otherwise the demand for them."""
+        """Return a preliminary decision, and the ensemble's demand and request if it needs devices."""
         spec = self._memory.spec_of(record)
         if isinstance(spec, str):
             return Decision(fault=spec, frozen=True), None
@@ -141,7 +145,7 @@ class _SchedulingCycle:
             self._memory.release(record.uid)
             return Decision(suspended=True), None
         if self._cluster.fault is not None and not spec.devices.simulated:
-            # A typing error in the spec must not cost an ensemble its devices.
+            # A typo in the static inventory must not cost an ensemble its devices.
             return Decision(frozen=True, waiting=self._cluster.fault), None
         by_uri = self._cluster.files.get(key[0], {})
         found = ((m.name, m.digest or by_uri.get(m.model.uri)) for m in spec.members)
@@ -189,7 +193,8 @@ class _SchedulingCycle:
             measuring=measuring,
         )
         devices = (*(d for copy in demand.held.values() for d in copy.devices), *offer.kinds, *offer.ahead)
-        kinds = tuple({(d.node, d.name): d for d in devices}.values())  # of one name as the inventory has it now
+        # for duplicate names, the current inventory wins
+        kinds = tuple({(d.node, d.name): d for d in devices}.values())
         if not kinds:
             return replace(so_far, waiting=explain_no_devices(terms, self._everything)), None
         try:
@@ -210,7 +215,7 @@ class _SchedulingCycle:
         table: ProfileTable,
         namespace: str,
     ) -> tuple[tuple[MissingProfile, ...], tuple[MissingProfile, ...]]:
-        """The profiles that planning waits for, and with them those to measure ahead on nodes of pools."""
+        """Return the profiles that block planning, and the same plus those to measure ahead on pool nodes."""
         unmeasured = self._cluster.given_up.get(namespace, {})
         there, pairs = self._cluster.own_pods.get(namespace, {}), self._pairs(record, spec, terms)
 
@@ -230,7 +235,7 @@ class _SchedulingCycle:
         offer: AvailableDevices,
         known: ProfileTable,
     ) -> tuple[MissingProfile, ...]:
-        """What its members cost as folds, where that is not known."""
+        """Return the fusion costs that the ensemble's profiles lack."""
         given_up, pods = self._cluster.given_up.get(namespace, {}), self._cluster.own_pods.get(namespace, {})
         return find_missing_fusion_costs(spec, digests, offer.kinds, known, given_up, pods)
 
@@ -247,28 +252,28 @@ class _SchedulingCycle:
         back: bool,
         measuring: bool,
     ) -> Demand:
-        """What an ensemble needs devices for, beside what it holds.
+        """Build an ensemble's demand from its spec and the devices that it holds.
 
         Args:
             key: Its namespace and name.
-            record: With the spec that is carried out.
-            spec: That spec.
-            digests: Of the members' models.
-            terms: Which devices it may use.
-            revision: Hash of what its pods are made of.
-            edition: Hash of what it is planned by.
-            back: Whether a change was rolled back.
-            measuring: Whether a profile is missing that a lost plan may stand on next.
+            record: Its record, with the effective spec.
+            spec: The effective spec.
+            digests: Model digest by member.
+            constraints: Its node constraints.
+            revision: Hash of the pod template's inputs.
+            spec_revision: Hash of the planning inputs.
+            rolling_back: Whether a rollback is in effect.
+            measuring: Whether a profile that a replacement plan may need is still being measured.
         """
         pods, refused = self._of_owner[record.uid], self._cluster.refused.get(record.uid, {})
         avoid, alone = self._places(frozenset(refused) - {NO_SURGE}), NO_SURGE in refused
         granted = self._memory.granted(record.uid)
         last = granted[1] if granted is not None and granted[0] == edition and not (alone and pods) else None
         numbers = self._memory.numbers(record.uid, spec.replicas, pods)
-        lost = () if measuring else numbers  # meanwhile nothing takes the place of what runs
+        lost = () if measuring else numbers  # running pods are not replaced while profiling
         holding = find_held_devices(pods, last, revision, edition, back=back or alone, anew=alone, copies=lost)
         held = holding.copies
-        news = held if last is None else {}  # what was granted is known to be on GPUs, or not
+        news = held if last is None else {}  # the cache already covers granted replicas
         left = self._cluster.left.get(key[0], {})
         latest = sorted(pods, key=lambda pod: (pod.created, pod.reached))
         planned_by = {pod.copy: pod.reached for pod in latest if pod.serving and pod.edition == edition}
@@ -282,7 +287,7 @@ class _SchedulingCycle:
             numbers=numbers,
             terms=replace(terms, gpus=left.get(GPU), millis=left.get("cpu")) if left else terms,
             held=held,
-            changing=holding.changing & numbers,  # the others end
+            changing=holding.changing & numbers,  # the others are scaled down
             settled=find_scheduled_replicas(pods, revision),
             steady=holding.steady,
             accelerated=self._memory.accelerated(record.uid, news, self._cluster.editions.get(record.uid, ())),
@@ -297,10 +302,10 @@ class _SchedulingCycle:
     def _instead(
         self, record: EnsembleRecord, spec: EnsembleSpec, digests: Mapping[str, str]
     ) -> tuple[Rollback | None, _RollbackTarget | None]:
-        """What served before, where that is to serve on: the new edition was given up, or waits for deletions.
+        """Return the earlier spec to keep serving, if the new one failed or waits for OnDelete.
 
-        Strategy OnDelete waits until a user deletes pods. A copy that is lost with its node was not deleted by a user,
-        and comes back as it was.
+        OnDelete waits until a user deletes pods. A replica that was lost with its node is therefore restored with its
+        old spec.
         """
         editions = self._cluster.editions.get(record.uid, ())
         waits = spec.rollout.strategy is Strategy.ON_DELETE and len(digests) == len(spec.members)
@@ -313,24 +318,24 @@ class _SchedulingCycle:
             return None, None
         document = restore_spec(json.loads(good.content), spec)
         before = self._memory.restored(record, document)
-        if isinstance(before, str):  # written by another operator
+        if isinstance(before, str):  # written by an incompatible operator version
             return None, None
         edition = _RollbackTarget(document, before, good.digests)
         if failure is not None:
             return Rollback(asked, failure.message), edition
-        # Once pods of the new edition are there, deletions have let it in.
+        # If pods of the new revision exist, a user has already started the rollout.
         return None, edition if lost == {hash_pod_revision(before, good.digests)} != {
             hash_pod_revision(spec, digests)
         } else None
 
     def _away(self, pods: Iterable[AdoptedPod]) -> frozenset[str]:
-        """Of the nodes that pods hold devices on, those that are gone or not heard of."""
+        """Return the nodes of these pods that are deleted or NotReady."""
         nodes = {d.node for pod in pods for d in pod.devices if d.kind is not DeviceKind.SIMULATED}
         there = self._everything.nodes
         return frozenset(name for name in nodes if name not in there or not there[name].ready)
 
     def _places(self, refused: frozenset[str]) -> frozenset[str]:
-        """Nodes, with those to come of pools that give none."""
+        """Add the planned nodes of every pool that failed to scale up to the rejecting nodes."""
         if not any(name.endswith("/*") for name in refused):
             return refused
         return refused | {
@@ -338,14 +343,14 @@ class _SchedulingCycle:
         }
 
     def _stuck(self, record: EnsembleRecord, held: Mapping[int, Replica], avoid: frozenset[str]) -> frozenset[int]:
-        """Copies that are planned on a node which takes no pod of them, and have none that runs there."""
+        """Return the replicas that are planned on a rejecting node and have no ready pod there."""
         runs = {(pod.copy, d.node) for pod in self._of_owner[record.uid] if pod.ready for d in pod.devices}
         return frozenset(
             i for i, copy in held.items() for d in copy.devices if d.node in avoid and (i, d.node) not in runs
         )
 
     def _simulated(self, so_far: Decision, demand: Demand, problem: Problem) -> Decision:
-        """Simulated devices are unlimited: each copy has all of them."""
+        """Plan on simulated devices. They are unlimited, so each replica gets all of them."""
         before = demand.held.get(0, Replica((), {}))
         try:
             plan = self._memory.solve(replace(problem, running=dict(before.running)))
@@ -379,7 +384,7 @@ class _SchedulingCycle:
         )
 
     def _find_devices_to_measure_on(self, left: Ledger) -> None:
-        """Give each missing profile a device, or none where none is free."""
+        """Assign a free device, if there is one, to each missing profile."""
         bench, asked = ProfilingDevices(left), dict[ObjectKey, NodeConstraints]()
         for key, decision in self._decisions.items():
             spec = self._memory.spec_of(self._cluster.ensembles[key])
@@ -397,7 +402,7 @@ class _SchedulingCycle:
         self._decisions |= assign_fusion_profiling(self._decisions, bench, asked)
 
     def _pairs(self, record: EnsembleRecord, spec: EnsembleSpec, terms: NodeConstraints) -> dict[str, DevicePair]:
-        """The pairs of devices that a member could be measured on now, or is."""
+        """Return the device pairs that are free for profiling, or that this ensemble is profiling on."""
         if spec.devices.simulated or not any(member.partition for member in spec.members):
             return {}
         left = self._everything.clone()
@@ -406,7 +411,7 @@ class _SchedulingCycle:
         return find_free_pairs(left, terms)
 
     def _terms(self, key: ObjectKey, spec: EnsembleSpec) -> NodeConstraints:
-        """Which devices an ensemble may use, by what it says and by the volumes that its pods mount."""
+        """Return an ensemble's node constraints, from its spec and the volumes that its pods mount."""
         claims = {*list_ensemble_claims(spec), *([self._memory.cache_claim] if self._memory.cache_claim else [])}
         found = [volume for claim in sorted(claims) if (volume := self._cluster.volumes.get((key[0], claim)))]
         reaches = [volume.reach for volume in found if volume.reach is not None]
@@ -429,14 +434,8 @@ class _SchedulingCycle:
         )
 
 
-# All decisions of a cycle: devices and plans of each ensemble. Runs in the planning process; no I/O.
-#
-# Everything is computed anew from what is seen. What was granted in the round before is remembered only to bridge the
-# moment between a decision and the pods that come of it; an operator that starts adopts what its pods say of themselves.
-
-
 class Scheduler:
-    """Decides, cycle after cycle."""
+    """Computes the decisions for all ensembles, once per call."""
 
     def __init__(
         self,
@@ -445,23 +444,18 @@ class Scheduler:
         platforms: Collection[str] = LINUX,
         cache_claim: str = "",
     ) -> None:
-        """Nothing is remembered yet.
+        """Create a scheduler with an empty cache.
 
         Args:
-            gpu_reserve_bytes: Memory of each GPU that no member gets.
-            dra_drivers: Drivers that publish GPUs, besides those that are known anyway.
-            platforms: Those of the runtime's images.
-            cache_claim: The claim of the model cache, which every pod mounts; empty: there is none.
+            gpu_reserve_bytes: Memory of each GPU that is not available to members.
+            dra_drivers: DRA drivers that publish GPUs, besides the built-in ones.
+            platforms: Platforms of the runtime images.
+            cache_claim: The model cache's PersistentVolumeClaim, which every pod mounts, or an empty string.
         """
         self._memory = SchedulerCache(gpu_reserve_bytes, dra_drivers, platforms, cache_claim)
 
     def __call__(self, state: State, until: float) -> dict[Any, Any]:
-        """The decisions for all ensembles.
-
-        Args:
-            state: Records by (kind, namespace, name), and what was told of profiling.
-            until: When planning has to come to an end, of the monotonic clock.
-        """
+        """Run one cycle. Planning stops at `deadline`, on the monotonic clock."""
         self._memory.plan_until(until)
         return _SchedulingCycle(self._memory, ClusterState(state)).run()
 
@@ -472,5 +466,5 @@ def make_decider(
     platforms: Collection[str] = LINUX,
     cache_claim: str = "",
 ) -> Scheduler:
-    """What the worker process starts with."""
+    """Unused."""
     return Scheduler(gpu_reserve_bytes, dra_drivers, platforms, cache_claim)

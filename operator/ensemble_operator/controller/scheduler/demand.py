@@ -1,4 +1,4 @@
-"""The demand of an ensemble for devices, and the request that follows from it."""
+"""Derives each ensemble's device request from its spec and its pods, and allocates with surge during rollouts."""
 
 from __future__ import annotations
 
@@ -27,43 +27,41 @@ from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import Problem
 from ensemble_runtime.config import DeviceKind
 
-# Reads the state of pods from their annotations: a new operator adopts what runs.
-
 
 @dataclass(frozen=True, slots=True)
 class AdoptedPod:
-    """What the annotations of a pod say."""
+    """The allocation state in a pod's labels and annotations, from which a restarted operator recovers."""
 
     owner: str | None
     copy: int
     revision: str
     edition: str
-    """What it was planned by; empty where an older operator made it."""
+    """The spec revision that it was planned for. Empty for pods of older releases."""
     plan: str
     created: str
     serving: bool
-    """A pod that serves and is to stay, not one that profiles or goes away."""
+    """Whether it is a serving pod that is not terminating."""
     bound: bool
-    """Whether it is bound to a node, and past admission."""
+    """Whether it is bound to a node."""
     ready: bool
     well: bool
-    """It is ready or starting without trouble: it keeps its devices, whatever its node reports."""
+    """Whether it is ready or starting normally. It then keeps its devices, whatever its node reports."""
     added: tuple[int, int]
-    """Thousandths of a core and bytes that admission added to what it asks for."""
+    """Millicores and bytes that admission added to its requests."""
     devices: tuple[Device, ...]
     running: tuple[labels.Cell, ...]
     reached: tuple[float, ...] = ()
-    """Of a cascade's head: the share of the rows at each stage that it was planned by."""
+    """For a cascade's head pod, the stage ratios that it was planned with."""
 
 
 def find_scheduled_replicas(pods: Iterable[AdoptedPod], revision: str) -> frozenset[int]:
-    """The copies that have pods of this revision, each on its node."""
+    """Return the replicas whose pods of this revision are all scheduled."""
     there = [pod for pod in pods if pod.serving and pod.revision == revision]
     return frozenset(pod.copy for pod in there) - {pod.copy for pod in there if not pod.bound}
 
 
 def adopt_pod(pod: ManagedPod) -> AdoptedPod | None:
-    """What the annotations of a pod say; None if they are not as we write them."""
+    """Parse a pod's allocation state. Return None if its annotations are malformed."""
     try:
         return AdoptedPod(
             owner=pod.owner,
@@ -93,43 +91,43 @@ def _has_terminated(pod: ManagedPod) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Demand:
-    """What is known of an ensemble that needs devices."""
+    """An ensemble that needs devices, and the state of its replicas."""
 
     key: ObjectKey
     record: EnsembleRecord
-    """With the spec that is carried out."""
+    """The record, with the effective spec."""
     spec: EnsembleSpec
     digests: Mapping[str, str]
     edition: str
     numbers: frozenset[int]
-    """Of the copies that there are to be."""
+    """Indices of the desired replicas."""
     terms: NodeConstraints
     held: Mapping[int, Replica]
-    """By copy, what it holds under its present revision, or under an older one."""
+    """The devices of each replica, under the current revision or an older one."""
     changing: frozenset[int]
-    """Copies that are held under an older revision."""
+    """Replicas that hold their devices under an older revision."""
     settled: frozenset[int]
-    """Copies that run as they are to, and have nothing to start."""
+    """Replicas whose pods of the current revision are all scheduled."""
     steady: frozenset[int] = frozenset()
-    """Copies that were planned by what is asked for now."""
+    """Replicas that were planned for the current spec revision."""
     accelerated: Mapping[int, frozenset[str]] = field(default_factory=dict)
-    """By copy, the members that ran on GPUs last."""
+    """By replica, the members that last ran on GPUs."""
     avoid: frozenset[str] = frozenset()
-    """Nodes that did not take a pod of it."""
+    """Nodes that rejected one of its pods."""
     stuck: frozenset[int] = frozenset()
-    """Copies that have no pod that could start on one of those."""
+    """Replicas that wait for one of those nodes."""
     added: tuple[int, int] = (0, 0)
-    """Thousandths of a core and bytes that admission adds to a pod in its namespace."""
+    """Millicores and bytes that admission adds to a pod in its namespace."""
     reached: tuple[float, ...] = ()
-    """Of a cascade: the share of the rows that comes to each stage, by what its pods count or were planned by."""
+    """The fraction of rows that reaches each cascade stage: observed, or else as planned."""
     shifted: bool = False
-    """Whether what runs was planned by shares that are another story now."""
+    """Whether the observed stage ratios have drifted from the planned ones."""
     alone: bool = False
-    """Whether nothing is to start beside what it has: that was tried, and failed."""
+    """Whether surging is disabled because it recently failed."""
 
 
 def build_constraints(spec: EnsembleSpec, volumes: tuple[NodeAffinity, ...] = ()) -> NodeConstraints:
-    """Which devices an ensemble may use; `volumes`: where those can be used that it mounts."""
+    """Return an ensemble's node constraints. `volumes` holds the node affinities of its volumes."""
     return NodeConstraints(
         kinds=frozenset(spec.devices.effective_kinds),
         cores_per_device=spec.devices.cpu_cores_per_device,
@@ -142,10 +140,10 @@ def build_constraints(spec: EnsembleSpec, volumes: tuple[NodeAffinity, ...] = ()
 
 
 def build_request(demand: Demand, problem: Problem) -> DeviceRequest:
-    """The request for devices; copies keep what they hold where that suffices."""
+    """Build the device request for a demand."""
     spec = demand.spec
     gpus_only = DeviceKind.CPU not in demand.terms.kinds
-    # Cores beside the device of a partitioned member are a device of the copy, too.
+    # The CPU device of a partitioned member counts as a device of the replica.
     most = spec.devices.max or len(spec.members) + sum(bool(member.pairs) for member in problem.members)
     return DeviceRequest(
         key="/".join(demand.key),
@@ -176,35 +174,32 @@ def build_request(demand: Demand, problem: Problem) -> DeviceRequest:
 
 
 def _pod_overhead(demand: Demand) -> tuple[int, int]:
-    """What a pod requests besides: for containers that others add, and for gateways beside the first."""
+    """Return the millicores and bytes that a pod requests for injected containers and additional gateways."""
     (millis, size), serving = demand.added, demand.spec.serving
     others = serving.gateway_count - 1
     return millis + compute_extra_gateway_millis(serving.gateway_count), size + others * 2 * serving.max_body_mib * MIB
 
 
 def _gpu_only_members(demand: Demand) -> dict[int, frozenset[str]]:
-    """By copy, the members that stay off cores: an edit may have bound some of them to these."""
+    """Return, by replica, the members that must stay on GPUs, except those that the spec now restricts to CPU."""
     able = {member.name for member in demand.spec.members if DeviceKind.GPU in member.device_kinds}
     return {copy: members & able for copy, members in demand.accelerated.items() if members & able}
 
 
 def _surge_request(demand: Demand, request: DeviceRequest) -> DeviceRequest:
-    """The request with copies of an older revision planned on other devices than they hold, without preemption."""
+    """Return the request with outdated replicas planned on other devices, without preemption."""
     kept = {copy: held for copy, held in request.held.items() if copy not in demand.changing}
     replaced = {copy: held for copy, held in request.held.items() if copy in demand.changing}
     return replace(request, held=kept, replaced=replaced, preempts=False, steady=request.steady - demand.changing)
 
 
-# The devices that the copies of an ensemble hold, by the last allocation or by their pods.
-
-
 def choose_replica_indices(replicas: int, known: Collection[int], pods: Iterable[AdoptedPod]) -> frozenset[int]:
-    """The numbers of the copies that there are to be: of too many those go first that do not serve, then the highest.
+    """Return the indices of the desired replicas. Scaling down removes unready replicas first, then the highest.
 
     Args:
-        replicas: How many copies.
-        known: The numbers until now.
-        pods: Those of the ensemble.
+        replicas: The desired number of replicas.
+        known: The current indices.
+        pods: The ensemble's pods.
     """
     ready = {pod.copy for pod in pods if pod.serving and pod.ready}
     stay = sorted(known, key=lambda copy: (copy not in ready, copy))[:replicas]
@@ -214,13 +209,13 @@ def choose_replica_indices(replicas: int, known: Collection[int], pods: Iterable
 
 @dataclass(frozen=True, slots=True)
 class HeldDevices:
-    """What each copy holds."""
+    """The devices that each replica holds."""
 
     copies: Mapping[int, Replica]
     changing: frozenset[int]
-    """Those that hold it under an older revision."""
+    """Replicas that hold them under an older revision."""
     steady: frozenset[int]
-    """Those that were planned by the present edition."""
+    """Replicas that were planned for the current spec revision."""
 
 
 def find_held_devices(
@@ -233,16 +228,16 @@ def find_held_devices(
     anew: bool,
     copies: Container[int],
 ) -> HeldDevices:
-    """What each copy holds.
+    """Return the devices that each replica holds, by the last allocation or else by its pods.
 
     Args:
-        pods: Those of the ensemble.
-        granted: What was granted last, for this edition; None: nothing, or what came of it failed.
-        revision: What its pods are to be.
-        edition: What it is planned by.
-        back: Whether it goes back to what served before: then what is ready counts for more than what is new.
-        anew: Whether what is new counts for nothing while it waits for a node to come.
-        copies: Those that take up what their pods hold where what was granted last is lost.
+        pods: The ensemble's pods.
+        granted: The last allocation for this spec revision, or None if there is none or it failed.
+        revision: The desired pod revision.
+        spec_revision: The current spec revision.
+        prefer_ready: Whether ready pod sets take precedence over newer ones, as in a rollback.
+        prefer_existing: Whether pod sets on existing nodes take precedence over those that wait for a scale-up.
+        replicas: The replicas that fall back to their pods' devices if `granted` lacks them.
     """
     pods = tuple(pods)
     held = resolve_planned_nodes(granted, pods) if granted is not None else {}
@@ -274,9 +269,9 @@ def find_held_devices(
 def find_stranded_replicas(
     demand: Demand, grant: Grant, pods: Iterable[AdoptedPod]
 ) -> tuple[frozenset[int], frozenset[Slot]]:
-    """Copies without a plan of which something stays, and the devices that they leave all the same.
+    """Return the replicas without a plan that keep some pods, and the devices that they must release.
 
-    One that is being replaced may lose what its new pods hold: the old ones, which are not planned with, serve on.
+    A replica in a rollout may lose the devices of its new pods while its old pods keep serving.
     """
     lost = demand.numbers - grant.plans.keys() - grant.stranded.keys()
     if not lost:
@@ -287,16 +282,8 @@ def find_stranded_replicas(
     return frozenset(grant.stranded) | stay, taken
 
 
-# Replaces planned nodes of a pool by the actual ones once pods are scheduled.
-
-
 def resolve_planned_nodes(copies: Mapping[int, Replica], pods: Iterable[AdoptedPod]) -> dict[int, Replica]:
-    """The copies, with what their pods hold where these are by now.
-
-    Args:
-        copies: As they were granted.
-        pods: Those of the ensemble.
-    """
+    """Return the granted replicas with planned nodes replaced by the nodes that their pods were scheduled on."""
     if not any(device.awaits for copy in copies.values() for device in copy.devices):
         return dict(copies)
     nodes = {get_pod_group(device): device.node for pod in pods if pod.bound for device in pod.devices}
@@ -327,19 +314,16 @@ def _resolve_device(device: Device, came: Mapping[str, str]) -> Device:
     return replace(device, node=came[device.node], awaits=()) if device.node in came else device
 
 
-# Device allocation during rolling updates: beside what a copy holds (surge), else in its place.
-
-
 _MAX_ATTEMPTS = 3
 
 
 @dataclass(frozen=True, slots=True)
 class RollingAllocation:
-    """The allocation of all devices."""
+    """An allocation that takes rollouts into account."""
 
     allocation: Allocation
     frozen: frozenset[ObjectKey]
-    """Ensembles for whose new revision there is no room in any way: what they hold is theirs."""
+    """Ensembles whose new revision fits nowhere. They keep their current devices."""
 
 
 def allocate_rolling(
@@ -348,16 +332,15 @@ def allocate_rolling(
     solve: Solve,
     taken: Iterable[Device],
 ) -> RollingAllocation:
-    """Hand out the devices.
+    """Allocate devices, with surge for rollouts.
 
-    Copies of an older revision are first planned beside what they hold; where there is no room, on what they hold;
-    where that does not do either, what runs is left as it is.
+    Outdated replicas are first planned on other devices, then in place. If neither fits, the ensemble is frozen.
 
     Args:
-        requests: What each ensemble demands, and asks for.
-        everything: What the cluster has, with nothing taken from it.
+        requests: Each ensemble's demand and request.
+        capacity: A ledger of the cluster with nothing allocated.
         solve: The planner.
-        taken: The devices of all our pods.
+        taken: The devices of all the operator's pods.
     """
     ours = {(d.node, d.name): d for d in taken if d.kind is not DeviceKind.SIMULATED}
     aside = {
@@ -387,6 +370,6 @@ def allocate_rolling(
 
 
 def _busy_devices(asked: Iterable[DeviceRequest], ours: Mapping[ObjectKey, Device]) -> tuple[Device, ...]:
-    """Devices of our pods that no copy is planned on: of pods that go away, that are replaced, that profile."""
+    """Return the devices that no request holds: those of terminating, outdated and profiling pods."""
     held = {(d.node, d.name) for request in asked for copy in request.held.values() for d in copy.devices}
     return tuple(device for slot, device in ours.items() if slot not in held)

@@ -1,4 +1,4 @@
-"""Free devices, cores and memory of each node during an allocation."""
+"""Device requests, placements, and the ledger of free devices, CPU and memory on each node."""
 
 from __future__ import annotations
 
@@ -18,26 +18,23 @@ from ensemble_operator.planner.problem import PlanMember, Problem
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.base import legacy_device_types
 
-# A request for devices, and what a copy holds or gets.
-
-
 RunningCells = Mapping[tuple[str, str, str], int]
-"""(node, device, member) -> batch size."""
+"""Batch size by node, device and member."""
 _NOMINAL_PRICE = 1e-3
-"""What a device without a price counts for beside those that have one."""
+"""Cost added per device, so that devices without a price still count."""
 
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """What one copy of an ensemble holds."""
+    """The devices and cells of one replica."""
 
     devices: tuple[Device, ...]
     running: RunningCells
     plan: Plan | None = field(default=None, compare=False)
-    """As it was decided, where that is remembered."""
+    """Its plan, if the scheduler still has it."""
 
     def moved_to(self, devices: Iterable[Device]) -> RunningCells:
-        """Its cells on other devices of the same types, as far as there are some."""
+        """Map its cells to other devices of the same types, as far as there are enough."""
         free: dict[str, list[Device]] = {}
         for device in devices:
             free.setdefault(device.type, []).append(device)
@@ -52,92 +49,92 @@ class Replica:
 
 @dataclass(frozen=True, slots=True)
 class DeviceRequest:
-    """A request for the devices of an ensemble."""
+    """An ensemble's request for devices."""
 
     key: str
     """namespace/name"""
     problem: Problem
-    """On every type of device that the cluster has for it (see `catalogue`)."""
+    """The planning problem on every usable device type; see `sample_devices`."""
     most: int
-    """Most devices of one copy."""
+    """Maximum number of devices per replica."""
     terms: NodeConstraints = field(default_factory=NodeConstraints)
     copies: int = 1
     numbers: frozenset[int] | None = None
-    """Which those are; None: those from 0 on."""
+    """The replica indices, or None to count from 0."""
     priority: int = 0
     created: str = ""
     """The ensemble's creationTimestamp."""
     preempts: bool = False
-    """Whether it may take devices from ensembles of lower priority."""
+    """Whether it may preempt ensembles of lower priority."""
     dry: bool = False
-    """Only to be planned (mode PlanOnly), with what is left; it takes nothing."""
+    """Whether it is planned on the remaining devices without allocating them (mode PlanOnly)."""
     pod_millis: int = 0
-    """Thousandths of a core that each of its pods requests besides its CPU devices."""
+    """Millicores that each pod requests besides its CPU devices."""
     gpu_millis: int = 0
-    """Thousandths of a core that a pod requests besides for each of its GPUs, where it has no CPU device."""
+    """Host millicores per GPU in a pod without CPU devices."""
     gpu_beside_millis: int = 0
-    """The same where it has."""
+    """Host millicores per GPU in a pod with CPU devices."""
     pod_bytes: int = 0
-    """Memory that each of its pods requests besides its CPU devices."""
+    """Bytes that each pod requests besides its CPU devices."""
     held: Mapping[int, Replica] = field(default_factory=dict)
-    """By the number of the copy, what runs or is about to."""
+    """The running or starting replicas, by index."""
     replaced: Mapping[int, Replica] = field(default_factory=dict)
-    """The same of an older revision, which goes on while the new one starts on other devices."""
+    """Replicas of an older revision that keep serving while their successors start on other devices."""
     starting: frozenset[int] = frozenset()
-    """Those of them whose pods have still to start, so that their nodes have to be open."""
+    """Held replicas whose pods are not scheduled yet, so that their nodes must be schedulable."""
     steady: frozenset[int] = frozenset()
-    """Those of them that were planned by what is asked for now: only what they lose changes them."""
+    """Held replicas that were planned for the current spec revision. They change only if they lose devices."""
     aside: bool = False
-    """Whether a copy that runs and has to change does so on other devices, where there are some."""
+    """Whether a running replica that must change moves to free devices, if there are any."""
     replans: bool = False
-    """Whether copies are planned anew for a better rate, beside what they run on."""
+    """Whether replicas move to free devices for a better plan."""
     accelerated: Mapping[int, frozenset[str]] = field(default_factory=dict)
-    """By the number of the copy, members that ran on GPUs and do not go to cores unasked."""
+    """By replica, the members that ran on GPUs and must not fall back to CPU."""
 
     avoid: frozenset[str] = frozenset()
-    """Nodes that did not take a pod of it, though there should have been room: they come last."""
+    """Nodes that rejected one of its pods despite free capacity. They are tried last."""
     stuck: frozenset[int] = frozenset()
-    """Copies that wait for such a node."""
+    """Replicas that wait for one of those nodes."""
     shifted: bool = False
-    """Whether its copies were planned by other loads of the members: the same devices may then serve it better."""
+    """Whether the members' loads changed since planning, so that the same device types may allow a better plan."""
     added: tuple[int, int] = (0, 0)
-    """Thousandths of a core and bytes that each of its pods requests besides, for containers that others add."""
+    """Millicores and bytes that each pod requests for injected containers and additional gateways."""
 
     @property
     def members(self) -> tuple[PlanMember, ...]:
-        """Its members, with their profiles on those devices."""
+        """The members, with their profiles."""
         return self.problem.members
 
     @property
     def objective(self) -> Objective:
-        """What its plans are to be best at."""
+        """The planning objective."""
         return self.problem.objective
 
     @property
     def indices(self) -> frozenset[int]:
-        """The numbers of its copies."""
+        """The indices of the desired replicas."""
         return frozenset(range(self.copies)) if self.numbers is None else self.numbers
 
     @property
     def rank(self) -> tuple[int, str, str]:
-        """The order of allocation: higher priority, then older, then by name."""
+        """The sort key for allocation: higher priority, then older, then by name."""
         return -self.priority, self.created, self.key
 
     def host_millis(self, gpus: int, cores: int) -> int:
-        """Thousandths of a core that a pod requests for what drives so many GPUs, beside so many CPU devices."""
+        """Return the host millicores for `gpus` GPUs in a pod with `cores` CPU devices."""
         return gpus * (self.gpu_beside_millis if cores else self.gpu_millis)
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaPlacement:
-    """A copy that has a plan, and the devices that its cells are on."""
+    """A replica's plan and the devices that it uses."""
 
     plan: Plan
     devices: tuple[Device, ...]
 
     @property
     def nodes(self) -> frozenset[str]:
-        """The nodes that it is on."""
+        """The nodes of its devices."""
         return frozenset(device.node for device in self.devices)
 
     @property
@@ -147,7 +144,7 @@ class ReplicaPlacement:
 
     @property
     def merit(self) -> float:
-        """What its plan is good at, in whatever unit: the more the better."""
+        """The plan's quality under its objective. Higher is better, and the unit depends on the goal."""
         plan, goal = self.plan, self.plan.problem.objective.goal
         if goal is Goal.FEWEST_DEVICES:
             return 1 / len(self.devices)
@@ -160,26 +157,26 @@ class ReplicaPlacement:
 
 @dataclass(frozen=True, slots=True, order=True)
 class DeviceClass:
-    """What makes devices interchangeable, but for the node."""
+    """The attributes that make devices on a node interchangeable."""
 
     kind: DeviceKind
     type: str
     memory_bytes: int
     pinnable: bool = False
-    """Whether it can be asked for by name."""
+    """Whether the device can be requested by UUID."""
 
 
 Offer = frozenset[tuple[DeviceClass, int]]
-"""How many devices of each kind a node offers; nodes with equal offers are as good as each other."""
+"""A node's free device count per class. Nodes with equal offers are interchangeable."""
 
 
 def device_class(device: Device) -> DeviceClass:
-    """The kind of a device."""
+    """Return the class of a device."""
     return DeviceClass(device.kind, device.type, device.memory_bytes, device.uuid is not None)
 
 
 class Ledger:
-    """What is free on each node. GPUs are discrete; CPU devices are made of free cores when they are allocated."""
+    """Tracks the free resources of each node. GPUs are discrete, and CPU devices are carved from free cores."""
 
     def __init__(self, inventory: Inventory) -> None:
         self.nodes: Mapping[str, Node] = {node.name: node for node in inventory.nodes}
@@ -194,7 +191,7 @@ class Ledger:
         self._variety: dict[Hashable, Counter[DeviceClass]] = {}
 
     def clone(self) -> Ledger:
-        """A ledger to try things on."""
+        """Return an independent copy for trial allocations."""
         other = copy.copy(self)
         other._gpus = {name: dict(gpus) for name, gpus in self._gpus.items()}
         other._kinds = {name: dict(kinds) for name, kinds in self._kinds.items()}
@@ -206,10 +203,10 @@ class Ledger:
         return other
 
     def claim(self, devices: Iterable[Device]) -> tuple[Device, ...]:
-        """Take what is free of these devices; a CPU device also where cores ran short after it was given.
+        """Take those of the devices that are free. A CPU device is granted even if its node is now short of cores.
 
         Returns:
-            The devices taken, as the inventory has them now.
+            The claimed devices, as the current inventory describes them.
         """
         got = []
         for device in devices:
@@ -226,12 +223,12 @@ class Ledger:
         return tuple(got)
 
     def has(self, device: Device) -> bool:
-        """Whether a device is free; of cores, whether their node is there."""
+        """Return whether a GPU is free or, for a CPU device, whether its node exists."""
         cpu = device.kind is DeviceKind.CPU
         return device.node in self.nodes and (cpu or device.name in self._gpus[device.node])
 
     def take(self, devices: Iterable[Device]) -> None:
-        """Take devices that are free."""
+        """Allocate free devices."""
         for device in devices:
             if device.kind is DeviceKind.CPU:
                 self._cores(device, -1)
@@ -242,7 +239,7 @@ class Ledger:
             self._changed(device.node)
 
     def give(self, devices: Iterable[Device]) -> None:
-        """Give devices back."""
+        """Release devices."""
         for device in devices:
             if device.kind is DeviceKind.CPU:
                 self._cores(device, 1)
@@ -254,31 +251,31 @@ class Ledger:
             self._changed(device.node)
 
     def untouched(self, node: str) -> bool:
-        """Whether all devices of a node are free."""
+        """Return whether all devices of a node are free."""
         return len(self._gpus[node]) == len(self.nodes[node].devices) and not self._cpu_names[node]
 
     def book(self, node: str, millis: int, size: int) -> None:
-        """Take cores (in thousandths) and bytes that a pod wants besides its devices; negative: give them back."""
+        """Book millicores and bytes that a pod requests besides its devices. Negative values release them."""
         self._millis[node] -= millis
         self._bytes[node] -= size
         self._changed(node)
 
     def start(self, nodes: Iterable[str], added: tuple[int, int]) -> None:
-        """A pod is to start on each of these nodes, with so many thousandths of a core and bytes that others add."""
+        """Book a new pod on each node, with `overhead` in millicores and bytes."""
         for node in nodes:
             self._pods[node] -= 1
             self.book(node, *added)
 
     def room(self, node: str, millis: int, size: int) -> bool:
-        """Whether a node has so much left."""
+        """Return whether a node has this many millicores and bytes free."""
         return self._millis[node] >= millis and self._bytes[node] >= size
 
     def kinds(
         self, node: str, terms: NodeConstraints, millis: int = 0, size: int = 0, gpu_millis: int = 0
     ) -> Counter[DeviceClass]:
-        """How many devices of each kind are free on a node, after so many thousandths of cores and bytes for a pod.
+        """Count a node's free devices by class, after setting aside `millis` millicores and `size` bytes for a pod.
 
-        Of GPUs at most as many as there are `gpu_millis` thousandths of a core for.
+        The GPU count is limited so that each GPU gets `gpu_millis` host millicores.
         """
         found: Counter[DeviceClass] = Counter()
         left = self._millis[node] if terms.millis is None else min(self._millis[node], terms.millis)
@@ -302,9 +299,9 @@ class Ledger:
     def offers(
         self, terms: NodeConstraints, millis: int, size: int, gpu_millis: int = 0, avoid: frozenset[str] = frozenset()
     ) -> Mapping[str, Offer]:
-        """What each node offers that may start a pod which wants so many thousandths of a core and bytes besides.
+        """Return the offer of each node, apart from `avoid`, that can start a pod with this overhead.
 
-        Remembered: of a thousand nodes, few change between one ensemble and the next. Those to `avoid` offer nothing.
+        Offers are cached, since few of a thousand nodes change between two ensembles.
         """
         key = (terms.key, millis, size, gpu_millis)
         offers = self._offers.setdefault(key, {})
@@ -322,7 +319,7 @@ class Ledger:
         return {name: offer for name, offer in offers.items() if name not in avoid} if avoid else offers
 
     def variety(self, terms: NodeConstraints, millis: int, size: int, gpu_millis: int = 0) -> Counter[DeviceClass]:
-        """How many devices of each kind all nodes that are there offer together; arguments as in `offers`."""
+        """Count the free devices of all existing nodes by class. See `offers` for the arguments."""
         key = (terms.key, millis, size, gpu_millis)
         if key not in self._variety:
             found: Counter[DeviceClass] = Counter()
@@ -334,7 +331,7 @@ class Ledger:
         return self._variety[key]
 
     def draw(self, node: str, wanted: Mapping[DeviceClass, int], terms: NodeConstraints) -> list[Device]:
-        """Free devices of the kinds wanted, lowest names first; they are not taken yet."""
+        """Pick free devices of the given classes, lowest names first, without allocating them."""
         drawn: list[Device] = []
         for kind, count in sorted(wanted.items()):
             if kind.kind is DeviceKind.CPU:
@@ -348,7 +345,7 @@ class Ledger:
         return drawn
 
     def free_gpus(self) -> tuple[Device, ...]:
-        """All GPUs that are free, by node and name."""
+        """Return all free GPUs, sorted by node and name."""
         return tuple(self._gpus[node][name] for node in sorted(self._gpus) for name in sorted(self._gpus[node]))
 
     def _changed(self, node: str) -> None:
@@ -370,7 +367,7 @@ def _count_by_class(devices: Iterable[Device]) -> dict[DeviceClass, int]:
 
 
 def _is_same_gpu(there: Device, device: Device) -> bool:
-    """Whether it is the GPU that was given, and not another that bears its name by now."""
+    """Return whether this is the allocated GPU, and not another one that has taken its name."""
     alike = device.type == there.type or device.type in legacy_device_types(there.type)
     return alike and device.uuid == there.uuid
 

@@ -1,4 +1,4 @@
-"""Chooses free devices for one copy of an ensemble: of one node wherever one node suffices."""
+"""Chooses the nodes and devices for one replica. A single node is preferred, and existing nodes over a scale-up."""
 
 from __future__ import annotations
 
@@ -31,29 +31,27 @@ from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.errors import EnsembleError, OutOfMemoryError
 
 Solve = Callable[[Problem], Plan]
-"""The planner; it refuses with an EnsembleError. It should cache its answers: the same problem comes again and
-again."""
+"""The planner. It raises EnsembleError if a problem is infeasible, and should cache, because problems repeat."""
 FitCheck = Callable[[Counter[DeviceClass]], bool]
-"""Whether a choice of devices has all that it needs besides."""
+"""Checks that a choice of devices also has the host cores that it needs."""
 
 _CPU_TYPE_PREFIX = "cpu-"
-"""How types of CPU devices begin."""
 _NodeRank = tuple[bool, int, int]
 
 _ZONE = "topology.kubernetes.io/zone"
 _MAX_CANDIDATES = 4
-"""Choices of devices on one node that are planned, the most promising first."""
+"""Number of single-node choices to plan, the most promising first."""
 _NEAR_BEST = 0.8
-"""A choice of at least this part of the best rate will do, where it spreads copies or leaves less over."""
+"""Fraction of the best score that is acceptable if a choice spreads replicas or packs nodes better."""
 
 
 def sample_devices(inventory: Inventory, terms: NodeConstraints, ledger: Ledger | None = None) -> tuple[Device, ...]:
-    """One device of each kind that an ensemble may use, held by whomever: what its members have to be profiled on.
+    """Return one device of each class that an ensemble may use, free or not. Its members need profiles on these.
 
     Args:
-        inventory: The nodes to look at.
-        terms: What the ensemble asks of them.
-        ledger: One from which nothing is taken, where it is there already.
+        inventory: The nodes to consider.
+        constraints: The ensemble's node constraints.
+        ledger: A ledger with nothing allocated, to avoid building one.
     """
     ledger, found = ledger or Ledger(inventory), dict[DeviceClass, Device]()
     for node in inventory.nodes:
@@ -67,10 +65,10 @@ def sample_devices(inventory: Inventory, terms: NodeConstraints, ledger: Ledger 
 def plan_on_devices(
     request: DeviceRequest, devices: Iterable[Device], running: RunningCells, solve: Solve, *, fixed: bool = False
 ) -> ReplicaPlacement:
-    """Plan a copy on these devices; `fixed`: as it runs, and not otherwise.
+    """Plan a replica on these devices. With `fixed`, the plan must equal the running cells.
 
     Raises:
-        EnsembleError: They do not do.
+        EnsembleError: No plan fits the devices.
     """
     there = tuple(sorted(devices, key=lambda d: (d.node, d.name)))
     if not there:
@@ -80,24 +78,24 @@ def plan_on_devices(
 
 
 def warm_started(replaced: Replica | None, solve: Solve) -> Solve:
-    """The planner for a copy that takes the place of one on other devices: it changes only the cells that pay."""
+    """Return a planner that starts from the cells of the replaced replica, and changes them only for a gain."""
     if replaced is None:
         return solve
     return lambda problem: solve(dataclasses.replace(problem, running=replaced.moved_to(problem.devices)))
 
 
 def plan_as_running(request: DeviceRequest, held: Replica, solve: Solve) -> ReplicaPlacement | None:
-    """A copy that has all that it was given, as it was planned; None where its plan is unknown."""
-    if not any(member.pairs for member in request.members):  # cells do not say which members are partitioned
+    """Return the current placement of a replica with all its devices, or None if its plan cannot be recovered."""
+    if not any(member.pairs for member in request.members):  # cells do not record which members are partitioned
         try:
             return plan_on_devices(request, held.devices, held.running, solve, fixed=True)
         except EnsembleError:
-            pass  # e.g. a profile that it was planned by is gone
+            pass  # e.g. one of its profiles was deleted
     return None if held.plan is None else ReplicaPlacement(held.plan, held.plan.devices)
 
 
 def restrict_to_gpus(request: DeviceRequest, index: int) -> DeviceRequest:
-    """The request of a copy of which some members do not go from GPUs to cores."""
+    """Return the request without CPU profiles for the replica's members that must stay on GPUs."""
     names = request.accelerated.get(index)
     if not names:
         return request
@@ -122,10 +120,10 @@ def _place_on_offers(
     running: RunningCells,
     solve: Solve,
 ) -> ReplicaPlacement:
-    """Plan a copy on one of the nodes of `single`, or else on several of `offers`; other arguments as in `place`.
+    """Plan a replica on one node of `single`, or else across several of `offers`. See `place_replica`.
 
     Raises:
-        EnsembleError: There is no room; the message is that of the choice that came nearest.
+        EnsembleError: The replica does not fit. The error is that of the closest candidate.
     """
     alike = _group_by_offer(single)
     worth = _relative_speeds(request.members, {kind for offer in alike for kind, _ in offer})
@@ -156,7 +154,7 @@ def _place_on_offers(
 
 
 def find_extra_devices(request: DeviceRequest, ledger: Ledger, kept: tuple[Device, ...]) -> tuple[Device, ...]:
-    """Free devices that a copy may have besides what it holds: on its own nodes, as many as its limit leaves."""
+    """Return free devices on a replica's own nodes that it may add, up to its device limit."""
     drawn: list[Device] = []
     for node in sorted({device.node for device in kept}):
         if (limit := request.most - len(kept) - len(drawn)) <= 0:
@@ -171,7 +169,7 @@ def find_extra_devices(request: DeviceRequest, ledger: Ledger, kept: tuple[Devic
 
 
 def trim_to_limit(request: DeviceRequest, devices: tuple[Device, ...]) -> tuple[Device, ...]:
-    """As many of the devices as a copy may have, the most useful first."""
+    """Return the most useful of the devices, up to the replica's device limit."""
     if len(devices) <= request.most:
         return devices
     kinds = Counter(map(device_class, devices))
@@ -187,7 +185,7 @@ def trim_to_limit(request: DeviceRequest, devices: tuple[Device, ...]) -> tuple[
 
 
 def _relative_speeds(members: tuple[PlanMember, ...], kinds: Iterable[DeviceClass]) -> dict[DeviceClass, float]:
-    """Speed of a device of each kind that can run any member: the members' mean, each against its fastest kind."""
+    """Return the speed of each usable device class: the mean over the members, each relative to its fastest class."""
     speeds = {kind: [_throughput(member, kind) for member in members] for kind in kinds}
     fastest = [max((row[m] for row in speeds.values()), default=0.0) for m in range(len(members))]
     return {
@@ -198,7 +196,7 @@ def _relative_speeds(members: tuple[PlanMember, ...], kinds: Iterable[DeviceClas
 
 
 def _throughput(member: PlanMember, kind: DeviceClass) -> float:
-    """Rows per second of a member alone on a device, or over it and cores beside it; 0 where it does not run there."""
+    """Return a member's best rows per second on a device class, whole or partitioned, or 0 if it cannot run there."""
     profiles = [profile for type_, profile in member.pairs.items() if type_.startswith(f"{kind.type}:")]
     if kind.type in member.profiles:
         profiles.append(member.profiles[kind.type])
@@ -207,29 +205,26 @@ def _throughput(member: PlanMember, kind: DeviceClass) -> float:
 
 
 def _memory_fraction(member: PlanMember, kind: DeviceClass) -> float:
-    """The part of a device's memory that a member takes at least; all of it where it does not run there."""
+    """Return the minimum fraction of a device's memory that a member needs, or 1 if it has no profile there."""
     points = member.profiles[kind.type].points if kind.type in member.profiles else ()
     return min((point.memory_bytes / kind.memory_bytes for point in points), default=1.0)
 
 
 def _can_pair_with(member: PlanMember, kind: DeviceClass) -> bool:
-    """Whether a member can be partitioned over some device and these cores."""
+    """Return whether this CPU class can be the second device of a partitioned member."""
     return kind.kind is DeviceKind.CPU and any(type_.endswith(f":{kind.type}") for type_ in member.pairs)
 
 
 @dataclass(frozen=True, slots=True)
 class _NodeRanking:
-    """Ranks nodes for a copy: where it is already, then where the fewest copies are.
-
-    First by zones, then by nodes.
-    """
+    """Ranks nodes for a replica: its current nodes first, then the zone and the node with the fewest siblings."""
 
     home: frozenset[str]
     siblings: Mapping[str, int]
     zones: Mapping[str, str]
-    """By node."""
+    """Zone by node."""
     in_zone: Mapping[str, int]
-    """How many of its like are in each."""
+    """Number of sibling replicas by zone."""
 
     def __call__(self, node: str) -> _NodeRank:
         return node not in self.home, self.in_zone.get(self.zones.get(node, ""), 0), self.siblings.get(node, 0)
@@ -238,7 +233,7 @@ class _NodeRanking:
 def _single_node_choices(
     request: DeviceRequest, alike: Mapping[Offer, list[str]], away: _NodeRanking, worth: Mapping[DeviceClass, float]
 ) -> Iterator[tuple[str, Counter[DeviceClass]]]:
-    """Choices on one node each, the most promising first: of the nodes that allow the same one, the best to take."""
+    """Yield single-node device choices, the most promising first, each on the best-ranked node that offers it."""
     best: dict[frozenset[tuple[DeviceClass, int]], tuple[_NodeRank, int, str]] = {}
     for offer, nodes in alike.items():
         key = min((away(node), _count_devices(offer), node) for node in nodes)
@@ -263,13 +258,13 @@ def _always_fits(_: Counter[DeviceClass]) -> bool:
 
 
 def _count_gpus_and_cpus(choice: Mapping[DeviceClass, int]) -> tuple[int, int]:
-    """How many devices of a choice are GPUs, and how many are CPU devices."""
+    """Return the number of GPUs and of CPU devices in a choice."""
     cores = sum(count for kind, count in choice.items() if kind.kind is DeviceKind.CPU)
     return sum(choice.values()) - cores, cores
 
 
 def _fits_offer(request: DeviceRequest, offer: Mapping[DeviceClass, int], choice: Counter[DeviceClass]) -> bool:
-    """Whether what a node offers has the cores that drive the GPUs of a choice, too."""
+    """Return whether an offer has the host cores for a choice's GPUs, besides its CPU devices."""
     gpus, cores = _count_gpus_and_cpus(choice)
     millis = MILLIS * request.terms.cores_per_device
     return not cores or cores * millis + request.host_millis(gpus, cores) <= _count_gpus_and_cpus(offer)[1] * millis
@@ -278,7 +273,7 @@ def _fits_offer(request: DeviceRequest, offer: Mapping[DeviceClass, int], choice
 def _fits_node(
     request: DeviceRequest, ledger: Ledger, node: str, kept: tuple[Device, ...], choice: Counter[DeviceClass]
 ) -> bool:
-    """The same of a choice beside what a copy has on a node already."""
+    """Return whether a node has the host cores for a choice, besides the replica's current devices there."""
     has = _count_gpus_and_cpus(Counter(device_class(device) for device in kept if device.node == node))
     gpus, cores = _count_gpus_and_cpus(choice)
     more = request.host_millis(has[0] + gpus, has[1] + cores) - request.host_millis(*has)
@@ -291,9 +286,9 @@ def _device_choices(
     worth: Mapping[DeviceClass, float],
     fits: FitCheck = _always_fits,
 ) -> Iterator[Counter[DeviceClass]]:
-    """Up to `most` devices such that every member has one that can run it: the fastest, then the largest.
+    """Yield choices of up to `max_devices` devices that can run every member: the fastest, then the largest.
 
-    Where members have to share devices, also those that they fill least: cores may hold what a GPU does not.
+    If members must share devices, also yield those that they fill least, since CPU memory may hold what a GPU cannot.
     """
     orders: list[Callable[[DeviceClass], tuple[object, ...]]]
     orders = [lambda k: (-worth[k], -k.memory_bytes, k), lambda k: (-k.memory_bytes, -worth[k], k)]
@@ -317,7 +312,7 @@ def _device_choices(
 def _with_paired_cpus(
     request: DeviceRequest, choice: Counter[DeviceClass], kinds: Mapping[DeviceClass, int], fits: FitCheck
 ) -> Counter[DeviceClass] | None:
-    """The choice with cores for each device, so that members may be partitioned; None where none can or has room."""
+    """Return the choice with a CPU device for each partition pair, or None if that is useless or does not fit."""
     cores = next(
         (kind for kind in sorted(kinds) if any(_can_pair_with(member, kind) for member in request.members)), None
     )
@@ -334,7 +329,7 @@ def _with_paired_cpus(
 def _minimal_cover(
     request: DeviceRequest, kinds: Mapping[DeviceClass, int], ordered: list[DeviceClass], fits: FitCheck
 ) -> Counter[DeviceClass] | None:
-    """As few devices as will do for every member to have one that can run it; None where that cannot be."""
+    """Return a small set of devices in which every member can run on one, or None."""
     choice: Counter[DeviceClass] = Counter()
     able = [[kind for kind in ordered if _throughput(member, kind)] for member in request.members]
     for kinds_of_member in sorted(able, key=len):
@@ -354,7 +349,7 @@ def _fill_choice(
     most: int,
     fits: FitCheck,
 ) -> Counter[DeviceClass]:
-    """The choice, filled up to `most` devices."""
+    """Return the choice filled up to `max_devices` devices."""
     full = Counter(choice)
     for kind in ordered:
         more = max(0, min(kinds[kind] - full[kind], most - full.total()))
@@ -371,7 +366,7 @@ def _pick_across_nodes(
     choice: Counter[DeviceClass],
     away: _NodeRanking,
 ) -> list[Device]:
-    """Devices of a choice: of nodes that are there, of those where the copy is, then of those that have the most."""
+    """Pick a choice's devices across nodes: existing nodes first, then the replica's own, then the largest offers."""
     missing, drawn, left = Counter(choice), list[Device](), dict(offers)
     while left and missing.total() > 0:
         of = {node: _available_subset(request, offer, missing) for node, offer in left.items()}
@@ -383,7 +378,7 @@ def _pick_across_nodes(
 
 
 def _available_subset(request: DeviceRequest, offer: Offer, missing: Counter[DeviceClass]) -> Counter[DeviceClass]:
-    """What of the devices that are missing a node offers, with the cores that drive its GPUs."""
+    """Return the part of the missing devices that a node can provide, including host cores for the GPUs."""
     there = missing & Counter(dict(offer))
     while not _fits_offer(request, dict(offer), there):
         there -= Counter([next(kind for kind in there if kind.kind is DeviceKind.CPU)])
@@ -409,7 +404,7 @@ def _count_devices(offer: Offer) -> int:
 
 
 def can_improve(request: DeviceRequest, ledger: Ledger, placed: ReplicaPlacement) -> bool:
-    """Whether free devices could serve a copy better than those that it has: there are more of them, or faster ones."""
+    """Return whether more or faster free devices exist than a replica has."""
     free = ledger.variety(request.terms, request.pod_millis, request.pod_bytes, request.gpu_millis)
     has = Counter(map(device_class, placed.devices))
     worth = _relative_speeds(request.members, {*free, *has})
@@ -419,9 +414,6 @@ def can_improve(request: DeviceRequest, ledger: Ledger, placed: ReplicaPlacement
     if len(placed.devices) < request.most and sum(useful.values()) > len(placed.devices):
         return True
     return max(worth[kind] for kind in useful) > min((worth.get(kind, 0.0) for kind in has), default=0.0)
-
-
-# Chooses the nodes of a new copy: existing ones, or nodes that an autoscaler is to add.
 
 
 _Offers = Mapping[str, Offer]
@@ -436,18 +428,18 @@ def place_replica(
     *,
     ahead: bool = True,
 ) -> ReplicaPlacement:
-    """Find devices for a copy that holds none, and plan it on them: on nodes to come only where no others will do.
+    """Find devices for a replica and plan it on them. Planned nodes are used only if needed, or cheaper for LowestCost.
 
     Args:
-        request: The ensemble.
-        ledger: What is free.
-        siblings: By node, how many copies of the ensemble are there: copies spread.
-        running: Cells that are there, so that a copy that has to be planned anew moves little.
+        request: The ensemble's request.
+        ledger: The free resources.
+        siblings: The ensemble's replica count by node, for spreading.
+        running: The replica's current cells, so that replanning moves few of them.
         solve: The planner.
-        ahead: Whether it may be a node to come.
+        scale_up: Whether planned nodes may be used.
 
     Raises:
-        EnsembleError: There is no room; the message is that of the choice that came nearest.
+        EnsembleError: The replica does not fit. The error is that of the closest candidate.
     """
     millis, size = request.added
     offers = ledger.offers(
@@ -474,7 +466,7 @@ def place_replica(
 def _place_cheapest(
     ledger: Ledger, offers: _Offers, attempt: Callable[[_Offers, _Offers], ReplicaPlacement]
 ) -> ReplicaPlacement | None:
-    """The cheapest plan on nodes of one price; of equal ones that on nodes that are there."""
+    """Return the cheapest placement within one pool and price, preferring existing nodes in a tie."""
     alike: dict[tuple[str, float], dict[str, Offer]] = defaultdict(dict)
     for name, offer in offers.items():
         node = ledger.nodes[name]
@@ -489,12 +481,12 @@ def _place_cheapest(
 
 
 def _hourly_cost(placed: ReplicaPlacement, ledger: Ledger) -> float:
-    """What a copy costs an hour: a node that comes for it alone as a whole, of others its devices' share."""
+    """Return a replica's hourly cost: the full price of a node added only for it, otherwise its devices' share."""
     total = 0.0
     for name in placed.nodes:
         node = ledger.nodes[name]
         if node.pool is not None and node.price is None:
-            return math.inf  # unknown
+            return math.inf  # the price is unknown
         alone = node.pool is not None and ledger.untouched(name)
         shares = sum(device.price for device in placed.devices if device.node == name)
         total += (node.price or 0.0) if alone else shares

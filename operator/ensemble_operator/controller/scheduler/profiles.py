@@ -1,4 +1,4 @@
-"""Which profiles are missing, and which device each is measured on."""
+"""Finds the device types that each ensemble may use, the profiles that it lacks, and devices to measure them on."""
 
 from __future__ import annotations
 
@@ -27,30 +27,28 @@ from ensemble_operator.profiles.table import ProfileTable, parse_model_profiles
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.sizes import GPU_CELL_BYTES
 
-# Devices that are available to ensembles, computed once for those of equal terms.
-
 
 @dataclass(frozen=True, slots=True)
 class AvailableDevices:
-    """The devices on offer to ensembles of the same terms."""
+    """The devices available to ensembles with the same constraints."""
 
     kinds: tuple[Device, ...]
-    """One device of each kind that is there."""
+    """One device of each class on existing nodes."""
     supply: DeviceSupply
     ahead: tuple[Device, ...] = ()
-    """One device of each type that only nodes to come have."""
+    """One device of each type that only planned nodes have."""
 
 
 class DeviceCatalog:
-    """The devices on offer to each ensemble, in one round of decisions."""
+    """Computes the available devices once per cycle for each distinct set of constraints."""
 
     def __init__(self, inventory: Inventory, everything: Ledger, held: Iterable[Device]) -> None:
-        """Nothing is looked up yet.
+        """Create an empty catalog.
 
         Args:
-            inventory: What the cluster has.
-            everything: The same as a ledger from which nothing is taken.
-            held: The devices of our pods.
+            inventory: The cluster's inventory.
+            capacity: A ledger of it with nothing allocated.
+            held: The devices of the operator's pods.
         """
         self._inventory, self._everything, self._held = inventory, everything, tuple(held)
         self._there = Inventory(tuple(node for node in inventory.nodes if node.pool is None))
@@ -58,7 +56,7 @@ class DeviceCatalog:
         self._known: dict[object, AvailableDevices] = {}
 
     def of(self, spec: EnsembleSpec, terms: NodeConstraints) -> AvailableDevices:
-        """The devices on offer to an ensemble."""
+        """Return the devices available to an ensemble."""
         if spec.devices.simulated:
             devices = build_simulated_devices(spec.devices.simulated)
             return AvailableDevices(
@@ -83,49 +81,48 @@ class DeviceCatalog:
         return AvailableDevices(kinds, supply, tuple(ahead.values()))
 
 
-# The rows that ensembles give their models, which tell the ModelProfiles of one from those of another.
-#
-# An operator of the first release did not note which rows it measured with. What it left counts for those of the oldest
-# ensemble that has the model, until something was measured for them that says so.
-
-
 class RowSizes:
-    """The rows of the ensembles of a cluster."""
+    """Determines the row size that selects each ensemble's ModelProfiles.
+
+    Profiles of the first release record no row size. They apply to the oldest ensemble with that model, until a profile
+    with
+    a row size replaces them.
+    """
 
     def __init__(self, cluster: ClusterState, spec_of: Callable[[EnsembleRecord], EnsembleSpec | str]) -> None:
-        """`spec_of`: the spec of an ensemble, or what is wrong with it."""
+        """Index the ensembles. `parse_spec` returns a spec or its validation error."""
         self._first: dict[tuple[str, str], int] = {}
-        """By namespace and digest of a model, the bytes of the rows that the oldest ensemble gives it."""
+        """By namespace and model digest, the row size in bytes of the oldest ensemble."""
         asked = {name for name, found in cluster.profiles.items() if any(lacks_row_size(one.document) for one in found)}
         there = [record for record in cluster.ensembles.values() if record.namespace in asked]
         for record in sorted(there, key=lambda record: (record.created, record.name)):
             spec, files = spec_of(record), cluster.files[record.namespace]
-            if isinstance(spec, str) or spec.devices.simulated:  # nothing is measured for these
+            if isinstance(spec, str) or spec.devices.simulated:  # these are never profiled
                 continue
             for member in spec.members:
                 if digest := member.digest or files.get(member.model.uri):
                     self._first.setdefault((record.namespace, digest), spec.row_bytes)
 
     def of(self, namespace: str, spec: EnsembleSpec, digests: Iterable[str]) -> RowSize:
-        """Those of an ensemble whose models have these digests."""
+        """Return the row size of an ensemble whose models have these digests."""
         size = spec.row_bytes
         return RowSize(size, frozenset(one for one in digests if self._first.get((namespace, one), size) != size))
 
 
 DevicePair = tuple[Device, Device]
-"""Of one node, the scarce one first."""
+"""Two devices of one node, the GPU first."""
 Place = tuple[str, str]
-"""Namespace and name."""
+"""Namespace and name of a profiling pod."""
 
 
 def profiling_pod_name(want: ProfileKey, terms: str = "") -> str:
-    """Name of the pod that measures a profile under such terms."""
+    """Return the name of the pod that measures a profile. `variant` distinguishes different profiling inputs."""
     model, device_type, precision, partition = want
     return make_profiling_name(model, device_type, precision, "", partition, terms)
 
 
 def model_profile_name(want: ProfileKey, row_bytes: int | None) -> str:
-    """Name of the ModelProfile that was measured with such rows; the first release did not note them."""
+    """Return the name of the ModelProfile for this row size, which is None for profiles of the first release."""
     return profiling_pod_name(want, "" if row_bytes is None else f"{row_bytes}B")
 
 
@@ -138,19 +135,20 @@ def find_missing_profiles(
     pods: Mapping[str, ManagedPod],
     pairs: Container[str],
 ) -> tuple[MissingProfile, ...]:
-    """Members without a single usable point on a type that they may run on, or on a pair that they may share.
+    """Return the profiles for which a member has no usable point, on a device type or pair that it may use.
 
-    Whole cells need profiles of every type; pairs are measured where there is one, and are not waited for otherwise.
-    Who writes a profile by hand for some batch sizes means those: the others are not measured.
+    Every single device type needs a profile. Pairs are profiled only if one is available. A hand-written profile with
+    some of
+    the batch sizes counts as complete.
 
     Args:
-        spec: The ensemble's.
-        digests: Model digest of each member, as far as known.
-        devices: One of each kind that it may use.
+        spec: The ensemble's spec.
+        digests: Model digest by member, if known.
+        devices: One device of each class that it may use.
         table: The profiles of its namespace.
-        given_up: Pods that are not tried now, by name, and why.
-        pods: Pods of ours in its namespace.
-        pairs: Types of pairs of which one is free, or being measured on.
+        failures: The last error of profiling pods in backoff, by name.
+        pods: The operator's pods in its namespace.
+        pairs: The pair types that are free or being profiled.
     """
     found: dict[ProfileKey, MissingProfile] = {}
     for member in spec.members:
@@ -174,7 +172,7 @@ def find_missing_profiles(
 
 
 def find_free_pairs(left: Ledger, terms: NodeConstraints) -> dict[str, DevicePair]:
-    """Of each type of pairs the first that is free; a GPU's has a core for itself besides. No node comes for a pair."""
+    """Return the first free pair of each type on existing nodes, leaving a host core for the GPU."""
     found: dict[str, DevicePair] = {}
     for name, node in sorted(left.nodes.items()):
         if node.pool is not None or explain_unschedulable(node, terms) is not None:
@@ -190,10 +188,10 @@ def find_free_pairs(left: Ledger, terms: NodeConstraints) -> dict[str, DevicePai
 
 
 class ProfilingDevices:
-    """Assigns free devices to measurements: each device once, and one device to a profile."""
+    """Assigns free devices to profiling pods, one to one."""
 
     def __init__(self, left: Ledger) -> None:
-        """`left`: devices that are free and that no ensemble waits for."""
+        """Assign from `left`, the devices that are neither allocated nor reserved."""
         self._left = left.clone()
         self._chosen: dict[Place, Device] = {}
         self._pairs: dict[Place, DevicePair] = {}
@@ -201,35 +199,35 @@ class ProfilingDevices:
     def device_for(
         self, place: Place, want: ProfileKey, kinds: Iterable[Device], terms: NodeConstraints
     ) -> Device | None:
-        """The device that a profile is measured on; None where none is free.
+        """Return the device for a profiling pod, or None if none is free.
 
         Args:
-            place: Namespace and name of the pod that measures it.
-            want: The profile.
-            kinds: One device of each kind that the ensemble may use.
-            terms: Which nodes it may use.
+            pod_key: Namespace and name of the pod.
+            key: The profile to measure.
+            samples: One device of each class that the ensemble may use.
+            constraints: Its node constraints.
         """
         if place not in self._chosen and (device := self._free(want[1], terms)) is not None:
             self._left.take([device])
             self._chosen[place] = device
-        # Pods seldom request all the memory that comes with their cores: the scheduler may still find room.
+        # Pods rarely request all the memory of their cores, so kube-scheduler may still find capacity.
         cores = (d for d in kinds if d.type == want[1] and d.kind is DeviceKind.CPU)
         return self._chosen.get(place) or next(cores, None)
 
     def spare(self, want: ProfileKey, terms: NodeConstraints) -> Device | None:
-        """A device that is free, of a node that is there, for what nobody waits for."""
+        """Return a free device of an existing node for background profiling, or None."""
         device = self._free(want[1], terms)
         return device if device is not None and not device.awaits else None
 
     def pair_for(self, place: Place, want: ProfileKey, terms: NodeConstraints) -> DevicePair | None:
-        """The same of a pair; None also where the profile is of a single device."""
+        """Return the device pair for a profiling pod, or None if none is free or the profile is not for a pair."""
         if place not in self._pairs and (pair := find_free_pairs(self._left, terms).get(want[1])) is not None:
             self._left.take(pair)
             self._pairs[place] = pair
         return self._pairs.get(place)
 
     def _free(self, kind: str, terms: NodeConstraints) -> Device | None:
-        # A node comes for a measurement only where no device is free on those that are there.
+        # Scale up for profiling only if no existing node has a free device.
         for name, node in sorted(self._left.nodes.items(), key=lambda item: (item[1].pool is not None, item[0])):
             if explain_unschedulable(node, terms) is None:
                 of_kind = {k: 1 for k in self._left.kinds(name, terms) if k.type == kind}
@@ -238,25 +236,22 @@ class ProfilingDevices:
         return None
 
 
-# Which profiles are measured on nodes that an autoscaler adds: each costs a node, so only those that are needed.
-
-
 _FindMissing = Callable[[tuple[Device, ...]], tuple[MissingProfile, ...]]
-"""The profiles that an ensemble lacks of such devices."""
+"""Returns the profiles that an ensemble lacks for these devices."""
 
 
 def is_servable(spec: EnsembleSpec, offer: AvailableDevices) -> bool:
-    """Whether each member has a device among those that are there."""
+    """Return whether every member can run on a device of an existing node."""
     return all(any(device.kind in member.device_kinds for device in offer.kinds) for member in spec.members)
 
 
 def profiles_for_scale_up(offer: AvailableDevices, lacking: _FindMissing, *, waits: bool) -> tuple[MissingProfile, ...]:
-    """What is to be measured on nodes to come: of one type of device at a time, the cheapest first.
+    """Return the profiles to measure on planned nodes. Each costs a node, so take one type at a time, cheapest first.
 
     Args:
-        offer: The devices on offer to the ensemble.
-        lacking: Tells what it lacks.
-        waits: Whether it found no room with all that is known: then the next type is tried.
+        offer: The devices available to the ensemble.
+        find_missing: Returns the profiles that it lacks.
+        waiting: Whether it fits on none of the profiled types, so that the next type is tried.
     """
     in_vain: tuple[MissingProfile, ...] = ()
     for device in sorted(offer.ahead, key=lambda device: (device.price, device.type)):
@@ -269,11 +264,8 @@ def profiles_for_scale_up(offer: AvailableDevices, lacking: _FindMissing, *, wai
     return in_vain
 
 
-# What small members cost as folds, where their profiles lack only that: measured one at a time, and not waited for.
-
-
 def profiles_without_fusion_costs(documents: Sequence[ModelProfile]) -> ProfileTable:
-    """The profiles that an operator measured and that know nothing of folds; what somebody wrote stays as it is."""
+    """Return the measured profiles that lack fusion costs. Hand-written profiles are never extended."""
     ours = parse_model_profiles(document for document in documents if is_measured(document))
     every = parse_model_profiles(documents).profiles
     return ProfileTable({key: profile for key, profile in ours.profiles.items() if every[key].architecture is None})
@@ -287,15 +279,15 @@ def find_missing_fusion_costs(
     given_up: Mapping[str, str],
     pods: Mapping[str, ManagedPod],
 ) -> tuple[MissingProfile, ...]:
-    """The members of an ensemble whose costs as folds are to be measured.
+    """Return the profiles whose fusion costs should be measured in the background.
 
     Args:
-        spec: The ensemble's.
-        digests: Model digest of each member.
-        devices: One of each kind that it may use.
-        known: Its namespace's profiles without them.
-        given_up: Pods that are not tried now, by name, and why.
-        pods: Pods of ours in its namespace.
+        spec: The ensemble's spec.
+        digests: Model digest by member.
+        devices: One device of each class that it may use.
+        known: The namespace's profiles that lack fusion costs.
+        failures: The last error of profiling pods in backoff, by name.
+        pods: The operator's pods in its namespace.
     """
     if not known.profiles:
         return ()
@@ -312,12 +304,14 @@ def find_missing_fusion_costs(
 def assign_fusion_profiling(
     decisions: Mapping[Any, Decision], bench: ProfilingDevices, terms: Mapping[Any, NodeConstraints]
 ) -> dict[Any, Decision]:
-    """The decision that gets a device to measure such costs on; none while others are measured, or none is free.
+    """Assign a device to one background profile, and return the updated decision by its key.
+
+    Only one is measured at a time, so the result is empty while another runs or no device is free.
 
     Args:
-        decisions: By ensemble.
-        bench: The devices that are left.
-        terms: Which nodes each ensemble may use.
+        decisions: Decisions by ensemble.
+        assigner: Holds the remaining devices.
+        constraints: Node constraints by ensemble.
     """
     open_ = [(key, one) for key, decision in decisions.items() for one in decision.beside if one.given_up is None]
     if any(one.measuring for _, one in open_):

@@ -1,8 +1,9 @@
-"""Keeps nodes that do not accept a pod although there should be room for it.
+"""Tracks nodes that reject a pod although the inventory shows capacity for it.
 
-Not all that decides is known beforehand: the topology of a node's cores and devices, pods that came meanwhile, a volume
-that is made where the pod is. What the scheduler or a kubelet says of one pod counts for its ensemble and that node, as
-long as the pod is there and for a while after.
+The scheduler cannot foresee everything: NUMA topology, pods created in the meantime, or volumes that bind on first use.
+A
+rejection by kube-scheduler or a kubelet applies to that ensemble and node while the pod exists, and for a backoff
+after.
 """
 
 from __future__ import annotations
@@ -16,38 +17,33 @@ from ensemble_operator.inventory.pools import make_pool_wildcard
 from ensemble_operator.manifests import labels
 
 _GRACE_SECONDS = 5.0
-"""Seconds before a refusal counts: what blocks a new pod is often about to end."""
+"""Seconds before an Unschedulable pod counts as rejected, since the blocking pod is often terminating."""
 _INITIAL_BACKOFF, _MAX_BACKOFF = 120.0, 3600.0
 _ADMISSION_REASONS = frozenset({"UnexpectedAdmissionError", "TopologyAffinityError", "AdmissionError", "NodeAffinity"})
-"""Reasons of kubelets, besides OutOfcpu, OutOfpods and their like."""
+"""Kubelet admission failures, besides OutOfcpu, OutOfpods and the like."""
 
 NO_SURGE = ""
-"""Instead of a node: nothing is to start beside what the ensemble has, wherever that be."""
+"""Stands in for a node name, and means that the ensemble must not surge on any node."""
 
 RejectionKey = tuple[str, str]
-"""Uid of an ensemble, and a node."""
+"""Ensemble UID and node name."""
 
 
 class NodeRejections:
-    """Refusals by pod and node. Times are in seconds of a monotonic clock."""
+    """Rejections by ensemble and node. Times are in seconds of a monotonic clock."""
 
     def __init__(self, pool_seconds: float = 600.0) -> None:
-        """`pool_seconds`: how long pods wait for a node of a pool before others are tried."""
+        """Wait `pool_seconds` for a pool to scale up before counting that as a rejection."""
         self._pool_seconds = pool_seconds
         self._backoff = Backoff(_INITIAL_BACKOFF, _MAX_BACKOFF)
         self._since: dict[str, float] = {}
-        """By the uid of a pod, when it was first seen refused."""
+        """By pod UID, when the rejection was first observed."""
         self._dues: dict[str, float] = {}
-        """The same of when that counts."""
+        """By pod UID, when the rejection takes effect."""
         self._told: set[str] = set()
 
     def seen(self, pods: Iterable[ManagedPod], now: float) -> dict[RejectionKey, str]:
-        """Who is not to be planned where, and why.
-
-        Args:
-            pods: Those of ours that are there.
-            now: Seconds of a monotonic clock.
-        """
+        """Update from the operator's pods, and return the reason for each ensemble and node to avoid."""
         self._backoff.look(now)
         pods = tuple(pods)
         served = {(pod.owner, pod.labels.get(labels.COPY)) for pod in pods if pod.ready and not pod.deleting}
@@ -61,7 +57,7 @@ class NodeRejections:
         for uid, pod in refused.items():
             if now < self._dues[uid]:
                 continue
-            # An edit that no node comes for takes the place of what serves, as where there is no room beside it.
+            # If the scale-up for a rollout fails, replace the serving pods in place.
             replaces = is_awaiting_node(pod) and (pod.owner, pod.labels.get(labels.COPY)) in served
             for node in _target_nodes(pod) | ({NO_SURGE} if replaces else set()):
                 fact = (str(pod.owner), node)
@@ -73,23 +69,23 @@ class NodeRejections:
         return {key: why for key, why in resting if isinstance(key, tuple)} | found
 
     def beside(self, uid: str, why: str, now: float) -> None:
-        """What was to start beside the pods of an ensemble does not: it is not ready in time, or a quota forbids it."""
+        """Disable surging for an ensemble for a while, after a missed progress deadline or a quota error."""
         if not self._backoff.waits((uid, NO_SURGE), now):
             self._backoff.failed((uid, NO_SURGE), why, now)
 
     def next_due(self) -> float:
-        """When something else is to be said, if no pod changes; infinity where nothing is."""
+        """Return when the rejections next change if no pod does, or infinity."""
         waits = (due for uid, due in self._dues.items() if uid not in self._told)
         return min([self._backoff.next_due(), *waits], default=math.inf)
 
     def _due(self, uid: str, pod: ManagedPod) -> float:
-        """A kubelet's word is its last; the scheduler tries again."""
+        """Return when a rejection takes effect. A kubelet's is final, whereas kube-scheduler retries."""
         patience = self._pool_seconds if is_awaiting_node(pod) else 0.0 if pod.node else _GRACE_SECONDS
         return self._since[uid] + patience
 
 
 def is_rejected(pod: ManagedPod) -> bool:
-    """Whether a pod cannot start on its node: the scheduler finds no room for it, or the kubelet did not admit it."""
+    """Return whether a serving pod is unschedulable on its node, or failed kubelet admission."""
     reason = (pod.trouble or "").partition(":")[0]
     if pod.deleting or pod.labels.get("app.kubernetes.io/component") != labels.SERVING:
         return False
@@ -99,7 +95,7 @@ def is_rejected(pod: ManagedPod) -> bool:
 
 
 def is_awaiting_node(pod: ManagedPod) -> bool:
-    """Whether a pod waits for a node that is to come."""
+    """Return whether a pod waits for a scale-up."""
     return not pod.deleting and awaited_pool(pod) is not None
 
 

@@ -1,1 +1,1 @@
-"""The status package."""
+"""Status reporting: conditions, Events, and statistics polled from pods."""

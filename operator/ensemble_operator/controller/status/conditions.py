@@ -1,4 +1,4 @@
-"""Computes the status of an ensemble from decision and observation. Pure: the time is given."""
+"""Computes an ensemble's status, with kstatus conditions for kubectl, Flux and Argo CD. No I/O."""
 
 from __future__ import annotations
 
@@ -25,15 +25,12 @@ from ensemble_operator.manifests.objects import Owner, hash_json
 from ensemble_operator.manifests.services import make_endpoint_url
 from ensemble_operator.planner.plan import Plan
 
-# Conditions as kstatus defines them, for kubectl, Flux and Argo CD.
-
-
 ConditionStatus = Literal["True", "False", "Unknown"]
 
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """One condition, without what only time adds."""
+    """A status condition without its transition time and generation."""
 
     type: ConditionType
     status: ConditionStatus
@@ -42,21 +39,17 @@ class Condition:
 
 
 DERIVED = (ConditionType.UP_TO_DATE, ConditionType.RECONCILING, ConditionType.STALLED, ConditionType.CONTESTED)
-"""Conditions that are no Events: others tell the same, or every ensemble has them at once."""
+"""Unused."""
 
 _STEADY_REASONS = ("Complete", "Waiting", "Suspended", "PlanOnly")
-"""Reasons for which nothing changes, as intended."""
+"""Reasons of Progressing=False that mean the desired state is reached."""
 _MAX_MESSAGE_LENGTH = 4096
 _STALLED_REASONS = ("UpgradeBlocked", "ProgressDeadlineExceeded", "RolledBack")
-"""Reasons for which nothing changes until a user acts."""
+"""Reasons of Progressing=False that need user action."""
 
 
 def derive_kstatus(aspects: Iterable[Condition]) -> list[Condition]:
-    """UpToDate, and while it is False either Reconciling or Stalled: what kstatus goes by.
-
-    Args:
-        aspects: All other conditions.
-    """
+    """Derive the kstatus conditions from the others: UpToDate and, while it is False, Reconciling or Stalled."""
     by_type = {aspect.type: aspect for aspect in aspects}
     accepted, planned = by_type[ConditionType.ACCEPTED], by_type[ConditionType.PLANNED]
     moving, degraded = by_type[ConditionType.PROGRESSING], by_type[ConditionType.DEGRADED]
@@ -83,14 +76,14 @@ def _out_of_date(why: Condition, *, stalled: bool) -> list[Condition]:
 def serialize_conditions(
     aspects: Iterable[Condition], before: Iterable[Mapping[str, Any]], generation: int, now: str, *, answers: bool
 ) -> list[dict[str, Any]]:
-    """Conditions as they are written; the time of the last transition stays as long as the status of a condition does.
+    """Serialize conditions for the status. `lastTransitionTime` changes only when a condition's status does.
 
     Args:
-        aspects: What they say.
-        before: The conditions as they are now.
-        generation: The present one.
-        now: The time, as Kubernetes writes it.
-        answers: Whether some copy answers that is as it is asked for.
+        conditions: The new conditions.
+        before: The stored conditions.
+        generation: The ensemble's current generation.
+        now: The current time as a Kubernetes timestamp.
+        is_current: Whether a replica with the current spec is serving.
     """
     old = {c["type"]: c for c in before}
     return [
@@ -109,10 +102,11 @@ def serialize_conditions(
 
 
 def _observed_generation(aspect: Condition, before: Mapping[str, Any] | None, generation: int) -> int:
-    """The generation that a condition speaks of while nothing answers that is as the present one asks.
+    """Return a condition's `observedGeneration` while no replica with the current spec is serving.
 
-    Ready speaks of the last one that served: what serves on while an edit is carried out, or after it failed, is no
-    answer to `kubectl wait --for=condition=Ready`, which asks for the present one.
+    Ready keeps the last generation that served. Otherwise `kubectl wait --for=condition=Ready` would succeed on old
+    pods
+    during a rollout or after a rollback.
     """
     if aspect.type is not ConditionType.READY or aspect.status != "True":
         return generation
@@ -130,7 +124,7 @@ _HEALTHY_STATUS: Mapping[ConditionType, ConditionStatus] = {
     ConditionType.READY: "True",
     ConditionType.PROGRESSING: "False",
 }
-"""What each condition is to be, those first whose failure explains the others."""
+"""The healthy status of each condition, with causes ordered before their effects."""
 
 _DRIFT_MESSAGE = (
     "fewer answers of the cascade than asked for have the whole ensemble's class: its thresholds are wider now, and "
@@ -138,47 +132,47 @@ _DRIFT_MESSAGE = (
 )
 _DIGITS = 4
 _LONGEST = 4096
-_MAX_MATRIX_ROWS = 4096  # the CRD permits no more, and would refuse the status as a whole
+_MAX_MATRIX_ROWS = 4096  # the CRD's limit; exceeding it would invalidate the whole status
 
 
 @dataclass(frozen=True, slots=True)
 class RuntimeStats:
-    """What pods report of themselves."""
+    """Statistics that the pods of an ensemble report."""
 
     uuids: Mapping[tuple[str, str], str] = field(default_factory=dict)
-    """(pod, device) -> UUID of the GPU behind the slot."""
+    """GPU UUID by pod and device name."""
     rate: float | None = None
-    """Rows per second, over all heads."""
+    """Rows per second, summed over all replicas."""
     reached: tuple[float, ...] = ()
-    """Of a cascade: the share of the rows that comes to each stage, once enough have come to tell."""
+    """The fraction of rows that reaches each cascade stage. Empty until enough rows were counted."""
     drifted: bool = False
-    """Whether a cascade has found that its thresholds no longer keep the agreement."""
+    """Whether a cascade's thresholds no longer achieve the required agreement."""
 
 
 @dataclass(frozen=True, slots=True)
 class StatusInput:
-    """All that a status is made from."""
+    """The inputs of an ensemble's status."""
 
     record: EnsembleRecord
     ensemble: InferenceEnsemble | None
-    """None: the spec is refused."""
+    """None if the spec is invalid."""
     decision: Decision
     there: ObservedObjects
     changes: Changes
     problem: str | None = None
-    """What the API server refused."""
+    """The API error that occurred while applying the changes."""
     observed: RuntimeStats = RuntimeStats()
     contested: str | None = None
-    """Another operator that would manage it."""
+    """Names a second operator that would manage the ensemble."""
 
 
 def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> dict[str, Any]:
-    """The status; where nothing changed it is the one before.
+    """Compute the status. It equals `before` if nothing changed.
 
     Args:
-        view: What is known.
-        before: The status as it is now.
-        now: The time, as Kubernetes writes it.
+        view: The decision and the observed state.
+        before: The stored status.
+        now: The current time as a Kubernetes timestamp.
     """
     aspects = _base_conditions(view)
     aspects += derive_kstatus(aspects)
@@ -212,7 +206,7 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         "preemptedBy": decision.preempted_by,
         "inventory": _inventory(decision) if decision.waiting else None,
     }
-    if decision.fault is not None or decision.frozen:  # what was said of what runs still holds
+    if decision.fault is not None or decision.frozen:  # the stored values still describe the running pods
         kept = ("plan", "rate", "bottleneck", "devices", "nodes", "matrix", "members", "preemptedBy")
         written |= {name: before.get(name) for name in kept}
     return {name: value for name, value in written.items() if value is not None and value != []}
@@ -222,7 +216,7 @@ _ROLLBACK_MESSAGE = "what served before goes on, until the spec is changed"
 
 
 def condition_statuses(written: Mapping[str, Any]) -> dict[str, str]:
-    """Condition type -> status."""
+    """Return the status of each condition by type."""
     return {c["type"]: c["status"] for c in written.get("conditions") or ()}
 
 
@@ -261,7 +255,7 @@ def _profiled_condition(decision: Decision) -> Condition:
 
 
 def _describe_profiling_wait(decision: Decision) -> str | None:
-    """Which nodes are to come for measurements."""
+    """Describe the scale-ups that profiling waits for, or return None."""
     waits = [f"pool {m.awaits}, to measure {m.member} on {m.want[1]}" for m in decision.missing if m.awaits is not None]
     return f"waits for a node of {', and of '.join(waits)}" if waits else None
 
@@ -291,7 +285,7 @@ def _planned_condition(view: StatusInput) -> Condition:
 
 
 def _pod_conditions(view: StatusInput) -> list[Condition]:
-    """Progressing, Ready, Degraded and Suspended: what the pods show."""
+    """Return the conditions that depend on pods: Progressing, Ready, Degraded and Suspended."""
     decision, now, pods = view.decision, view.changes.steps, view.there.pods
     suspended = decision.suspended or decision.dry
     aspects = []
@@ -388,7 +382,7 @@ def _degraded_condition(view: StatusInput) -> Condition:
 
 
 def _extract_reason(trouble: str) -> str:
-    """The reason at the head of what Kubernetes says, as a condition may have it."""
+    """Return the leading reason of a pod's problem, if it is valid as a condition reason."""
     word = trouble.partition(":")[0].strip()
     return word if word.isalnum() else "PodTrouble"
 
@@ -403,7 +397,7 @@ def _summary_reason(aspects: Iterable[Condition]) -> str | None:
 
 
 def _is_current_spec_serving(view: StatusInput) -> bool:
-    """Whether some copy answers that is as it is asked for."""
+    """Return whether a replica with the current spec is serving."""
     decision, wanted = view.decision, {name for want in _desired_sets(view) for name in want.pods}
     if decision.rollback is not None or decision.carried is not None or decision.revision is None:
         return False
@@ -420,7 +414,7 @@ def _planned_devices(plans: Mapping[int, Plan]) -> set[tuple[str, str]]:
 
 
 def _plan_hash(plans: Mapping[int, Plan]) -> str | None:
-    """The plan's hash; of several copies one that tells all their plans."""
+    """Return the plan's hash, or a combined hash for several replicas."""
     hashes = [plan.digest for _, plan in sorted(plans.items())]
     return None if not hashes else hashes[0] if len(hashes) == 1 else hash_json(hashes, 16)
 
@@ -434,7 +428,7 @@ def _bottleneck(plans: Mapping[int, Plan], ensemble: InferenceEnsemble | None) -
 
 
 def _ready_members(view: StatusInput) -> str:
-    """Members of the copy that is furthest along whose pods are ready, of all."""
+    """Return 'ready/total' members for the replica with the most ready members."""
     assert view.ensemble is not None
     ready = 0
     for copy in {pod.labels.get(labels.COPY) for pod in view.there.pods.values()}:
@@ -479,7 +473,7 @@ def _find_uuid(view: StatusInput, copy: int, node: str, device: str) -> str | No
 
 
 def _last_failure(pods: Mapping[str, ManagedPod]) -> dict[str, Any] | None:
-    """How a container ended that ended badly."""
+    """Return the first non-zero container exit among the pods, or None."""
     for name, pod in sorted(pods.items()):
         if pod.ended is not None and pod.ended.exit_code != 0:
             end = pod.ended
@@ -493,7 +487,7 @@ def _inventory(decision: Decision) -> dict[str, Any]:
 
 
 def _round_significant(value: float | None) -> float | None:
-    """Few digits: what is beyond says nothing, and would make for writes. Whole numbers as the API server has them."""
+    """Round to a few significant digits to avoid status writes. Integral values become ints, as the API returns them."""
     if value is None:
         return None
     rounded = float(f"{value:.{_DIGITS}g}")

@@ -1,4 +1,4 @@
-"""Reports to users: writes changed statuses, and an Event for each condition that changed."""
+"""Writes changed statuses, and a Kubernetes Event for each condition transition."""
 
 from __future__ import annotations
 
@@ -19,15 +19,12 @@ from ensemble_operator.controller.kube.records import EnsembleRecord, to_canonic
 from ensemble_operator.controller.kube.resources import ENSEMBLES
 from ensemble_operator.controller.status.conditions import StatusInput, compute_status, condition_statuses
 
-# Kubernetes Events about ensembles: one object for each message, with a count.
-
-
 _MAX_MESSAGE_LENGTH = 1024
 
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """Something to tell the user of an ensemble."""
+    """The type, reason and message of an Event about an ensemble."""
 
     kind: Literal["Normal", "Warning"]
     reason: str
@@ -35,14 +32,9 @@ class Event:
 
 
 def _build_event_object(ensemble: EnsembleRecord, notice: Event, now: str, first: str, count: int) -> dict[str, Any]:
-    """The Event object; the same notice about the same ensemble always has the same name.
+    """Build the Event object. Its name is deterministic, so a repeated Event updates the same object.
 
-    Args:
-        ensemble: What it is about.
-        notice: What is said.
-        now: The time, as Kubernetes writes it.
-        first: When it was said first.
-        count: How often it was said.
+    `first` and `now` are the Kubernetes timestamps of the first and the latest of `count` occurrences.
     """
     said = "\0".join((ensemble.uid, notice.kind, notice.reason, notice.message))
     name = f"{ensemble.name}.{hashlib.sha256(said.encode()).hexdigest()[:16]}"
@@ -71,18 +63,14 @@ class EventDeduplicator:
     """Deduplicates Events."""
 
     def __init__(self, quiet_seconds: float = 600.0, most: int = 10_000) -> None:
-        """`quiet_seconds`: how long the same is not repeated; `most`: how many notices are remembered."""
+        """Suppress repeats for `quiet_seconds`, and track at most `capacity` Events."""
         self._quiet, self._most = quiet_seconds, most
         self._said: dict[tuple[str, Event], tuple[float, str, int]] = {}
 
     def admit(self, ensemble: EnsembleRecord, notice: Event, seconds: float, now: str) -> dict[str, Any] | None:
-        """The Event to write; None where the same was said just now.
+        """Return the Event object to write, or None if it was written recently.
 
-        Args:
-            ensemble: What it is about.
-            notice: What is to be said.
-            seconds: The moment, of a monotonic clock.
-            now: The time, as Kubernetes writes it.
+        `seconds` is the time on a monotonic clock, and `now` the same time as a Kubernetes timestamp.
         """
         key = (ensemble.uid, notice)
         last, first, count = self._said.pop(key, (None, now, 0))
@@ -95,9 +83,6 @@ class EventDeduplicator:
         return _build_event_object(ensemble, notice, now, first, count + 1)
 
 
-# Which changes of conditions become Events, and of which type.
-
-
 _HEALTHY_STATUS: Mapping[ConditionType, str] = {
     ConditionType.ACCEPTED: "True",
     ConditionType.PROFILED: "True",
@@ -108,22 +93,25 @@ _HEALTHY_STATUS: Mapping[ConditionType, str] = {
     ConditionType.SUSPENDED: "False",
     ConditionType.DRIFTED: "False",
 }
-"""Conditions that are told of, and what each is to be. Others follow from them."""
+"""The conditions that produce Events, with their healthy status.
+
+The others are derived or affect all ensembles at once.
+"""
 
 _TRANSIENT_REASONS = {"AwaitingNodes", "Profiling", "SchedulingGated", "Starting", "Waiting"}
-"""Reasons that resolve themselves."""
+"""Reasons that resolve without intervention."""
 _STARTUP_REASONS = {"NotReady", "FewerCopies"}
-"""The same, unless copies served before that do not now."""
+"""Reasons that are transient too, unless the number of ready replicas dropped."""
 _STALLED_REASONS = {"ProgressDeadlineExceeded", "UpgradeBlocked"}
-"""Reasons for which a change does not go on, though nothing else is wrong."""
+"""Reasons that mean a rollout has stalled."""
 _PER_MESSAGE_REASONS = {"ApiError", "ProfilingFailed"}
-"""Reasons of which every message is news: each is another refusal."""
+"""Reasons for which every new message is a separate error, and gets its own Event."""
 
 _RawCondition = Mapping[str, Any]
 
 
 def events_for_transitions(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[Event]:
-    """An Event for each condition that is not what it was; of a new ensemble only for what is wrong or awaited."""
+    """Return an Event for each changed condition. In a first status, only unhealthy conditions produce one."""
     old = {c["type"]: c for c in before.get("conditions") or ()}
     fewer = (after.get("readyReplicas") or 0) < (before.get("readyReplicas") or 0)
     found = []
@@ -161,25 +149,25 @@ def _is_warning(condition: _RawCondition, *, fewer: bool) -> bool:
 
 
 class StatusReporter:
-    """Writes statuses and Events, and keeps the conditions of every ensemble."""
+    """Writes statuses and Events, and tracks every ensemble's conditions for the metrics."""
 
     def __init__(self, kube: KubeClient, cache: ObjectCache) -> None:
-        """`cache` knows the statuses as they are, and is told of those that are written."""
+        """Read stored statuses from `cache`, and write new ones through to it."""
         self._kube, self._cache = kube, cache
         self._journal = EventDeduplicator()
         self._conditions: dict[str, dict[str, str]] = {}
 
     def conditions(self) -> Iterable[Mapping[str, str]]:
-        """Of each ensemble, condition type -> status."""
+        """Return, for each ensemble, the status of its conditions by type."""
         return self._conditions.values()
 
     def forget_all_but(self, uids: set[str]) -> None:
-        """Forget ensembles that are gone."""
+        """Drop the entries of all other ensembles."""
         for uid in self._conditions.keys() - uids:
             del self._conditions[uid]
 
     async def report(self, view: StatusInput) -> None:
-        """Write an ensemble's status and Events if they have changed.
+        """Write an ensemble's status and Events if they changed.
 
         Raises:
             KubeError: The status cannot be written.
@@ -204,7 +192,7 @@ class StatusReporter:
         try:
             result = await self._kube.apply_status(body)
         except KubeError as error:
-            if not error.passing:  # it would go unnoticed otherwise
+            if not error.passing:  # the user would not see the error otherwise
                 await self._tell(record, Event("Warning", "StatusRefused", str(error)), now)
             raise
         if result is None:
@@ -216,5 +204,5 @@ class StatusReporter:
     async def _tell(self, record: EnsembleRecord, notice: Event, now: str) -> None:
         event = self._journal.admit(record, notice, time.monotonic(), now)
         if event is not None:
-            with contextlib.suppress(KubeError):  # an Event is a courtesy
+            with contextlib.suppress(KubeError):  # Events are best-effort
                 await self._kube.apply(event)

@@ -1,7 +1,8 @@
-"""Polls pods for the GPU behind each slot, for the rows that were served, and for cascades that have drifted.
+"""Polls serving pods for GPU UUIDs, throughput and cascade statistics.
 
-The figures are for the status alone, but those of a cascade's stages, which plans count on. Nothing waits for them. A
-pod that does not answer, because a NetworkPolicy forbids it or there is none, is asked less and less often.
+Stage ratios feed into planning, and the rest only into the status. Nothing waits for a poll. Unreachable pods, e.g.
+behind
+a NetworkPolicy, are polled with exponential backoff.
 """
 
 from __future__ import annotations
@@ -25,27 +26,22 @@ from ensemble_operator.controller.status.conditions import RuntimeStats
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.runtime_config import PORT
 
-# The share of the rows that comes to each stage of a cascade, by what pods count.
-#
-# It changes only when it has moved so far that another plan may be better, and never by chance.
-
-
 StageRatios = tuple[float, ...]
-"""Of each stage, falling from 1."""
+"""The fraction of rows that reaches each cascade stage, decreasing from 1."""
 
 MIN_ROWS = 10_000
-"""Rows to look at before anything is said of them."""
+"""Minimum number of rows for an estimate of the stage ratios."""
 _MIN_RELATIVE_CHANGE = 0.2
-"""So much more or less of a stage's work is worth another look."""
+"""Relative change of a stage's load that justifies replanning."""
 _NOISE_SIGMAS = 8.0
-"""Standard deviations: both sides were drawn, and rows of a request are alike, which leaves chance more room."""
+"""Noise threshold in standard deviations. It is wide because both ratios are samples and a request's rows correlate."""
 _RATIO_DIGITS = 3
 
 
 def have_ratios_drifted(known: Sequence[float], seen: Sequence[float], rows: float = math.inf) -> bool:
-    """Whether shares that were seen in so many rows differ from known ones by more than chance, and enough to matter.
+    """Return whether ratios observed over `rows` rows differ from the known ones significantly, and enough to replan.
 
-    Who was planned without knowing any, or with those of other stages, was planned for all rows.
+    Known ratios that are absent or belong to other stages count as 1.
     """
     known = known if len(known) == len(seen) else (1.0,) * len(seen)
     return any(
@@ -56,21 +52,21 @@ def have_ratios_drifted(known: Sequence[float], seen: Sequence[float], rows: flo
 
 
 class StageRatioTracker:
-    """The shares of every ensemble."""
+    """Estimates each cascade's stage ratios from pod counters, and updates them only on significant drift."""
 
     def __init__(self) -> None:
         self._last: dict[str, tuple[int, ...]] = {}
-        """By pod, what it counted last."""
+        """The last counters of each pod."""
         self._window: dict[str, list[int]] = {}
-        """By ensemble, the rows that came to each stage since its shares were looked at."""
+        """By ensemble, the rows per stage since the last estimate."""
         self._known: dict[str, StageRatios] = {}
 
     def count(self, ensemble: str, pod: str, rows: Sequence[int]) -> bool:
-        """Take note of what a pod has counted since its start, stage by stage; whether the shares are others now."""
+        """Record a pod's cumulative row count per stage, and return whether the ensemble's ratios changed."""
         now, before = tuple(rows), self._last.get(pod)
         self._last[pod] = now
         if before is None or len(before) != len(now) or any(b > n for b, n in zip(before, now, strict=True)):
-            return False  # seen for the first time, or its gateway has started anew
+            return False  # first sample, or the gateway restarted
         window = self._window.get(ensemble, [])
         window = window if len(window) == len(now) else [0] * len(now)
         window = [sum(parts) for parts in zip(window, now, (-b for b in before), strict=True)]
@@ -78,7 +74,7 @@ class StageRatioTracker:
         return len(window) > 1 and window[0] >= MIN_ROWS and self._look(ensemble, window)
 
     def _look(self, ensemble: str, window: Sequence[int]) -> bool:
-        # Rows on their way are not in the later stages yet, or no longer in the first: shares still fall.
+        # In-flight rows can skew the counts, so force the ratios to be non-increasing.
         seen, least = list[float](), 1.0
         for rows in window:
             least = min(least, rows / window[0])
@@ -91,11 +87,11 @@ class StageRatioTracker:
         return True
 
     def of(self, ensemble: str) -> StageRatios:
-        """Those to plan by; empty where too few rows have come."""
+        """Return the ratios to plan with. They are empty until enough rows were counted."""
         return self._known.get(ensemble, ())
 
     def forget_all_but(self, ensembles: Collection[str], pods: Collection[str]) -> None:
-        """Forget what belonged to objects that are gone."""
+        """Drop the entries of all other ensembles and pods."""
         for memory, alive in ((self._last, pods), (self._window, ensembles), (self._known, ensembles)):
             for uid in [uid for uid in memory if uid not in alive]:
                 del memory[uid]
@@ -112,34 +108,34 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class PodSample:
-    """What a pod told last."""
+    """The last statistics polled from a pod."""
 
     pod: str
     uuids: dict[str, str]
-    """By slot."""
+    """GPU UUID by device name."""
     rows: float
-    """Served since its start."""
+    """Rows served since the pod started."""
     moment: float
     rate: float | None
-    """Rows per second since the time before."""
+    """Rows per second since the previous sample."""
     drifted: bool = False
-    """Whether it has widened the thresholds of its cascade."""
+    """Whether the pod has widened its cascade's thresholds."""
 
 
 class PodObserver:
-    """Asks all ready pods, again and again."""
+    """Polls all ready pods periodically."""
 
     def __init__(self, cache: ObjectCache, tell: Callable[[str, RuntimeStats], None], port: int = PORT) -> None:
-        """`tell` is given an ensemble's uid and what its pods report; `port` is theirs."""
+        """Poll pods on `port`, and pass each ensemble's UID and statistics to `publish`."""
         self._cache, self._tell, self._port = cache, tell, port
         self._backoff = Backoff(_INITIAL_BACKOFF, _MAX_BACKOFF)
         self._sights: dict[str, PodSample] = {}
         self._shares = StageRatioTracker()
         self._told: set[str] = set()
-        """The ensembles of which something was told last."""
+        """The ensembles whose statistics the last poll published."""
 
     async def run(self) -> None:
-        """Ask until cancelled."""
+        """Poll until cancelled."""
         timeout = aiohttp.ClientTimeout(total=_TIMEOUT_SECONDS)
         async with aiohttp.ClientSession(timeout=timeout) as session:
             while True:
@@ -147,7 +143,7 @@ class PodObserver:
                 await self.ask_all(session)
 
     async def ask_all(self, session: aiohttp.ClientSession) -> None:
-        """Ask each ready pod once, and tell what came of it."""
+        """Poll each ready pod once, and publish the results."""
         pods = {
             name: record.own
             for (_, name), record in self._cache.all(PODS).items()
@@ -210,7 +206,7 @@ class PodObserver:
 
 
 def aggregate_samples(sights: Iterable[tuple[ManagedPod, PodSample]]) -> RuntimeStats:
-    """What the pods of an ensemble report; the rate in few digits, for each change of it is a write."""
+    """Combine the samples of an ensemble's pods. The rate is rounded, because each change causes a status write."""
     found = list(sights)
     uuids = {(sight.pod, slot): uuid for _, sight in found for slot, uuid in sight.uuids.items()}
     rates = [sight.rate for _, sight in found if sight.rate is not None]
