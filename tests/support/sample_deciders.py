@@ -1,38 +1,38 @@
-"""What the worker is given in tests; the process that it starts has to be able to import it."""
+"""Stand-ins for the scheduler, in a module that the planning process can import."""
 
 import os
 import time
 
-
-def double_each():
-    return lambda state, until: {key: 2 * value for key, value in state.items()}
+from ensemble_operator.controller.decision import ClusterOverview, Decision, Decisions
 
 
-def name_process():
-    return lambda state, until: {"pid": os.getpid()}
+def echo_failures():
+    """Return each profiling failure of the input, doubled, as the waiting reason of a decision."""
+    return lambda state, deadline: Decisions(
+        {key: Decision(waiting=2 * error) for key, error in state.profiling_failures.items()}
+    )
 
 
-def refuse_odd():
-    def decide(state, until):
-        if any(value % 2 for value in state.values()):
-            raise ValueError("odd")
-        return dict(state)
-
-    return decide
+def report_pid():
+    return lambda state, deadline: Decisions(overview=ClusterOverview(notes=(str(os.getpid()),)))
 
 
-def die_when_told():
-    def decide(state, until):
-        if state.get("die"):
+def fail_on_request():
+    """Raise if the input's `pool_shapes` is 'raise', and exit if it is 'exit'."""
+
+    def decide(state, deadline):
+        if state.pool_shapes == "raise":
+            raise ValueError("requested")
+        if state.pool_shapes == "exit":
             os._exit(3)
-        return {"alive": True}
+        return Decisions(overview=ClusterOverview(notes=("alive",)))
 
     return decide
 
 
-def think_long():
-    def decide(state, until):
+def plan_slowly():
+    def decide(state, deadline):
         time.sleep(0.5)
-        return {}
+        return Decisions()
 
     return decide

@@ -4,11 +4,21 @@ from __future__ import annotations
 
 from typing import Any
 
-from ensemble_operator.controller.kube.resources import ENSEMBLES, NODES, PODS, PROFILES
+from ensemble_operator.controller.decision import ClusterState
+from ensemble_operator.controller.kube.records import parse_record
+from ensemble_operator.controller.kube.resources import ENSEMBLES, NODES, PODS, PROFILES, QUOTAS, REVISIONS, VOLUMES
 from ensemble_operator.manifests.settings import PodSettings
 
 A100, L4 = "NVIDIA-A100-SXM4-40GB", "NVIDIA-L4"
-KINDS = {"InferenceEnsemble": ENSEMBLES, "ModelProfile": PROFILES, "Node": NODES, "Pod": PODS}
+_STATE_FIELDS = {
+    "InferenceEnsemble": ("ensembles", ENSEMBLES),
+    "ModelProfile": ("profiles", PROFILES),
+    "ControllerRevision": ("revisions", REVISIONS),
+    "Node": ("nodes", NODES),
+    "Pod": ("pods", PODS),
+    "PersistentVolume": ("volumes", VOLUMES),
+    "ResourceQuota": ("quotas", QUOTAS),
+}
 IMAGES = PodSettings("runtime:onnx", "runtime:full")
 Body = dict[str, Any]
 
@@ -55,3 +65,12 @@ def profile(type_: str = A100, memory_mib: int = 1024) -> Body:
     body = stamped("ModelProfile", type_, apiVersion="ensembles.dev/v1alpha1")
     body["metadata"]["name"] = type_.lower()
     return body | {"spec": {"model": {"sha256": "a" * 64}, "deviceType": type_, "points": points}}
+
+
+def cluster_state(*bodies: Body, **fields: Any) -> ClusterState:
+    """Return the scheduler's input for these objects, with further `fields` of ClusterState."""
+    for body in bodies:
+        (name, resource), meta = _STATE_FIELDS[body["kind"]], body["metadata"]
+        if (record := parse_record(resource, body)) is not None:
+            fields.setdefault(name, {})[meta["namespace"] if resource.namespaced else "", meta["name"]] = record
+    return ClusterState(**fields)

@@ -50,10 +50,6 @@ class Backoff:
         """Return the key's last error, or None if it has not failed."""
         return self._failures[key].message if key in self._failures else None
 
-    def has(self, key: Hashable) -> bool:
-        """Unused."""
-        return key in self._failures
-
     def look(self, now: float) -> None:
         """Mark the delays that have ended by `now` as handled, and drop old failures."""
         self._looked = now

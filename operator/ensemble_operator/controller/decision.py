@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import TypeVar
 
 from pydantic import ValidationError
 
@@ -13,27 +14,16 @@ from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.api.faults import explain
 from ensemble_operator.controller.kube.records import (
     EnsembleRecord,
-    ManagedPod,
     PodRecord,
     ProfileRecord,
     SpecRevisionRecord,
 )
-from ensemble_operator.controller.kube.resources import (
-    CLAIMS,
-    CONFIG_MAPS,
-    ENSEMBLES,
-    NODES,
-    PODS,
-    PROFILES,
-    QUOTAS,
-    REVISIONS,
-    SLICES,
-    TAINT_RULES,
-    VOLUMES,
-)
 from ensemble_operator.inventory.constraints import VolumeRecord
 from ensemble_operator.inventory.device import Device
+from ensemble_operator.inventory.node import NodeRecord
+from ensemble_operator.inventory.slices import ResourceSlice, TaintRule
 from ensemble_operator.inventory.static import StaticInventory, parse_static_inventory
+from ensemble_operator.inventory.usage import ClaimUsage
 from ensemble_operator.manifests.profiling import RowSize
 from ensemble_operator.manifests.resource_limits import ResourceLimits, merge_limits
 from ensemble_operator.planner.plan import Plan
@@ -41,74 +31,86 @@ from ensemble_operator.profiles.profile import Point
 from ensemble_runtime.config import Partition
 from ensemble_runtime.errors import EnsembleError
 
-GIVEN_UP = ("", "given-up")
-"""Key of what was told of profiling: namespace and name of a pod that is not tried now -> why."""
-REFUSED = ("", "refused")
-"""Key of what was learnt of nodes: uid of an ensemble and node that does not take a pod of it -> why."""
-LEARNT = ("", "learnt")
-"""Key of what is kept of nodes of pools that were there."""
-REACHED = ("", "reached")
-"""Key of what pods of cascades count: uid of an ensemble -> the share of the rows that comes to each stage."""
-
 ObjectKey = tuple[str, str]
 """Namespace and name. The namespace of a cluster-scoped object is empty."""
-State = Mapping[Any, Any]
-"""Records by (kind, namespace, name), and what was told of profiling."""
+StageRatios = tuple[float, ...]
+"""The fraction of rows that reaches each cascade stage, decreasing from 1."""
+_MIN_RELATIVE_CHANGE = 0.2
+"""Relative change of a stage's load that justifies replanning."""
+_NOISE_SIGMAS = 8.0
+"""Noise threshold in standard deviations. It is wide because both ratios are samples and a request's rows correlate."""
+_V = TypeVar("_V")
+
+ProfileKey = tuple[str, str, str, Partition | None]
+"""Model digest (its URI if unknown), device type, precision, and for a device pair the partition objective."""
 
 
+@dataclass(frozen=True, slots=True)
 class ClusterState:
-    """The state by kinds."""
+    """The scheduler's input: records of the observed objects, and the reconciler's own observations."""
 
-    def __init__(self, state: State) -> None:
-        """Split the state by kind."""
-        kinds: dict[str, dict[ObjectKey, Any]] = defaultdict(dict)
-        for key, record in state.items():
-            if key not in (GIVEN_UP, REFUSED, LEARNT, REACHED):
-                kinds[key[0]][key[1], key[2]] = record
-        self.ensembles: dict[ObjectKey, EnsembleRecord] = kinds[ENSEMBLES.plural]
-        self.nodes = tuple(kinds[NODES.plural].values())
-        self.pods: dict[ObjectKey, PodRecord] = kinds[PODS.plural]
-        self.own_pods: dict[str, dict[str, ManagedPod]] = defaultdict(dict)
-        for (namespace, name), pod in self.pods.items():
-            if pod.own is not None:
-                self.own_pods[namespace][name] = pod.own
-        self.uses = tuple(pod.use for pod in self.pods.values() if pod.use is not None)
-        self.slices = tuple(kinds[SLICES.plural].values())
-        self.taint_rules = tuple(kinds[TAINT_RULES.plural].values())
-        self.claims = tuple(kinds[CLAIMS.plural].values())
-        self.volumes: dict[ObjectKey, VolumeRecord] = {
-            (volume.namespace, volume.claim): volume for volume in kinds[VOLUMES.plural].values()
+    ensembles: Mapping[ObjectKey, EnsembleRecord] = field(default_factory=dict)
+    profiles: Mapping[ObjectKey, ProfileRecord] = field(default_factory=dict)
+    revisions: Mapping[ObjectKey, SpecRevisionRecord] = field(default_factory=dict)
+    nodes: Mapping[ObjectKey, NodeRecord] = field(default_factory=dict)
+    pods: Mapping[ObjectKey, PodRecord] = field(default_factory=dict)
+    volumes: Mapping[ObjectKey, VolumeRecord] = field(default_factory=dict)
+    quotas: Mapping[ObjectKey, ResourceLimits] = field(default_factory=dict)
+    slices: Mapping[ObjectKey, ResourceSlice] = field(default_factory=dict)
+    taint_rules: Mapping[ObjectKey, TaintRule] = field(default_factory=dict)
+    claims: Mapping[ObjectKey, ClaimUsage] = field(default_factory=dict)
+    static_inventory: Mapping[ObjectKey, Mapping[str, str]] = field(default_factory=dict)
+    """The data of the static inventory's ConfigMap, if one is configured."""
+    profiling_failures: Mapping[ObjectKey, str] = field(default_factory=dict)
+    """The last error of each profiling pod that is in backoff."""
+    rejections: Mapping[tuple[str, str], str] = field(default_factory=dict)
+    """By ensemble UID and node, the reason why the node rejected a pod."""
+    reached: Mapping[str, StageRatios] = field(default_factory=dict)
+    """The observed stage ratios of cascades, by ensemble UID."""
+    pool_shapes: str = ""
+    """The persisted `ClusterOverview.pool_shapes`."""
+
+
+class ClusterIndex:
+    """A cluster state, grouped for the lookups of one scheduling cycle."""
+
+    def __init__(self, state: ClusterState) -> None:
+        """Group the records by namespace and by owner."""
+        self.state = state
+        self.nodes = tuple(state.nodes.values())
+        self.usages = tuple(pod.use for pod in state.pods.values() if pod.use is not None)
+        self.managed_pods = _nest({key: pod.own for key, pod in state.pods.items() if pod.own is not None})
+        """By namespace and name."""
+        self.volumes = {(volume.namespace, volume.claim): volume for volume in state.volumes.values()}
+        """By namespace and name of the bound claim."""
+        self.quota_left = {
+            namespace: merge_limits(list(quotas.values())).most for namespace, quotas in _nest(state.quotas).items()
         }
-        """By claim."""
-        quotas: dict[str, list[ResourceLimits]] = defaultdict(list)
-        for (namespace, _), rules in kinds[QUOTAS.plural].items():
-            quotas[namespace].append(rules)
-        self.left = {namespace: merge_limits(rules).most for namespace, rules in quotas.items()}
-        """By namespace, what its quotas leave of CPU, memory and GPUs."""
-        self.refused: dict[str, dict[str, str]] = defaultdict(dict)
-        """By the uid of an ensemble: node -> why it does not take its pods."""
-        for (uid, node), why in state.get(REFUSED, {}).items():
-            self.refused[uid][node] = why
-        self.given_up: dict[str, dict[str, str]] = defaultdict(dict)
-        for (namespace, pod), why in state.get(GIVEN_UP, {}).items():
-            self.given_up[namespace][pod] = why
-        profiles: dict[str, list[ProfileRecord]] = defaultdict(list)
-        for (namespace, _), profile in sorted(kinds[PROFILES.plural].items()):
-            profiles[namespace].append(profile)
-        self.profiles = {namespace: tuple(found) for namespace, found in profiles.items()}
-        self.files = {
-            namespace: {record.uri: record.document.spec.model.sha256 for record in found if record.uri is not None}
-            for namespace, found in profiles.items()
+        """The remaining quota of CPU, memory and GPUs, by namespace."""
+        self.rejections = _nest(state.rejections)
+        self.profiling_failures = _nest(state.profiling_failures)
+        self.profiles = {
+            namespace: tuple(records[name] for name in sorted(records))
+            for namespace, records in _nest(state.profiles).items()
         }
-        """By namespace, the digests of files by where they came from."""
-        self.editions: dict[str | None, list[SpecRevisionRecord]] = defaultdict(list)
-        """By the uid of their ensemble."""
-        for edition in kinds[REVISIONS.plural].values():
-            self.editions[edition.owner].append(edition)
-        self.reached: Mapping[str, tuple[float, ...]] = state.get(REACHED, {})
-        """By the uid of an ensemble."""
-        self.learnt: str = state.get(LEARNT, "")
-        self.static, self.fault = _parse_static_inventory(kinds[CONFIG_MAPS.plural])
+        self.digests_by_uri = {
+            namespace: {record.uri: record.document.spec.model.sha256 for record in records if record.uri is not None}
+            for namespace, records in self.profiles.items()
+        }
+        """The digests of profiled model files, by namespace and URI."""
+        self.spec_revisions: dict[str | None, list[SpecRevisionRecord]] = defaultdict(list)
+        """By ensemble UID."""
+        for record in state.revisions.values():
+            self.spec_revisions[record.owner].append(record)
+        self.static, self.static_error = _parse_static_inventory(state.static_inventory)
+
+
+def _nest(flat: Mapping[tuple[str, str], _V]) -> dict[str, dict[str, _V]]:
+    """Convert a mapping with pairs as keys to a mapping of mappings."""
+    nested: dict[str, dict[str, _V]] = defaultdict(dict)
+    for (outer, inner), value in flat.items():
+        nested[outer][inner] = value
+    return nested
 
 
 def _parse_static_inventory(maps: Mapping[ObjectKey, Mapping[str, str]]) -> tuple[StaticInventory | None, str | None]:
@@ -118,10 +120,6 @@ def _parse_static_inventory(maps: Mapping[ObjectKey, Mapping[str, str]]) -> tupl
         except EnsembleError as error:
             return StaticInventory({}), str(error)
     return None, None
-
-
-ProfileKey = tuple[str, str, str, Partition | None]
-"""Model digest (its URI if unknown), device type, precision, and for a device pair the partition objective."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,7 +208,7 @@ class Decision:
 class ClusterOverview:
     """Cluster-wide results of a scheduling cycle."""
 
-    devices: Mapping[tuple[str, str], int]
+    devices: Mapping[tuple[str, str], int] = field(default_factory=dict)
     """Device count by type and by 'used' or 'free'."""
     notes: tuple[str, ...] = ()
     """Reasons why existing devices are not available."""
@@ -218,8 +216,12 @@ class ClusterOverview:
     """The observed node shapes of the pools, serialized so that they survive a restart."""
 
 
-OVERVIEW = ("", "")
-"""The key of the Overview among decisions, which are by (namespace, name)."""
+@dataclass(frozen=True, slots=True)
+class Decisions:
+    """The scheduler's output."""
+
+    ensembles: Mapping[ObjectKey, Decision] = field(default_factory=dict)
+    overview: ClusterOverview = field(default_factory=ClusterOverview)
 
 
 class EnsembleParser:
@@ -248,3 +250,16 @@ def _parse_ensemble(record: EnsembleRecord) -> InferenceEnsemble | str:
         return InferenceEnsemble.model_validate(record.manifest())
     except ValidationError as error:
         return "; ".join(str(fault) for fault in explain(error, InferenceEnsemble))
+
+
+def have_ratios_drifted(known: Sequence[float], seen: Sequence[float], rows: float = math.inf) -> bool:
+    """Return whether ratios observed over `rows` rows differ from the known ones significantly, and enough to replan.
+
+    Known ratios that are absent or belong to other stages count as 1.
+    """
+    known = known if len(known) == len(seen) else (1.0,) * len(seen)
+    return any(
+        abs(before - now)
+        > max(_MIN_RELATIVE_CHANGE * max(before, now), _NOISE_SIGMAS * math.sqrt(now * (1 - now) / rows))
+        for before, now in zip(known, seen, strict=True)
+    )

@@ -37,11 +37,15 @@ from ensemble_operator.controller.kube.resources import (
     VOLUMES,
     Resource,
 )
-from ensemble_operator.controller.kube.watch import EndlessBackoff, NoDiffBase, login, outlast_errors
+from ensemble_operator.controller.kube.watch import (
+    build_registry,
+    kopf_settings,
+    outlast_errors,
+)
 from ensemble_operator.controller.metrics import Heartbeat, Metrics, serve_health_and_metrics
 from ensemble_operator.controller.planning_process import PlanningProcess
 from ensemble_operator.controller.reconciler import Reconciler
-from ensemble_operator.controller.scheduler.cycle import make_decider
+from ensemble_operator.controller.scheduler.cycle import Scheduler
 from ensemble_operator.controller.settings import Settings
 from ensemble_operator.controller.status.observer import PodObserver
 from ensemble_runtime.errors import EnsembleError
@@ -54,6 +58,11 @@ _LIVENESS_SECONDS = 180.0
 _MIB = 2**20
 
 logger = logging.getLogger(__name__)
+
+_CRD_CHECK_SECONDS = 300.0
+_MAX_LOGGED_FIELDS = 5
+_SERVER_MANAGED_FIELDS = frozenset({"apiVersion", "kind", "metadata"})
+_Schema = Mapping[str, Any]
 
 
 class OperatorError(EnsembleError):
@@ -70,7 +79,7 @@ async def run(settings: Settings) -> None:
     _configure_logging(settings)
     metrics, cache, pulse = Metrics(), ObjectCache(), Heartbeat(_LIVENESS_SECONDS)
     reserve, claim = settings.gpu_reserve_mib * _MIB, settings.model_cache_claim
-    worker = PlanningProcess(partial(make_decider, reserve, settings.dra_drivers, settings.platforms, claim))
+    worker = PlanningProcess(partial(Scheduler, reserve, settings.dra_drivers, settings.platforms, claim))
     async with (
         connect(partial(_record_request, metrics, pulse)) as kube,
         serve_health_and_metrics(
@@ -135,42 +144,6 @@ async def discover_resources(kube: KubeClient, settings: Settings) -> dict[Resou
     return sources
 
 
-def build_registry(sources: Mapping[Resource, str], note: Any) -> kopf.OperatorRegistry:
-    """Register the login handler, and pass every raw event of `resources` to `on_event`."""
-    registry = kopf.OperatorRegistry()
-    kopf.on.login(registry=registry)(login)  # otherwise kopf imports another client library
-    for resource in sources:
-        kopf.on.event(resource.group, resource.version, resource.plural, id=resource.plural, registry=registry)(
-            _make_handler(resource, note)
-        )
-    return registry
-
-
-def _make_handler(kind: Resource, note: Any) -> Any:
-    async def take_note(event: Mapping[str, Any], **_: Any) -> None:
-        note(kind, event)
-
-    return take_note
-
-
-def kopf_settings(sources: Mapping[Resource, str]) -> kopf.OperatorSettings:
-    """Configure kopf: server-side label selectors, no namespace or CRD scanning, and no Events."""
-    settings = kopf.OperatorSettings()
-    settings.posting.enabled = False
-    settings.scanning.disabled = True
-    settings.networking.request_timeout = 30
-    settings.networking.connect_timeout = 10
-    settings.networking.error_backoffs = EndlessBackoff()
-    settings.watching.connect_timeout = 10
-    settings.watching.chunk_size = 500
-    settings.queueing.idle_timeout = 1
-    settings.persistence.diffbase_storage = NoDiffBase()
-    for resource, selector in sources.items():
-        if selector:
-            settings.watching.label_selectors[resource.group, resource.version, resource.plural] = selector
-    return settings
-
-
 def _handle_event(
     cache: ObjectCache, loop: Reconciler, metrics: Metrics, resource: Resource, event: Mapping[str, Any]
 ) -> None:
@@ -211,14 +184,6 @@ def _configure_logging(settings: Settings) -> None:
         handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
     logging.basicConfig(level=settings.log_level, handlers=[handler], force=True)
     logging.getLogger("kopf").setLevel(logging.WARNING)
-
-
-_CRD_CHECK_SECONDS = 300.0
-_MAX_LOGGED_FIELDS = 5
-_SERVER_MANAGED_FIELDS = frozenset({"apiVersion", "kind", "metadata"})
-
-
-_Schema = Mapping[str, Any]
 
 
 async def monitor_crds(kube: KubeClient, metrics: Metrics) -> None:

@@ -13,15 +13,24 @@ import signal
 import time
 import traceback
 from collections.abc import Callable, Hashable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, replace
 from multiprocessing.connection import Connection
 from typing import Any, Generic, TypeVar
 
+from ensemble_operator.controller.decision import ClusterState, Decisions
 from ensemble_runtime.errors import EnsembleError
 from ensemble_runtime.util.process import die_with_spawner
 
 K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")
+Message = TypeVar("Message", ClusterState, Decisions)
+
+Decide = Callable[[ClusterState, float], Decisions]
+"""Computes the decisions from the cluster state and a planning deadline on the monotonic clock."""
+_GRACE_SECONDS = 30.0
+_FULL_GC_INTERVAL = 100
+"""Cycles between full garbage collections. One per cycle would cost a third of the scheduling time."""
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,14 +59,28 @@ def apply_delta(mapping: dict[K, V], delta: Delta[K, V]) -> None:
     mapping.update(delta.changed)
 
 
-Decide = Callable[[Mapping[Any, Any], float], Mapping[Any, Any]]
-"""Computes the decisions from the cluster state and a planning deadline on the monotonic clock."""
+def diff_fields(before: Message, now: Message) -> dict[str, object]:
+    """Return the changed fields by name: a `Delta` for a mapping, and otherwise the new value."""
+    changes: dict[str, object] = {}
+    for field in fields(now):
+        old, new = getattr(before, field.name), getattr(now, field.name)
+        if isinstance(new, Mapping):
+            delta = compute_delta(old, new)
+            if delta.changed or delta.gone:
+                changes[field.name] = delta
+        elif old != new:
+            changes[field.name] = new
+    return changes
 
-_GRACE_SECONDS = 30.0
-_FULL_GC_INTERVAL = 100
-"""Cycles between full garbage collections. One per cycle would cost a third of the scheduling time."""
 
-logger = logging.getLogger(__name__)
+def patch_fields(before: Message, changes: Mapping[str, object]) -> Message:
+    """Apply the result of `diff_fields` to a copy. Unchanged entries keep their identity, which the caches rely on."""
+    values: dict[str, Any] = dict(changes)
+    for name, change in changes.items():
+        if isinstance(change, Delta):
+            values[name] = dict(getattr(before, name))
+            apply_delta(values[name], change)
+    return replace(before, **values)
 
 
 class DecisionError(EnsembleError):
@@ -72,10 +95,9 @@ class PlanningProcess:
         self._make = make
         self._process: multiprocessing.process.BaseProcess | None = None
         self._connection: Connection | None = None
-        self._known: dict[Hashable, Any] = {}
-        self._decisions: dict[Hashable, Any] = {}
+        self._state, self._decisions = ClusterState(), Decisions()
 
-    async def decide(self, state: Mapping[Any, Any], seconds: float) -> Mapping[Any, Any]:
+    async def decide(self, state: ClusterState, seconds: float) -> Decisions:
         """Return the decisions for a cluster state.
 
         Args:
@@ -86,15 +108,15 @@ class PlanningProcess:
             DecisionError: The process failed, died or timed out.
         """
         try:
-            return await asyncio.to_thread(self._ask, dict(state), seconds)
+            return await asyncio.to_thread(self._ask, state, seconds)
         except (OSError, EOFError) as error:
             self.close()
             raise DecisionError(f"the planning process ended: {error or type(error).__name__}") from None
 
-    def _ask(self, state: dict[Any, Any], seconds: float) -> Mapping[Any, Any]:
+    def _ask(self, state: ClusterState, seconds: float) -> Decisions:
         connection = self._started()
-        connection.send((compute_delta(self._known, state), seconds))
-        self._known = state
+        connection.send((diff_fields(self._state, state), seconds))
+        self._state = state
         if not connection.poll(seconds + _GRACE_SECONDS):
             self.close()
             raise DecisionError(
@@ -104,8 +126,8 @@ class PlanningProcess:
         if isinstance(answer, str):
             self.close()
             raise DecisionError(f"planning failed: {answer}")
-        apply_delta(self._decisions, answer)
-        return dict(self._decisions)
+        self._decisions = patch_fields(self._decisions, answer)
+        return self._decisions
 
     def _started(self) -> Connection:
         if self._connection is None:
@@ -124,30 +146,28 @@ class PlanningProcess:
             self._process.join()
             self._connection.close()
         self._process = self._connection = None
-        self._known, self._decisions = {}, {}
+        self._state, self._decisions = ClusterState(), Decisions()
 
 
 def _serve(connection: Connection, make: Callable[[], Decide]) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # on Ctrl-C, the operator stops this process itself
     die_with_spawner()
     decide, rounds = make(), 0
-    state: dict[Any, Any] = {}
-    told: dict[Any, Any] = {}
+    state, sent = ClusterState(), Decisions()
     while True:
         try:
-            delta, seconds = connection.recv()
+            changes, seconds = connection.recv()
         except EOFError:
             return
-        apply_delta(state, delta)
+        state = patch_fields(state, changes)
         try:
-            decisions = dict(decide(state, time.monotonic() + seconds))
+            decisions = decide(state, time.monotonic() + seconds)
         except Exception as error:  # report any failure to the operator
             traceback.print_exc()
             connection.send(f"{type(error).__name__}: {error}")
             continue
-        answer: Delta[Any, Any] = compute_delta(told, decisions)
-        connection.send(answer)
-        told = decisions
+        connection.send(diff_fields(sent, decisions))
+        sent = decisions
         rounds += 1
         if rounds % _FULL_GC_INTERVAL == 0:
             gc.unfreeze()

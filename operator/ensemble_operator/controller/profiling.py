@@ -9,7 +9,7 @@ from typing import Any, Protocol
 
 from ensemble_operator.api.ensemble import MAX_BATCH_SIZES, InferenceEnsemble
 from ensemble_operator.controller.backoff import Backoff
-from ensemble_operator.controller.decision import Decision, MissingProfile
+from ensemble_operator.controller.decision import Decision, MissingProfile, ObjectKey
 from ensemble_operator.controller.kube.cache import ObjectCache, namespace_pod_settings
 from ensemble_operator.controller.kube.client import KubeError
 from ensemble_operator.controller.kube.records import (
@@ -37,14 +37,12 @@ logger = logging.getLogger(__name__)
 _INITIAL_BACKOFF, _MAX_BACKOFF = 30.0, 3600.0
 
 Object = dict[str, Any]
-Place = tuple[str, str]
-"""Namespace and name of a profiling pod."""
 
 
 class ErrorCallback(Protocol):
     """Receives the API errors of profiling actions."""
 
-    def __call__(self, place: Place, error: KubeError, *, pod: bool) -> None:
+    def __call__(self, place: ObjectKey, error: KubeError, *, pod: bool) -> None:
         """Handle an error. `pod` is true if the pod or one of its dependencies could not be created."""
 
 
@@ -73,7 +71,7 @@ class ProfilingDeletion:
 class ProfilingActions:
     """The writes of one cycle, in order: store, apply, delete."""
 
-    keep: tuple[tuple[Place, Object], ...]
+    keep: tuple[tuple[ObjectKey, Object], ...]
     """ModelProfiles, each with the key of the pod that measured it."""
     apply: tuple[Object, ...]
     delete: tuple[ProfilingDeletion, ...]
@@ -85,11 +83,11 @@ class ProfilingManager:
     def __init__(self) -> None:
         self.backoff = Backoff(_INITIAL_BACKOFF, _MAX_BACKOFF)
 
-    def given_up(self, now: float) -> dict[Place, str]:
+    def given_up(self, now: float) -> dict[ObjectKey, str]:
         """Return the last error of every profiling pod that is in backoff."""
         return {place: told for place, told in self.backoff.resting(now).items() if isinstance(place, tuple)}
 
-    def refused(self, place: Place, message: str, now: float) -> None:
+    def refused(self, place: ObjectKey, message: str, now: float) -> None:
         """Record that a pod could not be created."""
         self.backoff.failed(place, message, now)
 
@@ -121,7 +119,7 @@ class ProfilingManager:
             waiting, there, lambda namespace: namespace_pod_settings(namespace, settings, cache), now
         )
         nodes = {name: node for (_, name), node in cache.all(NODES).items()}
-        keep: list[tuple[Place, Object]] = []
+        keep: list[tuple[ObjectKey, Object]] = []
         delete: list[ProfilingDeletion] = []
         for place, pod in sorted(there.items()):
             if _is_lost(pod, nodes):
@@ -149,12 +147,12 @@ class ProfilingManager:
     def _wanted(
         self,
         waiting: Iterable[ProfilingRequest],
-        there: Mapping[Place, ManagedPod],
+        there: Mapping[ObjectKey, ManagedPod],
         settings: Callable[[str], PodSettings],
         now: float,
-    ) -> tuple[dict[Place, tuple[ProfilingRequest, MissingProfile]], list[Object]]:
+    ) -> tuple[dict[ObjectKey, tuple[ProfilingRequest, MissingProfile]], list[Object]]:
         """Return the desired pods with their ensemble and profile, and the objects to create for absent ones."""
-        wanted: dict[Place, tuple[ProfilingRequest, MissingProfile]] = {}
+        wanted: dict[ObjectKey, tuple[ProfilingRequest, MissingProfile]] = {}
         apply: list[Object] = []
         for one in waiting:
             for missing in (*one.decision.missing, *one.decision.beside):
@@ -181,20 +179,20 @@ class ProfilingManager:
                     )
         return wanted, apply
 
-    def _in_vain(self, place: Place, pod: ManagedPod | None, now: float) -> bool:
+    def _in_vain(self, place: ObjectKey, pod: ManagedPod | None, now: float) -> bool:
         """Return whether background profiling is in backoff. A pod that cannot run starts one, to free its devices."""
         if pod is not None and pod.trouble is not None and not pod.done and not self.backoff.waits(place, now):
             self._put_off(place, pod.trouble, now)
         return self.backoff.waits(place, now)
 
-    def _put_off(self, place: Place, why: str, now: float) -> None:
+    def _put_off(self, place: ObjectKey, why: str, now: float) -> None:
         """Retry background profiling later, and log the reason, since no condition reports it."""
         self.backoff.failed(place, why, now)
         logger.warning("measures what a member costs as a fold later: %s", why, extra={"pod": "/".join(place)})
 
     def _results(
         self,
-        place: Place,
+        place: ObjectKey,
         pod: ManagedPod,
         wanted: tuple[ProfilingRequest, MissingProfile] | None,
         cache: ObjectCache,
@@ -225,7 +223,9 @@ class ProfilingManager:
         return [_merge_with_stored(cache, place[0], profile, rows, uri) for profile in kept]
 
 
-def with_api_errors(decisions: Mapping[Any, Any], told: Callable[[Place], str | None]) -> Mapping[Any, Any]:
+def with_api_errors(
+    decisions: Mapping[ObjectKey, Decision], told: Callable[[ObjectKey], str | None]
+) -> dict[ObjectKey, Decision]:
     """Return the decisions with API errors attached to the missing profiles that they affect.
 
     Args:
@@ -234,7 +234,7 @@ def with_api_errors(decisions: Mapping[Any, Any], told: Callable[[Place], str | 
     """
     found = dict(decisions)
     for key, decision in decisions.items():
-        missing = decision.missing if isinstance(decision, Decision) else ()
+        missing = decision.missing
         refusals = {one.pod: why for one in missing if (why := told((key[0], one.pod))) is not None}
         if refusals:
             troubled = (replace(m, trouble=f"ApiError: {refusals[m.pod]}") if m.pod in refusals else m for m in missing)
@@ -329,7 +329,7 @@ async def apply_profiling_actions(
     actions: ProfilingActions,
     writer: ObjectWriter,
     refused: ErrorCallback,
-    rests: Callable[[Place], bool],
+    rests: Callable[[ObjectKey], bool],
     allowance: DeletionBudget | None = None,
 ) -> None:
     """Execute the actions, and continue after API errors.
@@ -341,7 +341,7 @@ async def apply_profiling_actions(
         in_backoff: Whether the writes for a profiling pod are in backoff.
         budget: Limits the deletions. None allows no deletion.
     """
-    unkept: set[Place] = set()
+    unkept: set[ObjectKey] = set()
     for place, body in actions.keep:
         if rests(place):
             continue

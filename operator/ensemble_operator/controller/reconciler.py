@@ -19,14 +19,10 @@ from typing import Any
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.controller.backoff import Backoff
 from ensemble_operator.controller.decision import (
-    GIVEN_UP,
-    LEARNT,
-    OVERVIEW,
-    REACHED,
-    REFUSED,
-    ClusterOverview,
+    ClusterState,
     Decision,
     EnsembleParser,
+    ObjectKey,
 )
 from ensemble_operator.controller.kube.cache import ObjectCache, namespace_pod_settings
 from ensemble_operator.controller.kube.client import FORBIDDEN, KubeClient, KubeError, retry_until_available
@@ -60,7 +56,6 @@ from ensemble_operator.controller.kube.writer import ObjectWriter, ResourceKey
 from ensemble_operator.controller.metrics import Metrics
 from ensemble_operator.controller.planning_process import DecisionError, PlanningProcess
 from ensemble_operator.controller.profiling import (
-    Place,
     ProfilingManager,
     ProfilingRequest,
     apply_profiling_actions,
@@ -76,6 +71,17 @@ from ensemble_operator.inventory.slices import DRIVERS
 from ensemble_operator.inventory.static import NODES_KEY
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.settings import USER, PodSettings
+
+_OWNED_RESOURCES = (CONFIG_MAPS, SERVICES, BUDGETS, POLICIES, TEMPLATES)
+"""The child resources other than pods, which are checked for drift."""
+_POOL_STORE_KEY = "learnt.json"
+logger = logging.getLogger(__name__)
+_MAX_CONCURRENT = 16
+"""Maximum number of ensembles that are reconciled concurrently."""
+_APPLY_SECONDS = 2.0
+"""Time limit per cycle for starting to reconcile further ensembles."""
+_QUOTA_ERROR = "exceeded quota"
+"""Substring of the API server's ResourceQuota error."""
 
 
 async def _run_bounded(most: int, jobs: Iterable[Awaitable[None]]) -> None:
@@ -99,10 +105,6 @@ async def _run_all(jobs: Iterable[Awaitable[None]]) -> None:
             raise outcome
 
 
-_OWNED_RESOURCES = (CONFIG_MAPS, SERVICES, BUDGETS, POLICIES, TEMPLATES)
-"""The child resources other than pods, which are checked for drift."""
-
-
 @dataclass(frozen=True, slots=True)
 class EnsembleSnapshot:
     """All inputs for reconciling one ensemble. An unchanged snapshot needs no further work."""
@@ -117,8 +119,8 @@ class EnsembleSnapshot:
 
 def take_snapshots(
     cache: ObjectCache,
-    decisions: Mapping[Any, Any],
-    state: Mapping[Any, Any],
+    decisions: Mapping[ObjectKey, Decision],
+    scheduled: Mapping[ObjectKey, EnsembleRecord],
     is_edited: Callable[[ResourceKey, ChildRecord], bool],
     observed: Mapping[str, RuntimeStats],
     contested: str | None,
@@ -152,18 +154,13 @@ def take_snapshots(
     snapshots = []
     for key, record in sorted(cache.all(ENSEMBLES).items()):
         decision = decisions.get(key)
-        fresh = record == state.get((ENSEMBLES.plural, *key))
+        fresh = record == scheduled.get(key)
         if decision is not None and fresh and not record.deleting:
             uid = record.uid
             own = pods.get(uid, {}), children.get(uid, {}), frozenset(edited.get(uid, ()))
             there = ObservedObjects(*own, tuple(editions.get(uid, ())))
             snapshots.append(EnsembleSnapshot(record, decision, there, observed.get(uid, RuntimeStats()), contested))
     return snapshots
-
-
-_POOL_STORE_KEY = "learnt.json"
-
-logger = logging.getLogger(__name__)
 
 
 class PoolStore:
@@ -179,9 +176,7 @@ class PoolStore:
     @property
     def kept(self) -> str:
         """The stored shapes, or an empty string."""
-        seen = self._cache.get(CONFIG_MAPS, self._namespace, self._name)
-        record = seen.record if seen is not None else None
-        return record.data.get(_POOL_STORE_KEY, "") if isinstance(record, ChildRecord) else ""
+        return _config_map_data(self._cache, self._namespace, self._name).get(_POOL_STORE_KEY, "")
 
     async def keep(self, learnt: str) -> None:
         """Store the shapes if they changed. A failed write is not retried until they change again."""
@@ -196,16 +191,6 @@ class PoolStore:
             )
         except KubeError as error:
             logger.warning("cannot keep what was learnt of node pools: %s", error)
-
-
-_DECIDING = (ENSEMBLES, PROFILES, NODES, VOLUMES, QUOTAS, PODS, SLICES, TAINT_RULES, CLAIMS, REVISIONS)
-"""Unused."""
-_MAX_CONCURRENT = 16
-"""Maximum number of ensembles that are reconciled concurrently."""
-_APPLY_SECONDS = 2.0
-"""Time limit per cycle for starting to reconcile further ensembles."""
-_QUOTA_ERROR = "exceeded quota"
-"""Substring of the API server's ResourceQuota error."""
 
 
 class Reconciler:
@@ -343,13 +328,13 @@ class Reconciler:
         started = time.monotonic()
         self._backoff.look(started)
         self._profiling.backoff.look(started)
-        state = self._state(started)
+        state = self._collect_state(started)
         with self._metrics.planning.time():
-            decisions = await self._worker.decide(state, self._settings.plan_seconds)
+            result = await self._worker.decide(state, self._settings.plan_seconds)
         self._beat()
-        decisions = with_api_errors(decisions, lambda place: self._backoff.told(("profiling", *place)))
+        decisions = with_api_errors(result.ensembles, lambda place: self._backoff.told(("profiling", *place)))
         edited, contested = self._writer.edited, self._election.contested
-        snapshots = take_snapshots(self._cache, decisions, state, edited, self._observed, contested)
+        snapshots = take_snapshots(self._cache, decisions, state.ensembles, edited, self._observed, contested)
         allowance = DeletionBudget(0 if self._first else self._settings.max_pod_changes)
         waiting = [snapshot for snapshot in snapshots if self._calls(snapshot)]
         waiting.sort(key=lambda snapshot: self._acted.get(snapshot.record.uid, 0.0))
@@ -365,35 +350,42 @@ class Reconciler:
             self.poke()
         self._first = False
         self._forget()
-        overview: ClusterOverview = decisions[OVERVIEW]
-        await self._pool_notes.keep(overview.learnt)
-        self._metrics.show_devices(overview.devices)
+        await self._pool_notes.keep(result.overview.learnt)
+        self._metrics.show_devices(result.overview.devices)
         self._metrics.show_ensembles(self._reporter.conditions())
         self._metrics.cycles.observe(time.monotonic() - started)
         self._metrics.last_cycle.set_to_current_time()
 
-    def _state(self, now: float) -> dict[Any, Any]:
+    def _collect_state(self, now: float) -> ClusterState:
         """Collect the scheduler's input."""
-        pods = (record.own for record in self._cache.all(PODS).values() if record.own is not None)
-        state: dict[Any, Any] = {
-            GIVEN_UP: self._profiling.given_up(now),
-            REFUSED: self._refusals.seen(pods, now),
-            LEARNT: self._pool_notes.kept,
-            REACHED: {uid: seen.reached for uid, seen in self._observed.items() if seen.reached},
-        }
-        for resource in _DECIDING:
-            for (namespace, name), record in self._cache.all(resource).items():
-                if resource is not ENSEMBLES or namespace not in self._election.elsewhere:
-                    state[resource.plural, namespace, name] = record
-        place = (self._settings.static_namespace or self._settings.namespace, self._settings.static_inventory)
-        if self._settings.static_inventory:
-            seen = self._cache.get(CONFIG_MAPS, *place)
-            record = seen.record if seen is not None else None
-            data = record.data if isinstance(record, ChildRecord) else {}
-            # A namespaced operator cannot read nodes, so it would never see a scale-up finish. Ignore pools.
-            blind = bool(self._settings.namespace)
-            state[CONFIG_MAPS.plural, *place] = {NODES_KEY: data.get(NODES_KEY, "")} if blind else dict(data)
-        return state
+        records, foreign = self._cache.all, self._election.elsewhere
+        pods = records(PODS)
+        return ClusterState(
+            ensembles={key: record for key, record in records(ENSEMBLES).items() if key[0] not in foreign},
+            profiles=records(PROFILES),
+            revisions=records(REVISIONS),
+            nodes=records(NODES),
+            pods=pods,
+            volumes=records(VOLUMES),
+            quotas=records(QUOTAS),
+            slices=records(SLICES),
+            taint_rules=records(TAINT_RULES),
+            claims=records(CLAIMS),
+            static_inventory=self._read_static_inventory(),
+            profiling_failures=self._profiling.given_up(now),
+            rejections=self._refusals.seen((pod.own for pod in pods.values() if pod.own is not None), now),
+            reached={uid: stats.reached for uid, stats in self._observed.items() if stats.reached},
+            pool_shapes=self._pool_notes.kept,
+        )
+
+    def _read_static_inventory(self) -> dict[ObjectKey, Mapping[str, str]]:
+        settings = self._settings
+        if not settings.static_inventory:
+            return {}
+        key = (settings.static_namespace or settings.namespace, settings.static_inventory)
+        data = _config_map_data(self._cache, *key)
+        # A namespaced operator cannot read nodes, so it would never see a scale-up finish. It ignores pools.
+        return {key: {NODES_KEY: data.get(NODES_KEY, "")} if settings.namespace else data}
 
     def _calls(self, snapshot: EnsembleSnapshot) -> bool:
         """Return whether the snapshot changed or a progress deadline passed, and the ensemble is not in backoff."""
@@ -506,11 +498,11 @@ class Reconciler:
             actions, self._writer, self._unmeasured, self._rests, None if self._first else allowance
         )
 
-    def _rests(self, place: Place) -> bool:
+    def _rests(self, place: ObjectKey) -> bool:
         """Return whether the writes for a profiling pod are in backoff."""
         return self._backoff.waits(("profiling", *place), time.monotonic())
 
-    def _unmeasured(self, place: Place, error: KubeError, *, pod: bool) -> None:
+    def _unmeasured(self, place: ObjectKey, error: KubeError, *, pod: bool) -> None:
         """Record an API error of a profiling action. A failed pod creation gets the longer backoff."""
         self._metrics.errors.labels("profiling").inc()
         logger.warning("cannot measure: %s", error, extra={"pod": "/".join(place)})
@@ -541,3 +533,8 @@ def _log_fields(record: EnsembleRecord, decision: Decision) -> dict[str, str]:
     """Return the structured log fields of an ensemble."""
     hashes = sorted({plan.digest for plan in decision.plans.values()})
     return {"ensemble": f"{record.namespace}/{record.name}", "plan": ",".join(hashes)}
+
+
+def _config_map_data(cache: ObjectCache, namespace: str, name: str) -> Mapping[str, str]:
+    cached = cache.get(CONFIG_MAPS, namespace, name)
+    return cached.record.data if cached is not None and isinstance(cached.record, ChildRecord) else {}

@@ -4,9 +4,8 @@ import time
 import pytest
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.controller.decision import GIVEN_UP, OVERVIEW, REACHED, REFUSED
 from ensemble_operator.controller.kube.records import parse_record
-from ensemble_operator.controller.kube.resources import ENSEMBLES, NODES, PODS, PROFILES, QUOTAS, REVISIONS, VOLUMES
+from ensemble_operator.controller.kube.resources import ENSEMBLES
 from ensemble_operator.controller.scheduler.cycle import Scheduler
 from ensemble_operator.controller.scheduler.profiles import profiling_pod_name
 from ensemble_operator.manifests.objects import Owner
@@ -15,6 +14,7 @@ from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_operator.manifests.revision import RolloutFailure, build_controller_revision, hash_desired_spec
 from ensemble_operator.manifests.settings import PodSettings
 from ensemble_runtime.config import Partition, PartitionObjective
+from support.sample_objects import cluster_state
 
 A100 = "NVIDIA-A100-SXM4-40GB"
 DIGEST = "a" * 64
@@ -66,21 +66,12 @@ def node(name="node", gpus=2):
 
 
 def cluster(*bodies, given_up=None, refused=None, reached=()):
-    kinds = {"InferenceEnsemble": ENSEMBLES, "ModelProfile": PROFILES, "Node": NODES, "Pod": PODS}
-    kinds |= {"ControllerRevision": REVISIONS, "PersistentVolume": VOLUMES, "ResourceQuota": QUOTAS}
-    state = {GIVEN_UP: given_up or {}, REFUSED: refused or {}}
-    state[REACHED] = {"uid-digits": reached} if reached else {}
-    for body in bodies:
-        resource = kinds[body["kind"]]
-        namespace = body["metadata"]["namespace"] if resource.namespaced else ""
-        record = parse_record(resource, body)
-        if record is not None:
-            state[resource.plural, namespace, body["metadata"]["name"]] = record
-    return state
+    ratios = {"uid-digits": reached} if reached else {}
+    return cluster_state(*bodies, profiling_failures=given_up or {}, rejections=refused or {}, reached=ratios)
 
 
 def decided(decider, *bodies, name="digits", **rest):
-    return decider(cluster(*bodies, **rest), time.monotonic() + 20)["n", name]
+    return decider(cluster(*bodies, **rest), time.monotonic() + 20).ensembles["n", name]
 
 
 @pytest.fixture
@@ -382,9 +373,9 @@ def test_devices_that_vanish_for_a_moment_move_nothing_and_are_not_reassigned(de
         for there in (bare(), node(gpus=0), node(gpus=2)):
             state = cluster(body, other, profile(), cheap, there, node("spare", gpus=1), *pods)
             found = later(state, time.monotonic() + 20)
-            assert found["n", "digits"].plans[0].digest == first.plans[0].digest
-            assert not found["n", "digits"].stranded and not found["n", "digits"].frozen
-            assert ("node", "gpu0") not in {(d.node, d.name) for d in found["n", "other"].plans[0].devices}
+            assert found.ensembles["n", "digits"].plans[0].digest == first.plans[0].digest
+            assert not found.ensembles["n", "digits"].stranded and not found.ensembles["n", "digits"].frozen
+            assert ("node", "gpu0") not in {(d.node, d.name) for d in found.ensembles["n", "other"].plans[0].devices}
 
 
 def test_a_pod_that_fails_while_its_gpus_are_away_is_not_taken_at_its_word(decider):
@@ -662,9 +653,9 @@ def test_of_too_many_copies_those_that_serve_stay(decider):
 
 
 def test_a_slip_in_the_stated_inventory_takes_no_devices_away(decider):
-    state = cluster(ensemble(), profile(), node())
-    state["configmaps", "n", "inventory"] = {"nodes.yaml": "- name: [broken"}
-    decision = decider(state, time.monotonic() + 20)["n", "digits"]
+    static = {("n", "inventory"): {"nodes.yaml": "- name: [broken"}}
+    state = cluster_state(ensemble(), profile(), node(), static_inventory=static)
+    decision = decider(state, time.monotonic() + 20).ensembles["n", "digits"]
 
     assert decision.frozen and "inventory" in decision.waiting
 
@@ -689,16 +680,16 @@ def test_the_same_world_gives_the_very_same_decisions(decider):
     bodies = (ensemble(), profile(), node())
     cold, first, second = (decider(cluster(*bodies), time.monotonic() + 20) for _ in range(3))
 
-    assert cold["n", "digits"].plans[0].digest == first["n", "digits"].plans[0].digest
-    assert first == second and first["n", "digits"].plans[0] is second["n", "digits"].plans[0]
-    assert first[OVERVIEW].devices == {(A100, "free"): 2}
+    assert cold.ensembles["n", "digits"].plans[0].digest == first.ensembles["n", "digits"].plans[0].digest
+    assert first == second and first.ensembles["n", "digits"].plans[0] is second.ensembles["n", "digits"].plans[0]
+    assert first.overview.devices == {(A100, "free"): 2}
 
 
 def test_what_a_pod_of_ours_holds_is_in_use(decider):
     body = ensemble(devices={"kinds": ["GPU"], "max": 1})
     pods = pods_of(decider, decided(decider, body, profile(), node()), body)
 
-    overview = decider(cluster(body, profile(), node(), *pods), time.monotonic() + 20)[OVERVIEW]
+    overview = decider(cluster(body, profile(), node(), *pods), time.monotonic() + 20).overview
     assert overview.devices == {(A100, "used"): 1, (A100, "free"): 1}
     assert json.loads(pods[0]["metadata"]["annotations"]["ensembles.dev/devices"])[0]["type"] == A100
 
@@ -828,9 +819,9 @@ def test_a_partitioned_ensemble_stays_where_it_is_and_keeps_its_core(decider):
     anew = Scheduler(600 * 2**20, {})
     decisions = anew(cluster(body, other, *profiles, cheap, there, *pods), time.monotonic() + 20)
 
-    assert decisions["n", "digits"].plans[0].digest == first.plans[0].digest
+    assert decisions.ensembles["n", "digits"].plans[0].digest == first.plans[0].digest
     held = {d.name for d in first.plans[0].devices}
-    others = [{d.name for d in plan.devices} for plan in decisions["n", "other"].plans.values()]
+    others = [{d.name for d in plan.devices} for plan in decisions.ensembles["n", "other"].plans.values()]
     assert others and not any(held & names for names in others)
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import time
 from datetime import UTC, datetime
-from typing import Any
 
 import pytest
 from hypothesis import given, settings
@@ -13,12 +12,12 @@ from hypothesis import strategies as st
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
 from ensemble_operator.cli.commands.explain import _read_replicas
-from ensemble_operator.controller.decision import GIVEN_UP, LEARNT, OVERVIEW, REFUSED, Decision
+from ensemble_operator.controller.decision import Decision
 from ensemble_operator.controller.kube.records import parse_record
-from ensemble_operator.controller.kube.resources import CONFIG_MAPS, ENSEMBLES, PODS
+from ensemble_operator.controller.kube.resources import ENSEMBLES, PODS
 from ensemble_operator.controller.rollout.diff import ObservedObjects, compute_changes
 from ensemble_operator.controller.scheduler.cycle import Scheduler
-from support.sample_objects import IMAGES, KINDS, L4, Body, ensemble, node, pool, profile, stamped
+from support.sample_objects import IMAGES, L4, Body, cluster_state, ensemble, node, pool, profile, stamped
 
 
 class Cluster:
@@ -35,15 +34,13 @@ class Cluster:
         self.bodies |= {(body["kind"], body["metadata"]["name"]): body for body in bodies}
 
     def decide(self, name: str = "digits") -> Decision:
-        state: dict[Any, Any] = {GIVEN_UP: {}, LEARNT: self.learnt, REFUSED: self.refused}
-        for body in self.bodies.values():
-            resource = KINDS[body["kind"]]
-            namespace = "n" if resource.namespaced else ""
-            state[resource.plural, namespace, body["metadata"]["name"]] = parse_record(resource, body)
-        state[CONFIG_MAPS.plural, "n", "pools"] = {"pools.yaml": json.dumps(self.pools)}
+        static = {("n", "pools"): {"pools.yaml": json.dumps(self.pools)}}
+        state = cluster_state(
+            *self.bodies.values(), static_inventory=static, pool_shapes=self.learnt, rejections=self.refused
+        )
         decisions = self.decider(state, time.monotonic() + 20)
-        self.learnt = decisions[OVERVIEW].learnt
-        found: Decision = decisions["n", name]
+        self.learnt = decisions.overview.learnt
+        found: Decision = decisions.ensembles["n", name]
         return found
 
     def carry_out(self, name: str = "digits") -> list[str]:

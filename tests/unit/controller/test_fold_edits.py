@@ -8,13 +8,12 @@ from collections import Counter
 import pytest
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.controller.decision import GIVEN_UP, REFUSED
 from ensemble_operator.controller.kube.records import parse_record
 from ensemble_operator.controller.kube.resources import ENSEMBLES
 from ensemble_operator.controller.scheduler.cycle import Scheduler
 from ensemble_operator.manifests.replica import build_replica_objects
 from ensemble_runtime.config import RuntimeConfig
-from support.sample_objects import A100, IMAGES, KINDS, ensemble, node, profile, stamped
+from support.sample_objects import A100, IMAGES, cluster_state, ensemble, node, profile, stamped
 
 EDITS = {"edited": "abCdef", "added first": "gabcdef", "added between": "abgcdef", "added last": "abcdefg"}
 """A letter a member; a capital one has other weights."""
@@ -46,11 +45,8 @@ def profiles(mib):
 
 def decided(*bodies):
     """By an operator that has just started, and knows what the cluster shows."""
-    state = {GIVEN_UP: {}, REFUSED: {}}
-    for body in bodies:
-        kind = KINDS[body["kind"]]
-        state[kind.plural, "n" if kind.namespaced else "", body["metadata"]["name"]] = parse_record(kind, body)
-    return Scheduler(600 * 2**20, {})(state, time.monotonic() + 20)["n", "digits"]
+    state = cluster_state(*bodies)
+    return Scheduler(600 * 2**20, {})(state, time.monotonic() + 20).ensembles["n", "digits"]
 
 
 def made(decision, body, kind):

@@ -7,19 +7,13 @@ import time
 import pytest
 
 from ensemble_operator.controller.decision import Decision
-from ensemble_operator.controller.kube.records import parse_record
 from ensemble_operator.controller.scheduler.cycle import Scheduler
-from support.sample_objects import KINDS, Body, ensemble, node, profile
+from support.sample_objects import Body, cluster_state, ensemble, node, profile
 
 
 def decided(*bodies: Body) -> Decision:
-    state = {}
-    for body in bodies:
-        resource = KINDS[body["kind"]]
-        record = parse_record(resource, body)
-        assert record is not None
-        state[resource.plural, "n" if resource.namespaced else "", body["metadata"]["name"]] = record
-    return Scheduler(600 * 2**20, {})(state, time.monotonic() + 20)["n", "digits"]
+    state = cluster_state(*bodies)
+    return Scheduler(600 * 2**20, {})(state, time.monotonic() + 20).ensembles["n", "digits"]
 
 
 @pytest.mark.parametrize(("gateways", "fits"), [(None, True), (8, True), (9, False)])

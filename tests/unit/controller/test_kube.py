@@ -6,7 +6,7 @@ from kubernetes.aio.client import ApiClient, Configuration
 
 from ensemble_operator.controller.kube.client import KubeClient, KubeError, retry_until_available
 from ensemble_operator.controller.kube.resources import PODS
-from ensemble_operator.controller.main import kopf_settings
+from ensemble_operator.controller.kube.watch import kopf_settings
 
 POD = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "n"}}
 

@@ -6,17 +6,15 @@ import json
 import random
 import time
 from datetime import UTC, datetime
-from typing import Any
 
 import pytest
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.controller.decision import GIVEN_UP, LEARNT, OVERVIEW, REFUSED
 from ensemble_operator.controller.kube.records import parse_record
-from ensemble_operator.controller.kube.resources import CONFIG_MAPS, ENSEMBLES, PODS
+from ensemble_operator.controller.kube.resources import ENSEMBLES, PODS
 from ensemble_operator.controller.rollout.diff import ObservedObjects, compute_changes
 from ensemble_operator.controller.scheduler.cycle import Scheduler
-from support.sample_objects import A100, IMAGES, KINDS, L4, Body, ensemble, node, pool, profile, stamped
+from support.sample_objects import A100, IMAGES, L4, Body, cluster_state, ensemble, node, pool, profile, stamped
 
 GPU = "nvidia.com/gpu"
 READY = {"type": "Ready", "status": "True"}
@@ -58,12 +56,10 @@ class Storm:
 
     def cycle(self) -> dict[str, set[str]]:
         """What the operator does once; the reasons for which it ends ready pods, by their ensemble."""
-        state: dict[Any, Any] = {GIVEN_UP: {}, REFUSED: {}, LEARNT: self.learnt}
-        for (kind, name), body in self.objects.items():
-            state[KINDS[kind].plural, "n" if KINDS[kind].namespaced else "", name] = parse_record(KINDS[kind], body)
-        state[CONFIG_MAPS.plural, "n", "pools"] = {"pools.yaml": json.dumps([pool()])}
+        static = {("n", "pools"): {"pools.yaml": json.dumps([pool()])}}
+        state = cluster_state(*self.objects.values(), static_inventory=static, pool_shapes=self.learnt)
         decisions = self.decider(state, time.monotonic() + 20)
-        self.learnt = decisions[OVERVIEW].learnt
+        self.learnt = decisions.overview.learnt
         ended: dict[str, set[str]] = {}
         for body in self.all("InferenceEnsemble"):
             name, record = body["metadata"]["name"], parse_record(ENSEMBLES, body)
@@ -71,7 +67,7 @@ class Storm:
             there = ObservedObjects(
                 {pod["metadata"]["name"]: parse_record(PODS, pod).own for pod in self.pods(name)}, {}
             )
-            now = compute_changes(record, manifest, decisions["n", name], there, IMAGES, NOW)
+            now = compute_changes(record, manifest, decisions.ensembles["n", name], there, IMAGES, NOW)
             for removal in now.remove:
                 del self.objects["Pod", removal.pod.name]
                 ended.setdefault(name, set()).update({removal.reason} if removal.pod.ready else ())

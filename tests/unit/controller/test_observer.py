@@ -135,7 +135,13 @@ def test_who_does_not_answer_or_is_not_ready_is_left_alone(ready):
     async def snapshot():
         cache = ObjectCache()
         cache.observe(PODS, pod("one", ready))
-        await look(PodObserver(cache, lambda *seen: told.append(seen), 9), 3, lambda: asyncio.sleep(0))
+        with socket.socket() as closed:  # bound but not listening, so connections are refused
+            closed.bind(("127.0.0.1", 0))
+            await look(
+                PodObserver(cache, lambda *seen: told.append(seen), closed.getsockname()[1]),
+                3,
+                lambda: asyncio.sleep(0),
+            )
 
     asyncio.run(snapshot())
     assert told == []

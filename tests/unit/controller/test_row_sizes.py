@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import time
-from typing import Any
 
 import pytest
 
 from ensemble_operator.api.ensemble import InferenceEnsemble
-from ensemble_operator.controller.decision import GIVEN_UP, REFUSED, Decision
+from ensemble_operator.controller.decision import Decision
 from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.records import EnsembleRecord, parse_record
 from ensemble_operator.controller.kube.resources import ENSEMBLES, PODS, PROFILES
@@ -16,7 +15,7 @@ from ensemble_operator.controller.profiling import ProfilingManager, ProfilingRe
 from ensemble_operator.controller.scheduler.cycle import Scheduler
 from ensemble_operator.controller.scheduler.profiles import model_profile_name
 from ensemble_runtime.util.termination_message import pack
-from support.sample_objects import A100, IMAGES, KINDS, Body, ensemble, node, profile
+from support.sample_objects import A100, IMAGES, Body, cluster_state, ensemble, node, profile
 
 SHORT, LONG = 16, 512
 WANT = ("a" * 64, A100, "FP32", None)
@@ -41,14 +40,13 @@ def measured(row_bytes: int | None = None, seconds: float = 0.01, sizes: tuple[i
 
 
 def decide(*bodies: Body) -> dict[str, Decision]:
-    state: dict[Any, Any] = {GIVEN_UP: {}, REFUSED: {}}
-    for body in (node("node", gpus=4), *bodies):
-        resource, meta = KINDS[body["kind"]], body["metadata"]
-        state[resource.plural, meta["namespace"] if resource.namespaced else "", meta["name"]] = parse_record(
-            resource, body
-        )
+    state = cluster_state(node("node", gpus=4), *bodies)
     decisions = Scheduler(600 * 2**20, {})(state, time.monotonic() + 20)
-    return {body["metadata"]["name"]: decisions["n", body["metadata"]["name"]] for body in bodies if "Ens" in str(body)}
+    return {
+        body["metadata"]["name"]: decisions.ensembles["n", body["metadata"]["name"]]
+        for body in bodies
+        if "Ens" in str(body)
+    }
 
 
 def planned_with(decision: Decision) -> list[float]:

@@ -7,7 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ensemble_operator.controller.status.observer import MIN_ROWS, StageRatioTracker, have_ratios_drifted
+from ensemble_operator.controller.decision import have_ratios_drifted
+from ensemble_operator.controller.status.observer import MIN_ROWS, StageRatioTracker
 
 
 def told(*counts: tuple[int, ...], shares: StageRatioTracker | None = None) -> tuple[float, ...]:

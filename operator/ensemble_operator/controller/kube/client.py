@@ -37,6 +37,8 @@ logger = logging.getLogger(__name__)
 _Result = TypeVar("Answer")
 Body = dict[str, Any]
 
+_APPLY = {"fieldManager": MANAGER, "force": "true"}
+
 
 class KubeError(EnsembleError):
     """The API server rejected a request or stayed unreachable."""
@@ -285,9 +287,6 @@ class KubeClient:
             return response.status, json.loads(text), _parse_retry_after(response.headers.get("Retry-After"))
         except ValueError:
             return response.status, {"message": text[:200].decode(errors="replace")}, 0.0
-
-
-_APPLY = {"fieldManager": MANAGER, "force": "true"}
 
 
 async def retry_until_available(ask: Callable[[], Awaitable[_Result]], seconds: float = 5.0) -> _Result:

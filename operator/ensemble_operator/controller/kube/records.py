@@ -51,6 +51,20 @@ from ensemble_operator.manifests.revision import (
 )
 from ensemble_runtime.errors import ModelEvictedError
 
+DIGEST = "ensembles.dev/digest"
+"""Annotation of a child object: the hash of the manifest that was applied."""
+COMPONENT = "app.kubernetes.io/component"
+URI = "ensembles.dev/uri"
+"""Annotation of a ModelProfile: the URI of the profiled file. It resolves the digest of unpinned members."""
+logger = logging.getLogger(__name__)
+Body = Mapping[str, Any]
+_SIGNAL_EXIT_CODE = 128
+"""Exit codes from this value on mean that a signal killed the process."""
+_ERROR_PREFIX = "ensemble-runtime: "
+"""Prefix of the line in which the runtime reports a fatal error."""
+_STARTUP_REASONS = {"ContainerCreating", "PodInitializing"}
+GATED = "SchedulingGated"
+
 
 @dataclass(frozen=True, slots=True)
 class SpecRevisionRecord:
@@ -92,17 +106,6 @@ def parse_spec_revision(body: Mapping[str, Any], owner: str | None) -> SpecRevis
     return SpecRevisionRecord(
         owner, meta["name"], edition, ordinal, created, content, digests, served, failure, accelerated
     )
-
-
-DIGEST = "ensembles.dev/digest"
-"""Annotation of a child object: the hash of the manifest that was applied."""
-COMPONENT = "app.kubernetes.io/component"
-URI = "ensembles.dev/uri"
-"""Annotation of a ModelProfile: the URI of the profiled file. It resolves the digest of unpinned members."""
-
-logger = logging.getLogger(__name__)
-
-Body = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -305,13 +308,6 @@ def _has_runtime_exited(spec: Body, containers: list[Body]) -> bool:
     return spec.get("restartPolicy") == "Never" and any("terminated" in state for state in states)
 
 
-_SIGNAL_EXIT_CODE = 128
-"""Exit codes from this value on mean that a signal killed the process."""
-_ERROR_PREFIX = "ensemble-runtime: "
-"""Prefix of the line in which the runtime reports a fatal error."""
-_STARTUP_REASONS = {"ContainerCreating", "PodInitializing"}
-
-
 def _pod_problem(status: Body, conditions: Mapping[str, Body], containers: list[Body]) -> str | None:
     told = next((told for told in map(_container_problem, containers) if told is not None), None)
     if told is not None:
@@ -407,9 +403,6 @@ _PARSERS: dict[Resource, Callable[[Body], object | None]] = {
     LIMIT_RANGES: parse_limit_range,
     QUOTAS: parse_quota,
 }
-
-
-GATED = "SchedulingGated"
 
 
 def describe_node_wait(pods: Mapping[str, ManagedPod]) -> str | None:

@@ -14,12 +14,17 @@ import asyncio
 import logging
 import os
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
 import kopf
 from kopf._cogs.clients import errors, watching
+
+from ensemble_operator.controller.kube.resources import Resource
+
+EventHandler = Callable[[Resource, Mapping[str, Any]], None]
+"""Receives a resource and one of its raw watch events."""
 
 _GONE = 410
 _RETRY_DELAYS = (0.2, 0.5, 1.0, 2.0, 3.0, 5.0, 8.0, 10.0, 10.0, 15.0, 30.0)
@@ -85,3 +90,39 @@ def outlast_errors(broken: Callable[[], None]) -> None:
         broken()
 
     watching.__dict__["continuous_watch"] = watch  # `infinite_watch` resolves it on every restart
+
+
+def build_registry(sources: Mapping[Resource, str], note: EventHandler) -> kopf.OperatorRegistry:
+    """Register the login handler, and pass every raw event of `resources` to `on_event`."""
+    registry = kopf.OperatorRegistry()
+    kopf.on.login(registry=registry)(login)  # otherwise kopf imports another client library
+    for resource in sources:
+        kopf.on.event(resource.group, resource.version, resource.plural, id=resource.plural, registry=registry)(
+            _make_handler(resource, note)
+        )
+    return registry
+
+
+def _make_handler(kind: Resource, note: EventHandler) -> Any:
+    async def take_note(event: Mapping[str, Any], **_: Any) -> None:
+        note(kind, event)
+
+    return take_note
+
+
+def kopf_settings(sources: Mapping[Resource, str]) -> kopf.OperatorSettings:
+    """Configure kopf: server-side label selectors, no namespace or CRD scanning, and no Events."""
+    settings = kopf.OperatorSettings()
+    settings.posting.enabled = False
+    settings.scanning.disabled = True
+    settings.networking.request_timeout = 30
+    settings.networking.connect_timeout = 10
+    settings.networking.error_backoffs = EndlessBackoff()
+    settings.watching.connect_timeout = 10
+    settings.watching.chunk_size = 500
+    settings.queueing.idle_timeout = 1
+    settings.persistence.diffbase_storage = NoDiffBase()
+    for resource, selector in sources.items():
+        if selector:
+            settings.watching.label_selectors[resource.group, resource.version, resource.plural] = selector
+    return settings

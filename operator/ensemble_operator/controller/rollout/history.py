@@ -18,6 +18,9 @@ from ensemble_operator.manifests.revision import (
     hash_spec_revision,
 )
 
+_HISTORY_LIMIT = 3
+"""Number of successful spec revisions to keep besides the current one."""
+
 
 @dataclass(frozen=True, slots=True)
 class Progress:
@@ -85,10 +88,6 @@ def _unready_pods(
 def _parse_time(written: str | None, otherwise: datetime) -> datetime:
     """Parse a Kubernetes timestamp, or return `default` if it is empty."""
     return datetime.fromisoformat(written) if written else otherwise
-
-
-_HISTORY_LIMIT = 3
-"""Number of successful spec revisions to keep besides the current one."""
 
 
 @dataclass(frozen=True, slots=True)

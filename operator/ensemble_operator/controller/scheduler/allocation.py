@@ -50,6 +50,10 @@ _MIN_GAIN = 1.1
 
 _NO_CPU_FALLBACK = "; it ran on GPUs, and goes to cores only where spec.devices.kinds names CPU"
 
+_GIB = 2**30
+_MAX_NOTES = 3
+_HOST_CPU_NOTE = "each GPU takes a core besides in a pod that has CPU devices, and half a one in a pod that has none"
+
 
 @dataclass(frozen=True, slots=True)
 class Grant:
@@ -406,11 +410,6 @@ def _doubling_sizes(most: int) -> Iterator[int]:
         yield size
         size *= 2
     yield most
-
-
-_GIB = 2**30
-_MAX_NOTES = 3
-_HOST_CPU_NOTE = "each GPU takes a core besides in a pod that has CPU devices, and half a one in a pod that has none"
 
 
 def _explain_shortfall(request: DeviceRequest, free: Ledger, everything: Ledger, error: EnsembleError) -> str:

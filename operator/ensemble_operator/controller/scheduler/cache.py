@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.objective import Goal
 from ensemble_operator.api.profile import ModelProfile
-from ensemble_operator.controller.decision import ClusterState, EnsembleParser
+from ensemble_operator.controller.decision import ClusterIndex, EnsembleParser
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod, ProfileRecord, SpecRevisionRecord
 from ensemble_operator.controller.scheduler.allocation import Grant
 from ensemble_operator.controller.scheduler.demand import AdoptedPod, Demand, adopt_pod, choose_replica_indices
@@ -366,9 +366,9 @@ class SchedulerCache:
         """Solve a problem through the plan cache."""
         return self._solver(problem)
 
-    def survey(self, cluster: ClusterState, pods: Iterable[AdoptedPod]) -> Inventory:
+    def survey(self, cluster: ClusterIndex, pods: Iterable[AdoptedPod]) -> Inventory:
         """Build the cluster's inventory, including planned nodes. `pods` are the operator's."""
-        broken = collect_broken_devices(cluster.uses)
+        broken = collect_broken_devices(cluster.usages)
         kept: dict[str, list[Device]] = defaultdict(list)
         told = {node.name for node in cluster.nodes if list_gpu_resources(node)}
         for pod in (pod for pod in pods if pod.well):
@@ -382,28 +382,28 @@ class SchedulerCache:
         pools = self._known(stated, nodes, cluster)
         there = build_inventory(
             nodes,
-            (*cluster.uses, *reserve_new_nodes(pools, nodes, cluster.uses)),
-            cluster.slices,
-            cluster.claims,
+            (*cluster.usages, *reserve_new_nodes(pools, nodes, cluster.usages)),
+            tuple(cluster.state.slices.values()),
+            tuple(cluster.state.claims.values()),
             cluster.static,
-            collect_held_devices(cluster.uses),
+            collect_held_devices(cluster.usages),
             reserve_bytes=self._reserve,
             drivers=self._drivers,
             platforms=self._platforms,
             broken=broken,
             kept=kept,
-            taint_rules=cluster.taint_rules,
+            taint_rules=tuple(cluster.state.taint_rules.values()),
         )
         return Inventory(
-            (*add_pool_prices(there.nodes, pools), *list_planned_nodes(pools, nodes, cluster.uses, self._reserve))
+            (*add_pool_prices(there.nodes, pools), *list_planned_nodes(pools, nodes, cluster.usages, self._reserve))
         )
 
     def _known(
-        self, stated: tuple[StaticPool, ...], nodes: Sequence[NodeRecord], cluster: ClusterState
+        self, stated: tuple[StaticPool, ...], nodes: Sequence[NodeRecord], cluster: ClusterIndex
     ) -> tuple[StaticPool, ...]:
         """Return the node pools whose node shape is configured or was observed."""
-        before = parse_node_shapes(cluster.learnt) if self._shapes is None else self._shapes
-        self._shapes = observe_node_shapes(stated, nodes, cluster.uses, before)
+        before = parse_node_shapes(cluster.state.pool_shapes) if self._shapes is None else self._shapes
+        self._shapes = observe_node_shapes(stated, nodes, cluster.usages, before)
         return apply_node_shapes(stated, self._shapes)
 
     @property

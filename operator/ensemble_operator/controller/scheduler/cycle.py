@@ -11,20 +11,20 @@ import logging
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.rollout import Mode, Strategy
 from ensemble_operator.controller.decision import (
-    OVERVIEW,
+    ClusterIndex,
     ClusterOverview,
     ClusterState,
     Decision,
+    Decisions,
     DeviceSupply,
     MissingProfile,
     ObjectKey,
     Rollback,
-    State,
+    have_ratios_drifted,
 )
 from ensemble_operator.controller.kube.records import EnsembleRecord
 from ensemble_operator.controller.rollout.history import find_failure, find_last_good
@@ -56,7 +56,6 @@ from ensemble_operator.controller.scheduler.profiles import (
     profiles_for_scale_up,
 )
 from ensemble_operator.controller.scheduler.rejections import NO_SURGE
-from ensemble_operator.controller.status.observer import have_ratios_drifted
 from ensemble_operator.inventory.builder import LINUX
 from ensemble_operator.inventory.constraints import NodeConstraints, restrict_to_nodes
 from ensemble_operator.inventory.device import Device
@@ -86,12 +85,12 @@ class _RollbackTarget:
 class _SchedulingCycle:
     """The working state of one scheduling cycle."""
 
-    def __init__(self, memory: SchedulerCache, cluster: ClusterState) -> None:
+    def __init__(self, memory: SchedulerCache, cluster: ClusterIndex) -> None:
         """Index the cluster state. `cache` holds the results of earlier cycles."""
         self._memory, self._cluster = memory, cluster
-        self._names = {"/".join(key) for key, record in cluster.ensembles.items() if not record.deleting}
-        self._decisions: dict[Any, Any] = {}
-        pods = {key: pod.own for key, pod in cluster.pods.items() if pod.own is not None}
+        self._names = {"/".join(key) for key, record in cluster.state.ensembles.items() if not record.deleting}
+        self._decisions: dict[ObjectKey, Decision] = {}
+        pods = {key: pod.own for key, pod in cluster.state.pods.items() if pod.own is not None}
         self._pods: dict[ObjectKey, AdoptedPod] = {
             key: adopted for key, pod in pods.items() if (adopted := memory.adopted(pod.uid, pod)) is not None
         }
@@ -105,17 +104,17 @@ class _SchedulingCycle:
             in_namespace[namespace].append(pod)
         self._added = {
             namespace: memory.added(namespace, in_namespace.get(namespace, ()))
-            for namespace in {namespace for namespace, _ in cluster.ensembles}
+            for namespace in {namespace for namespace, _ in cluster.state.ensembles}
         }
         self._held_devices = [device for _, pod in sorted(self._pods.items()) for device in pod.devices]
         self._rows = RowSizes(cluster, memory.spec_of)
         self._offers = DeviceCatalog(self._inventory, self._everything, self._held_devices)
-        memory.forget_all_but({r.uid for r in cluster.ensembles.values()}, {pod.uid for pod in pods.values()})
+        memory.forget_all_but({r.uid for r in cluster.state.ensembles.values()}, {pod.uid for pod in pods.values()})
 
-    def run(self) -> dict[Any, Any]:
+    def run(self) -> Decisions:
         """Return the decision for each ensemble, and the cluster overview."""
         requests: dict[ObjectKey, tuple[Demand, DeviceRequest]] = {}
-        for key, record in sorted(self._cluster.ensembles.items()):
+        for key, record in sorted(self._cluster.state.ensembles.items()):
             if record.deleting:
                 continue
             try:
@@ -131,8 +130,7 @@ class _SchedulingCycle:
             grant = allocated.allocation.grants.get(request.key)
             self._decided(demand, request, grant, frozen=key in allocated.frozen)
         self._find_devices_to_measure_on(allocated.allocation.left)
-        self._decisions[OVERVIEW] = self._overview()
-        return self._decisions
+        return Decisions(self._decisions, self._overview())
 
     def _considered(
         self, key: ObjectKey, record: EnsembleRecord
@@ -144,10 +142,10 @@ class _SchedulingCycle:
         if spec.suspend:
             self._memory.release(record.uid)
             return Decision(suspended=True), None
-        if self._cluster.fault is not None and not spec.devices.simulated:
+        if self._cluster.static_error is not None and not spec.devices.simulated:
             # A typo in the static inventory must not cost an ensemble its devices.
-            return Decision(frozen=True, waiting=self._cluster.fault), None
-        by_uri = self._cluster.files.get(key[0], {})
+            return Decision(frozen=True, waiting=self._cluster.static_error), None
+        by_uri = self._cluster.digests_by_uri.get(key[0], {})
         found = ((m.name, m.digest or by_uri.get(m.model.uri)) for m in spec.members)
         digests: Mapping[str, str] = {name: known for name, known in found if known is not None}
         dry = spec.mode is Mode.PLAN_ONLY
@@ -216,8 +214,8 @@ class _SchedulingCycle:
         namespace: str,
     ) -> tuple[tuple[MissingProfile, ...], tuple[MissingProfile, ...]]:
         """Return the profiles that block planning, and the same plus those to measure ahead on pool nodes."""
-        unmeasured = self._cluster.given_up.get(namespace, {})
-        there, pairs = self._cluster.own_pods.get(namespace, {}), self._pairs(record, spec, terms)
+        unmeasured = self._cluster.profiling_failures.get(namespace, {})
+        there, pairs = self._cluster.managed_pods.get(namespace, {}), self._pairs(record, spec, terms)
 
         def lacking(devices: tuple[Device, ...]) -> tuple[MissingProfile, ...]:
             return find_missing_profiles(spec, digests, devices, table, unmeasured, there, pairs)
@@ -236,7 +234,10 @@ class _SchedulingCycle:
         known: ProfileTable,
     ) -> tuple[MissingProfile, ...]:
         """Return the fusion costs that the ensemble's profiles lack."""
-        given_up, pods = self._cluster.given_up.get(namespace, {}), self._cluster.own_pods.get(namespace, {})
+        given_up, pods = (
+            self._cluster.profiling_failures.get(namespace, {}),
+            self._cluster.managed_pods.get(namespace, {}),
+        )
         return find_missing_fusion_costs(spec, digests, offer.kinds, known, given_up, pods)
 
     def _demand(
@@ -265,7 +266,7 @@ class _SchedulingCycle:
             rolling_back: Whether a rollback is in effect.
             measuring: Whether a profile that a replacement plan may need is still being measured.
         """
-        pods, refused = self._of_owner[record.uid], self._cluster.refused.get(record.uid, {})
+        pods, refused = self._of_owner[record.uid], self._cluster.rejections.get(record.uid, {})
         avoid, alone = self._places(frozenset(refused) - {NO_SURGE}), NO_SURGE in refused
         granted = self._memory.granted(record.uid)
         last = granted[1] if granted is not None and granted[0] == edition and not (alone and pods) else None
@@ -274,10 +275,10 @@ class _SchedulingCycle:
         holding = find_held_devices(pods, last, revision, edition, back=back or alone, anew=alone, copies=lost)
         held = holding.copies
         news = held if last is None else {}  # the cache already covers granted replicas
-        left = self._cluster.left.get(key[0], {})
+        left = self._cluster.quota_left.get(key[0], {})
         latest = sorted(pods, key=lambda pod: (pod.created, pod.reached))
         planned_by = {pod.copy: pod.reached for pod in latest if pod.serving and pod.edition == edition}
-        seen = self._cluster.reached.get(record.uid, ())
+        seen = self._cluster.state.reached.get(record.uid, ())
         return Demand(
             key=key,
             record=record,
@@ -387,7 +388,7 @@ class _SchedulingCycle:
         """Assign a free device, if there is one, to each missing profile."""
         bench, asked = ProfilingDevices(left), dict[ObjectKey, NodeConstraints]()
         for key, decision in self._decisions.items():
-            spec = self._memory.spec_of(self._cluster.ensembles[key])
+            spec = self._memory.spec_of(self._cluster.state.ensembles[key])
             if isinstance(spec, str) or spec.devices.simulated or not (decision.missing or decision.beside):
                 continue
             terms = asked[key] = self._terms(key, spec)
@@ -415,7 +416,7 @@ class _SchedulingCycle:
         claims = {*list_ensemble_claims(spec), *([self._memory.cache_claim] if self._memory.cache_claim else [])}
         found = [volume for claim in sorted(claims) if (volume := self._cluster.volumes.get((key[0], claim)))]
         reaches = [volume.reach for volume in found if volume.reach is not None]
-        ready = [pod for pod in self._of_owner[self._cluster.ensembles[key].uid] if pod.serving and pod.ready]
+        ready = [pod for pod in self._of_owner[self._cluster.state.ensembles[key].uid] if pod.serving and pod.ready]
         if homes := sorted({d.node for pod in ready for d in pod.devices if d.kind is not DeviceKind.SIMULATED}):
             reaches += [restrict_to_nodes(volume.name, homes) for volume in found if volume.one_node]
         return build_constraints(spec, tuple(reaches))
@@ -430,7 +431,9 @@ class _SchedulingCycle:
         )
         notes = [f"{node.name}: {note}" for node in self._inventory.nodes for note in node.notes]
         return ClusterOverview(
-            dict(tally), (*([self._cluster.fault] if self._cluster.fault else []), *notes), self._memory.learnt
+            dict(tally),
+            (*([self._cluster.static_error] if self._cluster.static_error else []), *notes),
+            self._memory.learnt,
         )
 
 
@@ -454,17 +457,7 @@ class Scheduler:
         """
         self._memory = SchedulerCache(gpu_reserve_bytes, dra_drivers, platforms, cache_claim)
 
-    def __call__(self, state: State, until: float) -> dict[Any, Any]:
+    def __call__(self, state: ClusterState, deadline: float) -> Decisions:
         """Run one cycle. Planning stops at `deadline`, on the monotonic clock."""
-        self._memory.plan_until(until)
-        return _SchedulingCycle(self._memory, ClusterState(state)).run()
-
-
-def make_decider(
-    gpu_reserve_bytes: int,
-    dra_drivers: Mapping[str, DriverSchema],
-    platforms: Collection[str] = LINUX,
-    cache_claim: str = "",
-) -> Scheduler:
-    """Unused."""
-    return Scheduler(gpu_reserve_bytes, dra_drivers, platforms, cache_claim)
+        self._memory.plan_until(deadline)
+        return _SchedulingCycle(self._memory, ClusterIndex(state)).run()

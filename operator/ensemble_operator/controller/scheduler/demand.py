@@ -27,6 +27,8 @@ from ensemble_operator.planner.plan import Plan
 from ensemble_operator.planner.problem import Problem
 from ensemble_runtime.config import DeviceKind
 
+_MAX_ATTEMPTS = 3
+
 
 @dataclass(frozen=True, slots=True)
 class AdoptedPod:
@@ -312,9 +314,6 @@ def _resolve_plan(plan: Plan, came: Mapping[str, str]) -> Plan:
 
 def _resolve_device(device: Device, came: Mapping[str, str]) -> Device:
     return replace(device, node=came[device.node], awaits=()) if device.node in came else device
-
-
-_MAX_ATTEMPTS = 3
 
 
 @dataclass(frozen=True, slots=True)

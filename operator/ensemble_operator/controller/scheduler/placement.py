@@ -44,6 +44,8 @@ _MAX_CANDIDATES = 4
 _NEAR_BEST = 0.8
 """Fraction of the best score that is acceptable if a choice spreads replicas or packs nodes better."""
 
+_Offers = Mapping[str, Offer]
+
 
 def sample_devices(inventory: Inventory, terms: NodeConstraints, ledger: Ledger | None = None) -> tuple[Device, ...]:
     """Return one device of each class that an ensemble may use, free or not. Its members need profiles on these.
@@ -414,9 +416,6 @@ def can_improve(request: DeviceRequest, ledger: Ledger, placed: ReplicaPlacement
     if len(placed.devices) < request.most and sum(useful.values()) > len(placed.devices):
         return True
     return max(worth[kind] for kind in useful) > min((worth.get(kind, 0.0) for kind in has), default=0.0)
-
-
-_Offers = Mapping[str, Offer]
 
 
 def place_replica(

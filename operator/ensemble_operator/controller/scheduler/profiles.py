@@ -5,11 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import Any
 
 from ensemble_operator.api.ensemble import EnsembleSpec
 from ensemble_operator.api.profile import ModelProfile
-from ensemble_operator.controller.decision import ClusterState, Decision, DeviceSupply, MissingProfile, ProfileKey
+from ensemble_operator.controller.decision import (
+    ClusterIndex,
+    Decision,
+    DeviceSupply,
+    MissingProfile,
+    ObjectKey,
+    ProfileKey,
+)
 from ensemble_operator.controller.kube.records import EnsembleRecord, ManagedPod, awaited_pool
 from ensemble_operator.controller.scheduler.ledger import Ledger
 from ensemble_operator.controller.scheduler.placement import sample_devices
@@ -26,6 +32,11 @@ from ensemble_operator.planner.pairs import pair_type, possible_pair_types
 from ensemble_operator.profiles.table import ProfileTable, parse_model_profiles
 from ensemble_runtime.config import DeviceKind
 from ensemble_runtime.config.sizes import GPU_CELL_BYTES
+
+DevicePair = tuple[Device, Device]
+"""Two devices of one node, the GPU first."""
+_FindMissing = Callable[[tuple[Device, ...]], tuple[MissingProfile, ...]]
+"""Returns the profiles that an ensemble lacks for these devices."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,14 +100,14 @@ class RowSizes:
     a row size replaces them.
     """
 
-    def __init__(self, cluster: ClusterState, spec_of: Callable[[EnsembleRecord], EnsembleSpec | str]) -> None:
+    def __init__(self, cluster: ClusterIndex, spec_of: Callable[[EnsembleRecord], EnsembleSpec | str]) -> None:
         """Index the ensembles. `parse_spec` returns a spec or its validation error."""
         self._first: dict[tuple[str, str], int] = {}
         """By namespace and model digest, the row size in bytes of the oldest ensemble."""
         asked = {name for name, found in cluster.profiles.items() if any(lacks_row_size(one.document) for one in found)}
-        there = [record for record in cluster.ensembles.values() if record.namespace in asked]
+        there = [record for record in cluster.state.ensembles.values() if record.namespace in asked]
         for record in sorted(there, key=lambda record: (record.created, record.name)):
-            spec, files = spec_of(record), cluster.files[record.namespace]
+            spec, files = spec_of(record), cluster.digests_by_uri[record.namespace]
             if isinstance(spec, str) or spec.devices.simulated:  # these are never profiled
                 continue
             for member in spec.members:
@@ -107,12 +118,6 @@ class RowSizes:
         """Return the row size of an ensemble whose models have these digests."""
         size = spec.row_bytes
         return RowSize(size, frozenset(one for one in digests if self._first.get((namespace, one), size) != size))
-
-
-DevicePair = tuple[Device, Device]
-"""Two devices of one node, the GPU first."""
-Place = tuple[str, str]
-"""Namespace and name of a profiling pod."""
 
 
 def profiling_pod_name(want: ProfileKey, terms: str = "") -> str:
@@ -193,11 +198,11 @@ class ProfilingDevices:
     def __init__(self, left: Ledger) -> None:
         """Assign from `left`, the devices that are neither allocated nor reserved."""
         self._left = left.clone()
-        self._chosen: dict[Place, Device] = {}
-        self._pairs: dict[Place, DevicePair] = {}
+        self._chosen: dict[ObjectKey, Device] = {}
+        self._pairs: dict[ObjectKey, DevicePair] = {}
 
     def device_for(
-        self, place: Place, want: ProfileKey, kinds: Iterable[Device], terms: NodeConstraints
+        self, place: ObjectKey, want: ProfileKey, kinds: Iterable[Device], terms: NodeConstraints
     ) -> Device | None:
         """Return the device for a profiling pod, or None if none is free.
 
@@ -219,7 +224,7 @@ class ProfilingDevices:
         device = self._free(want[1], terms)
         return device if device is not None and not device.awaits else None
 
-    def pair_for(self, place: Place, want: ProfileKey, terms: NodeConstraints) -> DevicePair | None:
+    def pair_for(self, place: ObjectKey, want: ProfileKey, terms: NodeConstraints) -> DevicePair | None:
         """Return the device pair for a profiling pod, or None if none is free or the profile is not for a pair."""
         if place not in self._pairs and (pair := find_free_pairs(self._left, terms).get(want[1])) is not None:
             self._left.take(pair)
@@ -234,10 +239,6 @@ class ProfilingDevices:
                 for device in self._left.draw(name, of_kind, terms):
                     return device
         return None
-
-
-_FindMissing = Callable[[tuple[Device, ...]], tuple[MissingProfile, ...]]
-"""Returns the profiles that an ensemble lacks for these devices."""
 
 
 def is_servable(spec: EnsembleSpec, offer: AvailableDevices) -> bool:
@@ -302,8 +303,8 @@ def find_missing_fusion_costs(
 
 
 def assign_fusion_profiling(
-    decisions: Mapping[Any, Decision], bench: ProfilingDevices, terms: Mapping[Any, NodeConstraints]
-) -> dict[Any, Decision]:
+    decisions: Mapping[ObjectKey, Decision], bench: ProfilingDevices, terms: Mapping[ObjectKey, NodeConstraints]
+) -> dict[ObjectKey, Decision]:
     """Assign a device to one background profile, and return the updated decision by its key.
 
     Only one is measured at a time, so the result is empty while another runs or no device is free.

@@ -19,6 +19,7 @@ from ensemble_operator.controller.kube.records import (
     is_gated,
 )
 from ensemble_operator.controller.rollout.diff import Changes, ObservedObjects, desired_pod_sets
+from ensemble_operator.controller.rollout.strategy import DesiredPodSet
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.gateway_capacity import describe_gateway_bottleneck
 from ensemble_operator.manifests.objects import Owner, hash_json
@@ -26,6 +27,30 @@ from ensemble_operator.manifests.services import make_endpoint_url
 from ensemble_operator.planner.plan import Plan
 
 ConditionStatus = Literal["True", "False", "Unknown"]
+
+_STEADY_REASONS = ("Complete", "Waiting", "Suspended", "PlanOnly")
+"""Reasons of Progressing=False that mean the desired state is reached."""
+_MAX_MESSAGE_LENGTH = 4096
+_STALLED_REASONS = ("UpgradeBlocked", "ProgressDeadlineExceeded", "RolledBack")
+"""Reasons of Progressing=False that need user action."""
+_HEALTHY_STATUS: Mapping[ConditionType, ConditionStatus] = {
+    ConditionType.ACCEPTED: "True",
+    ConditionType.PROFILED: "True",
+    ConditionType.PLANNED: "True",
+    ConditionType.SUSPENDED: "False",
+    ConditionType.DEGRADED: "False",
+    ConditionType.READY: "True",
+    ConditionType.PROGRESSING: "False",
+}
+"""The healthy status of each condition, with causes ordered before their effects."""
+_DRIFT_MESSAGE = (
+    "fewer answers of the cascade than asked for have the whole ensemble's class: its thresholds are wider now, and "
+    "more members are asked; `ensemblectl evaluate --write` finds new ones from rows as they come today"
+)
+_DIGITS = 4
+_LONGEST = 4096
+_MAX_MATRIX_ROWS = 4096  # the CRD's limit; exceeding it would invalidate the whole status
+_ROLLBACK_MESSAGE = "what served before goes on, until the spec is changed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,16 +61,6 @@ class Condition:
     status: ConditionStatus
     reason: str
     message: str = ""
-
-
-DERIVED = (ConditionType.UP_TO_DATE, ConditionType.RECONCILING, ConditionType.STALLED, ConditionType.CONTESTED)
-"""Unused."""
-
-_STEADY_REASONS = ("Complete", "Waiting", "Suspended", "PlanOnly")
-"""Reasons of Progressing=False that mean the desired state is reached."""
-_MAX_MESSAGE_LENGTH = 4096
-_STALLED_REASONS = ("UpgradeBlocked", "ProgressDeadlineExceeded", "RolledBack")
-"""Reasons of Progressing=False that need user action."""
 
 
 def derive_kstatus(aspects: Iterable[Condition]) -> list[Condition]:
@@ -113,26 +128,6 @@ def _observed_generation(aspect: Condition, before: Mapping[str, Any] | None, ge
     if before is not None and before["status"] == "True":
         return int(before.get("observedGeneration", generation))
     return max(0, generation - 1)
-
-
-_HEALTHY_STATUS: Mapping[ConditionType, ConditionStatus] = {
-    ConditionType.ACCEPTED: "True",
-    ConditionType.PROFILED: "True",
-    ConditionType.PLANNED: "True",
-    ConditionType.SUSPENDED: "False",
-    ConditionType.DEGRADED: "False",
-    ConditionType.READY: "True",
-    ConditionType.PROGRESSING: "False",
-}
-"""The healthy status of each condition, with causes ordered before their effects."""
-
-_DRIFT_MESSAGE = (
-    "fewer answers of the cascade than asked for have the whole ensemble's class: its thresholds are wider now, and "
-    "more members are asked; `ensemblectl evaluate --write` finds new ones from rows as they come today"
-)
-_DIGITS = 4
-_LONGEST = 4096
-_MAX_MATRIX_ROWS = 4096  # the CRD's limit; exceeding it would invalidate the whole status
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,9 +205,6 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         kept = ("plan", "rate", "bottleneck", "devices", "nodes", "matrix", "members", "preemptedBy")
         written |= {name: before.get(name) for name in kept}
     return {name: value for name, value in written.items() if value is not None and value != []}
-
-
-_ROLLBACK_MESSAGE = "what served before goes on, until the spec is changed"
 
 
 def condition_statuses(written: Mapping[str, Any]) -> dict[str, str]:
@@ -348,7 +340,7 @@ def _progressing_condition(view: StatusInput) -> Condition:
     return Condition(kind, "True", "Starting", f"{len(ready)} of {len(wanted)} pods are ready")
 
 
-def _desired_sets(view: StatusInput) -> Sequence[Any]:
+def _desired_sets(view: StatusInput) -> Sequence[DesiredPodSet]:
     return desired_pod_sets(view.ensemble, view.decision) if view.ensemble is not None else ()
 
 

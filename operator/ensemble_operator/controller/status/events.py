@@ -21,6 +21,30 @@ from ensemble_operator.controller.status.conditions import StatusInput, compute_
 
 _MAX_MESSAGE_LENGTH = 1024
 
+_HEALTHY_STATUS: Mapping[ConditionType, str] = {
+    ConditionType.ACCEPTED: "True",
+    ConditionType.PROFILED: "True",
+    ConditionType.PLANNED: "True",
+    ConditionType.PROGRESSING: "False",
+    ConditionType.READY: "True",
+    ConditionType.DEGRADED: "False",
+    ConditionType.SUSPENDED: "False",
+    ConditionType.DRIFTED: "False",
+}
+"""The conditions that produce Events, with their healthy status.
+
+The others are derived or affect all ensembles at once.
+"""
+_TRANSIENT_REASONS = {"AwaitingNodes", "Profiling", "SchedulingGated", "Starting", "Waiting"}
+"""Reasons that resolve without intervention."""
+_STARTUP_REASONS = {"NotReady", "FewerCopies"}
+"""Reasons that are transient too, unless the number of ready replicas dropped."""
+_STALLED_REASONS = {"ProgressDeadlineExceeded", "UpgradeBlocked"}
+"""Reasons that mean a rollout has stalled."""
+_PER_MESSAGE_REASONS = {"ApiError", "ProfilingFailed"}
+"""Reasons for which every new message is a separate error, and gets its own Event."""
+_RawCondition = Mapping[str, Any]
+
 
 @dataclass(frozen=True, slots=True)
 class Event:
@@ -81,33 +105,6 @@ class EventDeduplicator:
         while len(self._said) > self._most:
             del self._said[next(iter(self._said))]
         return _build_event_object(ensemble, notice, now, first, count + 1)
-
-
-_HEALTHY_STATUS: Mapping[ConditionType, str] = {
-    ConditionType.ACCEPTED: "True",
-    ConditionType.PROFILED: "True",
-    ConditionType.PLANNED: "True",
-    ConditionType.PROGRESSING: "False",
-    ConditionType.READY: "True",
-    ConditionType.DEGRADED: "False",
-    ConditionType.SUSPENDED: "False",
-    ConditionType.DRIFTED: "False",
-}
-"""The conditions that produce Events, with their healthy status.
-
-The others are derived or affect all ensembles at once.
-"""
-
-_TRANSIENT_REASONS = {"AwaitingNodes", "Profiling", "SchedulingGated", "Starting", "Waiting"}
-"""Reasons that resolve without intervention."""
-_STARTUP_REASONS = {"NotReady", "FewerCopies"}
-"""Reasons that are transient too, unless the number of ready replicas dropped."""
-_STALLED_REASONS = {"ProgressDeadlineExceeded", "UpgradeBlocked"}
-"""Reasons that mean a rollout has stalled."""
-_PER_MESSAGE_REASONS = {"ApiError", "ProfilingFailed"}
-"""Reasons for which every new message is a separate error, and gets its own Event."""
-
-_RawCondition = Mapping[str, Any]
 
 
 def events_for_transitions(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[Event]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -19,6 +18,7 @@ from typing import Any
 import aiohttp
 
 from ensemble_operator.controller.backoff import Backoff
+from ensemble_operator.controller.decision import StageRatios, have_ratios_drifted
 from ensemble_operator.controller.kube.cache import ObjectCache
 from ensemble_operator.controller.kube.records import COMPONENT, ManagedPod
 from ensemble_operator.controller.kube.resources import PODS
@@ -26,29 +26,16 @@ from ensemble_operator.controller.status.conditions import RuntimeStats
 from ensemble_operator.manifests import labels
 from ensemble_operator.manifests.runtime_config import PORT
 
-StageRatios = tuple[float, ...]
-"""The fraction of rows that reaches each cascade stage, decreasing from 1."""
-
 MIN_ROWS = 10_000
 """Minimum number of rows for an estimate of the stage ratios."""
-_MIN_RELATIVE_CHANGE = 0.2
-"""Relative change of a stage's load that justifies replanning."""
-_NOISE_SIGMAS = 8.0
-"""Noise threshold in standard deviations. It is wide because both ratios are samples and a request's rows correlate."""
 _RATIO_DIGITS = 3
 
-
-def have_ratios_drifted(known: Sequence[float], seen: Sequence[float], rows: float = math.inf) -> bool:
-    """Return whether ratios observed over `rows` rows differ from the known ones significantly, and enough to replan.
-
-    Known ratios that are absent or belong to other stages count as 1.
-    """
-    known = known if len(known) == len(seen) else (1.0,) * len(seen)
-    return any(
-        abs(before - now)
-        > max(_MIN_RELATIVE_CHANGE * max(before, now), _NOISE_SIGMAS * math.sqrt(now * (1 - now) / rows))
-        for before, now in zip(known, seen, strict=True)
-    )
+_PERIOD_SECONDS = 60.0
+_TIMEOUT_SECONDS = 2.0
+_MAX_CONCURRENT = 8
+_INITIAL_BACKOFF, _MAX_BACKOFF = 60.0, 3600.0
+_RATE_DIGITS = 2
+logger = logging.getLogger(__name__)
 
 
 class StageRatioTracker:
@@ -95,15 +82,6 @@ class StageRatioTracker:
         for memory, alive in ((self._last, pods), (self._window, ensembles), (self._known, ensembles)):
             for uid in [uid for uid in memory if uid not in alive]:
                 del memory[uid]
-
-
-_PERIOD_SECONDS = 60.0
-_TIMEOUT_SECONDS = 2.0
-_MAX_CONCURRENT = 8
-_INITIAL_BACKOFF, _MAX_BACKOFF = 60.0, 3600.0
-_RATE_DIGITS = 2
-
-logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
