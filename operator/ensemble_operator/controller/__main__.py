@@ -27,7 +27,7 @@ def main() -> None:
 def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="ensemble-operator",
-        description="Looks after the ensembles of a cluster. Its settings are environment variables:",
+        description="Kubernetes operator for InferenceEnsembles, configured by these environment variables:",
         epilog=describe_settings(),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )

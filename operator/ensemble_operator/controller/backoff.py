@@ -21,41 +21,41 @@ class Failure:
 class Backoff:
     """Per-key exponential backoff. Callers pass the time, in seconds of a monotonic clock."""
 
-    def __init__(self, first: float = 1.0, longest: float = 300.0) -> None:
+    def __init__(self, initial: float = 1.0, maximum: float = 300.0) -> None:
         """Start with a delay of `initial` seconds and double it up to `maximum`."""
-        self._first, self._longest = first, longest
+        self._initial, self._maximum = initial, maximum
         self._failures: dict[Hashable, Failure] = {}
-        self._looked = -math.inf
+        self._handled_until = -math.inf
 
-    def failed(self, key: Hashable, message: str, now: float) -> None:
+    def record_failure(self, key: Hashable, message: str, now: float) -> None:
         """Record a failure and start the next, longer delay."""
         count = self._failures[key].count + 1 if key in self._failures else 1
-        pause = min(self._longest, self._first * 2.0 ** min(count - 1, 30))
-        self._failures[key] = Failure(message, count, now + pause)
+        delay = min(self._maximum, self._initial * 2.0 ** min(count - 1, 30))
+        self._failures[key] = Failure(message, count, now + delay)
 
-    def worked(self, key: Hashable) -> None:
+    def reset(self, key: Hashable) -> None:
         """Clear a key's failures after a success."""
         self._failures.pop(key, None)
 
-    def waits(self, key: Hashable, now: float) -> bool:
+    def is_waiting(self, key: Hashable, now: float) -> bool:
         """Return whether the key is in backoff."""
         failure = self._failures.get(key)
         return failure is not None and now < failure.until
 
-    def resting(self, now: float) -> dict[Hashable, str]:
+    def active_errors(self, now: float) -> dict[Hashable, str]:
         """Return the last error of every key that is in backoff."""
         return {key: failure.message for key, failure in self._failures.items() if now < failure.until}
 
-    def told(self, key: Hashable) -> str | None:
+    def last_error(self, key: Hashable) -> str | None:
         """Return the key's last error, or None if it has not failed."""
         return self._failures[key].message if key in self._failures else None
 
-    def look(self, now: float) -> None:
+    def advance(self, now: float) -> None:
         """Mark the delays that have ended by `now` as handled, and drop old failures."""
-        self._looked = now
+        self._handled_until = now
         for key in [k for k, f in self._failures.items() if f.until + _RETENTION_SECONDS < now]:
             del self._failures[key]
 
     def next_due(self) -> float:
         """Return when the next unhandled delay ends, or infinity."""
-        return min((f.until for f in self._failures.values() if f.until > self._looked), default=math.inf)
+        return min((f.until for f in self._failures.values() if f.until > self._handled_until), default=math.inf)

@@ -126,17 +126,17 @@ def _parse_static_inventory(maps: Mapping[ObjectKey, Mapping[str, str]]) -> tupl
 class MissingProfile:
     """A profile that an ensemble needs and that has not been measured."""
 
-    want: ProfileKey
+    key: ProfileKey
     member: str
     device: Device | None
     """A free device to profile on (the first of a pair), or None if there is none."""
-    given_up: str | None = None
+    last_error: str | None = None
     """The error of the last attempt, while retries are in backoff."""
     measuring: bool = False
     """Whether the profiling pod exists."""
-    trouble: str | None = None
+    problem: str | None = None
     """The reason why the profiling pod is not running."""
-    awaits: str | None = None
+    awaited_pool: str | None = None
     """The node pool that has to scale up for the profiling pod."""
     second: Device | None = None
     """The CPU device of a pair."""
@@ -159,7 +159,7 @@ class DeviceSupply:
 class Rollback:
     """A rollback: the current spec did not become ready in time, so an earlier one is served."""
 
-    edition: str
+    spec_revision: str
     """The spec revision that failed."""
     message: str
 
@@ -168,10 +168,10 @@ class Rollback:
 class Decision:
     """The scheduler's result for one ensemble."""
 
-    fault: str | None = None
+    spec_error: str | None = None
     """The validation error of the spec. Running pods keep serving."""
     suspended: bool = False
-    dry: bool = False
+    plan_only: bool = False
     """Whether the plans are only reported, not applied."""
     digests: Mapping[str, str] = field(default_factory=dict)
     """Model digest by member, if known."""
@@ -179,7 +179,7 @@ class Decision:
     """The row size that its models are profiled with."""
     revision: str | None = None
     missing: tuple[MissingProfile, ...] = ()
-    beside: tuple[MissingProfile, ...] = ()
+    background: tuple[MissingProfile, ...] = ()
     """Fusion costs to profile in the background. Planning does not wait for them."""
     plans: Mapping[int, Plan] = field(default_factory=dict)
     """Plan by replica index."""
@@ -196,9 +196,9 @@ class Decision:
     """Node and name of the devices that stranded replicas must release: reassigned, or not the planned type."""
     supply: DeviceSupply = DeviceSupply()
     """Set only while waiting: it changes with every other ensemble and would trigger needless reconciles."""
-    carried: str | None = None
+    effective_spec: str | None = None
     """The spec to apply, as canonical JSON, if it differs from the desired one."""
-    away: frozenset[str] = frozenset()
+    unavailable_nodes: frozenset[str] = frozenset()
     """Nodes of its pods that are deleted or NotReady."""
     rollback: Rollback | None = None
     """Set if the rollout failed. Plans and digests then belong to the last good spec revision."""
@@ -212,7 +212,7 @@ class ClusterOverview:
     """Device count by type and by 'used' or 'free'."""
     notes: tuple[str, ...] = ()
     """Reasons why existing devices are not available."""
-    learnt: str = ""
+    pool_shapes: str = ""
     """The observed node shapes of the pools, serialized so that they survive a restart."""
 
 
@@ -231,7 +231,7 @@ class EnsembleParser:
         """Start with an empty cache."""
         self._known: dict[str, tuple[str, InferenceEnsemble | str]] = {}
 
-    def of(self, record: EnsembleRecord, document: str | None = None) -> InferenceEnsemble | str:
+    def parse(self, record: EnsembleRecord, document: str | None = None) -> InferenceEnsemble | str:
         """Return the ensemble or its validation error. `document` overrides the record's spec."""
         document = record.document if document is None else document
         known = self._known.get(record.uid)
@@ -239,7 +239,7 @@ class EnsembleParser:
             known = self._known[record.uid] = (document, _parse_ensemble(replace(record, document=document)))
         return known[1]
 
-    def forget_all_but(self, uids: Container[str]) -> None:
+    def retain(self, uids: Container[str]) -> None:
         """Drop the entries of all other ensembles."""
         for uid in [uid for uid in self._known if uid not in uids]:
             del self._known[uid]

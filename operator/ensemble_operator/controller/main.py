@@ -40,7 +40,7 @@ from ensemble_operator.controller.kube.resources import (
 from ensemble_operator.controller.kube.watch import (
     build_registry,
     kopf_settings,
-    outlast_errors,
+    restart_watches_on_error,
 )
 from ensemble_operator.controller.metrics import Heartbeat, Metrics, serve_health_and_metrics
 from ensemble_operator.controller.planning_process import PlanningProcess
@@ -77,30 +77,30 @@ async def run(settings: Settings) -> None:
         OperatorError: The CRDs are not installed.
     """
     _configure_logging(settings)
-    metrics, cache, pulse = Metrics(), ObjectCache(), Heartbeat(_LIVENESS_SECONDS)
+    metrics, cache, heartbeat = Metrics(), ObjectCache(), Heartbeat(_LIVENESS_SECONDS)
     reserve, claim = settings.gpu_reserve_mib * _MIB, settings.model_cache_claim
     worker = PlanningProcess(partial(Scheduler, reserve, settings.dra_drivers, settings.platforms, claim))
     async with (
-        connect(partial(_record_request, metrics, pulse)) as kube,
+        connect(partial(_record_request, metrics, heartbeat)) as kube,
         serve_health_and_metrics(
             liveness_port=settings.liveness_port,
             metrics_port=settings.metrics_port,
-            fault=pulse.fault,
+            check=heartbeat.check,
             registry=metrics.registry,
         ) as ports,
     ):
         logger.info("starts", extra={"livenessPort": ports[0], "metricsPort": ports[1]})
-        home, identity = (
+        lease_namespace, identity = (
             settings.lease_namespace or DEFAULT_LEASE_NAMESPACE,
             os.environ.get("HOSTNAME") or socket.gethostname(),
         )
-        election = LeaderElection(kube, identity, settings.namespace, home, pulse.beat)
-        await retry_until_available(election.begin)
-        kube.may_write = election.holds
-        renewal = asyncio.create_task(election.keep())
+        election = LeaderElection(kube, identity, settings.namespace, lease_namespace, heartbeat.beat)
+        await retry_until_available(election.acquire)
+        kube.may_write = election.is_leader
+        renewal = asyncio.create_task(election.renew())
         sources = await retry_until_available(partial(discover_resources, kube, settings))
-        loop = Reconciler(settings, kube, cache, worker, metrics, sources, pulse.beat, election)
-        outlast_errors(loop.relist)
+        loop = Reconciler(settings, kube, cache, worker, metrics, sources, heartbeat.beat, election)
+        restart_watches_on_error(loop.relist)
         try:
             await _run_until_first_exit(
                 kopf.operator(
@@ -111,13 +111,13 @@ async def run(settings: Settings) -> None:
                     namespaces=[settings.namespace] if settings.namespace else [],
                 ),
                 loop.run(),
-                PodObserver(cache, loop.saw).run(),
+                PodObserver(cache, loop.update_stats).run(),
                 monitor_crds(kube, metrics),
                 _await_task(renewal),
             )
         finally:
             worker.close()
-            await election.end()
+            await election.release()
 
 
 async def discover_resources(kube: KubeClient, settings: Settings) -> dict[Resource, str]:
@@ -126,20 +126,20 @@ async def discover_resources(kube: KubeClient, settings: Settings) -> dict[Resou
     Raises:
         OperatorError: The CRDs are not installed.
     """
-    if not await kube.served(ENSEMBLES):
+    if not await kube.is_served(ENSEMBLES):
         raise OperatorError("the API server does not serve inferenceensembles.ensembles.dev/v1alpha1: install the CRDs")
     sources = dict.fromkeys((PROFILES, PODS, ENSEMBLES), "")
     sources |= dict.fromkeys((CONFIG_MAPS, SERVICES, BUDGETS, POLICIES, REVISIONS), PART_OF_SELECTOR)
     for resource in (LIMIT_RANGES, QUOTAS):
-        if await kube.permitted(resource, settings.namespace):
+        if await kube.can_list(resource, settings.namespace):
             sources[resource] = ""
     if not settings.namespace:
         sources[NODES] = ""
-        if await kube.permitted(VOLUMES):
+        if await kube.can_list(VOLUMES):
             sources[VOLUMES] = ""
-        if await kube.served(SLICES):
+        if await kube.is_served(SLICES):
             sources |= {SLICES: "", CLAIMS: "", TEMPLATES: PART_OF_SELECTOR}
-            if await kube.served(TAINT_RULES) and await kube.permitted(TAINT_RULES):
+            if await kube.is_served(TAINT_RULES) and await kube.can_list(TAINT_RULES):
                 sources[TAINT_RULES] = ""
     return sources
 
@@ -149,15 +149,15 @@ def _handle_event(
 ) -> None:
     metrics.events.labels(resource.kind).inc()
     metrics.last_event.labels(resource.kind).set(time.time())
-    take = cache.forget if event["type"] == "DELETED" else cache.observe
-    if take(resource, event["object"]):
-        loop.poke()
+    update = cache.forget if event["type"] == "DELETED" else cache.observe
+    if update(resource, event["object"]):
+        loop.trigger()
 
 
-def _record_request(metrics: Metrics, pulse: Heartbeat, verb: str, kind: str, status: int) -> None:
+def _record_request(metrics: Metrics, heartbeat: Heartbeat, verb: str, kind: str, status: int) -> None:
     """Count a request attempt as a heartbeat too: an unreachable API server is no reason to restart the operator."""
     metrics.request(verb, kind, status)
-    pulse.beat()
+    heartbeat.beat()
 
 
 async def _await_task(task: asyncio.Task[None]) -> None:
@@ -192,7 +192,7 @@ async def monitor_crds(kube: KubeClient, metrics: Metrics) -> None:
     The API server silently prunes fields that its CRDs lack. `helm upgrade` updates the CRDs, but other installation
     methods may not.
     """
-    told: tuple[str, ...] = ()
+    logged: tuple[str, ...] = ()
     while True:
         try:
             missing = await find_missing_crd_fields(kube)
@@ -200,7 +200,7 @@ async def monitor_crds(kube: KubeClient, metrics: Metrics) -> None:
             logger.debug("cannot look at the schemas: %s", error)
         else:
             metrics.outdated.set(len(missing))
-            if missing and missing != told:
+            if missing and missing != logged:
                 logger.warning(
                     "CRDs are older than the operator: the API server drops %s%s; apply the CRDs of this version",
                     ", ".join(missing[:_MAX_LOGGED_FIELDS]),
@@ -208,7 +208,7 @@ async def monitor_crds(kube: KubeClient, metrics: Metrics) -> None:
                     if len(missing) > _MAX_LOGGED_FIELDS
                     else "",
                 )
-            told = missing
+            logged = missing
         await asyncio.sleep(_CRD_CHECK_SECONDS)
 
 
@@ -218,7 +218,7 @@ async def find_missing_crd_fields(kube: KubeClient) -> tuple[str, ...]:
     Raises:
         KubeError: The schemas cannot be read.
     """
-    served = await kube.schemas(ENSEMBLES)
+    served = await kube.get_schemas(ENSEMBLES)
     found: list[str] = []
     for crd in crds().values():
         kind = crd["spec"]["names"]["kind"]
@@ -227,16 +227,16 @@ async def find_missing_crd_fields(kube: KubeClient) -> tuple[str, ...]:
     return tuple(found)
 
 
-def _missing_paths(ours: _Schema, theirs: _Schema, path: str) -> Iterator[str]:
+def _missing_paths(expected: _Schema, served: _Schema, path: str) -> Iterator[str]:
     """Yield the paths that the operator's schema has and the served one lacks."""
-    known = theirs.get("properties", {})
-    for name, field in ours.get("properties", {}).items():
+    known = served.get("properties", {})
+    for name, field in expected.get("properties", {}).items():
         if "." not in path and name in _SERVER_MANAGED_FIELDS:
             continue
         if name in known:
             yield from _missing_paths(field, known[name], f"{path}.{name}")
-        elif known or not theirs.get("x-kubernetes-preserve-unknown-fields"):
+        elif known or not served.get("x-kubernetes-preserve-unknown-fields"):
             yield f"{path}.{name}"
     for inner in ("items", "additionalProperties"):
-        if isinstance(ours.get(inner), Mapping) and isinstance(theirs.get(inner), Mapping):
-            yield from _missing_paths(ours[inner], theirs[inner], f"{path}[]")
+        if isinstance(expected.get(inner), Mapping) and isinstance(served.get(inner), Mapping):
+            yield from _missing_paths(expected[inner], served[inner], f"{path}[]")

@@ -100,24 +100,24 @@ def _set_gauge(gauge: Gauge, tally: Mapping[tuple[str, str], int]) -> None:
 class Heartbeat:
     """Liveness signal of the reconcile loop."""
 
-    def __init__(self, patience: float) -> None:
+    def __init__(self, timeout: float) -> None:
         """Consider the loop stuck after `timeout` seconds without a heartbeat."""
-        self._patience = patience
+        self._timeout = timeout
         self._last = time.monotonic()
 
     def beat(self) -> None:
         """Record a heartbeat."""
         self._last = time.monotonic()
 
-    def fault(self) -> str | None:
+    def check(self) -> str | None:
         """Return the reason why the liveness probe fails, or None."""
-        silent = time.monotonic() - self._last
-        return f"the loop has not turned for {silent:.0f} s" if silent > self._patience else None
+        elapsed = time.monotonic() - self._last
+        return f"the loop has not turned for {elapsed:.0f} s" if elapsed > self._timeout else None
 
 
 @asynccontextmanager
 async def serve_health_and_metrics(
-    *, liveness_port: int, metrics_port: int, fault: Callable[[], str | None], registry: CollectorRegistry
+    *, liveness_port: int, metrics_port: int, check: Callable[[], str | None], registry: CollectorRegistry
 ) -> AsyncIterator[tuple[int, int]]:
     """Serve /healthz and /metrics while the context is open, and yield the two ports.
 
@@ -129,17 +129,17 @@ async def serve_health_and_metrics(
     """
 
     async def healthz(_: web.Request) -> web.Response:
-        problem = fault()
+        problem = check()
         return web.Response(text=problem or "ok", status=500 if problem else 200)
 
     async def metrics(_: web.Request) -> web.Response:
         return web.Response(body=generate_latest(registry), headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     same = liveness_port == metrics_port != 0
-    live, shown = web.Application(), web.Application()
+    live, exporter = web.Application(), web.Application()
     live.add_routes([web.get("/healthz", healthz), *([web.get("/metrics", metrics)] if same else [])])
-    shown.add_routes([web.get("/metrics", metrics)])
-    runners = [web.AppRunner(app, access_log=None) for app in ((live,) if same else (live, shown))]
+    exporter.add_routes([web.get("/metrics", metrics)])
+    runners = [web.AppRunner(app, access_log=None) for app in ((live,) if same else (live, exporter))]
     try:
         for runner, port in zip(runners, (liveness_port, metrics_port), strict=False):
             await runner.setup()

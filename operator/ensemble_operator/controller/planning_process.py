@@ -38,7 +38,7 @@ class Delta(Generic[K, V]):
     """The changes between two versions of a mapping."""
 
     changed: dict[K, V]
-    gone: tuple[K, ...]
+    removed: tuple[K, ...]
 
 
 def compute_delta(before: Mapping[K, V], now: Mapping[K, V]) -> Delta[K, V]:
@@ -54,7 +54,7 @@ def _is_unchanged(a: object, b: object) -> bool:
 
 def apply_delta(mapping: dict[K, V], delta: Delta[K, V]) -> None:
     """Update a mapping in place."""
-    for key in delta.gone:
+    for key in delta.removed:
         mapping.pop(key, None)
     mapping.update(delta.changed)
 
@@ -66,7 +66,7 @@ def diff_fields(before: Message, now: Message) -> dict[str, object]:
         old, new = getattr(before, field.name), getattr(now, field.name)
         if isinstance(new, Mapping):
             delta = compute_delta(old, new)
-            if delta.changed or delta.gone:
+            if delta.changed or delta.removed:
                 changes[field.name] = delta
         elif old != new:
             changes[field.name] = new
@@ -90,9 +90,9 @@ class DecisionError(EnsembleError):
 class PlanningProcess:
     """Handle of the child process that runs the scheduler."""
 
-    def __init__(self, make: Callable[[], Decide]) -> None:
+    def __init__(self, factory: Callable[[], Decide]) -> None:
         """Store the scheduler's factory, which must be picklable. The process starts on first use."""
-        self._make = make
+        self._factory = factory
         self._process: multiprocessing.process.BaseProcess | None = None
         self._connection: Connection | None = None
         self._state, self._decisions = ClusterState(), Decisions()
@@ -108,13 +108,13 @@ class PlanningProcess:
             DecisionError: The process failed, died or timed out.
         """
         try:
-            return await asyncio.to_thread(self._ask, state, seconds)
+            return await asyncio.to_thread(self._exchange, state, seconds)
         except (OSError, EOFError) as error:
             self.close()
             raise DecisionError(f"the planning process ended: {error or type(error).__name__}") from None
 
-    def _ask(self, state: ClusterState, seconds: float) -> Decisions:
-        connection = self._started()
+    def _exchange(self, state: ClusterState, seconds: float) -> Decisions:
+        connection = self._ensure_started()
         connection.send((diff_fields(self._state, state), seconds))
         self._state = state
         if not connection.poll(seconds + _GRACE_SECONDS):
@@ -122,21 +122,21 @@ class PlanningProcess:
             raise DecisionError(
                 f"planning did not end within {seconds + _GRACE_SECONDS:.0f} s; its process is replaced"
             )
-        answer = connection.recv()
-        if isinstance(answer, str):
+        response = connection.recv()
+        if isinstance(response, str):
             self.close()
-            raise DecisionError(f"planning failed: {answer}")
-        self._decisions = patch_fields(self._decisions, answer)
+            raise DecisionError(f"planning failed: {response}")
+        self._decisions = patch_fields(self._decisions, response)
         return self._decisions
 
-    def _started(self) -> Connection:
+    def _ensure_started(self) -> Connection:
         if self._connection is None:
-            here, there = multiprocessing.Pipe()
+            parent_end, child_end = multiprocessing.Pipe()
             context = multiprocessing.get_context("spawn")  # a fork would inherit the event loop's sockets
-            self._process = context.Process(target=_serve, args=(there, self._make), daemon=True)
+            self._process = context.Process(target=_serve, args=(child_end, self._factory), daemon=True)
             self._process.start()
-            there.close()
-            self._connection = here
+            child_end.close()
+            self._connection = parent_end
         return self._connection
 
     def close(self) -> None:
@@ -149,10 +149,10 @@ class PlanningProcess:
         self._state, self._decisions = ClusterState(), Decisions()
 
 
-def _serve(connection: Connection, make: Callable[[], Decide]) -> None:
+def _serve(connection: Connection, factory: Callable[[], Decide]) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # on Ctrl-C, the operator stops this process itself
     die_with_spawner()
-    decide, rounds = make(), 0
+    decide, cycles = factory(), 0
     state, sent = ClusterState(), Decisions()
     while True:
         try:
@@ -168,8 +168,8 @@ def _serve(connection: Connection, make: Callable[[], Decide]) -> None:
             continue
         connection.send(diff_fields(sent, decisions))
         sent = decisions
-        rounds += 1
-        if rounds % _FULL_GC_INTERVAL == 0:
+        cycles += 1
+        if cycles % _FULL_GC_INTERVAL == 0:
             gc.unfreeze()
             gc.collect()
         gc.freeze()

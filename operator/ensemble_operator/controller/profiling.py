@@ -42,7 +42,7 @@ Object = dict[str, Any]
 class ErrorCallback(Protocol):
     """Receives the API errors of profiling actions."""
 
-    def __call__(self, place: ObjectKey, error: KubeError, *, pod: bool) -> None:
+    def __call__(self, pod_key: ObjectKey, error: KubeError, *, pod: bool) -> None:
         """Handle an error. `pod` is true if the pod or one of its dependencies could not be created."""
 
 
@@ -71,7 +71,7 @@ class ProfilingDeletion:
 class ProfilingActions:
     """The writes of one cycle, in order: store, apply, delete."""
 
-    keep: tuple[tuple[ObjectKey, Object], ...]
+    store: tuple[tuple[ObjectKey, Object], ...]
     """ModelProfiles, each with the key of the pod that measured it."""
     apply: tuple[Object, ...]
     delete: tuple[ProfilingDeletion, ...]
@@ -83,21 +83,25 @@ class ProfilingManager:
     def __init__(self) -> None:
         self.backoff = Backoff(_INITIAL_BACKOFF, _MAX_BACKOFF)
 
-    def given_up(self, now: float) -> dict[ObjectKey, str]:
+    def failures(self, now: float) -> dict[ObjectKey, str]:
         """Return the last error of every profiling pod that is in backoff."""
-        return {place: told for place, told in self.backoff.resting(now).items() if isinstance(place, tuple)}
+        return {
+            pod_key: last_error
+            for pod_key, last_error in self.backoff.active_errors(now).items()
+            if isinstance(pod_key, tuple)
+        }
 
-    def refused(self, place: ObjectKey, message: str, now: float) -> None:
+    def record_failure(self, pod_key: ObjectKey, message: str, now: float) -> None:
         """Record that a pod could not be created."""
-        self.backoff.failed(place, message, now)
+        self.backoff.record_failure(pod_key, message, now)
 
-    def actions(
+    def next_actions(
         self,
         waiting: Iterable[ProfilingRequest],
         cache: ObjectCache,
         settings: PodSettings,
         now: float,
-        elsewhere: Container[str] = (),
+        foreign_namespaces: Container[str] = (),
     ) -> ProfilingActions:
         """Return the objects to store, apply and delete in this cycle.
 
@@ -108,46 +112,48 @@ class ProfilingManager:
             now: Seconds of a monotonic clock.
             foreign_namespaces: Namespaces that another operator manages.
         """
-        there = {
-            place: record.own
-            for place, record in cache.all(PODS).items()
+        existing = {
+            pod_key: record.own
+            for pod_key, record in cache.all(PODS).items()
             if record.own is not None
             and record.own.labels.get(COMPONENT) == labels.PROFILER
-            and place[0] not in elsewhere
+            and pod_key[0] not in foreign_namespaces
         }
-        wanted, apply = self._wanted(
-            waiting, there, lambda namespace: namespace_pod_settings(namespace, settings, cache), now
+        wanted, apply = self._desired_pods(
+            waiting, existing, lambda namespace: namespace_pod_settings(namespace, settings, cache), now
         )
         nodes = {name: node for (_, name), node in cache.all(NODES).items()}
-        keep: list[tuple[ObjectKey, Object]] = []
+        store: list[tuple[ObjectKey, Object]] = []
         delete: list[ProfilingDeletion] = []
-        for place, pod in sorted(there.items()):
+        for pod_key, pod in sorted(existing.items()):
             if _is_lost(pod, nodes):
-                delete.append(ProfilingDeletion(PODS, *place, pod.uid, lost=True))
+                delete.append(ProfilingDeletion(PODS, *pod_key, pod.uid, lost=True))
                 # The template is immutable and names a device of that node, so a retry needs a new one.
-                claim = cache.get(TEMPLATES, *place)
-                delete += [ProfilingDeletion(TEMPLATES, *place, claim.uid)] if claim is not None else []
+                claim = cache.get(TEMPLATES, *pod_key)
+                delete += [ProfilingDeletion(TEMPLATES, *pod_key, claim.uid)] if claim is not None else []
                 continue
             if pod.deleting:
                 continue
             if pod.done:
-                keep += [(place, body) for body in self._results(place, pod, wanted.get(place), cache, now)]
-            elif place in wanted:
+                store += [
+                    (pod_key, body) for body in self._collect_results(pod_key, pod, wanted.get(pod_key), cache, now)
+                ]
+            elif pod_key in wanted:
                 continue
-            delete.append(ProfilingDeletion(PODS, *place, pod.uid))
+            delete.append(ProfilingDeletion(PODS, *pod_key, pod.uid))
         for resource in (CONFIG_MAPS, TEMPLATES):
-            for place, child in sorted(cache.all(resource).items()):
-                if place[0] in elsewhere:
+            for pod_key, child in sorted(cache.all(resource).items()):
+                if pod_key[0] in foreign_namespaces:
                     continue
-                if _is_profiling_object(child) and place not in there and place not in wanted:
-                    seen = cache.get(resource, *place)
-                    delete += [ProfilingDeletion(resource, *place, seen.uid)] if seen is not None else []
-        return ProfilingActions(tuple(keep), tuple(apply), tuple(delete))
+                if _is_profiling_object(child) and pod_key not in existing and pod_key not in wanted:
+                    seen = cache.get(resource, *pod_key)
+                    delete += [ProfilingDeletion(resource, *pod_key, seen.uid)] if seen is not None else []
+        return ProfilingActions(tuple(store), tuple(apply), tuple(delete))
 
-    def _wanted(
+    def _desired_pods(
         self,
         waiting: Iterable[ProfilingRequest],
-        there: Mapping[ObjectKey, ManagedPod],
+        existing: Mapping[ObjectKey, ManagedPod],
         settings: Callable[[str], PodSettings],
         now: float,
     ) -> tuple[dict[ObjectKey, tuple[ProfilingRequest, MissingProfile]], list[Object]]:
@@ -155,16 +161,16 @@ class ProfilingManager:
         wanted: dict[ObjectKey, tuple[ProfilingRequest, MissingProfile]] = {}
         apply: list[Object] = []
         for one in waiting:
-            for missing in (*one.decision.missing, *one.decision.beside):
-                place = (one.record.namespace, missing.pod)
-                if place in wanted or missing.given_up is not None:
+            for missing in (*one.decision.missing, *one.decision.background):
+                pod_key = (one.record.namespace, missing.pod)
+                if pod_key in wanted or missing.last_error is not None:
                     continue
-                if missing.known and self._in_vain(place, there.get(place), now):
+                if missing.known and self._is_postponed(pod_key, existing.get(pod_key), now):
                     continue
-                if place in there:
-                    wanted[place] = (one, missing)
+                if pod_key in existing:
+                    wanted[pod_key] = (one, missing)
                 elif missing.device is not None:
-                    wanted[place] = (one, missing)
+                    wanted[pod_key] = (one, missing)
                     member = next(m for m in one.ensemble.spec.members if m.name == missing.member)
                     digest = one.decision.digests.get(missing.member)
                     apply += build_profiling_objects(
@@ -179,36 +185,36 @@ class ProfilingManager:
                     )
         return wanted, apply
 
-    def _in_vain(self, place: ObjectKey, pod: ManagedPod | None, now: float) -> bool:
+    def _is_postponed(self, pod_key: ObjectKey, pod: ManagedPod | None, now: float) -> bool:
         """Return whether background profiling is in backoff. A pod that cannot run starts one, to free its devices."""
-        if pod is not None and pod.trouble is not None and not pod.done and not self.backoff.waits(place, now):
-            self._put_off(place, pod.trouble, now)
-        return self.backoff.waits(place, now)
+        if pod is not None and pod.problem is not None and not pod.done and not self.backoff.is_waiting(pod_key, now):
+            self._postpone(pod_key, pod.problem, now)
+        return self.backoff.is_waiting(pod_key, now)
 
-    def _put_off(self, place: ObjectKey, why: str, now: float) -> None:
+    def _postpone(self, pod_key: ObjectKey, reason: str, now: float) -> None:
         """Retry background profiling later, and log the reason, since no condition reports it."""
-        self.backoff.failed(place, why, now)
-        logger.warning("measures what a member costs as a fold later: %s", why, extra={"pod": "/".join(place)})
+        self.backoff.record_failure(pod_key, reason, now)
+        logger.warning("measures what a member costs as a fold later: %s", reason, extra={"pod": "/".join(pod_key)})
 
-    def _results(
+    def _collect_results(
         self,
-        place: ObjectKey,
+        pod_key: ObjectKey,
         pod: ManagedPod,
         wanted: tuple[ProfilingRequest, MissingProfile] | None,
         cache: ObjectCache,
         now: float,
     ) -> list[Object]:
         """Return the ModelProfiles from a finished pod, or record a failure if it produced none."""
-        message = pod.ended.message if pod.ended is not None else pod.trouble or "it ended without a word"
+        message = pod.ended.message if pod.ended is not None else pod.problem or "it ended without a word"
         try:
             profiles = parse_profiles(message)
         except ValueError:
             profiles = ()
         if not profiles:
-            beside = wanted is not None and wanted[1].known
-            (self._put_off if beside else self.backoff.failed)(place, message, now)
+            is_background = wanted is not None and wanted[1].known
+            (self._postpone if is_background else self.backoff.record_failure)(pod_key, message, now)
             return []
-        self.backoff.worked(place)
+        self.backoff.reset(pod_key)
         uri = partition = None
         rows = _annotated_rows(pod, profiles)
         if wanted is not None:
@@ -216,15 +222,15 @@ class ProfilingManager:
             rows = one.decision.rows or rows
             member = next(m for m in one.ensemble.spec.members if m.name == missing.member)
             uri = None if member.model.sha256 else member.model.uri
-            partition = missing.want[-1]
+            partition = missing.key[-1]
         # A pair's profile needs the partition objective, which only the requesting ensemble provides.
         kept = [replace(profile, partition=partition) for profile in profiles]
         kept = [profile for profile in kept if profile.partition or not is_pair(profile.device_type)]
-        return [_merge_with_stored(cache, place[0], profile, rows, uri) for profile in kept]
+        return [_merge_with_stored(cache, pod_key[0], profile, rows, uri) for profile in kept]
 
 
 def with_api_errors(
-    decisions: Mapping[ObjectKey, Decision], told: Callable[[ObjectKey], str | None]
+    decisions: Mapping[ObjectKey, Decision], last_error: Callable[[ObjectKey], str | None]
 ) -> dict[ObjectKey, Decision]:
     """Return the decisions with API errors attached to the missing profiles that they affect.
 
@@ -235,10 +241,10 @@ def with_api_errors(
     found = dict(decisions)
     for key, decision in decisions.items():
         missing = decision.missing
-        refusals = {one.pod: why for one in missing if (why := told((key[0], one.pod))) is not None}
-        if refusals:
-            troubled = (replace(m, trouble=f"ApiError: {refusals[m.pod]}") if m.pod in refusals else m for m in missing)
-            found[key] = replace(decision, missing=tuple(troubled))
+        errors = {one.pod: reason for one in missing if (reason := last_error((key[0], one.pod))) is not None}
+        if errors:
+            annotated = (replace(m, problem=f"ApiError: {errors[m.pod]}") if m.pod in errors else m for m in missing)
+            found[key] = replace(decision, missing=tuple(annotated))
     return found
 
 
@@ -262,10 +268,10 @@ def _merge_with_stored(
     before = parse_model_profiles(select_profiles((record.document for record in records), rows or RowSize(0))).get(
         *get_key(profile)
     )
-    both = merge_profiles(before, profile) if before is not None else profile
-    whole = both if len(both.points) <= MAX_BATCH_SIZES else profile
+    merged = merge_profiles(before, profile) if before is not None else profile
+    result = merged if len(merged.points) <= MAX_BATCH_SIZES else profile
     # Keep a stored URI, since unpinned members may resolve their digest by it.
-    return build_model_profile(namespace, whole, row_bytes, uri or next((r.uri for r in records if r.uri), None))
+    return build_model_profile(namespace, result, row_bytes, uri or next((r.uri for r in records if r.uri), None))
 
 
 def build_model_profile(namespace: str, profile: Profile, row_bytes: int | None, uri: str | None) -> Object:
@@ -316,8 +322,8 @@ def _is_lost(pod: ManagedPod, nodes: Mapping[str, NodeRecord]) -> bool:
         return False
     if any(device.awaits for device in held):
         return False  # the pod waits for a scale-up
-    home = pod.node or next((device.node for device in held), "")
-    node = nodes.get(home)
+    node_name = pod.node or next((device.node for device in held), "")
+    node = nodes.get(node_name)
     return node is None or not node.ready or (node.cordoned and not pod.node)
 
 
@@ -328,9 +334,9 @@ def _is_profiling_object(child: ChildRecord) -> bool:
 async def apply_profiling_actions(
     actions: ProfilingActions,
     writer: ObjectWriter,
-    refused: ErrorCallback,
-    rests: Callable[[ObjectKey], bool],
-    allowance: DeletionBudget | None = None,
+    on_error: ErrorCallback,
+    in_backoff: Callable[[ObjectKey], bool],
+    budget: DeletionBudget | None = None,
 ) -> None:
     """Execute the actions, and continue after API errors.
 
@@ -341,30 +347,30 @@ async def apply_profiling_actions(
         in_backoff: Whether the writes for a profiling pod are in backoff.
         budget: Limits the deletions. None allows no deletion.
     """
-    unkept: set[ObjectKey] = set()
-    for place, body in actions.keep:
-        if rests(place):
+    unstored: set[ObjectKey] = set()
+    for pod_key, body in actions.store:
+        if in_backoff(pod_key):
             continue
         try:
             await writer.apply(body)
         except KubeError as error:
-            unkept.add(place)  # keep the pod until its result is stored
-            refused(place, error, pod=False)
+            unstored.add(pod_key)  # keep the pod until its result is stored
+            on_error(pod_key, error, pod=False)
     for body in actions.apply:
         try:
             await writer.apply(body)
         except KubeError as error:
-            refused((body["metadata"]["namespace"], body["metadata"]["name"]), error, pod=True)
-    if allowance is None:
+            on_error((body["metadata"]["namespace"], body["metadata"]["name"]), error, pod=True)
+    if budget is None:
         return
-    places = {(removed.namespace, removed.name) for removed in actions.delete}
-    held = unkept | {place for place in places if rests(place)}
+    pod_keys = {(removed.namespace, removed.name) for removed in actions.delete}
+    held = unstored | {pod_key for pod_key in pod_keys if in_backoff(pod_key)}
     wanted = [removed for removed in actions.delete if (removed.namespace, removed.name) not in held]
-    for removed in wanted[: allowance.take(len(wanted))]:
+    for removed in wanted[: budget.take(len(wanted))]:
         if removed.lost:
             logger.warning("gives up pod %s/%s: its node is away", removed.namespace, removed.name)
         at = removed.resource, removed.namespace, removed.name, removed.uid
         try:
-            await writer.delete(*at, at_once=removed.lost)
+            await writer.delete(*at, immediately=removed.lost)
         except KubeError as error:
-            refused((removed.namespace, removed.name), error, pod=False)
+            on_error((removed.namespace, removed.name), error, pod=False)

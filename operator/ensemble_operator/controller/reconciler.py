@@ -84,9 +84,9 @@ _QUOTA_ERROR = "exceeded quota"
 """Substring of the API server's ResourceQuota error."""
 
 
-async def _run_bounded(most: int, jobs: Iterable[Awaitable[None]]) -> None:
+async def _run_bounded(limit: int, jobs: Iterable[Awaitable[None]]) -> None:
     """Run all jobs, at most `limit` at a time."""
-    free = asyncio.Semaphore(most)
+    free = asyncio.Semaphore(limit)
 
     async def one(job: Awaitable[None]) -> None:
         async with free:
@@ -111,7 +111,7 @@ class EnsembleSnapshot:
 
     record: EnsembleRecord
     decision: Decision
-    there: ObservedObjects
+    existing: ObservedObjects
     observed: RuntimeStats
     contested: str | None = None
     """Names a second operator that would manage the ensemble."""
@@ -148,9 +148,9 @@ def take_snapshots(
             children[child.owner][resource, name] = child
             if is_edited((resource, namespace, name), child):
                 edited[child.owner].add((resource, name))
-    editions: dict[str, list[SpecRevisionRecord]] = defaultdict(list)
-    for _, edition in sorted(cache.all(REVISIONS).items()):
-        editions[edition.owner].append(edition)
+    spec_revisions: dict[str, list[SpecRevisionRecord]] = defaultdict(list)
+    for _, spec_revision in sorted(cache.all(REVISIONS).items()):
+        spec_revisions[spec_revision.owner].append(spec_revision)
     snapshots = []
     for key, record in sorted(cache.all(ENSEMBLES).items()):
         decision = decisions.get(key)
@@ -158,8 +158,8 @@ def take_snapshots(
         if decision is not None and fresh and not record.deleting:
             uid = record.uid
             own = pods.get(uid, {}), children.get(uid, {}), frozenset(edited.get(uid, ()))
-            there = ObservedObjects(*own, tuple(editions.get(uid, ())))
-            snapshots.append(EnsembleSnapshot(record, decision, there, observed.get(uid, RuntimeStats()), contested))
+            existing = ObservedObjects(*own, tuple(spec_revisions.get(uid, ())))
+            snapshots.append(EnsembleSnapshot(record, decision, existing, observed.get(uid, RuntimeStats()), contested))
     return snapshots
 
 
@@ -174,20 +174,20 @@ class PoolStore:
         self._tried = ""
 
     @property
-    def kept(self) -> str:
+    def stored(self) -> str:
         """The stored shapes, or an empty string."""
         return _config_map_data(self._cache, self._namespace, self._name).get(_POOL_STORE_KEY, "")
 
-    async def keep(self, learnt: str) -> None:
+    async def store(self, pool_shapes: str) -> None:
         """Store the shapes if they changed. A failed write is not retried until they change again."""
-        if not learnt or not self._namespace or learnt in (self.kept, self._tried):
+        if not pool_shapes or not self._namespace or pool_shapes in (self.stored, self._tried):
             return
-        self._tried = learnt
-        marks = {"app.kubernetes.io/part-of": "ensembles"}
-        metadata = {"name": self._name, "namespace": self._namespace, "labels": marks}
+        self._tried = pool_shapes
+        metadata_labels = {"app.kubernetes.io/part-of": "ensembles"}
+        metadata = {"name": self._name, "namespace": self._namespace, "labels": metadata_labels}
         try:
             await self._writer.apply(
-                {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {_POOL_STORE_KEY: learnt}}
+                {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {_POOL_STORE_KEY: pool_shapes}}
             )
         except KubeError as error:
             logger.warning("cannot keep what was learnt of node pools: %s", error)
@@ -220,7 +220,7 @@ class Reconciler:
             election: The leader election, or None if there are no other operators.
         """
         self._election = election or LeaderElection(kube, "")
-        self._election.changed = self.poke
+        self._election.on_change = self.trigger
         self._settings, self._kube, self._cache = settings, kube, cache
         self._worker, self._metrics, self._sources, self._beat = worker, metrics, sources, beat
         self._pod_settings = PodSettings(
@@ -233,32 +233,32 @@ class Reconciler:
             user=USER if settings.user_ids == "Fixed" else None,
         )
         self._dirty = asyncio.Event()
-        self._first, self._stale = True, False
+        self._is_first_cycle, self._stale = True, False
         self._done: dict[str, EnsembleSnapshot] = {}
-        self._acted: dict[str, float] = {}
+        self._reconciled_at: dict[str, float] = {}
         self._due: dict[str, float] = {}
-        self._writer = ObjectWriter(kube, cache, self.poke)
-        self._pool_notes = PoolStore(settings, cache, self._writer)
+        self._writer = ObjectWriter(kube, cache, self.trigger)
+        self._pool_store = PoolStore(settings, cache, self._writer)
         self._reporter = StatusReporter(kube, cache)
         self._parsed, self._profiling = EnsembleParser(), ProfilingManager()
-        self._backoff, self._refusals = Backoff(), NodeRejections(settings.node_patience_seconds)
+        self._backoff, self._rejections = Backoff(), NodeRejections(settings.node_patience_seconds)
         self._observed: dict[str, RuntimeStats] = {}
-        self._resting = (self._backoff, self._profiling.backoff, self._refusals)
+        self._timers = (self._backoff, self._profiling.backoff, self._rejections)
 
-    def poke(self) -> None:
+    def trigger(self) -> None:
         """Request a reconcile cycle."""
         self._dirty.set()
 
     def relist(self) -> None:
         """Request a full relist, after a watch was interrupted."""
         self._stale = True
-        self.poke()
+        self.trigger()
 
-    def saw(self, uid: str, observed: RuntimeStats) -> None:
+    def update_stats(self, uid: str, observed: RuntimeStats) -> None:
         """Store the runtime statistics of an ensemble, and trigger a cycle if they changed."""
         if self._observed.get(uid) != observed:
             self._observed[uid] = observed
-            self.poke()
+            self.trigger()
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -271,13 +271,13 @@ class Reconciler:
             except DecisionError as error:
                 self._metrics.errors.labels("decision").inc()
                 logger.error("no decision: %s", error)
-                self._backoff.failed("decision", str(error), time.monotonic())
+                self._backoff.record_failure("decision", str(error), time.monotonic())
             except KubeError as error:
                 self._metrics.errors.labels("api").inc()
                 logger.warning("reconcile cycle aborted: %s", error)
-                self._backoff.failed("cycle", str(error), time.monotonic())
+                self._backoff.record_failure("cycle", str(error), time.monotonic())
             self._beat()
-            await self._rest(listed + self._settings.resync_seconds)
+            await self._wait_for_work(listed + self._settings.resync_seconds)
             if self._stale or time.monotonic() >= listed + self._settings.resync_seconds:
                 self._stale, listed = False, time.monotonic()
                 try:
@@ -286,13 +286,13 @@ class Reconciler:
                     self._metrics.errors.labels("resync").inc()
                     logger.warning("cannot list everything anew: %s", error)
 
-    async def _rest(self, resync: float) -> None:
+    async def _wait_for_work(self, resync: float) -> None:
         """Sleep until a trigger, the end of a backoff, a progress deadline or the next resync."""
         while True:
-            until = min(resync, self._next_late(), *(rests.next_due() for rests in self._resting))
-            patience = max(0.0, min(until - time.monotonic(), 5.0))
+            until = min(resync, self._next_deadline(), *(timer.next_due() for timer in self._timers))
+            timeout = max(0.0, min(until - time.monotonic(), 5.0))
             try:
-                await asyncio.wait_for(self._dirty.wait(), patience)
+                await asyncio.wait_for(self._dirty.wait(), timeout)
             except TimeoutError:
                 self._beat()
                 if time.monotonic() < until:
@@ -302,7 +302,7 @@ class Reconciler:
             await asyncio.sleep(self._settings.debounce_seconds)
         self._dirty.clear()
 
-    def _next_late(self) -> float:
+    def _next_deadline(self) -> float:
         """Return the earliest future progress deadline, or infinity."""
         now = time.monotonic()
         return min((due for due in self._due.values() if due > now), default=math.inf)
@@ -316,7 +316,7 @@ class Reconciler:
         for resource, selector in self._sources.items():
             found = await self._kube.list(resource, namespace=self._settings.namespace, selector=selector)
             if self._cache.replace(resource, found.items, found.version):
-                self.poke()
+                self.trigger()
             self._beat()
 
     async def cycle(self) -> None:
@@ -326,31 +326,31 @@ class Reconciler:
             DecisionError: Scheduling failed.
         """
         started = time.monotonic()
-        self._backoff.look(started)
-        self._profiling.backoff.look(started)
+        self._backoff.advance(started)
+        self._profiling.backoff.advance(started)
         state = self._collect_state(started)
         with self._metrics.planning.time():
             result = await self._worker.decide(state, self._settings.plan_seconds)
         self._beat()
-        decisions = with_api_errors(result.ensembles, lambda place: self._backoff.told(("profiling", *place)))
-        edited, contested = self._writer.edited, self._election.contested
+        decisions = with_api_errors(result.ensembles, lambda pod_key: self._backoff.last_error(("profiling", *pod_key)))
+        edited, contested = self._writer.is_edited, self._election.contested
         snapshots = take_snapshots(self._cache, decisions, state.ensembles, edited, self._observed, contested)
-        allowance = DeletionBudget(0 if self._first else self._settings.max_pod_changes)
-        waiting = [snapshot for snapshot in snapshots if self._calls(snapshot)]
-        waiting.sort(key=lambda snapshot: self._acted.get(snapshot.record.uid, 0.0))
+        budget = DeletionBudget(0 if self._is_first_cycle else self._settings.max_pod_changes)
+        waiting = [snapshot for snapshot in snapshots if self._needs_reconcile(snapshot)]
+        waiting.sort(key=lambda snapshot: self._reconciled_at.get(snapshot.record.uid, 0.0))
         until = time.monotonic() + _APPLY_SECONDS
-        await _run_bounded(_MAX_CONCURRENT, (self._guarded(snapshot, allowance, until) for snapshot in waiting))
+        await _run_bounded(_MAX_CONCURRENT, (self._reconcile_isolated(snapshot, budget, until) for snapshot in waiting))
         try:
-            await self._measure(snapshots, allowance)
+            await self._run_profiling(snapshots, budget)
         except Exception as error:  # a profiling failure must not affect serving ensembles
             self._metrics.errors.labels("unexpected").inc()
-            self._backoff.failed("measuring", repr(error), time.monotonic())
+            self._backoff.record_failure("measuring", repr(error), time.monotonic())
             logger.exception("an unexpected failure")
-        if self._first or allowance.short:
-            self.poke()
-        self._first = False
-        self._forget()
-        await self._pool_notes.keep(result.overview.learnt)
+        if self._is_first_cycle or budget.exhausted:
+            self.trigger()
+        self._is_first_cycle = False
+        self._prune()
+        await self._pool_store.store(result.overview.pool_shapes)
         self._metrics.show_devices(result.overview.devices)
         self._metrics.show_ensembles(self._reporter.conditions())
         self._metrics.cycles.observe(time.monotonic() - started)
@@ -358,7 +358,7 @@ class Reconciler:
 
     def _collect_state(self, now: float) -> ClusterState:
         """Collect the scheduler's input."""
-        records, foreign = self._cache.all, self._election.elsewhere
+        records, foreign = self._cache.all, self._election.foreign_namespaces
         pods = records(PODS)
         return ClusterState(
             ensembles={key: record for key, record in records(ENSEMBLES).items() if key[0] not in foreign},
@@ -372,10 +372,10 @@ class Reconciler:
             taint_rules=records(TAINT_RULES),
             claims=records(CLAIMS),
             static_inventory=self._read_static_inventory(),
-            profiling_failures=self._profiling.given_up(now),
-            rejections=self._refusals.seen((pod.own for pod in pods.values() if pod.own is not None), now),
+            profiling_failures=self._profiling.failures(now),
+            rejections=self._rejections.update((pod.own for pod in pods.values() if pod.own is not None), now),
             reached={uid: stats.reached for uid, stats in self._observed.items() if stats.reached},
-            pool_shapes=self._pool_notes.kept,
+            pool_shapes=self._pool_store.stored,
         )
 
     def _read_static_inventory(self) -> dict[ObjectKey, Mapping[str, str]]:
@@ -387,53 +387,53 @@ class Reconciler:
         # A namespaced operator cannot read nodes, so it would never see a scale-up finish. It ignores pools.
         return {key: {NODES_KEY: data.get(NODES_KEY, "")} if settings.namespace else data}
 
-    def _calls(self, snapshot: EnsembleSnapshot) -> bool:
+    def _needs_reconcile(self, snapshot: EnsembleSnapshot) -> bool:
         """Return whether the snapshot changed or a progress deadline passed, and the ensemble is not in backoff."""
         uid, now = snapshot.record.uid, time.monotonic()
-        called = self._done.get(uid) != snapshot or self._due.get(uid, math.inf) <= now
-        return called and not self._backoff.waits(uid, now)
+        is_due = self._done.get(uid) != snapshot or self._due.get(uid, math.inf) <= now
+        return is_due and not self._backoff.is_waiting(uid, now)
 
-    async def _guarded(self, snapshot: EnsembleSnapshot, allowance: DeletionBudget, until: float) -> None:
+    async def _reconcile_isolated(self, snapshot: EnsembleSnapshot, budget: DeletionBudget, until: float) -> None:
         """Reconcile one ensemble, and isolate the others from its errors.
 
         After `until`, defer it to the next cycle, so that a burst of a thousand new ensembles does not delay later
         ones.
         """
         if time.monotonic() > until:
-            self.poke()
+            self.trigger()
             return
-        self._acted[snapshot.record.uid] = time.monotonic()
+        self._reconciled_at[snapshot.record.uid] = time.monotonic()
         try:
-            await self._act(snapshot, allowance)
+            await self._reconcile(snapshot, budget)
         except Exception as error:
             self._metrics.errors.labels("unexpected").inc()
-            self._backoff.failed(snapshot.record.uid, repr(error), time.monotonic())
+            self._backoff.record_failure(snapshot.record.uid, repr(error), time.monotonic())
             logger.exception("an unexpected failure", extra=_log_fields(snapshot.record, snapshot.decision))
 
-    async def _act(self, snapshot: EnsembleSnapshot, allowance: DeletionBudget) -> None:
+    async def _reconcile(self, snapshot: EnsembleSnapshot, budget: DeletionBudget) -> None:
         """Advance one ensemble by one rollout step, and write its status."""
         record, uid = snapshot.record, snapshot.record.uid
-        ensemble = self._ensemble(record, snapshot.decision) if snapshot.decision.fault is None else None
+        ensemble = self._effective_ensemble(record, snapshot.decision) if snapshot.decision.spec_error is None else None
         now = Changes()
         if ensemble is not None:
             moment = datetime.now(UTC)
             settings = namespace_pod_settings(record.namespace, self._pod_settings, self._cache)
-            now = compute_changes(record, ensemble, snapshot.decision, snapshot.there, settings, moment)
+            now = compute_changes(record, ensemble, snapshot.decision, snapshot.existing, settings, moment)
         self._due[uid] = time.monotonic() + now.progress.due if now.progress.due is not None else math.inf
         # unproven revisions are rolled back instead
-        if now.progress.late is not None and now.steps.ready_copies and now.proven:
-            self._refusals.beside(uid, now.progress.late, time.monotonic())
-            self.poke()
+        if now.progress.late is not None and now.steps.ready_replicas and now.proven:
+            self._rejections.block_surge(uid, now.progress.late, time.monotonic())
+            self.trigger()
         problem: str | None = None
         complete = written = True
         try:
-            complete = await self._carry_out(snapshot, now, allowance)
+            complete = await self._apply_changes(snapshot, now, budget)
         except KubeError as error:
             problem = str(error)
             if error.status == FORBIDDEN and _QUOTA_ERROR in problem:
-                self._refusals.beside(uid, problem, time.monotonic())
+                self._rejections.block_surge(uid, problem, time.monotonic())
             self._metrics.errors.labels("ensemble").inc()
-            self._backoff.failed(uid, problem, time.monotonic())
+            self._backoff.record_failure(uid, problem, time.monotonic())
             logger.warning("cannot carry out: %s", problem, extra=_log_fields(record, snapshot.decision))
         try:
             await self._reporter.report(
@@ -441,7 +441,7 @@ class Reconciler:
                     record,
                     ensemble,
                     snapshot.decision,
-                    snapshot.there,
+                    snapshot.existing,
                     now,
                     problem,
                     snapshot.observed,
@@ -450,33 +450,33 @@ class Reconciler:
             )
         except KubeError as error:
             self._metrics.errors.labels("status").inc()
-            self._backoff.failed(uid, str(error), time.monotonic())
+            self._backoff.record_failure(uid, str(error), time.monotonic())
             logger.warning("cannot write the status: %s", error, extra=_log_fields(record, snapshot.decision))
             written = False
         self._done.pop(uid, None)
         if problem is None and written:
-            self._backoff.worked(uid)
+            self._backoff.reset(uid)
             if complete:
                 self._done[uid] = snapshot
 
-    async def _carry_out(self, snapshot: EnsembleSnapshot, now: Changes, allowance: DeletionBudget) -> bool:
+    async def _apply_changes(self, snapshot: EnsembleSnapshot, now: Changes, budget: DeletionBudget) -> bool:
         """Apply and delete objects, and return whether everything was done in this cycle."""
         record, complete = snapshot.record, True
         await _run_all(self._writer.apply(body) for body in now.apply if body["kind"] != "Pod")
         pods = {body["metadata"]["name"]: body for body in now.apply if body["kind"] == "Pod"}
-        for name in [name for name in pods if self._backoff.waits(("pod", record.uid, name), time.monotonic())]:
+        for name in [name for name in pods if self._backoff.is_waiting(("pod", record.uid, name), time.monotonic())]:
             del pods[name]
             complete = False
         for name in pods:
             logger.info("creates pod %s", name, extra=_log_fields(record, snapshot.decision))
         await _run_all(map(self._writer.apply, pods.values()))
-        if self._first:
+        if self._is_first_cycle:
             return complete and not (now.remove or now.delete)
-        granted = allowance.take(len(now.remove))
+        granted = budget.take(len(now.remove))
         for removal in select_removals(granted, now.remove):
             pod = removal.pod
             if pod.ended:
-                self._backoff.failed(("pod", record.uid, pod.name), "ended", time.monotonic())
+                self._backoff.record_failure(("pod", record.uid, pod.name), "ended", time.monotonic())
             logger.info("deletes pod %s: %s", pod.name, removal.reason, extra=_log_fields(record, snapshot.decision))
             await self._writer.delete(PODS, record.namespace, pod.name, pod.uid)
         for deletion in now.delete:
@@ -485,48 +485,54 @@ class Reconciler:
                 await self._writer.delete(deletion.resource, record.namespace, deletion.name, seen.uid)
         return complete and granted == len(now.remove)
 
-    async def _measure(self, snapshots: list[EnsembleSnapshot], allowance: DeletionBudget) -> None:
+    async def _run_profiling(self, snapshots: list[EnsembleSnapshot], budget: DeletionBudget) -> None:
         """Start profiling pods, and collect the results of finished ones."""
         waiting = [
-            ProfilingRequest(snapshot.record, self._ensemble(snapshot.record, snapshot.decision), snapshot.decision)
+            ProfilingRequest(
+                snapshot.record, self._effective_ensemble(snapshot.record, snapshot.decision), snapshot.decision
+            )
             for snapshot in snapshots
-            if snapshot.decision.missing or snapshot.decision.beside
+            if snapshot.decision.missing or snapshot.decision.background
         ]
-        elsewhere, now = self._election.elsewhere, time.monotonic()
-        actions = self._profiling.actions(waiting, self._cache, self._pod_settings, now, elsewhere)
+        foreign_namespaces, now = self._election.foreign_namespaces, time.monotonic()
+        actions = self._profiling.next_actions(waiting, self._cache, self._pod_settings, now, foreign_namespaces)
         await apply_profiling_actions(
-            actions, self._writer, self._unmeasured, self._rests, None if self._first else allowance
+            actions,
+            self._writer,
+            self._record_profiling_error,
+            self._is_profiling_in_backoff,
+            None if self._is_first_cycle else budget,
         )
 
-    def _rests(self, place: ObjectKey) -> bool:
+    def _is_profiling_in_backoff(self, pod_key: ObjectKey) -> bool:
         """Return whether the writes for a profiling pod are in backoff."""
-        return self._backoff.waits(("profiling", *place), time.monotonic())
+        return self._backoff.is_waiting(("profiling", *pod_key), time.monotonic())
 
-    def _unmeasured(self, place: ObjectKey, error: KubeError, *, pod: bool) -> None:
+    def _record_profiling_error(self, pod_key: ObjectKey, error: KubeError, *, pod: bool) -> None:
         """Record an API error of a profiling action. A failed pod creation gets the longer backoff."""
         self._metrics.errors.labels("profiling").inc()
-        logger.warning("cannot measure: %s", error, extra={"pod": "/".join(place)})
+        logger.warning("cannot measure: %s", error, extra={"pod": "/".join(pod_key)})
         if pod:
-            self._profiling.refused(place, str(error), time.monotonic())
+            self._profiling.record_failure(pod_key, str(error), time.monotonic())
         else:
-            self._backoff.failed(("profiling", *place), str(error), time.monotonic())
+            self._backoff.record_failure(("profiling", *pod_key), str(error), time.monotonic())
 
-    def _ensemble(self, record: EnsembleRecord, decision: Decision) -> InferenceEnsemble:
+    def _effective_ensemble(self, record: EnsembleRecord, decision: Decision) -> InferenceEnsemble:
         """Return the ensemble to apply: the desired one, or the last good one during a rollback."""
-        ensemble = self._parsed.of(record, decision.carried)
+        ensemble = self._parsed.parse(record, decision.effective_spec)
         assert not isinstance(ensemble, str), "what is carried out has passed the same check"
         return ensemble
 
-    def _forget(self) -> None:
+    def _prune(self) -> None:
         """Drop the state of deleted ensembles."""
         alive = {record.uid for record in self._cache.all(ENSEMBLES).values()}
-        memories: tuple[dict[str, Any], ...] = self._done, self._acted, self._due, self._observed
-        for memory in memories:
-            for uid in memory.keys() - alive:
-                del memory[uid]
-        self._parsed.forget_all_but(alive)
-        self._reporter.forget_all_but(alive)
-        self._writer.forget_all_but({(r, *key) for r in _OWNED_RESOURCES for key in self._cache.all(r)})
+        tables: tuple[dict[str, Any], ...] = self._done, self._reconciled_at, self._due, self._observed
+        for table in tables:
+            for uid in table.keys() - alive:
+                del table[uid]
+        self._parsed.retain(alive)
+        self._reporter.retain(alive)
+        self._writer.retain({(r, *key) for r in _OWNED_RESOURCES for key in self._cache.all(r)})
 
 
 def _log_fields(record: EnsembleRecord, decision: Decision) -> dict[str, str]:

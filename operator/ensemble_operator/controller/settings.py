@@ -31,76 +31,74 @@ class Settings(BaseModel):
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
-    namespace: str = Field("", description="The only namespace to look at; empty: the whole cluster.")
+    namespace: str = Field("", description="Namespace to watch. If empty, the whole cluster.")
     runtime_image_onnx: Image = Field(description="Image of the runtime for ensembles whose members are all ONNX.")
     runtime_image_full: Image = Field(description="Image of the runtime with torch, for all other ensembles.")
     image_pull_policy: Literal["Always", "IfNotPresent", "Never"] = Field(
-        "IfNotPresent", description="When nodes pull the runtime's image."
+        "IfNotPresent", description="Pull policy of the runtime images."
     )
     runtime_platforms: Annotated[str, StringConstraints(pattern=r"^([a-z0-9]+/[a-z0-9]+(,[a-z0-9]+/[a-z0-9]+)*)?$")] = (
         Field(
             "",
             description=(
-                "Platforms that the runtime's images are built for, e.g. linux/amd64,linux/arm64: other nodes are left "
-                "alone; empty: the one that the operator itself runs on."
+                "Platforms that the runtime's images are built for, e.g. linux/amd64,linux/arm64: other nodes are not "
+                "used. Defaults to the operator's own platform."
             ),
         )
     )
     user_ids: Literal["Fixed", "Assigned"] = Field(
         "Fixed",
         description=(
-            "Fixed: pods run as user and group 65532. Assigned: they name none, for a cluster that gives each "
+            "Fixed: pods run as user and group 65532. Assigned: pods set no IDs, for clusters that give each "
             "namespace a range of its own, as OpenShift does."
         ),
     )
     debounce_seconds: float = Field(
-        0.1, ge=0, le=60, description="How long to gather changes before a cycle looks at them."
+        0.1, ge=0, le=60, description="Seconds to collect changes before a reconcile cycle starts."
     )
     lease_namespace: str = Field(
         "",
         description=(
-            "Where the Lease is by which one operator looks after a whole cluster: the same for all releases. Empty: "
-            "kube-system. An operator of one namespace has it there."
+            "Namespace of the cluster-wide leader election Lease; must be the same for all releases. Defaults to "
+            "kube-system. A namespaced operator keeps its Lease in its own namespace."
         ),
     )
     resync_seconds: float = Field(
-        600, ge=5, le=86_400, description="How often everything is listed again, in case a watch went deaf."
+        600, ge=5, le=86_400, description="Seconds between full relists, in case a watch missed events."
     )
     plan_seconds: float = Field(
-        20, gt=0, le=600, description="Most time to plan in one cycle; then the best plans so far count."
+        20, gt=0, le=600, description="Planning time limit per cycle; the best plans so far are then used."
     )
-    max_pod_changes: int = Field(
-        100, ge=1, le=100_000, description="Most pods that one cycle may delete; the rest waits for the next."
-    )
+    max_pod_changes: int = Field(100, ge=1, le=100_000, description="Maximum number of pods that one cycle deletes.")
     static_inventory: str = Field(
         "", description="Name of a ConfigMap that lists the devices, for installs that may not read nodes."
     )
-    static_namespace: str = Field("", description="Namespace of that ConfigMap; empty: that of `namespace`.")
+    static_namespace: str = Field("", description="Namespace of that ConfigMap. Defaults to `namespace`.")
     model_cache_claim: str = Field(
-        "", description="PersistentVolumeClaim of the model cache, in each ensemble's namespace; empty: one a pod."
+        "", description="PersistentVolumeClaim of the model cache in each namespace. If empty, a cache per pod."
     )
-    model_cache_mib: int = Field(0, ge=0, le=2**30, description="Most that fetched models take; 0: no limit.")
+    model_cache_mib: int = Field(0, ge=0, le=2**30, description="Size limit of the model cache in MiB; 0 for none.")
     node_patience_seconds: float = Field(
-        600, ge=1, le=86_400, description="How long pods wait for a node of a pool before others are tried."
+        600, ge=1, le=86_400, description="Seconds to wait for a node pool to scale up before trying others."
     )
     gpu_reserve_mib: int = Field(
-        600, ge=0, le=2**20, description="Memory of each GPU that no member gets: driver and CUDA context."
+        600, ge=0, le=2**20, description="Memory of each GPU reserved for the driver and CUDA context, in MiB."
     )
     dra_drivers: Json[dict[str, DriverSchema]] = Field(
         {},
         description=(
-            "DRA drivers that publish GPUs besides gpu.nvidia.com, in JSON: what each calls the attributes uuid, "
+            "DRA drivers that publish GPUs besides gpu.nvidia.com, in JSON: each driver's names for the attributes uuid, "
             'product, kind and profile and the capacity memory, e.g. {"gpu.example.com": {"product": "model"}}.'
         ),
     )
-    liveness_port: Port = Field(8080, description="Port of /healthz; 0: any free one.")
-    metrics_port: Port = Field(8081, description="Port of /metrics; 0: any free one.")
-    log_level: Literal["DEBUG", "INFO", "WARNING", "ERROR"] = Field("INFO", description="The least that is logged.")
-    log_format: Literal["json", "text"] = Field("json", description="One JSON object a line, or plain text.")
+    liveness_port: Port = Field(8080, description="Port of /healthz; 0 picks a free port.")
+    metrics_port: Port = Field(8081, description="Port of /metrics; 0 picks a free port.")
+    log_level: Literal["DEBUG", "INFO", "WARNING", "ERROR"] = Field("INFO", description="Minimum log level.")
+    log_format: Literal["json", "text"] = Field("json", description="JSON lines, or plain text.")
 
     @property
     def platforms(self) -> tuple[str, ...]:
-        """The platforms of the runtime images. The default is the operator's own, since the images are built together."""
+        """The platforms of the runtime images. The default is the operator's own: the images are built together."""
         machine = platform.machine().lower()
         own = f"linux/{_ARCHITECTURES.get(machine, machine)}"
         return tuple(self.runtime_platforms.split(",")) if self.runtime_platforms else (own,)

@@ -57,7 +57,7 @@ def problem(members: tuple[PlanMember, ...], objective: Objective = Objective())
 def want(key: str, *sizes: float, types: Iterable[str] = SPEED, **more: Any) -> DeviceRequest:
     members = tuple(member(f"m{i}", gib, types) for i, gib in enumerate(sizes))
     asked = problem(members, more.pop("objective", Objective()))
-    return DeviceRequest(key, asked, **({"most": len(members)} | more))
+    return DeviceRequest(key, asked, **({"max_devices": len(members)} | more))
 
 
 def holding(request: DeviceRequest, plans: Mapping[int, Plan]) -> DeviceRequest:
@@ -66,7 +66,7 @@ def holding(request: DeviceRequest, plans: Mapping[int, Plan]) -> DeviceRequest:
     for index, plan in plans.items():
         devices = {(d.node, d.name): d for d, _, _ in plan.cells}
         held[index] = Replica(tuple(devices.values()), {(d.node, d.name, m): b for d, m, b in plan.cells})
-    return dataclasses.replace(request, held=held, steady=frozenset(held))
+    return dataclasses.replace(request, held=held, up_to_date=frozenset(held))
 
 
 def then(requests: Iterable[DeviceRequest], before: Allocation) -> list[DeviceRequest]:
@@ -94,19 +94,19 @@ def test_it_crosses_nodes_if_none_suffices() -> None:
 def test_copies_spread_over_zones_before_they_spread_over_nodes() -> None:
     zone = {name: {"labels": {"topology.kubernetes.io/zone": name[0]}} for name in ("a1", "a2", "a3", "b1")}
     there = cluster(*(node(name, 2, **more) for name, more in zone.items()))
-    found = allocate([want("x/a", 30, copies=2)], there, solve)
+    found = allocate([want("x/a", 30, replicas=2)], there, solve)
     assert {name[0] for name in nodes_of(found, "x/a")} == {"a", "b"}
 
 
 @pytest.mark.parametrize(("cost", "nodes"), [(0.0, {"n1", "n2"}), (1.0, {"n1"})])
 def test_dear_nodes_are_not_crossed_to(cost: float, nodes: set[str]) -> None:
-    request = want("x/a", 10, most=2, objective=Objective(node_cost=cost))
+    request = want("x/a", 10, max_devices=2, objective=Objective(node_cost=cost))
     assert plan_on_devices(request, [*gpus("n1", 1), *gpus("n2", 1)], {}, solve).nodes == nodes
 
 
 @pytest.mark.parametrize(("cost", "moved"), [(0.0, True), (1.0, False)])
 def test_dear_moves_are_not_made(cost: float, moved: bool) -> None:
-    request = want("x/a", 10, most=2, objective=Objective(move_cost=cost))
+    request = want("x/a", 10, max_devices=2, objective=Objective(move_cost=cost))
     running = {("n1", "gpu0", "m0"): 8}
     assert (plan_on_devices(request, gpus("n1", 2), running, solve).running != running) is moved
 
@@ -114,15 +114,15 @@ def test_dear_moves_are_not_made(cost: float, moved: bool) -> None:
 def test_no_more_devices_than_the_limit_and_by_default_none_beyond_the_members() -> None:
     there = cluster(node("a", 8))
     assert len(used(allocate([want("x/a", 4, 4, 4)], there, solve), "x/a")) == 3
-    assert len(used(allocate([want("x/a", 4, 4, 4, most=1)], there, solve), "x/a")) == 1
+    assert len(used(allocate([want("x/a", 4, 4, 4, max_devices=1)], there, solve), "x/a")) == 1
 
 
 def test_copies_have_devices_of_their_own_on_nodes_of_their_own() -> None:
-    found = allocate([want("x/a", 4, 4, copies=3)], cluster(*(node(n, 4) for n in "abc")), solve)
+    found = allocate([want("x/a", 4, 4, replicas=3)], cluster(*(node(n, 4) for n in "abc")), solve)
     assert sorted(found.grants["x/a"].plans) == [0, 1, 2]
     assert nodes_of(found, "x/a") == ["a", "b", "c"]
-    crowded = allocate([want("x/a", 4, copies=3)], cluster(node("a", 2), node("b", 1)), solve)
-    assert len({d for i in range(3) for d in used(crowded, "x/a", i)}) == 3
+    must_stop = allocate([want("x/a", 4, replicas=3)], cluster(node("a", 2), node("b", 1)), solve)
+    assert len({d for i in range(3) for d in used(must_stop, "x/a", i)}) == 3
 
 
 def test_the_fast_type_is_preferred_and_the_large_one_taken_where_it_has_to_be() -> None:
@@ -133,7 +133,7 @@ def test_the_fast_type_is_preferred_and_the_large_one_taken_where_it_has_to_be()
 
 def test_a_member_that_only_runs_on_cores_gets_cores() -> None:
     members = (member("m0", 4, ["big"]), member("m1", 2, ["big"]), member("m2", 1, ["cpu-1"]))
-    found = allocate([DeviceRequest("x/a", problem(members), most=3)], cluster(node("a", 8, cores=4)), solve)
+    found = allocate([DeviceRequest("x/a", problem(members), max_devices=3)], cluster(node("a", 8, cores=4)), solve)
     devices = found.grants["x/a"].plans[0].problem.devices
     assert sorted(d.type for d in devices) == ["big", "big", "cpu-1"]
 
@@ -141,7 +141,7 @@ def test_a_member_that_only_runs_on_cores_gets_cores() -> None:
 def test_members_that_have_to_share_one_device_go_to_cores_if_no_gpu_holds_them_all() -> None:
     large, small = member("m0", 30, ["big"]), member("m0", 1, ["cpu-1"])
     both = [PlanMember(name, {**large.profiles, **small.profiles}) for name in ("m0", "m1")]
-    found = allocate([DeviceRequest("x/a", problem(tuple(both)), most=1)], cluster(node("a", 1, cores=4)), solve)
+    found = allocate([DeviceRequest("x/a", problem(tuple(both)), max_devices=1)], cluster(node("a", 1, cores=4)), solve)
     assert {name[:3] for _, name in used(found, "x/a")} == {"cpu"}
 
 
@@ -167,7 +167,7 @@ def test_what_is_held_is_kept_even_from_a_higher_priority() -> None:
 
 
 def test_two_rounds_with_nothing_new_give_the_same() -> None:
-    requests = [want("x/a", 4, 4, 4, copies=2), want("x/b", 30, 30), want("x/c", 1)]
+    requests = [want("x/a", 4, 4, 4, replicas=2), want("x/b", 30, 30), want("x/c", 1)]
     there = cluster(node("a", 4), node("b", 3), node("c", 1, "small", 16, cores=8))
     first = allocate(requests, there, solve)
     second = allocate(then(requests, first), there, solve)
@@ -266,7 +266,7 @@ def test_the_reason_names_need_and_the_nearest_node() -> None:
     there = cluster(node("a", 1, "small", 24), node("b", 1, "small", 16))
     found = allocate([want("x/a", 20, 20, 20)], there, solve)
     assert found.grants["x/a"].waiting == "needs 3 devices of 24 GiB, the best node has 1 of 24 GiB"
-    limited = allocate([want("x/a", 30, 30, most=1)], cluster(node("a", 2)), solve)
+    limited = allocate([want("x/a", 30, 30, max_devices=1)], cluster(node("a", 2)), solve)
     assert "spec.devices.max permits 1 device; the members need 2 of 40 GiB" in str(limited.grants["x/a"].waiting)
 
 
@@ -370,8 +370,8 @@ def test_a_better_plan_does_not_end_a_copy_that_has_lost_nothing() -> None:
     """Since it was planned, other profiles came, or another planner: that is no reason to end what serves."""
     request, there = want("x/a", 4), cluster(node("a", 1))
     running = dataclasses.replace(request, held={0: Replica(gpus("a", 1), {("a", "gpu0", "m0"): 1})})
-    steady = dataclasses.replace(running, steady=frozenset({0}))
-    assert [batch for *_, batch in allocate([steady], there, solve).grants["x/a"].plans[0].cells] == [1]
+    up_to_date = dataclasses.replace(running, up_to_date=frozenset({0}))
+    assert [batch for *_, batch in allocate([up_to_date], there, solve).grants["x/a"].plans[0].cells] == [1]
     assert [batch for *_, batch in allocate([running], there, solve).grants["x/a"].plans[0].cells] == [8]
 
 
@@ -379,17 +379,17 @@ def test_an_edited_copy_goes_beside_what_it_serves_on_where_there_is_room() -> N
     wide = want("x/a", 4, 4, types=["big"])
     first = allocate([wide], cluster(node("a", 2)), solve)
     assert len(used(first, "x/a")) == 2
-    narrow = dataclasses.replace(then([wide], first)[0], most=1, steady=frozenset(), aside=True)
+    narrow = dataclasses.replace(then([wide], first)[0], max_devices=1, up_to_date=frozenset(), surge=True)
     assert used(allocate([narrow], cluster(node("a", 3)), solve), "x/a") == {("a", "gpu2")}
     assert used(allocate([narrow], cluster(node("a", 2)), solve), "x/a") < used(first, "x/a")
 
 
 def test_fewer_copies_free_the_last_ones() -> None:
-    request = want("x/a", 30, copies=3)
+    request = want("x/a", 30, replicas=3)
     there = cluster(*(node(n, 1) for n in "abc"))
     before = allocate([request], there, solve)
     (less,) = then([request], before)
-    found = allocate([dataclasses.replace(less, copies=1), want("x/b", 30, copies=2)], there, solve)
+    found = allocate([dataclasses.replace(less, replicas=1), want("x/b", 30, replicas=2)], there, solve)
     assert used(found, "x/a", 0) == used(before, "x/a", 0)
     assert sorted(found.grants["x/b"].plans) == [0, 1]
 
@@ -399,19 +399,19 @@ def test_what_other_pods_of_ours_hold_is_not_given() -> None:
     profiling = (*gpus("a", 1), Device("cpu0", "a", DeviceKind.CPU, "cpu-1", 4 * GIB))
     found = allocate([want("x/a", 1, 1, 1)], there, solve, busy=profiling)
     assert used(found, "x/a") == {("a", "cpu1")}
-    crowded = allocate([want("x/a", 1, 1, 1)], cluster(node("a", 1, cores=2)), solve, busy=profiling)
-    assert not crowded.grants["x/a"].plans, "the last core drives the GPU"
+    must_stop = allocate([want("x/a", 1, 1, 1)], cluster(node("a", 1, cores=2)), solve, busy=profiling)
+    assert not must_stop.grants["x/a"].plans, "the last core drives the GPU"
 
 
 def test_a_dry_run_is_planned_with_what_is_left_and_takes_nothing() -> None:
     there = cluster(node("a", 2))
-    dry = want("x/dry", 30, 30, dry=True, priority=9)
-    found = allocate([dry, want("x/b", 30), want("x/c", 30)], there, solve)
+    plan_only = want("x/dry", 30, 30, plan_only=True, priority=9)
+    found = allocate([plan_only, want("x/b", 30), want("x/c", 30)], there, solve)
     assert found.grants["x/b"].plans
     assert found.grants["x/c"].plans
     assert "needs 2 devices of 40 GiB" in str(found.grants["x/dry"].waiting)
-    assert len(used(allocate([dry], there, solve), "x/dry")) == 2
-    assert len(allocate([dry], there, solve).free) == 2
+    assert len(used(allocate([plan_only], there, solve), "x/dry")) == 2
+    assert len(allocate([plan_only], there, solve).free) == 2
 
 
 def test_pods_need_room_besides_their_devices() -> None:
@@ -427,12 +427,12 @@ def test_pods_need_room_besides_their_devices() -> None:
 def both(key: str, **more: Any) -> DeviceRequest:
     """A member that needs a GPU, and one that needs a core."""
     members = (_on("big", 1), dataclasses.replace(_on("cpu-1", 1), name="m1"))
-    return DeviceRequest(key, problem(members), 2, gpu_millis=500, gpu_beside_millis=1000, **more)
+    return DeviceRequest(key, problem(members), 2, gpu_millis=500, gpu_exclusive_millis=1000, **more)
 
 
 def test_a_gpu_takes_a_core_in_a_pod_that_has_cores_and_half_a_one_in_others() -> None:
-    on_a_gpu = dataclasses.replace(both("x/gpu"), problem=problem((_on("big", 1),)), most=1)
-    on_a_core = dataclasses.replace(both("x/core"), problem=problem((_on("cpu-1", 1),)), most=1)
+    on_a_gpu = dataclasses.replace(both("x/gpu"), problem=problem((_on("big", 1),)), max_devices=1)
+    on_a_core = dataclasses.replace(both("x/core"), problem=problem((_on("cpu-1", 1),)), max_devices=1)
     for cores, first, expected in (
         (1, both("x/both"), {"x/core"}),
         (2, both("x/both"), {"x/both"}),
@@ -448,7 +448,7 @@ def test_a_gpu_takes_a_core_in_a_pod_that_has_cores_and_half_a_one_in_others() -
 
 
 def test_a_copy_that_runs_gets_a_core_only_where_its_gpu_keeps_one() -> None:
-    quick = dataclasses.replace(both("x/a"), problem=problem((member("m0", 1), member("m1", 1))), most=2)
+    quick = dataclasses.replace(both("x/a"), problem=problem((member("m0", 1), member("m1", 1))), max_devices=2)
     for cores, more in ((1, 0), (2, 1)):
         there = cluster(node("a", 1, cores=cores))
         running = holding(quick, {0: plan_on_devices(quick, gpus("a", 1), {}, solve).plan})
@@ -465,7 +465,7 @@ def test_a_node_gives_away_its_last_core() -> None:
 def test_strict_pinning_takes_only_devices_that_can_be_asked_for() -> None:
     named = Node("b", True, devices=(Device("gpu-0", "b", DeviceKind.GPU, "big", 40 * GIB, uuid="GPU-1"),))
     there = cluster(node("a", 4), named)
-    found = allocate([want("x/a", 4, 4, terms=NodeConstraints(pinned=True))], there, solve)
+    found = allocate([want("x/a", 4, 4, constraints=NodeConstraints(pinned=True))], there, solve)
     assert used(found, "x/a") == {("b", "gpu-0")}
 
 
@@ -490,7 +490,7 @@ def test_cores_are_not_given_twice(cores: int) -> None:
     requests = [want(f"x/{i}", 1, types=["cpu-1"]) for i in range(3)]
     other = dataclasses.replace(
         want("x/wide", 1),
-        terms=NodeConstraints(cores_per_device=cores),
+        constraints=NodeConstraints(cores_per_device=cores),
         problem=problem((_on(f"cpu-{cores}", 1),)),
         priority=1,
     )

@@ -39,17 +39,17 @@ def _node(index: int, drawn: tuple[int, str, int]) -> Node:
 
 
 def _request(index: int, drawn: tuple[list[int], int, int, bool, int]) -> DeviceRequest:
-    sizes, copies, priority, preempts, cores = drawn
+    sizes, replicas, priority, preempts, cores = drawn
     types = {t: seconds for t, (_, seconds) in TYPES.items()} | {f"cpu-{cores}": 0.3}
     members = tuple(
         PlanMember(f"m{i}", {t: Profile(f"m{i}", t, "FP32", (Point(1, s, size * GIB),)) for t, s in types.items()})
         for i, size in enumerate(sizes)
     )
-    terms = NodeConstraints(cores_per_device=cores)
-    host = {"gpu_millis": GPU_MILLIS, "gpu_beside_millis": GPU_EXCLUSIVE_MILLIS}
+    constraints = NodeConstraints(cores_per_device=cores)
+    host = {"gpu_millis": GPU_MILLIS, "gpu_exclusive_millis": GPU_EXCLUSIVE_MILLIS}
     problem = Problem((Device("any", "any", DeviceKind.GPU, "any", GIB),), members)
     order = {"priority": priority, "created": f"{index:04}", "preempts": preempts}
-    return DeviceRequest(f"x/e{index}", problem, len(members), terms, copies, **order, **host)
+    return DeviceRequest(f"x/e{index}", problem, len(members), constraints, replicas, **order, **host)
 
 
 NODES = st.lists(
@@ -77,7 +77,7 @@ def holding(requests: list[DeviceRequest], before: Allocation) -> list[DeviceReq
                 i: Replica(tuple(used(plan)), {(d.node, d.name, m): b for d, m, b in plan.cells})
                 for i, plan in before.grants[request.key].plans.items()
             },
-            steady=frozenset(before.grants[request.key].plans),
+            up_to_date=frozenset(before.grants[request.key].plans),
         )
         for request in requests
     ]
@@ -108,9 +108,9 @@ def assert_sound(requests: list[DeviceRequest], there: Inventory, found: Allocat
     assert not set(found.free) & set(given_out)
     for request in requests:
         grant = found.grants[request.key]
-        assert all(len(used(plan)) <= request.most for plan in grant.plans.values())
-        assert set(grant.plans) <= set(range(request.copies))
-        assert (grant.waiting is None) == (len(grant.plans) == request.copies)
+        assert all(len(used(plan)) <= request.max_devices for plan in grant.plans.values())
+        assert set(grant.plans) <= set(range(request.replicas))
+        assert (grant.waiting is None) == (len(grant.plans) == request.replicas)
 
 
 @settings(max_examples=30, deadline=None)

@@ -41,7 +41,7 @@ def running(made: Changes) -> dict[str, ManagedPod]:
             phase="Running",
             ready=True,
             deleting=False,
-            trouble=None,
+            problem=None,
             ended=None,
         )
     return found

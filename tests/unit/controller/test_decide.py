@@ -83,9 +83,9 @@ def pods_of(decider, decision, body):
     """The pods that come of a decision, as the API server would have them."""
     document = parse_record(ENSEMBLES, body).manifest()
     made = []
-    for copy, plan in decision.plans.items():
+    for replica, plan in decision.plans.items():
         for one in build_replica_objects(
-            InferenceEnsemble.model_validate(document), body["metadata"]["uid"], copy, plan, decision.digests, IMAGES
+            InferenceEnsemble.model_validate(document), body["metadata"]["uid"], replica, plan, decision.digests, IMAGES
         ):
             if one["kind"] == "Pod":
                 one["metadata"] |= stamped("Pod", one["metadata"]["name"])["metadata"] | {
@@ -128,14 +128,14 @@ def test_a_new_ensemble_changes_no_decision_about_those_that_serve(decider):
 def test_a_faulty_spec_freezes_what_runs(decider):
     decision = decided(decider, ensemble(member={"weight": -1}), profile(), node())
 
-    assert decision.frozen and "spec.members[0].weight" in decision.fault
+    assert decision.frozen and "spec.members[0].weight" in decision.spec_error
 
 
 def test_without_a_profile_a_free_device_is_named_to_measure_on(decider):
     decision = decided(decider, ensemble(), node())
 
     (missing,) = decision.missing
-    assert missing.want == (DIGEST, A100, "FP32", None) and missing.device.node == "node"
+    assert missing.key == (DIGEST, A100, "FP32", None) and missing.device.node == "node"
     assert decision.frozen and not decision.plans
 
 
@@ -149,8 +149,8 @@ def test_cores_to_measure_on_are_those_of_a_node_that_has_some_left(decider):
 
     (missing,) = decided(decider, taken, body, known, first, second, *pods).missing
     assert missing.device.node == "second"
-    (crowded,) = decided(decider, taken, body, known, first, *pods).missing
-    assert crowded.device.node == "first"  # the scheduler has the last word
+    (must_stop,) = decided(decider, taken, body, known, first, *pods).missing
+    assert must_stop.device.node == "first"  # the scheduler has the last word
 
 
 def test_what_folds_cost_is_measured_beside_what_runs_one_at_a_time(decider):
@@ -168,18 +168,18 @@ def test_what_folds_cost_is_measured_beside_what_runs_one_at_a_time(decider):
     there = [body, old("a"), old("b"), node()]
     decision = decided(decider, *there)
     assert decision.plans and not decision.missing and decision.waiting is None
-    first, second = decision.beside
+    first, second = decision.background
     assert first.device.type == "cpu-1" and second.device is None
     assert [point.batch_size for point in first.known] == [1]
-    assert decision.beside[0].device not in decision.plans[0].devices
+    assert decision.background[0].device not in decision.plans[0].devices
 
-    rests = decided(decider, *there, given_up={("n", first.pod): "ImagePullBackOff"}).beside
+    rests = decided(decider, *there, given_up={("n", first.pod): "ImagePullBackOff"}).background
     assert [one.device is not None for one in rests] == [False, True]
     known = decided(decider, body, old("a", architecture="1" * 16), old("b", architecture="1" * 16), node())
-    assert known.beside == ()
+    assert known.background == ()
     written = old("a")
     del written["metadata"]["labels"]
-    assert [one.member for one in decided(decider, body, written, old("b"), node()).beside] == ["b"]
+    assert [one.member for one in decided(decider, body, written, old("b"), node()).background] == ["b"]
 
 
 def test_what_was_given_up_is_not_waited_for(decider):
@@ -187,7 +187,7 @@ def test_what_was_given_up_is_not_waited_for(decider):
     told = {("n", missing.pod): "no such file"}
     decision = decided(decider, ensemble(), node(), given_up=told)
 
-    assert decision.missing[0].given_up == "no such file" and "no profile of 'a'" in decision.waiting
+    assert decision.missing[0].last_error == "no such file" and "no profile of 'a'" in decision.waiting
 
 
 def test_a_member_without_a_digest_has_that_of_what_was_measured_at_its_address(decider):
@@ -195,7 +195,7 @@ def test_a_member_without_a_digest_has_that_of_what_was_measured_at_its_address(
     unknown = decided(decider, ensemble(member={"model": model}), profile(), node())
     known = decided(decider, ensemble(member={"model": model}), profile("https://m/a.onnx"), node())
 
-    assert unknown.missing[0].want[0] == "https://m/a.onnx" and "is not known yet" in unknown.waiting
+    assert unknown.missing[0].key[0] == "https://m/a.onnx" and "is not known yet" in unknown.waiting
     assert known.digests == {"a": DIGEST} and known.plans
 
 
@@ -503,8 +503,8 @@ def test_a_node_that_takes_no_more_pods_gets_none(decider):
     spec = {"nodeName": "x", "containers": [{"name": "c"}]}
     theirs = stamped("Pod", "theirs", spec=spec, status={"phase": "Running"})
     assert homes(decided(decider, body, profile(), full)) == {"x"}
-    crowded = decided(Scheduler(600 * 2**20, {}), body, profile(), full, theirs)
-    assert not crowded.plans
+    must_stop = decided(Scheduler(600 * 2**20, {}), body, profile(), full, theirs)
+    assert not must_stop.plans
     assert homes(decided(Scheduler(600 * 2**20, {}), body, profile(), full, node("y"), theirs)) == {"y"}
 
 
@@ -726,7 +726,7 @@ def test_a_pair_is_measured_on_a_gpu_and_a_core_of_one_node(decider):
     decision = decided(decider, body, gpu, cores, node("bare", gpus=0), node())
 
     (missing,) = decision.missing
-    assert missing.want == (DIGEST, f"{A100}:cpu-1", "FP32", MEMORY) and decision.waiting == "waits for profiles"
+    assert missing.key == (DIGEST, f"{A100}:cpu-1", "FP32", MEMORY) and decision.waiting == "waits for profiles"
     assert (missing.device.type, missing.second.type) == (A100, "cpu-1")
     assert missing.device.node == missing.second.node == "node"
 
@@ -736,12 +736,12 @@ def test_a_split_for_something_else_is_another_measurement(decider):
     body, gpu, cores, pair = partitioned()
     pair["spec"]["partition"] = {"objective": "Latency"}
     (missing,) = decided(decider, body, gpu, cores, pair, node()).missing
-    assert missing.want[-1] == MEMORY
+    assert missing.key[-1] == MEMORY
     quick = Partition(objective=PartitionObjective.LATENCY)
     assert (
-        profiling_pod_name(missing.want)
-        != profiling_pod_name((*missing.want[:3], quick))
-        != profiling_pod_name((*missing.want[:3], None))
+        profiling_pod_name(missing.key)
+        != profiling_pod_name((*missing.key[:3], quick))
+        != profiling_pod_name((*missing.key[:3], None))
     )
 
     pair["spec"]["partition"] = {"objective": "Memory", "latencyMs": 50}
@@ -754,7 +754,7 @@ def test_a_pair_that_was_measured_when_profiles_did_not_say_for_what_is_measured
     assert not decided(decider, body, gpu, cores, pair, node()).missing
     pair["metadata"]["labels"] = {"app.kubernetes.io/managed-by": "ensemble-operator"}
     (missing,) = decided(decider, body, gpu, cores, pair, node()).missing
-    assert missing.want[-1] == MEMORY
+    assert missing.key[-1] == MEMORY
 
 
 def test_a_pair_that_does_not_exist_is_not_waited_for(decider):
@@ -789,7 +789,7 @@ def test_a_pair_that_is_being_measured_is_waited_for(decider):
 def test_two_sets_of_cores_make_a_pair_where_there_is_no_gpu(decider):
     body = ensemble("digits", {"partition": {"objective": "Latency"}, "batchSizes": [1]}, devices={"kinds": ["CPU"]})
     (missing,) = decided(decider, body, profile(kind="cpu-1"), node("bare", gpus=0)).missing
-    assert missing.want[1] == "cpu-1:cpu-1" and missing.device.name != missing.second.name
+    assert missing.key[1] == "cpu-1:cpu-1" and missing.device.name != missing.second.name
 
 
 def test_the_runtime_is_told_of_the_second_device(decider):

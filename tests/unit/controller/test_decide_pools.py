@@ -26,7 +26,7 @@ class Cluster:
     def __init__(self, *bodies: Body, pools: tuple[Body, ...]) -> None:
         self.bodies = {(body["kind"], body["metadata"]["name"]): body for body in bodies}
         self.pools, self.decider = list(pools), Scheduler(600 * 2**20, {})
-        self.learnt, self.made = "", 0
+        self.pool_shapes, self.made = "", 0
         self.service: Body = {}
         self.refused: dict[tuple[str, str], str] = {}
 
@@ -36,10 +36,10 @@ class Cluster:
     def decide(self, name: str = "digits") -> Decision:
         static = {("n", "pools"): {"pools.yaml": json.dumps(self.pools)}}
         state = cluster_state(
-            *self.bodies.values(), static_inventory=static, pool_shapes=self.learnt, rejections=self.refused
+            *self.bodies.values(), static_inventory=static, pool_shapes=self.pool_shapes, rejections=self.refused
         )
         decisions = self.decider(state, time.monotonic() + 20)
-        self.learnt = decisions.overview.learnt
+        self.pool_shapes = decisions.overview.pool_shapes
         found: Decision = decisions.ensembles["n", name]
         return found
 
@@ -137,7 +137,7 @@ def test_no_node_comes_for_a_profile_that_others_make_needless() -> None:
     assert cluster.decide().missing == ()
     alone = Cluster(node("cores", gpus=0), ensemble(), pools=(pool("l4", L4),))
     (missing,) = alone.decide().missing
-    assert missing.want[1] == L4
+    assert missing.key[1] == L4
     assert missing.device is not None and missing.device.node == "l4/1"
 
 
@@ -217,7 +217,7 @@ def test_who_states_a_pool_otherwise_means_another() -> None:
 
 def test_one_pool_at_a_time_is_measured_on_the_cheapest_first() -> None:
     cluster = Cluster(ensemble(), pools=(pool(price=4.0), pool("l4", L4, price=1.0)))
-    assert [missing.want[1] for missing in cluster.decide().missing] == [L4]
+    assert [missing.key[1] for missing in cluster.decide().missing] == [L4]
     cluster.add(profile(L4))
     assert homes(cluster.decide()) == {"l4/2"}
     assert cluster.decide().missing == ()
@@ -228,7 +228,7 @@ def test_what_finds_no_room_is_measured_on_a_node_to_come() -> None:
     assert homes(cluster.decide()) == {"full"}
     waiting = cluster.decide("second")
     assert not waiting.plans
-    assert [(one.want[1], one.device.node) for one in waiting.missing if one.device] == [(L4, "l4/1")]
+    assert [(one.key[1], one.device.node) for one in waiting.missing if one.device] == [(L4, "l4/1")]
     cluster.add(node("free"))
     assert homes(cluster.decide("second")) == {"free"}
     assert cluster.decide("second").missing == ()
@@ -304,7 +304,7 @@ def test_a_change_that_another_gpu_came_for_is_measured_there_while_what_served_
     assert serving(cluster) == {"here"}
     if not known:
         assert len(cluster.pods()) == 1
-        assert [(one.want[1], one.device and one.device.node) for one in cluster.decide().missing] == [(L4, "new")]
+        assert [(one.key[1], one.device and one.device.node) for one in cluster.decide().missing] == [(L4, "new")]
         cluster.add(profile(L4))
         cluster.carry_out()
     assert serving(cluster) == {"here"}

@@ -8,15 +8,15 @@ from ensemble_operator.controller.metrics import Heartbeat, serve_health_and_met
 
 
 @pytest.mark.parametrize(
-    ("patience", "status", "said"), [(60.0, 200, "ok"), (-1.0, 500, "the loop has not turned for 0 s")]
+    ("timeout", "status", "said"), [(60.0, 200, "ok"), (-1.0, 500, "the loop has not turned for 0 s")]
 )
-def test_the_probe_fails_when_the_loop_has_not_turned_for_too_long(patience, status, said):
+def test_the_probe_fails_when_the_loop_has_not_turned_for_too_long(timeout, status, said):
     async def asked():
-        pulse = Heartbeat(patience)
-        pulse.beat()
+        heartbeat = Heartbeat(timeout)
+        heartbeat.beat()
         registry = CollectorRegistry()
         async with (
-            serve_health_and_metrics(liveness_port=0, metrics_port=0, fault=pulse.fault, registry=registry) as (
+            serve_health_and_metrics(liveness_port=0, metrics_port=0, check=heartbeat.check, registry=registry) as (
                 port,
                 _,
             ),

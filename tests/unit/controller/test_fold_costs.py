@@ -37,7 +37,7 @@ def waiting():
     spec = {"members": members, "inputs": [{"name": "x", **tensor}], "outputs": [{"name": "y", **tensor}]}
     record = parse_record(ENSEMBLES, stamped("InferenceEnsemble", "folds", spec=spec | {"devices": {"kinds": ["CPU"]}}))
     lacks = MissingProfile(WANT, "a", CORE, pod=POD, known=(Point(1, 1e-4, 2**20), Point(8, 2e-4, 2**20)))
-    decision = Decision(beside=(lacks,), digests={"a": DIGEST, "b": DIGEST})
+    decision = Decision(background=(lacks,), digests={"a": DIGEST, "b": DIGEST})
     return ProfilingRequest(record, InferenceEnsemble.model_validate(record.manifest()), decision)
 
 
@@ -47,7 +47,7 @@ def pod(**status):
 
 
 def test_only_what_is_not_known_is_asked_for(waiting):
-    apply = ProfilingManager().actions([waiting], ObjectCache(), IMAGES, 0.0).apply
+    apply = ProfilingManager().next_actions([waiting], ObjectCache(), IMAGES, 0.0).apply
     (request,) = [json.loads(one["data"]["request.json"]) for one in apply if one["kind"] == "ConfigMap"]
     assert request["folds"] and request["batchSizes"] == [1, 8]
     assert request["known"][1] == {"batchSize": 8, "seconds": 2e-4, "memoryBytes": 2**20, "furtherSeconds": 0.0}
@@ -57,17 +57,17 @@ def test_a_pod_that_finds_no_room_is_taken_back_and_not_made_again_at_once(waiti
     cache, profiling = ObjectCache(), ProfilingManager()
     reason = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "0/1 nodes"}
     cache.observe(PODS, pod(phase="Pending", conditions=[reason]))
-    assert [removed.name for removed in profiling.actions([waiting], cache, IMAGES, 0.0).delete] == [POD]
-    assert ("n", POD) in profiling.given_up(1.0)
-    assert not profiling.actions([waiting], ObjectCache(), IMAGES, 1.0).apply
-    assert profiling.actions([waiting], ObjectCache(), IMAGES, 3600.0).apply
+    assert [removed.name for removed in profiling.next_actions([waiting], cache, IMAGES, 0.0).delete] == [POD]
+    assert ("n", POD) in profiling.failures(1.0)
+    assert not profiling.next_actions([waiting], ObjectCache(), IMAGES, 1.0).apply
+    assert profiling.next_actions([waiting], ObjectCache(), IMAGES, 3600.0).apply
 
 
 def test_why_nothing_came_of_it_is_in_the_log(waiting, caplog):
     cache = ObjectCache()
     ended = {"name": "runtime", "state": {"terminated": {"exitCode": 2, "message": "known: an unknown field"}}}
     cache.observe(PODS, pod(phase="Failed", containerStatuses=[ended]))
-    assert not ProfilingManager().actions([waiting], cache, IMAGES, 0.0).keep
+    assert not ProfilingManager().next_actions([waiting], cache, IMAGES, 0.0).store
     assert "as a fold later: known: an unknown field" in caplog.text
 
 
@@ -81,7 +81,7 @@ def test_what_it_finds_is_added_to_the_profile_which_still_says_where_the_file_i
     message = pack([found | {"batchSize": 1, "seconds": 1e-4, "memoryBytes": 2**20, "furtherSeconds": 3e-5}])
     ended = {"name": "runtime", "state": {"terminated": {"exitCode": 0, "message": message}}}
     cache.observe(PODS, pod(phase="Succeeded", containerStatuses=[ended]))
-    ((_, kept),) = ProfilingManager().actions([waiting], cache, IMAGES, 0.0).keep
+    ((_, kept),) = ProfilingManager().next_actions([waiting], cache, IMAGES, 0.0).store
     assert kept["spec"]["architecture"] == "1" * 16
     assert [point.get("furtherSeconds") for point in kept["spec"]["points"]] == [3e-5, None]
     assert kept["metadata"]["annotations"]["ensembles.dev/uri"] == URI

@@ -37,19 +37,21 @@ class Book:
     """The history of an ensemble, as the operator keeps it."""
 
     def __init__(self):
-        self.editions: dict[str, SpecRevisionRecord] = {}
+        self.spec_revisions: dict[str, SpecRevisionRecord] = {}
 
     def note(self, wanted, progress, rollback=None, **decision):
         decided = Decision(revision="r", digests=DIGESTS, plans={0: None}, rollback=rollback, **decision)
-        found = update_history(OWNER, wanted, decided, self.editions.values(), progress)
-        for edition in found.strike:
-            del self.editions[edition.name]
+        found = update_history(OWNER, wanted, decided, self.spec_revisions.values(), progress)
+        for spec_revision in found.delete:
+            del self.spec_revisions[spec_revision.name]
         for body in found.write:
-            self.editions[body["metadata"]["name"]] = seen(body)
+            self.spec_revisions[body["metadata"]["name"]] = seen(body)
         return found
 
     def of(self, wanted):
-        return next((e for e in self.editions.values() if e.edition == hash_spec_revision(wanted, DIGESTS)), None)
+        return next(
+            (e for e in self.spec_revisions.values() if e.spec_revision == hash_spec_revision(wanted, DIGESTS)), None
+        )
 
 
 @pytest.fixture
@@ -80,9 +82,9 @@ def test_what_is_late_is_given_up_where_something_served_before(book):
     book.note(spec(2.0), WAITING)
     book.note(spec(2.0), LATE)
 
-    failure = find_failure(book.editions.values(), hash_spec_revision(spec(2.0), DIGESTS), spec(2.0))
+    failure = find_failure(book.spec_revisions.values(), hash_spec_revision(spec(2.0), DIGESTS), spec(2.0))
     assert failure == RolloutFailure(hash_desired_spec(spec(2.0)), "pod x was not ready")
-    assert find_last_good(book.editions.values(), hash_spec_revision(spec(2.0), DIGESTS)) == book.of(spec())
+    assert find_last_good(book.spec_revisions.values(), hash_spec_revision(spec(2.0), DIGESTS)) == book.of(spec())
 
 
 def test_the_first_edition_is_never_given_up():
@@ -109,10 +111,10 @@ def test_what_has_served_is_not_given_up_when_a_pod_is_late_later(book):
 def test_what_was_given_up_is_tried_again_when_something_else_is_asked_for(book, change, again):
     book.note(spec(2.0), WAITING)
     book.note(spec(2.0), LATE)
-    edition = hash_spec_revision(spec(2.0), DIGESTS)
-    assert hash_spec_revision(spec(2.0, **change), DIGESTS) == edition
+    spec_revision = hash_spec_revision(spec(2.0), DIGESTS)
+    assert hash_spec_revision(spec(2.0, **change), DIGESTS) == spec_revision
 
-    assert (find_failure(book.editions.values(), edition, spec(2.0, **change)) is None) == again
+    assert (find_failure(book.spec_revisions.values(), spec_revision, spec(2.0, **change)) is None) == again
     if again:
         book.note(spec(2.0, **change), WAITING)  # struck out
         book.note(spec(2.0, **change), WAITING)  # and begun anew
@@ -122,13 +124,13 @@ def test_what_was_given_up_is_tried_again_when_something_else_is_asked_for(book,
 def test_going_back_leaves_both_as_they_are(book):
     book.note(spec(2.0), WAITING)
     book.note(spec(2.0), LATE)
-    before = dict(book.editions)
+    before = dict(book.spec_revisions)
     rollback = Rollback(hash_spec_revision(spec(2.0), DIGESTS), "late")
 
     for progress in (WAITING, LATE, COMPLETE):
         found = book.note(spec(), progress, rollback)
-        assert not found.write and not found.strike
-    assert book.editions == before
+        assert not found.write and not found.delete
+    assert book.spec_revisions == before
 
 
 def test_what_is_asked_for_once_more_has_to_prove_itself_once_more(book):
@@ -140,7 +142,7 @@ def test_what_is_asked_for_once_more_has_to_prove_itself_once_more(book):
     book.note(spec(), LATE)
 
     assert book.of(spec()).failure is not None
-    assert find_last_good(book.editions.values(), hash_spec_revision(spec(), DIGESTS)) == book.of(spec(2.0))
+    assert find_last_good(book.spec_revisions.values(), hash_spec_revision(spec(), DIGESTS)) == book.of(spec(2.0))
 
 
 def test_few_are_kept_and_none_that_never_served(book):
@@ -150,7 +152,7 @@ def test_few_are_kept_and_none_that_never_served(book):
     for weight in (20.0, 21.0):
         book.note(spec(weight), WAITING)
 
-    kept = sorted(book.editions.values(), key=lambda e: e.ordinal)
+    kept = sorted(book.spec_revisions.values(), key=lambda e: e.ordinal)
     assert [book.of(spec(w)) for w in (6.0, 7.0, 8.0, 21.0)] == kept
 
 
@@ -159,12 +161,12 @@ def test_suspension_wipes_the_slate(book):
     book.note(spec(2.0), LATE)
     book.note(spec(2.0), Progress(), suspended=True)
 
-    assert list(book.editions.values()) == [book.of(spec())]
+    assert list(book.spec_revisions.values()) == [book.of(spec())]
 
 
 def test_a_plan_that_is_only_shown_leaves_no_trace():
     book = Book()
-    assert not book.note(spec(), WAITING, dry=True).write
+    assert not book.note(spec(), WAITING, plan_only=True).write
 
 
 def test_what_is_restored_has_its_members_and_the_present_replicas(book):

@@ -42,7 +42,7 @@ CASES = [
 ]
 
 
-def aspects(change):
+def build_conditions(change):
     told = WELL | change
     return [
         Condition(ConditionType(kind), status, reason, "a pod" if kind == "Degraded" else "")
@@ -51,8 +51,8 @@ def aspects(change):
 
 
 def written(change, generation=2):
-    found = aspects(change)
-    return serialize_conditions([*found, *derive_kstatus(found)], (), generation, "now", answers=True)
+    found = build_conditions(change)
+    return serialize_conditions([*found, *derive_kstatus(found)], (), generation, "now", is_current=True)
 
 
 @pytest.mark.parametrize(("change", "said", "reason", "health"), CASES)
@@ -88,10 +88,10 @@ def test_ready_speaks_of_the_last_generation_that_served():
         )
         return condition
 
-    first = ready(1, answers=True)
-    edited = ready(2, [first], answers=False)
+    first = ready(1, is_current=True)
+    edited = ready(2, [first], is_current=False)
     assert (first["observedGeneration"], edited["observedGeneration"]) == (1, 1)
-    assert ready(2, [edited], answers=True)["observedGeneration"] == 2
-    gone = ready(2, [edited], status="False", answers=False)
+    assert ready(2, [edited], is_current=True)["observedGeneration"] == 2
+    gone = ready(2, [edited], status="False", is_current=False)
     assert gone["observedGeneration"] == 2
-    assert ready(2, [gone], answers=False)["observedGeneration"] == 1, "what served before is back"
+    assert ready(2, [gone], is_current=False)["observedGeneration"] == 1, "what served before is back"

@@ -93,12 +93,12 @@ def test_what_is_gone_or_is_another_one_by_now_is_not_deleted():
     assert len(other.seen) == 1 and '"uid": "uid"' in other.seen[0][2]
 
 
-@pytest.mark.parametrize("at_once", [False, True])
-def test_only_pods_of_lost_nodes_are_deleted_without_grace_period(at_once):
+@pytest.mark.parametrize("immediately", [False, True])
+def test_only_pods_of_lost_nodes_are_deleted_without_grace_period(immediately):
     server = Server((200, POD, {}))
-    server.run(lambda kube: kube.delete(PODS, "n", "p", "uid", at_once=at_once))
+    server.run(lambda kube: kube.delete(PODS, "n", "p", "uid", immediately=immediately))
 
-    assert ('"gracePeriodSeconds": 0' in server.seen[0][2]) == at_once
+    assert ('"gracePeriodSeconds": 0' in server.seen[0][2]) == immediately
 
 
 def test_a_status_is_written_to_no_namesake():
@@ -140,7 +140,7 @@ def test_nothing_but_a_lease_is_written_by_an_operator_that_may_have_been_replac
         for write in (kube.apply(POD), kube.delete(PODS, "n", "p", "u"), kube.apply_status(POD), kube.create(POD)):
             with pytest.raises(KubeError, match="Lease") as refused:
                 await write
-            assert refused.value.passing
+            assert refused.value.is_transient
         await kube.apply(lease)
         await kube.get(PODS, "n", "p")
 

@@ -9,7 +9,7 @@ from aiohttp import web
 from kopf._cogs.clients import watching
 
 from ensemble_operator.controller.kube.resources import PODS
-from ensemble_operator.controller.kube.watch import build_registry, kopf_settings, login, outlast_errors
+from ensemble_operator.controller.kube.watch import build_registry, kopf_settings, login, restart_watches_on_error
 
 
 @pytest.mark.parametrize(
@@ -32,11 +32,20 @@ class FlakyApiServer:
         self.failure, self.lists = failure, 0
 
     async def handle(self, request):
-        pods = {"name": "pods", "singularName": "pod", "kind": "Pod", "namespaced": True}
+        resources = [
+            {
+                "name": f"{kind.lower()}s",
+                "singularName": "",
+                "kind": kind,
+                "namespaced": kind == "Pod",
+                "verbs": ["list", "watch"],
+            }
+            for kind in ("Pod", "Namespace")
+        ]
         discovery = {
             "/api": {"versions": ["v1"]},
             "/apis": {"groups": []},
-            "/api/v1": {"resources": [pods | {"verbs": ["list", "watch", "patch"]}]},
+            "/api/v1": {"resources": resources},
         }
         if request.path != PODS.path():
             return web.json_response(discovery.get(request.path, {}))
@@ -86,7 +95,7 @@ async def watch_until_relisted(failure, monkeypatch):
 def test_aborted_watch_is_restarted_and_reported(failure, monkeypatch):
     monkeypatch.setattr(watching, "continuous_watch", watching.continuous_watch)  # restores it after the test
     restarts = []
-    outlast_errors(lambda: restarts.append(failure))
+    restart_watches_on_error(lambda: restarts.append(failure))
 
     assert asyncio.run(watch_until_relisted(failure, monkeypatch))
     assert restarts

@@ -47,7 +47,7 @@ class Cluster:
         self.ask("list", resource.kind)
         return Listing(tuple(b for (kind, _), b in self.there.items() if kind == resource.kind), self.version)
 
-    async def named(self, *_):
+    async def find_by_name(self, *_):
         return None
 
     async def apply(self, body):
@@ -207,13 +207,13 @@ def test_what_pods_count_of_a_cascade_brings_others_in_their_place(stages):
             return {name for kind, name in cluster.there if kind == "Pod"}
 
         (serving,) = await pods()
-        loop.saw("digits", RuntimeStats(reached=(1.0, 0.9)))
+        loop.update_stats("digits", RuntimeStats(reached=(1.0, 0.9)))
         assert await pods() == {serving}, "that is no other plan's worth"
-        loop.saw("digits", RuntimeStats(reached=(1.0, 0.05)))
+        loop.update_stats("digits", RuntimeStats(reached=(1.0, 0.05)))
         (anew,) = await pods()
         assert anew != serving
         assert cluster.there["Pod", anew]["metadata"]["annotations"]["ensembles.dev/reached"] == "[1.0,0.05]"
-        loop.saw("digits", RuntimeStats(rate=10.0, reached=(1.0, 0.05)))
+        loop.update_stats("digits", RuntimeStats(rate=10.0, reached=(1.0, 0.05)))
         assert await pods() == {anew}
 
     asyncio.run(play())

@@ -29,7 +29,7 @@ class Storm:
         self.random, self.made = random.Random(seed), 0
         self.objects: dict[tuple[str, str], Body] = {}
         self.services: dict[str, Body] = {}
-        self.decider, self.learnt = Scheduler(600 * 2**20, {}), ""
+        self.decider, self.pool_shapes = Scheduler(600 * 2**20, {}), ""
         slow = profile("cpu-1")
         slow["spec"]["points"] = [{"batchSize": 1, "seconds": 0.1, "memoryMib": 512}]
         self.put(profile(), slow, node("n0"), node("n1"))
@@ -57,9 +57,9 @@ class Storm:
     def cycle(self) -> dict[str, set[str]]:
         """What the operator does once; the reasons for which it ends ready pods, by their ensemble."""
         static = {("n", "pools"): {"pools.yaml": json.dumps([pool()])}}
-        state = cluster_state(*self.objects.values(), static_inventory=static, pool_shapes=self.learnt)
+        state = cluster_state(*self.objects.values(), static_inventory=static, pool_shapes=self.pool_shapes)
         decisions = self.decider(state, time.monotonic() + 20)
-        self.learnt = decisions.overview.learnt
+        self.pool_shapes = decisions.overview.pool_shapes
         ended: dict[str, set[str]] = {}
         for body in self.all("InferenceEnsemble"):
             name, record = body["metadata"]["name"], parse_record(ENSEMBLES, body)
@@ -96,8 +96,8 @@ class Storm:
         name, asked = home["metadata"]["name"], requested(pod)
         there = [other for other in self.all("Pod") if other["spec"].get("nodeName") == name]
         if "affinity" in pod["spec"]:
-            terms = pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
-            chosen = terms["nodeSelectorTerms"][0]["matchFields"][0]["values"] == [name]
+            affinity = pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+            chosen = affinity["nodeSelectorTerms"][0]["matchFields"][0]["values"] == [name]
         else:
             chosen = home["metadata"]["labels"].get("pool") == "a100"
         free = int(home["status"]["allocatable"].get(GPU, "0")) - sum(map(requested, there))

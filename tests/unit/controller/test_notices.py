@@ -17,7 +17,7 @@ def status(ready=0, **conditions):
 
 
 def told(before, after):
-    return [(notice.kind, notice.reason) for notice in events_for_transitions(before, after)]
+    return [(event.type, event.reason) for event in events_for_transitions(before, after)]
 
 
 STARTS = status(

@@ -51,7 +51,7 @@ def service(version, role, *managers):
 
 
 def is_edited(writer, cache):
-    return writer.edited(PLACE, cache.get(*PLACE).record)
+    return writer.is_edited(PLACE, cache.get(*PLACE).record)
 
 
 @pytest.mark.parametrize("meanwhile", [[], [(1, "head")], [(1, "head"), (2, "nobody")], [(2, "nobody")]])
@@ -59,7 +59,7 @@ def test_an_edit_is_noticed_whenever_the_watch_tells_of_it(meanwhile):
     cache = ObjectCache()
 
     class Server:
-        async def named(self, *_):
+        async def find_by_name(self, *_):
             return None
 
         async def apply(self, body):

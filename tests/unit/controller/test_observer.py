@@ -59,7 +59,7 @@ class Runtime:
 async def look(observer, times, between):
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=5)) as session:
         for _ in range(times):
-            await observer.ask_all(session)
+            await observer.poll_all(session)
             await between()
 
 

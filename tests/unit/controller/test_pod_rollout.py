@@ -9,16 +9,16 @@ from ensemble_operator.controller.rollout.strategy import DesiredPodSet, Running
 ROLLING, RECREATE, ON_DELETE = Strategy.ROLLING_UPDATE, Strategy.RECREATE, Strategy.ON_DELETE
 
 
-def wanted(copy=0, plan="p", revision="r", devices=("g0",), shards=1):
-    names = tuple(f"{revision}-{plan}-{copy}-{shard}" for shard in range(shards))
-    return DesiredPodSet(copy, revision, plan, names, frozenset(("n", d) for d in devices))
+def wanted(replica=0, plan="p", revision="r", devices=("g0",), shards=1):
+    names = tuple(f"{revision}-{plan}-{replica}-{shard}" for shard in range(shards))
+    return DesiredPodSet(replica, revision, plan, names, frozenset(("n", d) for d in devices))
 
 
 def pods(want, **changes):
     return [
         replace(
             RunningPod(
-                name, f"uid-{name}", want.copy, want.revision, want.plan, want.devices, i == 0, True, False, False
+                name, f"uid-{name}", want.replica, want.revision, want.plan, want.devices, i == 0, True, False, False
             ),
             **changes,
         )
@@ -40,7 +40,7 @@ def test_what_is_as_wanted_is_left_alone():
     want = wanted()
     now = next_rollout_step([want], pods(want), ROLLING)
 
-    assert (now.create, now.delete, now.serving, now.ready_copies) == ((), (), "r", 1)
+    assert (now.create, now.delete, now.serving, now.ready_replicas) == ((), (), "r", 1)
 
 
 def test_one_lost_shard_alone_is_made_anew_under_its_name():
@@ -85,13 +85,13 @@ def test_where_they_share_devices_the_old_goes_first():
 def test_a_pod_with_a_broken_device_goes_first_for_what_replaces_it_cannot_be_scheduled_beside_it():
     old, new = wanted(plan="a"), wanted(plan="b", devices=("g1",))
 
-    assert removed(next_rollout_step([new], pods(old, sick=True), ROLLING)) == list(old.pods)
+    assert removed(next_rollout_step([new], pods(old, unhealthy=True), ROLLING)) == list(old.pods)
     assert next_rollout_step([new], [], ROLLING).create == new.pods
 
 
 def test_copies_that_share_devices_are_replaced_one_after_the_other():
-    old = [wanted(copy, "a", devices=(f"g{copy}",)) for copy in range(3)]
-    new = [wanted(copy, "b", devices=(f"g{copy}",)) for copy in range(3)]
+    old = [wanted(replica, "a", devices=(f"g{replica}",)) for replica in range(3)]
+    new = [wanted(replica, "b", devices=(f"g{replica}",)) for replica in range(3)]
     running = [pod for want in old for pod in pods(want)]
 
     first = next_rollout_step(new, running, ROLLING)
@@ -104,8 +104,8 @@ def test_copies_that_share_devices_are_replaced_one_after_the_other():
 
 
 def test_recreate_takes_all_down_even_where_devices_are_free():
-    old = [wanted(copy, "a", devices=(f"g{copy}",)) for copy in range(2)]
-    new = [wanted(copy, "b", devices=(f"h{copy}",)) for copy in range(2)]
+    old = [wanted(replica, "a", devices=(f"g{replica}",)) for replica in range(2)]
+    new = [wanted(replica, "b", devices=(f"h{replica}",)) for replica in range(2)]
     now = next_rollout_step(new, [pod for want in old for pod in pods(want)], RECREATE)
 
     assert removed(now) == [name for want in old for name in want.pods] and not now.create
@@ -136,7 +136,7 @@ def test_a_new_revision_that_keeps_its_names_waits_for_the_old_to_go():
 
 
 def test_copies_that_are_not_wanted_any_more_go():
-    two = [wanted(copy, devices=(f"g{copy}",)) for copy in range(2)]
+    two = [wanted(replica, devices=(f"g{replica}",)) for replica in range(2)]
     running = [pod for want in two for pod in pods(want)]
 
     assert removed(next_rollout_step(two[:1], running, ROLLING)) == list(two[1].pods)
@@ -144,12 +144,14 @@ def test_copies_that_are_not_wanted_any_more_go():
 
 
 def test_what_is_left_of_a_stranded_copy_stays_but_for_pods_with_broken_devices():
-    copy = wanted(0, shards=2)
-    left = pods(copy)[:1]
+    replica = wanted(0, shards=2)
+    left = pods(replica)[:1]
     now = next_rollout_step([], left, ROLLING, frozenset({0}))
 
-    assert not now.delete and not now.create and now.ready_copies == 1
-    assert removed(next_rollout_step([], pods(copy, sick=True)[:1], ROLLING, frozenset({0}))) == [copy.pods[0]]
+    assert not now.delete and not now.create and now.ready_replicas == 1
+    assert removed(next_rollout_step([], pods(replica, unhealthy=True)[:1], ROLLING, frozenset({0}))) == [
+        replica.pods[0]
+    ]
 
 
 def test_what_serves_stays_where_only_what_was_to_replace_it_is_in_the_way():
@@ -171,7 +173,7 @@ def test_a_copy_whose_new_pods_lose_their_devices_serves_on_with_the_old():
     both = pods(old) + pods(new, ready=False)
 
     now = next_rollout_step([], both, ROLLING, frozenset({0}), new.devices)
-    assert removed(now) == list(new.pods) and (now.serving, now.ready_copies) == ("r", 1)
+    assert removed(now) == list(new.pods) and (now.serving, now.ready_replicas) == ("r", 1)
     assert len(removed(next_rollout_step([], both, ROLLING))) == 2
 
 
@@ -186,21 +188,21 @@ DEVICES = st.sets(st.sampled_from(["g0", "g1", "g2", "g3"]), min_size=1, max_siz
 
 
 @given(st.data(), st.integers(1, 3), st.sampled_from([ROLLING, RECREATE]))
-def test_every_change_comes_to_its_end_and_no_device_is_ever_held_twice(data, copies, strategy):
+def test_every_change_comes_to_its_end_and_no_device_is_ever_held_twice(data, replicas, strategy):
     """A cluster in which deletions take a cycle, and pods take one to become ready."""
 
     def drawn(plan, revision):
         free, sets = {"g0", "g1", "g2", "g3"}, []
-        for copy in range(copies):
+        for replica in range(replicas):
             devices = data.draw(st.sets(st.sampled_from(sorted(free)), min_size=1, max_size=1))
             free -= devices
-            sets.append(wanted(copy, plan, revision, tuple(devices)))
+            sets.append(wanted(replica, plan, revision, tuple(devices)))
         return sets
 
     cluster = [pod for want in drawn("a", "r") for pod in pods(want)]
     goal = drawn("b", data.draw(st.sampled_from(["r", "s"])))
     made = {name: want for want in goal for name in want.pods}
-    for _ in range(12 * copies):
+    for _ in range(12 * replicas):
         now = next_rollout_step(goal, cluster, strategy)
         names = {pod.name for pod in cluster}
         assert not names & set(now.create)
@@ -210,7 +212,7 @@ def test_every_change_comes_to_its_end_and_no_device_is_ever_held_twice(data, co
         ]
         for name in now.create:
             want = made[name]
-            held = {slot for pod in cluster for slot in pod.devices if pod.copy == want.copy}
+            held = {slot for pod in cluster for slot in pod.devices if pod.replica == want.replica}
             assert not held & want.devices
             cluster += [replace(pods(want)[0], ready=False)]
     now = next_rollout_step(goal, cluster, strategy)
@@ -218,19 +220,19 @@ def test_every_change_comes_to_its_end_and_no_device_is_ever_held_twice(data, co
 
 
 def test_what_the_service_leads_to_stays_until_as_many_of_the_new_serve():
-    old = [wanted(copy, "a", devices=(f"g{copy}",)) for copy in range(3)]
-    new = [wanted(copy, "b", "s", devices=(f"h{copy}",)) for copy in range(3)]
+    old = [wanted(replica, "a", devices=(f"g{replica}",)) for replica in range(3)]
+    new = [wanted(replica, "b", "s", devices=(f"h{replica}",)) for replica in range(3)]
     running = [pod for want in old for pod in pods(want)]
 
     for ready in range(3):
-        now = next_rollout_step(new, running + [p for w in new for p in pods(w, ready=w.copy < ready)], ROLLING)
+        now = next_rollout_step(new, running + [p for w in new for p in pods(w, ready=w.replica < ready)], ROLLING)
         assert now.serving == "r" and not now.delete
     last = next_rollout_step(new, running + [p for w in new for p in pods(w)], ROLLING)
     assert last.serving == "s" and sorted(removed(last)) == sorted(p.name for p in running)
 
 
 def test_the_service_does_not_wait_for_a_copy_whose_devices_the_old_one_holds():
-    old = [wanted(copy, "a", devices=(f"g{copy}",)) for copy in range(2)]
+    old = [wanted(replica, "a", devices=(f"g{replica}",)) for replica in range(2)]
     new = [wanted(0, "b", "s", devices=("h0",)), wanted(1, "b", "s", devices=("g0",))]
     now = next_rollout_step(new, [p for w in old for p in pods(w)] + pods(new[0]), ROLLING)
 
@@ -250,5 +252,5 @@ def test_without_room_it_says_what_has_to_go_first():
     old, new = wanted(plan="a"), wanted(plan="b", revision="s")
 
     for strategy in (ROLLING, RECREATE):
-        assert old.pods[0] in next_rollout_step([new], pods(old), strategy).crowded
-    assert next_rollout_step([replace(new, devices=frozenset({("n", "g1")}))], pods(old), ROLLING).crowded is None
+        assert old.pods[0] in next_rollout_step([new], pods(old), strategy).must_stop
+    assert next_rollout_step([replace(new, devices=frozenset({("n", "g1")}))], pods(old), ROLLING).must_stop is None

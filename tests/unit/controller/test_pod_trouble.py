@@ -9,7 +9,7 @@ OUT_OF_MEMORY = {"exitCode": 137, "reason": "OOMKilled", "message": "all is well
 BACK_OFF = {"reason": "CrashLoopBackOff", "message": "back-off 10s restarting failed container"}
 
 
-def trouble(container, kind="initContainerStatuses"):
+def pod_problem(container, kind="initContainerStatuses"):
     container = {"name": "fetch-0", "ready": False, "started": False} | container
     body = {
         "metadata": {
@@ -22,7 +22,7 @@ def trouble(container, kind="initContainerStatuses"):
         "spec": {"nodeName": "node"},
         "status": {"phase": "Pending", kind: [container]},
     }
-    return parse_record(PODS, body).own.trouble
+    return parse_record(PODS, body).own.problem
 
 
 @pytest.mark.parametrize(
@@ -51,15 +51,15 @@ def trouble(container, kind="initContainerStatuses"):
     ],
 )
 def test_what_keeps_a_pod_is_told_in_the_words_of_what_failed(container, expected):
-    assert trouble(container) == expected
+    assert pod_problem(container) == expected
 
 
 def test_what_fetches_anew_after_a_failure_tells_that():
     """Kubernetes calls it started as soon as it runs."""
     again = {"state": {"running": {}}, "lastState": {"terminated": FAILED}, "started": True}
-    assert trouble(again) == f"Error: {TOLD}"
+    assert pod_problem(again) == f"Error: {TOLD}"
 
 
 def test_a_container_that_has_started_again_is_in_no_trouble():
     again = {"state": {"running": {}}, "lastState": {"terminated": FAILED}, "started": True}
-    assert trouble(again, "containerStatuses") is None
+    assert pod_problem(again, "containerStatuses") is None

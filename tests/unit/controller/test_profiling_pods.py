@@ -32,7 +32,7 @@ def given_up(one, *nodes):
     for each in nodes:
         cache.observe(NODES, each)
     cache.observe(PODS, one)
-    return [removed.lost for removed in ProfilingManager().actions([], cache, IMAGES, 0.0).delete]
+    return [removed.lost for removed in ProfilingManager().next_actions([], cache, IMAGES, 0.0).delete]
 
 
 @pytest.mark.parametrize(

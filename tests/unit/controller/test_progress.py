@@ -22,10 +22,10 @@ def wanted(*names):
     return [DesiredPodSet(i, "r", "p", (name,), frozenset()) for i, name in enumerate(names)]
 
 
-def pod(created=0, ready_since=None, phase="Running", trouble=None, **rest):
+def pod(created=0, ready_since=None, phase="Running", problem=None, **rest):
     ready = ready_since is not None
     since = stamp(ready_since) if ready else stamp(created)
-    return ManagedPod("u", stamp(created), "e", {}, {}, "n", "", phase, ready, False, trouble, None, since, **rest)
+    return ManagedPod("u", stamp(created), "e", {}, {}, "n", "", phase, ready, False, problem, None, since, **rest)
 
 
 def after(seconds, pods, *names, began=0):
@@ -46,10 +46,10 @@ def test_nothing_wanted_is_not_complete():
 
 
 def test_what_is_not_ready_in_time_is_late_and_says_why():
-    pods = {"a": pod(trouble="CrashLoopBackOff: container fetch-0 ended with 66: no such file")}
+    pods = {"a": pod(problem="CrashLoopBackOff: container fetch-0 ended with 66: no such file")}
 
     assert after(59, pods).due == pytest.approx(1.0) and after(59, pods).late is None
-    assert after(60, pods).late == f"pod a was not ready within 60 s: {pods['a'].trouble}"
+    assert after(60, pods).late == f"pod a was not ready within 60 s: {pods['a'].problem}"
 
 
 def test_time_runs_anew_when_another_becomes_ready():
@@ -77,8 +77,8 @@ def test_who_ceased_to_be_ready_has_time_from_then_on():
 
 
 def test_who_ends_and_is_made_anew_gains_no_time():
-    assert after(61, {"a": pod(created=55, phase="Failed", trouble="Evicted")}).late is not None
-    assert after(61, {"a": pod(created=55, bereft=True)}).late is not None
+    assert after(61, {"a": pod(created=55, phase="Failed", problem="Evicted")}).late is not None
+    assert after(61, {"a": pod(created=55, model_evicted=True)}).late is not None
     assert after(61, {"a": pod(created=55)}).late is None
 
 
@@ -101,6 +101,6 @@ def test_a_copy_that_waits_for_a_node_to_come_has_all_its_time_from_then_on():
         return check_progress(both, {"head": head, "shard": shard}, stamp(0), TIMEOUT, now)
 
     assert late(5000, shard) == Progress()
-    assert late(5000, replace(shard, annotations={}, trouble="SchedulingGated: it is blocked")) == Progress()
+    assert late(5000, replace(shard, annotations={}, problem="SchedulingGated: it is blocked")) == Progress()
     came = replace(shard, node="new", placed_since=stamp(5000))
     assert late(5059, came).late is None and late(5060, came).late is not None

@@ -11,30 +11,30 @@ from ensemble_runtime.config import DeviceKind
 ON_X = labels.annotate_devices([Device("gpu0", "x", DeviceKind.GPU, "big", 1)], [])
 
 
-def pod(uid="p", trouble="Unschedulable: 0/3 nodes are available", node="", phase="Pending", component="shard"):
+def pod(uid="p", problem="Unschedulable: 0/3 nodes are available", node="", phase="Pending", component="shard"):
     marks = {"app.kubernetes.io/component": component}
-    return ManagedPod(uid, "", "e", marks, ON_X, node, "", phase, False, False, trouble, None)
+    return ManagedPod(uid, "", "e", marks, ON_X, node, "", phase, False, False, problem, None)
 
 
 def test_what_the_scheduler_finds_no_room_for_is_a_fact_after_a_moment_and_for_a_while():
     known = NodeRejections()
-    assert known.seen([pod()], 0.0) == {}, "what is in its way may be about to go"
+    assert known.update([pod()], 0.0) == {}, "what is in its way may be about to go"
     assert known.next_due() == 5.0
     for now in (5.0, 4000.0):
-        assert known.seen([pod()], now) == {("e", "x"): "Unschedulable: 0/3 nodes are available"}
+        assert known.update([pod()], now) == {("e", "x"): "Unschedulable: 0/3 nodes are available"}
     late = NodeRejections()
-    late.seen([pod()], 0.0)
-    late.seen([pod()], 5.0)
-    assert late.seen([], 6.0).keys() == {("e", "x")} and late.next_due() == 125.0
-    assert late.seen([], 125.0) == {}
+    late.update([pod()], 0.0)
+    late.update([pod()], 5.0)
+    assert late.update([], 6.0).keys() == {("e", "x")} and late.next_due() == 125.0
+    assert late.update([], 125.0) == {}
 
 
 def test_each_pod_that_is_refused_makes_the_pause_longer():
     known = NodeRejections()
     for start, uid in ((0.0, "a"), (200.0, "b")):
-        known.seen([pod(uid)], start)
-        known.seen([pod(uid)], start + 5)
-    assert known.seen([], 205.0 + 239) and not known.seen([], 205.0 + 240)
+        known.update([pod(uid)], start)
+        known.update([pod(uid)], start + 5)
+    assert known.update([], 205.0 + 239) and not known.update([], 205.0 + 240)
 
 
 def test_a_kubelets_refusal_counts_at_once_and_other_ends_do_not():
@@ -45,38 +45,38 @@ def test_a_kubelets_refusal_counts_at_once_and_other_ends_do_not():
         ("Evicted", False),
         ("Error", False),
     ):
-        assert bool(NodeRejections().seen([pod(trouble=reason, node="x", phase="Failed")], 0.0)) is counts, reason
-    assert not NodeRejections().seen([pod(trouble="ErrImagePull: no such image", node="x")], 9.0)
+        assert bool(NodeRejections().update([pod(problem=reason, node="x", phase="Failed")], 0.0)) is counts, reason
+    assert not NodeRejections().update([pod(problem="ErrImagePull: no such image", node="x")], 9.0)
     measuring = NodeRejections()
-    measuring.seen([pod(component="profiler")], 0.0)
-    assert not measuring.seen([pod(component="profiler")], 9.0)
+    measuring.update([pod(component="profiler")], 0.0)
+    assert not measuring.update([pod(component="profiler")], 9.0)
 
 
 def test_what_failed_beside_what_serves_is_not_tried_for_a_while():
     known = NodeRejections()
     for now in (0.0, 60.0):  # told again and again while it is so
-        known.beside("e", "late", now)
-    assert known.seen([], 119.0) == {("e", ""): "late"} and known.next_due() == 120.0
-    assert known.seen([], 120.0) == {}
+        known.block_surge("e", "late", now)
+    assert known.update([], 119.0) == {("e", ""): "late"} and known.next_due() == 120.0
+    assert known.update([], 120.0) == {}
 
 
 def test_a_pool_that_gives_no_node_is_a_fact_much_later():
     slot = Device("gpu10000", "a100/1", DeviceKind.GPU, "big", 1, awaits=(("pool", "a100"),))
     waiting = dataclasses.replace(pod(), annotations=labels.annotate_devices([slot], []))
     known = NodeRejections(600.0)
-    assert known.seen([waiting], 0.0) == {}
+    assert known.update([waiting], 0.0) == {}
     assert known.next_due() == 600.0
-    assert known.seen([waiting], 599.0) == {}
-    assert known.seen([waiting], 600.0).keys() == {("e", "a100/*")}
+    assert known.update([waiting], 599.0) == {}
+    assert known.update([waiting], 600.0).keys() == {("e", "a100/*")}
 
 
 def test_a_change_that_no_node_comes_for_is_not_tried_beside_what_serves():
     slot = Device("gpu10000", "a100/1", DeviceKind.GPU, "big", 1, awaits=(("pool", "a100"),))
     marks = {"app.kubernetes.io/component": "shard", labels.COPY: "0"}
     waiting = dataclasses.replace(pod(), labels=marks, annotations=labels.annotate_devices([slot], []))
-    serves = dataclasses.replace(pod("s", trouble=None, node="x", phase="Running"), labels=marks, ready=True)
-    for copy, facts in (("0", {("e", "a100/*"), ("e", "")}), ("1", {("e", "a100/*")})):
-        other = dataclasses.replace(serves, labels=marks | {labels.COPY: copy})
+    serves = dataclasses.replace(pod("s", problem=None, node="x", phase="Running"), labels=marks, ready=True)
+    for replica, facts in (("0", {("e", "a100/*"), ("e", "")}), ("1", {("e", "a100/*")})):
+        other = dataclasses.replace(serves, labels=marks | {labels.COPY: replica})
         known = NodeRejections(600.0)
-        known.seen([waiting, other], 0.0)
-        assert known.seen([waiting, other], 600.0).keys() == facts
+        known.update([waiting, other], 0.0)
+        assert known.update([waiting, other], 600.0).keys() == facts

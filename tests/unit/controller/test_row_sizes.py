@@ -59,7 +59,7 @@ def test_a_profile_of_other_rows_is_not_taken() -> None:
     found = decide(texts("short", SHORT), texts("long", LONG), measured(8 * SHORT))
     assert planned_with(found["short"]) == [0.01, 0.01]
     (missing,) = found["long"].missing
-    assert missing.want == WANT and not found["long"].plans
+    assert missing.key == WANT and not found["long"].plans
 
 
 def test_each_is_planned_with_its_own() -> None:
@@ -98,14 +98,14 @@ def kept(one: Body, decision: Decision, *profiles: Body) -> Body:
     cache, profiling = ObjectCache(), ProfilingManager()
     for each in profiles:
         cache.observe(PROFILES, each)
-    (pod,) = [body for body in profiling.actions([waiting], cache, IMAGES, 0.0).apply if body["kind"] == "Pod"]
+    (pod,) = [body for body in profiling.next_actions([waiting], cache, IMAGES, 0.0).apply if body["kind"] == "Pod"]
     point = {"digest": WANT[0], "deviceType": A100, "precision": "FP32", "batchSize": 64, "seconds": 0.4}
     message = pack([point | {"memoryBytes": 2**30}])
     ended = {"name": "runtime", "state": {"terminated": {"exitCode": 0, "message": message}}}
     pod["metadata"] |= {"uid": "x", "resourceVersion": "1", "creationTimestamp": "2026-01-01T00:00:00Z"}
     cache.observe(PODS, pod | {"status": {"phase": "Succeeded", "containerStatuses": [ended]}})
-    (told,) = profiling.actions([waiting], cache, IMAGES, 0.0).keep
-    (untold,) = profiling.actions([], cache, IMAGES, 0.0).keep
+    (told,) = profiling.next_actions([waiting], cache, IMAGES, 0.0).store
+    (untold,) = profiling.next_actions([], cache, IMAGES, 0.0).store
     assert told[1]["metadata"]["name"] == untold[1]["metadata"]["name"], "whether or not somebody still waits for it"
     return told[1]
 

@@ -30,7 +30,7 @@ def problem(*names, node="a", members=("x", "y"), memory=4 * GIB):
 
 def solver(seconds=30.0):
     made = CachingSolver()
-    made.until = time.monotonic() + seconds
+    made.deadline = time.monotonic() + seconds
     return made
 
 
@@ -83,7 +83,7 @@ def test_a_refusal_is_remembered_too():
 def test_out_of_time_the_first_plan_will_do_and_is_not_kept():
     solve, question = solver(0.0), problem("gpu0", "gpu1", "gpu2")
     hurried = solve(question)
-    solve.until = time.monotonic() + 30
+    solve.deadline = time.monotonic() + 30
 
     assert hurried.cells
     assert solve(problem("gpu0", "gpu1", "gpu2")).rate == make_plan(question).rate

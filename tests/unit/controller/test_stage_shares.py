@@ -14,11 +14,11 @@ from ensemble_operator.controller.status.observer import MIN_ROWS, StageRatioTra
 def told(*counts: tuple[int, ...], shares: StageRatioTracker | None = None) -> tuple[float, ...]:
     """What is known after a pod has counted so many rows more at a time."""
     shares, total = shares or StageRatioTracker(), np.zeros(len(counts[0]), np.int64)
-    shares.count("e", "pod", total.tolist())
+    shares.record("e", "pod", total.tolist())
     for rows in counts:
         total += rows
-        shares.count("e", "pod", total.tolist())
-    return shares.of("e")
+        shares.record("e", "pod", total.tolist())
+    return shares.get("e")
 
 
 def test_a_few_rows_say_nothing() -> None:
@@ -58,13 +58,13 @@ def test_whatever_pods_count_shares_fall_from_1(counts: list[list[int]]) -> None
     """Gateways start anew, and others take over with other stages."""
     shares = StageRatioTracker()
     for i, rows in enumerate(counts):
-        shares.count("e", f"pod-{i % 2}", rows)
-        known = shares.of("e")
+        shares.record("e", f"pod-{i % 2}", rows)
+        known = shares.get("e")
         assert not known or (known[0] == 1 and list(known) == sorted(known, reverse=True) and known[-1] >= 0)
 
 
 def test_what_is_gone_is_forgotten() -> None:
     shares = StageRatioTracker()
     assert told((MIN_ROWS, 0), shares=shares)
-    shares.forget_all_but((), ())
-    assert shares.of("e") == ()
+    shares.retain((), ())
+    assert shares.get("e") == ()

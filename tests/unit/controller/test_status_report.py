@@ -44,12 +44,12 @@ def plan():
 DECISION = Decision(digests={"a": DIGEST}, revision="r", plans={0: plan()}, supply=DeviceSupply(2, 1, ("Labels",)))
 
 
-def pods(ready=True, trouble=None, ended=None):
+def pods(ready=True, problem=None, ended=None):
     made = build_replica_objects(ensemble(), "u", 0, plan(), {"a": DIGEST}, PodSettings("onnx", "full"))
     meta = made[-1]["metadata"]
     labels = {**meta["labels"], "ensembles.dev/revision": "r"}
     own = ManagedPod(
-        "p", "t", "u", labels, meta["annotations"], "node", "10.0.0.1", "Running", ready, False, trouble, ended
+        "p", "t", "u", labels, meta["annotations"], "node", "10.0.0.1", "Running", ready, False, problem, ended
     )
     from ensemble_operator.controller.rollout.diff import desired_pod_sets
 
@@ -60,7 +60,7 @@ def pods(ready=True, trouble=None, ended=None):
 def view(decision=DECISION, there=None, ready=1, **rest):
     there = ObservedObjects(pods() if there is None else there, {})
     return StatusInput(
-        RECORD, ensemble(), decision, there, Changes(steps=RolloutStep(serving="r", ready_copies=ready)), **rest
+        RECORD, ensemble(), decision, there, Changes(steps=RolloutStep(serving="r", ready_replicas=ready)), **rest
     )
 
 
@@ -124,7 +124,7 @@ def test_an_edit_is_not_ready_before_something_of_it_serves():
             ensemble(),
             decision,
             ObservedObjects(pods(), {}),
-            Changes(steps=RolloutStep(serving=serving, ready_copies=1)),
+            Changes(steps=RolloutStep(serving=serving, ready_replicas=1)),
         )
         (ready,) = (c for c in compute_status(now, before, LATER)["conditions"] if c["type"] == "Ready")
         assert ready["status"] == "True"
@@ -173,7 +173,7 @@ def test_a_status_stays_within_what_the_crd_permits():
 @pytest.mark.parametrize(
     ("decision", "condition", "expected"),
     [
-        (Decision(fault="spec.x: wrong", frozen=True), "Accepted", ("False", "Invalid")),
+        (Decision(spec_error="spec.x: wrong", frozen=True), "Accepted", ("False", "Invalid")),
         (replace(DECISION, plans={}, waiting="needs 2 devices"), "Planned", ("False", "DoesNotFit")),
         (replace(DECISION, plans={}, waiting="no", preempted_by="n/o"), "Planned", ("False", "Preempted")),
         (replace(DECISION, plans={}, frozen=True, waiting="no"), "Planned", ("False", "UpgradeBlocked")),
@@ -198,7 +198,7 @@ def test_a_status_stays_within_what_the_crd_permits():
             replace(
                 DECISION,
                 plans={},
-                missing=(MissingProfile((DIGEST, "T4", "FP32", None), "a", GPU, trouble="ErrImagePull: no"),),
+                missing=(MissingProfile((DIGEST, "T4", "FP32", None), "a", GPU, problem="ErrImagePull: no"),),
             ),
             "Profiled",
             ("False", "ErrImagePull"),
@@ -215,7 +215,7 @@ def test_what_is_not_as_wished_is_the_reason(decision, condition, expected):
 
 def test_a_pods_trouble_and_its_last_failure_are_told_and_the_failure_outlives_the_pod():
     failing = pods(
-        ready=False, trouble="CrashLoopBackOff: back-off", ended=ContainerExit("runtime", 70, "does not fit")
+        ready=False, problem="CrashLoopBackOff: back-off", ended=ContainerExit("runtime", 70, "does not fit")
     )
     written = compute_status(view(there=failing, ready=0), {}, NOW)
 
@@ -227,7 +227,7 @@ def test_a_pods_trouble_and_its_last_failure_are_told_and_the_failure_outlives_t
 
 def test_the_pod_that_cannot_measure_is_named_with_what_keeps_it():
     missing = (
-        MissingProfile((DIGEST, "T4", "FP32", None), "a", GPU, trouble="ErrImagePull: no such host", pod="profile-x"),
+        MissingProfile((DIGEST, "T4", "FP32", None), "a", GPU, problem="ErrImagePull: no such host", pod="profile-x"),
     )
     written = compute_status(view(replace(DECISION, plans={}, missing=missing), there={}, ready=0), {}, NOW)
 
@@ -237,7 +237,7 @@ def test_the_pod_that_cannot_measure_is_named_with_what_keeps_it():
 
 
 def test_a_measurement_that_waits_for_a_node_to_come_is_in_no_trouble():
-    missing = (MissingProfile((DIGEST, "T4", "FP32", None), "a", GPU, measuring=True, awaits="t4"),)
+    missing = (MissingProfile((DIGEST, "T4", "FP32", None), "a", GPU, measuring=True, awaited_pool="t4"),)
     written = compute_status(
         view(replace(DECISION, plans={}, missing=missing, frozen=True), there={}, ready=0), {}, NOW
     )
@@ -248,7 +248,7 @@ def test_a_measurement_that_waits_for_a_node_to_come_is_in_no_trouble():
 
 def test_what_is_frozen_keeps_what_was_said_of_it():
     before = compute_status(view(), {}, NOW)
-    after = compute_status(view(Decision(fault="wrong", frozen=True)), before, LATER)
+    after = compute_status(view(Decision(spec_error="wrong", frozen=True)), before, LATER)
 
     assert {k: after[k] for k in ("plan", "rate", "matrix", "members")} == {
         k: before[k] for k in ("plan", "rate", "matrix", "members")
@@ -259,7 +259,7 @@ def test_a_cascade_that_drifted_is_a_condition_and_an_event_until_it_holds_again
     before = compute_status(view(), {}, NOW)
     drifted = compute_status(view(observed=RuntimeStats(drifted=True)), before, LATER)
     assert conditions(drifted)["Drifted"] == ("True", "AgreementLost")
-    assert [(notice.kind, notice.reason) for notice in events_for_transitions(before, drifted)] == [
+    assert [(event.type, event.reason) for event in events_for_transitions(before, drifted)] == [
         ("Warning", "AgreementLost")
     ]
     assert "Drifted" not in conditions(compute_status(view(), drifted, LATER))

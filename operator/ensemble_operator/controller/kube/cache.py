@@ -35,22 +35,22 @@ class ObjectCache:
     Resource versions order late and duplicate events, and a deleted UID is never added again.
     """
 
-    def __init__(self, read: Callable[[Resource, Body], object | None] = parse_record) -> None:
+    def __init__(self, parse: Callable[[Resource, Body], object | None] = parse_record) -> None:
         """Create an empty cache that converts object bodies to records with `parse`."""
-        self._read = read
-        self._seen: dict[Resource, dict[tuple[str, str], CachedObject]] = {}
-        self._gone: OrderedDict[str, None] = OrderedDict()
+        self._parse = parse
+        self._objects: dict[Resource, dict[tuple[str, str], CachedObject]] = {}
+        self._deleted: OrderedDict[str, None] = OrderedDict()
 
     def observe(self, resource: Resource, body: Body) -> bool:
         """Add or update an object, and return whether its record changed."""
         meta = body["metadata"]
         uid, version = meta["uid"], int(meta["resourceVersion"])
         key = (meta.get("namespace") or "", meta["name"])
-        seen = self._seen.setdefault(resource, {})
+        seen = self._objects.setdefault(resource, {})
         before = seen.get(key)
-        if uid in self._gone or (before is not None and before.version >= version):
+        if uid in self._deleted or (before is not None and before.version >= version):
             return False
-        record = self._read(resource, body)
+        record = self._parse(resource, body)
         seen[key] = CachedObject(uid, version, record)
         if before is not None and before.uid == uid:
             return bool(before.record != record)
@@ -63,13 +63,13 @@ class ObjectCache:
 
     def drop(self, resource: Resource, namespace: str, name: str, uid: str) -> bool:
         """Remove the object with this UID, and return whether it had a record."""
-        self._gone[uid] = None
-        while len(self._gone) > _MAX_DELETED_UIDS:
-            self._gone.popitem(last=False)
-        before = self._seen.get(resource, {}).get((namespace, name))
+        self._deleted[uid] = None
+        while len(self._deleted) > _MAX_DELETED_UIDS:
+            self._deleted.popitem(last=False)
+        before = self._objects.get(resource, {}).get((namespace, name))
         if before is None or before.uid != uid:
             return False
-        del self._seen[resource][namespace, name]
+        del self._objects[resource][namespace, name]
         return before.record is not None
 
     def replace(self, resource: Resource, bodies: Iterable[Body], version: int) -> bool:
@@ -84,22 +84,22 @@ class ObjectCache:
         for body in bodies:
             present.add((body["metadata"].get("namespace") or "", body["metadata"]["name"]))
             changed |= self.observe(resource, body)
-        seen = self._seen.setdefault(resource, {})
+        seen = self._objects.setdefault(resource, {})
         for key in [key for key, one in seen.items() if key not in present and one.version <= version]:
             changed |= self.drop(resource, *key, seen[key].uid)
         return changed
 
     def all(self, resource: Resource) -> dict[tuple[str, str], Any]:
         """Return the records of a resource by namespace and name."""
-        return {key: seen.record for key, seen in self._seen.get(resource, {}).items() if seen.record is not None}
+        return {key: seen.record for key, seen in self._objects.get(resource, {}).items() if seen.record is not None}
 
     def get(self, resource: Resource, namespace: str, name: str) -> CachedObject | None:
         """Return one cached object, or None."""
-        return self._seen.get(resource, {}).get((namespace, name))
+        return self._objects.get(resource, {}).get((namespace, name))
 
 
 def namespace_pod_settings(namespace: str, settings: PodSettings, cache: ObjectCache) -> PodSettings:
     """Return the pod settings with the limits of the namespace's LimitRanges and ResourceQuotas."""
-    there = (cache.all(resource) for resource in (LIMIT_RANGES, QUOTAS))
-    found = [rules for records in there for (place, _), rules in records.items() if place == namespace]
+    cached = (cache.all(resource) for resource in (LIMIT_RANGES, QUOTAS))
+    found = [rules for records in cached for (home, _), rules in records.items() if home == namespace]
     return replace(settings, rules=merge_limits(found)) if found else settings

@@ -34,7 +34,7 @@ _NOT_FOUND, _CONFLICT, _GONE, _TOO_MANY = 404, 409, 410, 429
 
 logger = logging.getLogger(__name__)
 
-_Result = TypeVar("Answer")
+_Result = TypeVar("_Result")
 Body = dict[str, Any]
 
 _APPLY = {"fieldManager": MANAGER, "force": "true"}
@@ -49,7 +49,7 @@ class KubeError(EnsembleError):
         """The HTTP status, or 0 if there was no response."""
 
     @property
-    def passing(self) -> bool:
+    def is_transient(self) -> bool:
         """Whether a retry may succeed: the server is unreachable or overloaded, or a list has expired."""
         return self.status in (0, _GONE, _TOO_MANY) or self.status >= 500
 
@@ -86,24 +86,24 @@ class KubeClient:
         """
         while True:
             try:
-                return await self._pages(resource, namespace, selector)
+                return await self._list_pages(resource, namespace, selector)
             except KubeError as error:
                 if error.status != _GONE:
                     raise
                 logger.info("a listing took too long and starts anew", extra={"kind": resource.kind})
 
-    async def _pages(self, resource: Resource, namespace: str, selector: str) -> Listing:
+    async def _list_pages(self, resource: Resource, namespace: str, selector: str) -> Listing:
         items: list[Body] = []
         query = {"limit": str(_PAGE_SIZE)} | ({"labelSelector": selector} if selector else {})
         while True:
             page = await self._request("list", "GET", resource, resource.path(namespace), query)
             items += page.get("items") or ()
-            more = page["metadata"].get("continue")
-            if not more:
+            token = page["metadata"].get("continue")
+            if not token:
                 return Listing(tuple(items), int(page["metadata"]["resourceVersion"]))
-            query["continue"] = more
+            query["continue"] = token
 
-    async def named(self, resource: Resource, namespace: str, name: str) -> Body | None:
+    async def find_by_name(self, resource: Resource, namespace: str, name: str) -> Body | None:
         """Return the object with this name, or None. Needs only the `list` permission.
 
         Raises:
@@ -114,7 +114,7 @@ class KubeClient:
         items = page.get("items") or ()
         return items[0] if items else None
 
-    async def everywhere(self, resource: Resource, name: str) -> tuple[Body, ...]:
+    async def find_in_all_namespaces(self, resource: Resource, name: str) -> tuple[Body, ...]:
         """Return the objects with this name in all namespaces.
 
         Raises:
@@ -123,7 +123,7 @@ class KubeClient:
         page = await self._request("list", "GET", resource, resource.path(), {"fieldSelector": f"metadata.name={name}"})
         return tuple(page.get("items") or ())
 
-    async def served(self, resource: Resource) -> bool:
+    async def is_served(self, resource: Resource) -> bool:
         """Return whether the API server serves the resource at this version."""
         prefix = resource.path().rsplit("/", 1)[0]
         try:
@@ -134,7 +134,7 @@ class KubeClient:
             raise
         return any(entry["name"] == resource.plural for entry in found.get("resources", ()))
 
-    async def permitted(self, resource: Resource, namespace: str = "") -> bool:
+    async def can_list(self, resource: Resource, namespace: str = "") -> bool:
         """Return whether RBAC allows listing the resource. The roles of an older chart may not."""
         try:
             await self._request("list", "GET", resource, resource.path(namespace), {"limit": "1"})
@@ -145,7 +145,7 @@ class KubeClient:
             raise
         return True
 
-    async def schemas(self, resource: Resource) -> dict[str, Body]:
+    async def get_schemas(self, resource: Resource) -> dict[str, Body]:
         """Return the OpenAPI schemas of the resource's group and version by kind; empty until they are published.
 
         Raises:
@@ -163,7 +163,7 @@ class KubeClient:
 
     async def get(self, resource: Resource, namespace: str, name: str) -> Body | None:
         """Return one object, or None if it does not exist."""
-        return await self._unless_gone("get", "GET", resource, resource.path(namespace, name))
+        return await self._request_or_none("get", "GET", resource, resource.path(namespace, name))
 
     async def apply(self, body: Body, *, manager: str = MANAGER, force: bool = True) -> Body:
         """Create or update an object with server-side apply, and return the result.
@@ -197,14 +197,14 @@ class KubeClient:
         resource, meta = BY_KIND[body["kind"]], body["metadata"]
         path = resource.path(meta["namespace"], meta["name"], "status")
         try:
-            return await self._unless_gone("status", "PATCH", resource, path, _APPLY, body)
+            return await self._request_or_none("status", "PATCH", resource, path, _APPLY, body)
         except KubeError as error:
             if error.status == _CONFLICT:  # the UID does not match
                 return None
             raise
 
     async def delete(
-        self, resource: Resource, namespace: str, name: str, uid: str, *, at_once: bool = False
+        self, resource: Resource, namespace: str, name: str, uid: str, *, immediately: bool = False
     ) -> Body | None:
         """Delete the object with this UID, and never a newer one with the same name.
 
@@ -218,16 +218,18 @@ class KubeClient:
             "kind": "DeleteOptions",
             "preconditions": {"uid": uid},
             "propagationPolicy": "Background",
-            **({"gracePeriodSeconds": 0} if at_once else {}),
+            **({"gracePeriodSeconds": 0} if immediately else {}),
         }
         try:
-            return await self._unless_gone("delete", "DELETE", resource, resource.path(namespace, name), {}, options)
+            return await self._request_or_none(
+                "delete", "DELETE", resource, resource.path(namespace, name), {}, options
+            )
         except KubeError as error:
             if error.status == _CONFLICT:
                 return None
             raise
 
-    async def _unless_gone(
+    async def _request_or_none(
         self,
         verb: str,
         method: str,
@@ -256,15 +258,15 @@ class KubeClient:
         for attempt in range(1, _MAX_ATTEMPTS + 1):
             if method != "GET" and resource is not LEASES and not self.may_write():
                 raise KubeError(f"{verb} {resource.kind} {path}: not before the operator's Lease is renewed", 0)
-            status, answer, asked = await self._attempt(method, path, query or {}, body)
+            status, result, retry_after = await self._attempt(method, path, query or {}, body)
             self._observe(verb, resource.kind, status)
             if 200 <= status < 300:
-                return answer
+                return result
             if attempt == _MAX_ATTEMPTS or not _should_retry(status, method, body):
                 break
-            pause = min(_MAX_BACKOFF, _INITIAL_BACKOFF * 2**attempt) * random.uniform(0.5, 1.0)
-            await asyncio.sleep(max(pause, asked))
-        raise KubeError(f"{verb} {resource.kind} {path}: {answer.get('message', 'no answer')}", status)
+            delay = min(_MAX_BACKOFF, _INITIAL_BACKOFF * 2**attempt) * random.uniform(0.5, 1.0)
+            await asyncio.sleep(max(delay, retry_after))
+        raise KubeError(f"{verb} {resource.kind} {path}: {result.get('message', 'no answer')}", status)
 
     async def _attempt(
         self, method: str, path: str, query: Mapping[str, str], body: Body | None
@@ -289,7 +291,7 @@ class KubeClient:
             return response.status, {"message": text[:200].decode(errors="replace")}, 0.0
 
 
-async def retry_until_available(ask: Callable[[], Awaitable[_Result]], seconds: float = 5.0) -> _Result:
+async def retry_until_available(request: Callable[[], Awaitable[_Result]], seconds: float = 5.0) -> _Result:
     """Retry a request for as long as the API server is unreachable or overloaded.
 
     Args:
@@ -301,9 +303,9 @@ async def retry_until_available(ask: Callable[[], Awaitable[_Result]], seconds: 
     """
     while True:
         try:
-            return await ask()
+            return await request()
         except KubeError as error:
-            if not error.passing:
+            if not error.is_transient:
                 raise
             logger.warning("waits for the API server: %s", error)
         await asyncio.sleep(seconds)
@@ -311,8 +313,8 @@ async def retry_until_available(ask: Callable[[], Awaitable[_Result]], seconds: 
 
 def _should_retry(status: int, method: str, body: Body | None) -> bool:
     """Return whether a retry may succeed. A conflict between patches is transient, one on a name or UID is not."""
-    by_chance = method == "PATCH" and "uid" not in (body or {}).get("metadata", {})
-    return status in (0, _TOO_MANY) or status >= 500 or (status == _CONFLICT and by_chance)
+    is_patch_race = method == "PATCH" and "uid" not in (body or {}).get("metadata", {})
+    return status in (0, _TOO_MANY) or status >= 500 or (status == _CONFLICT and is_patch_race)
 
 
 def _parse_retry_after(text: str | None) -> float:

@@ -56,7 +56,7 @@ class RenewalTracker:
     def __init__(self) -> None:
         self._last: dict[str, Renewal] = {}
 
-    def fresh(self, key: str, text: str, now: float, seconds: float, *, at_first: bool = True) -> bool:
+    def is_fresh(self, key: str, text: str, now: float, seconds: float, *, trust_first: bool = True) -> bool:
         """Record a key's value, and return whether it changed within the last `seconds`.
 
         Args:
@@ -68,7 +68,7 @@ class RenewalTracker:
         """
         before = self._last.get(key)
         if before is None or before.text != text:
-            since = now if before is not None or at_first else -math.inf
+            since = now if before is not None or trust_first else -math.inf
             before = self._last[key] = Renewal(text, since)
         return now < before.since + seconds
 
@@ -81,7 +81,7 @@ class LeaderElection:
         kube: KubeClient,
         identity: str,
         namespace: str = "",
-        home: str = DEFAULT_LEASE_NAMESPACE,
+        lease_namespace: str = DEFAULT_LEASE_NAMESPACE,
         beat: Callable[[], None] = lambda: None,
     ) -> None:
         """Prepare the election without sending a request.
@@ -94,45 +94,45 @@ class LeaderElection:
             beat: Heartbeat callback, called while waiting for the Lease.
         """
         self._kube, self._identity, self._beat = kube, identity, beat
-        self._namespace, self._name = (namespace, NAMESPACE_LEASE) if namespace else (home, CLUSTER_LEASE)
+        self._namespace, self._name = (namespace, NAMESPACE_LEASE) if namespace else (lease_namespace, CLUSTER_LEASE)
         self._renewals = RenewalTracker()
-        self._until = math.inf
-        self._said = -math.inf
-        self.elsewhere: frozenset[str] = frozenset()
+        self._expires_at = math.inf
+        self._announced_at = -math.inf
+        self.foreign_namespaces: frozenset[str] = frozenset()
         """Namespaces in this scope that another operator manages."""
         self.contested: str | None = None
         """A message that names the standby operator of this scope, if there is one."""
-        self.changed: Callable[[], None] = lambda: None
+        self.on_change: Callable[[], None] = lambda: None
         """Called when `foreign_namespaces` or `contested` changes."""
 
-    def holds(self) -> bool:
+    def is_leader(self) -> bool:
         """Return whether the Lease is still valid, so that no other operator can have acquired it."""
-        return time.monotonic() < self._until
+        return time.monotonic() < self._expires_at
 
-    async def begin(self) -> None:
+    async def acquire(self) -> None:
         """Wait until the Lease is acquired. Without RBAC permissions for Leases, proceed as the leader.
 
         Raises:
             KubeError: A request failed.
         """
         try:
-            found = await self._kube.named(LEASES, self._namespace, self._name)
+            current = await self._kube.find_by_name(LEASES, self._namespace, self._name)
         except KubeError as error:
             if error.status != FORBIDDEN:
                 raise
             logger.warning("no right to Leases, so that a second operator would go unnoticed: %s", error)
             return
-        self._until, began, told = -math.inf, time.monotonic(), ""
-        while not self.holds():
+        self._expires_at, began, last_holder = -math.inf, time.monotonic(), ""
+        while not self.is_leader():
             self._beat()
-            holder = self._holder(found)
+            holder = self._get_holder(current)
             if holder in ("", self._identity):
                 try:
-                    await self._take(found)
+                    await self._try_acquire(current)
                 except KubeError as error:
                     if error.status != FORBIDDEN:
                         raise
-                    self._until = math.inf
+                    self._expires_at = math.inf
                     logger.warning(
                         "may not write the Lease %s, so that a second operator would go unnoticed; the chart's "
                         "`settings.leaseNamespace` names another namespace for it: %s",
@@ -140,46 +140,46 @@ class LeaderElection:
                     )
                     return
             else:
-                if holder != told:
+                if holder != last_holder:
                     logger.warning("waits: %s looks after the ensembles, by Lease %s", holder, self._lease)
-                if found is not None and time.monotonic() > began + _STANDBY_AFTER_SECONDS:
-                    await self._announce([found])
+                if current is not None and time.monotonic() > began + _STANDBY_AFTER_SECONDS:
+                    await self._announce([current])
                 await asyncio.sleep(1.0)
-            told = holder
-            if not self.holds():
-                found = await self._kube.named(LEASES, self._namespace, self._name)
-        if self._name == NAMESPACE_LEASE and told != self._identity:
+            last_holder = holder
+            if not self.is_leader():
+                current = await self._kube.find_by_name(LEASES, self._namespace, self._name)
+        if self._name == NAMESPACE_LEASE and last_holder != self._identity:
             await asyncio.sleep(_HANDOVER_SECONDS)
-        await self._look_around()
+        await self._find_other_operators()
 
-    async def keep(self) -> None:
+    async def renew(self) -> None:
         """Renew the Lease until cancelled.
 
         Raises:
             LeadershipLostError: Another operator acquired it.
         """
-        while self._until < math.inf:
+        while self._expires_at < math.inf:
             await asyncio.sleep(_RENEW_SECONDS)
             try:
-                found = await self._kube.named(LEASES, self._namespace, self._name)
-                holder = self._holder(found)
+                current = await self._kube.find_by_name(LEASES, self._namespace, self._name)
+                holder = self._get_holder(current)
                 if holder not in ("", self._identity):
                     raise LeadershipLostError(f"{holder} has taken over the Lease {self._lease}")
-                await self._take(found)
-                self._listen(found)
-                await self._look_around()
+                await self._try_acquire(current)
+                self._check_standby(current)
+                await self._find_other_operators()
             except KubeError as error:
                 logger.warning("cannot renew the Lease: %s", error)
         await asyncio.Event().wait()
 
-    async def end(self) -> None:
+    async def release(self) -> None:
         """Release the Lease, so that a successor need not wait for it to expire."""
-        if self._until == math.inf or not self.holds():
+        if self._expires_at == math.inf or not self.is_leader():
             return
         try:
-            found = await self._kube.named(LEASES, self._namespace, self._name)
-            if found is not None and self._holder(found) == self._identity:
-                await self._write(found, "")
+            current = await self._kube.find_by_name(LEASES, self._namespace, self._name)
+            if current is not None and self._get_holder(current) == self._identity:
+                await self._write(current, "")
         except KubeError as error:
             logger.info("leaves its Lease to run out: %s", error)
 
@@ -187,55 +187,60 @@ class LeaderElection:
     def _lease(self) -> str:
         return f"{self._namespace}/{self._name}"
 
-    def _holder(self, lease: Mapping[str, Any] | None) -> str:
+    def _get_holder(self, lease: Mapping[str, Any] | None) -> str:
         """Return the holder of a Lease, or an empty string if it has expired."""
         if lease is None:
             return ""
         spec = lease.get("spec") or {}
-        holder, lasts = str(spec.get("holderIdentity") or ""), float(spec.get("leaseDurationSeconds") or _LEASE_SECONDS)
-        said = f"{holder} {spec.get('renewTime')}"
-        return holder if self._renewals.fresh(lease["metadata"]["uid"], said, time.monotonic(), lasts) else ""
+        holder, duration = (
+            str(spec.get("holderIdentity") or ""),
+            float(spec.get("leaseDurationSeconds") or _LEASE_SECONDS),
+        )
+        text = f"{holder} {spec.get('renewTime')}"
+        return holder if self._renewals.is_fresh(lease["metadata"]["uid"], text, time.monotonic(), duration) else ""
 
-    async def _take(self, found: Mapping[str, Any] | None) -> None:
+    async def _try_acquire(self, current: Mapping[str, Any] | None) -> None:
         """Acquire or renew the Lease, unless another operator wrote it first."""
-        asked = time.monotonic()
+        requested_at = time.monotonic()
         try:
-            await self._write(found, self._identity)
+            await self._write(current, self._identity)
         except KubeError as error:
             if error.status != 409:
                 raise
         else:
-            self._until = asked + _LEASE_SECONDS
+            self._expires_at = requested_at + _LEASE_SECONDS
 
-    async def _write(self, found: Mapping[str, Any] | None, holder: str) -> None:
+    async def _write(self, current: Mapping[str, Any] | None, holder: str) -> None:
         """Write the Lease, provided that it is unchanged since it was read or does not exist."""
         metadata = {"name": self._name, "namespace": self._namespace}
-        if found is not None:
-            metadata |= {key: found["metadata"][key] for key in ("uid", "resourceVersion")}
+        if current is not None:
+            metadata |= {key: current["metadata"][key] for key in ("uid", "resourceVersion")}
         renewed = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
         spec = {"holderIdentity": holder, "leaseDurationSeconds": _LEASE_SECONDS, "renewTime": renewed}
         body = {"apiVersion": LEASES.api_version, "kind": LEASES.kind, "metadata": metadata, "spec": spec}
-        await self._kube.apply(body, manager=self._identity, force=found is not None)
+        await self._kube.apply(body, manager=self._identity, force=current is not None)
 
-    async def _look_around(self) -> None:
+    async def _find_other_operators(self) -> None:
         """In a cluster-wide operator, find the namespaces that have their own operator."""
         if self._name != CLUSTER_LEASE:
             return
-        leases = await self._kube.everywhere(LEASES, NAMESPACE_LEASE)
-        others = [lease for lease in leases if self._holder(lease) not in ("", self._identity)]
-        elsewhere = frozenset(lease["metadata"]["namespace"] for lease in others)
-        if elsewhere != self.elsewhere:
-            logger.info("other operators look after the namespaces: %s", ", ".join(sorted(elsewhere)) or "none")
-            self.elsewhere = elsewhere
-            self.changed()
+        leases = await self._kube.find_in_all_namespaces(LEASES, NAMESPACE_LEASE)
+        others = [lease for lease in leases if self._get_holder(lease) not in ("", self._identity)]
+        foreign_namespaces = frozenset(lease["metadata"]["namespace"] for lease in others)
+        if foreign_namespaces != self.foreign_namespaces:
+            logger.info(
+                "other operators look after the namespaces: %s", ", ".join(sorted(foreign_namespaces)) or "none"
+            )
+            self.foreign_namespaces = foreign_namespaces
+            self.on_change()
         if others:
             await self._announce(others)
 
     async def _announce(self, leases: Sequence[Mapping[str, Any]]) -> None:
         """Annotate these Leases, so that their holders can report a second operator."""
-        if (now := time.monotonic()) < self._said + _ANNOUNCE_SECONDS:
+        if (now := time.monotonic()) < self._announced_at + _ANNOUNCE_SECONDS:
             return
-        self._said = now
+        self._announced_at = now
         for lease in leases:
             metadata = {key: lease["metadata"][key] for key in ("name", "namespace", "uid")}
             metadata["annotations"] = {STANDBY_ANNOTATION: f"{self._identity} {datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"}
@@ -245,15 +250,17 @@ class LeaderElection:
             except KubeError as error:
                 logger.info("cannot announce this standby operator: %s", error)
 
-    def _listen(self, found: Mapping[str, Any] | None) -> None:
+    def _check_standby(self, current: Mapping[str, Any] | None) -> None:
         """Update `contested` from the Lease's standby annotation."""
-        said = ((found or {}).get("metadata", {}).get("annotations") or {}).get(STANDBY_ANNOTATION, "")
-        contested, other = None, said.partition(" ")[0]
-        lately = self._renewals.fresh(STANDBY_ANNOTATION, said, time.monotonic(), 3 * _ANNOUNCE_SECONDS, at_first=False)
-        if lately and other not in ("", self._identity):
+        text = ((current or {}).get("metadata", {}).get("annotations") or {}).get(STANDBY_ANNOTATION, "")
+        contested, other = None, text.partition(" ")[0]
+        is_recent = self._renewals.is_fresh(
+            STANDBY_ANNOTATION, text, time.monotonic(), 3 * _ANNOUNCE_SECONDS, trust_first=False
+        )
+        if is_recent and other not in ("", self._identity):
             contested = (
                 f"{self._identity} looks after it, by Lease {self._lease}; {other} would as well, and leaves it alone"
             )
         if contested != self.contested:
             self.contested = contested
-            self.changed()
+            self.on_change()

@@ -73,7 +73,7 @@ class SpecRevisionRecord:
     owner: str | None
     """UID of its ensemble."""
     name: str
-    edition: str
+    spec_revision: str
     ordinal: int
     created: str
     content: str
@@ -88,23 +88,25 @@ class SpecRevisionRecord:
 def parse_spec_revision(body: Mapping[str, Any], owner: str | None) -> SpecRevisionRecord | None:
     """Parse a ControllerRevision. Return None if it is malformed or being deleted."""
     meta, data = body["metadata"], body.get("data") or {}
-    notes = meta.get("annotations") or {}
-    edition = (meta.get("labels") or {}).get(SPEC_REVISION_LABEL)
-    if edition is None or "deletionTimestamp" in meta:
+    annotations = meta.get("annotations") or {}
+    spec_revision = (meta.get("labels") or {}).get(SPEC_REVISION_LABEL)
+    if spec_revision is None or "deletionTimestamp" in meta:
         return None
     try:
-        told = json.loads(notes.get(FAILURE_ANNOTATION, "null"))  # a later release may add keys
-        failure = RolloutFailure(told["asked"], told["message"]) if told else None
+        text = json.loads(annotations.get(FAILURE_ANNOTATION, "null"))  # a later release may add keys
+        failure = RolloutFailure(text["asked"], text["message"]) if text else None
         content = json.dumps(data["spec"], sort_keys=True, separators=(",", ":"))
         digests = {str(member): str(value) for member, value in data["digests"].items()}
-        together = json.loads(notes.get(ON_GPUS_ANNOTATION, "{}")).items()
-        accelerated = {int(copy): frozenset(members.split(",")) for members, copies in together for copy in copies}
+        groups = json.loads(annotations.get(ON_GPUS_ANNOTATION, "{}")).items()
+        accelerated = {
+            int(replica): frozenset(members.split(",")) for members, replicas in groups for replica in replicas
+        }
     except (LookupError, TypeError, ValueError, AttributeError):
         return None
-    ordinal, served = int(body.get("revision", 0)), notes.get(SERVED_ANNOTATION) == "true"
+    ordinal, served = int(body.get("revision", 0)), annotations.get(SERVED_ANNOTATION) == "true"
     created = meta["creationTimestamp"]
     return SpecRevisionRecord(
-        owner, meta["name"], edition, ordinal, created, content, digests, served, failure, accelerated
+        owner, meta["name"], spec_revision, ordinal, created, content, digests, served, failure, accelerated
     )
 
 
@@ -162,7 +164,7 @@ class ManagedPod:
     phase: str
     ready: bool
     deleting: bool
-    trouble: str | None
+    problem: str | None
     """The Kubernetes reason and message if the pod is not running, e.g. 'ErrImagePull: ...'."""
     ended: ContainerExit | None
     """The last exit of the runtime container or, if it has none, of any other container."""
@@ -170,11 +172,11 @@ class ManagedPod:
     """Last transition time of the Ready condition."""
     placed_since: str = ""
     """The time at which the pod was scheduled."""
-    sick: bool = False
+    unhealthy: bool = False
     """Whether the kubelet reports one of its devices as unhealthy."""
-    added: tuple[int, int] = (0, 0)
+    injected: tuple[int, int] = (0, 0)
     """Millicores and bytes that admission added to its requests."""
-    bereft: bool = False
+    model_evicted: bool = False
     """Whether a model was evicted from the cache. Only a new pod can fetch it again."""
     done: bool = False
     """Whether the operator's containers have exited. A service mesh sidecar may still run."""
@@ -208,9 +210,9 @@ class ChildRecord:
 
 def parse_record(resource: Resource, body: Body) -> object | None:
     """Convert an object to its record. Return None if it is irrelevant or malformed."""
-    reader = _PARSERS.get(resource)
+    parser = _PARSERS.get(resource)
     try:
-        return reader(body) if reader else None
+        return parser(body) if parser else None
     except (LookupError, TypeError, ArithmeticError, ValueError, AttributeError) as error:
         # One malformed object must not hide the others.
         name = "/".join(filter(None, (body["metadata"].get("namespace"), body["metadata"]["name"])))
@@ -225,8 +227,8 @@ def to_canonical_json(value: object) -> str:
 
 def content_hash(body: Body) -> str:
     """Hash a child's content and labels, ignoring its status and other metadata."""
-    said = {key: value for key, value in body.items() if key not in ("metadata", "status")}
-    return hashlib.sha256(to_canonical_json([said, body["metadata"].get("labels")]).encode()).hexdigest()[:16]
+    content = {key: value for key, value in body.items() if key not in ("metadata", "status")}
+    return hashlib.sha256(to_canonical_json([content, body["metadata"].get("labels")]).encode()).hexdigest()[:16]
 
 
 def _parse_ensemble(body: Body) -> EnsembleRecord:
@@ -259,7 +261,7 @@ def _parse_profile(body: Body) -> ProfileRecord | None:
 
 def _parse_pod(body: Body) -> PodRecord | None:
     use = parse_pod_usage(body)
-    own = _parse_managed_pod(body, sick=use is not None and bool(use.broken)) if _is_managed(body) else None
+    own = _parse_managed_pod(body, unhealthy=use is not None and bool(use.broken)) if _is_managed(body) else None
     return PodRecord(use, own) if use or own else None
 
 
@@ -271,7 +273,7 @@ def _owner_uid(meta: Body) -> str | None:
     return next((o["uid"] for o in meta.get("ownerReferences") or () if o.get("controller")), None)
 
 
-def _parse_managed_pod(body: Body, *, sick: bool) -> ManagedPod:
+def _parse_managed_pod(body: Body, *, unhealthy: bool) -> ManagedPod:
     meta, status = body["metadata"], body.get("status") or {}
     conditions = {c["type"]: c for c in status.get("conditions") or ()}
     placed = conditions.get("PodScheduled", {})
@@ -289,14 +291,14 @@ def _parse_managed_pod(body: Body, *, sick: bool) -> ManagedPod:
         phase=status.get("phase") or "Pending",
         ready=conditions.get("Ready", {}).get("status") == "True",
         deleting="deletionTimestamp" in meta,
-        trouble=_pod_problem(status, conditions, containers),
+        problem=_pod_problem(status, conditions, containers),
         ended=_last_exit(containers),
         ready_since=conditions.get("Ready", {}).get("lastTransitionTime") or "",
         placed_since=(placed.get("lastTransitionTime") or "") if placed.get("status") == "True" else "",
-        sick=sick,
+        unhealthy=unhealthy,
         done=status.get("phase") in ("Succeeded", "Failed") or _has_runtime_exited(body["spec"], containers),
-        added=compute_injected_requests(body),
-        bereft=any(
+        injected=compute_injected_requests(body),
+        model_evicted=any(
             _last_termination(container).get("exitCode") == ModelEvictedError.exit_code for container in containers
         ),
     )
@@ -309,9 +311,9 @@ def _has_runtime_exited(spec: Body, containers: list[Body]) -> bool:
 
 
 def _pod_problem(status: Body, conditions: Mapping[str, Body], containers: list[Body]) -> str | None:
-    told = next((told for told in map(_container_problem, containers) if told is not None), None)
-    if told is not None:
-        return told
+    text = next((text for text in map(_container_problem, containers) if text is not None), None)
+    if text is not None:
+        return text
     if status.get("phase") == "Failed":
         return _format_reason({"reason": status.get("reason") or "Failed", "message": status.get("message")})
     scheduled = conditions.get("PodScheduled", {})
@@ -324,23 +326,23 @@ def _container_problem(container: Body) -> str | None:
     waiting, end = state.get("waiting") or {}, state.get("terminated") or {}
     if not end and not container.get("started"):
         end = (container.get("lastState") or {}).get("terminated") or {}
-    waits = waiting.get("reason") not in (None, *_STARTUP_REASONS)
+    pending = waiting.get("reason") not in (None, *_STARTUP_REASONS)
     if not end.get("exitCode"):
-        return _format_reason(waiting) if waits else None
-    word = (waiting if waits else end).get("reason") or "Error"
-    told = f"container {container['name']} ended with {end['exitCode']}"
+        return _format_reason(waiting) if pending else None
+    reason = (waiting if pending else end).get("reason") or "Error"
+    text = f"container {container['name']} ended with {end['exitCode']}"
     lines = (end.get("message") or "").strip().splitlines()
     if lines and end["exitCode"] < _SIGNAL_EXIT_CODE:  # the last log line of a killed process does not explain its exit
         # Progress goes to another stream and may follow the error line.
-        told += ": " + next((line for line in reversed(lines) if line.startswith(_ERROR_PREFIX)), lines[-1])
-    return _format_reason({"reason": word, "message": told})
+        text += ": " + next((line for line in reversed(lines) if line.startswith(_ERROR_PREFIX)), lines[-1])
+    return _format_reason({"reason": reason, "message": text})
 
 
 def _last_termination(container: Body) -> Body:
     """Return the last termination state of a container that is not running."""
     state = container.get("state") or {}
-    waits = (container.get("lastState") or {}).get("terminated") if "waiting" in state else None
-    end: Body = state.get("terminated") or waits or {}
+    pending = (container.get("lastState") or {}).get("terminated") if "waiting" in state else None
+    end: Body = state.get("terminated") or pending or {}
     return end
 
 
@@ -381,8 +383,8 @@ def _parse_child(body: Body) -> ChildRecord:
 def _is_foreign_manager(entry: Body) -> bool:
     """Return whether a `managedFields` entry belongs to another manager and covers fields of `content_hash`."""
     fields = entry.get("fieldsV1") or {}
-    said = (fields.keys() - {"f:metadata", "f:status"}) | (fields.get("f:metadata") or {}).keys() & {"f:labels"}
-    return entry.get("manager") != MANAGER and not entry.get("subresource") and bool(said)
+    content = (fields.keys() - {"f:metadata", "f:status"}) | (fields.get("f:metadata") or {}).keys() & {"f:labels"}
+    return entry.get("manager") != MANAGER and not entry.get("subresource") and bool(content)
 
 
 def _parse_revision(body: Body) -> SpecRevisionRecord | None:
@@ -410,8 +412,8 @@ def describe_node_wait(pods: Mapping[str, ManagedPod]) -> str | None:
     waiting = Counter(pool for pod in pods.values() if not pod.deleting and (pool := awaited_pool(pod)) is not None)
     if not waiting:
         return None
-    told = ", ".join(f"{count} for pool {pool}" for pool, count in sorted(waiting.items()))
-    return f"{waiting.total()} of {len(pods)} pods wait for a node to come: {told}"
+    text = ", ".join(f"{count} for pool {pool}" for pool, count in sorted(waiting.items()))
+    return f"{waiting.total()} of {len(pods)} pods wait for a node to come: {text}"
 
 
 def describe_gated_pods(pods: Mapping[str, ManagedPod]) -> str | None:
@@ -422,7 +424,7 @@ def describe_gated_pods(pods: Mapping[str, ManagedPod]) -> str | None:
 
 def is_gated(pod: ManagedPod) -> bool:
     """Return whether a scheduling gate blocks the pod."""
-    return not pod.node and not pod.deleting and (pod.trouble or "").startswith(GATED)
+    return not pod.node and not pod.deleting and (pod.problem or "").startswith(GATED)
 
 
 def awaited_pool(pod: ManagedPod) -> str | None:

@@ -30,7 +30,7 @@ _GONE = 410
 _RETRY_DELAYS = (0.2, 0.5, 1.0, 2.0, 3.0, 5.0, 8.0, 10.0, 10.0, 15.0, 30.0)
 
 logger = logging.getLogger(__name__)
-_kopfs = watching.continuous_watch
+_original_watch = watching.continuous_watch
 
 
 class EndlessBackoff:
@@ -67,50 +67,50 @@ def login(**arguments: Any) -> kopf.ConnectionInfo | None:
     return replace(found, server=f"https://{address}:{port}") if host else found
 
 
-def outlast_errors(broken: Callable[[], None]) -> None:
+def restart_watches_on_error(on_restart: Callable[[], None]) -> None:
     """Make kopf restart a watch with exponential backoff when the server aborts it.
 
     Args:
         on_restart: Called whenever a watch ends. Deletions before the next watch starts produce no event.
     """
-    pauses: dict[object, Iterator[float]] = defaultdict(lambda: iter(EndlessBackoff()))
+    delays: dict[object, Iterator[float]] = defaultdict(lambda: iter(EndlessBackoff()))
 
     async def watch(**arguments: Any) -> AsyncIterator[Any]:
         resource = arguments["resource"]
         try:
-            async for event in _kopfs(**arguments):
+            async for event in _original_watch(**arguments):
                 if isinstance(event, dict) and event["type"] is not None:  # a live event, not part of the initial list
-                    pauses.pop(resource, None)
+                    delays.pop(resource, None)
                 yield event
         except (watching.WatchingError, errors.APIError) as error:
             if isinstance(error, errors.APIError) and error.status != _GONE:
                 raise
             logger.warning("a watch of %s begins anew: %s", resource, error)
-            await asyncio.sleep(next(pauses[resource]))
-        broken()
+            await asyncio.sleep(next(delays[resource]))
+        on_restart()
 
     watching.__dict__["continuous_watch"] = watch  # `infinite_watch` resolves it on every restart
 
 
-def build_registry(sources: Mapping[Resource, str], note: EventHandler) -> kopf.OperatorRegistry:
+def build_registry(resources: Mapping[Resource, str], on_event: EventHandler) -> kopf.OperatorRegistry:
     """Register the login handler, and pass every raw event of `resources` to `on_event`."""
     registry = kopf.OperatorRegistry()
     kopf.on.login(registry=registry)(login)  # otherwise kopf imports another client library
-    for resource in sources:
+    for resource in resources:
         kopf.on.event(resource.group, resource.version, resource.plural, id=resource.plural, registry=registry)(
-            _make_handler(resource, note)
+            _make_handler(resource, on_event)
         )
     return registry
 
 
-def _make_handler(kind: Resource, note: EventHandler) -> Any:
-    async def take_note(event: Mapping[str, Any], **_: Any) -> None:
-        note(kind, event)
+def _make_handler(kind: Resource, on_event: EventHandler) -> Any:
+    async def handle(event: Mapping[str, Any], **_: Any) -> None:
+        on_event(kind, event)
 
-    return take_note
+    return handle
 
 
-def kopf_settings(sources: Mapping[Resource, str]) -> kopf.OperatorSettings:
+def kopf_settings(resources: Mapping[Resource, str]) -> kopf.OperatorSettings:
     """Configure kopf: server-side label selectors, no namespace or CRD scanning, and no Events."""
     settings = kopf.OperatorSettings()
     settings.posting.enabled = False
@@ -122,7 +122,7 @@ def kopf_settings(sources: Mapping[Resource, str]) -> kopf.OperatorSettings:
     settings.watching.chunk_size = 500
     settings.queueing.idle_timeout = 1
     settings.persistence.diffbase_storage = NoDiffBase()
-    for resource, selector in sources.items():
+    for resource, selector in resources.items():
         if selector:
             settings.watching.label_selectors[resource.group, resource.version, resource.plural] = selector
     return settings

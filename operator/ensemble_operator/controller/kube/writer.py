@@ -20,9 +20,9 @@ ResourceKey = tuple[Resource, str, str]
 class ObjectWriter:
     """Writes objects and tracks their applied content to detect drift."""
 
-    def __init__(self, kube: KubeClient, cache: ObjectCache, changed: Callable[[], None]) -> None:
+    def __init__(self, kube: KubeClient, cache: ObjectCache, on_change: Callable[[], None]) -> None:
         """Write through `kube`. After each write, update `cache` and call `on_change`."""
-        self._kube, self._cache, self._changed = kube, cache, changed
+        self._kube, self._cache, self._on_change = kube, cache, on_change
         self._applied: dict[ResourceKey, str] = {}
 
     async def apply(self, body: dict[str, Any]) -> None:
@@ -36,47 +36,51 @@ class ObjectWriter:
             await self._kube.create(body)
             return
         if resource in _USER_NAMED_RESOURCES:
-            await self._refuse_foreign(resource, body)
+            await self._check_owner(resource, body)
         result = await self._kube.apply(body)
         self._cache.observe(resource, result)
         if resource is not PODS:  # hash the response, since the cache may already hold a later edit
             self._applied[resource, meta["namespace"], meta["name"]] = content_hash(result)
-        self._changed()
+        self._on_change()
 
-    async def delete(self, resource: Resource, namespace: str, name: str, uid: str, *, at_once: bool = False) -> None:
+    async def delete(
+        self, resource: Resource, namespace: str, name: str, uid: str, *, immediately: bool = False
+    ) -> None:
         """Delete an object. A pod stays in the cache while it terminates, unless `immediately` is set.
 
         Raises:
             KubeError: The request failed.
         """
-        answer = await self._kube.delete(resource, namespace, name, uid, at_once=at_once)
-        left = answer.get("metadata", {}) if answer is not None else {}
-        if "deletionTimestamp" in left and "resourceVersion" in left:  # a removed object has no resource version
-            self._cache.observe(resource, answer or {})
+        response = await self._kube.delete(resource, namespace, name, uid, immediately=immediately)
+        metadata = response.get("metadata", {}) if response is not None else {}
+        if (
+            "deletionTimestamp" in metadata and "resourceVersion" in metadata
+        ):  # a removed object has no resource version
+            self._cache.observe(resource, response or {})
         else:
             self._cache.drop(resource, namespace, name, uid)
-        self._changed()
+        self._on_change()
 
-    def edited(self, place: ResourceKey, child: ChildRecord) -> bool:
+    def is_edited(self, key: ResourceKey, child: ChildRecord) -> bool:
         """Return whether an object was edited since it was applied.
 
         An object applied before a restart counts as edited if another field manager has written to it.
         """
-        if place not in self._applied and not child.foreign:
-            self._applied[place] = child.content
-        return self._applied.get(place) != child.content
+        if key not in self._applied and not child.foreign:
+            self._applied[key] = child.content
+        return self._applied.get(key) != child.content
 
-    def forget_all_but(self, there: set[ResourceKey]) -> None:
+    def retain(self, keys: set[ResourceKey]) -> None:
         """Drop the entries of all other objects."""
-        for place in self._applied.keys() - there:
-            del self._applied[place]
+        for key in self._applied.keys() - keys:
+            del self._applied[key]
 
-    async def _refuse_foreign(self, resource: Resource, body: dict[str, Any]) -> None:
+    async def _check_owner(self, resource: Resource, body: dict[str, Any]) -> None:
         """Raise if the object exists with another owner, since a forced apply would take it over."""
         meta = body["metadata"]
         if self._cache.get(resource, meta["namespace"], meta["name"]) is not None:
             return  # the cache holds only the operator's objects
-        found = await self._kube.named(resource, meta["namespace"], meta["name"])
+        found = await self._kube.find_by_name(resource, meta["namespace"], meta["name"])
         owners = {owner["uid"] for owner in meta["ownerReferences"]}
         if found is not None and not any(o["uid"] in owners for o in found["metadata"].get("ownerReferences", ())):
             raise KubeError(

@@ -67,7 +67,7 @@ class ObservedObjects:
     """Children other than pods."""
     edited: frozenset[ChildKey] = frozenset()
     """Children that were edited since they were applied."""
-    editions: tuple[SpecRevisionRecord, ...] = ()
+    spec_revisions: tuple[SpecRevisionRecord, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +101,7 @@ def compute_changes(
     record: EnsembleRecord,
     ensemble: InferenceEnsemble,
     decision: Decision,
-    there: ObservedObjects,
+    existing: ObservedObjects,
     settings: PodSettings,
     now: datetime,
 ) -> Changes:
@@ -115,39 +115,39 @@ def compute_changes(
         settings: Installation-wide pod settings.
         now: The current time.
     """
-    running = [to_running_pod(name, pod, decision.away) for name, pod in there.pods.items()]
+    running = [to_running_pod(name, pod, decision.unavailable_nodes) for name, pod in existing.pods.items()]
     if decision.frozen:
         return Changes(steps=_count_only(running))
-    plans = {} if decision.dry else decision.plans
+    plans = {} if decision.plan_only else decision.plans
     wanted = desired_pod_sets(ensemble, decision)
-    next_ = next_rollout_step(
+    step = next_rollout_step(
         wanted, running, _effective_strategy(ensemble, decision), decision.stranded, decision.taken
     )
     owner = Owner.of(ensemble, record.uid)
-    present = _find_current_record(ensemble, decision, there)
+    present = _find_current_record(ensemble, decision, existing)
     timeout = ensemble.spec.rollout.progress_timeout_seconds
-    far = check_progress(wanted, there.pods, present.created if present else None, timeout, now)
-    history = update_history(owner, ensemble.spec, decision, there.editions, far)
+    progress = check_progress(wanted, existing.pods, present.created if present else None, timeout, now)
+    history = update_history(owner, ensemble.spec, decision, existing.spec_revisions, progress)
     objects: list[Object] = []
     try:
-        for want in wanted:
-            if set(want.pods) & set(next_.create) or _is_config_missing(want, ensemble.metadata.name, there):
-                made = build_replica_objects(
-                    ensemble, record.uid, want.copy, plans[want.copy], decision.digests, settings
+        for pod_set in wanted:
+            if set(pod_set.pods) & set(step.create) or _is_config_missing(pod_set, ensemble.metadata.name, existing):
+                rendered = build_replica_objects(
+                    ensemble, record.uid, pod_set.replica, plans[pod_set.replica], decision.digests, settings
                 )
-                objects += [o for o in made if o["kind"] != "Pod" or o["metadata"]["name"] in next_.create]
+                objects += [o for o in rendered if o["kind"] != "Pod" or o["metadata"]["name"] in step.create]
     except EnsembleError as error:
         return Changes(steps=_count_only(running), problem=str(error))
-    shared = _shared_objects(owner, decision, next_, wanted, there, with_default_ports(ensemble.spec.serving))
-    between = _shard_objects(owner, plans.values(), there)
+    shared = _shared_objects(owner, decision, step, wanted, existing, with_default_ports(ensemble.spec.serving))
+    shard_objects = _shard_objects(owner, plans.values(), existing)
     # The operator cannot read Secrets, so it tries to create the token with every new pod and never updates it.
-    token = [build_token_secret(owner)] if next_.create and spans_nodes(plans.values()) else []
-    needed = {(o["kind"], o["metadata"]["name"]) for o in (*objects, *shared, *between)}
+    token = [build_token_secret(owner)] if step.create and spans_nodes(plans.values()) else []
+    needed = {(o["kind"], o["metadata"]["name"]) for o in (*objects, *shared, *shard_objects)}
     return Changes(
         apply=tuple(
             sorted(
                 (
-                    *(o for o in map(with_digest, (*shared, *between)) if _needs_apply(o, there)),
+                    *(o for o in map(with_digest, (*shared, *shard_objects)) if _needs_apply(o, existing)),
                     *history.write,
                     *token,
                     *(with_digest(o) if o["kind"] != "Pod" else o for o in objects),
@@ -155,13 +155,13 @@ def compute_changes(
                 key=lambda o: bool(o["kind"] == "Pod"),
             )
         ),
-        remove=next_.delete,
+        remove=step.delete,
         delete=(
-            *_find_unused_objects(ensemble.metadata.name, there, needed, keep_service=decision.suspended),
-            *(Deletion(REVISIONS, edition.name, "it is not gone back to") for edition in history.strike),
+            *_find_unused_objects(ensemble.metadata.name, existing, needed, keep_service=decision.suspended),
+            *(Deletion(REVISIONS, spec_revision.name, "it is not gone back to") for spec_revision in history.delete),
         ),
-        steps=next_,
-        progress=far,
+        steps=step,
+        progress=progress,
         proven=present is not None and present.served,
     )
 
@@ -173,29 +173,29 @@ def _effective_strategy(ensemble: InferenceEnsemble, decision: Decision) -> Stra
 
 
 def _find_current_record(
-    ensemble: InferenceEnsemble, decision: Decision, there: ObservedObjects
+    ensemble: InferenceEnsemble, decision: Decision, existing: ObservedObjects
 ) -> SpecRevisionRecord | None:
     """Return the history record of the spec revision being rolled out."""
     present = hash_spec_revision(ensemble.spec, decision.digests) if decision.revision is not None else None
-    return next((e for e in there.editions if e.edition == present), None)
+    return next((e for e in existing.spec_revisions if e.spec_revision == present), None)
 
 
 def desired_pod_sets(ensemble: InferenceEnsemble, decision: Decision) -> tuple[DesiredPodSet, ...]:
     """Return the desired pods of each replica."""
-    if decision.dry or decision.revision is None:
+    if decision.plan_only or decision.revision is None:
         return ()
     found = []
-    for copy, plan in sorted(decision.plans.items()):
+    for replica, plan in sorted(decision.plans.items()):
         hash_ = hash_replica(plan, decision.revision)
         names = tuple(
-            make_pod_name(ensemble.metadata.name, hash_, copy, part.index) for part in split_plan_by_pod(plan)
+            make_pod_name(ensemble.metadata.name, hash_, replica, part.index) for part in split_plan_by_pod(plan)
         )
         slots = frozenset((d.node, d.name) for d in plan.devices)
-        found.append(DesiredPodSet(copy, decision.revision, plan.digest, names, slots))
+        found.append(DesiredPodSet(replica, decision.revision, plan.digest, names, slots))
     return tuple(found)
 
 
-def to_running_pod(name: str, pod: ManagedPod, away: Container[str] = ()) -> RunningPod:
+def to_running_pod(name: str, pod: ManagedPod, unavailable_nodes: Container[str] = ()) -> RunningPod:
     """Convert a pod record for the rollout strategy."""
     try:
         devices = frozenset(
@@ -206,16 +206,16 @@ def to_running_pod(name: str, pod: ManagedPod, away: Container[str] = ()) -> Run
     return RunningPod(
         name=name,
         uid=pod.uid,
-        copy=int(pod.labels.get(labels.COPY, 0)),
+        replica=int(pod.labels.get(labels.COPY, 0)),
         revision=pod.labels.get(labels.REVISION, ""),
         plan=pod.labels.get(labels.PLAN, ""),
         devices=devices,
         head=pod.labels.get(labels.ROLE) == labels.HEAD,
         ready=pod.ready,
         deleting=pod.deleting,
-        ended=pod.phase in ("Failed", "Succeeded") or pod.bereft,
-        lost=pod.sick or any(node in away for node, _ in devices),
-        sick=pod.sick,
+        ended=pod.phase in ("Failed", "Succeeded") or pod.model_evicted,
+        lost=pod.unhealthy or any(node in unavailable_nodes for node, _ in devices),
+        unhealthy=pod.unhealthy,
         placed=bool(pod.node),
     )
 
@@ -223,14 +223,14 @@ def to_running_pod(name: str, pod: ManagedPod, away: Container[str] = ()) -> Run
 def with_digest(body: Object) -> Object:
     """Return the object annotated with its own hash, which reveals later changes of the desired manifest."""
     metadata = body["metadata"]
-    notes = {**metadata.get("annotations", {}), DIGEST: hash_json(body, 16)}
-    return {**body, "metadata": {**metadata, "annotations": notes}}
+    annotations = {**metadata.get("annotations", {}), DIGEST: hash_json(body, 16)}
+    return {**body, "metadata": {**metadata, "annotations": annotations}}
 
 
 def _count_only(running: Iterable[RunningPod]) -> RolloutStep:
     """Return a step that changes nothing and only counts ready replicas."""
     ready = [pod for pod in running if pod.head and pod.ready and not pod.deleting]
-    return RolloutStep(serving=ready[0].revision if ready else None, ready_copies=len({pod.copy for pod in ready}))
+    return RolloutStep(serving=ready[0].revision if ready else None, ready_replicas=len({pod.replica for pod in ready}))
 
 
 def _shared_objects(
@@ -238,50 +238,51 @@ def _shared_objects(
     decision: Decision,
     now: RolloutStep,
     wanted: Sequence[DesiredPodSet],
-    there: ObservedObjects,
+    existing: ObservedObjects,
     serving: Serving,
 ) -> list[Object]:
     """Return the objects that all replicas share: the Service and the PodDisruptionBudget."""
-    if decision.dry or decision.revision is None:
+    if decision.plan_only or decision.revision is None:
         return []
-    stranded = [pod for pod in there.pods.values() if int(pod.labels.get(labels.COPY, 0)) in decision.stranded]
-    copies = len(wanted) + len(decision.stranded)
-    found = build_disruption_budget(owner, copies, sum(len(want.pods) for want in wanted) + len(stranded))
+    stranded = [pod for pod in existing.pods.values() if int(pod.labels.get(labels.COPY, 0)) in decision.stranded]
+    replicas = len(wanted) + len(decision.stranded)
+    found = build_disruption_budget(owner, replicas, sum(len(pod_set.pods) for pod_set in wanted) + len(stranded))
     return [build_service(owner, now.serving or decision.revision, serving), *([found] if found else [])]
 
 
-def _shard_objects(owner: Owner, plans: Iterable[Plan], there: ObservedObjects) -> list[Object]:
+def _shard_objects(owner: Owner, plans: Iterable[Plan], existing: ObservedObjects) -> list[Object]:
     """Return the shards' headless Service and NetworkPolicy, if any replica spans nodes."""
-    spans = spans_nodes(plans) or any(pod.labels.get(labels.ROLE) == labels.REMOTE for pod in there.pods.values())
+    spans = spans_nodes(plans) or any(pod.labels.get(labels.ROLE) == labels.REMOTE for pod in existing.pods.values())
     return [build_shards_service(owner), build_shard_network_policy(owner)] if spans else []
 
 
-def _needs_apply(body: Object, there: ObservedObjects) -> bool:
+def _needs_apply(body: Object, existing: ObservedObjects) -> bool:
     key = (BY_KIND[body["kind"]], body["metadata"]["name"])
-    seen = there.children.get(key)
-    return seen is None or key in there.edited or seen.digest != body["metadata"]["annotations"][DIGEST]
+    seen = existing.children.get(key)
+    return seen is None or key in existing.edited or seen.digest != body["metadata"]["annotations"][DIGEST]
 
 
-def _is_config_missing(want: DesiredPodSet, name: str, there: ObservedObjects) -> bool:
+def _is_config_missing(pod_set: DesiredPodSet, name: str, existing: ObservedObjects) -> bool:
     """Return whether the ConfigMap of an existing, desired pod is missing."""
-    hashes = [there.pods[pod].labels.get(labels.CONFIG) for pod in want.pods if pod in there.pods]
+    hashes = [existing.pods[pod].labels.get(labels.CONFIG) for pod in pod_set.pods if pod in existing.pods]
     return any(
-        hash_ is not None and (CONFIG_MAPS, make_config_map_name(name, hash_)) not in there.children for hash_ in hashes
+        hash_ is not None and (CONFIG_MAPS, make_config_map_name(name, hash_)) not in existing.children
+        for hash_ in hashes
     )
 
 
 def _find_unused_objects(
-    name: str, there: ObservedObjects, needed: set[tuple[str, str]], *, keep_service: bool
+    name: str, existing: ObservedObjects, needed: set[tuple[str, str]], *, keep_service: bool
 ) -> Iterable[Deletion]:
     """Yield deletions for unused objects. A suspended ensemble keeps its Service, and with it its address."""
-    hashes = {pod.labels.get(labels.CONFIG, "") for pod in there.pods.values()}
+    hashes = {pod.labels.get(labels.CONFIG, "") for pod in existing.pods.values()}
     configs = {make_config_map_name(name, hash_) for hash_ in hashes if hash_}
-    for (resource, child), record in sorted(there.children.items(), key=lambda item: (item[0][0].kind, item[0][1])):
+    for (resource, child), record in sorted(existing.children.items(), key=lambda item: (item[0][0].kind, item[0][1])):
         if record.deleting or (resource.kind, child) in needed:
             continue
         if resource is CONFIG_MAPS and child not in configs:
             yield Deletion(resource, child, "no pod reads it")
-        elif resource is TEMPLATES and child not in there.pods:
+        elif resource is TEMPLATES and child not in existing.pods:
             yield Deletion(resource, child, "its pod is gone")
         elif resource in (BUDGETS, POLICIES) or (resource is SERVICES and not keep_service):
             yield Deletion(resource, child, "the ensemble has no use for it")

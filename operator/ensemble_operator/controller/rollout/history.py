@@ -52,42 +52,42 @@ def check_progress(
         now: The current time.
     """
     wanted = tuple(wanted)
-    names = [name for want in wanted for name in want.pods]
+    names = [name for pod_set in wanted for name in pod_set.pods]
     found = {name: pods[name] for name in names if name in pods and not pods[name].deleting}
     ready = [pod for pod in found.values() if pod.ready]
     if not names or len(ready) == len(names):
         return Progress(complete=bool(names))
     start = _parse_time(began, now)
     last = max([start, *(_parse_time(pod.ready_since, start) for pod in ready)])
-    waiting = {name: since for want in wanted for name, since in _unready_pods(want, found, last)}
+    waiting = {name: since for pod_set in wanted for name, since in _unready_pods(pod_set, found, last)}
     if not waiting:
         return Progress()
     slowest = min(waiting, key=lambda name: (waiting[name], name))
     left = timeout - (now - waiting[slowest]).total_seconds()
     if left > 0:
         return Progress(due=left)
-    why = pods[slowest].trouble or "it runs and stays unready"
-    return Progress(late=f"pod {slowest} was not ready within {timeout:g} s: {why}")
+    reason = pods[slowest].problem or "it runs and stays unready"
+    return Progress(late=f"pod {slowest} was not ready within {timeout:g} s: {reason}")
 
 
 def _unready_pods(
-    want: DesiredPodSet, pods: Mapping[str, ManagedPod], last: datetime
+    pod_set: DesiredPodSet, pods: Mapping[str, ManagedPod], last: datetime
 ) -> Iterator[tuple[str, datetime]]:
     """Yield the unready pods of a replica, each with the start of its timer."""
-    own = {name: pods[name] for name in want.pods if name in pods}
+    own = {name: pods[name] for name in pod_set.pods if name in pods}
     if any(awaited_pool(pod) is not None or is_gated(pod) for pod in own.values()):
         return
-    whole = max((_parse_time(pod.placed_since, last) for pod in own.values()), default=last)
+    scheduled = max((_parse_time(pod.placed_since, last) for pod in own.values()), default=last)
     for name, pod in own.items():
-        if pod.phase == "Failed" or pod.bereft:
+        if pod.phase == "Failed" or pod.model_evicted:
             yield name, last
         elif not pod.ready:
-            yield name, max(last, whole, _parse_time(pod.created, last), _parse_time(pod.ready_since, last))
+            yield name, max(last, scheduled, _parse_time(pod.created, last), _parse_time(pod.ready_since, last))
 
 
-def _parse_time(written: str | None, otherwise: datetime) -> datetime:
+def _parse_time(written: str | None, default: datetime) -> datetime:
     """Parse a Kubernetes timestamp, or return `default` if it is empty."""
-    return datetime.fromisoformat(written) if written else otherwise
+    return datetime.fromisoformat(written) if written else default
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,23 +95,29 @@ class HistoryUpdate:
     """The ControllerRevisions to write and to delete."""
 
     write: tuple[Object, ...] = ()
-    strike: tuple[SpecRevisionRecord, ...] = ()
+    delete: tuple[SpecRevisionRecord, ...] = ()
 
 
-def find_last_good(editions: Iterable[SpecRevisionRecord], but: str) -> SpecRevisionRecord | None:
+def find_last_good(spec_revisions: Iterable[SpecRevisionRecord], excluded: str) -> SpecRevisionRecord | None:
     """Return the latest spec revision that has served, apart from `excluded`."""
-    served = [e for e in editions if e.served and e.edition != but]
-    return max(served, key=lambda e: (e.ordinal, e.edition), default=None)
+    served = [e for e in spec_revisions if e.served and e.spec_revision != excluded]
+    return max(served, key=lambda e: (e.ordinal, e.spec_revision), default=None)
 
 
-def find_failure(editions: Iterable[SpecRevisionRecord], edition: str, spec: EnsembleSpec) -> RolloutFailure | None:
+def find_failure(
+    spec_revisions: Iterable[SpecRevisionRecord], spec_revision: str, spec: EnsembleSpec
+) -> RolloutFailure | None:
     """Return the recorded failure that blocks a spec revision, or None."""
-    failures = [e.failure for e in editions if e.edition == edition and e.failure is not None]
+    failures = [e.failure for e in spec_revisions if e.spec_revision == spec_revision and e.failure is not None]
     return next((f for f in failures if f.asked == hash_desired_spec(spec)), None)
 
 
 def update_history(
-    owner: Owner, spec: EnsembleSpec, decision: Decision, editions: Iterable[SpecRevisionRecord], progress: Progress
+    owner: Owner,
+    spec: EnsembleSpec,
+    decision: Decision,
+    spec_revisions: Iterable[SpecRevisionRecord],
+    progress: Progress,
 ) -> HistoryUpdate:
     """Return the changes to an ensemble's revision history.
 
@@ -122,33 +128,39 @@ def update_history(
         spec_revisions: The stored history.
         progress: The rollout progress of the current spec revision.
     """
-    written = sorted(editions, key=lambda e: (-e.ordinal, e.edition))
+    written = sorted(spec_revisions, key=lambda e: (-e.ordinal, e.spec_revision))
     if decision.suspended:  # suspending clears failures, so that resuming retries them
-        return HistoryUpdate(strike=tuple(e for e in written if not e.served))
-    if decision.dry or not decision.plans:
+        return HistoryUpdate(delete=tuple(e for e in written if not e.served))
+    if decision.plan_only or not decision.plans:
         return HistoryUpdate()
     present = hash_spec_revision(spec, decision.digests)
-    mine = next((e for e in written if e.edition == present), None)
-    others = [e for e in written if e.edition != present]
+    current = next((e for e in written if e.spec_revision == present), None)
+    others = [e for e in written if e.spec_revision != present]
     kept = [e for e in others if e.served][:_HISTORY_LIMIT]
-    kept += [e for e in others if decision.rollback is not None and e.edition == decision.rollback.edition]
-    strike = tuple(e for e in others if e not in kept)
+    kept += [e for e in others if decision.rollback is not None and e.spec_revision == decision.rollback.spec_revision]
+    obsolete = tuple(e for e in others if e not in kept)
     if decision.rollback is not None:
-        return HistoryUpdate(strike=strike)
+        return HistoryUpdate(delete=obsolete)
     asked = hash_desired_spec(spec)
-    if mine is not None and (_is_stale_failure(mine.failure, asked) or any(e.ordinal > mine.ordinal for e in kept)):
-        return HistoryUpdate(strike=(*strike, mine))  # a retry starts with a fresh record
-    served = progress.complete or (mine is not None and mine.served)
-    failure = mine.failure if mine is not None and not served else None
+    if current is not None and (
+        _is_stale_failure(current.failure, asked) or any(e.ordinal > current.ordinal for e in kept)
+    ):
+        return HistoryUpdate(delete=(*obsolete, current))  # a retry starts with a fresh record
+    served = progress.complete or (current is not None and current.served)
+    failure = current.failure if current is not None and not served else None
     if progress.late is not None and not served and failure is None and find_last_good(others, present) is not None:
         failure = RolloutFailure(asked, progress.late)
-    if mine is not None and (mine.served, mine.failure, mine.accelerated) == (served, failure, decision.accelerated):
-        return HistoryUpdate(strike=strike)
-    ordinal = mine.ordinal if mine is not None else 1 + max((e.ordinal for e in written), default=0)
+    if current is not None and (current.served, current.failure, current.accelerated) == (
+        served,
+        failure,
+        decision.accelerated,
+    ):
+        return HistoryUpdate(delete=obsolete)
+    ordinal = current.ordinal if current is not None else 1 + max((e.ordinal for e in written), default=0)
     body = build_controller_revision(
         owner, spec, decision.digests, ordinal, served=served, failure=failure, accelerated=decision.accelerated
     )
-    return HistoryUpdate((body,), strike)
+    return HistoryUpdate((body,), obsolete)
 
 
 def _is_stale_failure(failure: RolloutFailure | None, asked: str) -> bool:

@@ -21,7 +21,7 @@ Slot = tuple[str, str]
 class DesiredPodSet:
     """The desired pods of one replica."""
 
-    copy: int
+    replica: int
     revision: str
     plan: str
     pods: tuple[str, ...]
@@ -35,7 +35,7 @@ class RunningPod:
 
     name: str
     uid: str
-    copy: int
+    replica: int
     revision: str
     plan: str
     devices: frozenset[Slot]
@@ -45,7 +45,7 @@ class RunningPod:
     deleting: bool
     ended: bool
     """Whether it will never run again: evicted, rejected by the kubelet, completed, or its model left the cache."""
-    sick: bool = False
+    unhealthy: bool = False
     """Whether one of its devices is unhealthy. Until it is deleted, the node counts a healthy one as allocated to it.
     """
     lost: bool = False
@@ -70,10 +70,10 @@ class RolloutStep:
     delete: tuple[PodRemoval, ...] = ()
     serving: str | None = None
     """The revision that the Service should select."""
-    ready_copies: int = 0
+    ready_replicas: int = 0
     blocked: str | None = None
     """The reason why the rollout is blocked."""
-    crowded: str | None = None
+    must_stop: str | None = None
     """A message that names the pods which must stop first, because there is no capacity to surge."""
 
 
@@ -93,53 +93,55 @@ def next_rollout_step(
         stranded: Desired replicas without a plan. Their remaining pods are kept.
         taken: Devices that the stranded replicas must release.
     """
-    there = sorted(pods, key=lambda pod: pod.name)
-    present = {pod.name for pod in there}
-    of_copy: dict[int, list[RunningPod]] = defaultdict(list)
-    for pod in there:
-        of_copy[pod.copy].append(pod)
-    copies = {want.copy for want in wanted}
-    whole = {copy for copy in copies | stranded if any(pod.head and _is_ready(pod) for pod in of_copy[copy])}
-    waiting = not copies <= whole  # while a replica is unavailable, no other is taken down
+    existing = sorted(pods, key=lambda pod: pod.name)
+    present = {pod.name for pod in existing}
+    by_replica: dict[int, list[RunningPod]] = defaultdict(list)
+    for pod in existing:
+        by_replica[pod.replica].append(pod)
+    replicas = {pod_set.replica for pod_set in wanted}
+    available = {
+        replica for replica in replicas | stranded if any(pod.head and _is_ready(pod) for pod in by_replica[replica])
+    }
+    waiting = not replicas <= available  # while a replica is unavailable, no other is taken down
     create: list[str] = []
-    delete = [PodRemoval(pod, "it ended, and is made anew") for pod in there if pod.ended and not pod.deleting]
+    delete = [PodRemoval(pod, "it ended, and is made anew") for pod in existing if pod.ended and not pod.deleting]
     blocked: str | None = None
-    crowded: list[str] = []
-    serving = _serving_revision(wanted, there) if wanted or stranded else None
-    needed = {slot for want in wanted if not _is_set_ready(want, there) for slot in want.devices}
-    for want in wanted:
-        others = [pod for pod in of_copy[want.copy] if not pod.ended and not _is_in_set(pod, want)]
-        going = [pod for pod in others if not pod.deleting]
-        if _is_set_ready(want, of_copy[want.copy]):
+    must_stop: list[str] = []
+    serving = _serving_revision(wanted, existing) if wanted or stranded else None
+    needed = {slot for pod_set in wanted if not _is_set_ready(pod_set, existing) for slot in pod_set.devices}
+    for pod_set in wanted:
+        others = [pod for pod in by_replica[pod_set.replica] if not pod.ended and not _is_in_set(pod, pod_set)]
+        old = [pod for pod in others if not pod.deleting]
+        if _is_set_ready(pod_set, by_replica[pod_set.replica]):
             # Keep old pods until the Service selects the new revision, so that capacity does not drop.
-            kept = [p for p in going if p.ready and p.revision == serving != want.revision and not p.devices & needed]
-            delete += [PodRemoval(pod, "replaced by a set that is ready") for pod in going if pod not in kept]
+            kept = [p for p in old if p.ready and p.revision == serving != pod_set.revision and not p.devices & needed]
+            delete += [PodRemoval(pod, "replaced by a set that is ready") for pod in old if pod not in kept]
             continue
         if strategy is not Strategy.ON_DELETE:
             # An obsolete pending pod would cause a needless scale-up.
-            delete += [PodRemoval(pod, "it has no node, and is not needed") for pod in going if not pod.placed]
-            going = [pod for pod in going if pod.placed]
-        blocking = [pod for pod in others if pod.sick or pod.devices & want.devices or pod.name in want.pods]
+            delete += [PodRemoval(pod, "it has no node, and is not needed") for pod in old if not pod.placed]
+            old = [pod for pod in old if pod.placed]
+        blocking = [pod for pod in others if pod.unhealthy or pod.devices & pod_set.devices or pod.name in pod_set.pods]
         of_sets = {(pod.revision, pod.plan) for pod in blocking}
-        in_the_way = [pod for pod in going if (pod.revision, pod.plan) in of_sets]
-        lost = any(pod.lost for pod in going) and {pod.revision for pod in going} == {want.revision}
-        if going and strategy is Strategy.ON_DELETE and not lost:
-            names = ", ".join(pod.name for pod in going)
-            blocked = f"copy {want.copy}: strategy OnDelete waits until {names} is deleted"
-        elif in_the_way or (going and strategy is Strategy.RECREATE):
-            leaving = going if strategy is Strategy.RECREATE else in_the_way
-            crowded += [pod.name for pod in in_the_way]
+        conflicting = [pod for pod in old if (pod.revision, pod.plan) in of_sets]
+        lost = any(pod.lost for pod in old) and {pod.revision for pod in old} == {pod_set.revision}
+        if old and strategy is Strategy.ON_DELETE and not lost:
+            names = ", ".join(pod.name for pod in old)
+            blocked = f"copy {pod_set.replica}: strategy OnDelete waits until {names} is deleted"
+        elif conflicting or (old and strategy is Strategy.RECREATE):
+            leaving = old if strategy is Strategy.RECREATE else conflicting
+            must_stop += [pod.name for pod in conflicting]
             serves = any(pod.head and _is_ready(pod) for pod in leaving)
             if strategy is Strategy.RECREATE or not waiting or not serves:
                 delete += [PodRemoval(pod, "what replaces it needs its devices") for pod in leaving]
                 waiting |= serves
         elif not blocking:
-            create += [name for name in want.pods if name not in present]
-    surplus = [pod for pod in there if pod.copy not in copies and not pod.deleting and not pod.ended]
-    stays = {pod.name for pod in surplus if pod.copy in stranded and not pod.sick and not pod.devices & taken}
+            create += [name for name in pod_set.pods if name not in present]
+    surplus = [pod for pod in existing if pod.replica not in replicas and not pod.deleting and not pod.ended]
+    stays = {pod.name for pod in surplus if pod.replica in stranded and not pod.unhealthy and not pod.devices & taken}
     delete += [PodRemoval(pod, "this copy is not wanted") for pod in surplus if pod.name not in stays]
-    first = f"strategy {strategy} takes {', '.join(crowded)} down first" if crowded else None
-    return RolloutStep(tuple(create), tuple(delete), serving, len(whole), blocked, first)
+    first = f"strategy {strategy} takes {', '.join(must_stop)} down first" if must_stop else None
+    return RolloutStep(tuple(create), tuple(delete), serving, len(available), blocked, first)
 
 
 def select_removals(budget: int, removals: Sequence[PodRemoval]) -> tuple[PodRemoval, ...]:
@@ -151,12 +153,12 @@ def _is_ready(pod: RunningPod) -> bool:
     return pod.ready and not pod.deleting
 
 
-def _is_set_ready(want: DesiredPodSet, pods: Iterable[RunningPod]) -> bool:
-    return set(want.pods) <= {pod.name for pod in pods if _is_ready(pod) and _is_in_set(pod, want)}
+def _is_set_ready(pod_set: DesiredPodSet, pods: Iterable[RunningPod]) -> bool:
+    return set(pod_set.pods) <= {pod.name for pod in pods if _is_ready(pod) and _is_in_set(pod, pod_set)}
 
 
-def _is_in_set(pod: RunningPod, want: DesiredPodSet) -> bool:
-    return pod.name in want.pods and (pod.revision, pod.plan) == (want.revision, want.plan)
+def _is_in_set(pod: RunningPod, pod_set: DesiredPodSet) -> bool:
+    return pod.name in pod_set.pods and (pod.revision, pod.plan) == (pod_set.revision, pod_set.plan)
 
 
 def _serving_revision(wanted: Sequence[DesiredPodSet], pods: Sequence[RunningPod]) -> str | None:
@@ -164,10 +166,10 @@ def _serving_revision(wanted: Sequence[DesiredPodSet], pods: Sequence[RunningPod
 
     Terminating pods count only if no others are ready, as in a Service's endpoints.
     """
-    answering = [pod for pod in pods if pod.head and pod.ready]
+    heads = [pod for pod in pods if pod.head and pod.ready]
     ready: dict[str, set[int]] = defaultdict(set)
-    for pod in [pod for pod in answering if not pod.deleting] or answering:
-        ready[pod.revision].add(pod.copy)
+    for pod in [pod for pod in heads if not pod.deleting] or heads:
+        ready[pod.revision].add(pod.replica)
     newest = wanted[0].revision if wanted else None
     known = {*ready, *([newest] if newest is not None else [])}
     return max(known, key=lambda r: (len(ready.get(r, ())), r == newest, r), default=None)
@@ -176,14 +178,14 @@ def _serving_revision(wanted: Sequence[DesiredPodSet], pods: Sequence[RunningPod
 class DeletionBudget:
     """Limits the number of pod deletions in one cycle."""
 
-    def __init__(self, most: int) -> None:
-        self._left = most
-        self.short = False
+    def __init__(self, limit: int) -> None:
+        self._left = limit
+        self.exhausted = False
         """Whether a deletion was deferred."""
 
     def take(self, count: int) -> int:
         """Consume up to `count` deletions, and return how many were granted."""
         taken = min(count, self._left)
         self._left -= taken
-        self.short |= taken < count
+        self.exhausted |= taken < count
         return taken

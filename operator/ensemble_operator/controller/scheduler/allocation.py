@@ -95,8 +95,8 @@ def allocate(
         solve: The planner.
         busy: Devices of the operator's other pods, such as profiling or terminating ones.
     """
-    everything = Ledger(inventory) if isinstance(inventory, Inventory) else inventory
-    return _Allocator(sorted(requests, key=lambda r: r.rank), everything, solve, tuple(busy)).run()
+    capacity = Ledger(inventory) if isinstance(inventory, Inventory) else inventory
+    return _Allocator(sorted(requests, key=lambda r: r.rank), capacity, solve, tuple(busy)).run()
 
 
 @dataclass
@@ -108,7 +108,7 @@ class _EnsembleState:
     placed: dict[int, ReplicaPlacement] = field(default_factory=dict)
     kept: set[int] = field(default_factory=set)
     """Replicas that stay on their current devices."""
-    robbed: set[int] = field(default_factory=set)
+    preempted: set[int] = field(default_factory=set)
     """Replicas that lost devices to other ensembles."""
     stranded: dict[int, Replica] = field(default_factory=dict)
     waiting: str | None = None
@@ -117,32 +117,32 @@ class _EnsembleState:
     @property
     def siblings(self) -> Counter[str]:
         """The number of replicas on each node."""
-        holding = ({device.node for device in copy.devices} for copy in self.held.values())
+        holding = ({device.node for device in replica.devices} for replica in self.held.values())
         return Counter(node for nodes in (*holding, *(p.nodes for p in self.placed.values())) for node in nodes)
 
 
 class _Allocator:
     """One allocation pass."""
 
-    def __init__(self, ranked: list[DeviceRequest], everything: Ledger, solve: Solve, busy: tuple[Device, ...]) -> None:
+    def __init__(self, ranked: list[DeviceRequest], capacity: Ledger, solve: Solve, busy: tuple[Device, ...]) -> None:
         self._solve = solve
-        self._everything, self._free = everything, everything.clone()
+        self._capacity, self._free = capacity, capacity.clone()
         for node, (gpus, cores) in _count_by_node(self._free.claim(busy)).items():
             if cores:  # GPUs in a pod with CPU devices need exclusive host cores
                 self._free.book(node, GPU_EXCLUSIVE_MILLIS * gpus, 0)
         self._states = [_EnsembleState(request) for request in ranked]
 
     def run(self) -> Allocation:
-        serving = [state for state in self._states if not state.request.dry]
+        serving = [state for state in self._states if not state.request.plan_only]
         for state in serving:
             self._claim_held(state)
         for position, state in enumerate(serving):
-            self._serve(state, serving[position + 1 :])
+            self._place_replicas(state, serving[position + 1 :])
         for state in serving:
             self._improve(state)
         for state in self._states:
-            if state.request.dry:
-                self._rehearse(state)
+            if state.request.plan_only:
+                self._plan_without_allocating(state)
         grants = {
             s.request.key: Grant({i: s.placed[i].plan for i in sorted(s.placed)}, s.waiting, s.preempted_by, s.stranded)
             for s in self._states
@@ -155,86 +155,89 @@ class _Allocator:
         for index, held in sorted(request.held.items()):
             if index not in indices:
                 continue
-            steady = index in request.steady
-            there = [device for device in held.devices if self._may_stay(request, device, steady=steady)]
-            got = self._free.claim(there)
-            if any(self._everything.has(device) for device in {*there} - {*got}):
-                state.robbed.add(index)
+            up_to_date = index in request.up_to_date
+            usable = [device for device in held.devices if self._can_stay(request, device, up_to_date=up_to_date)]
+            got = self._free.claim(usable)
+            if any(self._capacity.is_free(device) for device in {*usable} - {*got}):
+                state.preempted.add(index)
             state.held[index] = Replica(got, held.running, held.plan)
             self._book(request, state.held[index].devices, 1)
 
-    def _may_stay(self, request: DeviceRequest, device: Device, *, steady: bool) -> bool:
-        node, terms = self._free.nodes.get(device.node), request.terms
-        bound = device.uuid is not None or device.kind is not DeviceKind.GPU or not terms.pinned
-        return node is not None and device.kind in terms.kinds and bound and not must_leave(node, terms, chosen=steady)
+    def _can_stay(self, request: DeviceRequest, device: Device, *, up_to_date: bool) -> bool:
+        node, constraints = self._free.nodes.get(device.node), request.constraints
+        bound = device.uuid is not None or device.kind is not DeviceKind.GPU or not constraints.pinned
+        return (
+            node is not None
+            and device.kind in constraints.kinds
+            and bound
+            and not must_leave(node, constraints, chosen=up_to_date)
+        )
 
-    def _serve(self, state: _EnsembleState, behind: list[_EnsembleState]) -> None:
+    def _place_replicas(self, state: _EnsembleState, lower_ranks: list[_EnsembleState]) -> None:
         """Place every replica of an ensemble, starting with the running ones."""
         request = state.request
         for index in sorted(request.indices, key=lambda i: (i not in state.held, i)):
             held = state.held.pop(index, Replica((), {}))
-            if index in request.stuck and (placed := self._unstuck(state, index, held)) is not None:
+            if index in request.stuck and (placed := self._replan_stuck(state, index, held)) is not None:
                 state.placed[index] = placed
                 continue
-            kept = self._keep(request, index, held) if held.devices else None
+            kept = self._plan_in_place(request, index, held) if held.devices else None
             if kept is not None:
                 state.kept.add(index)
-                if (beside := self._beside(state, index, held, kept)) is not None:
-                    state.placed[index] = beside
-                    self._take(request, beside.devices)
-                    self._free.start(beside.nodes, request.added)
+                if (surged := self._plan_surge(state, index, held, kept)) is not None:
+                    state.placed[index] = surged
+                    self._take(request, surged.devices)
+                    self._free.add_pods(surged.nodes, request.overhead)
                     continue
-            self._return(request, held.devices)
+            self._release(request, held.devices)
             if kept is None and state.waiting is not None and index not in request.held:
                 continue  # if one new replica does not fit, neither does the next
             try:
-                placed = kept or self._find(state, restrict_to_gpus(request, index), index, held, behind)
+                placed = kept or self._find_placement(state, restrict_to_gpus(request, index), index, held, lower_ranks)
             except EnsembleError as error:
-                state.waiting = _explain_shortfall(
-                    restrict_to_gpus(request, index), self._free, self._everything, error
-                )
+                state.waiting = _explain_shortfall(restrict_to_gpus(request, index), self._free, self._capacity, error)
                 if index in request.accelerated:
                     state.waiting += _NO_CPU_FALLBACK
-                if index in request.held and index not in state.robbed:
+                if index in request.held and index not in state.preempted:
                     state.stranded[index] = request.held[index]
                     self._take(request, held.devices)
-                self._reserve(request, behind)
+                self._reserve(request, lower_ranks)
                 continue
             state.placed[index] = placed
             self._take(request, placed.devices)
             if kept is None:
-                self._free.start(placed.nodes, request.added)
+                self._free.add_pods(placed.nodes, request.overhead)
 
-    def _unstuck(self, state: _EnsembleState, index: int, held: Replica) -> ReplicaPlacement | None:
+    def _replan_stuck(self, state: _EnsembleState, index: int, held: Replica) -> ReplicaPlacement | None:
         """Replan a replica whose pod a node rejects: on other nodes, or with fewer resources of that node.
 
         Return None if there is no alternative. The replica then keeps waiting, since the node may still accept it.
         """
         request = restrict_to_gpus(state.request, index)
-        self._return(request, held.devices)
+        self._release(request, held.devices)
         for one in (request, dataclasses.replace(request, avoid=frozenset())):
             try:
                 placed = place_replica(one, self._free, state.siblings, held.running, self._solve)
             except EnsembleError:
                 continue
-            in_vain = any(self._free.nodes[n].pool is not None for n in placed.nodes & request.avoid)
-            if placed.running != held.running and not in_vain:
+            same_failed_pool = any(self._free.nodes[n].pool is not None for n in placed.nodes & request.avoid)
+            if placed.running != held.running and not same_failed_pool:
                 self._take(request, placed.devices)
-                self._free.start(placed.nodes, request.added)
+                self._free.add_pods(placed.nodes, request.overhead)
                 return placed
         self._take(request, held.devices)
         return None
 
-    def _keep(self, request: DeviceRequest, index: int, held: Replica) -> ReplicaPlacement | None:
+    def _plan_in_place(self, request: DeviceRequest, index: int, held: Replica) -> ReplicaPlacement | None:
         """Plan a replica on its current devices, adding free ones on the same nodes if needed, or return None.
 
         An up-to-date replica with all its devices keeps its plan even if a better one exists, to avoid a restart.
         """
-        whole = index in request.steady and len(held.devices) == len(request.held[index].devices)
+        intact = index in request.up_to_date and len(held.devices) == len(request.held[index].devices)
         if (
-            whole
+            intact
             and (placed := plan_as_running(request, held, self._solve))
-            and self._may_run(request, index, held, placed)
+            and self._can_run(request, index, held, placed)
         ):
             return placed
         devices, bound = trim_to_limit(request, held.devices), restrict_to_gpus(request, index)
@@ -243,53 +246,62 @@ class _Allocator:
                 placed = plan_on_devices(bound, (*devices, *more), held.running, self._solve)
             except EnsembleError:
                 continue
-            if self._may_run(request, index, held, placed):
+            if self._can_run(request, index, held, placed):
                 return placed
         return None
 
-    def _beside(
+    def _plan_surge(
         self, state: _EnsembleState, index: int, held: Replica, kept: ReplicaPlacement
     ) -> ReplicaPlacement | None:
         """Return a comparable plan on free devices, if changing the replica in place would interrupt it."""
         request = state.request
-        if not request.aside or index in request.starting or kept.running == held.running:
+        if not request.surge or index in request.starting or kept.running == held.running:
             return None
         try:
             placed = place_replica(restrict_to_gpus(request, index), self._free, state.siblings, {}, self._solve)
         except EnsembleError:
             return None
-        return placed if placed.merit >= kept.merit / _MIN_GAIN else None
+        return placed if placed.score >= kept.score / _MIN_GAIN else None
 
-    def _may_run(self, request: DeviceRequest, index: int, held: Replica, placed: ReplicaPlacement) -> bool:
+    def _can_run(self, request: DeviceRequest, index: int, held: Replica, placed: ReplicaPlacement) -> bool:
         """Return whether the placement needs no new pod on an unschedulable node."""
-        closed = any(explain_unschedulable(self._free.nodes[node], request.terms) is not None for node in placed.nodes)
+        closed = any(
+            explain_unschedulable(self._free.nodes[node], request.constraints) is not None for node in placed.nodes
+        )
         return not closed or (index not in request.starting and placed.running.items() <= held.running.items())
 
-    def _find(
-        self, state: _EnsembleState, request: DeviceRequest, index: int, held: Replica, behind: list[_EnsembleState]
+    def _find_placement(
+        self,
+        state: _EnsembleState,
+        request: DeviceRequest,
+        index: int,
+        held: Replica,
+        lower_ranks: list[_EnsembleState],
     ) -> ReplicaPlacement:
         solve = warm_started(request.replaced.get(index), self._solve)
         try:
             return place_replica(request, self._free, state.siblings, held.running, solve)
         except EnsembleError:
             if request.avoid:
-                return self._find(state, dataclasses.replace(request, avoid=frozenset()), index, held, behind)
-            placed = self._preempt(state, request, held, behind) if request.preempts else None
+                return self._find_placement(
+                    state, dataclasses.replace(request, avoid=frozenset()), index, held, lower_ranks
+                )
+            placed = self._preempt(state, request, held, lower_ranks) if request.preempts else None
             if placed is None:
                 raise
             return placed
 
     def _preempt(
-        self, state: _EnsembleState, request: DeviceRequest, held: Replica, behind: list[_EnsembleState]
+        self, state: _EnsembleState, request: DeviceRequest, held: Replica, lower_ranks: list[_EnsembleState]
     ) -> ReplicaPlacement | None:
         """Preempt as few lower-priority replicas as possible, the lowest priority and youngest first."""
-        lower = [other for other in behind if other.request.priority < request.priority]
+        lower = [other for other in lower_ranks if other.request.priority < request.priority]
         order = [(other, index) for other in reversed(lower) for index in sorted(other.held, reverse=True)]
 
         def attempt(victims: list[tuple[_EnsembleState, int]]) -> ReplicaPlacement | None:
             ledger = self._free.clone()
             for other, index in victims:
-                ledger.give(other.held[index].devices)
+                ledger.release(other.held[index].devices)
                 _book_pod_overhead(ledger, other.request, other.held[index].devices, -1)
             try:
                 return place_replica(request, ledger, state.siblings, held.running, self._solve)
@@ -314,30 +326,32 @@ class _Allocator:
             if attempt(rest) is not None:
                 victims = rest
         for other, index in victims:
-            self._return(other.request, other.held.pop(index).devices)
+            self._release(other.request, other.held.pop(index).devices)
             other.preempted_by = request.key
-            other.robbed.add(index)
+            other.preempted.add(index)
         return place_replica(request, self._free, state.siblings, held.running, self._solve)
 
-    def _reserve(self, request: DeviceRequest, behind: list[_EnsembleState]) -> None:
+    def _reserve(self, request: DeviceRequest, lower_ranks: list[_EnsembleState]) -> None:
         """Reserve free devices for an ensemble that would fit if lower ranks released theirs."""
-        if not any(other.held for other in behind):
+        if not any(other.held for other in lower_ranks):
             return  # no lower rank holds devices
         ledger = self._free.clone()
-        for other in behind:
-            for copy in other.held.values():
-                ledger.give(copy.devices)
-                _book_pod_overhead(ledger, other.request, copy.devices, -1)
-        for most in _doubling_sizes(request.most):
+        for other in lower_ranks:
+            for replica in other.held.values():
+                ledger.release(replica.devices)
+                _book_pod_overhead(ledger, other.request, replica.devices, -1)
+        for max_devices in _doubling_sizes(request.max_devices):
             try:
-                wanted = place_replica(dataclasses.replace(request, most=most), ledger, {}, {}, self._solve)
+                wanted = place_replica(
+                    dataclasses.replace(request, max_devices=max_devices), ledger, {}, {}, self._solve
+                )
             except EnsembleError:
                 continue
             missing = Counter(map(device_class, wanted.devices))
             for node in sorted(self._free.nodes, key=lambda name: (name not in wanted.nodes, name)):
-                there = missing & self._free.kinds(node, request.terms)
-                self._free.take(self._free.draw(node, there, request.terms))
-                missing -= there
+                usable = missing & self._free.count_free(node, request.constraints)
+                self._free.take(self._free.pick(node, usable, request.constraints))
+                missing -= usable
             return
 
     def _improve(self, state: _EnsembleState) -> None:
@@ -345,23 +359,23 @@ class _Allocator:
         request = state.request
         if not request.replans or request.starting:
             return
-        for index in sorted(state.kept & request.steady):
+        for index in sorted(state.kept & request.up_to_date):
             placed = state.placed[index]
-            if not request.shifted and not can_improve(request, self._free, placed):
+            if not request.ratios_drifted and not can_improve(request, self._free, placed):
                 continue
             try:
                 better = place_replica(
-                    restrict_to_gpus(request, index), self._free, state.siblings, {}, self._solve, ahead=False
+                    restrict_to_gpus(request, index), self._free, state.siblings, {}, self._solve, scale_up=False
                 )
             except EnsembleError:
                 continue
-            if better.merit >= _MIN_GAIN * placed.merit:
+            if better.score >= _MIN_GAIN * placed.score:
                 self._take(request, better.devices)
-                self._free.start(better.nodes, request.added)
+                self._free.add_pods(better.nodes, request.overhead)
                 state.placed[index] = better
                 return
 
-    def _rehearse(self, state: _EnsembleState) -> None:
+    def _plan_without_allocating(self, state: _EnsembleState) -> None:
         """Plan a PlanOnly ensemble on the remaining devices without allocating them."""
         before, request = self._free, state.request
         self._free = before.clone()
@@ -369,7 +383,7 @@ class _Allocator:
             try:
                 placed = place_replica(request, self._free, state.siblings, {}, self._solve)
             except EnsembleError as error:
-                state.waiting = _explain_shortfall(request, self._free, self._everything, error)
+                state.waiting = _explain_shortfall(request, self._free, self._capacity, error)
                 break
             state.placed[index] = placed
             self._take(request, placed.devices)
@@ -379,8 +393,8 @@ class _Allocator:
         self._free.take(devices)
         self._book(request, devices, 1)
 
-    def _return(self, request: DeviceRequest, devices: tuple[Device, ...]) -> None:
-        self._free.give(devices)
+    def _release(self, request: DeviceRequest, devices: tuple[Device, ...]) -> None:
+        self._free.release(devices)
         self._book(request, devices, -1)
 
     def _book(self, request: DeviceRequest, devices: tuple[Device, ...], sign: int) -> None:
@@ -403,16 +417,16 @@ def _count_by_node(devices: Iterable[Device]) -> dict[str, tuple[int, int]]:
     return found
 
 
-def _doubling_sizes(most: int) -> Iterator[int]:
+def _doubling_sizes(max_devices: int) -> Iterator[int]:
     """Yield 1, 2, 4, ... and finally `max_devices`."""
     size = 1
-    while size < most:
+    while size < max_devices:
         yield size
         size *= 2
-    yield most
+    yield max_devices
 
 
-def _explain_shortfall(request: DeviceRequest, free: Ledger, everything: Ledger, error: EnsembleError) -> str:
+def _explain_shortfall(request: DeviceRequest, free: Ledger, capacity: Ledger, error: EnsembleError) -> str:
     """Explain why an ensemble waits, e.g. "needs 2 devices of 40 GiB, the best node has 1 of 24 GiB".
 
     Args:
@@ -421,28 +435,27 @@ def _explain_shortfall(request: DeviceRequest, free: Ledger, everything: Ledger,
         capacity: All devices, free or allocated.
         error: The planner's error for the closest candidate.
     """
-    there = _usable_offers(request, everything)
-    if not there or not all(member.profiles or member.pairs for member in request.members):
-        return explain_no_devices(request.terms, everything, request.pod_millis, request.pod_bytes)
+    usable = _usable_offers(request, capacity)
+    if not usable or not all(member.profiles or member.pairs for member in request.members):
+        return explain_no_devices(request.constraints, capacity, request.pod_millis, request.pod_bytes)
     if not isinstance(error, OutOfMemoryError):
         return str(error)
-    size, count = _estimate_need(request, {kind for kinds in there for kind, _ in kinds})
+    size, count = _estimate_need(request, {kind for kinds in usable for kind, _ in kinds})
     if size == 0:
         return str(error)
-    if count > request.most:
-        limit = (
-            f"spec.devices.max permits {_format_devices(request.most)}; the members need {count} of {_format_gib(size)}"
-        )
+    if count > request.max_devices:
+        permitted = _format_devices(request.max_devices)
+        limit = f"spec.devices.max permits {permitted}; the members need {count} of {_format_gib(size)}"
         return f"{limit}: raise it, or permit smaller batch sizes"
     left = _usable_offers(request, free)
     enough, _, best = max((_describe_offer(kinds, size) for kinds in left), default=(0, 0, "no free device"))
-    held = _count_offered(there) - _count_offered(left)
+    held = _count_offered(usable) - _count_offered(left)
     others = f"; {_format_devices(held)} that it may use {'is' if held == 1 else 'are'} taken" if held > 0 else ""
-    drives = f"; {_HOST_CPU_NOTE}" if enough >= count and request.gpu_beside_millis else ""
-    return f"needs {_format_devices(count)} of {_format_gib(size)}, the best node has {best}{others}{drives}"
+    host_note = f"; {_HOST_CPU_NOTE}" if enough >= count and request.gpu_exclusive_millis else ""
+    return f"needs {_format_devices(count)} of {_format_gib(size)}, the best node has {best}{others}{host_note}"
 
 
-def explain_no_devices(terms: NodeConstraints, everything: Ledger, millis: int = 0, size: int = 0) -> str:
+def explain_no_devices(constraints: NodeConstraints, capacity: Ledger, millis: int = 0, size: int = 0) -> str:
     """Explain why no node has a usable device: the excluded nodes by reason, and the notes on the others' GPUs.
 
     Args:
@@ -451,31 +464,31 @@ def explain_no_devices(terms: NodeConstraints, everything: Ledger, millis: int =
         millis: Millicores that a pod requests besides its devices.
         size: Bytes that a pod requests besides its devices.
     """
-    refused: Counter[str] = Counter()
+    excluded: Counter[str] = Counter()
     details: dict[str, set[str]] = defaultdict(set)
     notes: list[str] = []
     pools: dict[str, str] = {}
-    for name, node in everything.nodes.items():
-        reason = explain_unschedulable(node, terms)
+    for name, node in capacity.nodes.items():
+        reason = explain_unschedulable(node, constraints)
         word, _, detail = (reason or "").partition(": ")
         if node.pool is not None:
             pools[node.pool] = _format_rejection(word or "NoRoom", 0, {detail} - {""})
         elif reason is not None:
-            refused[word] += 1
+            excluded[word] += 1
             details[word] |= {detail} - {""}
-        elif not everything.room(name, millis, size):
-            refused["NoRoom"] += 1
+        elif not capacity.has_capacity(name, millis, size):
+            excluded["NoRoom"] += 1
         else:
             notes += [f"{name}: {note}" for note in node.notes]
     parts = ["no node has a device that it may use"]
-    if refused:
+    if excluded:
         parts.append(
-            "nodes refused: " + ", ".join(_format_rejection(*one, details[one[0]]) for one in sorted(refused.items()))
+            "nodes refused: " + ", ".join(_format_rejection(*one, details[one[0]]) for one in sorted(excluded.items()))
         )
     if pools:
         parts.append("pools refused: " + ", ".join(f"{pool} {reason}" for pool, reason in sorted(pools.items())))
-    limits = [f"{terms.gpus} GPUs"] if terms.gpus is not None else []
-    limits += [f"{terms.millis / 1000:g} cores"] if terms.millis is not None else []
+    limits = [f"{constraints.gpus} GPUs"] if constraints.gpus is not None else []
+    limits += [f"{constraints.millis / 1000:g} cores"] if constraints.millis is not None else []
     if limits:
         parts.append(f"quotas leave its namespace {' and '.join(limits)}")
     more = [f"and {len(notes) - _MAX_NOTES} more nodes with such notes"] if len(notes) > _MAX_NOTES else []
@@ -484,15 +497,17 @@ def explain_no_devices(terms: NodeConstraints, everything: Ledger, millis: int =
 
 def _format_rejection(word: str, count: int, details: set[str]) -> str:
     """Format a node count with its reason and details, e.g. "3 NotSelected (pool is not gpu)"."""
-    told = "; ".join(sorted(details)[:_MAX_NOTES])
+    text = "; ".join(sorted(details)[:_MAX_NOTES])
     many = f"{count} {word}" if count else word
-    return f"{many} ({told})" if told else many
+    return f"{many} ({text})" if text else many
 
 
 def _usable_offers(request: DeviceRequest, ledger: Ledger) -> Counter[Offer]:
     """Count the nodes by their offer of devices that the ensemble can use."""
     found: Counter[Offer] = Counter()
-    offers = Counter(ledger.offers(request.terms, request.pod_millis, request.pod_bytes, request.gpu_millis).values())
+    offers = Counter(
+        ledger.offers(request.constraints, request.pod_millis, request.pod_bytes, request.gpu_millis).values()
+    )
     for offer, nodes in offers.items():
         usable = frozenset((k, c) for k, c in offer if any(k.type in m.profiles for m in request.members))
         if usable:
@@ -507,8 +522,8 @@ def _count_offered(offers: Counter[Offer]) -> int:
 def _estimate_need(request: DeviceRequest, kinds: set[DeviceClass]) -> tuple[int, int]:
     """Estimate the device size in bytes and the device count at the smallest batch sizes, by first-fit decreasing."""
     least = sorted((_min_memory(member, kinds) for member in request.members), reverse=True)
-    roomy = sorted(kind.memory_bytes for kind in kinds if kind.memory_bytes >= least[0])
-    size = roomy[0] if roomy else least[0]
+    sufficient = sorted(kind.memory_bytes for kind in kinds if kind.memory_bytes >= least[0])
+    size = sufficient[0] if sufficient else least[0]
     free: list[int] = []
     for need in least:
         at = next((i for i, room in enumerate(free) if room >= need), None)

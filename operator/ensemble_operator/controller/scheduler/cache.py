@@ -63,9 +63,9 @@ class CachingSolver:
     """
 
     def __init__(self) -> None:
-        self.until = 0.0
+        self.deadline = 0.0
         """The planning deadline on the monotonic clock."""
-        self._plain: dict[Hashable, Plan | EnsembleError] = {}
+        self._canonical: dict[Hashable, Plan | EnsembleError] = {}
         self._named: dict[Hashable, tuple[Problem, Plan]] = {}
 
     def __call__(self, problem: Problem) -> Plan:
@@ -78,7 +78,7 @@ class CachingSolver:
         if (known := self._named.pop(exact, None)) is not None:
             self._named[exact] = known
             return known[1]
-        found = self._solved(problem)
+        found = self._solve_canonical(problem)
         places = {_device_name(i): device.name for i, device in enumerate(problem.devices)}
         members = {_member_name(i): member.name for i, member in enumerate(problem.members)}
         # With partitioned members, the rows of the plan are device pairs.
@@ -101,24 +101,24 @@ class CachingSolver:
             del self._named[next(iter(self._named))]
         return plan
 
-    def _solved(self, problem: Problem) -> Plan:
-        plain = _canonicalize(problem)
-        key = _canonical_key(plain)
-        known = self._plain.pop(key, None)
+    def _solve_canonical(self, problem: Problem) -> Plan:
+        canonical = _canonicalize(problem)
+        key = _canonical_key(canonical)
+        known = self._canonical.pop(key, None)
         if known is None:
-            known = self._search(plain)
-            if isinstance(known, Plan) and time.monotonic() >= self.until:
+            known = self._search(canonical)
+            if isinstance(known, Plan) and time.monotonic() >= self.deadline:
                 return known  # not cached, since a complete search may find a better plan
-        self._plain[key] = known
-        while len(self._plain) > _MAX_CACHED_PLANS:
-            del self._plain[next(iter(self._plain))]
+        self._canonical[key] = known
+        while len(self._canonical) > _MAX_CACHED_PLANS:
+            del self._canonical[next(iter(self._canonical))]
         if isinstance(known, EnsembleError):
             raise known.with_traceback(None)
         return known
 
     def _search(self, problem: Problem) -> Plan | EnsembleError:
         try:
-            return make_plan(problem, stop=lambda: time.monotonic() >= self.until)
+            return make_plan(problem, stop=lambda: time.monotonic() >= self.deadline)
         except EnsembleError as error:
             return error
 
@@ -216,32 +216,32 @@ class SchedulerCache:
         self._granted: dict[str, tuple[str, dict[int, Replica]]] = {}
         self._accelerated: dict[str, dict[int, frozenset[str]]] = {}
         """By ensemble and replica, the members that last ran on GPUs."""
-        self._added: dict[str, tuple[int, int]] = {}
+        self._injected: dict[str, tuple[int, int]] = {}
         """Injected resource requests by namespace."""
-        self._takers: dict[str, str | None] = {}
-        self._numbers: dict[str, frozenset[int]] = {}
+        self._preemptors: dict[str, str | None] = {}
+        self._replica_indices: dict[str, frozenset[int]] = {}
         self._hashes: dict[str, tuple[object, tuple[str, str]]] = {}
         self._problems: dict[str, tuple[object, Problem]] = {}
         self._tables: dict[str, tuple[tuple[ProfileRecord, ...], dict[RowSize, ProfileTables]]] = {}
 
-    def spec_of(self, record: EnsembleRecord) -> EnsembleSpec | str:
+    def parse_spec(self, record: EnsembleRecord) -> EnsembleSpec | str:
         """Return the ensemble's spec, or its validation error."""
-        found = self._parsed.of(record)
+        found = self._parsed.parse(record)
         return found if isinstance(found, str) else found.spec
 
-    def restored(self, record: EnsembleRecord, document: str) -> EnsembleSpec | str:
+    def parse_restored(self, record: EnsembleRecord, document: str) -> EnsembleSpec | str:
         """Return the spec of an earlier spec revision, or its validation error."""
-        found = self._restored.of(record, document)
+        found = self._restored.parse(record, document)
         return found if isinstance(found, str) else found.spec
 
-    def adopted(self, uid: str, pod: ManagedPod) -> AdoptedPod | None:
+    def adopt(self, uid: str, pod: ManagedPod) -> AdoptedPod | None:
         """Return the state in a managed pod's annotations, or None if they are malformed."""
         known = self._adopted.get(uid)
         if known is None or known[0] is not pod:
             known = self._adopted[uid] = (pod, adopt_pod(pod))
         return known[1]
 
-    def profiles_of(self, namespace: str, records: tuple[ProfileRecord, ...], rows: RowSize) -> ProfileTables:
+    def get_profiles(self, namespace: str, records: tuple[ProfileRecord, ...], rows: RowSize) -> ProfileTables:
         """Return the namespace's profiles that apply to this row size."""
         known = self._tables.get(namespace)
         if known is None or known[0] != records:
@@ -252,63 +252,66 @@ class SchedulerCache:
             known[1][rows] = ProfileTables(table, profiles_without_fusion_costs(documents))
         return known[1][rows]
 
-    def problem_of(self, demand: Demand, devices: tuple[Device, ...], table: ProfileTable) -> Problem:
+    def get_problem(self, demand: Demand, devices: tuple[Device, ...], table: ProfileTable) -> Problem:
         """Return the planning problem for these device types. Unchanged inputs return the same object."""
-        asked = (demand.record.document, tuple(demand.digests.items()), devices, table, demand.reached)
+        inputs = (demand.record.document, tuple(demand.digests.items()), devices, table, demand.reached)
         known = self._problems.get(demand.record.uid)
-        if known is None or known[0] != asked:
+        if known is None or known[0] != inputs:
             spec = with_stage_ratios(demand.spec, demand.reached)
             problem = build_problem(spec, demand.digests, devices, table, pairs=True, folds=True)
-            known = self._problems[demand.record.uid] = (asked, problem)
+            known = self._problems[demand.record.uid] = (inputs, problem)
         return known[1]
 
-    def hashes(self, record: EnsembleRecord, spec: EnsembleSpec, digests: Mapping[str, str]) -> tuple[str, str]:
+    def get_hashes(self, record: EnsembleRecord, spec: EnsembleSpec, digests: Mapping[str, str]) -> tuple[str, str]:
         """Return the pod revision and the spec revision of a spec."""
-        asked = (record.document, tuple(digests.items()))
+        inputs = (record.document, tuple(digests.items()))
         known = self._hashes.get(record.uid)
-        if known is None or known[0] != asked:
+        if known is None or known[0] != inputs:
             hashes = hash_pod_revision(spec, digests), hash_spec_revision(spec, digests)
-            known = self._hashes[record.uid] = (asked, hashes)
+            known = self._hashes[record.uid] = (inputs, hashes)
         return known[1]
 
-    def note(self, uid: str, *, waits: bool) -> None:
+    def set_waiting(self, uid: str, *, waiting: bool) -> None:
         """Record whether an ensemble is waiting for capacity."""
-        (self._waiting.add if waits else self._waiting.discard)(uid)
+        (self._waiting.add if waiting else self._waiting.discard)(uid)
 
-    def waits(self, uid: str) -> bool:
+    def is_waiting(self, uid: str) -> bool:
         """Return whether an ensemble was waiting for capacity in its last allocation."""
         return uid in self._waiting
 
-    def numbers(self, uid: str, replicas: int, pods: Collection[AdoptedPod]) -> frozenset[int]:
+    def get_replica_indices(self, uid: str, replicas: int, pods: Collection[AdoptedPod]) -> frozenset[int]:
         """Return the indices of the desired replicas. After a restart they are recovered from the pods."""
-        known = self._numbers.get(uid)
+        known = self._replica_indices.get(uid)
         if known is None or len(known) != replicas:
-            known = known if known is not None else frozenset(pod.copy for pod in pods if pod.serving)
-            known = self._numbers[uid] = choose_replica_indices(replicas, known, pods)
+            known = known if known is not None else frozenset(pod.replica for pod in pods if pod.serving)
+            known = self._replica_indices[uid] = choose_replica_indices(replicas, known, pods)
         return known
 
-    def granted(self, uid: str) -> tuple[str, dict[int, Replica]] | None:
+    def get_granted(self, uid: str) -> tuple[str, dict[int, Replica]] | None:
         """Return the spec revision and the replicas of the last allocation."""
         return self._granted.get(uid)
 
-    def grant(self, uid: str, edition: str, grant: Grant) -> None:
+    def store_grant(self, uid: str, spec_revision: str, grant: Grant) -> None:
         """Store an ensemble's grant for the next cycle, reusing unchanged replicas."""
         _, known = self._granted.get(uid, ("", {}))
-        copies = dict(grant.stranded)
+        replicas = dict(grant.stranded)
         for index, plan in grant.plans.items():
             before = known.get(index)
-            copies[index] = before if before is not None and before.plan is plan else _to_replica(plan)
-        self.remember(uid, edition, copies)
+            replicas[index] = before if before is not None and before.plan is plan else _to_replica(plan)
+        self.store_replicas(uid, spec_revision, replicas)
 
-    def remember(self, uid: str, edition: str, copies: dict[int, Replica]) -> None:
+    def store_replicas(self, uid: str, spec_revision: str, replicas: dict[int, Replica]) -> None:
         """Store an ensemble's replicas for the next cycle."""
         _, known = self._granted.get(uid, ("", {}))
-        if copies.keys() != known.keys() or any(copies[index] is not known[index] for index in copies):
-            self._accelerate(uid, copies)
-        self._granted[uid] = (edition, copies)
+        if replicas.keys() != known.keys() or any(replicas[index] is not known[index] for index in replicas):
+            self._update_gpu_members(uid, replicas)
+        self._granted[uid] = (spec_revision, replicas)
 
-    def accelerated(
-        self, uid: str, held: Mapping[int, Replica] = MappingProxyType({}), editions: Iterable[SpecRevisionRecord] = ()
+    def get_gpu_members(
+        self,
+        uid: str,
+        held: Mapping[int, Replica] = MappingProxyType({}),
+        spec_revisions: Iterable[SpecRevisionRecord] = (),
     ) -> Mapping[int, frozenset[str]]:
         """Return, by replica, the members that last ran on GPUs.
 
@@ -318,69 +321,69 @@ class SchedulerCache:
             spec_revisions: Its history. After a restart there may be neither a pod nor a GPU to recover this from.
         """
         if uid not in self._accelerated:
-            latest = max(editions, key=lambda e: (e.ordinal, e.edition), default=None)
+            latest = max(spec_revisions, key=lambda e: (e.ordinal, e.spec_revision), default=None)
             self._accelerated[uid] = dict(latest.accelerated) if latest is not None else {}
-        self._accelerate(uid, held)
+        self._update_gpu_members(uid, held)
         return self._accelerated[uid]
 
-    def _accelerate(self, uid: str, copies: Mapping[int, Replica]) -> None:
+    def _update_gpu_members(self, uid: str, replicas: Mapping[int, Replica]) -> None:
         """Update the GPU members of the replicas that have devices."""
         known = self._accelerated.get(uid, {})
-        now = {index: members for index, copy in copies.items() if (members := _gpu_members(copy))}
-        self._accelerated[uid] = {index: known[index] for index in known.keys() - copies.keys()} | now
+        now = {index: members for index, replica in replicas.items() if (members := _gpu_members(replica))}
+        self._accelerated[uid] = {index: known[index] for index in known.keys() - replicas.keys()} | now
 
     def release(self, uid: str) -> None:
         """Drop an ensemble's allocation."""
         self._granted.pop(uid, None)
         self._accelerated.pop(uid, None)
-        self._takers[uid] = None
-        self._numbers.pop(uid, None)
+        self._preemptors[uid] = None
+        self._replica_indices.pop(uid, None)
 
-    def taker(self, record: EnsembleRecord, grant: Grant, present: Container[str]) -> str | None:
+    def get_preemptor(self, record: EnsembleRecord, grant: Grant, present: Container[str]) -> str | None:
         """Return the ensemble that preempted this one, while this one waits and the other is in `present`.
 
         Pods do not record it, so after a restart it is read from the status. It does not influence planning.
         """
-        if record.uid not in self._takers:
-            self._takers[record.uid] = json.loads(record.status).get("preemptedBy")
-        known = self._takers[record.uid]
+        if record.uid not in self._preemptors:
+            self._preemptors[record.uid] = json.loads(record.status).get("preemptedBy")
+        known = self._preemptors[record.uid]
         still = known if grant.waiting is not None and known in present else None
-        self._takers[record.uid] = taker = grant.preempted_by or still
-        return taker
+        self._preemptors[record.uid] = preemptor = grant.preempted_by or still
+        return preemptor
 
-    def added(self, namespace: str, pods: Iterable[AdoptedPod]) -> tuple[int, int]:
+    def get_injected(self, namespace: str, pods: Iterable[AdoptedPod]) -> tuple[int, int]:
         """Return the millicores and bytes that admission injects into pods of a namespace.
 
         The value comes from the existing pods, and is kept while there are none.
         """
-        found = [pod.added for pod in pods]
+        found = [pod.injected for pod in pods]
         if found:
-            self._added[namespace] = max(millis for millis, _ in found), max(size for _, size in found)
-        return self._added.get(namespace, (0, 0))
+            self._injected[namespace] = max(millis for millis, _ in found), max(size for _, size in found)
+        return self._injected.get(namespace, (0, 0))
 
-    def plan_until(self, moment: float) -> None:
+    def set_deadline(self, moment: float) -> None:
         """Set this cycle's planning deadline, on the monotonic clock."""
-        self._solver.until = moment
+        self._solver.deadline = moment
 
     def solve(self, problem: Problem) -> Plan:
         """Solve a problem through the plan cache."""
         return self._solver(problem)
 
-    def survey(self, cluster: ClusterIndex, pods: Iterable[AdoptedPod]) -> Inventory:
+    def build_inventory(self, cluster: ClusterIndex, pods: Iterable[AdoptedPod]) -> Inventory:
         """Build the cluster's inventory, including planned nodes. `pods` are the operator's."""
         broken = collect_broken_devices(cluster.usages)
         kept: dict[str, list[Device]] = defaultdict(list)
-        told = {node.name for node in cluster.nodes if list_gpu_resources(node)}
-        for pod in (pod for pod in pods if pod.well):
+        labelled = {node.name for node in cluster.nodes if list_gpu_resources(node)}
+        for pod in (pod for pod in pods if pod.healthy):
             for device in pod.devices:
                 # On a new node, trust the node's labels over the planned GPU type until the pod is ready.
-                thought = not pod.ready and get_planned_node_number(device.name) and device.node in told
-                if device.kind is DeviceKind.GPU and not thought and device.name not in broken.get(device.node, ()):
+                is_assumed = not pod.ready and get_planned_node_number(device.name) and device.node in labelled
+                if device.kind is DeviceKind.GPU and not is_assumed and device.name not in broken.get(device.node, ()):
                     kept[device.node].append(device)
-        stated = cluster.static.pools if cluster.static else ()
-        nodes = add_pool_gpu_labels(cluster.nodes, stated)
-        pools = self._known(stated, nodes, cluster)
-        there = build_inventory(
+        configured = cluster.static.pools if cluster.static else ()
+        nodes = add_pool_gpu_labels(cluster.nodes, configured)
+        pools = self._resolve_pools(configured, nodes, cluster)
+        inventory = build_inventory(
             nodes,
             (*cluster.usages, *reserve_new_nodes(pools, nodes, cluster.usages)),
             tuple(cluster.state.slices.values()),
@@ -395,38 +398,38 @@ class SchedulerCache:
             taint_rules=tuple(cluster.state.taint_rules.values()),
         )
         return Inventory(
-            (*add_pool_prices(there.nodes, pools), *list_planned_nodes(pools, nodes, cluster.usages, self._reserve))
+            (*add_pool_prices(inventory.nodes, pools), *list_planned_nodes(pools, nodes, cluster.usages, self._reserve))
         )
 
-    def _known(
-        self, stated: tuple[StaticPool, ...], nodes: Sequence[NodeRecord], cluster: ClusterIndex
+    def _resolve_pools(
+        self, configured: tuple[StaticPool, ...], nodes: Sequence[NodeRecord], cluster: ClusterIndex
     ) -> tuple[StaticPool, ...]:
         """Return the node pools whose node shape is configured or was observed."""
         before = parse_node_shapes(cluster.state.pool_shapes) if self._shapes is None else self._shapes
-        self._shapes = observe_node_shapes(stated, nodes, cluster.usages, before)
-        return apply_node_shapes(stated, self._shapes)
+        self._shapes = observe_node_shapes(configured, nodes, cluster.usages, before)
+        return apply_node_shapes(configured, self._shapes)
 
     @property
-    def learnt(self) -> str:
+    def pool_shapes(self) -> str:
         """The serialized node shapes of the pools, or an empty string."""
         return dump_node_shapes(self._shapes) if self._shapes else ""
 
-    def forget_all_but(self, uids: set[str], pods: set[str]) -> None:
+    def retain(self, uids: set[str], pods: set[str]) -> None:
         """Drop the entries of all other ensembles and pods."""
         of_ensembles: tuple[dict[str, Any], ...] = (
             self._granted,
             self._accelerated,
-            self._takers,
-            self._numbers,
+            self._preemptors,
+            self._replica_indices,
             self._hashes,
             self._problems,
         )
-        for memory in of_ensembles:
-            for uid in memory.keys() - uids:
-                del memory[uid]
+        for table in of_ensembles:
+            for uid in table.keys() - uids:
+                del table[uid]
         self._waiting &= uids
-        self._parsed.forget_all_but(uids)
-        self._restored.forget_all_but(uids)
+        self._parsed.retain(uids)
+        self._restored.retain(uids)
         for uid in self._adopted.keys() - pods:
             del self._adopted[uid]
 
@@ -436,10 +439,10 @@ def _to_replica(plan: Plan) -> Replica:
     return Replica(plan.devices, cells, plan)
 
 
-def _gpu_members(copy: Replica) -> frozenset[str]:
+def _gpu_members(replica: Replica) -> frozenset[str]:
     """Return the members of a replica that have a cell on a GPU of an existing node."""
-    gpus = {(d.node, d.name) for d in copy.devices if d.kind is DeviceKind.GPU and not d.awaits}
-    return frozenset(member for node, device, member in copy.running if (node, device) in gpus)
+    gpus = {(d.node, d.name) for d in replica.devices if d.kind is DeviceKind.GPU and not d.awaits}
+    return frozenset(member for node, device, member in replica.running if (node, device) in gpus)
 
 
 def _is_outdated(document: ModelProfile) -> bool:

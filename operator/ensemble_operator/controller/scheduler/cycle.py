@@ -85,31 +85,31 @@ class _RollbackTarget:
 class _SchedulingCycle:
     """The working state of one scheduling cycle."""
 
-    def __init__(self, memory: SchedulerCache, cluster: ClusterIndex) -> None:
+    def __init__(self, cache: SchedulerCache, cluster: ClusterIndex) -> None:
         """Index the cluster state. `cache` holds the results of earlier cycles."""
-        self._memory, self._cluster = memory, cluster
+        self._cache, self._cluster = cache, cluster
         self._names = {"/".join(key) for key, record in cluster.state.ensembles.items() if not record.deleting}
         self._decisions: dict[ObjectKey, Decision] = {}
         pods = {key: pod.own for key, pod in cluster.state.pods.items() if pod.own is not None}
         self._pods: dict[ObjectKey, AdoptedPod] = {
-            key: adopted for key, pod in pods.items() if (adopted := memory.adopted(pod.uid, pod)) is not None
+            key: adopted for key, pod in pods.items() if (adopted := cache.adopt(pod.uid, pod)) is not None
         }
-        self._inventory = memory.survey(cluster, self._pods.values())
-        self._everything = Ledger(self._inventory)
-        self._of_owner: dict[str | None, list[AdoptedPod]] = defaultdict(list)
+        self._inventory = cache.build_inventory(cluster, self._pods.values())
+        self._capacity = Ledger(self._inventory)
+        self._pods_by_owner: dict[str | None, list[AdoptedPod]] = defaultdict(list)
         for _, pod in sorted(self._pods.items()):
-            self._of_owner[pod.owner].append(pod)
+            self._pods_by_owner[pod.owner].append(pod)
         in_namespace: dict[str, list[AdoptedPod]] = defaultdict(list)
         for (namespace, _), pod in self._pods.items():
             in_namespace[namespace].append(pod)
-        self._added = {
-            namespace: memory.added(namespace, in_namespace.get(namespace, ()))
+        self._injected = {
+            namespace: cache.get_injected(namespace, in_namespace.get(namespace, ()))
             for namespace in {namespace for namespace, _ in cluster.state.ensembles}
         }
         self._held_devices = [device for _, pod in sorted(self._pods.items()) for device in pod.devices]
-        self._rows = RowSizes(cluster, memory.spec_of)
-        self._offers = DeviceCatalog(self._inventory, self._everything, self._held_devices)
-        memory.forget_all_but({r.uid for r in cluster.state.ensembles.values()}, {pod.uid for pod in pods.values()})
+        self._rows = RowSizes(cluster, cache.parse_spec)
+        self._offers = DeviceCatalog(self._inventory, self._capacity, self._held_devices)
+        cache.retain({r.uid for r in cluster.state.ensembles.values()}, {pod.uid for pod in pods.values()})
 
     def run(self) -> Decisions:
         """Return the decision for each ensemble, and the cluster overview."""
@@ -118,29 +118,27 @@ class _SchedulingCycle:
             if record.deleting:
                 continue
             try:
-                decision, asked = self._considered(key, record)
+                decision, desired = self._prepare(key, record)
             except Exception as error:  # an error in one ensemble must not affect the others
                 logger.exception("an unexpected failure", extra={"ensemble": "/".join(key)})
-                decision, asked = Decision(frozen=True, waiting=f"an unexpected failure: {error!r}"), None
+                decision, desired = Decision(frozen=True, waiting=f"an unexpected failure: {error!r}"), None
             self._decisions[key] = decision
-            if asked is not None:
-                requests[key] = asked
-        allocated = allocate_rolling(requests, self._everything, self._memory.solve, self._held_devices)
+            if desired is not None:
+                requests[key] = desired
+        allocated = allocate_rolling(requests, self._capacity, self._cache.solve, self._held_devices)
         for key, (demand, request) in requests.items():
             grant = allocated.allocation.grants.get(request.key)
-            self._decided(demand, request, grant, frozen=key in allocated.frozen)
-        self._find_devices_to_measure_on(allocated.allocation.left)
-        return Decisions(self._decisions, self._overview())
+            self._finalize(demand, request, grant, frozen=key in allocated.frozen)
+        self._assign_profiling_devices(allocated.allocation.left)
+        return Decisions(self._decisions, self._build_overview())
 
-    def _considered(
-        self, key: ObjectKey, record: EnsembleRecord
-    ) -> tuple[Decision, tuple[Demand, DeviceRequest] | None]:
+    def _prepare(self, key: ObjectKey, record: EnsembleRecord) -> tuple[Decision, tuple[Demand, DeviceRequest] | None]:
         """Return a preliminary decision, and the ensemble's demand and request if it needs devices."""
-        spec = self._memory.spec_of(record)
+        spec = self._cache.parse_spec(record)
         if isinstance(spec, str):
-            return Decision(fault=spec, frozen=True), None
+            return Decision(spec_error=spec, frozen=True), None
         if spec.suspend:
-            self._memory.release(record.uid)
+            self._cache.release(record.uid)
             return Decision(suspended=True), None
         if self._cluster.static_error is not None and not spec.devices.simulated:
             # A typo in the static inventory must not cost an ensemble its devices.
@@ -148,84 +146,89 @@ class _SchedulingCycle:
         by_uri = self._cluster.digests_by_uri.get(key[0], {})
         found = ((m.name, m.digest or by_uri.get(m.model.uri)) for m in spec.members)
         digests: Mapping[str, str] = {name: known for name, known in found if known is not None}
-        dry = spec.mode is Mode.PLAN_ONLY
-        rollback, before = self._instead(record, spec, digests) if not dry else (None, None)
+        plan_only = spec.mode is Mode.PLAN_ONLY
+        rollback, before = self._find_rollback_target(record, spec, digests) if not plan_only else (None, None)
         if before is not None:
             spec, digests = before.spec, before.digests
             record = replace(record, document=before.document)
-        terms = self._terms(key, spec)
-        offer = self._offers.of(spec, terms)
-        rows = self._rows.of(key[0], spec, digests.values())
-        table, without_folds = self._memory.profiles_of(key[0], self._cluster.profiles.get(key[0], ()), rows)
-        needed, missing = self._missing(record, spec, digests, offer, terms, table, key[0])
+        constraints = self._build_constraints(key, spec)
+        offer = self._offers.get(spec, constraints)
+        rows = self._rows.get(key[0], spec, digests.values())
+        table, without_folds = self._cache.get_profiles(key[0], self._cluster.profiles.get(key[0], ()), rows)
+        needed, missing = self._find_missing_profiles(record, spec, digests, offer, constraints, table, key[0])
         unknown = [m.name for m in spec.members if m.name not in digests]
-        own, edition = self._memory.hashes(record, spec, digests) if not unknown else (None, "")
-        pods = self._of_owner[record.uid]
-        so_far = Decision(
-            dry=dry,
+        own, spec_revision = self._cache.get_hashes(record, spec, digests) if not unknown else (None, "")
+        pods = self._pods_by_owner[record.uid]
+        draft = Decision(
+            plan_only=plan_only,
             digests=digests,
             rows=rows,
             revision=own,
             missing=missing,
             supply=offer.supply,
-            carried=before.document if before else None,
-            away=self._away(pods),
+            effective_spec=before.document if before else None,
+            unavailable_nodes=self._find_unavailable_nodes(pods),
             rollback=rollback,
         )
         if own is not None and not spec.devices.simulated:
-            so_far = replace(so_far, beside=self._beside(key[0], spec, digests, offer, without_folds))
+            draft = replace(
+                draft, background=self._find_background_profiles(key[0], spec, digests, offer, without_folds)
+            )
         if own is None:
-            return replace(so_far, frozen=True, waiting=f"the digest of {', '.join(unknown)} is not known yet"), None
-        measuring = any(m.given_up is None for m in needed)
+            return replace(draft, frozen=True, waiting=f"the digest of {', '.join(unknown)} is not known yet"), None
+        measuring = any(m.last_error is None for m in needed)
         if measuring and not spec.devices.simulated and not any(pod.serving for pod in pods):
-            return replace(so_far, frozen=True, waiting="waits for profiles"), None
-        demand = self._demand(
+            return replace(draft, frozen=True, waiting="waits for profiles"), None
+        demand = self._build_demand(
             key,
             record,
             spec,
             digests,
-            terms,
+            constraints,
             revision=own,
-            edition=edition,
-            back=rollback is not None,
+            spec_revision=spec_revision,
+            rolling_back=rollback is not None,
             measuring=measuring,
         )
-        devices = (*(d for copy in demand.held.values() for d in copy.devices), *offer.kinds, *offer.ahead)
+        devices = (*(d for replica in demand.held.values() for d in replica.devices), *offer.kinds, *offer.ahead)
         # for duplicate names, the current inventory wins
         kinds = tuple({(d.node, d.name): d for d in devices}.values())
         if not kinds:
-            return replace(so_far, waiting=explain_no_devices(terms, self._everything)), None
+            return replace(draft, waiting=explain_no_devices(constraints, self._capacity)), None
         try:
-            problem = self._memory.problem_of(demand, kinds, table)
+            problem = self._cache.get_problem(demand, kinds, table)
         except EnsembleError as error:
-            return replace(so_far, frozen=True, waiting=str(error)), None
+            return replace(draft, frozen=True, waiting=str(error)), None
         if spec.devices.simulated:
-            return self._simulated(so_far, demand, problem), None
-        return so_far, (demand, build_request(demand, problem))
+            return self._plan_simulated(draft, demand, problem), None
+        return draft, (demand, build_request(demand, problem))
 
-    def _missing(
+    def _find_missing_profiles(
         self,
         record: EnsembleRecord,
         spec: EnsembleSpec,
         digests: Mapping[str, str],
         offer: AvailableDevices,
-        terms: NodeConstraints,
+        constraints: NodeConstraints,
         table: ProfileTable,
         namespace: str,
     ) -> tuple[tuple[MissingProfile, ...], tuple[MissingProfile, ...]]:
         """Return the profiles that block planning, and the same plus those to measure ahead on pool nodes."""
-        unmeasured = self._cluster.profiling_failures.get(namespace, {})
-        there, pairs = self._cluster.managed_pods.get(namespace, {}), self._pairs(record, spec, terms)
+        failures = self._cluster.profiling_failures.get(namespace, {})
+        existing, pairs = (
+            self._cluster.managed_pods.get(namespace, {}),
+            self._find_free_pairs(record, spec, constraints),
+        )
 
-        def lacking(devices: tuple[Device, ...]) -> tuple[MissingProfile, ...]:
-            return find_missing_profiles(spec, digests, devices, table, unmeasured, there, pairs)
+        def find_missing(devices: tuple[Device, ...]) -> tuple[MissingProfile, ...]:
+            return find_missing_profiles(spec, digests, devices, table, failures, existing, pairs)
 
-        waits, served = self._memory.waits(record.uid), is_servable(spec, offer)
-        ahead = profiles_for_scale_up(offer, lacking, waits=waits) if waits or not served else ()
-        needed = lacking(offer.kinds) if served else (*lacking(offer.kinds), *ahead)
-        return needed, tuple({one.want: one for one in (*needed, *ahead)}.values())
+        waiting, served = self._cache.is_waiting(record.uid), is_servable(spec, offer)
+        ahead = profiles_for_scale_up(offer, find_missing, waiting=waiting) if waiting or not served else ()
+        needed = find_missing(offer.kinds) if served else (*find_missing(offer.kinds), *ahead)
+        return needed, tuple({one.key: one for one in (*needed, *ahead)}.values())
 
-    def _beside(
+    def _find_background_profiles(
         self,
         namespace: str,
         spec: EnsembleSpec,
@@ -234,23 +237,23 @@ class _SchedulingCycle:
         known: ProfileTable,
     ) -> tuple[MissingProfile, ...]:
         """Return the fusion costs that the ensemble's profiles lack."""
-        given_up, pods = (
+        failures, pods = (
             self._cluster.profiling_failures.get(namespace, {}),
             self._cluster.managed_pods.get(namespace, {}),
         )
-        return find_missing_fusion_costs(spec, digests, offer.kinds, known, given_up, pods)
+        return find_missing_fusion_costs(spec, digests, offer.kinds, known, failures, pods)
 
-    def _demand(
+    def _build_demand(
         self,
         key: ObjectKey,
         record: EnsembleRecord,
         spec: EnsembleSpec,
         digests: Mapping[str, str],
-        terms: NodeConstraints,
+        constraints: NodeConstraints,
         *,
         revision: str,
-        edition: str,
-        back: bool,
+        spec_revision: str,
+        rolling_back: bool,
         measuring: bool,
     ) -> Demand:
         """Build an ensemble's demand from its spec and the devices that it holds.
@@ -266,41 +269,52 @@ class _SchedulingCycle:
             rolling_back: Whether a rollback is in effect.
             measuring: Whether a profile that a replacement plan may need is still being measured.
         """
-        pods, refused = self._of_owner[record.uid], self._cluster.rejections.get(record.uid, {})
-        avoid, alone = self._places(frozenset(refused) - {NO_SURGE}), NO_SURGE in refused
-        granted = self._memory.granted(record.uid)
-        last = granted[1] if granted is not None and granted[0] == edition and not (alone and pods) else None
-        numbers = self._memory.numbers(record.uid, spec.replicas, pods)
-        lost = () if measuring else numbers  # running pods are not replaced while profiling
-        holding = find_held_devices(pods, last, revision, edition, back=back or alone, anew=alone, copies=lost)
-        held = holding.copies
-        news = held if last is None else {}  # the cache already covers granted replicas
+        pods, rejected = self._pods_by_owner[record.uid], self._cluster.rejections.get(record.uid, {})
+        avoid, no_surge = self._expand_pools(frozenset(rejected) - {NO_SURGE}), NO_SURGE in rejected
+        granted = self._cache.get_granted(record.uid)
+        last = granted[1] if granted is not None and granted[0] == spec_revision and not (no_surge and pods) else None
+        replica_indices = self._cache.get_replica_indices(record.uid, spec.replicas, pods)
+        lost = () if measuring else replica_indices  # running pods are not replaced while profiling
+        holding = find_held_devices(
+            pods,
+            last,
+            revision,
+            spec_revision,
+            prefer_ready=rolling_back or no_surge,
+            prefer_existing=no_surge,
+            replicas=lost,
+        )
+        held = holding.replicas
+        recovered = held if last is None else {}  # the cache already covers granted replicas
         left = self._cluster.quota_left.get(key[0], {})
         latest = sorted(pods, key=lambda pod: (pod.created, pod.reached))
-        planned_by = {pod.copy: pod.reached for pod in latest if pod.serving and pod.edition == edition}
+        planned_by = {pod.replica: pod.reached for pod in latest if pod.serving and pod.spec_revision == spec_revision}
         seen = self._cluster.state.reached.get(record.uid, ())
         return Demand(
             key=key,
             record=record,
             spec=spec,
             digests=digests,
-            edition=edition,
-            numbers=numbers,
-            terms=replace(terms, gpus=left.get(GPU), millis=left.get("cpu")) if left else terms,
+            spec_revision=spec_revision,
+            replica_indices=replica_indices,
+            constraints=replace(constraints, gpus=left.get(GPU), millis=left.get("cpu")) if left else constraints,
             held=held,
-            changing=holding.changing & numbers,  # the others are scaled down
-            settled=find_scheduled_replicas(pods, revision),
-            steady=holding.steady,
-            accelerated=self._memory.accelerated(record.uid, news, self._cluster.editions.get(record.uid, ())),
+            outdated=holding.outdated & replica_indices,  # the others are scaled down
+            scheduled=find_scheduled_replicas(pods, revision),
+            up_to_date=holding.up_to_date,
+            accelerated=self._cache.get_gpu_members(
+                record.uid, recovered, self._cluster.spec_revisions.get(record.uid, ())
+            ),
             avoid=avoid,
-            stuck=self._stuck(record, held, avoid) if avoid else frozenset(),
-            added=self._added[key[0]],
+            stuck=self._find_stuck_replicas(record, held, avoid) if avoid else frozenset(),
+            injected=self._injected[key[0]],
             reached=seen or next((shares for _, shares in sorted(planned_by.items()) if shares), ()),
-            shifted=bool(seen) and any(have_ratios_drifted(planned_by.get(copy, ()), seen) for copy in held),
-            alone=alone,
+            ratios_drifted=bool(seen)
+            and any(have_ratios_drifted(planned_by.get(replica, ()), seen) for replica in held),
+            no_surge=no_surge,
         )
 
-    def _instead(
+    def _find_rollback_target(
         self, record: EnsembleRecord, spec: EnsembleSpec, digests: Mapping[str, str]
     ) -> tuple[Rollback | None, _RollbackTarget | None]:
         """Return the earlier spec to keep serving, if the new one failed or waits for OnDelete.
@@ -308,120 +322,132 @@ class _SchedulingCycle:
         OnDelete waits until a user deletes pods. A replica that was lost with its node is therefore restored with its
         old spec.
         """
-        editions = self._cluster.editions.get(record.uid, ())
-        waits = spec.rollout.strategy is Strategy.ON_DELETE and len(digests) == len(spec.members)
-        lost = {p.revision for p in self._of_owner[record.uid] if p.serving and self._away([p])} if waits else set()
-        if not lost and not any(e.failure for e in editions):
+        spec_revisions = self._cluster.spec_revisions.get(record.uid, ())
+        waiting = spec.rollout.strategy is Strategy.ON_DELETE and len(digests) == len(spec.members)
+        lost = (
+            {p.revision for p in self._pods_by_owner[record.uid] if p.serving and self._find_unavailable_nodes([p])}
+            if waiting
+            else set()
+        )
+        if not lost and not any(e.failure for e in spec_revisions):
             return None, None
-        asked = hash_spec_revision(spec, digests)
-        failure, good = find_failure(editions, asked, spec), find_last_good(editions, asked)
+        desired = hash_spec_revision(spec, digests)
+        failure, good = find_failure(spec_revisions, desired, spec), find_last_good(spec_revisions, desired)
         if good is None:
             return None, None
         document = restore_spec(json.loads(good.content), spec)
-        before = self._memory.restored(record, document)
+        before = self._cache.parse_restored(record, document)
         if isinstance(before, str):  # written by an incompatible operator version
             return None, None
-        edition = _RollbackTarget(document, before, good.digests)
+        spec_revision = _RollbackTarget(document, before, good.digests)
         if failure is not None:
-            return Rollback(asked, failure.message), edition
+            return Rollback(desired, failure.message), spec_revision
         # If pods of the new revision exist, a user has already started the rollout.
-        return None, edition if lost == {hash_pod_revision(before, good.digests)} != {
+        return None, spec_revision if lost == {hash_pod_revision(before, good.digests)} != {
             hash_pod_revision(spec, digests)
         } else None
 
-    def _away(self, pods: Iterable[AdoptedPod]) -> frozenset[str]:
+    def _find_unavailable_nodes(self, pods: Iterable[AdoptedPod]) -> frozenset[str]:
         """Return the nodes of these pods that are deleted or NotReady."""
         nodes = {d.node for pod in pods for d in pod.devices if d.kind is not DeviceKind.SIMULATED}
-        there = self._everything.nodes
-        return frozenset(name for name in nodes if name not in there or not there[name].ready)
+        existing = self._capacity.nodes
+        return frozenset(name for name in nodes if name not in existing or not existing[name].ready)
 
-    def _places(self, refused: frozenset[str]) -> frozenset[str]:
+    def _expand_pools(self, rejected: frozenset[str]) -> frozenset[str]:
         """Add the planned nodes of every pool that failed to scale up to the rejecting nodes."""
-        if not any(name.endswith("/*") for name in refused):
-            return refused
-        return refused | {
-            n.name for n in self._inventory.nodes if n.pool is not None and make_pool_wildcard(n.pool) in refused
+        if not any(name.endswith("/*") for name in rejected):
+            return rejected
+        return rejected | {
+            n.name for n in self._inventory.nodes if n.pool is not None and make_pool_wildcard(n.pool) in rejected
         }
 
-    def _stuck(self, record: EnsembleRecord, held: Mapping[int, Replica], avoid: frozenset[str]) -> frozenset[int]:
+    def _find_stuck_replicas(
+        self, record: EnsembleRecord, held: Mapping[int, Replica], avoid: frozenset[str]
+    ) -> frozenset[int]:
         """Return the replicas that are planned on a rejecting node and have no ready pod there."""
-        runs = {(pod.copy, d.node) for pod in self._of_owner[record.uid] if pod.ready for d in pod.devices}
+        runs = {(pod.replica, d.node) for pod in self._pods_by_owner[record.uid] if pod.ready for d in pod.devices}
         return frozenset(
-            i for i, copy in held.items() for d in copy.devices if d.node in avoid and (i, d.node) not in runs
+            i for i, replica in held.items() for d in replica.devices if d.node in avoid and (i, d.node) not in runs
         )
 
-    def _simulated(self, so_far: Decision, demand: Demand, problem: Problem) -> Decision:
+    def _plan_simulated(self, draft: Decision, demand: Demand, problem: Problem) -> Decision:
         """Plan on simulated devices. They are unlimited, so each replica gets all of them."""
         before = demand.held.get(0, Replica((), {}))
         try:
-            plan = self._memory.solve(replace(problem, running=dict(before.running)))
+            plan = self._cache.solve(replace(problem, running=dict(before.running)))
         except EnsembleError as error:
-            return replace(so_far, waiting=str(error))
-        plans = dict.fromkeys(sorted(demand.numbers), plan)
+            return replace(draft, waiting=str(error))
+        plans = dict.fromkeys(sorted(demand.replica_indices), plan)
         running = {(device.node, device.name, member): size for device, member, size in plan.cells}
-        self._memory.remember(demand.record.uid, demand.edition, {i: Replica((), running) for i in plans})
-        return replace(so_far, plans=plans, supply=DeviceSupply())
+        self._cache.store_replicas(demand.record.uid, demand.spec_revision, {i: Replica((), running) for i in plans})
+        return replace(draft, plans=plans, supply=DeviceSupply())
 
-    def _decided(self, demand: Demand, request: DeviceRequest, grant: Grant | None, *, frozen: bool) -> None:
+    def _finalize(self, demand: Demand, request: DeviceRequest, grant: Grant | None, *, frozen: bool) -> None:
         before = self._decisions[demand.key]
-        self._memory.note(demand.record.uid, waits=grant is not None and grant.waiting is not None)
+        self._cache.set_waiting(demand.record.uid, waiting=grant is not None and grant.waiting is not None)
         if grant is None or frozen:
             blocked = "nothing can take the place of what runs; it goes on as it is"
             self._decisions[demand.key] = replace(before, frozen=True, waiting=blocked)
             return
         stranded, taken = frozenset[int](), frozenset[Slot]()
-        if not request.dry:
-            stranded, taken = find_stranded_replicas(demand, grant, self._of_owner[demand.record.uid])
-            self._memory.grant(demand.record.uid, demand.edition, grant)
+        if not request.plan_only:
+            stranded, taken = find_stranded_replicas(demand, grant, self._pods_by_owner[demand.record.uid])
+            self._cache.store_grant(demand.record.uid, demand.spec_revision, grant)
         self._decisions[demand.key] = replace(
             before,
             plans=grant.plans,
             waiting=grant.waiting,
             supply=before.supply if grant.waiting is not None else DeviceSupply(),
-            accelerated=self._memory.accelerated(demand.record.uid) if demand.spec.devices.kinds is None else {},
-            preempted_by=self._memory.taker(demand.record, grant, self._names),
+            accelerated=self._cache.get_gpu_members(demand.record.uid) if demand.spec.devices.kinds is None else {},
+            preempted_by=self._cache.get_preemptor(demand.record, grant, self._names),
             stranded=stranded,
             taken=taken,
         )
 
-    def _find_devices_to_measure_on(self, left: Ledger) -> None:
+    def _assign_profiling_devices(self, left: Ledger) -> None:
         """Assign a free device, if there is one, to each missing profile."""
-        bench, asked = ProfilingDevices(left), dict[ObjectKey, NodeConstraints]()
+        assigner, desired = ProfilingDevices(left), dict[ObjectKey, NodeConstraints]()
         for key, decision in self._decisions.items():
-            spec = self._memory.spec_of(self._cluster.state.ensembles[key])
-            if isinstance(spec, str) or spec.devices.simulated or not (decision.missing or decision.beside):
+            spec = self._cache.parse_spec(self._cluster.state.ensembles[key])
+            if isinstance(spec, str) or spec.devices.simulated or not (decision.missing or decision.background):
                 continue
-            terms = asked[key] = self._terms(key, spec)
-            kinds = self._offers.of(spec, terms).kinds
+            constraints = desired[key] = self._build_constraints(key, spec)
+            kinds = self._offers.get(spec, constraints).kinds
             found = []
             for one in decision.missing:
-                place = key[0], one.pod
-                device = bench.device_for(place, one.want, kinds, terms)
-                first, second = (device, None) if device else bench.pair_for(place, one.want, terms) or (None, None)
+                pod_key = key[0], one.pod
+                device = assigner.device_for(pod_key, one.key, kinds, constraints)
+                first, second = (
+                    (device, None) if device else assigner.pair_for(pod_key, one.key, constraints) or (None, None)
+                )
                 found.append(replace(one, device=first, second=second))
             self._decisions[key] = replace(decision, missing=tuple(found))
-        self._decisions |= assign_fusion_profiling(self._decisions, bench, asked)
+        self._decisions |= assign_fusion_profiling(self._decisions, assigner, desired)
 
-    def _pairs(self, record: EnsembleRecord, spec: EnsembleSpec, terms: NodeConstraints) -> dict[str, DevicePair]:
+    def _find_free_pairs(
+        self, record: EnsembleRecord, spec: EnsembleSpec, constraints: NodeConstraints
+    ) -> dict[str, DevicePair]:
         """Return the device pairs that are free for profiling, or that this ensemble is profiling on."""
         if spec.devices.simulated or not any(member.partition for member in spec.members):
             return {}
-        left = self._everything.clone()
-        own = {(d.node, d.name) for pod in self._of_owner[record.uid] if not pod.serving for d in pod.devices}
+        left = self._capacity.clone()
+        own = {(d.node, d.name) for pod in self._pods_by_owner[record.uid] if not pod.serving for d in pod.devices}
         left.claim(d for d in self._held_devices if (d.node, d.name) not in own)
-        return find_free_pairs(left, terms)
+        return find_free_pairs(left, constraints)
 
-    def _terms(self, key: ObjectKey, spec: EnsembleSpec) -> NodeConstraints:
+    def _build_constraints(self, key: ObjectKey, spec: EnsembleSpec) -> NodeConstraints:
         """Return an ensemble's node constraints, from its spec and the volumes that its pods mount."""
-        claims = {*list_ensemble_claims(spec), *([self._memory.cache_claim] if self._memory.cache_claim else [])}
+        claims = {*list_ensemble_claims(spec), *([self._cache.cache_claim] if self._cache.cache_claim else [])}
         found = [volume for claim in sorted(claims) if (volume := self._cluster.volumes.get((key[0], claim)))]
         reaches = [volume.reach for volume in found if volume.reach is not None]
-        ready = [pod for pod in self._of_owner[self._cluster.state.ensembles[key].uid] if pod.serving and pod.ready]
-        if homes := sorted({d.node for pod in ready for d in pod.devices if d.kind is not DeviceKind.SIMULATED}):
-            reaches += [restrict_to_nodes(volume.name, homes) for volume in found if volume.one_node]
+        ready = [
+            pod for pod in self._pods_by_owner[self._cluster.state.ensembles[key].uid] if pod.serving and pod.ready
+        ]
+        if ready_nodes := sorted({d.node for pod in ready for d in pod.devices if d.kind is not DeviceKind.SIMULATED}):
+            reaches += [restrict_to_nodes(volume.name, ready_nodes) for volume in found if volume.one_node]
         return build_constraints(spec, tuple(reaches))
 
-    def _overview(self) -> ClusterOverview:
+    def _build_overview(self) -> ClusterOverview:
         used = {(d.node, d.name) for d in self._held_devices}
         tally = Counter(
             (d.type, "used" if (d.node, d.name) in used else "free")
@@ -433,7 +459,7 @@ class _SchedulingCycle:
         return ClusterOverview(
             dict(tally),
             (*([self._cluster.static_error] if self._cluster.static_error else []), *notes),
-            self._memory.learnt,
+            self._cache.pool_shapes,
         )
 
 
@@ -455,9 +481,9 @@ class Scheduler:
             platforms: Platforms of the runtime images.
             cache_claim: The model cache's PersistentVolumeClaim, which every pod mounts, or an empty string.
         """
-        self._memory = SchedulerCache(gpu_reserve_bytes, dra_drivers, platforms, cache_claim)
+        self._cache = SchedulerCache(gpu_reserve_bytes, dra_drivers, platforms, cache_claim)
 
     def __call__(self, state: ClusterState, deadline: float) -> Decisions:
         """Run one cycle. Planning stops at `deadline`, on the monotonic clock."""
-        self._memory.plan_until(deadline)
-        return _SchedulingCycle(self._memory, ClusterIndex(state)).run()
+        self._cache.set_deadline(deadline)
+        return _SchedulingCycle(self._cache, ClusterIndex(state)).run()

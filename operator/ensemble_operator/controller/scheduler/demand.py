@@ -35,9 +35,9 @@ class AdoptedPod:
     """The allocation state in a pod's labels and annotations, from which a restarted operator recovers."""
 
     owner: str | None
-    copy: int
+    replica: int
     revision: str
-    edition: str
+    spec_revision: str
     """The spec revision that it was planned for. Empty for pods of older releases."""
     plan: str
     created: str
@@ -46,9 +46,9 @@ class AdoptedPod:
     bound: bool
     """Whether it is bound to a node."""
     ready: bool
-    well: bool
+    healthy: bool
     """Whether it is ready or starting normally. It then keeps its devices, whatever its node reports."""
-    added: tuple[int, int]
+    injected: tuple[int, int]
     """Millicores and bytes that admission added to its requests."""
     devices: tuple[Device, ...]
     running: tuple[labels.Cell, ...]
@@ -58,8 +58,8 @@ class AdoptedPod:
 
 def find_scheduled_replicas(pods: Iterable[AdoptedPod], revision: str) -> frozenset[int]:
     """Return the replicas whose pods of this revision are all scheduled."""
-    there = [pod for pod in pods if pod.serving and pod.revision == revision]
-    return frozenset(pod.copy for pod in there) - {pod.copy for pod in there if not pod.bound}
+    current = [pod for pod in pods if pod.serving and pod.revision == revision]
+    return frozenset(pod.replica for pod in current) - {pod.replica for pod in current if not pod.bound}
 
 
 def adopt_pod(pod: ManagedPod) -> AdoptedPod | None:
@@ -67,18 +67,18 @@ def adopt_pod(pod: ManagedPod) -> AdoptedPod | None:
     try:
         return AdoptedPod(
             owner=pod.owner,
-            copy=int(pod.labels.get(labels.COPY, 0)),
+            replica=int(pod.labels.get(labels.COPY, 0)),
             revision=pod.labels.get(labels.REVISION, ""),
-            edition=pod.labels.get(SPEC_REVISION_LABEL, ""),
+            spec_revision=pod.labels.get(SPEC_REVISION_LABEL, ""),
             plan=pod.labels.get(labels.PLAN, ""),
             created=pod.created,
             serving=pod.labels.get("app.kubernetes.io/component") == labels.SERVING and not pod.deleting,
             bound=bool(pod.node),
             ready=pod.ready,
-            well=bool(pod.node)
+            healthy=bool(pod.node)
             and not pod.deleting
-            and (pod.ready or (pod.trouble is None and not _has_terminated(pod))),
-            added=pod.added,
+            and (pod.ready or (pod.problem is None and not _has_terminated(pod))),
+            injected=pod.injected,
             devices=labels.parse_devices(pod.annotations, pod.node),
             running=labels.parse_cells(pod.annotations, pod.node),
             reached=labels.parse_stage_ratios(pod.annotations),
@@ -100,17 +100,17 @@ class Demand:
     """The record, with the effective spec."""
     spec: EnsembleSpec
     digests: Mapping[str, str]
-    edition: str
-    numbers: frozenset[int]
+    spec_revision: str
+    replica_indices: frozenset[int]
     """Indices of the desired replicas."""
-    terms: NodeConstraints
+    constraints: NodeConstraints
     held: Mapping[int, Replica]
     """The devices of each replica, under the current revision or an older one."""
-    changing: frozenset[int]
+    outdated: frozenset[int]
     """Replicas that hold their devices under an older revision."""
-    settled: frozenset[int]
+    scheduled: frozenset[int]
     """Replicas whose pods of the current revision are all scheduled."""
-    steady: frozenset[int] = frozenset()
+    up_to_date: frozenset[int] = frozenset()
     """Replicas that were planned for the current spec revision."""
     accelerated: Mapping[int, frozenset[str]] = field(default_factory=dict)
     """By replica, the members that last ran on GPUs."""
@@ -118,13 +118,13 @@ class Demand:
     """Nodes that rejected one of its pods."""
     stuck: frozenset[int] = frozenset()
     """Replicas that wait for one of those nodes."""
-    added: tuple[int, int] = (0, 0)
+    injected: tuple[int, int] = (0, 0)
     """Millicores and bytes that admission adds to a pod in its namespace."""
     reached: tuple[float, ...] = ()
     """The fraction of rows that reaches each cascade stage: observed, or else as planned."""
-    shifted: bool = False
+    ratios_drifted: bool = False
     """Whether the observed stage ratios have drifted from the planned ones."""
-    alone: bool = False
+    no_surge: bool = False
     """Whether surging is disabled because it recently failed."""
 
 
@@ -144,55 +144,57 @@ def build_constraints(spec: EnsembleSpec, volumes: tuple[NodeAffinity, ...] = ()
 def build_request(demand: Demand, problem: Problem) -> DeviceRequest:
     """Build the device request for a demand."""
     spec = demand.spec
-    gpus_only = DeviceKind.CPU not in demand.terms.kinds
+    gpus_only = DeviceKind.CPU not in demand.constraints.kinds
     # The CPU device of a partitioned member counts as a device of the replica.
-    most = spec.devices.max or len(spec.members) + sum(bool(member.pairs) for member in problem.members)
+    max_devices = spec.devices.max or len(spec.members) + sum(bool(member.pairs) for member in problem.members)
     return DeviceRequest(
         key="/".join(demand.key),
         problem=problem,
-        most=most,
-        terms=demand.terms,
-        copies=spec.replicas,
-        numbers=demand.numbers,
+        max_devices=max_devices,
+        constraints=demand.constraints,
+        replicas=spec.replicas,
+        replica_indices=demand.replica_indices,
         priority=spec.priority,
         created=demand.record.created,
         preempts=spec.preemption is Preemption.LOWER_PRIORITY,
-        dry=spec.mode is Mode.PLAN_ONLY,
-        pod_millis=GPU_MILLIS * most if gpus_only else 0,
+        plan_only=spec.mode is Mode.PLAN_ONLY,
+        pod_millis=GPU_MILLIS * max_devices if gpus_only else 0,
         gpu_millis=0 if gpus_only else GPU_MILLIS,
-        gpu_beside_millis=0 if gpus_only else GPU_EXCLUSIVE_MILLIS,
+        gpu_exclusive_millis=0 if gpus_only else GPU_EXCLUSIVE_MILLIS,
         pod_bytes=PROCESSES_BYTES + TORCH_BYTES + 2 * spec.serving.max_body_mib * MIB,
         held={} if spec.mode is Mode.PLAN_ONLY else demand.held,
-        starting=frozenset(demand.held) - demand.settled,
-        steady=demand.steady,
-        aside=spec.rollout.strategy is Strategy.ROLLING_UPDATE and not demand.alone,
-        replans=spec.rollout.replan is Replan.WHEN_FREE and not demand.alone,
+        starting=frozenset(demand.held) - demand.scheduled,
+        up_to_date=demand.up_to_date,
+        surge=spec.rollout.strategy is Strategy.ROLLING_UPDATE and not demand.no_surge,
+        replans=spec.rollout.replan is Replan.WHEN_FREE and not demand.no_surge,
         accelerated=_gpu_only_members(demand) if spec.devices.kinds is None else {},
         avoid=demand.avoid,
         stuck=demand.stuck,
-        added=_pod_overhead(demand),
-        shifted=demand.shifted,
+        overhead=_pod_overhead(demand),
+        ratios_drifted=demand.ratios_drifted,
     )
 
 
 def _pod_overhead(demand: Demand) -> tuple[int, int]:
     """Return the millicores and bytes that a pod requests for injected containers and additional gateways."""
-    (millis, size), serving = demand.added, demand.spec.serving
+    (millis, size), serving = demand.injected, demand.spec.serving
     others = serving.gateway_count - 1
     return millis + compute_extra_gateway_millis(serving.gateway_count), size + others * 2 * serving.max_body_mib * MIB
 
 
 def _gpu_only_members(demand: Demand) -> dict[int, frozenset[str]]:
     """Return, by replica, the members that must stay on GPUs, except those that the spec now restricts to CPU."""
-    able = {member.name for member in demand.spec.members if DeviceKind.GPU in member.device_kinds}
-    return {copy: members & able for copy, members in demand.accelerated.items() if members & able}
+    gpu_capable = {member.name for member in demand.spec.members if DeviceKind.GPU in member.device_kinds}
+    return {replica: members & gpu_capable for replica, members in demand.accelerated.items() if members & gpu_capable}
 
 
 def _surge_request(demand: Demand, request: DeviceRequest) -> DeviceRequest:
     """Return the request with outdated replicas planned on other devices, without preemption."""
-    kept = {copy: held for copy, held in request.held.items() if copy not in demand.changing}
-    replaced = {copy: held for copy, held in request.held.items() if copy in demand.changing}
-    return replace(request, held=kept, replaced=replaced, preempts=False, steady=request.steady - demand.changing)
+    kept = {replica: held for replica, held in request.held.items() if replica not in demand.outdated}
+    replaced = {replica: held for replica, held in request.held.items() if replica in demand.outdated}
+    return replace(
+        request, held=kept, replaced=replaced, preempts=False, up_to_date=request.up_to_date - demand.outdated
+    )
 
 
 def choose_replica_indices(replicas: int, known: Collection[int], pods: Iterable[AdoptedPod]) -> frozenset[int]:
@@ -203,8 +205,8 @@ def choose_replica_indices(replicas: int, known: Collection[int], pods: Iterable
         known: The current indices.
         pods: The ensemble's pods.
     """
-    ready = {pod.copy for pod in pods if pod.serving and pod.ready}
-    stay = sorted(known, key=lambda copy: (copy not in ready, copy))[:replicas]
+    ready = {pod.replica for pod in pods if pod.serving and pod.ready}
+    stay = sorted(known, key=lambda replica: (replica not in ready, replica))[:replicas]
     more = islice((number for number in count() if number not in known), replicas - len(stay))
     return frozenset((*stay, *more))
 
@@ -213,10 +215,10 @@ def choose_replica_indices(replicas: int, known: Collection[int], pods: Iterable
 class HeldDevices:
     """The devices that each replica holds."""
 
-    copies: Mapping[int, Replica]
-    changing: frozenset[int]
+    replicas: Mapping[int, Replica]
+    outdated: frozenset[int]
     """Replicas that hold them under an older revision."""
-    steady: frozenset[int]
+    up_to_date: frozenset[int]
     """Replicas that were planned for the current spec revision."""
 
 
@@ -224,11 +226,11 @@ def find_held_devices(
     pods: Iterable[AdoptedPod],
     granted: Mapping[int, Replica] | None,
     revision: str,
-    edition: str,
+    spec_revision: str,
     *,
-    back: bool,
-    anew: bool,
-    copies: Container[int],
+    prefer_ready: bool,
+    prefer_existing: bool,
+    replicas: Container[int],
 ) -> HeldDevices:
     """Return the devices that each replica holds, by the last allocation or else by its pods.
 
@@ -243,29 +245,29 @@ def find_held_devices(
     """
     pods = tuple(pods)
     held = resolve_planned_nodes(granted, pods) if granted is not None else {}
-    changing, steady = set[int](), set(held)
+    outdated, up_to_date = set[int](), set(held)
     sets: dict[int, dict[tuple[str, str], list[AdoptedPod]]] = defaultdict(lambda: defaultdict(list))
     for pod in pods:
-        if pod.serving and pod.copy not in held and (granted is None or pod.copy in copies):
-            sets[pod.copy][pod.revision, pod.plan].append(pod)
-    for copy, of_copy in sets.items():
-        of, own = max(
-            of_copy.items(),
+        if pod.serving and pod.replica not in held and (granted is None or pod.replica in replicas):
+            sets[pod.replica][pod.revision, pod.plan].append(pod)
+    for replica, by_replica in sets.items():
+        identity, own = max(
+            by_replica.items(),
             key=lambda one: (
-                not anew or all(not d.awaits for pod in one[1] for d in pod.devices),
+                not prefer_existing or all(not d.awaits for pod in one[1] for d in pod.devices),
                 one[0][0] == revision,
-                back and all(pod.ready for pod in one[1]),
+                prefer_ready and all(pod.ready for pod in one[1]),
                 max(pod.created for pod in one[1]),
                 one[0],
             ),
         )
         cells = {(d.node, d.name, member): size for pod in own for d, member, size in pod.running}
-        held[copy] = Replica(tuple(d for pod in own for d in pod.devices), cells)
-        if of[0] != revision:
-            changing.add(copy)
-        elif all(pod.edition in ("", edition) for pod in own):
-            steady.add(copy)
-    return HeldDevices(held, frozenset(changing), frozenset(steady))
+        held[replica] = Replica(tuple(d for pod in own for d in pod.devices), cells)
+        if identity[0] != revision:
+            outdated.add(replica)
+        elif all(pod.spec_revision in ("", spec_revision) for pod in own):
+            up_to_date.add(replica)
+    return HeldDevices(held, frozenset(outdated), frozenset(up_to_date))
 
 
 def find_stranded_replicas(
@@ -275,45 +277,49 @@ def find_stranded_replicas(
 
     A replica in a rollout may lose the devices of its new pods while its old pods keep serving.
     """
-    lost = demand.numbers - grant.plans.keys() - grant.stranded.keys()
+    lost = demand.replica_indices - grant.plans.keys() - grant.stranded.keys()
     if not lost:
         return frozenset(grant.stranded), frozenset()
-    taken = frozenset((d.node, d.name) for copy in lost & demand.held.keys() for d in demand.held[copy].devices)
-    serving = (pod for pod in pods if pod.copy in lost and pod.serving and pod.ready)
-    stay = {pod.copy for pod in serving if taken.isdisjoint((d.node, d.name) for d in pod.devices)}
+    taken = frozenset((d.node, d.name) for replica in lost & demand.held.keys() for d in demand.held[replica].devices)
+    serving = (pod for pod in pods if pod.replica in lost and pod.serving and pod.ready)
+    stay = {pod.replica for pod in serving if taken.isdisjoint((d.node, d.name) for d in pod.devices)}
     return frozenset(grant.stranded) | stay, taken
 
 
-def resolve_planned_nodes(copies: Mapping[int, Replica], pods: Iterable[AdoptedPod]) -> dict[int, Replica]:
+def resolve_planned_nodes(replicas: Mapping[int, Replica], pods: Iterable[AdoptedPod]) -> dict[int, Replica]:
     """Return the granted replicas with planned nodes replaced by the nodes that their pods were scheduled on."""
-    if not any(device.awaits for copy in copies.values() for device in copy.devices):
-        return dict(copies)
+    if not any(device.awaits for replica in replicas.values() for device in replica.devices):
+        return dict(replicas)
     nodes = {get_pod_group(device): device.node for pod in pods if pod.bound for device in pod.devices}
-    return {number: _resolve_replica(copy, nodes) for number, copy in copies.items()}
+    return {number: _resolve_replica(replica, nodes) for number, replica in replicas.items()}
 
 
-def _resolve_replica(copy: Replica, nodes: Mapping[str, str]) -> Replica:
-    came = {d.node: nodes[get_pod_group(d)] for d in copy.devices if d.awaits and get_pod_group(d) in nodes}
-    if not came:
-        return copy
+def _resolve_replica(replica: Replica, nodes: Mapping[str, str]) -> Replica:
+    actual_nodes = {d.node: nodes[get_pod_group(d)] for d in replica.devices if d.awaits and get_pod_group(d) in nodes}
+    if not actual_nodes:
+        return replica
     return Replica(
-        tuple(_resolve_device(device, came) for device in copy.devices),
-        {(came.get(node, node), device, member): size for (node, device, member), size in copy.running.items()},
-        copy.plan and _resolve_plan(copy.plan, came),
+        tuple(_resolve_device(device, actual_nodes) for device in replica.devices),
+        {
+            (actual_nodes.get(node, node), device, member): size
+            for (node, device, member), size in replica.running.items()
+        },
+        replica.plan and _resolve_plan(replica.plan, actual_nodes),
     )
 
 
-def _resolve_plan(plan: Plan, came: Mapping[str, str]) -> Plan:
+def _resolve_plan(plan: Plan, actual_nodes: Mapping[str, str]) -> Plan:
     problem = plan.problem
     companions = {
-        (came.get(node, node), name): _resolve_device(d, came) for (node, name), d in problem.companions.items()
+        (actual_nodes.get(node, node), name): _resolve_device(d, actual_nodes)
+        for (node, name), d in problem.companions.items()
     }
-    devices = tuple(_resolve_device(device, came) for device in problem.devices)
+    devices = tuple(_resolve_device(device, actual_nodes) for device in problem.devices)
     return replace(plan, problem=replace(problem, devices=devices, companions=companions, running={}))
 
 
-def _resolve_device(device: Device, came: Mapping[str, str]) -> Device:
-    return replace(device, node=came[device.node], awaits=()) if device.node in came else device
+def _resolve_device(device: Device, actual_nodes: Mapping[str, str]) -> Device:
+    return replace(device, node=actual_nodes[device.node], awaits=()) if device.node in actual_nodes else device
 
 
 @dataclass(frozen=True, slots=True)
@@ -327,7 +333,7 @@ class RollingAllocation:
 
 def allocate_rolling(
     requests: Mapping[ObjectKey, tuple[Demand, DeviceRequest]],
-    everything: Ledger,
+    capacity: Ledger,
     solve: Solve,
     taken: Iterable[Device],
 ) -> RollingAllocation:
@@ -341,34 +347,34 @@ def allocate_rolling(
         solve: The planner.
         taken: The devices of all the operator's pods.
     """
-    ours = {(d.node, d.name): d for d in taken if d.kind is not DeviceKind.SIMULATED}
-    aside = {
+    managed = {(d.node, d.name): d for d in taken if d.kind is not DeviceKind.SIMULATED}
+    surge = {
         key
         for key, (demand, _) in requests.items()
-        if demand.changing and demand.spec.rollout.strategy is not Strategy.RECREATE and not demand.alone
+        if demand.outdated and demand.spec.rollout.strategy is not Strategy.RECREATE and not demand.no_surge
     }
     frozen: set[ObjectKey] = set()
     for _ in range(_MAX_ATTEMPTS):
-        asked = [
-            _surge_request(demand, request) if key in aside else request
+        attempt = [
+            _surge_request(demand, request) if key in surge else request
             for key, (demand, request) in requests.items()
             if key not in frozen
         ]
-        allocation = allocate(asked, everything, solve, _busy_devices(asked, ours))
-        short = {
+        allocation = allocate(attempt, capacity, solve, _busy_devices(attempt, managed))
+        unplaced = {
             key
             for key, (demand, request) in requests.items()
-            if key not in frozen and demand.changing - allocation.grants[request.key].plans.keys()
+            if key not in frozen and demand.outdated - allocation.grants[request.key].plans.keys()
         }
-        blocked = {k for k in short - aside if allocation.grants[requests[k][1].key].preempted_by is None}
-        if not short & aside and not blocked:
+        blocked = {k for k in unplaced - surge if allocation.grants[requests[k][1].key].preempted_by is None}
+        if not unplaced & surge and not blocked:
             break
-        aside -= short
+        surge -= unplaced
         frozen |= blocked
     return RollingAllocation(allocation, frozenset(frozen))
 
 
-def _busy_devices(asked: Iterable[DeviceRequest], ours: Mapping[ObjectKey, Device]) -> tuple[Device, ...]:
+def _busy_devices(attempt: Iterable[DeviceRequest], managed: Mapping[ObjectKey, Device]) -> tuple[Device, ...]:
     """Return the devices that no request holds: those of terminating, outdated and profiling pods."""
-    held = {(d.node, d.name) for request in asked for copy in request.held.values() for d in copy.devices}
-    return tuple(device for slot, device in ours.items() if slot not in held)
+    held = {(d.node, d.name) for request in attempt for replica in request.held.values() for d in replica.devices}
+    return tuple(device for slot, device in managed.items() if slot not in held)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import copy
 import re
 from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping
+from copy import copy as shallow_copy
 from dataclasses import dataclass, field
 
 from ensemble_operator.api.objective import Goal, Objective
@@ -55,24 +55,24 @@ class DeviceRequest:
     """namespace/name"""
     problem: Problem
     """The planning problem on every usable device type; see `sample_devices`."""
-    most: int
+    max_devices: int
     """Maximum number of devices per replica."""
-    terms: NodeConstraints = field(default_factory=NodeConstraints)
-    copies: int = 1
-    numbers: frozenset[int] | None = None
+    constraints: NodeConstraints = field(default_factory=NodeConstraints)
+    replicas: int = 1
+    replica_indices: frozenset[int] | None = None
     """The replica indices, or None to count from 0."""
     priority: int = 0
     created: str = ""
     """The ensemble's creationTimestamp."""
     preempts: bool = False
     """Whether it may preempt ensembles of lower priority."""
-    dry: bool = False
+    plan_only: bool = False
     """Whether it is planned on the remaining devices without allocating them (mode PlanOnly)."""
     pod_millis: int = 0
     """Millicores that each pod requests besides its CPU devices."""
     gpu_millis: int = 0
     """Host millicores per GPU in a pod without CPU devices."""
-    gpu_beside_millis: int = 0
+    gpu_exclusive_millis: int = 0
     """Host millicores per GPU in a pod with CPU devices."""
     pod_bytes: int = 0
     """Bytes that each pod requests besides its CPU devices."""
@@ -82,9 +82,9 @@ class DeviceRequest:
     """Replicas of an older revision that keep serving while their successors start on other devices."""
     starting: frozenset[int] = frozenset()
     """Held replicas whose pods are not scheduled yet, so that their nodes must be schedulable."""
-    steady: frozenset[int] = frozenset()
+    up_to_date: frozenset[int] = frozenset()
     """Held replicas that were planned for the current spec revision. They change only if they lose devices."""
-    aside: bool = False
+    surge: bool = False
     """Whether a running replica that must change moves to free devices, if there are any."""
     replans: bool = False
     """Whether replicas move to free devices for a better plan."""
@@ -95,9 +95,9 @@ class DeviceRequest:
     """Nodes that rejected one of its pods despite free capacity. They are tried last."""
     stuck: frozenset[int] = frozenset()
     """Replicas that wait for one of those nodes."""
-    shifted: bool = False
+    ratios_drifted: bool = False
     """Whether the members' loads changed since planning, so that the same device types may allow a better plan."""
-    added: tuple[int, int] = (0, 0)
+    overhead: tuple[int, int] = (0, 0)
     """Millicores and bytes that each pod requests for injected containers and additional gateways."""
 
     @property
@@ -113,7 +113,7 @@ class DeviceRequest:
     @property
     def indices(self) -> frozenset[int]:
         """The indices of the desired replicas."""
-        return frozenset(range(self.copies)) if self.numbers is None else self.numbers
+        return frozenset(range(self.replicas)) if self.replica_indices is None else self.replica_indices
 
     @property
     def rank(self) -> tuple[int, str, str]:
@@ -122,7 +122,7 @@ class DeviceRequest:
 
     def host_millis(self, gpus: int, cores: int) -> int:
         """Return the host millicores for `gpus` GPUs in a pod with `cores` CPU devices."""
-        return gpus * (self.gpu_beside_millis if cores else self.gpu_millis)
+        return gpus * (self.gpu_exclusive_millis if cores else self.gpu_millis)
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +143,7 @@ class ReplicaPlacement:
         return {(device.node, device.name, member): batch for device, member, batch in self.plan.cells}
 
     @property
-    def merit(self) -> float:
+    def score(self) -> float:
         """The plan's quality under its objective. Higher is better, and the unit depends on the goal."""
         plan, goal = self.plan, self.plan.problem.objective.goal
         if goal is Goal.FEWEST_DEVICES:
@@ -188,18 +188,18 @@ class Ledger:
         self._cpu_names: dict[str, set[str]] = {node.name: set() for node in inventory.nodes}
         self._offers: dict[Hashable, dict[str, Offer]] = {}
         self._stale: dict[Hashable, set[str]] = {}
-        self._variety: dict[Hashable, Counter[DeviceClass]] = {}
+        self._totals: dict[Hashable, Counter[DeviceClass]] = {}
 
     def clone(self) -> Ledger:
         """Return an independent copy for trial allocations."""
-        other = copy.copy(self)
+        other = shallow_copy(self)
         other._gpus = {name: dict(gpus) for name, gpus in self._gpus.items()}
         other._kinds = {name: dict(kinds) for name, kinds in self._kinds.items()}
         other._millis, other._bytes, other._pods = dict(self._millis), dict(self._bytes), dict(self._pods)
         other._cpu_names = {name: set(names) for name, names in self._cpu_names.items()}
         other._offers = {key: dict(offers) for key, offers in self._offers.items()}
         other._stale = {key: set(nodes) for key, nodes in self._stale.items()}
-        other._variety = dict(self._variety)
+        other._totals = dict(self._totals)
         return other
 
     def claim(self, devices: Iterable[Device]) -> tuple[Device, ...]:
@@ -208,7 +208,7 @@ class Ledger:
         Returns:
             The claimed devices, as the current inventory describes them.
         """
-        got = []
+        claimed = []
         for device in devices:
             if device.node not in self.nodes:
                 continue
@@ -216,13 +216,13 @@ class Ledger:
                 if device.name in self._cpu_names[device.node]:
                     continue
                 self.take([device])
-                got.append(device)
-            elif (there := self._gpus[device.node].get(device.name)) is not None and _is_same_gpu(there, device):
-                self.take([there])
-                got.append(there)
-        return tuple(got)
+                claimed.append(device)
+            elif (existing := self._gpus[device.node].get(device.name)) is not None and _is_same_gpu(existing, device):
+                self.take([existing])
+                claimed.append(existing)
+        return tuple(claimed)
 
-    def has(self, device: Device) -> bool:
+    def is_free(self, device: Device) -> bool:
         """Return whether a GPU is free or, for a CPU device, whether its node exists."""
         cpu = device.kind is DeviceKind.CPU
         return device.node in self.nodes and (cpu or device.name in self._gpus[device.node])
@@ -231,26 +231,26 @@ class Ledger:
         """Allocate free devices."""
         for device in devices:
             if device.kind is DeviceKind.CPU:
-                self._cores(device, -1)
+                self._adjust_cpu(device, -1)
                 self._cpu_names[device.node].add(device.name)
             else:
                 del self._gpus[device.node][device.name]
                 self._kinds[device.node][device_class(device)] -= 1
-            self._changed(device.node)
+            self._invalidate(device.node)
 
-    def give(self, devices: Iterable[Device]) -> None:
+    def release(self, devices: Iterable[Device]) -> None:
         """Release devices."""
         for device in devices:
             if device.kind is DeviceKind.CPU:
-                self._cores(device, 1)
+                self._adjust_cpu(device, 1)
                 self._cpu_names[device.node].discard(device.name)
             else:
                 self._gpus[device.node][device.name] = device
                 kinds, kind = self._kinds[device.node], device_class(device)
                 kinds[kind] = kinds.get(kind, 0) + 1
-            self._changed(device.node)
+            self._invalidate(device.node)
 
-    def untouched(self, node: str) -> bool:
+    def is_idle(self, node: str) -> bool:
         """Return whether all devices of a node are free."""
         return len(self._gpus[node]) == len(self.nodes[node].devices) and not self._cpu_names[node]
 
@@ -258,59 +258,68 @@ class Ledger:
         """Book millicores and bytes that a pod requests besides its devices. Negative values release them."""
         self._millis[node] -= millis
         self._bytes[node] -= size
-        self._changed(node)
+        self._invalidate(node)
 
-    def start(self, nodes: Iterable[str], added: tuple[int, int]) -> None:
+    def add_pods(self, nodes: Iterable[str], overhead: tuple[int, int]) -> None:
         """Book a new pod on each node, with `overhead` in millicores and bytes."""
         for node in nodes:
             self._pods[node] -= 1
-            self.book(node, *added)
+            self.book(node, *overhead)
 
-    def room(self, node: str, millis: int, size: int) -> bool:
+    def has_capacity(self, node: str, millis: int, size: int) -> bool:
         """Return whether a node has this many millicores and bytes free."""
         return self._millis[node] >= millis and self._bytes[node] >= size
 
-    def kinds(
-        self, node: str, terms: NodeConstraints, millis: int = 0, size: int = 0, gpu_millis: int = 0
+    def count_free(
+        self, node: str, constraints: NodeConstraints, millis: int = 0, size: int = 0, gpu_millis: int = 0
     ) -> Counter[DeviceClass]:
         """Count a node's free devices by class, after setting aside `millis` millicores and `size` bytes for a pod.
 
         The GPU count is limited so that each GPU gets `gpu_millis` host millicores.
         """
         found: Counter[DeviceClass] = Counter()
-        left = self._millis[node] if terms.millis is None else min(self._millis[node], terms.millis)
-        most = [max(0, left - millis) // gpu_millis] if gpu_millis else []
-        most += [terms.gpus] if terms.gpus is not None else []
-        if DeviceKind.GPU in terms.kinds:
+        left = self._millis[node] if constraints.millis is None else min(self._millis[node], constraints.millis)
+        limits = [max(0, left - millis) // gpu_millis] if gpu_millis else []
+        limits += [constraints.gpus] if constraints.gpus is not None else []
+        if DeviceKind.GPU in constraints.kinds:
             for kind, count in self._kinds[node].items():
-                count = min([count, *most])
-                if count > 0 and (kind.pinnable or not terms.pinned):
+                count = min([count, *limits])
+                if count > 0 and (kind.pinnable or not constraints.pinned):
                     found[kind] = count
         memory = (
-            compute_memory_per_core(self.nodes[node]) * terms.cores_per_device if DeviceKind.CPU in terms.kinds else 0
+            compute_memory_per_core(self.nodes[node]) * constraints.cores_per_device
+            if DeviceKind.CPU in constraints.kinds
+            else 0
         )
         if memory > 0:
-            cores = (left - millis) // (MILLIS * terms.cores_per_device)
+            cores = (left - millis) // (MILLIS * constraints.cores_per_device)
             count = min(cores, (self._bytes[node] - size) // memory)
             if count > 0:
-                found[DeviceClass(DeviceKind.CPU, f"cpu-{terms.cores_per_device}", memory)] = count
+                found[DeviceClass(DeviceKind.CPU, f"cpu-{constraints.cores_per_device}", memory)] = count
         return found
 
     def offers(
-        self, terms: NodeConstraints, millis: int, size: int, gpu_millis: int = 0, avoid: frozenset[str] = frozenset()
+        self,
+        constraints: NodeConstraints,
+        millis: int,
+        size: int,
+        gpu_millis: int = 0,
+        avoid: frozenset[str] = frozenset(),
     ) -> Mapping[str, Offer]:
         """Return the offer of each node, apart from `avoid`, that can start a pod with this overhead.
 
         Offers are cached, since few of a thousand nodes change between two ensembles.
         """
-        key = (terms.key, millis, size, gpu_millis)
+        key = (constraints.key, millis, size, gpu_millis)
         offers = self._offers.setdefault(key, {})
         for name in self._stale.setdefault(key, set(self.nodes)):
             node = self.nodes[name]
-            open_ = (
-                self._pods[name] > 0 and self.room(name, millis, size) and explain_unschedulable(node, terms) is None
+            schedulable = (
+                self._pods[name] > 0
+                and self.has_capacity(name, millis, size)
+                and explain_unschedulable(node, constraints) is None
             )
-            kinds = self.kinds(name, terms, millis, size, gpu_millis) if open_ else None
+            kinds = self.count_free(name, constraints, millis, size, gpu_millis) if schedulable else None
             if kinds:
                 offers[name] = frozenset(kinds.items())
             else:
@@ -318,25 +327,27 @@ class Ledger:
         self._stale[key].clear()
         return {name: offer for name, offer in offers.items() if name not in avoid} if avoid else offers
 
-    def variety(self, terms: NodeConstraints, millis: int, size: int, gpu_millis: int = 0) -> Counter[DeviceClass]:
+    def count_all_free(
+        self, constraints: NodeConstraints, millis: int, size: int, gpu_millis: int = 0
+    ) -> Counter[DeviceClass]:
         """Count the free devices of all existing nodes by class. See `offers` for the arguments."""
-        key = (terms.key, millis, size, gpu_millis)
-        if key not in self._variety:
+        key = (constraints.key, millis, size, gpu_millis)
+        if key not in self._totals:
             found: Counter[DeviceClass] = Counter()
-            offers = self.offers(terms, millis, size, gpu_millis)
-            there = Counter(offer for name, offer in offers.items() if self.nodes[name].pool is None)
-            for offer, nodes in there.items():
+            offers = self.offers(constraints, millis, size, gpu_millis)
+            existing = Counter(offer for name, offer in offers.items() if self.nodes[name].pool is None)
+            for offer, nodes in existing.items():
                 found.update({kind: count * nodes for kind, count in offer})
-            self._variety[key] = found
-        return self._variety[key]
+            self._totals[key] = found
+        return self._totals[key]
 
-    def draw(self, node: str, wanted: Mapping[DeviceClass, int], terms: NodeConstraints) -> list[Device]:
+    def pick(self, node: str, wanted: Mapping[DeviceClass, int], constraints: NodeConstraints) -> list[Device]:
         """Pick free devices of the given classes, lowest names first, without allocating them."""
         drawn: list[Device] = []
         for kind, count in sorted(wanted.items()):
             if kind.kind is DeviceKind.CPU:
                 held = self._cpu_names[node]
-                own, cores = self.nodes[node], terms.cores_per_device
+                own, cores = self.nodes[node], constraints.cores_per_device
                 room = {"free_millis": count * cores * MILLIS, "free_bytes": count * kind.memory_bytes}
                 drawn += build_cpu_devices(own, cores, **room, held=held, limit=count)
             else:
@@ -348,12 +359,12 @@ class Ledger:
         """Return all free GPUs, sorted by node and name."""
         return tuple(self._gpus[node][name] for node in sorted(self._gpus) for name in sorted(self._gpus[node]))
 
-    def _changed(self, node: str) -> None:
-        self._variety.clear()
+    def _invalidate(self, node: str) -> None:
+        self._totals.clear()
         for stale in self._stale.values():
             stale.add(node)
 
-    def _cores(self, device: Device, sign: int) -> None:
+    def _adjust_cpu(self, device: Device, sign: int) -> None:
         self._millis[device.node] += sign * count_cores(device) * MILLIS
         self._bytes[device.node] += sign * device.memory_bytes
 
@@ -366,10 +377,10 @@ def _count_by_class(devices: Iterable[Device]) -> dict[DeviceClass, int]:
     return found
 
 
-def _is_same_gpu(there: Device, device: Device) -> bool:
+def _is_same_gpu(existing: Device, device: Device) -> bool:
     """Return whether this is the allocated GPU, and not another one that has taken its name."""
-    alike = device.type == there.type or device.type in legacy_device_types(there.type)
-    return alike and device.uuid == there.uuid
+    alike = device.type == existing.type or device.type in legacy_device_types(existing.type)
+    return alike and device.uuid == existing.uuid
 
 
 def _natural_sort_key(name: str) -> tuple[str, int]:

@@ -47,7 +47,9 @@ _NEAR_BEST = 0.8
 _Offers = Mapping[str, Offer]
 
 
-def sample_devices(inventory: Inventory, terms: NodeConstraints, ledger: Ledger | None = None) -> tuple[Device, ...]:
+def sample_devices(
+    inventory: Inventory, constraints: NodeConstraints, ledger: Ledger | None = None
+) -> tuple[Device, ...]:
     """Return one device of each class that an ensemble may use, free or not. Its members need profiles on these.
 
     Args:
@@ -57,9 +59,9 @@ def sample_devices(inventory: Inventory, terms: NodeConstraints, ledger: Ledger 
     """
     ledger, found = ledger or Ledger(inventory), dict[DeviceClass, Device]()
     for node in inventory.nodes:
-        if explain_unschedulable(node, terms) is None:
-            kinds = ledger.kinds(node.name, terms)
-            for device in ledger.draw(node.name, {kind: 1 for kind in kinds if kind not in found}, terms):
+        if explain_unschedulable(node, constraints) is None:
+            kinds = ledger.count_free(node.name, constraints)
+            for device in ledger.pick(node.name, {kind: 1 for kind in kinds if kind not in found}, constraints):
                 found[device_class(device)] = device
     return tuple(found[kind] for kind in sorted(found))
 
@@ -72,10 +74,10 @@ def plan_on_devices(
     Raises:
         EnsembleError: No plan fits the devices.
     """
-    there = tuple(sorted(devices, key=lambda d: (d.node, d.name)))
-    if not there:
+    existing = tuple(sorted(devices, key=lambda d: (d.node, d.name)))
+    if not existing:
         raise OutOfMemoryError("no device is free")
-    plan = solve(dataclasses.replace(request.problem, devices=there, running=running, fixed=fixed))
+    plan = solve(dataclasses.replace(request.problem, devices=existing, running=running, fixed=fixed))
     return ReplicaPlacement(plan, tuple(sorted(plan.devices, key=lambda d: (d.node, d.name))))
 
 
@@ -128,51 +130,55 @@ def _place_on_offers(
         EnsembleError: The replica does not fit. The error is that of the closest candidate.
     """
     alike = _group_by_offer(single)
-    worth = _relative_speeds(request.members, {kind for offer in alike for kind, _ in offer})
+    speeds_by_class = _relative_speeds(request.members, {kind for offer in alike for kind, _ in offer})
     zones = {name: node.labels.get(_ZONE, "") for name, node in ledger.nodes.items()} if siblings else {}
     in_zone: Counter[str] = Counter()
     for node, count in siblings.items():
         in_zone[zones.get(node, "")] += count
-    away = _NodeRanking(frozenset(node for node, _, _ in running), siblings, zones, in_zone)
-    found, refusals = [], list[EnsembleError]()
-    for node, choice in _single_node_choices(request, alike, away, worth):
+    ranking = _NodeRanking(frozenset(node for node, _, _ in running), siblings, zones, in_zone)
+    found, errors = [], list[EnsembleError]()
+    for node, choice in _single_node_choices(request, alike, ranking, speeds_by_class):
         try:
-            found.append((node, plan_on_devices(request, ledger.draw(node, choice, request.terms), running, solve)))
+            found.append(
+                (node, plan_on_devices(request, ledger.pick(node, choice, request.constraints), running, solve))
+            )
         except EnsembleError as error:
-            refusals.append(error)
+            errors.append(error)
     if found:
-        best = max(placed.merit for _, placed in found)
+        best = max(placed.score for _, placed in found)
         near_enough = 1.0 if request.objective.goal is Goal.LOWEST_COST else _NEAR_BEST
-        near = [(node, placed) for node, placed in found if placed.merit >= near_enough * best]
-        return min(near, key=lambda f: (away(f[0]), _count_devices(offers[f[0]]) - len(f[1].devices), f[0]))[1]
+        near = [(node, placed) for node, placed in found if placed.score >= near_enough * best]
+        return min(near, key=lambda f: (ranking(f[0]), _count_devices(offers[f[0]]) - len(f[1].devices), f[0]))[1]
     total = _sum_offers(alike if single is offers else _group_by_offer(offers))
-    worth = _relative_speeds(request.members, total)
-    for choice in _device_choices(request, total, worth, partial(_fits_offer, request, total)):
+    speeds_by_class = _relative_speeds(request.members, total)
+    for choice in _device_choices(request, total, speeds_by_class, partial(_fits_offer, request, total)):
         try:
-            return plan_on_devices(request, _pick_across_nodes(request, ledger, offers, choice, away), running, solve)
+            return plan_on_devices(
+                request, _pick_across_nodes(request, ledger, offers, choice, ranking), running, solve
+            )
         except EnsembleError as error:
-            refusals.append(error)
-    raise refusals[-1] if refusals else OutOfMemoryError("no device is free")
+            errors.append(error)
+    raise errors[-1] if errors else OutOfMemoryError("no device is free")
 
 
 def find_extra_devices(request: DeviceRequest, ledger: Ledger, kept: tuple[Device, ...]) -> tuple[Device, ...]:
     """Return free devices on a replica's own nodes that it may add, up to its device limit."""
     drawn: list[Device] = []
     for node in sorted({device.node for device in kept}):
-        if (limit := request.most - len(kept) - len(drawn)) <= 0:
+        if (limit := request.max_devices - len(kept) - len(drawn)) <= 0:
             break
-        if explain_unschedulable(ledger.nodes[node], request.terms) is None:
-            kinds = ledger.kinds(node, request.terms)
-            worth = _relative_speeds(request.members, set(kinds))
-            ordered = sorted((k for k in kinds if k in worth), key=lambda k: (-worth[k], k))
+        if explain_unschedulable(ledger.nodes[node], request.constraints) is None:
+            kinds = ledger.count_free(node, request.constraints)
+            speeds_by_class = _relative_speeds(request.members, set(kinds))
+            ordered = sorted((k for k in kinds if k in speeds_by_class), key=lambda k: (-speeds_by_class[k], k))
             fits = partial(_fits_node, request, ledger, node, kept)
-            drawn += ledger.draw(node, _fill_choice(Counter(), kinds, ordered, limit, fits), request.terms)
+            drawn += ledger.pick(node, _fill_choice(Counter(), kinds, ordered, limit, fits), request.constraints)
     return tuple(drawn)
 
 
 def trim_to_limit(request: DeviceRequest, devices: tuple[Device, ...]) -> tuple[Device, ...]:
     """Return the most useful of the devices, up to the replica's device limit."""
-    if len(devices) <= request.most:
+    if len(devices) <= request.max_devices:
         return devices
     kinds = Counter(map(device_class, devices))
     choice = next(
@@ -221,7 +227,7 @@ def _can_pair_with(member: PlanMember, kind: DeviceClass) -> bool:
 class _NodeRanking:
     """Ranks nodes for a replica: its current nodes first, then the zone and the node with the fewest siblings."""
 
-    home: frozenset[str]
+    current_nodes: frozenset[str]
     siblings: Mapping[str, int]
     zones: Mapping[str, str]
     """Zone by node."""
@@ -229,26 +235,31 @@ class _NodeRanking:
     """Number of sibling replicas by zone."""
 
     def __call__(self, node: str) -> _NodeRank:
-        return node not in self.home, self.in_zone.get(self.zones.get(node, ""), 0), self.siblings.get(node, 0)
+        return node not in self.current_nodes, self.in_zone.get(self.zones.get(node, ""), 0), self.siblings.get(node, 0)
 
 
 def _single_node_choices(
-    request: DeviceRequest, alike: Mapping[Offer, list[str]], away: _NodeRanking, worth: Mapping[DeviceClass, float]
+    request: DeviceRequest,
+    alike: Mapping[Offer, list[str]],
+    ranking: _NodeRanking,
+    speeds_by_class: Mapping[DeviceClass, float],
 ) -> Iterator[tuple[str, Counter[DeviceClass]]]:
     """Yield single-node device choices, the most promising first, each on the best-ranked node that offers it."""
     best: dict[frozenset[tuple[DeviceClass, int]], tuple[_NodeRank, int, str]] = {}
     for offer, nodes in alike.items():
-        key = min((away(node), _count_devices(offer), node) for node in nodes)
-        for choice in _device_choices(request, dict(offer), worth, partial(_fits_offer, request, dict(offer))):
+        key = min((ranking(node), _count_devices(offer), node) for node in nodes)
+        for choice in _device_choices(
+            request, dict(offer), speeds_by_class, partial(_fits_offer, request, dict(offer))
+        ):
             chosen = frozenset(choice.items())
             best[chosen] = min(best.get(chosen, key), key)
     scored = sorted(
         ((node, Counter(dict(chosen)), distance) for chosen, (distance, _, node) in best.items()),
-        key=lambda one: (-math.fsum(worth[kind] * count for kind, count in one[1].items()), one[2], one[0]),
+        key=lambda one: (-math.fsum(speeds_by_class[kind] * count for kind, count in one[1].items()), one[2], one[0]),
     )
     yield from ((node, choice) for node, choice, _ in scored[:_MAX_CANDIDATES])
-    roomy = sorted(scored[_MAX_CANDIDATES:], key=lambda one: (-_total_memory(one[1]), one[0]))
-    yield from ((node, choice) for node, choice, _ in roomy[:_MAX_CANDIDATES])
+    largest = sorted(scored[_MAX_CANDIDATES:], key=lambda one: (-_total_memory(one[1]), one[0]))
+    yield from ((node, choice) for node, choice, _ in largest[:_MAX_CANDIDATES])
 
 
 def _total_memory(choice: Mapping[DeviceClass, int]) -> int:
@@ -268,7 +279,7 @@ def _count_gpus_and_cpus(choice: Mapping[DeviceClass, int]) -> tuple[int, int]:
 def _fits_offer(request: DeviceRequest, offer: Mapping[DeviceClass, int], choice: Counter[DeviceClass]) -> bool:
     """Return whether an offer has the host cores for a choice's GPUs, besides its CPU devices."""
     gpus, cores = _count_gpus_and_cpus(choice)
-    millis = MILLIS * request.terms.cores_per_device
+    millis = MILLIS * request.constraints.cores_per_device
     return not cores or cores * millis + request.host_millis(gpus, cores) <= _count_gpus_and_cpus(offer)[1] * millis
 
 
@@ -279,13 +290,13 @@ def _fits_node(
     has = _count_gpus_and_cpus(Counter(device_class(device) for device in kept if device.node == node))
     gpus, cores = _count_gpus_and_cpus(choice)
     more = request.host_millis(has[0] + gpus, has[1] + cores) - request.host_millis(*has)
-    return not more or ledger.room(node, MILLIS * request.terms.cores_per_device * cores + more, 0)
+    return not more or ledger.has_capacity(node, MILLIS * request.constraints.cores_per_device * cores + more, 0)
 
 
 def _device_choices(
     request: DeviceRequest,
     kinds: Mapping[DeviceClass, int],
-    worth: Mapping[DeviceClass, float],
+    speeds_by_class: Mapping[DeviceClass, float],
     fits: FitCheck = _always_fits,
 ) -> Iterator[Counter[DeviceClass]]:
     """Yield choices of up to `max_devices` devices that can run every member: the fastest, then the largest.
@@ -293,17 +304,19 @@ def _device_choices(
     If members must share devices, also yield those that they fill least, since CPU memory may hold what a GPU cannot.
     """
     orders: list[Callable[[DeviceClass], tuple[object, ...]]]
-    orders = [lambda k: (-worth[k], -k.memory_bytes, k), lambda k: (-k.memory_bytes, -worth[k], k)]
-    if request.most < len(request.members):
-        filled = {kind: math.fsum(_memory_fraction(member, kind) for member in request.members) for kind in worth}
-        orders.append(lambda k: (filled[k], -worth[k], k))
+    orders = [lambda k: (-speeds_by_class[k], -k.memory_bytes, k), lambda k: (-k.memory_bytes, -speeds_by_class[k], k)]
+    if request.max_devices < len(request.members):
+        filled = {
+            kind: math.fsum(_memory_fraction(member, kind) for member in request.members) for kind in speeds_by_class
+        }
+        orders.append(lambda k: (filled[k], -speeds_by_class[k], k))
     before: Counter[DeviceClass] | None = None
     for order in orders:
-        ordered = sorted((kind for kind in kinds if kind in worth), key=order)
+        ordered = sorted((kind for kind in kinds if kind in speeds_by_class), key=order)
         choice = _minimal_cover(request, kinds, ordered, fits)
         if choice is not None:
             paired = _with_paired_cpus(request, choice, kinds, fits)
-            choice = _fill_choice(choice, kinds, ordered, request.most, fits)
+            choice = _fill_choice(choice, kinds, ordered, request.max_devices, fits)
             if choice != before:
                 yield choice
                 if paired is not None and paired != choice:
@@ -325,7 +338,7 @@ def _with_paired_cpus(
     paired[cores] = max(paired[cores], min(kinds[cores], scarce or 2))
     while paired[cores] > choice[cores] and not fits(paired):
         paired[cores] -= 1
-    return paired if paired.total() <= request.most and paired != choice else None
+    return paired if paired.total() <= request.max_devices and paired != choice else None
 
 
 def _minimal_cover(
@@ -333,12 +346,12 @@ def _minimal_cover(
 ) -> Counter[DeviceClass] | None:
     """Return a small set of devices in which every member can run on one, or None."""
     choice: Counter[DeviceClass] = Counter()
-    able = [[kind for kind in ordered if _throughput(member, kind)] for member in request.members]
-    for kinds_of_member in sorted(able, key=len):
+    capable = [[kind for kind in ordered if _throughput(member, kind)] for member in request.members]
+    for kinds_of_member in sorted(capable, key=len):
         if not any(choice[kind] for kind in kinds_of_member):
             left = (kind for kind in kinds_of_member if choice[kind] < kinds[kind])
             best = next((kind for kind in left if fits(choice + Counter([kind]))), None)
-            if best is None or choice.total() >= request.most:
+            if best is None or choice.total() >= request.max_devices:
                 return None
             choice[best] += 1
     return choice
@@ -348,13 +361,13 @@ def _fill_choice(
     choice: Counter[DeviceClass],
     kinds: Mapping[DeviceClass, int],
     ordered: list[DeviceClass],
-    most: int,
+    max_devices: int,
     fits: FitCheck,
 ) -> Counter[DeviceClass]:
     """Return the choice filled up to `max_devices` devices."""
     full = Counter(choice)
     for kind in ordered:
-        more = max(0, min(kinds[kind] - full[kind], most - full.total()))
+        more = max(0, min(kinds[kind] - full[kind], max_devices - full.total()))
         while more and not fits(full + Counter({kind: more})):
             more -= 1
         full[kind] += more
@@ -366,14 +379,16 @@ def _pick_across_nodes(
     ledger: Ledger,
     offers: Mapping[str, Offer],
     choice: Counter[DeviceClass],
-    away: _NodeRanking,
+    ranking: _NodeRanking,
 ) -> list[Device]:
     """Pick a choice's devices across nodes: existing nodes first, then the replica's own, then the largest offers."""
     missing, drawn, left = Counter(choice), list[Device](), dict(offers)
     while left and missing.total() > 0:
         of = {node: _available_subset(request, offer, missing) for node, offer in left.items()}
-        node = min(of, key=lambda n: (ledger.nodes[n].pool is not None, away(n)[0], -of[n].total(), away(n)[1], n))
-        drawn += ledger.draw(node, of[node], request.terms)
+        node = min(
+            of, key=lambda n: (ledger.nodes[n].pool is not None, ranking(n)[0], -of[n].total(), ranking(n)[1], n)
+        )
+        drawn += ledger.pick(node, of[node], request.constraints)
         missing -= of[node]
         del left[node]
     return drawn
@@ -381,10 +396,10 @@ def _pick_across_nodes(
 
 def _available_subset(request: DeviceRequest, offer: Offer, missing: Counter[DeviceClass]) -> Counter[DeviceClass]:
     """Return the part of the missing devices that a node can provide, including host cores for the GPUs."""
-    there = missing & Counter(dict(offer))
-    while not _fits_offer(request, dict(offer), there):
-        there -= Counter([next(kind for kind in there if kind.kind is DeviceKind.CPU)])
-    return there
+    existing = missing & Counter(dict(offer))
+    while not _fits_offer(request, dict(offer), existing):
+        existing -= Counter([next(kind for kind in existing if kind.kind is DeviceKind.CPU)])
+    return existing
 
 
 def _group_by_offer(offers: Mapping[str, Offer]) -> dict[Offer, list[str]]:
@@ -407,15 +422,17 @@ def _count_devices(offer: Offer) -> int:
 
 def can_improve(request: DeviceRequest, ledger: Ledger, placed: ReplicaPlacement) -> bool:
     """Return whether more or faster free devices exist than a replica has."""
-    free = ledger.variety(request.terms, request.pod_millis, request.pod_bytes, request.gpu_millis)
+    free = ledger.count_all_free(request.constraints, request.pod_millis, request.pod_bytes, request.gpu_millis)
     has = Counter(map(device_class, placed.devices))
-    worth = _relative_speeds(request.members, {*free, *has})
-    useful = {kind: count for kind, count in free.items() if kind in worth}
+    speeds_by_class = _relative_speeds(request.members, {*free, *has})
+    useful = {kind: count for kind, count in free.items() if kind in speeds_by_class}
     if not useful:
         return False
-    if len(placed.devices) < request.most and sum(useful.values()) > len(placed.devices):
+    if len(placed.devices) < request.max_devices and sum(useful.values()) > len(placed.devices):
         return True
-    return max(worth[kind] for kind in useful) > min((worth.get(kind, 0.0) for kind in has), default=0.0)
+    return max(speeds_by_class[kind] for kind in useful) > min(
+        (speeds_by_class.get(kind, 0.0) for kind in has), default=0.0
+    )
 
 
 def place_replica(
@@ -425,7 +442,7 @@ def place_replica(
     running: RunningCells,
     solve: Solve,
     *,
-    ahead: bool = True,
+    scale_up: bool = True,
 ) -> ReplicaPlacement:
     """Find devices for a replica and plan it on them. Planned nodes are used only if needed, or cheaper for LowestCost.
 
@@ -440,26 +457,26 @@ def place_replica(
     Raises:
         EnsembleError: The replica does not fit. The error is that of the closest candidate.
     """
-    millis, size = request.added
+    millis, size = request.overhead
     offers = ledger.offers(
-        request.terms, request.pod_millis + millis, request.pod_bytes + size, request.gpu_millis, request.avoid
+        request.constraints, request.pod_millis + millis, request.pod_bytes + size, request.gpu_millis, request.avoid
     )
 
     def attempt(single: _Offers, several: _Offers) -> ReplicaPlacement:
         return _place_on_offers(request, ledger, single, several, siblings, running, solve)
 
-    there = {node: offer for node, offer in offers.items() if ledger.nodes[node].pool is None}
+    existing = {node: offer for node, offer in offers.items() if ledger.nodes[node].pool is None}
     by_price = request.objective.goal is Goal.LOWEST_COST
-    if by_price and (cheapest := _place_cheapest(ledger, offers if ahead else there, attempt)) is not None:
+    if by_price and (cheapest := _place_cheapest(ledger, offers if scale_up else existing, attempt)) is not None:
         return cheapest
-    if len(there) == len(offers):
+    if len(existing) == len(offers):
         return attempt(offers, offers)
     try:
-        return attempt(there, there)
+        return attempt(existing, existing)
     except EnsembleError:
-        if not ahead:
+        if not scale_up:
             raise
-        return attempt({node: offer for node, offer in offers.items() if node not in there}, offers)
+        return attempt({node: offer for node, offer in offers.items() if node not in existing}, offers)
 
 
 def _place_cheapest(
@@ -486,7 +503,7 @@ def _hourly_cost(placed: ReplicaPlacement, ledger: Ledger) -> float:
         node = ledger.nodes[name]
         if node.pool is not None and node.price is None:
             return math.inf  # the price is unknown
-        alone = node.pool is not None and ledger.untouched(name)
+        alone = node.pool is not None and ledger.is_idle(name)
         shares = sum(device.price for device in placed.devices if device.node == name)
         total += (node.price or 0.0) if alone else shares
     return total

@@ -53,7 +53,7 @@ class AvailableDevices:
 class DeviceCatalog:
     """Computes the available devices once per cycle for each distinct set of constraints."""
 
-    def __init__(self, inventory: Inventory, everything: Ledger, held: Iterable[Device]) -> None:
+    def __init__(self, inventory: Inventory, capacity: Ledger, held: Iterable[Device]) -> None:
         """Create an empty catalog.
 
         Args:
@@ -61,32 +61,34 @@ class DeviceCatalog:
             capacity: A ledger of it with nothing allocated.
             held: The devices of the operator's pods.
         """
-        self._inventory, self._everything, self._held = inventory, everything, tuple(held)
-        self._there = Inventory(tuple(node for node in inventory.nodes if node.pool is None))
-        self._coming = Inventory(tuple(node for node in inventory.nodes if node.pool is not None))
+        self._inventory, self._capacity, self._held = inventory, capacity, tuple(held)
+        self._existing = Inventory(tuple(node for node in inventory.nodes if node.pool is None))
+        self._planned = Inventory(tuple(node for node in inventory.nodes if node.pool is not None))
         self._known: dict[object, AvailableDevices] = {}
 
-    def of(self, spec: EnsembleSpec, terms: NodeConstraints) -> AvailableDevices:
+    def get(self, spec: EnsembleSpec, constraints: NodeConstraints) -> AvailableDevices:
         """Return the devices available to an ensemble."""
         if spec.devices.simulated:
             devices = build_simulated_devices(spec.devices.simulated)
             return AvailableDevices(
                 devices, DeviceSupply(len(devices), len(devices), tuple(sorted({d.source for d in devices})))
             )
-        if terms.key not in self._known:
-            self._known[terms.key] = self._found(terms)
-        return self._known[terms.key]
+        if constraints.key not in self._known:
+            self._known[constraints.key] = self._compute(constraints)
+        return self._known[constraints.key]
 
-    def _found(self, terms: NodeConstraints) -> AvailableDevices:
-        open_nodes = [n for n in self._inventory.nodes if n.pool is None and explain_unschedulable(n, terms) is None]
-        kinds = tuple(sample_devices(self._there, terms, self._everything))
-        count = sum(self._everything.kinds(node.name, terms).total() for node in open_nodes)
+    def _compute(self, constraints: NodeConstraints) -> AvailableDevices:
+        open_nodes = [
+            n for n in self._inventory.nodes if n.pool is None and explain_unschedulable(n, constraints) is None
+        ]
+        kinds = tuple(sample_devices(self._existing, constraints, self._capacity))
+        count = sum(self._capacity.count_free(node.name, constraints).total() for node in open_nodes)
         types, names = {device.type for device in kinds}, {node.name for node in open_nodes}
         used = {(d.node, d.name) for d in self._held if d.type in types and d.node in names}
         supply = DeviceSupply(count, max(0, count - len(used)), tuple(sorted({d.source for d in kinds})))
         ahead = {
             device.type: device
-            for device in sample_devices(self._coming, terms, self._everything)
+            for device in sample_devices(self._planned, constraints, self._capacity)
             if device.type not in types
         }
         return AvailableDevices(kinds, supply, tuple(ahead.values()))
@@ -100,35 +102,37 @@ class RowSizes:
     a row size replaces them.
     """
 
-    def __init__(self, cluster: ClusterIndex, spec_of: Callable[[EnsembleRecord], EnsembleSpec | str]) -> None:
+    def __init__(self, cluster: ClusterIndex, parse_spec: Callable[[EnsembleRecord], EnsembleSpec | str]) -> None:
         """Index the ensembles. `parse_spec` returns a spec or its validation error."""
-        self._first: dict[tuple[str, str], int] = {}
+        self._oldest: dict[tuple[str, str], int] = {}
         """By namespace and model digest, the row size in bytes of the oldest ensemble."""
-        asked = {name for name, found in cluster.profiles.items() if any(lacks_row_size(one.document) for one in found)}
-        there = [record for record in cluster.state.ensembles.values() if record.namespace in asked]
-        for record in sorted(there, key=lambda record: (record.created, record.name)):
-            spec, files = spec_of(record), cluster.digests_by_uri[record.namespace]
+        selected = {
+            name for name, found in cluster.profiles.items() if any(lacks_row_size(one.document) for one in found)
+        }
+        existing = [record for record in cluster.state.ensembles.values() if record.namespace in selected]
+        for record in sorted(existing, key=lambda record: (record.created, record.name)):
+            spec, files = parse_spec(record), cluster.digests_by_uri[record.namespace]
             if isinstance(spec, str) or spec.devices.simulated:  # these are never profiled
                 continue
             for member in spec.members:
                 if digest := member.digest or files.get(member.model.uri):
-                    self._first.setdefault((record.namespace, digest), spec.row_bytes)
+                    self._oldest.setdefault((record.namespace, digest), spec.row_bytes)
 
-    def of(self, namespace: str, spec: EnsembleSpec, digests: Iterable[str]) -> RowSize:
+    def get(self, namespace: str, spec: EnsembleSpec, digests: Iterable[str]) -> RowSize:
         """Return the row size of an ensemble whose models have these digests."""
         size = spec.row_bytes
-        return RowSize(size, frozenset(one for one in digests if self._first.get((namespace, one), size) != size))
+        return RowSize(size, frozenset(one for one in digests if self._oldest.get((namespace, one), size) != size))
 
 
-def profiling_pod_name(want: ProfileKey, terms: str = "") -> str:
+def profiling_pod_name(key: ProfileKey, variant: str = "") -> str:
     """Return the name of the pod that measures a profile. `variant` distinguishes different profiling inputs."""
-    model, device_type, precision, partition = want
-    return make_profiling_name(model, device_type, precision, "", partition, terms)
+    model, device_type, precision, partition = key
+    return make_profiling_name(model, device_type, precision, "", partition, variant)
 
 
-def model_profile_name(want: ProfileKey, row_bytes: int | None) -> str:
+def model_profile_name(key: ProfileKey, row_bytes: int | None) -> str:
     """Return the name of the ModelProfile for this row size, which is None for profiles of the first release."""
-    return profiling_pod_name(want, "" if row_bytes is None else f"{row_bytes}B")
+    return profiling_pod_name(key, "" if row_bytes is None else f"{row_bytes}B")
 
 
 def find_missing_profiles(
@@ -136,7 +140,7 @@ def find_missing_profiles(
     digests: Mapping[str, str],
     devices: Iterable[Device],
     table: ProfileTable,
-    given_up: Mapping[str, str],
+    failures: Mapping[str, str],
     pods: Mapping[str, ManagedPod],
     pairs: Container[str],
 ) -> tuple[MissingProfile, ...]:
@@ -158,33 +162,35 @@ def find_missing_profiles(
     found: dict[ProfileKey, MissingProfile] = {}
     for member in spec.members:
         digest = digests.get(member.name)
-        able = [device for device in devices if device.kind in member.device_kinds]
-        split = [type_ for type_ in possible_pair_types(able) if type_ in pairs and member.partition is not None]
-        wholes = ((device.type, None) for device in able)
+        usable = [device for device in devices if device.kind in member.device_kinds]
+        split = [type_ for type_ in possible_pair_types(usable) if type_ in pairs and member.partition is not None]
+        wholes = ((device.type, None) for device in usable)
         for type_, partition in (*wholes, *((type_, member.partition) for type_ in split)):
             profile = table.get(digest, type_, member.precision.value, partition) if digest else None
             if profile is None or not any(p.batch_size in member.batch_sizes for p in profile.points):
-                want = (digest or member.model.uri, type_, member.precision.value, partition)
-                name = profiling_pod_name(want, hash_profiling_inputs(spec, member))
+                key = (digest or member.model.uri, type_, member.precision.value, partition)
+                name = profiling_pod_name(key, hash_profiling_inputs(spec, member))
                 pod = pods.get(name)
                 pool = awaited_pool(pod) if pod is not None else None
-                trouble = pod.trouble if pod is not None and pool is None else None
+                problem = pod.problem if pod is not None and pool is None else None
                 one = MissingProfile(
-                    want, member.name, None, given_up.get(name), pod is not None, trouble, pool, pod=name
+                    key, member.name, None, failures.get(name), pod is not None, problem, pool, pod=name
                 )
-                found.setdefault(want, one)
+                found.setdefault(key, one)
     return tuple(found.values())
 
 
-def find_free_pairs(left: Ledger, terms: NodeConstraints) -> dict[str, DevicePair]:
+def find_free_pairs(left: Ledger, constraints: NodeConstraints) -> dict[str, DevicePair]:
     """Return the first free pair of each type on existing nodes, leaving a host core for the GPU."""
     found: dict[str, DevicePair] = {}
     for name, node in sorted(left.nodes.items()):
-        if node.pool is not None or explain_unschedulable(node, terms) is not None:
+        if node.pool is not None or explain_unschedulable(node, constraints) is not None:
             continue
-        kinds = left.kinds(name, terms, MILLIS if DeviceKind.GPU in terms.kinds else 0, GPU_CELL_BYTES + TORCH_BYTES)
+        kinds = left.count_free(
+            name, constraints, MILLIS if DeviceKind.GPU in constraints.kinds else 0, GPU_CELL_BYTES + TORCH_BYTES
+        )
         some = {kind: min(count, 1 if kind.kind is DeviceKind.GPU else 2) for kind, count in kinds.items()}
-        here = left.draw(name, some, terms)
+        here = left.pick(name, some, constraints)
         cores = [device for device in here if device.kind is DeviceKind.CPU]
         gpus = [device for device in here if device.kind is not DeviceKind.CPU]
         for first, second in zip(gpus, cores[:1] * len(gpus), strict=False) if gpus else pairwise(cores):
@@ -202,7 +208,7 @@ class ProfilingDevices:
         self._pairs: dict[ObjectKey, DevicePair] = {}
 
     def device_for(
-        self, place: ObjectKey, want: ProfileKey, kinds: Iterable[Device], terms: NodeConstraints
+        self, pod_key: ObjectKey, key: ProfileKey, samples: Iterable[Device], constraints: NodeConstraints
     ) -> Device | None:
         """Return the device for a profiling pod, or None if none is free.
 
@@ -212,31 +218,31 @@ class ProfilingDevices:
             samples: One device of each class that the ensemble may use.
             constraints: Its node constraints.
         """
-        if place not in self._chosen and (device := self._free(want[1], terms)) is not None:
+        if pod_key not in self._chosen and (device := self._free(key[1], constraints)) is not None:
             self._left.take([device])
-            self._chosen[place] = device
+            self._chosen[pod_key] = device
         # Pods rarely request all the memory of their cores, so kube-scheduler may still find capacity.
-        cores = (d for d in kinds if d.type == want[1] and d.kind is DeviceKind.CPU)
-        return self._chosen.get(place) or next(cores, None)
+        cores = (d for d in samples if d.type == key[1] and d.kind is DeviceKind.CPU)
+        return self._chosen.get(pod_key) or next(cores, None)
 
-    def spare(self, want: ProfileKey, terms: NodeConstraints) -> Device | None:
+    def spare(self, key: ProfileKey, constraints: NodeConstraints) -> Device | None:
         """Return a free device of an existing node for background profiling, or None."""
-        device = self._free(want[1], terms)
+        device = self._free(key[1], constraints)
         return device if device is not None and not device.awaits else None
 
-    def pair_for(self, place: ObjectKey, want: ProfileKey, terms: NodeConstraints) -> DevicePair | None:
+    def pair_for(self, pod_key: ObjectKey, key: ProfileKey, constraints: NodeConstraints) -> DevicePair | None:
         """Return the device pair for a profiling pod, or None if none is free or the profile is not for a pair."""
-        if place not in self._pairs and (pair := find_free_pairs(self._left, terms).get(want[1])) is not None:
+        if pod_key not in self._pairs and (pair := find_free_pairs(self._left, constraints).get(key[1])) is not None:
             self._left.take(pair)
-            self._pairs[place] = pair
-        return self._pairs.get(place)
+            self._pairs[pod_key] = pair
+        return self._pairs.get(pod_key)
 
-    def _free(self, kind: str, terms: NodeConstraints) -> Device | None:
+    def _free(self, kind: str, constraints: NodeConstraints) -> Device | None:
         # Scale up for profiling only if no existing node has a free device.
         for name, node in sorted(self._left.nodes.items(), key=lambda item: (item[1].pool is not None, item[0])):
-            if explain_unschedulable(node, terms) is None:
-                of_kind = {k: 1 for k in self._left.kinds(name, terms) if k.type == kind}
-                for device in self._left.draw(name, of_kind, terms):
+            if explain_unschedulable(node, constraints) is None:
+                of_kind = {k: 1 for k in self._left.count_free(name, constraints) if k.type == kind}
+                for device in self._left.pick(name, of_kind, constraints):
                     return device
         return None
 
@@ -246,7 +252,9 @@ def is_servable(spec: EnsembleSpec, offer: AvailableDevices) -> bool:
     return all(any(device.kind in member.device_kinds for device in offer.kinds) for member in spec.members)
 
 
-def profiles_for_scale_up(offer: AvailableDevices, lacking: _FindMissing, *, waits: bool) -> tuple[MissingProfile, ...]:
+def profiles_for_scale_up(
+    offer: AvailableDevices, find_missing: _FindMissing, *, waiting: bool
+) -> tuple[MissingProfile, ...]:
     """Return the profiles to measure on planned nodes. Each costs a node, so take one type at a time, cheapest first.
 
     Args:
@@ -254,22 +262,22 @@ def profiles_for_scale_up(offer: AvailableDevices, lacking: _FindMissing, *, wai
         find_missing: Returns the profiles that it lacks.
         waiting: Whether it fits on none of the profiled types, so that the next type is tried.
     """
-    in_vain: tuple[MissingProfile, ...] = ()
+    failed: tuple[MissingProfile, ...] = ()
     for device in sorted(offer.ahead, key=lambda device: (device.price, device.type)):
-        found = lacking((device,))
-        if any(missing.given_up is None for missing in found):
+        found = find_missing((device,))
+        if any(missing.last_error is None for missing in found):
             return found
-        if not found and not waits:
+        if not found and not waiting:
             return ()
-        in_vain += found
-    return in_vain
+        failed += found
+    return failed
 
 
 def profiles_without_fusion_costs(documents: Sequence[ModelProfile]) -> ProfileTable:
     """Return the measured profiles that lack fusion costs. Hand-written profiles are never extended."""
-    ours = parse_model_profiles(document for document in documents if is_measured(document))
+    measured = parse_model_profiles(document for document in documents if is_measured(document))
     every = parse_model_profiles(documents).profiles
-    return ProfileTable({key: profile for key, profile in ours.profiles.items() if every[key].architecture is None})
+    return ProfileTable({key: profile for key, profile in measured.profiles.items() if every[key].architecture is None})
 
 
 def find_missing_fusion_costs(
@@ -277,7 +285,7 @@ def find_missing_fusion_costs(
     digests: Mapping[str, str],
     devices: tuple[Device, ...],
     known: ProfileTable,
-    given_up: Mapping[str, str],
+    failures: Mapping[str, str],
     pods: Mapping[str, ManagedPod],
 ) -> tuple[MissingProfile, ...]:
     """Return the profiles whose fusion costs should be measured in the background.
@@ -293,17 +301,19 @@ def find_missing_fusion_costs(
     if not known.profiles:
         return ()
     found = []
-    for want in add_missing_fusion_costs(spec, digests, devices, (), known):
-        asked = (member for member in spec.members if digests[member.name] == want.digest)
-        member = next(member for member in asked if member.precision == want.precision)
-        name = profiling_pod_name(want.key, hash_profiling_inputs(spec, member))
-        one = MissingProfile(want.key, member.name, None, given_up.get(name), name in pods, pod=name, known=want.known)
+    for key in add_missing_fusion_costs(spec, digests, devices, (), known):
+        selected = (member for member in spec.members if digests[member.name] == key.digest)
+        member = next(member for member in selected if member.precision == key.precision)
+        name = profiling_pod_name(key.key, hash_profiling_inputs(spec, member))
+        one = MissingProfile(key.key, member.name, None, failures.get(name), name in pods, pod=name, known=key.known)
         found.append(one)
     return tuple(found)
 
 
 def assign_fusion_profiling(
-    decisions: Mapping[ObjectKey, Decision], bench: ProfilingDevices, terms: Mapping[ObjectKey, NodeConstraints]
+    decisions: Mapping[ObjectKey, Decision],
+    assigner: ProfilingDevices,
+    constraints: Mapping[ObjectKey, NodeConstraints],
 ) -> dict[ObjectKey, Decision]:
     """Assign a device to one background profile, and return the updated decision by its key.
 
@@ -314,11 +324,15 @@ def assign_fusion_profiling(
         assigner: Holds the remaining devices.
         constraints: Node constraints by ensemble.
     """
-    open_ = [(key, one) for key, decision in decisions.items() for one in decision.beside if one.given_up is None]
-    if any(one.measuring for _, one in open_):
+    pending = [
+        (key, one) for key, decision in decisions.items() for one in decision.background if one.last_error is None
+    ]
+    if any(one.measuring for _, one in pending):
         return {}
-    for key, one in open_:
-        if (device := bench.spare(one.want, terms[key])) is not None:
-            beside = (replace(other, device=device) if other is one else other for other in decisions[key].beside)
-            return {key: replace(decisions[key], beside=tuple(beside))}
+    for key, one in pending:
+        if (device := assigner.spare(one.key, constraints[key])) is not None:
+            background = (
+                replace(other, device=device) if other is one else other for other in decisions[key].background
+            )
+            return {key: replace(decisions[key], background=tuple(background))}
     return {}

@@ -38,55 +38,55 @@ class NodeRejections:
         self._backoff = Backoff(_INITIAL_BACKOFF, _MAX_BACKOFF)
         self._since: dict[str, float] = {}
         """By pod UID, when the rejection was first observed."""
-        self._dues: dict[str, float] = {}
+        self._due_at: dict[str, float] = {}
         """By pod UID, when the rejection takes effect."""
-        self._told: set[str] = set()
+        self._recorded: set[str] = set()
 
-    def seen(self, pods: Iterable[ManagedPod], now: float) -> dict[RejectionKey, str]:
+    def update(self, pods: Iterable[ManagedPod], now: float) -> dict[RejectionKey, str]:
         """Update from the operator's pods, and return the reason for each ensemble and node to avoid."""
-        self._backoff.look(now)
+        self._backoff.advance(now)
         pods = tuple(pods)
         served = {(pod.owner, pod.labels.get(labels.COPY)) for pod in pods if pod.ready and not pod.deleting}
-        refused = {
+        rejected = {
             pod.uid: pod for pod in pods if pod.owner is not None and (is_rejected(pod) or is_awaiting_node(pod))
         }
-        self._since = {uid: self._since.get(uid, now) for uid in refused}
-        self._dues = {uid: self._due(uid, pod) for uid, pod in refused.items()}
-        self._told &= refused.keys()
+        self._since = {uid: self._since.get(uid, now) for uid in rejected}
+        self._due_at = {uid: self._due(uid, pod) for uid, pod in rejected.items()}
+        self._recorded &= rejected.keys()
         found: dict[RejectionKey, str] = {}
-        for uid, pod in refused.items():
-            if now < self._dues[uid]:
+        for uid, pod in rejected.items():
+            if now < self._due_at[uid]:
                 continue
             # If the scale-up for a rollout fails, replace the serving pods in place.
             replaces = is_awaiting_node(pod) and (pod.owner, pod.labels.get(labels.COPY)) in served
             for node in _target_nodes(pod) | ({NO_SURGE} if replaces else set()):
-                fact = (str(pod.owner), node)
-                found[fact] = pod.trouble or ""
-                if uid not in self._told:
-                    self._backoff.failed(fact, found[fact], now)
-            self._told.add(uid)
-        resting = self._backoff.resting(now).items()
-        return {key: why for key, why in resting if isinstance(key, tuple)} | found
+                rejection = (str(pod.owner), node)
+                found[rejection] = pod.problem or ""
+                if uid not in self._recorded:
+                    self._backoff.record_failure(rejection, found[rejection], now)
+            self._recorded.add(uid)
+        active = self._backoff.active_errors(now).items()
+        return {key: reason for key, reason in active if isinstance(key, tuple)} | found
 
-    def beside(self, uid: str, why: str, now: float) -> None:
+    def block_surge(self, uid: str, reason: str, now: float) -> None:
         """Disable surging for an ensemble for a while, after a missed progress deadline or a quota error."""
-        if not self._backoff.waits((uid, NO_SURGE), now):
-            self._backoff.failed((uid, NO_SURGE), why, now)
+        if not self._backoff.is_waiting((uid, NO_SURGE), now):
+            self._backoff.record_failure((uid, NO_SURGE), reason, now)
 
     def next_due(self) -> float:
         """Return when the rejections next change if no pod does, or infinity."""
-        waits = (due for uid, due in self._dues.items() if uid not in self._told)
+        waits = (due for uid, due in self._due_at.items() if uid not in self._recorded)
         return min([self._backoff.next_due(), *waits], default=math.inf)
 
     def _due(self, uid: str, pod: ManagedPod) -> float:
         """Return when a rejection takes effect. A kubelet's is final, whereas kube-scheduler retries."""
-        patience = self._pool_seconds if is_awaiting_node(pod) else 0.0 if pod.node else _GRACE_SECONDS
-        return self._since[uid] + patience
+        delay = self._pool_seconds if is_awaiting_node(pod) else 0.0 if pod.node else _GRACE_SECONDS
+        return self._since[uid] + delay
 
 
 def is_rejected(pod: ManagedPod) -> bool:
     """Return whether a serving pod is unschedulable on its node, or failed kubelet admission."""
-    reason = (pod.trouble or "").partition(":")[0]
+    reason = (pod.problem or "").partition(":")[0]
     if pod.deleting or pod.labels.get("app.kubernetes.io/component") != labels.SERVING:
         return False
     if not pod.node:

@@ -63,33 +63,33 @@ class Condition:
     message: str = ""
 
 
-def derive_kstatus(aspects: Iterable[Condition]) -> list[Condition]:
+def derive_kstatus(conditions: Iterable[Condition]) -> list[Condition]:
     """Derive the kstatus conditions from the others: UpToDate and, while it is False, Reconciling or Stalled."""
-    by_type = {aspect.type: aspect for aspect in aspects}
+    by_type = {condition.type: condition for condition in conditions}
     accepted, planned = by_type[ConditionType.ACCEPTED], by_type[ConditionType.PLANNED]
-    moving, degraded = by_type[ConditionType.PROGRESSING], by_type[ConditionType.DEGRADED]
+    progressing, degraded = by_type[ConditionType.PROGRESSING], by_type[ConditionType.DEGRADED]
     if accepted.status != "True":
         return _out_of_date(accepted, stalled=True)
     if planned.status != "True" and planned.reason != "Suspended":
         return _out_of_date(planned, stalled=planned.reason == "NotServable")
     if degraded.reason == "ApiError":
         return _out_of_date(degraded, stalled=False)
-    if moving.status == "False" and moving.reason in _STEADY_REASONS:
+    if progressing.status == "False" and progressing.reason in _STEADY_REASONS:
         return [Condition(ConditionType.UP_TO_DATE, "True", "AsAskedFor")]
-    why = degraded if degraded.status == "True" and degraded.message else moving
-    return _out_of_date(why, stalled=moving.status == "False" and moving.reason in _STALLED_REASONS)
+    cause = degraded if degraded.status == "True" and degraded.message else progressing
+    return _out_of_date(cause, stalled=progressing.status == "False" and progressing.reason in _STALLED_REASONS)
 
 
-def _out_of_date(why: Condition, *, stalled: bool) -> list[Condition]:
+def _out_of_date(cause: Condition, *, stalled: bool) -> list[Condition]:
     also = ConditionType.STALLED if stalled else ConditionType.RECONCILING
     return [
-        Condition(ConditionType.UP_TO_DATE, "False", why.reason, why.message),
-        Condition(also, "True", why.reason, why.message),
+        Condition(ConditionType.UP_TO_DATE, "False", cause.reason, cause.message),
+        Condition(also, "True", cause.reason, cause.message),
     ]
 
 
 def serialize_conditions(
-    aspects: Iterable[Condition], before: Iterable[Mapping[str, Any]], generation: int, now: str, *, answers: bool
+    conditions: Iterable[Condition], before: Iterable[Mapping[str, Any]], generation: int, now: str, *, is_current: bool
 ) -> list[dict[str, Any]]:
     """Serialize conditions for the status. `lastTransitionTime` changes only when a condition's status does.
 
@@ -107,23 +107,25 @@ def serialize_conditions(
             "status": a.status,
             "reason": a.reason,
             "message": a.message[:_MAX_MESSAGE_LENGTH],
-            "observedGeneration": generation if answers else _observed_generation(a, old.get(a.type.value), generation),
+            "observedGeneration": generation
+            if is_current
+            else _observed_generation(a, old.get(a.type.value), generation),
             "lastTransitionTime": old[a.type.value]["lastTransitionTime"]
             if a.type.value in old and old[a.type.value]["status"] == a.status
             else now,
         }
-        for a in aspects
+        for a in conditions
     ]
 
 
-def _observed_generation(aspect: Condition, before: Mapping[str, Any] | None, generation: int) -> int:
+def _observed_generation(condition: Condition, before: Mapping[str, Any] | None, generation: int) -> int:
     """Return a condition's `observedGeneration` while no replica with the current spec is serving.
 
     Ready keeps the last generation that served. Otherwise `kubectl wait --for=condition=Ready` would succeed on old
     pods
     during a rollout or after a rollback.
     """
-    if aspect.type is not ConditionType.READY or aspect.status != "True":
+    if condition.type is not ConditionType.READY or condition.status != "True":
         return generation
     if before is not None and before["status"] == "True":
         return int(before.get("observedGeneration", generation))
@@ -152,7 +154,7 @@ class StatusInput:
     ensemble: InferenceEnsemble | None
     """None if the spec is invalid."""
     decision: Decision
-    there: ObservedObjects
+    existing: ObservedObjects
     changes: Changes
     problem: str | None = None
     """The API error that occurred while applying the changes."""
@@ -169,23 +171,27 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         before: The stored status.
         now: The current time as a Kubernetes timestamp.
     """
-    aspects = _base_conditions(view)
-    aspects += derive_kstatus(aspects)
+    conditions = _base_conditions(view)
+    conditions += derive_kstatus(conditions)
     if view.contested is not None:
-        aspects.append(Condition(ConditionType.CONTESTED, "True", "AnotherOperator", view.contested))
+        conditions.append(Condition(ConditionType.CONTESTED, "True", "AnotherOperator", view.contested))
     if view.observed.drifted:
-        aspects.append(Condition(ConditionType.DRIFTED, "True", "AgreementLost", _DRIFT_MESSAGE))
+        conditions.append(Condition(ConditionType.DRIFTED, "True", "AgreementLost", _DRIFT_MESSAGE))
     ensemble, decision = view.ensemble, view.decision
     plans = decision.plans
     written = {
         "observedGeneration": view.record.generation,
         "conditions": serialize_conditions(
-            aspects, before.get("conditions") or (), view.record.generation, now, answers=_is_current_spec_serving(view)
+            conditions,
+            before.get("conditions") or (),
+            view.record.generation,
+            now,
+            is_current=_is_current_spec_serving(view),
         ),
-        "replicas": len({pod.labels.get(labels.COPY) for pod in view.there.pods.values() if not pod.deleting}),
-        "readyReplicas": view.changes.steps.ready_copies,
+        "replicas": len({pod.labels.get(labels.COPY) for pod in view.existing.pods.values() if not pod.deleting}),
+        "readyReplicas": view.changes.steps.ready_replicas,
         "selector": labels.format_selector(labels.select_heads(view.record.name)),
-        "reason": _summary_reason(aspects),
+        "reason": _summary_reason(conditions),
         "plan": _plan_hash(plans),
         "rate": _round_significant(sum(plan.rate for plan in plans.values())) if plans else None,
         "observedRate": _round_significant(view.observed.rate),
@@ -195,13 +201,13 @@ def compute_status(view: StatusInput, before: Mapping[str, Any], now: str) -> di
         "members": _ready_members(view) if ensemble is not None else None,
         "matrix": _matrix(view),
         "endpoints": [make_endpoint_url(Owner.of(ensemble, view.record.uid), ensemble.spec.serving)]
-        if ensemble and view.changes.steps.ready_copies
+        if ensemble and view.changes.steps.ready_replicas
         else [],
-        "lastFailure": _last_failure(view.there.pods) or before.get("lastFailure"),
+        "lastFailure": _last_failure(view.existing.pods) or before.get("lastFailure"),
         "preemptedBy": decision.preempted_by,
         "inventory": _inventory(decision) if decision.waiting else None,
     }
-    if decision.fault is not None or decision.frozen:  # the stored values still describe the running pods
+    if decision.spec_error is not None or decision.frozen:  # the stored values still describe the running pods
         kept = ("plan", "rate", "bottleneck", "devices", "nodes", "matrix", "members", "preemptedBy")
         written |= {name: before.get(name) for name in kept}
     return {name: value for name, value in written.items() if value is not None and value != []}
@@ -214,12 +220,12 @@ def condition_statuses(written: Mapping[str, Any]) -> dict[str, str]:
 
 def _base_conditions(view: StatusInput) -> list[Condition]:
     decision = view.decision
-    if decision.fault is not None:
-        refused = Condition(ConditionType.ACCEPTED, "False", "Invalid", decision.fault)
+    if decision.spec_error is not None:
+        invalid = Condition(ConditionType.ACCEPTED, "False", "Invalid", decision.spec_error)
         unknown = [
             Condition(kind, "Unknown", "NotAccepted") for kind in (ConditionType.PROFILED, ConditionType.PLANNED)
         ]
-        return [refused, *unknown, *_pod_conditions(view)]
+        return [invalid, *unknown, *_pod_conditions(view)]
     accepted = Condition(ConditionType.ACCEPTED, "True", "Valid")
     return [accepted, _profiled_condition(decision), _planned_condition(view), *_pod_conditions(view)]
 
@@ -230,15 +236,15 @@ def _profiled_condition(decision: Decision) -> Condition:
         return Condition(kind, "Unknown", "Suspended")
     if not decision.missing:
         return Condition(kind, "True", "Measured")
-    failed = [m for m in decision.missing if m.given_up is not None]
+    failed = [m for m in decision.missing if m.last_error is not None]
     if failed:
-        told = "; ".join(f"{_describe_profiling_pod(m)}: {m.given_up}" for m in failed)
-        return Condition(kind, "False", "ProfilingFailed", told)
-    stuck = [m for m in decision.missing if m.trouble is not None]
+        message = "; ".join(f"{_describe_profiling_pod(m)}: {m.last_error}" for m in failed)
+        return Condition(kind, "False", "ProfilingFailed", message)
+    stuck = [m for m in decision.missing if m.problem is not None]
     if stuck:
-        told = "; ".join(f"{_describe_profiling_pod(m)}: {m.trouble}" for m in stuck)
-        return Condition(kind, "False", _extract_reason(stuck[0].trouble or ""), told)
-    waits = ", ".join(f"{m.member} on {m.want[1]}" for m in decision.missing)
+        message = "; ".join(f"{_describe_profiling_pod(m)}: {m.problem}" for m in stuck)
+        return Condition(kind, "False", _extract_reason(stuck[0].problem or ""), message)
+    waits = ", ".join(f"{m.member} on {m.key[1]}" for m in decision.missing)
     if not any(m.device or m.measuring for m in decision.missing):
         return Condition(kind, "False", "NoDeviceToMeasureOn", f"no device is free to measure {waits}")
     if awaited := _describe_profiling_wait(decision):
@@ -248,12 +254,16 @@ def _profiled_condition(decision: Decision) -> Condition:
 
 def _describe_profiling_wait(decision: Decision) -> str | None:
     """Describe the scale-ups that profiling waits for, or return None."""
-    waits = [f"pool {m.awaits}, to measure {m.member} on {m.want[1]}" for m in decision.missing if m.awaits is not None]
+    waits = [
+        f"pool {m.awaited_pool}, to measure {m.member} on {m.key[1]}"
+        for m in decision.missing
+        if m.awaited_pool is not None
+    ]
     return f"waits for a node of {', and of '.join(waits)}" if waits else None
 
 
 def _describe_profiling_pod(missing: MissingProfile) -> str:
-    return f"pod {missing.pod}, which measures {missing.member} on {missing.want[1]}"
+    return f"pod {missing.pod}, which measures {missing.member} on {missing.key[1]}"
 
 
 def _planned_condition(view: StatusInput) -> Condition:
@@ -272,62 +282,66 @@ def _planned_condition(view: StatusInput) -> Condition:
         reason = "Preempted" if decision.preempted_by else "DoesNotFit"
         by = f"{decision.preempted_by} has taken its devices; " if decision.preempted_by else ""
         return Condition(kind, "False", reason, by + decision.waiting)
-    copies = len(decision.plans)
-    return Condition(kind, "True", "Planned", f"{copies} {'copy' if copies == 1 else 'copies'}")
+    replicas = len(decision.plans)
+    return Condition(kind, "True", "Planned", f"{replicas} {'copy' if replicas == 1 else 'copies'}")
 
 
 def _pod_conditions(view: StatusInput) -> list[Condition]:
     """Return the conditions that depend on pods: Progressing, Ready, Degraded and Suspended."""
-    decision, now, pods = view.decision, view.changes.steps, view.there.pods
-    suspended = decision.suspended or decision.dry
-    aspects = []
+    decision, now, pods = view.decision, view.changes.steps, view.existing.pods
+    suspended = decision.suspended or decision.plan_only
+    conditions = []
     if suspended:
         reason = "Suspended" if decision.suspended else "PlanOnly"
         going = len(pods)
-        aspects.append(
+        conditions.append(
             Condition(ConditionType.PROGRESSING, "True", "Stopping", f"{going} pods are ending")
             if going
             else Condition(ConditionType.PROGRESSING, "False", reason)
         )
-        aspects.append(Condition(ConditionType.READY, "False", reason))
-        aspects.append(Condition(ConditionType.DEGRADED, "False", reason))
+        conditions.append(Condition(ConditionType.READY, "False", reason))
+        conditions.append(Condition(ConditionType.DEGRADED, "False", reason))
     else:
         wanted = (
             view.ensemble.spec.replicas if view.ensemble else len({p.labels.get(labels.COPY) for p in pods.values()})
         )
-        aspects += [_progressing_condition(view), _ready_condition(now.ready_copies, wanted), _degraded_condition(view)]
-    off = Condition(ConditionType.SUSPENDED, "False", "Serving" if not decision.dry else "PlanOnly")
-    aspects.append(Condition(ConditionType.SUSPENDED, "True", "Suspended") if decision.suspended else off)
-    return aspects
+        conditions += [
+            _progressing_condition(view),
+            _ready_condition(now.ready_replicas, wanted),
+            _degraded_condition(view),
+        ]
+    off = Condition(ConditionType.SUSPENDED, "False", "Serving" if not decision.plan_only else "PlanOnly")
+    conditions.append(Condition(ConditionType.SUSPENDED, "True", "Suspended") if decision.suspended else off)
+    return conditions
 
 
 def _progressing_condition(view: StatusInput) -> Condition:
     kind, decision, changes = ConditionType.PROGRESSING, view.decision, view.changes
     if changes.steps.blocked is not None:
         return Condition(kind, "False", "UpgradeBlocked", changes.steps.blocked)
-    if decision.fault is not None or decision.frozen:
+    if decision.spec_error is not None or decision.frozen:
         awaited = _describe_profiling_wait(decision)
         return Condition(kind, "True", "AwaitingNodes", awaited) if awaited else Condition(kind, "False", "Waiting")
     if changes.progress.late is not None:
         return Condition(kind, "False", "ProgressDeadlineExceeded", changes.progress.late)
-    if changes.steps.crowded is not None:
-        return Condition(kind, "True", "UpgradeBlocked", f"no room beside what runs: {changes.steps.crowded}")
-    wanted = {name for want in (_desired_sets(view)) for name in want.pods}
+    if changes.steps.must_stop is not None:
+        return Condition(kind, "True", "UpgradeBlocked", f"no room beside what runs: {changes.steps.must_stop}")
+    wanted = {name for pod_set in (_desired_sets(view)) for name in pod_set.pods}
     ready = {
-        name for name in wanted if (pod := view.there.pods.get(name)) is not None and pod.ready and not pod.deleting
+        name for name in wanted if (pod := view.existing.pods.get(name)) is not None and pod.ready and not pod.deleting
     }
     others = [
         name
-        for name, pod in view.there.pods.items()
+        for name, pod in view.existing.pods.items()
         if name not in wanted and int(pod.labels.get(labels.COPY, 0)) not in decision.stranded
     ]
     if ready == wanted and not others:
         if decision.rollback is not None:
             return Condition(kind, "False", "RolledBack", "what served before serves")
         return Condition(kind, "False", "Complete" if wanted else "Waiting")
-    if awaited := describe_node_wait(view.there.pods):
+    if awaited := describe_node_wait(view.existing.pods):
         return Condition(kind, "True", "AwaitingNodes", awaited)
-    if queued := describe_gated_pods(view.there.pods):
+    if queued := describe_gated_pods(view.existing.pods):
         return Condition(kind, "True", GATED, queued)
     if decision.rollback is not None:
         return Condition(
@@ -357,32 +371,36 @@ def _degraded_condition(view: StatusInput) -> Condition:
     kind = ConditionType.DEGRADED
     if view.problem is not None:
         return Condition(kind, "True", "ApiError", view.problem)
-    started = ((name, pod) for name, pod in view.there.pods.items() if awaited_pool(pod) is None and not is_gated(pod))
-    troubles = sorted((name, pod.trouble) for name, pod in started if pod.trouble and not pod.deleting)
-    if troubles:
-        name, trouble = troubles[0]
-        return Condition(kind, "True", _extract_reason(trouble), f"pod {name}: {trouble}")
+    started = (
+        (name, pod) for name, pod in view.existing.pods.items() if awaited_pool(pod) is None and not is_gated(pod)
+    )
+    problems = sorted((name, pod.problem) for name, pod in started if pod.problem and not pod.deleting)
+    if problems:
+        name, problem = problems[0]
+        return Condition(kind, "True", _extract_reason(problem), f"pod {name}: {problem}")
     if view.changes.progress.late is not None:
         return Condition(kind, "True", "ProgressDeadlineExceeded", view.changes.progress.late)
     if view.decision.rollback is not None:
         return Condition(kind, "True", "RolledBack", f"{view.decision.rollback.message}; {_ROLLBACK_MESSAGE}")
     wanted = view.ensemble.spec.replicas if view.ensemble else 0
-    served = view.changes.steps.ready_copies
+    served = view.changes.steps.ready_replicas
     if 0 < served < wanted:
         return Condition(kind, "True", "FewerCopies", f"{served} of {wanted} copies serve")
     return Condition(kind, "False", "AsPlanned")
 
 
-def _extract_reason(trouble: str) -> str:
+def _extract_reason(problem: str) -> str:
     """Return the leading reason of a pod's problem, if it is valid as a condition reason."""
-    word = trouble.partition(":")[0].strip()
+    word = problem.partition(":")[0].strip()
     return word if word.isalnum() else "PodTrouble"
 
 
-def _summary_reason(aspects: Iterable[Condition]) -> str | None:
-    by_type = {aspect.type: aspect for aspect in aspects}
+def _summary_reason(conditions: Iterable[Condition]) -> str | None:
+    by_type = {condition.type: condition for condition in conditions}
     wrong = (
-        by_type[kind] for kind, wished in _HEALTHY_STATUS.items() if kind in by_type and by_type[kind].status != wished
+        by_type[kind]
+        for kind, healthy in _HEALTHY_STATUS.items()
+        if kind in by_type and by_type[kind].status != healthy
     )
     first = next(wrong, None)
     return first.reason if first else None
@@ -390,12 +408,12 @@ def _summary_reason(aspects: Iterable[Condition]) -> str | None:
 
 def _is_current_spec_serving(view: StatusInput) -> bool:
     """Return whether a replica with the current spec is serving."""
-    decision, wanted = view.decision, {name for want in _desired_sets(view) for name in want.pods}
-    if decision.rollback is not None or decision.carried is not None or decision.revision is None:
+    decision, wanted = view.decision, {name for pod_set in _desired_sets(view) for name in pod_set.pods}
+    if decision.rollback is not None or decision.effective_spec is not None or decision.revision is None:
         return False
     heads = {
         name
-        for name, pod in view.there.pods.items()
+        for name, pod in view.existing.pods.items()
         if pod.ready and not pod.deleting and pod.labels.get(labels.REVISION) == decision.revision
     }
     return bool(heads if decision.frozen else heads & wanted) and view.changes.steps.serving == decision.revision
@@ -415,19 +433,23 @@ def _bottleneck(plans: Mapping[int, Plan], ensemble: InferenceEnsemble | None) -
     if not plans:
         return None
     slowest = min((plan for _, plan in sorted(plans.items())), key=lambda plan: plan.rate)
-    way_in = describe_gateway_bottleneck(ensemble.spec, max(plan.rate for plan in plans.values())) if ensemble else None
-    return f"{slowest.bottleneck}: {slowest.bottleneck_member}" + (f"; the way in is {way_in}" if way_in else "")
+    gateway_limit = (
+        describe_gateway_bottleneck(ensemble.spec, max(plan.rate for plan in plans.values())) if ensemble else None
+    )
+    return f"{slowest.bottleneck}: {slowest.bottleneck_member}" + (
+        f"; the way in is {gateway_limit}" if gateway_limit else ""
+    )
 
 
 def _ready_members(view: StatusInput) -> str:
     """Return 'ready/total' members for the replica with the most ready members."""
     assert view.ensemble is not None
     ready = 0
-    for copy in {pod.labels.get(labels.COPY) for pod in view.there.pods.values()}:
+    for replica in {pod.labels.get(labels.COPY) for pod in view.existing.pods.values()}:
         members = {
             member
-            for pod in view.there.pods.values()
-            if pod.labels.get(labels.COPY) == copy and pod.ready and not pod.deleting
+            for pod in view.existing.pods.values()
+            if pod.labels.get(labels.COPY) == replica and pod.ready and not pod.deleting
             for _, member, _ in _cells(pod)
         }
         ready = max(ready, len(members))
@@ -443,7 +465,7 @@ def _cells(pod: ManagedPod) -> tuple[labels.Cell, ...]:
 
 def _matrix(view: StatusInput) -> list[dict[str, Any]]:
     rows: dict[tuple[int, str, str], dict[str, Any]] = {}
-    for copy, plan in sorted(view.decision.plans.items()):
+    for replica, plan in sorted(view.decision.plans.items()):
         for device, member, batch in plan.cells:
             fresh = {
                 "node": device.node,
@@ -452,15 +474,15 @@ def _matrix(view: StatusInput) -> list[dict[str, Any]]:
                 "source": device.source,
                 "cells": [],
             }
-            row = rows.setdefault((copy, device.node, device.name), fresh)
-            uuid = device.uuid or _find_uuid(view, copy, device.node, device.name)
+            row = rows.setdefault((replica, device.node, device.name), fresh)
+            uuid = device.uuid or _find_uuid(view, replica, device.node, device.name)
             row |= {"uuid": uuid} if uuid else {}
             row["cells"].append({"member": member, "batchSize": batch})
     return [rows[key] for key in sorted(rows)][:_MAX_MATRIX_ROWS]
 
 
-def _find_uuid(view: StatusInput, copy: int, node: str, device: str) -> str | None:
-    pods = (n for n, p in view.there.pods.items() if p.labels.get(labels.COPY) == str(copy) and p.node == node)
+def _find_uuid(view: StatusInput, replica: int, node: str, device: str) -> str | None:
+    pods = (n for n, p in view.existing.pods.items() if p.labels.get(labels.COPY) == str(replica) and p.node == node)
     return next((u for pod in pods if (u := view.observed.uuids.get((pod, device)))), None)
 
 
@@ -479,7 +501,7 @@ def _inventory(decision: Decision) -> dict[str, Any]:
 
 
 def _round_significant(value: float | None) -> float | None:
-    """Round to a few significant digits to avoid status writes. Integral values become ints, as the API returns them."""
+    """Round to a few digits to avoid status writes. Integral values become ints, as the API server returns them."""
     if value is None:
         return None
     rounded = float(f"{value:.{_DIGITS}g}")

@@ -50,18 +50,18 @@ _RawCondition = Mapping[str, Any]
 class Event:
     """The type, reason and message of an Event about an ensemble."""
 
-    kind: Literal["Normal", "Warning"]
+    type: Literal["Normal", "Warning"]
     reason: str
     message: str
 
 
-def _build_event_object(ensemble: EnsembleRecord, notice: Event, now: str, first: str, count: int) -> dict[str, Any]:
+def _build_event_object(ensemble: EnsembleRecord, event: Event, now: str, first: str, count: int) -> dict[str, Any]:
     """Build the Event object. Its name is deterministic, so a repeated Event updates the same object.
 
     `first` and `now` are the Kubernetes timestamps of the first and the latest of `count` occurrences.
     """
-    said = "\0".join((ensemble.uid, notice.kind, notice.reason, notice.message))
-    name = f"{ensemble.name}.{hashlib.sha256(said.encode()).hexdigest()[:16]}"
+    text = "\0".join((ensemble.uid, event.type, event.reason, event.message))
+    name = f"{ensemble.name}.{hashlib.sha256(text.encode()).hexdigest()[:16]}"
     return {
         "apiVersion": "v1",
         "kind": "Event",
@@ -73,9 +73,9 @@ def _build_event_object(ensemble: EnsembleRecord, notice: Event, now: str, first
             "name": ensemble.name,
             "uid": ensemble.uid,
         },
-        "type": notice.kind,
-        "reason": notice.reason,
-        "message": notice.message[:_MAX_MESSAGE_LENGTH],
+        "type": event.type,
+        "reason": event.reason,
+        "message": event.message[:_MAX_MESSAGE_LENGTH],
         "source": {"component": MANAGER},
         "firstTimestamp": first,
         "lastTimestamp": now,
@@ -86,25 +86,25 @@ def _build_event_object(ensemble: EnsembleRecord, notice: Event, now: str, first
 class EventDeduplicator:
     """Deduplicates Events."""
 
-    def __init__(self, quiet_seconds: float = 600.0, most: int = 10_000) -> None:
+    def __init__(self, quiet_seconds: float = 600.0, capacity: int = 10_000) -> None:
         """Suppress repeats for `quiet_seconds`, and track at most `capacity` Events."""
-        self._quiet, self._most = quiet_seconds, most
-        self._said: dict[tuple[str, Event], tuple[float, str, int]] = {}
+        self._quiet, self._capacity = quiet_seconds, capacity
+        self._history: dict[tuple[str, Event], tuple[float, str, int]] = {}
 
-    def admit(self, ensemble: EnsembleRecord, notice: Event, seconds: float, now: str) -> dict[str, Any] | None:
+    def admit(self, ensemble: EnsembleRecord, event: Event, seconds: float, now: str) -> dict[str, Any] | None:
         """Return the Event object to write, or None if it was written recently.
 
         `seconds` is the time on a monotonic clock, and `now` the same time as a Kubernetes timestamp.
         """
-        key = (ensemble.uid, notice)
-        last, first, count = self._said.pop(key, (None, now, 0))
+        key = (ensemble.uid, event)
+        last, first, count = self._history.pop(key, (None, now, 0))
         if last is not None and seconds - last < self._quiet:
-            self._said[key] = (last, first, count)
+            self._history[key] = (last, first, count)
             return None
-        self._said[key] = (seconds, first, count + 1)
-        while len(self._said) > self._most:
-            del self._said[next(iter(self._said))]
-        return _build_event_object(ensemble, notice, now, first, count + 1)
+        self._history[key] = (seconds, first, count + 1)
+        while len(self._history) > self._capacity:
+            del self._history[next(iter(self._history))]
+        return _build_event_object(ensemble, event, now, first, count + 1)
 
 
 def events_for_transitions(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[Event]:
@@ -151,14 +151,14 @@ class StatusReporter:
     def __init__(self, kube: KubeClient, cache: ObjectCache) -> None:
         """Read stored statuses from `cache`, and write new ones through to it."""
         self._kube, self._cache = kube, cache
-        self._journal = EventDeduplicator()
+        self._deduplicator = EventDeduplicator()
         self._conditions: dict[str, dict[str, str]] = {}
 
     def conditions(self) -> Iterable[Mapping[str, str]]:
         """Return, for each ensemble, the status of its conditions by type."""
         return self._conditions.values()
 
-    def forget_all_but(self, uids: set[str]) -> None:
+    def retain(self, uids: set[str]) -> None:
         """Drop the entries of all other ensembles."""
         for uid in self._conditions.keys() - uids:
             del self._conditions[uid]
@@ -175,8 +175,8 @@ class StatusReporter:
         before: dict[str, Any] = json.loads(written)
         now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         after = compute_status(view, before, now)
-        said = after["conditions"]
-        after["conditions"] = [c | {"message": advised(c["reason"], c["message"])} for c in said]
+        text = after["conditions"]
+        after["conditions"] = [c | {"message": advised(c["reason"], c["message"])} for c in text]
         self._conditions[record.uid] = condition_statuses(after)
         if to_canonical_json(after) == written:
             return
@@ -189,17 +189,17 @@ class StatusReporter:
         try:
             result = await self._kube.apply_status(body)
         except KubeError as error:
-            if not error.passing:  # the user would not see the error otherwise
-                await self._tell(record, Event("Warning", "StatusRefused", str(error)), now)
+            if not error.is_transient:  # the user would not see the error otherwise
+                await self._emit(record, Event("Warning", "StatusRefused", str(error)), now)
             raise
         if result is None:
             return
         self._cache.observe(ENSEMBLES, result)
-        for notice in events_for_transitions(before, after):
-            await self._tell(record, notice, now)
+        for event in events_for_transitions(before, after):
+            await self._emit(record, event, now)
 
-    async def _tell(self, record: EnsembleRecord, notice: Event, now: str) -> None:
-        event = self._journal.admit(record, notice, time.monotonic(), now)
-        if event is not None:
+    async def _emit(self, record: EnsembleRecord, event: Event, now: str) -> None:
+        body = self._deduplicator.admit(record, event, time.monotonic(), now)
+        if body is not None:
             with contextlib.suppress(KubeError):  # Events are best-effort
-                await self._kube.apply(event)
+                await self._kube.apply(body)

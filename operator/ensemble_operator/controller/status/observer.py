@@ -48,7 +48,7 @@ class StageRatioTracker:
         """By ensemble, the rows per stage since the last estimate."""
         self._known: dict[str, StageRatios] = {}
 
-    def count(self, ensemble: str, pod: str, rows: Sequence[int]) -> bool:
+    def record(self, ensemble: str, pod: str, rows: Sequence[int]) -> bool:
         """Record a pod's cumulative row count per stage, and return whether the ensemble's ratios changed."""
         now, before = tuple(rows), self._last.get(pod)
         self._last[pod] = now
@@ -58,9 +58,9 @@ class StageRatioTracker:
         window = window if len(window) == len(now) else [0] * len(now)
         window = [sum(parts) for parts in zip(window, now, (-b for b in before), strict=True)]
         self._window[ensemble] = window
-        return len(window) > 1 and window[0] >= MIN_ROWS and self._look(ensemble, window)
+        return len(window) > 1 and window[0] >= MIN_ROWS and self._estimate(ensemble, window)
 
-    def _look(self, ensemble: str, window: Sequence[int]) -> bool:
+    def _estimate(self, ensemble: str, window: Sequence[int]) -> bool:
         # In-flight rows can skew the counts, so force the ratios to be non-increasing.
         seen, least = list[float](), 1.0
         for rows in window:
@@ -70,18 +70,18 @@ class StageRatioTracker:
         known = self._known.get(ensemble)
         if known is not None and not have_ratios_drifted(known, seen, window[0]):
             return False
-        self._known[ensemble] = tuple(round(share, _RATIO_DIGITS) for share in seen)
+        self._known[ensemble] = tuple(round(ratio, _RATIO_DIGITS) for ratio in seen)
         return True
 
-    def of(self, ensemble: str) -> StageRatios:
+    def get(self, ensemble: str) -> StageRatios:
         """Return the ratios to plan with. They are empty until enough rows were counted."""
         return self._known.get(ensemble, ())
 
-    def forget_all_but(self, ensembles: Collection[str], pods: Collection[str]) -> None:
+    def retain(self, ensembles: Collection[str], pods: Collection[str]) -> None:
         """Drop the entries of all other ensembles and pods."""
-        for memory, alive in ((self._last, pods), (self._window, ensembles), (self._known, ensembles)):
-            for uid in [uid for uid in memory if uid not in alive]:
-                del memory[uid]
+        for table, alive in ((self._last, pods), (self._window, ensembles), (self._known, ensembles)):
+            for uid in [uid for uid in table if uid not in alive]:
+                del table[uid]
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,13 +103,13 @@ class PodSample:
 class PodObserver:
     """Polls all ready pods periodically."""
 
-    def __init__(self, cache: ObjectCache, tell: Callable[[str, RuntimeStats], None], port: int = PORT) -> None:
+    def __init__(self, cache: ObjectCache, publish: Callable[[str, RuntimeStats], None], port: int = PORT) -> None:
         """Poll pods on `port`, and pass each ensemble's UID and statistics to `publish`."""
-        self._cache, self._tell, self._port = cache, tell, port
+        self._cache, self._publish, self._port = cache, publish, port
         self._backoff = Backoff(_INITIAL_BACKOFF, _MAX_BACKOFF)
-        self._sights: dict[str, PodSample] = {}
-        self._shares = StageRatioTracker()
-        self._told: set[str] = set()
+        self._samples: dict[str, PodSample] = {}
+        self._ratios = StageRatioTracker()
+        self._published: set[str] = set()
         """The ensembles whose statistics the last poll published."""
 
     async def run(self) -> None:
@@ -118,9 +118,9 @@ class PodObserver:
         async with aiohttp.ClientSession(timeout=timeout) as session:
             while True:
                 await asyncio.sleep(_PERIOD_SECONDS)
-                await self.ask_all(session)
+                await self.poll_all(session)
 
-    async def ask_all(self, session: aiohttp.ClientSession) -> None:
+    async def poll_all(self, session: aiohttp.ClientSession) -> None:
         """Poll each ready pod once, and publish the results."""
         pods = {
             name: record.own
@@ -128,32 +128,32 @@ class PodObserver:
             if record.own is not None and _is_serving(record.own)
         }
         now = time.monotonic()
-        self._backoff.look(now)
+        self._backoff.advance(now)
         free = asyncio.Semaphore(_MAX_CONCURRENT)
 
         async def one(name: str, pod: ManagedPod) -> None:
             async with free:
-                await self._ask(session, name, pod)
+                await self._poll(session, name, pod)
 
-        await asyncio.gather(*(one(n, p) for n, p in pods.items() if not self._backoff.waits(p.uid, now)))
+        await asyncio.gather(*(one(n, p) for n, p in pods.items() if not self._backoff.is_waiting(p.uid, now)))
         alive = {pod.uid for pod in pods.values()}
-        for uid in self._sights.keys() - alive:
-            del self._sights[uid]
+        for uid in self._samples.keys() - alive:
+            del self._samples[uid]
         by_owner: dict[str, list[tuple[ManagedPod, PodSample]]] = defaultdict(list)
         for pod in pods.values():
-            if pod.owner is not None and pod.uid in self._sights:
-                by_owner[pod.owner].append((pod, self._sights[pod.uid]))
-        self._shares.forget_all_but({pod.owner for pod in pods.values() if pod.owner is not None}, alive)
-        for owner in self._told - by_owner.keys():
-            self._tell(owner, RuntimeStats())
-        for owner, sights in by_owner.items():
-            self._tell(owner, replace(aggregate_samples(sights), reached=self._shares.of(owner)))
-        self._told = set(by_owner)
+            if pod.owner is not None and pod.uid in self._samples:
+                by_owner[pod.owner].append((pod, self._samples[pod.uid]))
+        self._ratios.retain({pod.owner for pod in pods.values() if pod.owner is not None}, alive)
+        for owner in self._published - by_owner.keys():
+            self._publish(owner, RuntimeStats())
+        for owner, samples in by_owner.items():
+            self._publish(owner, replace(aggregate_samples(samples), reached=self._ratios.get(owner)))
+        self._published = set(by_owner)
 
-    async def _ask(self, session: aiohttp.ClientSession, name: str, pod: ManagedPod) -> None:
+    async def _poll(self, session: aiohttp.ClientSession, name: str, pod: ManagedPod) -> None:
         host = f"[{pod.address}]" if ":" in pod.address else pod.address
         root = f"http://{host}:{pod.labels.get(labels.METRICS_PORT, self._port)}/v2"
-        before = self._sights.get(pod.uid)
+        before = self._samples.get(pod.uid)
         try:
             if before is None:
                 uuids = {
@@ -168,28 +168,28 @@ class PodObserver:
             stages = [int(one["inference_count"]) for entry in stats["model_stats"] for one in entry.get("stages", ())]
             drifted = any((entry.get("cascade") or {}).get("widened") for entry in stats["model_stats"])
         except (aiohttp.ClientError, TimeoutError, ValueError, LookupError, TypeError, AttributeError) as error:
-            self._backoff.failed(pod.uid, str(error), time.monotonic())
+            self._backoff.record_failure(pod.uid, str(error), time.monotonic())
             if before is not None:
-                self._sights[pod.uid] = replace(before, rate=None)
+                self._samples[pod.uid] = replace(before, rate=None)
             logger.debug("status request to pod %s failed: %r", name, error)
             return
-        self._backoff.worked(pod.uid)
-        if stages and pod.owner is not None and self._shares.count(pod.owner, pod.uid, stages):
-            shares = ", ".join(f"{share:.1%}" for share in self._shares.of(pod.owner))
-            logger.info("plans of %s count on these parts of the rows at its stages: %s", model, shares)
+        self._backoff.reset(pod.uid)
+        if stages and pod.owner is not None and self._ratios.record(pod.owner, pod.uid, stages):
+            ratios = ", ".join(f"{ratio:.1%}" for ratio in self._ratios.get(pod.owner))
+            logger.info("plans of %s count on these parts of the rows at its stages: %s", model, ratios)
         moment = time.monotonic()
         grown = before is not None and head and moment > before.moment and rows >= before.rows
         rate = (rows - before.rows) / (moment - before.moment) if before is not None and grown else None
-        self._sights[pod.uid] = PodSample(name, uuids, rows, moment, rate, drifted)
+        self._samples[pod.uid] = PodSample(name, uuids, rows, moment, rate, drifted)
 
 
-def aggregate_samples(sights: Iterable[tuple[ManagedPod, PodSample]]) -> RuntimeStats:
+def aggregate_samples(samples: Iterable[tuple[ManagedPod, PodSample]]) -> RuntimeStats:
     """Combine the samples of an ensemble's pods. The rate is rounded, because each change causes a status write."""
-    found = list(sights)
-    uuids = {(sight.pod, slot): uuid for _, sight in found for slot, uuid in sight.uuids.items()}
-    rates = [sight.rate for _, sight in found if sight.rate is not None]
+    found = list(samples)
+    uuids = {(sample.pod, slot): uuid for _, sample in found for slot, uuid in sample.uuids.items()}
+    rates = [sample.rate for _, sample in found if sample.rate is not None]
     rate = float(f"{sum(rates):.{_RATE_DIGITS}g}") if rates else None
-    return RuntimeStats(uuids, rate, drifted=any(sight.drifted for _, sight in found))
+    return RuntimeStats(uuids, rate, drifted=any(sample.drifted for _, sample in found))
 
 
 def _is_serving(pod: ManagedPod) -> bool:
@@ -197,6 +197,6 @@ def _is_serving(pod: ManagedPod) -> bool:
 
 
 async def _get_json(session: aiohttp.ClientSession, url: str) -> Any:
-    async with session.get(url) as answer:
-        answer.raise_for_status()
-        return await answer.json(content_type=None)
+    async with session.get(url) as response:
+        response.raise_for_status()
+        return await response.json(content_type=None)
