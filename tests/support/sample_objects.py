@@ -1,4 +1,4 @@
-"""Kubernetes objects as the controller's tests write them: nodes with GPUs, ensembles, profiles, node pools."""
+"""Kubernetes objects for the controller's tests: GPU nodes, ensembles, profiles and node pools."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ def pool(name: str = "a100", type_: str = A100, count: int = 1, **fields: Any) -
     } | fields
 
 
-def stamped(kind: str, name: str, **rest: Any) -> Body:
+def make_object(kind: str, name: str, **rest: Any) -> Body:
     metadata = {"name": name, "namespace": "n", "uid": f"uid-{name}", "resourceVersion": "1", "generation": 1}
     return {"kind": kind, "metadata": metadata | {"creationTimestamp": "2026-01-01T00:00:00Z"}, **rest}
 
 
 def node(name: str, type_: str = A100, gpus: int = 1, memory: int = 40960, **labels: str) -> Body:
     told = {"nvidia.com/gpu.product": type_, "nvidia.com/gpu.memory": str(memory)} if gpus else {}
-    body = stamped("Node", name)
+    body = make_object("Node", name)
     body["metadata"]["labels"] = {**told, **labels}
     allocatable = {"cpu": "8", "memory": "64Gi", **({"nvidia.com/gpu": str(gpus)} if gpus else {})}
     return body | {"status": {"allocatable": allocatable, "conditions": [{"type": "Ready", "status": "True"}]}}
@@ -57,12 +57,12 @@ def ensemble(name: str = "digits", members: str = "a", **spec: Any) -> Body:
         "outputs": [{"name": "y", **tensor}],
         "devices": {"kinds": ["GPU"]},
     }
-    return stamped("InferenceEnsemble", name, spec=whole | spec)
+    return make_object("InferenceEnsemble", name, spec=whole | spec)
 
 
 def profile(type_: str = A100, memory_mib: int = 1024) -> Body:
     points = [{"batchSize": size, "seconds": 0.01, "memoryMib": memory_mib} for size in (1, 8)]
-    body = stamped("ModelProfile", type_, apiVersion="ensembles.dev/v1alpha1")
+    body = make_object("ModelProfile", type_, apiVersion="ensembles.dev/v1alpha1")
     body["metadata"]["name"] = type_.lower()
     return body | {"spec": {"model": {"sha256": "a" * 64}, "deviceType": type_, "points": points}}
 

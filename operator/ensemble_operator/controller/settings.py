@@ -87,7 +87,7 @@ class Settings(BaseModel):
     dra_drivers: Json[dict[str, DriverSchema]] = Field(
         {},
         description=(
-            "DRA drivers that publish GPUs besides gpu.nvidia.com, in JSON: each driver's names for the attributes uuid, "
+            "DRA drivers that publish GPUs besides gpu.nvidia.com, in JSON: their names for the attributes uuid, "
             'product, kind and profile and the capacity memory, e.g. {"gpu.example.com": {"product": "model"}}.'
         ),
     )

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from ensemble_operator.controller.backoff import Backoff
 
 
-def test_pauses_grow_until_something_works():
+def test_delay_doubles_until_reset():
     backoff = Backoff(initial=1, maximum=4)
     ends = []
     for _ in range(4):
@@ -19,7 +19,7 @@ def test_pauses_grow_until_something_works():
     assert backoff.next_due() == 201
 
 
-def test_a_pause_that_is_over_is_told_once():
+def test_expired_delay_is_due_only_once():
     backoff = Backoff(initial=1)
     backoff.record_failure("x", "no", 10)
 
@@ -29,7 +29,7 @@ def test_a_pause_that_is_over_is_told_once():
 
 
 @given(st.lists(st.tuples(st.sampled_from("ab"), st.floats(0, 100)), min_size=1))
-def test_what_fails_waits_for_at_most_the_longest_pause(failures):
+def test_delay_never_exceeds_the_maximum(failures):
     backoff = Backoff(initial=1, maximum=8)
     for key, moment in sorted(failures, key=lambda f: f[1]):
         backoff.record_failure(key, "no", moment)

@@ -526,7 +526,7 @@ def _estimate_need(request: DeviceRequest, kinds: set[DeviceClass]) -> tuple[int
     size = sufficient[0] if sufficient else least[0]
     free: list[int] = []
     for need in least:
-        at = next((i for i, room in enumerate(free) if room >= need), None)
+        at = next((i for i, space in enumerate(free) if space >= need), None)
         if at is None:
             free.append(size - need)
         else:

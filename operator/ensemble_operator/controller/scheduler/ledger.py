@@ -348,8 +348,8 @@ class Ledger:
             if kind.kind is DeviceKind.CPU:
                 held = self._cpu_names[node]
                 own, cores = self.nodes[node], constraints.cores_per_device
-                room = {"free_millis": count * cores * MILLIS, "free_bytes": count * kind.memory_bytes}
-                drawn += build_cpu_devices(own, cores, **room, held=held, limit=count)
+                space = {"free_millis": count * cores * MILLIS, "free_bytes": count * kind.memory_bytes}
+                drawn += build_cpu_devices(own, cores, **space, held=held, limit=count)
             else:
                 alike = (device for device in self._gpus[node].values() if device_class(device) == kind)
                 drawn += sorted(alike, key=lambda device: _natural_sort_key(device.name))[:count]

@@ -1,0 +1,110 @@
+import asyncio
+import importlib
+import os
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from ensemble_operator.controller.decision import ClusterState, Decision
+from ensemble_operator.controller.planning_process import (
+    DecisionError,
+    Delta,
+    PlanningProcess,
+    apply_delta,
+    compute_delta,
+    diff_fields,
+    patch_fields,
+)
+
+MAPPINGS = st.dictionaries(st.integers(0, 5), st.text(max_size=2), max_size=6)
+
+
+@given(st.lists(MAPPINGS, max_size=5))
+def test_applying_deltas_reproduces_the_mapping(states):
+    mirror, before = {}, {}
+    for state in states:
+        apply_delta(mirror, compute_delta(before, state))
+        before = state
+        assert mirror == state
+
+
+@given(MAPPINGS)
+def test_unchanged_mapping_has_an_empty_delta(state):
+    assert not compute_delta(state, dict(state)).changed
+
+
+def test_only_changed_entries_are_sent_and_others_keep_their_identity():
+    before = ClusterState(reached={"a": (1.0, 0.5), "b": (1.0,)}, rejections={("a", "node"): "full"})
+    now = ClusterState(reached={"a": (1.0, 0.5), "c": (1.0,)}, rejections=dict(before.rejections), pool_shapes="{}")
+
+    changes = diff_fields(before, now)
+    patched = patch_fields(before, changes)
+
+    assert changes == {"reached": Delta({"c": (1.0,)}, ("b",)), "pool_shapes": "{}"}
+    assert patched == now and patched.reached["a"] is before.reached["a"]
+    assert "b" in before.reached
+
+
+@pytest.fixture
+def deciders(monkeypatch):
+    """Return a module of stand-in schedulers that the child process can import."""
+    monkeypatch.syspath_prepend(Path(__file__).parents[2])
+    return importlib.import_module("support.sample_deciders")
+
+
+def test_child_process_sees_the_full_state(deciders):
+    async def scenario():
+        worker = PlanningProcess(deciders.echo_failures)
+        try:
+            for names in ("ab", "ac"):
+                state = ClusterState(profiling_failures={("n", name): name for name in names})
+                expected = {("n", name): Decision(waiting=2 * name) for name in names}
+                assert (await worker.decide(state, 10)).ensembles == expected
+        finally:
+            worker.close()
+
+    asyncio.run(scenario())
+
+
+def test_close_kills_the_child_process(deciders):
+    async def scenario():
+        worker = PlanningProcess(deciders.report_pid)
+        pid = int((await worker.decide(ClusterState(), 10)).overview.notes[0])
+        assert pid != os.getpid()
+        worker.close()
+        with pytest.raises(ProcessLookupError):
+            os.kill(pid, 0)
+
+    asyncio.run(scenario())
+
+
+def test_next_call_succeeds_after_an_error_or_exit(deciders):
+    async def scenario():
+        for failure in ("raise", "exit"):
+            worker = PlanningProcess(deciders.fail_on_request)
+            try:
+                with pytest.raises(DecisionError):
+                    await worker.decide(ClusterState(pool_shapes=failure), 10)
+                assert (await worker.decide(ClusterState(), 10)).overview.notes == ("alive",)
+            finally:
+                worker.close()
+
+    asyncio.run(scenario())
+
+
+def test_event_loop_runs_during_planning(deciders):
+    async def scenario():
+        worker = PlanningProcess(deciders.plan_slowly)
+        try:
+            planning = asyncio.create_task(worker.decide(ClusterState(), 10))
+            turns = 0
+            while not planning.done():
+                await asyncio.sleep(0.01)
+                turns += 1
+            assert turns > 5
+        finally:
+            worker.close()
+
+    asyncio.run(scenario())

@@ -1,0 +1,219 @@
+"""The reconciler with the real scheduler, against an in-memory API server."""
+
+import asyncio
+import time
+from collections import Counter
+
+import pytest
+
+from ensemble_operator.controller.kube.cache import ObjectCache
+from ensemble_operator.controller.kube.client import KubeError, Listing
+from ensemble_operator.controller.kube.resources import ENSEMBLES, NODES, PODS, PROFILES
+from ensemble_operator.controller.metrics import Metrics
+from ensemble_operator.controller.reconciler import Reconciler
+from ensemble_operator.controller.scheduler.cycle import Scheduler
+from ensemble_operator.controller.settings import Settings
+from ensemble_operator.controller.status.conditions import RuntimeStats
+from ensemble_runtime.util.termination_message import pack
+
+A100 = "NVIDIA-A100-SXM4-40GB"
+DIGEST = "a" * 64
+READY = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
+SOURCES = dict.fromkeys((ENSEMBLES, NODES, PODS, PROFILES), "")
+
+
+class Cluster:
+    """Stores applied objects, and fails each verb and kind in `refuses` with its status."""
+
+    def __init__(self, *bodies):
+        self.version, self.refuses, self.requests, self.objects = 0, {}, Counter(), {}
+        for body in bodies:
+            self.store(body)
+
+    def store(self, body):
+        self.version += 1
+        meta = body["metadata"] | {"resourceVersion": str(self.version)}
+        meta = {"uid": meta["name"], "generation": 1, "creationTimestamp": "2026-01-01T00:00:00Z"} | meta
+        key = body["kind"], meta["name"]
+        self.objects[key] = {"spec": {}} | self.objects.get(key, {}) | body | {"metadata": meta}
+        return self.objects[key]
+
+    def record_request(self, verb, kind):
+        self.requests[verb, kind] += 1
+        if (verb, kind) in self.refuses:
+            raise KubeError(f"{verb} {kind}: refused", self.refuses[verb, kind])
+
+    async def list(self, resource, **_):
+        self.record_request("list", resource.kind)
+        return Listing(tuple(b for (kind, _), b in self.objects.items() if kind == resource.kind), self.version)
+
+    async def find_by_name(self, *_):
+        return None
+
+    async def apply(self, body):
+        self.record_request("apply", body["kind"])
+        return self.store(body)
+
+    async def apply_status(self, body):
+        self.record_request("status", body["kind"])
+        return self.store(body)
+
+    async def delete(self, resource, namespace, name, uid, **_):
+        self.record_request("delete", resource.kind)
+        self.objects.pop((resource.kind, name), None)
+
+
+class InProcessScheduler:
+    """Runs the scheduler in this process."""
+
+    def __init__(self):
+        self.scheduler = Scheduler(600 * 2**20, {})
+
+    async def decide(self, state, seconds):
+        return self.scheduler(state, time.monotonic() + seconds)
+
+
+def member(digest=DIGEST):
+    model = {"uri": "https://m/a.onnx", "format": "ONNX", "sha256": digest}
+    return {"name": "a", "model": model, "batchSizes": [1]}
+
+
+def ensemble():
+    tensor = {"datatype": "FP32", "shape": [4]}
+    ports = {"inputs": [{"name": "x", **tensor}], "outputs": [{"name": "y", **tensor}]}
+    spec = {"members": [member()], **ports, "devices": {"kinds": ["GPU"]}}
+    return {"kind": "InferenceEnsemble", "metadata": {"name": "digits", "namespace": "n"}, "spec": spec}
+
+
+def node(gpus=1):
+    labels = {"nvidia.com/gpu.product": A100, "nvidia.com/gpu.memory": "40960", "nvidia.com/gpu.count": str(gpus)}
+    allocatable = {"cpu": "32", "memory": "128Gi", "nvidia.com/gpu": str(gpus)}
+    status = {"allocatable": allocatable, "conditions": [{"type": "Ready", "status": "True"}]}
+    return {"kind": "Node", "metadata": {"name": "node", "labels": labels}, "status": status}
+
+
+def profile():
+    points = [{"batchSize": 1, "seconds": 0.01, "memoryMib": 1024}]
+    spec = {"model": {"sha256": DIGEST}, "deviceType": A100, "points": points}
+    meta = {"name": "a", "namespace": "n"}
+    return {"apiVersion": "ensembles.dev/v1alpha1", "kind": "ModelProfile", "metadata": meta, "spec": spec}
+
+
+async def started(cluster):
+    """Return a reconciler after its initial list."""
+    settings = Settings(runtime_image_onnx="onnx", runtime_image_full="full")
+    reconciler = Reconciler(settings, cluster, ObjectCache(), InProcessScheduler(), Metrics(), SOURCES)
+    await reconciler.list_all()
+    return reconciler
+
+
+def test_rejected_status_is_retried_with_backoff(monkeypatch):
+    clock = [1000.0]
+    monkeypatch.setattr(time, "monotonic", lambda: clock[0])
+
+    async def scenario():
+        cluster = Cluster(ensemble(), node(), profile())
+        cluster.refuses["status", "InferenceEnsemble"] = 422
+        reconciler = await started(cluster)
+        for _ in range(200):
+            await reconciler.cycle()
+            clock[0] += 1.0
+        return cluster.requests["status", "InferenceEnsemble"]
+
+    assert 5 <= asyncio.run(scenario()) <= 10
+
+
+@pytest.mark.parametrize("verb", ["apply", "delete"])
+def test_profiling_result_survives_api_errors(verb, monkeypatch):
+    clock = [1000.0]
+    monkeypatch.setattr(time, "monotonic", lambda: clock[0])
+    refused = {"apply": ("apply", "ModelProfile"), "delete": ("delete", "Pod")}[verb]
+
+    async def scenario():
+        cluster = Cluster(ensemble(), node())
+        reconciler = await started(cluster)
+        await reconciler.cycle()
+        ((_, name),) = (key for key in cluster.objects if key[0] == "Pod")
+        point = {"digest": DIGEST, "deviceType": A100, "precision": "FP32", "seconds": 0.01, "memoryBytes": 2**30}
+        ended = {"exitCode": 0, "message": pack([point | {"batchSize": 1}]), "finishedAt": "2026-01-01T00:00:00Z"}
+        container = {"name": "runtime", "state": {"terminated": ended}}
+        status = {"phase": "Succeeded", "containerStatuses": [container]}
+        cluster.store(cluster.objects["Pod", name] | {"status": status})
+        cluster.refuses[refused] = 500
+        await reconciler.list_all()
+        for _ in range(20):
+            await reconciler.cycle()  # must not raise
+            clock[0] += 1.0
+        assert ("Pod", name) in cluster.objects and 1 < cluster.requests[refused] <= 6
+        cluster.refuses.clear()
+        for _ in range(60):
+            await reconciler.cycle()
+            clock[0] += 1.0
+        assert [kind for kind, _ in cluster.objects if kind == "ModelProfile"] and ("Pod", name) not in cluster.objects
+        (served,) = (body for (kind, _), body in cluster.objects.items() if kind == "Pod")
+        assert served["metadata"]["labels"]["app.kubernetes.io/component"] == "shard"
+
+    asyncio.run(scenario())
+
+
+def test_rollout_after_a_rollback_surges():
+    """Pods have old creation timestamps here, so unready ones miss the deadline immediately."""
+
+    async def scenario():
+        cluster = Cluster(ensemble(), node(gpus=2), profile())
+        reconciler = await started(cluster)
+
+        async def pods():
+            for _ in range(5):
+                await reconciler.list_all()
+                await reconciler.cycle()
+            return {name for kind, name in cluster.objects if kind == "Pod"}
+
+        (serving,) = await pods()
+        pod = cluster.objects["Pod", serving]
+        cluster.store(pod | {"spec": pod["spec"] | {"nodeName": "node"}, "status": READY})
+        assert await pods() == {serving}
+        for size, generation in ((65, 2), (66, 3)):
+            changed = ensemble()
+            changed["spec"]["serving"] = {"maxBodyMib": size}
+            changed["metadata"]["generation"] = generation
+            cluster.store(changed)
+            await reconciler.list_all()
+            await reconciler.cycle()
+            assert {serving} < {name for kind, name in cluster.objects if kind == "Pod"}
+            assert await pods() == {serving}, "rolled back"
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("stages", [{"stages": [["a", "b", "c"], ["d"]]}, {}], ids=["written", "open"])
+def test_observed_stage_ratios_replace_the_pods(stages):
+    body = ensemble()
+    body["spec"]["members"] = [member() | {"name": name} for name in "abcd"]
+    body["spec"]["combination"] = {"cascade": {"sameAnswer": "Always"} | stages}
+
+    async def scenario():
+        cluster = Cluster(body, node(gpus=8), profile())
+        reconciler = await started(cluster)
+
+        async def pods():
+            """Reconcile until stable, marking each new pod as ready, and return the pod names."""
+            for _ in range(8):
+                await reconciler.list_all()
+                await reconciler.cycle()
+                for (kind, _), pod in list(cluster.objects.items()):
+                    if kind == "Pod" and "status" not in pod:
+                        cluster.store(pod | {"spec": pod["spec"] | {"nodeName": "node"}, "status": READY})
+            return {name for kind, name in cluster.objects if kind == "Pod"}
+
+        (serving,) = await pods()
+        reconciler.update_stats("digits", RuntimeStats(reached=(1.0, 0.9)))
+        assert await pods() == {serving}, "that is no other plan's worth"
+        reconciler.update_stats("digits", RuntimeStats(reached=(1.0, 0.05)))
+        (replacement,) = await pods()
+        assert replacement != serving
+        assert cluster.objects["Pod", replacement]["metadata"]["annotations"]["ensembles.dev/reached"] == "[1.0,0.05]"
+        reconciler.update_stats("digits", RuntimeStats(rate=10.0, reached=(1.0, 0.05)))
+        assert await pods() == {replacement}
+
+    asyncio.run(scenario())
