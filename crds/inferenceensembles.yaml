@@ -418,16 +418,8 @@ spec:
                         type: string
                     rule:
                       description: For an output, a rule that overrides `combination.rule`; labels are voted on.
-                      enum:
-                      - Mean
-                      - WeightedMean
-                      - SoftVote
-                      - HardVote
-                      - Median
-                      - TrimmedMean
-                      - GeometricMean
-                      - Maximum
-                      - Stacking
+                      maxLength: 63
+                      pattern: ^[A-Za-z][A-Za-z0-9]*$
                       type: string
                     classes:
                       default: []
@@ -512,16 +504,8 @@ spec:
                         type: string
                     rule:
                       description: For an output, a rule that overrides `combination.rule`; labels are voted on.
-                      enum:
-                      - Mean
-                      - WeightedMean
-                      - SoftVote
-                      - HardVote
-                      - Median
-                      - TrimmedMean
-                      - GeometricMean
-                      - Maximum
-                      - Stacking
+                      maxLength: 63
+                      pattern: ^[A-Za-z][A-Za-z0-9]*$
                       type: string
                     classes:
                       default: []

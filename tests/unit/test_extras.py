@@ -22,6 +22,7 @@ MODULES = {
     "opentelemetry-sdk": "opentelemetry",
     "prometheus-client": "prometheus_client",
     "pyyaml": "yaml",
+    "ruamel.yaml": "ruamel",
 }
 """The import names of packages, where they differ from the distribution names."""
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from importlib import import_module
 
 EXTRAS = {
-    "cli": ("kubernetes", "rich", "scipy", "typer", "yaml"),
+    "cli": ("kubernetes", "rich", "ruamel", "scipy", "typer", "yaml"),
     "operator": ("kopf",),
     "grpc": ("grpc", "grpc_reflection"),
     "otel": ("opentelemetry",),
@@ -21,6 +21,7 @@ EXTRAS = {
         "orjson",
         "prometheus_client",
         "pynvml",
+        "urllib3",
         "uvloop",
     ),
     "export": ("onnxscript", "timm", "transformers"),

@@ -65,7 +65,7 @@ def test_every_setting_of_the_operator_is_explained() -> None:
 
 def test_every_metric_is_explained() -> None:
     page = (DOCS / "metrics.md").read_text()
-    source = (ROOT / "runtime" / "ensemble_runtime" / "gateway" / "exposition.py").read_text()
+    source = (ROOT / "runtime" / "ensemble_runtime" / "gateway" / "telemetry" / "prometheus.py").read_text()
     names = set(re.findall(r'"(ensemble_\w+[a-z])"', source)) | {
         f"ensemble_inference_{name}" for name in re.findall(r'(?:_counter|_family)\(\s*"(\w+)"', source)
     }
@@ -94,7 +94,7 @@ def test_every_status_code_is_explained() -> None:
     given = {
         code
         for text in sources
-        for code in re.findall(r"(?:RefusedError\(|_json\(.*, |status: int = )([45]\d\d)\b", text)
+        for code in re.findall(r"(?:RequestError\(|_json\(.*, |status: int = )([45]\d\d)\b", text)
     }
     assert len(given) > 8
     assert given | {"405"} == explained  # aiohttp's own

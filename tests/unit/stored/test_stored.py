@@ -128,7 +128,7 @@ def test_stored_manifest_is_read(release: Path) -> None:
 def test_gpu_and_fusion_costs_of_format_version_1_are_read() -> None:
     folder, digest = Path(__file__).parent / "7f0b1a2", "c" * 64
     point = Point(8, 0.5, 900 * MIB, 0, 0.25, 0.125, 300 * MIB, 0.0625)
-    expected = Profile(digest, "A100", "FP32", (point,), architecture="d" * 64)
+    expected = Profile(digest, "A100", "FP32", (point,), architecture="d" * 16)
     store = ProfileStore(folder / "cache" / "ensembles" / "profiles", "EPYC (25-1-1)", row_bytes=16)
     assert store.load([(digest, "A100", "FP32", None)]).get(digest, "A100", "FP32") == expected
     body = json.loads((folder / "profiles.json").read_text())[2]

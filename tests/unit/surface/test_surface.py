@@ -23,6 +23,8 @@ def describe_break(old: dict[str, Any], new: dict[str, Any]) -> str | None:
             return f"no longer takes {sorted(gone)}"
         if several in new and several not in old:
             return f"takes only {new[several]}"
+    if "enum" in old and "enum" not in new:  # a closed list became open, so only its values were promised
+        old = old | {"maxLength": max(map(len, old["enum"]))}
     for bound, sign in [(bound, 1) for bound in LOWER] + [(bound, -1) for bound in UPPER]:
         if bound in new and (bound not in old or sign * new[bound] > sign * old[bound]):
             return f"has a narrower {bound}: {new[bound]}"
@@ -65,6 +67,8 @@ def test_released_surface_is_not_removed_or_narrowed(snapshot: Path) -> None:
         ({"enum": ["a"]}, {"enum": ["a", "b"]}, False),
         ({"enum": ["a", "b"]}, {"enum": ["a"]}, True),
         ({}, {"enum": ["a"]}, True),
+        ({"enum": ["abc"]}, {"maxLength": 3}, False),
+        ({"enum": ["abc"]}, {"maxLength": 2}, True),
         ({"required": True}, {"required": False}, False),
         ({"required": False}, {"required": True}, True),
         ({"default": 1}, {"default": 2}, True),
