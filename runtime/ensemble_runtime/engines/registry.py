@@ -59,7 +59,8 @@ def optimize_model(
 ) -> Model:
     """Return the fastest equivalent of a member's reference model on its device, which may be the model itself."""
     kind, sizes = ("gpu", _GPU_SIZES) if device.kind is DeviceKind.GPU else ("cpu", _CPU_SIZES)
-    candidates = find_candidates(model, kind, ModelTarget(member, model, path, inputs, outputs, device))
+    target = ModelTarget(member, model, path, inputs, outputs, device)
+    candidates: list[Candidate[Model]] = find_candidates(model, kind, target)
     if not candidates:
         return model
     tolerance = _FP32_TOLERANCE if member.precision.full else _HALF_TOLERANCE

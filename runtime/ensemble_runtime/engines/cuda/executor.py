@@ -15,6 +15,16 @@ from ensemble_runtime.backends.base import Array, Model, Rows
 from ensemble_runtime.engines.batch_adapter import BatchAdapter
 from ensemble_runtime.engines.cuda.memory import DeviceInputs, RequestIds
 
+__all__ = [
+    "BatchExecutor",
+    "FinishBatch",
+    "LaunchBatch",
+    "RequestIds",
+    "SyncExecutor",
+    "ThreadBoundModel",
+    "create_compute_thread",
+]
+
 FinishBatch = Callable[[], NDArray[np.bool_] | None]
 """Waits for a batch and writes its outputs. It returns and raises like `BatchAdapter.compute`."""
 LaunchBatch = Callable[[], FinishBatch]

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial, reduce
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -142,11 +142,11 @@ class GpuFusedModel:
         first, parts = self._members[0], _split_adapter(adapter, len(self._members))
         # One member at a time, because no other thread may use the device during a graph capture.
         executors = [
-            thread.submit(select, *arguments).result()
-            for thread, *arguments in zip(self._threads, self._members, parts, self._models, strict=True)
+            thread.submit(select, member, part, model).result()
+            for thread, member, part, model in zip(self._threads, self._members, parts, self._models, strict=True)
         ]
         reference = _Execution(ConcurrentExecutor(executors, self._threads, adapter))
-        candidates: list[Candidate[Any]] = [
+        candidates: list[Candidate[_Execution]] = [
             Candidate(each.name, partial(build, each), _MAX_TIME_RATIO, each.tolerance) for each in self._candidates
         ]
         create_workload = partial(SyntheticWorkload, inputs, adapter, device_inputs=device_inputs)

@@ -87,7 +87,7 @@ def _as_executor(candidate: Candidate[Any], max_batch_size: int) -> Candidate[Ba
 
     def build() -> BatchExecutor | None:
         model: StreamModel | None = candidate.build()
-        return model and model.create_executor(padded_sizes(max_batch_size))
+        return None if model is None else model.create_executor(padded_sizes(max_batch_size))
 
     return replace(candidate, build=build, close=None)
 
