@@ -1,4 +1,4 @@
-"""Whether the latency model and the simulation tell what the live runtime does: p50 and p99 under Poisson arrivals."""
+"""Compares the latency model and the simulation with the live runtime: p50 and p99 under Poisson arrivals."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from ensemble_runtime.config import Hosting
 ROWS = 4
 LOADS = (0.2, 0.5, 0.8)
 PLAYED = 20_000
-"""Requests of a simulation."""
+"""Number of requests in a simulation."""
 PARTS = (0.5, 0.99)
 
 
 @dataclass(frozen=True)
 class Case:
-    """An ensemble on so many simulated devices."""
+    """An ensemble on a number of simulated devices."""
 
     name: str
     costs: dict[str, Cost]
@@ -37,7 +37,7 @@ class Case:
 
 
 def cases() -> Iterator[Case]:
-    """Alone on its device, together on one, data-parallel, and a mixture."""
+    """The cases: one member per device, a shared device, data-parallel, and a mixture."""
     even = Cost(start=0.008, each=0.0010, memory=2**30)
     quick, slow = Cost(start=0.004, each=0.0005, memory=2**30), Cost(start=0.02, each=0.002, memory=2**30)
     yield Case("1 member on 1 device", {"a": even}, 1)
@@ -48,7 +48,7 @@ def cases() -> Iterator[Case]:
 
 
 def live(effort: Effort) -> Report:
-    """Milliseconds of the model, of the simulation and of the runtime, at several loads."""
+    """Measure the modelled, simulated and real latency in milliseconds at several loads."""
     rows = []
     model_ratios, played_ratios = [], []
     for case in cases():
@@ -85,7 +85,7 @@ def live(effort: Effort) -> Report:
 
 
 def _told(drawn: Pipeline, rate: float, part: float) -> tuple[float, float]:
-    """Seconds by the model and by the simulation."""
+    """Return the modelled and the simulated latency in seconds."""
     played = poisson(drawn, rate=rate, request_rows=ROWS, requests=PLAYED)
     return quantile(drawn, rate=rate, request_rows=ROWS, part=part), played.quantile(part)
 

@@ -17,12 +17,12 @@ SCRIPT = Path(__file__).parent / "load.lua"
 
 
 class FailedRequestsError(RuntimeError):
-    """An answer was missing or no success: a benchmark of errors is none."""
+    """A request failed or got no response, which invalidates the benchmark."""
 
 
 @dataclass(frozen=True)
 class Target:
-    """A URL and the one request that it gets."""
+    """A URL and the request to send to it."""
 
     url: str
     headers: dict[str, str]
@@ -31,16 +31,16 @@ class Target:
 
 @dataclass(frozen=True)
 class Load:
-    """What wrk saw."""
+    """The results of a wrk run."""
 
     per_second: float
-    """Answers a second: all of them over the whole run, or with a warm-up those of the steady state."""
+    """Responses per second over the whole run, or over the steady state if there is a warm-up."""
     p50_ms: float
     p99_ms: float
 
 
 def infer(base: str, model: str, rows: NDArray[np.generic], datatype: str = "FP32") -> Target:
-    """An inference request with one binary input `x`; the answer is asked for in binary too."""
+    """Build an inference request with one binary input `x` and a binary response."""
     head = json.dumps(
         {
             "inputs": [
@@ -59,19 +59,19 @@ def infer(base: str, model: str, rows: NDArray[np.generic], datatype: str = "FP3
 
 
 def wrk(target: Target, connections: int, seconds: float, warm: float = 0, threads: int = 1) -> Load:
-    """Load a server.
+    """Run wrk against a server.
 
     Args:
-        target: Where, and what to send.
-        connections: Each has one request on its way at any time.
-        seconds: Of the run that counts.
-        warm: Seconds before them. Where answers are slow, those that are still on their way at a run's end would
-            weigh; with a warm-up only answers within the counted seconds are counted, which is the steady state.
-        threads: Of the client.
+        target: The URL and the request.
+        connections: Number of connections, each with one request in flight.
+        seconds: Measured duration.
+        warm: Warm-up seconds. With a warm-up, only responses within the measured period count, so slow requests that
+            are in flight at the end do not bias the result.
+        threads: Number of client threads.
 
     Raises:
-        FailedRequestsError: not all were answered.
-        RuntimeError: there is no wrk.
+        FailedRequestsError: A request failed.
+        RuntimeError: wrk is not installed.
     """
     if shutil.which("wrk") is None:
         raise RuntimeError("wrk is not installed; on Debian: apt-get install wrk")
@@ -94,10 +94,10 @@ def wrk(target: Target, connections: int, seconds: float, warm: float = 0, threa
 def throughput(
     target: Target, connections: int, seconds: float, warm: float = 0, threads: int = 1
 ) -> Callable[[], float]:
-    """A measurement of answers a second."""
+    """Return a function that measures responses per second."""
     return lambda: wrk(target, connections, seconds, warm, threads).per_second
 
 
 def latency(target: Target, seconds: float) -> Callable[[], float]:
-    """A measurement of the median milliseconds of a request when there is but one at a time."""
+    """Return a function that measures the median latency in milliseconds at one connection."""
     return lambda: wrk(target, 1, seconds).p50_ms

@@ -1,6 +1,6 @@
-"""Time without service when the node of an ensemble's only copy dies without a word, and another has room.
+"""Measures the downtime when the node of an ensemble's only replica dies and another node has capacity.
 
-Brings up a cluster of real nodes: needs root on Linux and what `make test-e2e` needs.
+It starts a cluster of real nodes, so it needs root on Linux and the prerequisites of `make test-e2e`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from support.testbed.served import Served
 
 
 def benchmark(effort: Effort) -> Report:
-    """Kill the node that serves, again and again."""
+    """Repeatedly kill the serving node."""
     rounds = []
     programs = binaries.provide(enclosure.PROGRAMS, progress)
     with (
@@ -58,7 +58,7 @@ def benchmark(effort: Effort) -> Report:
 
 
 def lost(machines: Machines, only: Served) -> tuple[float, float]:
-    """Seconds from the last answer before the node was killed until it is known to be away, and to the next answer."""
+    """Return the seconds from the last response until the loss is detected, and until the next response."""
     only.has(1)
     (pod,) = only.pods()
     node = machines.nodes[pod["spec"]["nodeName"]]

@@ -1,4 +1,4 @@
-"""What each further CPU cell costs in memory beyond its model, and whether an all-ONNX runtime does without torch."""
+"""Measures the memory overhead of each extra CPU cell, and checks that an all-ONNX runtime does not load torch."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ TARGET_MIB = 60
 
 
 def memory(effort: Effort) -> Report:
-    """Compare a runtime of one cell with one of nine, after both have worked."""
+    """Compare runtimes with one and nine cells after both have served requests."""
     rows = []
     for name, make in (("TorchScript", tiny_torch), ("ONNX", tiny_onnx)):
         few, _ = _measure(make, FEW, effort)
@@ -45,7 +45,7 @@ def memory(effort: Effort) -> Report:
 
 
 def _measure(make: Callable[[Path, int], list[Path]], cells: int, effort: Effort) -> tuple[float, set[str]]:
-    """Bytes of a loaded runtime beyond its models, and the model libraries that any of its processes has mapped."""
+    """Return a runtime's memory in bytes, excluding its models, and the model libraries that it has mapped."""
     with tempfile.TemporaryDirectory() as folder:
         paths = make(Path(folder), cells)
         config = dealt_out("tiny", paths, TINY_INPUT, Hosting.PER_CELL)
@@ -59,7 +59,7 @@ def _measure(make: Callable[[Path, int], list[Path]], cells: int, effort: Effort
 
 
 def _processes(parent: int) -> list[Path]:
-    """A process and all that descend from it."""
+    """Return a process and its descendants."""
     found = [Path("/proc") / str(parent)]
     for thread in (found[0] / "task").iterdir():
         for child in (thread / "children").read_text().split():
@@ -68,7 +68,7 @@ def _processes(parent: int) -> list[Path]:
 
 
 def _proportional_set_size(process: Path) -> int:
-    """Bytes, each shared page divided by the processes that share it."""
+    """Return the proportional set size in bytes."""
     found = re.search(r"^Pss:\s+(\d+) kB", (process / "smaps_rollup").read_text(), re.MULTILINE)
     assert found is not None
     return int(found[1]) * 1024

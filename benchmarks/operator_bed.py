@@ -1,4 +1,4 @@
-"""The bed of the operator's benchmarks: a real control plane with KWOK nodes, and what its audit log tells of times."""
+"""Test bed for the operator's benchmarks: a real control plane with KWOK nodes, timed through its audit log."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MODELS = tuple(f"model-{i:02}" for i in range(20))
 
 @contextmanager
 def bed(nodes: int) -> Iterator[tuple[Kwok, Space]]:
-    """A control plane with so many nodes of eight GPUs, and a namespace with the profiles of all models."""
+    """Start a control plane with nodes of eight GPUs each, and a namespace with the profiles of all models."""
     programs = provide((*CONTROL_PLANE, "kwok"), print)
     with (
         tempfile.TemporaryDirectory() as folder,
@@ -41,19 +41,19 @@ def bed(nodes: int) -> Iterator[tuple[Kwok, Space]]:
 
 
 def members(i: int) -> dict[str, float]:
-    """Two of the models, by weight: 190 pairs, each a question of its own to the planner."""
+    """Two of the models, by weight: 190 pairs, each a distinct planning problem."""
     pairs = tuple(combinations(MODELS, 2))
     return dict.fromkeys(pairs[i % len(pairs)], 1.0)
 
 
 def moments(plane: ControlPlane, resource: str, code: int, since: int) -> dict[str, float]:
-    """When objects were made: name -> seconds, by the API server's own clock as it answered.
+    """Return each object's creation time in seconds by name, as the API server logged it.
 
     Args:
         plane: The control plane.
-        resource: Plural.
-        code: Of the answer that counts, e.g. 201.
-        since: A mark of the audit log.
+        resource: Plural resource name.
+        code: The response status to count, e.g. 201.
+        since: Position in the audit log to start from.
     """
     found: dict[str, float] = {}
     with (plane.folder / "audit.log").open("rb") as log:

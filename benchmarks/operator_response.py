@@ -1,4 +1,4 @@
-"""From an applied ensemble to its pods, with 200 ensembles there; and the requests that one ensemble's life takes."""
+"""Measures the time from applying an ensemble to its pods among 200 ensembles, and API requests per lifecycle."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from support.testbed.processes import wait_for
 THERE, FRESH, NODES = 200, 100, 80
 SECONDS = 2.0
 LIFE = 60
-"""Most requests that are not watches in one ensemble's life."""
+"""Maximum API requests, excluding watches, in one ensemble's lifecycle."""
 
 
 def benchmark(effort: Effort) -> Report:
@@ -56,7 +56,7 @@ def benchmark(effort: Effort) -> Report:
 
 
 def life(space: Space, operator: Operator) -> int:
-    """The operator's requests from an ensemble's making to its end; those of this program are not among them."""
+    """Count the operator's API requests from an ensemble's creation to its deletion."""
     before = asked(operator)
     space.apply("life", members(0))
     space.wait("life")
@@ -71,7 +71,7 @@ def life(space: Space, operator: Operator) -> int:
 
 
 def asked(operator: Operator) -> float:
-    """Requests so far, without those for its Lease: these depend on the time alone."""
+    """Count the requests so far, excluding Lease renewals, which depend only on time."""
     name = "ensembles_operator_api_requests_total"
     return sum(n for key, n in operator.metrics().items() if key.startswith(name) and 'kind="Lease"' not in key)
 

@@ -1,4 +1,4 @@
-"""1,000 ensembles on 1,000 nodes: a full resync, memory, and what an operator at rest costs."""
+"""Measures a full resync, memory and idle cost of the operator with 1,000 ensembles on 1,000 nodes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ REST_SECONDS = 60.0
 
 
 def benchmark(effort: Effort) -> Report:
-    """Bring all up, start the operator anew, and watch it at rest."""
+    """Start all ensembles, restart the operator, and observe it while idle."""
     with bed(COUNT) as (kwok, space), Operator(kwok.plane) as operator:
         began = time.monotonic()
         with ThreadPoolExecutor(8) as pool:
@@ -58,7 +58,7 @@ def benchmark(effort: Effort) -> Report:
 
 
 def ready(space: Space) -> int:
-    """Ensembles that serve. A pod that KWOK leaves unready, as it does with some of a thousand, gets another try."""
+    """Count the serving ensembles. Pods that KWOK leaves unready, as happens at this scale, are retried."""
     for pod in space.pods():
         seen = {c["type"]: c["status"] for c in pod["status"].get("conditions", ())}
         if pod["status"].get("phase") == "Running" and seen.get("Ready") == "False":
@@ -75,28 +75,28 @@ def tree(operator: Operator) -> list[psutil.Process]:
 
 
 def resident(operator: Operator) -> float:
-    """Memory of all its processes, MiB; pages that they share count once."""
+    """Return the memory of all its processes in MiB; shared pages count once."""
     return sum(process.memory_full_info().pss for process in tree(operator)) / 2**20
 
 
 def processor(operator: Operator) -> float:
-    """Seconds of processor time so far."""
+    """Return the CPU seconds so far."""
     return sum(sum(process.cpu_times()[:2]) for process in tree(operator))
 
 
 def writes(plane: ControlPlane, since: int) -> Counter[str]:
-    """Writes by what was written, the operator's and KWOK's; the leases are the nodes' own, which KWOK renews."""
+    """Count the operator's and KWOK's writes by resource; the leases are node leases, which KWOK renews."""
     made = (r for r in plane.requests(ADMIN, since) if r.verb not in ("get", "list", "watch"))
     return Counter(f"{r.verb} {r.resource}" for r in made if r.resource != "leases")
 
 
 def told(counts: Counter[str]) -> str:
-    """How many in all, and of what."""
+    """Format the total and the breakdown."""
     return ", ".join((str(counts.total()), *(f"{what} {count}" for what, count in counts.most_common())))
 
 
 def verdict(value: float, limit: float, unit: str) -> str:
-    """What was asked, and whether it is so."""
+    """Format a target and whether it is met."""
     return f"at most {limit:g} {unit}".strip() + (": met" if value <= limit else ": missed")
 
 

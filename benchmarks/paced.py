@@ -1,4 +1,4 @@
-"""Requests that arrive at random at a given rate, whether or not the server keeps up."""
+"""Open-loop load: requests arrive at random at a given rate, whether or not the server keeps up."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _CONNECTIONS = 256
 
 
 async def latencies(target: Target, per_second: float, seconds: float) -> list[float]:
-    """Seconds of each request of a Poisson stream; a request's time starts when it was due, not when it was sent."""
+    """Return each request's latency in seconds under Poisson arrivals, measured from its scheduled time."""
     random = np.random.default_rng(1)
     due = np.cumsum(random.exponential(1 / per_second, int(per_second * seconds)))
     found: list[float] = []

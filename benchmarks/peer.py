@@ -1,4 +1,4 @@
-"""Starts mosec, the quickest of the other servers, as a yardstick."""
+"""Starts mosec, the fastest of the other servers, as a baseline."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ LOCK = Path(__file__).parents[1] / "requirements" / "bench-gpu.lock"
 
 @contextlib.contextmanager
 def peer(paths: Sequence[Path], rows: NDArray[np.float32], batch: int) -> Iterator[Target]:
-    """Serve TorchScript members with a process on each core, all members in each; yields the request for some rows.
+    """Serve TorchScript members with one process per core, each with all members; yield the request for the rows.
 
-    Bodies are bare numbers both ways: the least that it can be asked to decode.
+    Request and response bodies are raw numbers, which minimises mosec's decoding work.
 
     Args:
         paths: The members' files.
-        rows: Of the request.
-        batch: Most requests that it computes together.
+        rows: The request's rows.
+        batch: Maximum requests per batch.
     """
     with tempfile.TemporaryDirectory() as folder:
         pinned = re.findall(r"^(?:defspec|mosec|msgspec|offapi)==[\w.]+", LOCK.read_text(), re.MULTILINE)
@@ -38,7 +38,7 @@ def peer(paths: Sequence[Path], rows: NDArray[np.float32], batch: int) -> Iterat
         subprocess.run([*install, "--target", folder, *pinned], check=True)
         port = free_port()
         environment = {
-            # mosec looks for its own program where packages of a user are.
+            # mosec searches for its executable in the user's package directory.
             "PYTHONPATH": folder, "PYTHONUSERBASE": folder, "OMP_NUM_THREADS": "1",
             "MODELS": os.pathsep.join(map(str, paths)), "BATCH": str(batch), "PROCESSES": str(len(cores())),
         }  # fmt: skip

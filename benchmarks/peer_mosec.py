@@ -1,4 +1,4 @@
-"""A side of peer.py: TorchScript members in mosec, set by MODELS, BATCH and PROCESSES in the environment."""
+"""The mosec server for peer.py, configured by the environment variables MODELS, BATCH and PROCESSES."""
 
 import os
 
@@ -24,11 +24,11 @@ class Ensemble(Worker):
         return data
 
     def serialize(self, data: bytes) -> bytes:
-        """As it is."""
+        """Return the bytes unchanged."""
         return data
 
     def forward(self, data: list[bytes] | bytes) -> list[bytes] | bytes:
-        """Answer a batch of requests as one, or a single one."""
+        """Predict a batch of requests, or a single one."""
         bodies = data if isinstance(data, list) else [data]
         parts = [np.frombuffer(body, np.float32).reshape(-1, 784) for body in bodies]
         rows = torch.from_numpy(parts[0] if len(parts) == 1 else np.concatenate(parts))

@@ -19,7 +19,7 @@ from ensemble_runtime.config import Listen, RuntimeConfig
 
 @contextmanager
 def fresh_profiles() -> Iterator[Path]:
-    """A folder in which profiles are measured anew, for all that is planned meanwhile."""
+    """Use an empty profile cache for everything that is planned in this context."""
     before = environ.get("XDG_CACHE_HOME")
     with TemporaryDirectory() as folder:
         environ["XDG_CACHE_HOME"] = folder
@@ -35,7 +35,7 @@ def fresh_profiles() -> Iterator[Path]:
 def planned(
     name: str, paths: Sequence[Path], shape: Sequence[int], batches: Sequence[int], *, fuse: bool = True
 ) -> RuntimeConfig:
-    """Members that take `x` and give the probabilities of ten classes; `fuse`: whether folds may be one."""
+    """Plan members with input `x` and ten class probabilities as output; `fuse` allows fusing them."""
     kind = "ONNX" if paths[0].suffix == ".onnx" else "TorchScript"
     members = [
         {"name": path.stem, "model": {"uri": path.as_uri(), "format": kind}, "fuse": fuse, "batchSizes": list(batches)}

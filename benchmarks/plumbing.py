@@ -1,4 +1,4 @@
-"""What the serving layers cost: four tiny members, one row a request, against a bare aiohttp application and mosec."""
+"""Measures serving overhead with four tiny members and one row per request, against bare aiohttp and mosec."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ BATCHES = (1, 8, BATCH)
 CONNECTIONS = 64
 TARGET_RATIO, TARGET_LATENCY, TARGET_PEER = 0.6, 4.0, 1.5
 TARGET_CORES = 1.0
-"""Of which a lone client may keep so many busy."""
+"""Maximum cores that a single client may keep busy."""
 PEER = "mosec"
 
 
 def plumbing(effort: Effort) -> Report:
-    """Compare at 64 connections by answers a second, and at 1 by the median latency."""
+    """Compare throughput at 64 connections and median latency at one."""
     row = np.random.default_rng(0).random((1, PIXELS), dtype=np.float32)
     bare = "bare aiohttp on uvloop"
     with fresh_profiles(), ExitStack() as stack:

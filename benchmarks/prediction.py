@@ -1,4 +1,4 @@
-"""Whether plans keep their promise on real members: predicted against measured throughput on this machine's cores."""
+"""Compares the planner's predicted throughput with the measured throughput of real members on this machine's CPU."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ SIZES = (1, 2, 4, 8, 16)
 ROWS, CONNECTIONS = 8, 16
 WARM = 1.0
 ALIKE = 1.05
-"""Where runs differ by more than this factor there is one more."""
+"""An extra run is made if runs differ by more than this factor."""
 DISTURBED, REPEATS = 0.03, 10
-"""A run is repeated if others take more of the machine than this; so many repeats in all."""
+"""A run is repeated if other processes use more than this share of the machine; and the total number of repeats."""
 SUBSETS = ((0, 1, 2, 3, 4), (2, 3, 4), (0, 4), (3,))
-"""Of the members: each has the planner's plan, and some that it would not choose."""
+"""Subsets of the members; each gets the planner's plan and some that the planner would not choose."""
 OTHERS = 3
 MEDIAN, WORST = 0.10, 0.20
 
@@ -44,7 +44,7 @@ Batches = tuple[tuple[int, ...], ...]
 
 
 def prediction(effort: Effort) -> Report:
-    """The relative error of every plan, served with either hosting."""
+    """Measure the relative error of every plan in both hosting modes."""
     errors: dict[Hosting, list[float]] = {hosting: [] for hosting in ON_CORES}
     clients: list[float] = []
     spare = iter(range(REPEATS))
@@ -83,7 +83,7 @@ def prediction(effort: Effort) -> Report:
 
 
 def _measured(config: RuntimeConfig, effort: Effort, spare: Iterator[int]) -> dict[Hosting, tuple[float, float]]:
-    """With each hosting, rows per second of the live runtime and the client's share of the machine."""
+    """Return the runtime's rows per second and the client's CPU share for each hosting mode."""
     body = np.random.default_rng(0).random((ROWS, *IMAGE_INPUT.shape), dtype=np.float32)
     found: dict[Hosting, list[tuple[float, float]]] = {hosting: [] for hosting in ON_CORES}
     with ExitStack() as servers:
@@ -108,7 +108,7 @@ def _measured(config: RuntimeConfig, effort: Effort, spare: Iterator[int]) -> di
 
 
 def _undisturbed(load: Callable[[], float], base: str, spare: Iterator[int]) -> tuple[float, float]:
-    """A run's figure and the client's share of the machine; again where others disturbed it."""
+    """Return a run's result and the client's CPU share, repeating runs that other processes disturbed."""
     tries = [_beside_others(load, base)]
     while min(tries)[0] > DISTURBED and next(spare, None) is not None:
         progress(f"others took {tries[-1][0]:.1%} of the machine: once more")
@@ -118,7 +118,7 @@ def _undisturbed(load: Callable[[], float], base: str, spare: Iterator[int]) -> 
 
 
 def _beside_others(run: Callable[[], float], base: str) -> tuple[float, float, float]:
-    """The share of the machine's time that went to others than server and client; the figure; the client's share."""
+    """Return the CPU share of unrelated processes, the result, and the client's CPU share."""
     (used, passed), own, client = _machine_seconds(), _own_seconds(base), _client_seconds()
     figure = run()
     then_used, then_passed = _machine_seconds()
@@ -128,20 +128,20 @@ def _beside_others(run: Callable[[], float], base: str) -> tuple[float, float, f
 
 
 def _machine_seconds() -> tuple[float, float]:
-    """Of all cores since boot: seconds that processes, or other machines, had; and seconds in all (proc(5))."""
+    """Return busy (including stolen) and total CPU seconds of all cores since boot; see proc(5)."""
     times = [int(ticks) / os.sysconf("SC_CLK_TCK") for ticks in Path("/proc/stat").read_text().split()[1:9]]
     return sum(times[:3]) + times[7], sum(times)
 
 
 def _own_seconds(base: str) -> float:
-    """Processor seconds of the server's processes."""
+    """Return the CPU seconds of the server's processes."""
     with urllib.request.urlopen(f"{base}/metrics") as answer:
         lines = answer.read().decode().splitlines()
     return sum(float(line.split()[-1]) for line in lines if line.startswith("ensemble_process_cpu_seconds_total"))
 
 
 def _client_seconds() -> float:
-    """Processor seconds of the clients that have ended."""
+    """Return the CPU seconds of the clients that have exited."""
     times = os.times()
     return times.children_user + times.children_system
 
@@ -149,7 +149,7 @@ def _client_seconds() -> float:
 def _costs(
     members: Sequence[Member], devices: Sequence[Device]
 ) -> tuple[dict[str, Profile], dict[tuple[str, str, str], float]]:
-    """Profiles by member, and the factors of all pairs, as `ensemblectl profile` takes them."""
+    """Return the profiles by member and the factors of all pairs, measured as by `ensemblectl profile`."""
     device = devices[0]
     plain = {
         "members": [_json(m) for m in members],
@@ -169,7 +169,7 @@ def _costs(
 
 
 def _points(request: Mapping[str, object]) -> dict[str, dict[int, Point]]:
-    """What the profiler measures, by member and batch size; of one size the last counts."""
+    """Return the profiler's measurements by member and batch size; the last one of each size is used."""
     points: dict[str, dict[int, Point]] = {}
     name = ""
     for record in run_runtime_command("profile", document=request):
@@ -188,7 +188,7 @@ def _plans(
     profiles: dict[str, Profile],
     factors: dict[tuple[str, str, str], float],
 ) -> Iterator[tuple[str, Problem, Batches]]:
-    """The planner's own plan for each subset of the members, and random ones beside it."""
+    """Return the planner's plan for each subset of the members, plus random plans."""
     random = np.random.default_rng(0)
     machines = tuple(PlannedDevice(d.name, "here", DeviceKind.CPU, d.type, d.memory_bytes, d.cores) for d in devices)
     for subset in SUBSETS:
@@ -201,7 +201,7 @@ def _plans(
 
 
 def _random(random: np.random.Generator, devices: int, members: int) -> Batches:
-    """Any matrix in which every member has a cell."""
+    """Return a random allocation matrix in which every member has a cell."""
     while True:
         matrix = random.choice(SIZES, (devices, members)) * (random.random((devices, members)) < 0.7)
         if (matrix != 0).any(axis=0).all():

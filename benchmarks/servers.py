@@ -1,4 +1,4 @@
-"""Starts servers under test, waits until they answer, and ends them with all that they started."""
+"""Starts servers under test, waits until they respond, and stops them with all their children."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from typing import IO
 from load import Target
 
 STOPPING = 10.0
-"""Seconds that a server has to end by itself."""
+"""Seconds that a server gets for a graceful shutdown."""
 
 
 class Server:
-    """A Python program that serves, in a session of its own."""
+    """A Python server in its own session."""
 
     def __init__(self, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
-        """Start it; the environment is added to this process's own."""
+        """Start the server; the given environment extends this process's."""
         self._log = tempfile.TemporaryFile()  # noqa: SIM115  (`close` closes it)
         self._process = subprocess.Popen(
             [sys.executable, *arguments], stdout=self._log, stderr=self._log, stdin=subprocess.DEVNULL,
@@ -38,14 +38,14 @@ class Server:
 
     @property
     def pid(self) -> int:
-        """Of its first process."""
+        """The pid of its main process."""
         return self._process.pid
 
     def first_answer(self, target: Target, patience: float) -> bytes:
-        """Ask until there is an answer.
+        """Poll until the server responds.
 
         Raises:
-            RuntimeError: it ended, or did not answer in so many seconds; with the last line that it wrote.
+            RuntimeError: It exited or did not respond in time; the message has its last line of output.
         """
         end, last = time.monotonic() + patience, "no answer"
         while (left := end - time.monotonic()) > 0 and self._process.poll() is None:
@@ -53,7 +53,7 @@ class Server:
                 return ask(target, left)
             except urllib.error.HTTPError as error:  # not ready
                 last = f"{error.code}: {error.read(300).decode(errors='replace')}"
-            except OSError as error:  # not there yet
+            except OSError as error:  # not listening yet
                 last = str(error)
             time.sleep(0.05)
         code = self._process.poll()
@@ -61,38 +61,38 @@ class Server:
         raise RuntimeError(f"{what}: {last_line(self._log)}")
 
     def tail(self) -> str:
-        """The end of what it wrote."""
+        """Return the end of its output."""
         self._log.seek(0)
         return self._log.read().decode(errors="replace")[-3000:]
 
     def said(self, part: str) -> list[str]:
-        """The lines so far that hold a part."""
-        written = os.pread(self._log.fileno(), 2**20, 0)  # the place at which the server writes on stays
+        """Return the output lines so far that contain a substring."""
+        written = os.pread(self._log.fileno(), 2**20, 0)  # keeps the server's write position
         return [line.strip() for line in written.decode(errors="replace").splitlines() if part in line]
 
     def terminate(self, patience: float = STOPPING) -> None:
-        """Tell it to end within so many seconds, and go on."""
+        """Request a shutdown within the given seconds, without waiting."""
         self._process.terminate()
         self._ends_by = min(self._ends_by, time.monotonic() + patience)
 
     def close(self, patience: float = STOPPING) -> None:
-        """End it with all that it started, by force after so many seconds; a second time nothing happens."""
+        """Stop the server and its children, by force after the given seconds. This is idempotent."""
         if self._log.closed:
             return
         self.terminate(patience)
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(max(0.0, self._ends_by - time.monotonic()))
-        with contextlib.suppress(ProcessLookupError):  # what it left behind is of its session
+        with contextlib.suppress(ProcessLookupError):  # remaining children share its session
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
         self._log.close()
 
 
 def ask(target: Target, timeout: float) -> bytes:
-    """Send a request, and return the body of its answer.
+    """Send a request and return the response body.
 
     Raises:
-        OSError: there is none, or it is no success.
+        OSError: There is no response, or it is an error.
     """
     request = urllib.request.Request(target.url, target.body or None, target.headers)
     try:
@@ -106,14 +106,14 @@ def ask(target: Target, timeout: float) -> bytes:
 
 
 def last_line(log: IO[bytes]) -> str:
-    """What a program said last, which for one that failed is mostly why."""
+    """Return the end of a program's output, which usually explains a failure."""
     log.seek(0)
     lines = [line.strip() for line in log.read().decode(errors="replace").splitlines()]
     return next((_message(line)[:300] for line in reversed(lines) if line), "it wrote nothing")
 
 
 def _message(line: str) -> str:
-    """Of a structured log what a person reads."""
+    """Extract the human-readable part of a structured log."""
     with contextlib.suppress(ValueError, KeyError, TypeError):
         return str(json.loads(line)["message"])
     return line

@@ -24,16 +24,16 @@ PATIENCE = 120.0
 
 @contextlib.contextmanager
 def runtime(config: RuntimeConfig, tree: Path | None = None) -> Iterator[tuple[str, subprocess.Popen[bytes]]]:
-    """Serve a configuration on a free port; yields the base URL when ready, and the parent process.
+    """Serve a configuration on a free port; yield the base URL and the parent process once it is ready.
 
     Args:
-        config: What to serve.
-        tree: Another checkout, whose runtime does so.
+        config: The configuration to serve.
+        tree: Another checkout whose runtime is used.
     """
     config = config.model_copy(update={"listen": Listen(port=free_port())})
     with tempfile.TemporaryDirectory() as folder:
         document = Path(folder) / "config.json"
-        # An older runtime refuses fields that it does not know.
+        # An older runtime rejects unknown fields.
         document.write_text(config.model_dump_json(by_alias=True, exclude_defaults=tree is not None))
         arguments = ["-m", "ensemble_runtime", "--log-level", "WARNING", "serve", str(document), "--cache", folder]
         path = {} if tree is None else {"PYTHONPATH": f"{tree}/runtime"}
@@ -43,17 +43,17 @@ def runtime(config: RuntimeConfig, tree: Path | None = None) -> Iterator[tuple[s
 
 @contextlib.contextmanager
 def bare_application() -> Iterator[str]:
-    """aiohttp on uvloop that reads a body and answers ten floats; yields the base URL."""
+    """Run aiohttp on uvloop, reading a body and returning ten floats; yield the base URL."""
     port = free_port()
     with _server([str(Path(__file__).parent / "bare_application.py"), str(port)], port, "/") as (base, _):
         yield base
 
 
 def processor_seconds(server: int) -> float:
-    """What a server and the processes that it has started have taken so far."""
+    """Return the CPU seconds of a server and its descendants so far."""
     spent, parent = 0.0, psutil.Process(server)
     for process in (parent, *parent.children(recursive=True)):
-        with contextlib.suppress(psutil.NoSuchProcess):  # one that helped at the start
+        with contextlib.suppress(psutil.NoSuchProcess):  # a short-lived startup helper
             spent += sum(process.cpu_times()[:2])
     return spent
 

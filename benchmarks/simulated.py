@@ -1,6 +1,6 @@
-"""Whether the pipeline keeps the plan's promise: simulated devices at full load against the predicted throughput.
+"""Compares the throughput of simulated devices at full load with the plan's prediction.
 
-And what it is worth that batches are copied while others compute.
+It also measures the gain from overlapping transfers with computation.
 """
 
 from __future__ import annotations
@@ -47,15 +47,15 @@ OUTPUT = TensorSpec(name="y", datatype=Datatype.FP32, shape=(10,))
 ROWS = 32
 QUEUE_ROWS = 8192
 BATCHES_ON_THEIR_WAY = 2
-"""Rows on their way, in full batches of all the cells of the member that has the most of them."""
+"""Rows in flight, in full batches of all cells of the member with the most cells."""
 ASKED_FIRST, UNDECIDED = 6, 8
-"""Of a cascade: the members that are asked first, and the rows of a request that go on to the others."""
+"""For the cascade: the members of the first stage, and the rows per request that continue to the others."""
 COPIES = 0.5
-"""Where batches are copied: the share of a member's time to compute, half of it on the way there."""
+"""Transfer time as a fraction of a member's compute time; half of it is the upload."""
 WARM = 8.0
 TARGET, CASCADE_TARGET, GAIN = 0.95, 0.9, 1.4
 SAME_FOR_BOTH = 2.0**30
-"""In a row of such numbers the classes that a simulated member tells apart are one in FP32: it stays undecided."""
+"""With inputs this large a simulated member's class scores are equal in FP32, so the row stays undecided."""
 
 
 @dataclass(frozen=True)
@@ -66,20 +66,20 @@ class Cost:
     each: float
     memory: int
     copies: float = 0.0
-    """Of that time, what its ways there and back take beside it."""
+    """Additional transfer time, as a fraction of the compute time."""
 
     def seconds(self, size: int) -> float:
-        """Of one batch."""
+        """Return the time of one batch."""
         return self.start + self.each * size
 
     def point(self, size: int) -> Point:
-        """What a profile would say."""
+        """Return the equivalent profile."""
         way = self.seconds(size) * self.copies / 2
         return Point(size, self.seconds(size), self.memory, upload_seconds=way, download_seconds=way)
 
 
 def members(count: int) -> dict[str, Cost]:
-    """Members of different weight, from about 300 to 2,000 rows/s on a device of their own."""
+    """Members of different cost, from about 300 to 2,000 rows/s on a dedicated device."""
     random = np.random.default_rng(count)
     return {
         f"member-{i}": Cost(
@@ -92,7 +92,7 @@ def members(count: int) -> dict[str, Cost]:
 
 
 def plan_for(costs: dict[str, Cost], devices: int, loads: Mapping[str, float] = MappingProxyType({})) -> Plan:
-    """What the planner makes of it; `loads`: of members that see a part of the rows."""
+    """Return the planner's plan; `loads` gives the row fraction of members that see only some rows."""
     machines = tuple(PlannedDevice(f"gpu-{i}", "here", DeviceKind.SIMULATED, KIND, MEMORY) for i in range(devices))
     planned = tuple(
         PlanMember(
@@ -106,7 +106,7 @@ def plan_for(costs: dict[str, Cost], devices: int, loads: Mapping[str, float] = 
 
 
 def configuration(costs: dict[str, Cost], plan: Plan, hosting: Hosting) -> RuntimeConfig:
-    """A runtime for the plan, whose devices sleep for as long as the profiles state."""
+    """Configure a runtime for the plan, with devices that sleep for the profiled times."""
     stages = {
         stage: {name: {size: getattr(cost.point(size), stage) for size in SIZES} for name, cost in costs.items()}
         for stage in ("seconds", "upload_seconds", "download_seconds")
@@ -129,7 +129,7 @@ def configuration(costs: dict[str, Cost], plan: Plan, hosting: Hosting) -> Runti
 
 
 def simulated(effort: Effort) -> Report:
-    """Both of the issue's cases, with one process a cell and one a device."""
+    """Run both cases with one process per cell and one per device."""
     rows = []
     for count, devices in ((12, 4), (1, 16)):
         costs = members(count)
@@ -160,7 +160,7 @@ def simulated(effort: Effort) -> Report:
 
 
 def _copied(effort: Effort) -> list[list[str]]:
-    """One member on one device, and several on one: copied while others compute, and one batch after the other."""
+    """Compare overlapped and sequential batches, with one member and with several on one device."""
     rows = []
     for count in (1, 3):
         costs = {name: replace(cost, copies=COPIES) for name, cost in members(count).items()}
@@ -187,7 +187,7 @@ def _copied(effort: Effort) -> list[list[str]]:
 
 
 def _staged(effort: Effort) -> list[str]:
-    """A cascade: the plan counts on a part of the rows for the dearest members."""
+    """Run a cascade whose plan expects only a fraction of the rows to reach the most expensive members."""
     costs = members(8)
     names = sorted(costs, key=lambda name: costs[name].seconds(max(SIZES)))
     stages = (tuple(names[:ASKED_FIRST]), tuple(names[ASKED_FIRST:]))

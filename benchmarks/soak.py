@@ -1,7 +1,7 @@
-"""Whether a server holds: load by every way in, slow and broken clients, and kills of each kind of process.
+"""Soak test: load on every protocol, slow and broken clients, and kills of each kind of process.
 
-Every answer's value and status is checked, and at the end what the processes hold. Ends with 1 if anything was wrong.
-GATEWAYS in the environment says how many there are; 1 by default.
+It checks the value and status of every response, and the processes' resources at the end. It exits with 1 if anything
+was wrong. The environment variable GATEWAYS sets the number of gateways (default 1).
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ PAUSE = 5.0
 SETTLING = 3.0
 """Seconds without load before memory and descriptors are counted."""
 GROWTH_MIB, GROWTH_FILES = 64, 16
-"""More at the end than at the beginning is a leak."""
+"""Growth beyond this between start and end counts as a leak."""
 MEMBERS = 2
-"""In each of two formats."""
+"""Members in each of two formats."""
 
 troubles: list[str] = []
-"""What was wrong."""
+"""The problems found."""
 
 
 @dataclass(frozen=True)
 class Holding:
-    """What a server's processes hold together."""
+    """The total resources of a server's processes."""
 
     processes: int
     mib: float
@@ -57,14 +57,14 @@ class Holding:
 
     @staticmethod
     def of(server: int) -> Holding:
-        """Ask the kernel."""
+        """Read the usage from the kernel."""
         found = _processes(server)
         mib = sum(process.memory_full_info().pss for process in found) / 2**20
         return Holding(len(found), mib, sum(process.num_fds() for process in found))
 
 
 def soak(effort: Effort) -> Report:
-    """Run the load, and count what came of it."""
+    """Run the load and count the results."""
     with tempfile.TemporaryDirectory() as folder:
         paths = [*tiny_torch(Path(folder), MEMBERS), *tiny_onnx(Path(folder), MEMBERS)]
         config = dealt_out("soak", paths, TINY_INPUT, Hosting.PER_CELL)
@@ -85,7 +85,7 @@ def soak(effort: Effort) -> Report:
 
 
 def _expected(paths: Sequence[Path], rows: Rows) -> Rows:
-    """The mean of the members, each computed by its own library."""
+    """Return the mean of the members, each computed by its own library."""
     answers = [
         onnxruntime.InferenceSession(path).run(None, {"x": rows})[0]
         if path.suffix == ".onnx"
@@ -97,7 +97,7 @@ def _expected(paths: Sequence[Path], rows: Rows) -> Rows:
 
 
 async def _play(scene: Scene, config: RuntimeConfig, server: int, seconds: float) -> tuple[Holding, Holding]:
-    """Everybody at once, for so many seconds; returns what the server held before and after."""
+    """Run all clients concurrently; return the server's resource usage before and after."""
     async with (
         aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session,
         tritonclient.grpc.aio.InferenceServerClient(scene.grpc) as client,
@@ -111,7 +111,7 @@ async def _play(scene: Scene, config: RuntimeConfig, server: int, seconds: float
             ("leaving early", 2, leaving),
             ("no requests", 1, broken(session)),
         ]
-        # Once before it counts: what the first requests allocate is no leak.
+        # Warm up first: memory that the first requests allocate is not a leak.
         await _load(scene, kinds, min(10.0, seconds / 4))
         before = await _settled(server)
         scene.accounts.clear()
@@ -120,7 +120,7 @@ async def _play(scene: Scene, config: RuntimeConfig, server: int, seconds: float
         await killing
         await _ready(session, scene.base)
         after = await _settled(server)
-        # There is room for this one only if every row has been given back.
+        # This request fits only if every row has been freed.
         most = queue_rows(config)
         whole = np.resize(scene.rows, (most, PIXELS))
         last = Scene(scene.base, scene.grpc, whole, np.resize(scene.expected, (most, scene.expected.shape[1])))
@@ -153,7 +153,7 @@ async def _ready(session: aiohttp.ClientSession, base: str) -> None:
 
 
 async def _kill(scene: Scene, server: int, seconds: float) -> None:
-    """Kill a process of each kind in turn, chosen by chance."""
+    """Kill a random process of each kind in turn."""
     random, until = np.random.default_rng(1), monotonic() + seconds
     killed: Counter[str] = Counter()
     while monotonic() < until:
@@ -169,7 +169,7 @@ async def _kill(scene: Scene, server: int, seconds: float) -> None:
 
 
 async def _roles(base: str, server: int) -> dict[int, str]:
-    """The kind of each process that the server has started, as its metrics call it."""
+    """Return the kind of each child process, as named in the server's metrics."""
     async with aiohttp.ClientSession() as session, session.get(f"{base}/metrics") as response:
         named = re.findall(r'ensemble_process_resident_bytes{pid="(\d+)",role="([^"@]+)(@?)', await response.text())
     several = {int(pid): "cell" if of_device else role for pid, role, of_device in named}
@@ -178,7 +178,7 @@ async def _roles(base: str, server: int) -> dict[int, str]:
 
 
 def _processes(server: int) -> list[psutil.Process]:
-    """The server and what it has started."""
+    """Return the server and its descendants."""
     parent = psutil.Process(server)
     return [parent, *parent.children()]
 

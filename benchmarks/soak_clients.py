@@ -1,4 +1,4 @@
-"""The clients of soak.py: good ones over every way in, slow ones, broken ones; each checks what it gets."""
+"""The clients of soak.py: normal ones for every protocol, slow ones and broken ones. Each checks its responses."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ from tritonclient.utils import InferenceServerException
 
 Rows = NDArray[np.float32]
 Ask = Callable[["Scene", Any], Awaitable[None]]
-"""Sends one request and checks what comes; the second argument is a source of chance."""
+"""Sends one request and checks the response; the second argument is a random generator."""
 
 RECOVERY = 45.0
-"""Seconds after a kill in which requests may be sent away: pauses before a restart grow up to 30 s."""
+"""Seconds after a kill in which requests may be rejected: the restart backoff grows up to 30 s."""
 MOMENT = 5.0
-"""Seconds after the end of a gateway in which connections may break."""
+"""Seconds after a gateway's death in which connections may break."""
 MOST = 1024
 """Rows of a request."""
 
 
 @dataclass
 class Account:
-    """What became of the requests of one kind of client."""
+    """Request results for one kind of client."""
 
     right: int = 0
     sent_away: int = 0
@@ -48,7 +48,7 @@ class Account:
 
 @dataclass
 class Answer:
-    """What a client heard."""
+    """A response as a client received it."""
 
     status: int
     message: str = ""
@@ -57,33 +57,33 @@ class Answer:
 
 
 class CutOffError(Exception):
-    """The connection ended before the answer."""
+    """The connection closed before the response."""
 
 
 @dataclass
 class Scene:
-    """What all clients share."""
+    """State that all clients share."""
 
     base: str
     grpc: str
     rows: Rows
     expected: Rows
-    """The ensemble's answers to `rows`."""
+    """The ensemble's expected outputs for `rows`."""
     kills: list[tuple[float, str]] = field(default_factory=list)
-    """When which role was killed."""
+    """The time and role of each kill."""
     accounts: dict[str, Account] = field(default_factory=dict)
     stop: bool = False
 
     def last_kill(self) -> str:
-        """For a message."""
+        """Format the state for a message."""
         return "; ".join(f"{role} killed {time.monotonic() - at:.1f} s before" for at, role in self.kills[-2:])
 
     def killed(self, since: float, role: str | None = None) -> bool:
-        """Whether a process was killed since then."""
+        """Return whether a process was killed since the given time."""
         return any(at >= since and role in (None, killed) for at, killed in self.kills)
 
     async def client(self, kind: str, seed: int, ask: Ask) -> None:
-        """One client, which asks until the end."""
+        """Run one client until the test ends."""
         random = np.random.default_rng(seed)
         account = self.accounts.setdefault(kind, Account())
         while not self.stop:
@@ -106,11 +106,11 @@ class Scene:
             account.slowest = max(account.slowest, time.monotonic() - began)
 
     async def ask_all(self, ask: Ask) -> None:
-        """One request with all rows, which has to be answered."""
+        """Send one request with all rows, which must succeed."""
         await ask(self, None)
 
     def some(self, random: Any, most: int = MOST) -> slice:
-        """Rows of a request, small ones more often; without chance all of them."""
+        """Choose a request's rows, favouring small requests; all rows if there is no random generator."""
         if random is None:
             return slice(0, len(self.rows))
         count = int(most ** random.random())
@@ -118,7 +118,7 @@ class Scene:
         return slice(begin, begin + count)
 
     def check(self, answer: Answer, part: slice) -> None:
-        """Raise unless an answer is right."""
+        """Raise unless a response is correct."""
         if answer.status == 503:
             raise SentAwayError(answer.message, retry_after=answer.retry_after)
         assert answer.status == 200, f"{answer.status}: {answer.message}"
@@ -139,7 +139,7 @@ class SentAwayError(Exception):
 
 
 def heard(status: int, headers: Any, body: bytes) -> Answer:
-    """An answer over HTTP, binary or JSON."""
+    """Decode a binary or JSON HTTP response."""
     if status != 200:
         return Answer(status, body[:200].decode(errors="replace"), retry_after="Retry-After" in headers)
     size = headers.get("Inference-Header-Content-Length")
@@ -156,7 +156,7 @@ async def posted(session: aiohttp.ClientSession, url: str, body: Any, headers: d
 
 
 def binary(session: aiohttp.ClientSession) -> Ask:
-    """The fast lane: a body of known length, at times with a priority."""
+    """Use the HTTP fast path: a body of known length, sometimes with a priority."""
 
     async def ask(scene: Scene, random: Any) -> None:
         target = scene.target(part := scene.some(random))
@@ -166,7 +166,7 @@ def binary(session: aiohttp.ClientSession) -> Ask:
 
 
 def as_json(session: aiohttp.ClientSession) -> Ask:
-    """JSON both ways, with a priority."""
+    """Send and receive JSON, with a priority."""
 
     async def ask(scene: Scene, random: Any) -> None:
         part = scene.some(random, 16)
@@ -180,7 +180,7 @@ def as_json(session: aiohttp.ClientSession) -> Ask:
 
 
 def other_lane(session: aiohttp.ClientSession) -> Ask:
-    """What the fast lane leaves to aiohttp: compressed bodies, and bodies in chunks."""
+    """Send requests that the fast path leaves to aiohttp: compressed and chunked bodies."""
 
     async def ask(scene: Scene, random: Any) -> None:
         target = scene.target(part := scene.some(random, 256))
@@ -237,7 +237,7 @@ async def _wire(scene: Scene) -> AsyncIterator[tuple[asyncio.StreamReader, async
 
 
 async def _hear(reader: asyncio.StreamReader, pause: float = 0.0) -> Answer:
-    """Read an answer, in small pieces with pauses between them."""
+    """Read a response in small pieces, with pauses between them."""
     head = (await reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")
     headers = {name.title(): value.strip() for name, _, value in (line.partition(":") for line in head[1:] if line)}
     left, body = int(headers["Content-Length"]), bytearray()
@@ -250,7 +250,7 @@ async def _hear(reader: asyncio.StreamReader, pause: float = 0.0) -> Answer:
 
 
 async def slow(scene: Scene, random: Any) -> None:
-    """A client on a bad line: it takes a second to send, and as long to read."""
+    """Simulate a slow link: sending and reading take a second each."""
     target = scene.target(part := scene.some(random))
     data = _head(target, len(target.body)) + target.body
     step = len(data) // 10 + 1
@@ -263,7 +263,7 @@ async def slow(scene: Scene, random: Any) -> None:
 
 
 async def leaving(scene: Scene, random: Any) -> None:
-    """A client that goes away somewhere in its request, or right behind it."""
+    """Disconnect during a request, or right after it."""
     target = scene.target(scene.some(random))
     data = _head(target, len(target.body)) + target.body
     async with _wire(scene) as (_, writer):
@@ -284,7 +284,7 @@ _NONSENSE = (
 
 
 def broken(session: aiohttp.ClientSession) -> Ask:
-    """Requests that are none: each has its status."""
+    """Send invalid requests and check the status of each."""
 
     async def ask(scene: Scene, random: Any) -> None:
         body, headers, expected = _NONSENSE[int(random.integers(len(_NONSENSE)))]

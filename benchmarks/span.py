@@ -1,7 +1,7 @@
-"""What a member on another node costs its head: the same ensemble in one runtime, and half of it in a shard.
+"""Measures the overhead of remote members: one runtime against the same ensemble with half of it in a shard.
 
-Head and shard run on this machine, so that the wire is the loopback and both share its cores: what is measured is the
-cost of the transfer, not the gain of a second node.
+Head and shard run on this machine over loopback and share its cores, so this measures the cost of the transfer, not the
+gain from a second node.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ RULES = {Rule.MEAN: "sums come back", Rule.MEDIAN: "members' rows come back"}
 
 
 def span(effort: Effort) -> Report:
-    """Compare by answers a second at 64 connections, and by the median latency at 1."""
+    """Compare throughput at 64 connections and median latency at one."""
     row = np.random.default_rng(0).random((1, PIXELS), dtype=np.float32)
     targets: dict[str, Target] = {}
     with ExitStack() as stack:

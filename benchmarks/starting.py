@@ -1,4 +1,4 @@
-"""How long five small members take from the start of the runtime to ready."""
+"""Measures the time from runtime start to readiness with five small members."""
 
 from __future__ import annotations
 

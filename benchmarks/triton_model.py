@@ -8,7 +8,7 @@ import triton_python_backend_utils as triton
 
 
 class TritonPythonModel:
-    """What the backend looks for."""
+    """The class that Triton's Python backend loads."""
 
     def initialize(self, _: object) -> None:
         options = onnxruntime.SessionOptions()

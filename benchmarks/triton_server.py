@@ -1,4 +1,4 @@
-"""Triton's own server without a GPU, out of the wheel of nvidia-pytriton, with its Python backend."""
+"""Runs Triton with its Python backend on the CPU, from the nvidia-pytriton wheel."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from load import Target
 from servers import Server, free_port
 
 VERSION = "0.7.0"
-"""Of nvidia-pytriton; it has Triton 2.51."""
+"""The nvidia-pytriton version, which contains Triton 2.51."""
 NAME = "members"
 
 _CONFIG = """
@@ -64,7 +64,7 @@ def triton(paths: Sequence[Path], inputs: int, outputs: int, batch: int) -> Iter
 
 
 def _packages() -> Path:
-    """Where nvidia-pytriton is installed, in an environment of its own."""
+    """Return the location of nvidia-pytriton, installed in its own environment."""
     home = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "ensembles" / f"pytriton-{VERSION}"
     packages = home / "lib" / f"python3.{sys.version_info.minor}" / "site-packages"
     if not (home / "ready").exists():
